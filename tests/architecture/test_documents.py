@@ -72,11 +72,11 @@ def test_pages_referenced_in_sources_exist() -> None:
     assert not missing
 
 
-def test_node_package_docstring_lists_all_modules() -> None:
-    package = ROOT / "rocinante" / "node"
+def test_node_package_docstring_lists_all_subpackages() -> None:
+    package = ROOT / "rocinante" / "server" / "node"
     listed = re.findall(r"^    (\w+)  ", (package / "__init__.py").read_text(), re.M)
-    modules = [path.stem for path in package.glob("*.py") if path.stem != "__init__"]
-    assert sorted(listed) == sorted(modules), "rocinante/server/node/__init__.py must list each module of the package"
+    subpackages = [path.parent.name for path in package.glob("*/__init__.py")]
+    assert sorted(listed) == sorted(subpackages), "rocinante/server/node/__init__.py must list each subpackage"
 
 
 def test_faults_listed_in_testing_page_exist() -> None:
@@ -110,7 +110,7 @@ def test_files_referenced_in_decisions_page_exist() -> None:
     must be in agents/ or pods/."""
     references = set(re.findall(r"`([\w/]+\.(?:py|c))`", (ROOT / "docs" / "internals" / "decisions.md").read_text()))
     assert references
-    bare_names = {path.name for package in ("agents", "pods") for path in (ROOT / "rocinante" / package).rglob("*.py")}
+    bare_names = {path.name for package in ("agents", "kubernetes") for path in (ROOT / "rocinante" / package).rglob("*.py")}
     assert not {
         name
         for name in references

@@ -67,7 +67,9 @@ class RocinanteClaimTarget(RocinanteTarget):
         return lambda first: [build_put(first)[0] + _IF_ABSENT]
 
     async def send(self, channel: Any, requests: Sequence[bytes], batch: int) -> bool:
-        response = await channel.unary_call(FLOW_UPDATE.path, requests[0], flow_pb2.UpdateFlowsResponse.FromString, TIMEOUT_S)
+        response = await channel.unary_call(
+            FLOW_UPDATE.path, requests[0], flow_pb2.UpdateFlowsResponse.FromString, TIMEOUT_S
+        )
         return bool(response.records == batch)
 
 

@@ -37,10 +37,21 @@ def fuzz_target(seconds: int, seed: int, name: str) -> bool:
     for number, data in enumerate([*target.seeds(), *(path.read_bytes() for path in list_corpus_files(target))]):
         (seeds / f"{number:03}").write_bytes(data)
     command = [
-        sys.executable, "-m", "tests.fuzz.coverage_run", target.run_input.__module__, name, f"-max_total_time={seconds}",
-        f"-max_len={target.bytes_max}", f"-timeout={INPUT_SECONDS_MAX}", f"-rss_limit_mb={RSS_MIB_MAX}",
-        f"-artifact_prefix={crashes}/", "-verbosity=1", f"-seed={seed}", str(corpus), str(seeds),
-    ]  # fmt: skip
+        sys.executable,
+        "-m",
+        "tests.fuzz.coverage_run",
+        target.run_input.__module__,
+        name,
+        f"-max_total_time={seconds}",
+        f"-max_len={target.bytes_max}",
+        f"-timeout={INPUT_SECONDS_MAX}",
+        f"-rss_limit_mb={RSS_MIB_MAX}",
+        f"-artifact_prefix={crashes}/",
+        "-verbosity=1",
+        f"-seed={seed}",
+        str(corpus),
+        str(seeds),
+    ]
     before = set(crashes.iterdir())
     result = subprocess.run(
         command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", check=False

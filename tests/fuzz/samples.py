@@ -108,8 +108,10 @@ def sample_machine() -> StateMachine:
     """Returns a state machine with key versions, a deleted key, a session with a stored result, flows of two origins,
     and one deleted flow."""
     machine = StateMachine()
-    put = [command.encode_command(CommandKind.KV_PUT, 0, 0, 0, rpc_pb2.PutRequest(key=key, value=b"1").SerializeToString())
-           for key in (b"a", b"b", b"a", b"c")]  # fmt: skip
+    put = [
+        command.encode_command(CommandKind.KV_PUT, 0, 0, 0, rpc_pb2.PutRequest(key=key, value=b"1").SerializeToString())
+        for key in (b"a", b"b", b"a", b"c")
+    ]
     opening = command.encode_command(CommandKind.SESSION_OPEN, SESSION, 0, 0, b"")
     flows = encode_put("dc1", encode_batch([sample_flow(number, deadline_ms=500) for number in range(10)])[0])
     entries = [

@@ -15,8 +15,13 @@ M = TypeVar("M", bound=Message)
 BOUNDARY_VALUES: Final = [0, 1, 2, 3, 127, 128, 255, 256, 2**15, 2**16 - 1, 2**31 - 1, 2**31, 2**32 - 1, 2**32, 2**62,
                 2**63 - 1, 2**63, 2**64 - 1]  # fmt: skip
 """Integers at which lengths, counts and signs change their meaning."""
-BOUNDARY_BYTES: Final = [boundary.to_bytes(size, order) for boundary in BOUNDARY_VALUES for size in (1, 2, 4, 8) for order in ("big", "little")
-                 if boundary < 1 << 8 * size]  # fmt: skip
+BOUNDARY_BYTES: Final = [
+    boundary.to_bytes(size, order)
+    for boundary in BOUNDARY_VALUES
+    for size in (1, 2, 4, 8)
+    for order in ("big", "little")
+    if boundary < 1 << 8 * size
+]
 TEXTS: Final = ["", "a", "\0", "é", "\U0001f600", "x" * 300, "../..", "%00", "1e999", "-1", "2" * 30]
 
 

@@ -56,9 +56,19 @@ def entries(draw: st.DrawFn) -> ConntrackEntry:
     if protocol in ICMP_ECHO_TYPES:
         source_port = draw(st.integers(0, 0xFFFF))
     return ConntrackEntry(
-        source, destination, source_port, destination_port, destination, source,
-        destination_port if protocol in PORT_PROTOCOLS else source_port, source_port if protocol in PORT_PROTOCOLS else 0, protocol,
-        zone=draw(st.integers(0, 0xFFFF)), status=draw(st.sampled_from([8, 10, 14])),
-        timeout_s=draw(st.integers(1, 2**31)), mark=draw(st.integers(0, 2**32 - 1)),
-        tcp_state=draw(st.integers(0, 9)) if protocol == 6 else 0xFF, icmp_type=ICMP_ECHO_TYPES.get(protocol, 0),
-    )  # fmt: skip
+        source,
+        destination,
+        source_port,
+        destination_port,
+        destination,
+        source,
+        destination_port if protocol in PORT_PROTOCOLS else source_port,
+        source_port if protocol in PORT_PROTOCOLS else 0,
+        protocol,
+        zone=draw(st.integers(0, 0xFFFF)),
+        status=draw(st.sampled_from([8, 10, 14])),
+        timeout_s=draw(st.integers(1, 2**31)),
+        mark=draw(st.integers(0, 2**32 - 1)),
+        tcp_state=draw(st.integers(0, 9)) if protocol == 6 else 0xFF,
+        icmp_type=ICMP_ECHO_TYPES.get(protocol, 0),
+    )

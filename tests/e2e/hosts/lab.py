@@ -129,8 +129,18 @@ class Lab:
             self._create_namespace(host)
             port = f"p-{host}"[:15]
             self._run_ip(
-                ROUTER, "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", resource_name(self.name, host)
-            )  # fmt: skip
+                ROUTER,
+                "link",
+                "add",
+                port,
+                "type",
+                "veth",
+                "peer",
+                "name",
+                "eth0",
+                "netns",
+                resource_name(self.name, host),
+            )
             self._run_ip(ROUTER, "link", "set", port, "master", bridge, "up")
             self._run_ip(host, "address", "add", f"{address}/24", "dev", "eth0")
             ipv6_address = f"fd81:0:0:{number}::{address.rpartition('.')[2]}/64"

@@ -65,9 +65,16 @@ class GatewayDeployment:
         self._killed_agents: set[str] = set()
         """Gateways whose agent was killed and not yet restarted."""
         self._actions = (
-            self._fail_over, self._fail_over, self._fail_over_and_back, self._restart_agent, self._kill_agent, self._pause_agent,
-            self._flush_standby, self._cut_connection, self._open_connection,
-        )  # fmt: skip
+            self._fail_over,
+            self._fail_over,
+            self._fail_over_and_back,
+            self._restart_agent,
+            self._kill_agent,
+            self._pause_agent,
+            self._flush_standby,
+            self._cut_connection,
+            self._open_connection,
+        )
 
     def __enter__(self) -> Self:
         self._lab.__enter__()

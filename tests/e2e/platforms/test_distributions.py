@@ -23,9 +23,14 @@ SYSTEMS: Final = ("debian", "debian13", "ubuntu")
 PACKAGE_BUILDERS: Final = {"debian": "debian13", "debian13": "debian", "ubuntu": "ubuntu"}
 """The system that builds the package for each target. The oldest and the newest systems build for each other."""
 SELECTED_TESTS: Final = (
-    "test_leveldb.py", "test_migrate_v3.py", "test_wheel.py", "test_wal_writer.py", "test_etcdctl.py", "test_certificate.py",
+    "test_leveldb.py",
+    "test_migrate_v3.py",
+    "test_wheel.py",
+    "test_wal_writer.py",
+    "test_etcdctl.py",
+    "test_certificate.py",
     "test_playbooks_pass_syntax_check",
-)  # fmt: skip
+)
 """The tests that `make test-all` runs on each system, after collecting all tests. ROCINANTE_TEST_ARGS overrides
 them."""
 NETWORK_VARIABLES: Final = ("http_proxy", "https_proxy", "no_proxy", "PIP_INDEX_URL", "UV_DEFAULT_INDEX")

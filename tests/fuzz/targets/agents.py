@@ -75,11 +75,19 @@ def packet_seeds() -> list[bytes]:
     seeds += [raw + bytes(packets.ip_packet(line)) for line in PACKET_SPECS]
     fragment = [(44, b"\0" + struct.pack(">HI", 8 << 3, 7)), (0, b"\0" + bytes(6)), (60, b"\0" + bytes(6))]
     seeds.append(raw + packets.ipv6_with_headers(fragment, PACKET_SPECS[3]))
-    seeds += [bytes((LINK_TYPES.index(link), 0)) + header + bytes(packets.ip_packet(PACKET_SPECS[0])) for link, header in (
-        (0, b"\x02\0\0\0"), (9, b"\xff\x03\0\x21"), (51, b"\x11\0\0\x05\0\x2a\x21"), (104, b"\x0f\0\x08\0"),
-        (239, b"\x02\0\0\0\x08\0\x05\0\0\0\0\x01\x2c\0\x09\0"),
-        (108, b"\0\0\0\x02"), (113, bytes(14) + b"\x08\0"), (276, b"\x08\0" + bytes(18))
-    )]  # fmt: skip
+    seeds += [
+        bytes((LINK_TYPES.index(link), 0)) + header + bytes(packets.ip_packet(PACKET_SPECS[0]))
+        for link, header in (
+            (0, b"\x02\0\0\0"),
+            (9, b"\xff\x03\0\x21"),
+            (51, b"\x11\0\0\x05\0\x2a\x21"),
+            (104, b"\x0f\0\x08\0"),
+            (239, b"\x02\0\0\0\x08\0\x05\0\0\0\0\x01\x2c\0\x09\0"),
+            (108, b"\0\0\0\x02"),
+            (113, bytes(14) + b"\x08\0"),
+            (276, b"\x08\0" + bytes(18)),
+        )
+    ]
     return seeds
 
 

@@ -137,10 +137,7 @@ def test_clients_survive_leader_faults_under_load(
             *bulk_writers,
             threads.submit(put_and_delete),
             *(threads.submit(read_from_member, member) for member in cluster.nodes),
-            *(
-                threads.submit(put_key, kv_client, name)
-                for kv_client, name in ((client, "1"), (client, "2"), (rest, "rest"))
-            ),
+            *(threads.submit(put_key, *writer) for writer in ((client, "1"), (client, "2"), (rest, "rest"))),
         ]
         try:
             wait_until(lambda: len(progress) == len(workers))
@@ -163,16 +160,14 @@ def test_clients_survive_leader_faults_under_load(
         assert sorted_rows(flows) == sorted_rows(client)
         assert list(keys) == list(client.kv.prefix("a/"))
         versions = {item.key.decode(): item.version for item in keys}
-        assert versions == {name: progress[name] for name in progress if "/" in name} | {"a/last": 1}, (
-            "each put must be applied once"
-        )
+        put_counts = {name: progress[name] for name in progress if "/" in name} | {"a/last": 1}
+        assert versions == put_counts, "each put must be applied once"
         wait_until(
             lambda: mirror_changes[-1].index == index <= watch.index and events[-1].item.mod_revision == revision
         )
         watch.close()
-    assert sum(change.kind is EventKind.RESET for change in mirror_changes) == 1, (
-        "the mirror must resume without reloading"
-    )
+    resets = sum(change.kind is EventKind.RESET for change in mirror_changes)
+    assert resets == 1, "the mirror must resume without reloading"
     check_order(mirror_changes[:-1])
     check_order(watch_changes[:-1])
     revisions = [event.item.mod_revision for event in events]

@@ -45,9 +45,15 @@ async def pull_responses(
 
     async def generate_requests() -> AsyncIterator[pb.PullRequest]:
         yield pb.PullRequest(
-            cluster=status.cluster, datacenter=subscriber, origin=origin, link_version=LINK_PROTOCOL_VERSION, place=position,
-            incarnation=incarnation, prefixes=prefixes, step=step,
-        )  # fmt: skip
+            cluster=status.cluster,
+            datacenter=subscriber,
+            origin=origin,
+            link_version=LINK_PROTOCOL_VERSION,
+            place=position,
+            incarnation=incarnation,
+            prefixes=prefixes,
+            step=step,
+        )
         await asyncio.Event().wait()
 
     async def offload(function: Any, *arguments: Any, **_: Any) -> Any:

@@ -92,24 +92,55 @@ EXCHANGE_CASES: list[RejectionCase] = [
     ("wrong cluster", REJECTED, "cluster_id: ", lambda p: hello_stream(p, cluster_id=1)),
     ("wrong recipient", REJECTED, "to: ", lambda p: hello_stream(p, to=1)),
     ("non-member sender", REJECTED, "is not a member", lambda p: hello_stream(p, sender=NON_MEMBER_ID)),
-    ("sender is recipient", REJECTED, "must differ from the "
-    "receiving node's ID", lambda p: hello_stream(p, sender=p.to)),
+    (
+        "sender is recipient",
+        REJECTED,
+        "must differ from the receiving node's ID",
+        lambda p: hello_stream(p, sender=p.to),
+    ),
     ("protocol too new", REJECTED, "protocol_version: 7", lambda p: hello_stream(p, protocol_version=7)),
     ("protocol version zero", REJECTED, "protocol_version: 0", lambda p: hello_stream(p, protocol_version=0)),
-    ("missing hello", INVALID, "hello: missing", lambda p: encode_batches(pb.PeerBatch(messages=[make_raft_message(p)]))),
+    (
+        "missing hello",
+        INVALID,
+        "hello: missing",
+        lambda p: encode_batches(pb.PeerBatch(messages=[make_raft_message(p)])),
+    ),
     ("garbage in first batch", INVALID, "PeerBatch: ", lambda p: encode_batches(GARBAGE)),
-    ("garbage in later batch", INVALID, "PeerBatch: ", lambda p: encode_batches(pb.PeerBatch(hello=p.hello()), GARBAGE)),
-    ("sender mismatch", INVALID, "does not match "
-    "the stream's sender", lambda p: message_stream(p, make_raft_message(p, sender=NON_MEMBER_ID))),
+    (
+        "garbage in later batch",
+        INVALID,
+        "PeerBatch: ",
+        lambda p: encode_batches(pb.PeerBatch(hello=p.hello()), GARBAGE),
+    ),
+    (
+        "sender mismatch",
+        INVALID,
+        "does not match the stream's sender",
+        lambda p: message_stream(p, make_raft_message(p, sender=NON_MEMBER_ID)),
+    ),
     ("sender zero", INVALID, "must not be 0", lambda p: message_stream(p, make_raft_message(p, sender=0))),
-    ("unknown message type", INVALID, "type: unknown "
-    "message type 77", lambda p: message_stream(p, make_raft_message(p, type=77))),
-    ("snapshot on exchange stream", INVALID, "InstallSnapshot", lambda p: message_stream(p, make_raft_message(p, type=SNAPSHOT_TYPE))),
-    ("gap in entries", INVALID, "entries: expected index "
-    "2, got 7", lambda p: message_stream(p, make_append_message(p, 7, 1))),
+    (
+        "unknown message type",
+        INVALID,
+        "type: unknown message type 77",
+        lambda p: message_stream(p, make_raft_message(p, type=77)),
+    ),
+    (
+        "snapshot on exchange stream",
+        INVALID,
+        "InstallSnapshot",
+        lambda p: message_stream(p, make_raft_message(p, type=SNAPSHOT_TYPE)),
+    ),
+    (
+        "gap in entries",
+        INVALID,
+        "entries: expected index 2, got 7",
+        lambda p: message_stream(p, make_append_message(p, 7, 1)),
+    ),
     ("entries from future term", INVALID, "entries: term 9", lambda p: message_stream(p, make_append_message(p, 2, 9))),
     ("too large", "RESOURCE_EXHAUSTED", "larger than max", lambda p: [*hello_stream(p), TOO_LARGE]),
-]  # fmt: skip
+]
 
 
 def make_chunk(peer: FakePeer, **fields: object) -> bytes:
@@ -131,19 +162,36 @@ SNAPSHOT_CASES: list[RejectionCase] = [
     ("empty stream", INVALID, "contains no chunks", lambda p: []),
     ("missing hello", INVALID, "hello: missing", lambda p: [NO_HELLO]),
     ("missing index", INVALID, "must not be empty", lambda p: [make_chunk(p, index=0)]),
-    ("longer than announced", INVALID, "exceeds the announced size "
-    "of 3 bytes", lambda p: [make_chunk(p, total_bytes=3, data=FIVE_BYTES)]),
-    ("shorter than announced", INVALID, "expected 9 "
-    "bytes, received 3", lambda p: [make_chunk(p, total_bytes=9, data=bytes(3))]),
-    ("out of order", INVALID, "offset: expected 0, got 4", lambda p: [make_chunk(p, total_bytes=9), make_chunk(p, offset=4, data=b"x")]),
+    (
+        "longer than announced",
+        INVALID,
+        "exceeds the announced size of 3 bytes",
+        lambda p: [make_chunk(p, total_bytes=3, data=FIVE_BYTES)],
+    ),
+    (
+        "shorter than announced",
+        INVALID,
+        "expected 9 bytes, received 3",
+        lambda p: [make_chunk(p, total_bytes=9, data=bytes(3))],
+    ),
+    (
+        "out of order",
+        INVALID,
+        "offset: expected 0, got 4",
+        lambda p: [make_chunk(p, total_bytes=9), make_chunk(p, offset=4, data=b"x")],
+    ),
     ("wrong digest", INVALID, "digest", lambda p: [make_complete_chunk(p, VALID_CONTENT, digest=bytes(32))]),
     ("missing member list", INVALID, "member list is too large", lambda p: [make_complete_chunk(p, FIVE_BYTES)]),
-    ("invalid member list", INVALID, "cannot parse the "
-    "snapshot member list", lambda p: [make_complete_chunk(p, b"\0\0\0\2{}")]),
+    (
+        "invalid member list",
+        INVALID,
+        "cannot parse the snapshot member list",
+        lambda p: [make_complete_chunk(p, b"\0\0\0\2{}")],
+    ),
     ("unsupported version", INVALID, "version 9", lambda p: [make_complete_chunk(p, b"\0\0\0\2[]RSTATE\0\x09")]),
     ("corrupt section", INVALID, "checksum is wrong", lambda p: [make_complete_chunk(p, VALID_CONTENT[:-1] + b"\0")]),
     ("truncated", INVALID, "ends within", lambda p: [make_complete_chunk(p, VALID_CONTENT[:-1])]),
-]  # fmt: skip
+]
 
 
 @pytest.fixture

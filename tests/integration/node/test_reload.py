@@ -39,21 +39,31 @@ CASES = [
     (replace(BASE, rotation=RotationOptions(LeaderRotationMode.TRANSFER)), ["rotation.mode"], []),
     (replace(BASE, limits=IngressLimits(key_bytes=5_000_000)), ["limits.keyBytes"], []),
     (replace(BASE, storage=StorageOptions(compact_entries=300)), ["storage.compactEntries"], []),
-    (replace(BASE, storage=StorageOptions(StorageEngine.MEMORY, keep_entries=9)),
-                                                                    ["storage.keepEntries"], ["storage.engine"]),
-    (replace(BASE, rest=RestOptions(allowed_hosts=("proxy",), threads=3)),
-                                                                    ["rest.allowedHosts"], ["rest.threads"]),
-    (replace(BASE, name="other", datacenter="dc2"),                      [], ["name", "datacenter"]),
+    (
+        replace(BASE, storage=StorageOptions(StorageEngine.MEMORY, keep_entries=9)),
+        ["storage.keepEntries"],
+        ["storage.engine"],
+    ),
+    (replace(BASE, rest=RestOptions(allowed_hosts=("proxy",), threads=3)), ["rest.allowedHosts"], ["rest.threads"]),
+    (replace(BASE, name="other", datacenter="dc2"), [], ["name", "datacenter"]),
     (replace(BASE, controllers=()), [], ["controllers"]),
-    (replace(BASE, datacenters=(DatacenterConfig("dc2", ("127.0.0.1:35009",)),), links=LinkOptions(60, 1_000, via="dc2")),
-                                    ["datacenters", "links.holdSeconds", "links.bytesPerSecond", "links.via"], []),
+    (
+        replace(
+            BASE, datacenters=(DatacenterConfig("dc2", ("127.0.0.1:35009",)),), links=LinkOptions(60, 1_000, via="dc2")
+        ),
+        ["datacenters", "links.holdSeconds", "links.bytesPerSecond", "links.via"],
+        [],
+    ),
     (replace(BASE, links=LinkOptions(verify_seconds=5)), ["links.verifySeconds"], []),
     # The tick stays at 20 ms, so the 25 ms election timeout and the heartbeat would both be one tick, which Raft
     # rejects.
-    (replace(BASE, timers=TimerOptions(tick_ms=5, heartbeat_ms=5, election_ms=25)),
-                                        [], ["timers.tickMs", "timers.heartbeatMs", "timers.electionMs"]),
+    (
+        replace(BASE, timers=TimerOptions(tick_ms=5, heartbeat_ms=5, election_ms=25)),
+        [],
+        ["timers.tickMs", "timers.heartbeatMs", "timers.electionMs"],
+    ),
     (BASE, [], []),
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize(("new_config", "changed", "needs_restart"), CASES)

@@ -21,9 +21,7 @@ def test_connections_survive_failover_only_with_agent(tmp_path: Path) -> None:
         result = stage.run_failover(
             first.power_off, specs=TRANSFER_SPECS[:3], megabytes=0.7, after_s=0.5, idle_timeout_s=1.5
         )
-        assert not any(transfer.is_complete for transfer in result.transfers), (
-            "connections survived without the agent"
-        )
+        assert not any(transfer.is_complete for transfer in result.transfers), "connections survived without the agent"
         stage.remove_gateways()
 
         first, second = stage.add_gateways("dc1", "dc1")

@@ -213,9 +213,21 @@ class ScriptRunner:
         endpoint = self._connections[name].user
         (server, server_port), translated = endpoint.peer, SNAT_ADDRESS
         return ConntrackEntry(
-            endpoint.address, server, endpoint.port, server_port, server, translated, server_port, endpoint.port, endpoint.protocol, 0,
-            _SEEN_REPLY_ASSURED, int(timeout_s), int(mark), int(TcpState[state]),
-        )  # fmt: skip
+            endpoint.address,
+            server,
+            endpoint.port,
+            server_port,
+            server,
+            translated,
+            server_port,
+            endpoint.port,
+            endpoint.protocol,
+            0,
+            _SEEN_REPLY_ASSURED,
+            int(timeout_s),
+            int(mark),
+            int(TcpState[state]),
+        )
 
     def close(self) -> None:
         for each in (self._event_socket, self._client, self._request_socket):

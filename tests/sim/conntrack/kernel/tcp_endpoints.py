@@ -79,9 +79,18 @@ class Endpoint:
             return Packet(self.protocol, self.address, address, self.port, port, length=length)
         is_syn = bool(flags & SYN)
         return Packet(
-            TCP, self.address, address, self.port, port, flags, self.sequence, self.expected_sequence if flags & ACK else 0,
-            WINDOW, length, WINDOW_SCALE if is_syn else -1,
-        )  # fmt: skip
+            TCP,
+            self.address,
+            address,
+            self.port,
+            port,
+            flags,
+            self.sequence,
+            self.expected_sequence if flags & ACK else 0,
+            WINDOW,
+            length,
+            WINDOW_SCALE if is_syn else -1,
+        )
 
 
 class EndpointPair:

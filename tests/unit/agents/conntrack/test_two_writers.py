@@ -226,9 +226,22 @@ def test_seq_adjustments_are_ordered_by_position() -> None:
     unadjusted, earlier, later = (
         entry_to_record(item, NOW, 0)[1] for item in (entry(), adjusted_entry(), adjusted_entry(200, 18))
     )
-    assert [has_newer_seqadj(*pair) for pair in ((earlier, unadjusted), (later, earlier), (earlier, later), (unadjusted, earlier), (earlier, earlier))] == [
-        True, True, False, False, False,
-    ]  # fmt: skip
+    assert [
+        has_newer_seqadj(*pair)
+        for pair in (
+            (earlier, unadjusted),
+            (later, earlier),
+            (earlier, later),
+            (unadjusted, earlier),
+            (earlier, earlier),
+        )
+    ] == [
+        True,
+        True,
+        False,
+        False,
+        False,
+    ]
     wrapped = entry_to_record(adjusted_entry(0xFFFF_FFF0), NOW, 0)[1]
     assert has_newer_seqadj(earlier, wrapped), "sequence numbers wrap around"
 
