@@ -33,59 +33,59 @@ def skip_snapshot(watch: FlowWatch) -> FlowWatch:
     return watch
 
 
-def test_uncommitted_flow_reaches_only_other_early_watches(
+def test_uncommitted_flow_reaches_only_other_uncommitted_watches(
     single_node: InProcessCluster, client: Client, other: Client
 ) -> None:
     with (
-        open_writer(client, early=True) as writer,
-        client.flows.watch(snapshot=True, early=True) as own_watch,
-        other.flows.watch(snapshot=True, early=True) as early_watch,
+        open_writer(client, uncommitted=True) as writer,
+        client.flows.watch(snapshot=True, uncommitted=True) as own_watch,
+        other.flows.watch(snapshot=True, uncommitted=True) as uncommitted_watch,
         other.flows.watch(snapshot=True) as committed_watch,
         other.flows.mirror() as mirror,
     ):
-        for watch in (own_watch, early_watch, committed_watch):
+        for watch in (own_watch, uncommitted_watch, committed_watch):
             skip_snapshot(watch)
-        before = early_watch.index
+        before = uncommitted_watch.index
         single_node.node.be_slow()
         written = writer.submit(tcp_record(1))
-        change = next(early_watch)
-        assert (change.kind, change.is_early, source_ports([change])) == (EventKind.PUT, True, [40001])
-        assert (change.index, early_watch.index) == (before, before), (
+        change = next(uncommitted_watch)
+        assert (change.kind, change.is_uncommitted, source_ports([change])) == (EventKind.PUT, True, [40001])
+        assert (change.index, uncommitted_watch.index) == (before, before), (
             "the resume index must stay before the uncommitted write"
         )
         assert not written.done()
         single_node.node.be_normal()
         index = written.result(WAIT_TIMEOUT_S).index
-        for watch in (own_watch, early_watch, committed_watch):
+        for watch in (own_watch, uncommitted_watch, committed_watch):
             change = next(watch)
-            assert (change.index, change.is_early, source_ports([change])) == (index, False, [40001])
+            assert (change.index, change.is_uncommitted, source_ports([change])) == (index, False, [40001])
         wait_until(lambda: mirror.index >= index)
         assert mirror.get(tcp_record(1)) is not None
 
 
 def test_writer_sends_no_early_flows_by_default(single_node: InProcessCluster, client: Client, other: Client) -> None:
-    with open_writer(client) as writer, other.flows.watch(snapshot=True, early=True) as early_watch:
-        skip_snapshot(early_watch)
+    with open_writer(client) as writer, other.flows.watch(snapshot=True, uncommitted=True) as uncommitted_watch:
+        skip_snapshot(uncommitted_watch)
         single_node.node.be_slow()
         written = writer.submit(tcp_record(1))
         wait_until(lambda: writer.under_way == 1)
         single_node.node.be_normal()
         written.result(WAIT_TIMEOUT_S)
-        assert not next(early_watch).is_early
+        assert not next(uncommitted_watch).is_uncommitted
 
 
 def test_retried_batch_is_not_delivered_early_again(single_node: InProcessCluster, other: Client) -> None:
     """The batch may already be committed, and so may newer records of its flows."""
     with (
         Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S, try_timeout_s=0.1) as client,
-        open_writer(client, early=True) as writer,
-        other.flows.watch(snapshot=True, early=True) as early_watch,
+        open_writer(client, uncommitted=True) as writer,
+        other.flows.watch(snapshot=True, uncommitted=True) as uncommitted_watch,
     ):
-        skip_snapshot(early_watch)
+        skip_snapshot(uncommitted_watch)
         single_node.node.be_slow()
         written = writer.submit(tcp_record(1))
-        assert next(early_watch).is_early
+        assert next(uncommitted_watch).is_uncommitted
         wait_until(lambda: any(flight.tries > 2 for flight in writer._in_flight_batches))
         single_node.node.be_normal()
         written.result(WAIT_TIMEOUT_S)
-        assert not next(early_watch).is_early
+        assert not next(uncommitted_watch).is_uncommitted
