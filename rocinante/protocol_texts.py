@@ -1,4 +1,4 @@
-"""Message fragments that programs match on.
+"""Fixed fragments of error and alarm messages, which clients and tools match against.
 
 Released clients and agents, the web UI and the Ansible roles base decisions on these strings, so they are part of the
 protocol and must not change. The rest of each message is for humans and may be reworded. New code should use an error

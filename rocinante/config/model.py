@@ -22,6 +22,7 @@ NO_FILE: Final = Path()
 
 
 class LeaderRotationMode(StrEnum):
+    """How the Raft leader periodically gives up leadership, if at all."""
     OFF = "off"
     DELAY_HEARTBEATS = "delay_heartbeats"
     """The leader pauses its messages for longer than the maximum election timeout, so that the followers elect a new
@@ -46,6 +47,7 @@ class GrpcTransport(StrEnum):
 
 
 class AuditTarget(StrEnum):
+    """The destination of audit records."""
     OFF = "off"
     LOG = "log"
 
@@ -108,7 +110,7 @@ class StorageOptions:
 
 @dataclass(frozen=True, slots=True)
 class IngressLimits:
-    """Limits for the driver's proposal queue and for the size of the state.
+    """Limits for a node's queue of pending Raft proposals and for the size of the stored keys.
 
     When a limit is reached, clients get RESOURCE_EXHAUSTED (HTTP 429)."""
 
@@ -223,7 +225,7 @@ class TlsOptions:
 
 @dataclass(frozen=True, slots=True)
 class LinkOptions:
-    """This cluster's options for its links to `ClusterConfig.datacenters`."""
+    """Options for this cluster's replication links to remote datacenters."""
 
     hold_seconds: int = option("holdSeconds", 120, 0, 604_800, "s")
     """Time for which the expiry clock of a remote datacenter's flows is paused after contact is lost. None of its flows

@@ -96,7 +96,7 @@ class OutgoingCall:
         self._protocol.flush_soon()
 
     def try_write_direct(self, message: bytes) -> bool:
-        """Sends a message as a direct frame, if possible, and returns whether it did.
+        """Sends a message as a direct frame (bypassing the HTTP/2 library), if possible, and returns whether it did.
 
         On False, nothing was sent and the caller must use a regular write. This happens if earlier messages of the call
         may still be queued, the socket is full, or the HTTP/2 library has pending data."""
@@ -111,7 +111,7 @@ class OutgoingCall:
         return True
 
     def prepare_direct_write(self, message: bytes) -> Callable[[], bool] | None:
-        """Returns a thread-safe function that sends the message as a direct frame and returns whether it succeeded.
+        """Returns a thread-safe function that sends the message, bypassing the HTTP/2 library, and reports success.
 
         Returns None if the message cannot be sent that way on this connection."""
         shared_socket = self._protocol.shared_socket
@@ -220,7 +220,7 @@ class GrpcClientProtocol(GrpcProtocol[ClientConnection]):
             self.shared_socket.write(data, ends_mid_frame=ends_mid_frame)
 
     def enable_direct_frames(self) -> None:
-        """Sets up the shared socket after the server has allowed direct frames."""
+        """Creates the `SharedSocket` once the server allows direct frames, which bypass the HTTP/2 library."""
         if self.shared_socket is None and self.transport is not None:
             self.shared_socket = create_shared_socket(self.loop, self.transport)
 

@@ -105,7 +105,7 @@ class KeepaliveMonitor:
         return KeepaliveAction.SEND_PING
 
     def record_data_sent(self) -> None:
-        """Resets the ping strikes after data was sent.
+        """Resets the count of the peer's too-frequent pings after data was sent to it.
 
         gRPC clients ping when they receive data in order to estimate bandwidth, so those pings must not count."""
         self._strikes = 0

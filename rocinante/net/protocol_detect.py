@@ -37,7 +37,7 @@ _LEGACY_CLIENT_SETTINGS: Final = {
 
 
 class AcceptPolicy(Enum):
-    """How the server treats new gRPC connections from third-party clients."""
+    """Whether the server accepts, defers or closes new gRPC connections from third-party clients."""
 
     ACCEPT = "accept connections"
     DEFER = "defer connections until the policy changes"

@@ -69,14 +69,14 @@ class PreparedWrite(NamedTuple):
     """Callback for a failed write. It marks the log as failed and returns the error to raise."""
 
     def execute(self) -> None:
-        """Writes and syncs the frame, then advances the high-water mark. Raises OSError."""
+        """Writes and syncs the frame, then records its sequence number as durable. Raises OSError."""
         self.file.write(self.buffers, self.offset)
         self.file.sync()
         self.mark.advance(self.sequence)
 
 
 class SnapshotCatalog(Protocol):
-    """The subset of `FileSnapshotStore` that the WAL depends on."""
+    """The snapshot store operations that the WAL needs: listing, verifying and removing snapshots."""
 
     recorded_index: int
 

@@ -173,7 +173,7 @@ _SHADOW_IGNORE: Final = shutil.ignore_patterns(
 
 @contextmanager
 def shadow_directory(directory: Path, shadow_path: Path) -> Iterator[None]:
-    """Context manager that creates a temporary, writable shadow of a data directory at `shadow_path`.
+    """Context manager that creates a temporary, writable view (links and copies) of a data directory at `shadow_path`.
 
     No node can use `directory` until the block exits. Raises DirectoryUnavailableError if a node is using it, or
     OSError.
