@@ -11,7 +11,8 @@ from enum import StrEnum
 
 
 class RaftRotationMode(StrEnum):
-    """The method that a leader uses to rotate leadership to another node (see `rotation.py`)."""
+    """Specifies whether and how a leader periodically gives up leadership: by delaying heartbeats or by a leadership
+    transfer (see `rotation.py`)."""
 
     OFF = "off"
     DELAY_HEARTBEATS = "delay_heartbeats"

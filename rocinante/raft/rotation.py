@@ -76,7 +76,7 @@ class LeaderRotation:
 
     @property
     def in_progress(self) -> bool:
-        """Whether the leader is draining or holding, and therefore rejects requests."""
+        """Whether a rotation is in progress, in which case the leader rejects requests."""
         return self.draining or self.holding
 
     def tick(self, *, all_committed: bool) -> RotationAction:

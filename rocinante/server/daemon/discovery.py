@@ -162,7 +162,8 @@ def _exit_on_signals() -> Iterator[None]:
 
 
 class LineageResponse(NamedTuple):
-    """The cluster lineage reported by one peer."""
+    """One peer's response to a query for the cluster lineage, which identifies a cluster that was restored from a
+    backup."""
 
     name: str
     lineage: str

@@ -36,7 +36,8 @@ logger = logging.getLogger(__name__)
 
 
 class ActivityScope(Enum):
-    """The parties on which an activity's progress depends."""
+    """What a monitored activity needs in order to make progress: only this process, also its clients, or also a leader
+    and a quorum."""
 
     PROCESS = auto()
     """Depends only on this process and its host, so a restart may clear a stall."""

@@ -321,7 +321,7 @@ class Replica:
         self._version_upgrade.maybe_upgrade(core)
 
     def peer_link_states(self) -> dict[int, bytes]:
-        """Returns the link state that each peer last reported, the leader's first. The state is empty for a peer that
+        """Returns the datacenter link state that each peer last reported, the leader's first. The state is empty for a peer that
         has been unresponsive for `PEER_REPORT_TTL_MS`."""
         leader = self.driver.published.status.leader
         peers = sorted(self.transport.list_peer_ids(), key=lambda peer: peer != leader)

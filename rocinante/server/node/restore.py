@@ -67,8 +67,8 @@ def load_snapshot_state(chunks: Iterable[bytes], source_name: str, keys: Backend
 
 @contextmanager
 def temporary_key_source(directory: Path) -> Iterator[BackendFactory]:
-    """Yields a temporary key source on the file system that will hold `directory`. Its files are deleted when the
-    `with` block exits."""
+    """Yields a factory for temporary key stores on the file system that will hold `directory`. Their files are deleted
+    when the `with` block exits."""
     work_dir = next(path for path in directory.parents if path.exists()) / f".{directory.name}{RESTORE_KEYS_DIR}"
     if directory.is_dir():  # it may be a mount point
         work_dir = directory / RESTORE_KEYS_DIR
@@ -82,7 +82,8 @@ def temporary_key_source(directory: Path) -> Iterator[BackendFactory]:
 
 
 class _InlineKeySource(DiskKeySource):
-    """A key source that accepts only keys contained in the snapshot itself, not references to an existing store."""
+    """A key store factory that accepts only keys contained in the snapshot itself, not references to an existing
+    store."""
 
     def open_existing(self, reference: DiskReference, revision: int, compacted: int) -> KeyBackend:
         return IN_MEMORY.open_existing(reference, revision, compacted)
@@ -172,8 +173,8 @@ def _load_node_data(
 
 
 class _ReadOnlyKeySource(DiskKeySource):
-    """A read-only key source for a stopped node. Entries after the snapshot may be uncommitted, so their changes stay
-    in memory."""
+    """A factory for a stopped node's key stores that never writes to disk. Entries after the snapshot may be
+    uncommitted, so their changes stay in memory."""
 
     def create_empty(self) -> KeyBackend:
         return KeyBackend()

@@ -233,7 +233,7 @@ class AgentRegistry:
             self._reports.pop(instance, None)
 
     def views(self) -> tuple[AgentView, ...]:
-        """Returns the agents' reports with their age, ordered by `newest`."""
+        """Returns the latest report of each agent process, with the report's age."""
         now_s = self._clock()
         with self._lock:
             reports = list(self._reports.values())

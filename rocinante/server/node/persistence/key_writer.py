@@ -230,7 +230,7 @@ class DiskKeySource:
     `BackendFactory`."""
 
     def __init__(self, stores: KeyStoreManager, cache_bytes_max: int) -> None:
-        """Creates the key source. `cache_bytes_max` limits the size of the keys that `DiskBackend` holds in memory."""
+        """Creates the factory. `cache_bytes_max` limits the size of the keys that `DiskBackend` holds in memory."""
         self.stores = stores
         self._cache_bytes_max = cache_bytes_max
         self._is_starting = True

@@ -167,7 +167,7 @@ class FullSnapshotReader:
         self, snapshots: SnapshotStore, state: StateMachine, is_stopping: Callable[[], bool] = lambda: False
     ) -> None:
         """Creates the reader and pins the on-disk keys. `is_stopping` reports that the node is shutting down; without
-        it, a running `digested` call would delay the exit."""
+        it, a running `ensure_digest` call would delay the exit."""
         self._is_stopping = is_stopping
         self._snapshots, self._state = snapshots, state
         self._keys = state.disk_keys

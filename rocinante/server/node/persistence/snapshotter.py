@@ -161,8 +161,8 @@ class Snapshotter:
         return result
 
     def take_file(self) -> Future[SnapshotFile]:
-        """Takes a snapshot like `take`, but resolves the future as soon as the file is written. A snapshot that only
-        references its keys has no digest (see `FullSnapshotReader`)."""
+        """Takes a snapshot and resolves the future as soon as its file is written, without waiting for log compaction.
+        A snapshot that only references its on-disk keys has no digest (see `FullSnapshotReader`)."""
         return self._request_snapshot().written
 
     def take_final(self, timeout_s: float) -> None:

@@ -415,8 +415,8 @@ class Proposer:
         return len(self._forwards)
 
     def _wake_after_oldest_forward(self) -> None:
-        """Schedules a driver iteration for when the oldest forward completes. Its outcome arrives through the log,
-        usually in an iteration that has already processed the proposals."""
+        """Schedules a driver iteration for when the oldest batch forwarded to the leader completes. Its outcome arrives
+        through the log, usually in an iteration that has already processed the proposals."""
         if self._queue and self._forwards and (self._awaited_future is None or self._awaited_future.done()):
             oldest = next(iter(self._forwards.values())).batch
             unresolved = (proposal.future for proposal in reversed(oldest) if not proposal.future.done())
