@@ -186,13 +186,13 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkReads, StickReads):
 
     @property
     def is_deleting(self) -> bool:
-        """Whether a deferred deletion still has work for `run_deletion_step`. `freeze` completes that work first."""
+        """Whether a deferred key deletion still has work for `run_deletion_step`. `freeze` completes that work first."""
         store = self._state.store
         return store.keys is not store.base_backend
 
     @property
     def pending_deletions(self) -> int:
-        """The number of deferred large deletions that have not completed yet."""
+        """The number of deferred large key deletions that have not completed yet."""
         return len(self._state.store.deferred_deletions)
 
     def run_deletion_step(self) -> bool:

@@ -75,7 +75,7 @@ class TimeCorrection(NamedTuple):
 
 
 def wrap_in_fence(corrections: int, kind: CommandKind, body: bytes) -> tuple[CommandKind, bytes]:
-    """Wraps a time-dependent command in a CLOCK_FENCE with the current number of corrections. Returns the command
+    """Wraps a time-dependent command in a CLOCK_FENCE with the current number of cluster time corrections. Returns the command
     unchanged if it needs no fence."""
     if corrections and kind in _FENCED_KINDS:
         return CommandKind.CLOCK_FENCE, _FENCE_LAYOUT.pack(corrections, kind) + body

@@ -327,7 +327,7 @@ class FlowTables:
             store.mark_all()
 
     def has_marked_rows(self, origin: str) -> bool:
-        """Returns whether any row of an origin is still marked."""
+        """Returns whether any row of an origin is still marked as stale for mark-and-sweep."""
         return any(store.marks is not None and bool(store.marks.any()) for store in self.get_stores(origin))
 
     def clear_marks(self, origin: str) -> None:

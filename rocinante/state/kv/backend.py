@@ -42,7 +42,7 @@ from rocinante.state.kv.versions import (
 
 
 class EmptyBaseStore:
-    """Null base store for an overlay that holds all keys. Has the read interface of `CachedRecordStore`."""
+    """Empty stand-in for the on-disk store, used below an in-memory overlay that holds all keys. Has the read interface of `CachedRecordStore`."""
 
     may_block = False
 

@@ -150,7 +150,7 @@ class ChunkReader(Protocol):
     def get_chunk(
         self, span: KeySpan, revision: int, lock: StateLock, *, skip_values: bool = False, keys_max: int = 0
     ) -> tuple[list[VersionPair], KeySpan | None]:
-        """Returns the first keys of a range at `revision` and the remaining range, like `KeyBackend.read_chunk`."""
+        """Returns the first keys of a range at `revision` and the remaining range, like `KeyBackend.get_chunk`."""
 
 
 def read_all_versions(reader: ChunkReader, span: KeySpan, revision: int) -> tuple[list[bytes], list[Version]]:

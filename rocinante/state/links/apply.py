@@ -235,7 +235,7 @@ def _filter_batch(batch: ParsedBatch, select: Callable[[RawArray, RawArray], Raw
 
 
 def apply_link_sweep(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChanges]]:
-    """Applies a LINK_SWEEP command, which deletes the marked rows in a range after a full sync. Returns (number of
+    """Applies a LINK_SWEEP command, which deletes the stale (still marked) flow rows in a range after a full sync. Returns (number of
     deleted records, changes)."""
     rows = decode_final_row_range(body)
     imported, changes = tables.links.imports.get(rows.origin), list[FlowChanges]()
@@ -250,7 +250,7 @@ def apply_link_sweep(tables: FlowTables, body: bytes | memoryview) -> tuple[int,
 
 
 def finish_completed_sweeps(tables: FlowTables) -> None:
-    """Clears the `sweeping` flag of each link that has no marked rows left. Runs after every log entry, because any
+    """Clears the `sweeping` flag of each datacenter link that has no marked rows left. Runs after every log entry, because any
     command can remove the last mark."""
     links = tables.links
     for origin, imported in links.imports.items():

@@ -203,7 +203,7 @@ class LinkReads:
         return min(index, changed) if is_applied and changed else index
 
     def next_marked_rows(self, origin: str, cursor: bytes = b"") -> RemovalScanPage:
-        """Returns the next row range with marked rows for a LINK_SWEEP command, while `ImportState.sweeping` is set.
+        """Returns the next row range with stale (marked) flows for a LINK_SWEEP command, while `ImportState.sweeping` is set.
         The range is None if no marked rows remain. Raises InvalidArgument for an invalid cursor."""
         with self.lock:
             tables = self._state.tables

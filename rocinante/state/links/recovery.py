@@ -123,7 +123,7 @@ def apply_link_rewind(state: ReplicatedState, body: memoryview) -> int:
 
 
 def apply_link_recover(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChanges]]:
-    """Applies a LINK_RECOVER command, which is one step of a recovery. Returns (number of local records deleted or
+    """Applies a LINK_RECOVER command, which is one step of recovering local flows from a remote replica. Returns (number of local records deleted or
     written, changes)."""
     local_origin, offset = decode_origin(body, 1)
     temp_origin, offset = decode_origin(body, offset)

@@ -190,7 +190,7 @@ class ReplicatedKeys:
     def recover_lost_writes(
         self, frames: Sequence[KeyFrame], cluster_version: ClusterVersion, writer: int, shared_writes: int, now_ms: int
     ) -> list[KvChanges]:
-        """Reissues the writes from the lost part of the log, using another datacenter's listing, unless the key has a
+        """Reissues the writes from the lost part of the log, using another datacenter's full key listing, unless the key has a
         later local write. Returns the events.
 
         The other listed writes are imported as usual, because they may have replaced lost ones. Without them, this
@@ -469,7 +469,7 @@ class ReplicatedKeys:
         )
 
     def _delete_unlisted(self, prefix_state: PrefixState, frame: KeyFrame, store: KvStore) -> None:
-        """Deletes the keys that are missing from a listing even though its source had seen them.
+        """Deletes the keys that are missing from a full key listing even though the sending datacenter had seen them.
 
         The deletions are exported as changes of this datacenter, not of each key's writer. Otherwise, a writer that
         uses this datacenter as a hub would never receive them."""

@@ -268,7 +268,7 @@ class BulkDeletion:
         self._stamped_keys = set(settled)
 
     def stamp_key(self, key: bytes) -> None:
-        """Generates the deletion stamp of one key ahead of its step."""
+        """Generates the deletion stamp of one key before the incremental deletion reaches that key."""
         if key not in self._stamped_keys:
             self._stamped_keys.add(key)
             for prefix, part in self._parts.items():
@@ -276,7 +276,7 @@ class BulkDeletion:
                     self._add_tombstones(part, [key])
 
     def stamp_deleted_keys(self, keys: Collection[bytes]) -> None:
-        """Generates the stamps of the keys that a step has deleted."""
+        """Generates the stamps of the keys that one step of the incremental deletion has removed."""
         for prefix, part in self._parts.items():
             self._add_tombstones(
                 part, [key for key in keys if key.startswith(prefix) and key not in self._stamped_keys]

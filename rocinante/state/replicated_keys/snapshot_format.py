@@ -67,7 +67,7 @@ def _encode_side(side: ConflictSide) -> bytes:
 
 
 class ReplicatedKeysLoader:
-    """Loads the replicated-key sections of a snapshot, in order (`sections.takers`). An invalid section raises
+    """Loads the replicated-key sections of a snapshot, in order. An invalid section raises
     struct.error, ValueError or InvalidArgument."""
 
     def __init__(self, keys: ReplicatedKeys) -> None:

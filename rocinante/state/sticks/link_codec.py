@@ -114,7 +114,7 @@ def is_late(change: StickTableChange, now_ms: int) -> bool:
 
 
 class LastWrites(NamedTuple):
-    """The distinct keys written by the late changes of one table, with the last write of each."""
+    """The distinct keys written by the changes to one stick table that are sent to another datacenter after a delay, with the last write of each."""
 
     keys: RawArray
     """The keys, padded as in the table's rows."""
@@ -140,7 +140,7 @@ def find_last_writes(changes: Sequence[StickTableChange]) -> LastWrites:
 
 
 class RefreshedEntries(NamedTuple):
-    """The current entries for the keys of late changes."""
+    """The current stick table entries that replace delayed changes, whose times to live are out of date."""
 
     unchanged: list[StickTableChange]
     """Entries that are unchanged since a late change wrote them. They carry the name of that change's writer."""
@@ -151,7 +151,7 @@ class RefreshedEntries(NamedTuple):
 def refresh_entries(
     tables: StickTables, changes: Sequence[StickTableChange], last_writes: LastWrites, now_ms: int
 ) -> RefreshedEntries:
-    """Returns the current entries for the keys of late changes.
+    """Returns the current stick table entries to send in place of delayed changes, whose times to live are out of date.
 
     Omits entries that have since expired, because the receiver may no longer know that they were cleared or
     rewritten."""

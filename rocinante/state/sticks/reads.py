@@ -174,7 +174,7 @@ class StickReads:
         return StickEntryPage(changes, cursor)
 
     def find_expired_sticks(self, now_ms: int, rows_max: int) -> Sequence[StickExpiryRange]:
-        """Returns the pending work for `STICK_EXPIRE` commands, in ranges of `rows_max` rows."""
+        """Returns the expired stick table rows to remove with `STICK_EXPIRE` commands, in ranges of `rows_max` rows."""
         expired: list[StickExpiryRange] = []
         for store in list(self._state.sticks.stores.values()):
             first = 0

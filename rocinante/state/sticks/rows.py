@@ -239,7 +239,7 @@ class StickRows(RowStore):
 
 
 def tombstone_retention_ms(table: StickTable) -> int:
-    """Returns how long a clear is remembered, which is as long as an older entry may still arrive from elsewhere."""
+    """Returns how long a stick table clear is remembered, which is as long as an older entry may still arrive from elsewhere."""
     return table.expire_ms + bounds.TOMBSTONE_GRACE_MS if table.expire_ms else bounds.TOMBSTONE_RETENTION_MS
 
 
