@@ -220,7 +220,7 @@ class NodeWatch(Protocol):
         when old key revisions were compacted. It must be short and must not block."""
 
     def pause(self) -> None:
-        """Suspends the `wake` callback, so that the watch costs nothing. Do not call `get` until after `resume`."""
+        """Suspends the callback registered with `on_events`, so that the watch costs nothing. Do not call `get` until after `resume`."""
 
     def resume(self, index: int) -> None:
         """Resumes a paused watch, skipping the entries up to `index`."""

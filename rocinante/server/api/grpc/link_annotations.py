@@ -24,7 +24,7 @@ _REPORTED_STATES: Final = (LinkState.PAUSED, LinkState.DOWN, LinkState.REFUSED)
 
 
 class ResponseAnnotator:
-    """Adds the source's version, epoch, clock and link status to the responses of one `Pull` stream."""
+    """Adds the source datacenter's version, epoch, clock and link status to the responses of one `Pull` stream."""
 
     def __init__(self, shared: SharedResources, request: pb.PullRequest) -> None:
         self._shared, self._node, self._state = shared, shared.node, shared.node.state
@@ -61,7 +61,7 @@ class ResponseAnnotator:
         response.clock_ms = max(0, self._node.now_ms() + (imported.skew_ms if imported else 0))
 
     async def _add_epoch(self, response: pb.PullResponse) -> None:
-        """Adds the current epoch to a response. Waits for a new leader to start its epoch, which it does immediately if
+        """Adds the current log epoch to a response. Waits for a new leader to start its epoch, which it does immediately if
         the cluster has links."""
         state = self._state
         while state.cluster_version.causal_links and not state.links.history.current and self._node.links.views():
@@ -84,7 +84,7 @@ class ResponseAnnotator:
 
 
 class CheckpointProducer:
-    """Produces the verification checkpoints and digests of one `Pull` stream (`server/links/verification.py`)."""
+    """Produces the checkpoints and digests with which another datacenter verifies its replica, for one `Pull` stream (`server/links/verification.py`)."""
 
     def __init__(self, shared: SharedResources, origin: str) -> None:
         self._state, self._origin = shared.node.state, origin

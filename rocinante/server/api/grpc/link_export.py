@@ -94,7 +94,7 @@ def _recoverable_replica(shared: SharedResources, request: pb.PullRequest) -> Re
 
 
 class LinkExporter:
-    """The sending side of one `Pull` stream. `run` continues until the subscriber disconnects."""
+    """The sending side of one `Pull` stream, which replicates changes to another datacenter. `run` continues until the subscriber disconnects."""
 
     def __init__(
         self,
@@ -239,7 +239,7 @@ class LinkExporter:
         return self._is_valid_position(position) and self._state.has_changes_since(self._origin, position.index)
 
     def _can_resume_sync(self, step: pb.LinkStep) -> bool:
-        """Returns whether an interrupted sync can be resumed at `step`."""
+        """Returns whether an interrupted table sync to another datacenter can be resumed at `step`."""
         if (
             not step.index
             or step.incarnation != self._incarnation
@@ -252,7 +252,7 @@ class LinkExporter:
     # --- full and incremental sync
 
     async def _sync_table(self, step: pb.LinkStep) -> int:
-        """Sends the remainder of a full or incremental sync. Returns the index at which the subscriber's replica is
+        """Sends the remainder of a full or incremental table sync to another datacenter. Returns the index at which the subscriber's replica is
         complete."""
         self._subscriber.record_sent(0)
         self._mode = Response.CHANGED if step.base else Response.TABLE

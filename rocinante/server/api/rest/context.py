@@ -178,7 +178,7 @@ class RestServerState:
     def open_stream(
         self, wake_up: Callable[[], None], semaphore: threading.BoundedSemaphore | None = None
     ) -> Callable[[], None]:
-        """Registers a stream that the listener has admitted (see `workers.py`), and returns an idempotent function that
+        """Registers a streaming response that the listener has admitted (see `workers.py`), and returns an idempotent function that
         unregisters it. `wake_up` is called when the server stops."""
         key = object()
         self.metrics.streams.inc()
