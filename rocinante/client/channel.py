@@ -257,8 +257,8 @@ class ClientChannel:
                 self._lock.release()
 
     def _send_deferred(self, call: ClientCall) -> None:
-        """Sends the call's request if it is still buffered. The first of several tasks sends the requests of all in one
-        write."""
+        """Sends the call's request if it is still buffered. If several asyncio tasks have buffered requests, the first
+        one sends them all in one write."""
         if self._http2.needs_flush or self._unsent:
             with self._lock:
                 self._send_all(call)
@@ -380,6 +380,7 @@ class ClientChannel:
             self._hand_off_reading()
 
     def _wait_for_reader(self, call: ClientCall, remaining_s: float, *, in_background: bool) -> None:
+        """Blocks until the thread that reads the socket wakes this call, or `remaining_s` has passed."""
         call.condition = call.condition or sync.TaskAwareCondition(self._lock)
         if in_background:
             self._read_in_background(call)

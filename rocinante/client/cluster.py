@@ -315,8 +315,8 @@ def control_link(
     timeout_s: float | None,
     on_step: _ProgressCallback | None,
 ) -> LinkDone:
-    """Performs an action on a link, repeating the request until no flows remain or the optional timeout expires.
-    `on_step` receives the running totals.
+    """Performs an action on the replication link to a datacenter, repeating the request until no flows remain or the
+    optional timeout expires. `on_step` receives the running totals.
 
     Raises InvalidArgument, or OutcomeUnknown with the numbers of processed and remaining flows."""
     try:

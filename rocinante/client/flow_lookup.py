@@ -123,6 +123,7 @@ class FlowsFound:
         return lambda number: self._decode_or_raise(lambda: decode_entry(number))
 
     def _pairs_by_position(self) -> list[tuple[bytes, bytes] | None]:
+        """The packed (key, value) pair of each requested flow in request order, with None for missing flows."""
         fixed, variable = _iter_batch_pairs(self.packed.batch), _iter_batch_pairs(self.packed.variable)
         try:
             return [
@@ -133,10 +134,12 @@ class FlowsFound:
 
     @property
     def _tags(self) -> NDArray[np.uint8]:
+        """The response's lookup result for each requested flow, as one byte that is 0 if the flow does not exist."""
         return np.frombuffer(self.packed.found, np.uint8)
 
     @staticmethod
     def _decode_or_raise(decode: Callable[[], T]) -> T:
+        """Calls `decode` and returns its result. Raises Internal if the flows in the response cannot be decoded."""
         try:
             return decode()
         except (FlowError, IndexError) as error:

@@ -91,14 +91,17 @@ class FlowOutcomes:
 
     @cached_property
     def _send_positions(self) -> NDArray[np.intp]:
+        """The position at which each record was sent, indexed by its position in the caller's input."""
         return np.arange(len(self)) if self._order is None else np.argsort(self._order)
 
     @cached_property
     def _batch_offsets(self) -> list[int]:
+        """The number of records sent before each batch, followed by the total."""
         return np.cumsum([0, *(len(response.applied) for response in self._responses)]).tolist()  # type: ignore[no-any-return]
 
     @cached_property
     def _decoders(self) -> list[Callable[[int], FlowEntry | None]]:
+        """One function per response that decodes the flow record at a given position."""
         return [_create_decoder(response) for response in self._responses]
 
     def __iter__(self) -> Iterator[FlowOutcome]:

@@ -122,6 +122,7 @@ class RateLimitClient:
 
     @property
     def front_end(self) -> str:
+        """The name under which this process reports its rejected requests to operators."""
         return self._rejections.front_end
 
     @front_end.setter
@@ -236,6 +237,7 @@ class RateLimitClient:
 
     @property
     def exchange(self) -> CountExchange:
+        """The `CountExchange` that shares this process's rate limit counts with other processes."""
         return self._exchange
 
     def now_ms(self) -> int:

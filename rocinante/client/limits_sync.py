@@ -73,8 +73,8 @@ _PROBE_REQUEST: Final = stick_pb2.ListSticksRequest(table="rocinante/none", limi
 
 
 class PublishUrgency(IntEnum):
-    """How soon counts must be published: not at all, after `NON_URGENT_PUBLISH_INTERVAL_S`, or immediately for urgent
-    counts."""
+    """How soon this process must write its rate limit counts to the cluster: not at all, after
+    `NON_URGENT_PUBLISH_INTERVAL_S`, or immediately."""
 
     NOTHING = 0
     SOON = 1
@@ -92,7 +92,7 @@ class CountFollower(StreamingMirror):
         lock: threading.Lock,
         publish: Callable[[], None],
     ) -> None:
-        """Creates the follower. `publish` is called when the cluster is missing one of this process's counts."""
+        """Creates the watcher. `publish` is called when the cluster is missing one of this process's counts."""
         self._counts, self._clock, self._lock, self._publish = counts, clock, lock, publish
         self.watch: StickWatch | None = None
         self.seen = 0
@@ -114,7 +114,7 @@ class CountFollower(StreamingMirror):
             self._stream.close()
 
     def pop_renewals(self) -> list[EncodedCounts]:
-        """Removes and returns the entries that are due for renewal, grouped into batches."""
+        """Removes and returns the counter entries whose TTL must be extended, grouped into batches."""
         entries, self._renewals = self._renewals, []
         batches = [entries[offset : offset + _BATCH_ENTRIES] for offset in range(0, len(entries), _BATCH_ENTRIES)]
         return [
@@ -140,8 +140,8 @@ class CountFollower(StreamingMirror):
         return response.index
 
     def _consume_stream(self) -> None:
-        """Applies changes until the watch ends or a day has passed. The snapshot of the next watch shows which entries
-        need renewal."""
+        """Applies counter changes until the watch ends or a day has passed. The snapshot of the next watch shows which
+        entries need their TTL extended."""
         started_s, timeout_s = time.monotonic(), self._connection.caller.timeout_s
         with suppress(RocinanteError):
             self._fetch_cluster_position()  # the response identifies the leader
@@ -202,8 +202,8 @@ class CountFollower(StreamingMirror):
                 self._publish()
 
     def _apply_clear(self, change: StickChange, others: RemoteCounts) -> None:
-        """Removes the counts of cleared entries. Some clears are not new: a snapshot includes old ones, and the cluster
-        repeats a clear when it ignores a write that predates it."""
+        """Removes the rate limit counts of stick table entries that were cleared. A clear may be a repeat: a snapshot
+        includes old ones, and the cluster repeats a clear when it ignores a write that predates it."""
         is_live = others is self._counts.remote_counts
         with self._lock:
             is_new_clear = change.stamp > self.seen and (is_live or (self._is_loaded and not change.keys))
@@ -225,7 +225,7 @@ class CountFollower(StreamingMirror):
             others.windows.clear()
 
     def _queue_renewals(self, keys: list[bytes], data: list[bytes], change: StickChange) -> None:
-        """Queues the entries that would expire before their window ends for renewal.
+        """Queues a TTL renewal for the counter entries that would expire before their rate limit window ends.
 
         A window of a year exceeds the maximum lifetime of an entry. Running processes therefore rewrite such entries
         before they expire, including those of exited processes. If the owner is still running, it corrects the
@@ -388,8 +388,8 @@ class CountExchange:
         return all(self._put_batch(batch, seen, uncommitted=uncommitted) for batch in batches)
 
     def _put_batch(self, entries: EncodedCounts, seen: int, *, uncommitted: bool = False) -> bool:
-        """Writes one batch of counts and returns whether it succeeded. The cluster ignores entries that were cleared
-        after the stamp `seen`."""
+        """Writes one batch of rate limit counts and returns whether it succeeded. The cluster ignores entries that were
+        cleared after the timestamp `seen`."""
         started_s = time.monotonic()
         batch = encode_pairs(entries.keys, entries.data, entries.ttl_ms)
         request = stick_pb2.PutSticksRequest(
@@ -408,7 +408,7 @@ class CountExchange:
         return True
 
     def _run_housekeeping(self, now_s: float) -> None:
-        """Reports rejections and runs maintenance if they are due.
+        """Reports rejected requests and prunes and renews rate limit counts when these tasks are due.
 
         Both block on the cluster, so they yield to urgent counts: rejections start when a limit is reached, which is
         exactly when other processes most need the latest counts."""

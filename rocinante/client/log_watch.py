@@ -127,7 +127,7 @@ class LogWatch(ResumableWatch[C]):
 
     @abstractmethod
     def _create_marker(self, kind: EventKind, index: int) -> C:
-        """Returns a RESET or SYNCED marker event."""
+        """Returns a marker event that reports the start (RESET) or the end (SYNCED) of a snapshot of the table."""
 
     @abstractmethod
     def _extract_changes(self, response: Any) -> Iterator[C]:

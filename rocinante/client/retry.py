@@ -151,8 +151,8 @@ def classify_node_error(code: Code, text: str) -> AttemptFailed:
 
 
 def resolve_retry_action(failed: AttemptFailed, router: EndpointSelector, tried: Collection[str]) -> RetryAction:
-    """Returns the retry action for a failed attempt. `tried` holds all nodes tried so far, including the one that
-    failed."""
+    """Returns the `RetryAction` that decides whether and where a failed attempt is retried. `tried` holds all nodes
+    tried so far, including the one that failed."""
     if failed.action is not RetryAction.TRY_EACH_NODE_ONCE:
         return failed.action
     return RetryAction.STOP if router.pick(tried) is None else RetryAction.TRY_OTHER_NODE
@@ -320,8 +320,8 @@ class RetryingCall:
             self._back_off()
 
     def _discard_request_id(self, failed: AttemptFailed) -> None:
-        """Discards the request ID of a write that the cluster rejected, provided that no attempt is in doubt. Raises
-        OutcomeUnknown if the session expired while an attempt was in doubt."""
+        """Discards the request ID of a write that the cluster rejected, provided that no attempt has an unknown
+        outcome. Raises OutcomeUnknown if the session expired while the outcome of an attempt was unknown."""
         if self.sessions is None or self.ticket is None:
             if failed.action is RetryAction.REOPEN_SESSION:
                 raise failed.error

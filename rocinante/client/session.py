@@ -56,6 +56,7 @@ class _OpenSession:
 
     @property
     def ack(self) -> int:
+        """The sequence number below which the cluster may discard the outcomes of this session's writes."""
         return next(iter(self.in_flight_seqs), self.next_seq)
 
     @property
@@ -65,7 +66,8 @@ class _OpenSession:
 
 
 class WriteTicket:
-    """A write in flight. It keeps the same (session, seq) across all attempts."""
+    """A write that has not completed yet. It keeps the same request ID (session and sequence number) across all
+    attempts."""
 
     def __init__(self, sessions: SessionTracker, session: _OpenSession, seq: int) -> None:
         self._sessions = sessions

@@ -15,7 +15,8 @@ T = TypeVar("T")
 
 
 class BridgeTask(Protocol):
-    """The asyncio task in which client code is running, if it is not running in a plain thread."""
+    """The interface through which synchronous client code waits without blocking the event loop when it runs in an
+    asyncio task."""
 
     def wait_for(self, future: Any, timeout_s: float | None) -> bool:
         """Suspends the task until `future` is done, and returns False on timeout. `future` must have

@@ -302,6 +302,7 @@ class GrpcClientTransport:
         return channel
 
     def _has_other_connection(self, endpoint: str) -> bool:
+        """Returns whether a connection to any node other than `endpoint` is open."""
         with self._lock:
             return any(channel.endpoint != endpoint and not channel.is_closed for channel in self._channels.values())
 

@@ -67,7 +67,7 @@ class WindowClock:
         self._update_offset()
 
     def observe_remote_stamp(self, stamp: int) -> None:
-        """Adopts another datacenter's time, taken from the stamp of one of its writes, if it is ahead."""
+        """Adopts another datacenter's time, taken from the timestamp of one of its writes, if it is ahead."""
         if stamp % _CLEAR_STAMP_ALIGNMENT_US < _CLEAR_STAMP_ALIGNMENT_US // 8:
             return
         now_ms = self.monotonic_ms()

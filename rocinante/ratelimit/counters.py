@@ -42,7 +42,7 @@ DirtyCounts = dict[int, dict[bytes, int]]
 
 
 class PublishedCount(NamedTuple):
-    """One of this process's own counts, as stored in the cluster."""
+    """A rate limit count that this process published, as read back from the cluster."""
 
     window: int
     digest: bytes
@@ -50,7 +50,7 @@ class PublishedCount(NamedTuple):
 
 
 class EncodedCounts(NamedTuple):
-    """A batch of counter entries to publish: their keys, data and TTLs."""
+    """A batch of rate limit counts encoded as stick table entries: their keys, data and TTLs."""
 
     keys: list[bytes]
     data: list[bytes]
@@ -74,7 +74,7 @@ class _RemoteShard:
 
 class RemoteCounts:
     """The latest rate limit counts of all other processes. One thread modifies them, and any thread may read the
-    sums."""
+    per-key totals."""
 
     def __init__(self, identity: bytes, keys_max: int | None = None) -> None:
         self._identity = identity
@@ -166,7 +166,8 @@ class RemoteCounts:
             self._set_count(shards[digest[0] & _SHARD_MASK], digest, identity, count)
 
     def clear(self, keys: Iterable[bytes]) -> None:
-        """Resets the counts of other processes for the given cleared entry keys."""
+        """Resets the rate limit counts of other processes for the stick table entries with these keys, which were
+        cleared in the cluster."""
         for window, digest, identity in map(split_entry_key, keys):
             if (shards := self.windows.get(window)) is not None and identity != self._identity:
                 self._set_count(shards[digest[0] & _SHARD_MASK], digest, identity, 0)
@@ -213,8 +214,8 @@ class _LocalWindow:
     rejects new entries."""
 
     def mark_dirty(self, digest: bytes, own_count: int | None) -> int:
-        """Marks a key's count as dirty and returns its last published value. `own_count` is the count before the
-        change."""
+        """Marks a key's count as changed since it was last published, and returns the published value. `own_count` is
+        the count before the change."""
         return (self.dirty_new if own_count is None or digest in self.dirty_new else self.dirty).setdefault(
             digest, own_count or 0
         )
@@ -227,7 +228,7 @@ class _LocalWindow:
 def _split_dirty_counts(
     dirty: dict[bytes, int], selected: Iterable[bytes] | None
 ) -> tuple[dict[bytes, int], dict[bytes, int]]:
-    """Splits dirty counts into those in `selected` (all of them if it is None) and the rest."""
+    """Splits unpublished (dirty) counts into those in `selected` (all of them if it is None) and the rest."""
     if selected is None:
         return dirty, {}
     return {digest: dirty.pop(digest) for digest in selected if digest in dirty}, dirty

@@ -103,20 +103,20 @@ because a value may contain text that looks like more entries."""
 
 
 def compute_descriptor_digest(domain: bytes, entries: Sequence[DescriptorEntry]) -> bytes:
-    """Returns the digest under which the agent counts a request with these descriptor entries. An application can share
-    that counter with `client.limits.take("shop/user", "ann", …)`."""
+    """Returns the hash that identifies the counter of an Envoy rate limit request with these descriptor entries. An
+    application can share that counter with `client.limits.take("shop/user", "ann", …)`."""
     name = b"/".join([domain, *(key for key, _ in entries)])
     values = [value for _, value in entries]
     return compute_key_digest(name, values[0] if len(values) == 1 else b"".join(b"%d:%b" % (len(v), v) for v in values))
 
 
 def format_descriptor(entries: Sequence[DescriptorEntry]) -> bytes:
-    """Formats descriptor entries for display, for example `route=/cart, user=ann`."""
+    """Formats the entries of an Envoy rate limit descriptor for display, for example `route=/cart, user=ann`."""
     return b", ".join([b"%b=%b" % entry for entry in entries])
 
 
 def find_digests_for_text(name: str, key: str) -> set[bytes]:
-    """Returns the digests that a displayed limit name and key may refer to.
+    """Returns the counter hashes that a limit name and key, as displayed to operators, may refer to.
 
     There can be several, because the name does not show where its domain ends. None of them matches if the text was
     truncated or contained invalid UTF-8."""
@@ -135,7 +135,8 @@ def _is_too_long(name: str, key: str) -> bool:
 
 
 def parse_descriptors(name: str, key: str) -> Iterator[tuple[bytes, list[DescriptorEntry]]]:
-    """Yields the domain and descriptor entries of each request that the agent could display with this name and key."""
+    """Parses a displayed limit name and key, and yields the domain and descriptor entries of each Envoy rate limit
+    request that they may represent."""
     if _is_too_long(name, key):
         return
     limit_name, text = name.encode(errors="replace"), key.encode(errors="replace")

@@ -82,7 +82,7 @@ def make_placeholder(digest: bytes) -> str:
 
 
 def extract_placeholder_digests(key: str) -> set[bytes]:
-    """Returns the digests of the placeholders in a displayed key."""
+    """Returns the counter hashes contained in the placeholders that replace secrets in a displayed key."""
     return {bytes.fromhex(hex_digest) for hex_digest in _PLACEHOLDER.findall(key)}
 
 

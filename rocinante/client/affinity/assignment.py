@@ -53,6 +53,7 @@ class AffinityStats:
 
 
 class AssignmentPhase(Enum):
+    """The lifecycle state of a flow's backend assignment: pending, confirmed, missing from the cluster, or released."""
     PENDING = auto()
     """A write is queued or in flight."""
     CONFIRMED = auto()
@@ -66,8 +67,8 @@ class AssignmentPhase(Enum):
 
 @dataclass(slots=True, eq=False)
 class ReleaseRequest:
-    """A request to delete a flow record. Later assignments of the flow keep a reference to it, because it must be sent
-    before their claims."""
+    """A request to delete a flow record. Later backend assignments of the flow keep a reference to it, because the
+    deletion must be sent before their writes."""
 
     backends: frozenset[Backend]
     """Backends that the released record may have. Empty if unknown."""

@@ -201,7 +201,7 @@ class AssignmentTable:
                 self.is_degraded = self.is_closed
 
     def on_released(self, batch: Sequence[FlowAssignment], index: int) -> None:
-        """Records that the releases of these flows completed at the given log index."""
+        """Records that the deletions of these released flows were committed at the given log index."""
         now_s = time.monotonic()
         with self._lock:
             for sent in batch:
@@ -216,7 +216,7 @@ class AssignmentTable:
                         self._reconcile_with_mirror(assignment)
 
     def on_written(self, results: Iterable[tuple[FlowAssignment, FlowOutcome]], sent_s: float) -> None:
-        """Applies the outcomes of claims and reassignments to their assignments."""
+        """Updates flow assignments with the cluster's responses to the writes that set or replaced their backends."""
         now_s = time.monotonic()
         with self._lock:
             for assignment, outcome in results:
@@ -239,8 +239,8 @@ class AssignmentTable:
     # --- called by the renewal thread
 
     def collect_urgent_renewals(self) -> list[FlowAssignment]:
-        """Queues new claims for flows whose records disappeared, and returns the assignments that must be renewed
-        before the next sweep."""
+        """Queues new writes for flows whose records disappeared from the cluster, and returns the assignments whose TTL
+        must be renewed before the next periodic sweep."""
         now_s, due = time.monotonic(), []
         with self._lock:
             urgent, self._urgent_assignments = self._urgent_assignments, {}
@@ -290,6 +290,8 @@ class AssignmentTable:
     # --- called by the mirror thread
 
     def on_changed(self, keys: Iterable[bytes], *, is_deleted: bool) -> None:
+        """Marks the assignments of flows that the mirror reports as written, expired or deleted, so that they are
+        reconciled with the mirror."""
         for chunk in iter_batches(keys):
             with self._lock:
                 for assignment in filter(None, map(self.assignments.get, chunk)):
@@ -452,7 +454,8 @@ class AssignmentTable:
             self._drop_assignment(assignment)
 
     def _reclaim_flow(self, assignment: FlowAssignment, now_s: float) -> None:
-        """Queues a new claim for a flow whose record disappeared, once the mirror has had time to report a deletion."""
+        """Queues a write that restores the backend of a flow whose record disappeared, once the mirror has had time to
+        report a deletion."""
         if assignment.backend is None:
             return
         if assignment.is_changed and assignment.is_deleted:

@@ -32,7 +32,7 @@ _REQUEST_TIMEOUT_S: Final = bounds.AFFINITY_REQUEST_TIMEOUT_S
 
 
 class FlowStore(Protocol):
-    """The subset of the `Flows` client API that the affinity workers use."""
+    """The subset of the flow table API (`client.flows`) that the affinity's background threads use."""
 
     def get_many(self, flows: bytes, *, timeout_s: float) -> FlowsFound: ...
 

@@ -152,7 +152,8 @@ class MirrorReadMixin(FlowReadMixin):
     """Read methods common to process-local and shared mirror tables."""
 
     def find_newest(self, key: bytes) -> MirroredFlow | None:
-        """Returns the newest record for a flow key from the row tables, bypassing the lookup dicts."""
+        """Returns the newest record for a flow key across all datacenters. It reads the table's row storage directly,
+        bypassing the per-datacenter lookup dicts."""
         (entry,) = self.get_flows([key], 0)
         return None if entry is None else MirroredFlow(entry.key, entry.value, entry.origin)
 
@@ -184,8 +185,8 @@ class MirrorReadMixin(FlowReadMixin):
 
 
 def _find_ipv4_slots(tables: FlowTables, keys: RawArray) -> tuple[NDArray[np.intp], RawArray] | None:
-    """Returns the positions of the IPv4 keys that exist, and their slots. Returns None unless the table holds only
-    inline IPv4 values of one origin."""
+    """Returns the positions of the IPv4 flow keys that exist, and the fixed-width slots that hold their values. Returns
+    None unless the table holds only IPv4 flows of one datacenter whose values fit in their slots."""
     if len(tables.tables) != 1:
         return None
     (stores,) = [table.stores for table in tables.tables.values()]
@@ -308,6 +309,7 @@ class MirrorTable(MirrorReadMixin):
         self._tables.retired_stores.clear()
 
     def _refresh_origin_dicts(self) -> None:
+        """Rebuilds the cached list of per-datacenter lookup dicts that readers use."""
         self.origin_dicts = tuple(sorted(self._dicts_by_origin.items()))
         self.sole_origin = (
             (self.origin_dicts[0][0], self.origin_dicts[0][1].get) if len(self.origin_dicts) == 1 else None

@@ -63,7 +63,8 @@ _BLOCK: Final = "block"
 
 @dataclass(frozen=True, slots=True)
 class WriterOptions:
-    """Options of a flow writer, documented in `Flows.writer`. Raises InvalidArgument if a value is out of range."""
+    """Options of a flow writer, documented in `client.flows.writer`. Raises InvalidArgument if a value is out of
+    range."""
 
     batch_records: int
     batch_bytes: int

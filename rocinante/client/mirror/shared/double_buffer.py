@@ -364,6 +364,8 @@ class SharedTableReader(MirrorReadMixin):
         return self._get_current_view().manifest.index
 
     def _call_locked(self, func: Callable[Concatenate[FlowTables, P], T], *args: P.args, **options: P.kwargs) -> T:
+        """Calls `func` on the published version of the table without locking, and retries if that version was
+        overwritten during the call."""
         for attempts in count(1):
             view, started_s = self._get_current_view(), time.monotonic()
             try:

@@ -127,7 +127,8 @@ class SharedRowStore(FlowRowStore):
 
     @property
     def all_counts(self) -> tuple[int, ...]:
-        """The counters of the overflow values, followed by the row store's `counts`."""
+        """The size counters that the manifest stores: those of the overflow heap, followed by the row store's
+        `counts`."""
         return *self.overflow_values.counts, *self.counts
 
     @all_counts.setter
@@ -217,6 +218,7 @@ class OverflowHeap(MutableMapping[int, bytes]):
 
     @property
     def counts(self) -> tuple[int, ...]:
+        """The heap's size counters: number of values, row limit, end offset and deleted bytes."""
         return self._count, self._row_limit, self._heap_end, self._deleted_bytes
 
     @counts.setter
