@@ -136,7 +136,7 @@ def encode_single_batch(records: Sequence[FlowRecord]) -> bytes:
 
 
 def _frame_record(record: FlowRecord) -> bytes:
-    """Encodes a valid record for a variable-kind batch."""
+    """Encodes a valid flow record with a length prefix, for a batch of variable-length records."""
     kind, encoded = _encode_valid_record(record)
     if kind is BatchKind.VARIABLE:
         return encoded
@@ -169,7 +169,8 @@ def _encode_valid_record(record: FlowRecord) -> tuple[BatchKind, bytes]:
 
 
 def frame_pair(key: bytes, value: bytes) -> bytes:
-    """Encodes a key and a wide value, with or without a tail, as a record of a variable-kind batch."""
+    """Encodes a flow key and value as a length-prefixed record of a variable-length batch. The value must have the wide
+    (IPv6) layout, optionally followed by a backend name and application data."""
     return FRAME_HEADER.pack(len(key), len(value)) + key + value
 
 

@@ -76,8 +76,8 @@ def parse_fields(names: Iterable[str]) -> FieldMask:
 
 
 def merge_slots(fields: FieldMask, stored: RawArray, update: RawArray) -> RawArray:
-    """Returns the fixed-width `stored` values with the selected fields taken from `update`. Corresponding values must
-    have the same direction."""
+    """Returns an array of the fixed-width `stored` flow values with the selected fields taken from `update`. Each
+    stored value must have the same flow direction as its update."""
     width = stored.dtype.itemsize
     mask = np.frombuffer(_build_byte_mask(fields, width), np.uint8)
     old, new = (np.ascontiguousarray(slots).view(np.uint8).reshape(-1, width) for slots in (stored, update))
@@ -86,7 +86,8 @@ def merge_slots(fields: FieldMask, stored: RawArray, update: RawArray) -> RawArr
 
 
 def have_same_direction(stored: RawArray, update: RawArray) -> bool:
-    """Returns whether all corresponding values have the same REVERSED flag, as `merge_slots` requires."""
+    """Returns whether each stored flow value has the same direction (REVERSED flag) as its update, as
+    `merge_value_arrays` requires."""
     return not ((view_value_fields(stored)["flags"] ^ view_value_fields(update)["flags"]) & REVERSED).any()
 
 

@@ -118,7 +118,8 @@ class FlowTuple(NamedTuple):
 
     @property
     def reversed(self) -> bool:
-        """Whether the source is the second endpoint of the key."""
+        """Whether the tuple's direction is opposite to that of its canonical key, so that its source is the key's
+        second endpoint."""
         flow = self if len(self.source) == 4 else self.plain()
         return (flow.source, flow.source_port) > (flow.destination, flow.destination_port)
 

@@ -98,7 +98,8 @@ def pack_value(record: FlowRecord, *, narrow: bool, tail: bool) -> bytes:
 
 
 def append_tail(wide: bytes, name: bytes, data: bytes) -> bytes:
-    """Appends a backend name and application data to a wide value, producing a variable-length value."""
+    """Appends a backend name and application data to a flow value in the wide (IPv6) layout, producing a
+    variable-length value."""
     return b"".join((wide, bytes((len(name),)), name, _DATA_LENGTH.pack(len(data)), data))
 
 

@@ -57,7 +57,7 @@ class AgentView:
 
 
 def latest_agent_reports(views: Iterable[AgentView]) -> tuple[AgentView, ...]:
-    """Returns the latest report of each agent process, sorted by kind, host and place.
+    """Returns the latest report of each agent process, sorted by kind, host and `place`.
 
     If an agent was killed and restarted, only the new process is included. Two such processes that both keep reporting
     run on different hosts with the same name."""

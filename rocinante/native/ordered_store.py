@@ -51,9 +51,10 @@ class KeyStore(Protocol):
         only the first write."""
 
     def sync(self, marks: list[Item]) -> None:
-        """Makes all previous writes durable, then writes and syncs `marks`, starting with those in the "r" partition.
+        """Makes all previous writes durable, then writes and syncs the marker items `marks`, starting with those in the
+        "r" key partition.
 
-        If a mark survives a crash, so does everything that was written to the same partition before it."""
+        If a marker survives a crash, so does everything that was written to the same partition before it."""
 
     def corruption_error(self, detail: str) -> StorageError:
         """Returns the error to raise when the contents of the store are inconsistent."""

@@ -93,8 +93,8 @@ class EtcdUserPermissions(NamedTuple):
 
     @property
     def satisfied(self) -> frozenset[RequiredPermission]:
-        """The required permissions that this user satisfies. Those of methods on specific keys are always included, so
-        that the handler rejects the request and can name the keys."""
+        """The required permissions that this user satisfies. The requirements of key-value methods are always included,
+        so that the handler checks the keys itself and can name them in its rejection."""
         satisfied = {PUBLIC, ANY_PERMISSION, READ_KEYS, WRITE_KEYS, TRANSACT}
         if self.write:
             satisfied.add(ANY_WRITE_PERMISSION)

@@ -96,8 +96,8 @@ async def _propose_for_ranges(
     build_command: Callable[[RowRange], tuple[CommandKind, bytes]],
     deadline_s: float = math.inf,
 ) -> tuple[int, bool]:
-    """Proposes one command for each row range that contains flows of `origin`. Returns the sum of the command results,
-    and whether all ranges were processed before the deadline.
+    """Proposes one command for each range of flow table rows that contains flows of `origin`. Returns the sum of the
+    command results, and whether all ranges were processed before the deadline.
 
     Each call processes at least one range, so repeated calls eventually finish."""
     flow_count, cursor = 0, b""

@@ -218,8 +218,8 @@ class LinkPuller:
         self.metrics.set_state(state, problem)
 
     async def pull_once(self, *, with_keys: bool = False) -> bool:
-        """Performs a single full sync. Returns whether the source responded, whether with a table, without one, or with
-        a rejection."""
+        """Performs a single full sync of the origin's flows. Returns whether the source datacenter responded at all,
+        even if it sent no flow table or rejected the request."""
         self._with_keys = with_keys
         for endpoint in self._endpoints:
             result = await self._run_stream(endpoint)
@@ -463,8 +463,8 @@ class LinkPuller:
             await self._request_full_sync()
 
     async def _update_live_state(self, response: pb.PullResponse) -> None:
-        """Updates the state of a link that is receiving live changes, and requests skipped flows again once there is
-        capacity."""
+        """Updates the state of a link that is receiving live changes. If flows were skipped for lack of capacity,
+        requests them again once there is enough."""
         metrics, import_state = self.metrics, self._node.state.imports.get(self._origin, ImportState())
         if import_state.skipped:
             count, flows_max = self._node.state.get_flow_usage()[0], self._flows_max

@@ -212,7 +212,8 @@ class SampledFlowCounter:
         return flow_counts
 
     def count_breakdown(self, by: str, name: str, breakdown_by: str) -> Counter[str]:
-        """Returns the flow counts of one group that `count` has found, broken down by another column."""
+        """Returns the flow counts of one backend, service or client that `count` has found, broken down by another
+        column."""
         members = self._find_members(by, name)
         flow_counts: Counter[str] = Counter()
         for part, _, flows in self._iter_top_groups(breakdown_by, self._sample.columns[breakdown_by][members], members):
@@ -220,7 +221,8 @@ class SampledFlowCounter:
         return flow_counts
 
     def unanswered_fraction(self, by: str, name: str) -> float:
-        """Returns the fraction of a group's flows that are TCP connections whose first packet has not been answered."""
+        """Returns the fraction of the flows of one backend, service or client that are TCP connections in state
+        SYN_SENT."""
         members = self._find_members(by, name)
         return float((self._sample.state[members] == TcpState.SYN_SENT).mean()) if len(members) else 0.0
 
@@ -333,7 +335,8 @@ def _build_traffic_view(current: _ColumnarSample, previous: _ColumnarSample | No
 def _find_top_clients(
     current: _ColumnarSample, members: NDArray[np.int64], flow_rates: F64 | None, scale: float
 ) -> tuple[ClientTraffic, ...]:
-    """Returns the busiest clients of a group, ranked by byte rate, or by flow count if rates are unknown."""
+    """Returns the busiest clients of one backend or service, ranked by byte rate, or by flow count if rates are
+    unknown."""
     members = members[current.is_client_candidate[members]]
     if not len(members):
         return ()
