@@ -114,7 +114,7 @@ class FlowAuditor:
 
 
 def _is_cut(flow: LocalFlow, record: bytes) -> bool:
-    """Returns whether `record` cuts this connection, as opposed to an earlier one with the same tuple."""
+    """Returns whether `record` terminates (cuts) this connection, as opposed to an earlier one with the same tuple."""
     cut_ms = read_cut_time_ms(record)
     return cut_ms is not None and not flow.is_created_after(cut_ms) and flow.written_ms < times_ms(record)[1]
 

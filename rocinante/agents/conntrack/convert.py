@@ -122,7 +122,7 @@ def entry_to_record(entry: ConntrackEntry, now_ms: int, grace_ms: int) -> tuple[
 
 
 def inherit_from_previous(value: bytes, previous: bytes) -> bytes:
-    """Fills in the fields that an event omitted from the flow's previous value.
+    """Fills in the fields that a conntrack event omitted, using the flow's previous value.
 
     Events carry the TCP state and extension fields only when these change, and counters only when the connection ends.
     Counters never decrease."""
@@ -163,7 +163,7 @@ def inherit_extras(value: bytes, previous: bytes) -> bytes:
 
 
 def inherit_policy_timeout(value: bytes, previous: bytes, packet_ms: int = 0) -> bytes:
-    """Carries the policy timeout of the previous record over to `value`.
+    """Carries the custom timeout (nftables `ct timeout` policy) of the previous record over to `value`.
 
     A packet resets the entry to the kernel's default timeout until timeout_refresh.py restores the longer one.
     `packet_ms` is the time of the last packet, or 0 if unknown. The resulting deadline is never earlier than the

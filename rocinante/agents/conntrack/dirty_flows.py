@@ -271,7 +271,7 @@ class DirtyFlows:
         return key in self._orphans
 
     def take_ended_orphans(self) -> list[bytes]:
-        """Returns the keys of orphaned flows whose connections have ended, and stops tracking them.
+        """Returns the keys of flows whose records were deleted and whose connections have since ended, and stops tracking them.
 
         A connection has ended if, for several scans, no other gateway has rewritten its deleted record and no packets
         have arrived here. If its address has moved to this gateway in that time, the next scan rewrites the flow
@@ -378,7 +378,7 @@ class DirtyFlows:
             del self._ended[next(iter(self._ended))]
 
     def _queue_cut_record(self, flow: LocalFlow, value: bytes, after_ms: int) -> None:
-        """Queues a record that marks the flow as cut. `after_ms` is the update time of the record that it must
+        """Queues a record that marks the flow as cut (forcibly terminated). `after_ms` is the update time of the record that it must
         supersede."""
         value = mark_as_cut(flow.key, value, self.now_ms, max(self.now_ms, after_ms + 1), KERNEL_CUT_RETENTION_MS)
         self._queue_final_record(flow, value)

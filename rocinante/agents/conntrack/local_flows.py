@@ -288,7 +288,7 @@ class LocalFlows(DirtyFlows):
             self._queue_set_liberal(flow)
 
     def _is_created_after_cut(self, key: bytes, cut_record: bytes) -> bool:
-        """Returns whether a scanned entry was created after the given cut record took effect, which would have removed
+        """Returns whether a scanned entry was created after the given record cut (terminated) its connection, which would have removed
         any older entry."""
         return (
             times_ms(cut_record)[1] <= self.last_full_scan_ms
@@ -437,7 +437,7 @@ class LocalFlows(DirtyFlows):
         flow.is_liberal = True
 
     def apply_cut(self, key: bytes, value: bytes) -> None:
-        """Queues the entry of a flow for deletion because another gateway or an operator has cut it. A later connection
+        """Queues the entry of a flow for deletion because another gateway or an operator has cut (terminated) it. A later connection
         with the same tuple is kept."""
         cut_ms, flow = read_cut_time_ms(value), self._flows.get(key)
         if flow is None or cut_ms is None:
@@ -482,7 +482,7 @@ class LocalFlows(DirtyFlows):
         return has_lost_seqadj or counters_differ(inherit_from_previous(value, flow.value), value)
 
     def on_tuple_reused(self, entry: ConntrackEntry) -> None:
-        """Handles a new connection that reuses the tuple of one that was cut."""
+        """Handles a new connection that reuses the tuple of one that was cut (forcibly terminated)."""
         self._pending_deletes.pop(entry_to_record(entry, self.now_ms, 0)[0], None)
         self.on_entry(entry)
 

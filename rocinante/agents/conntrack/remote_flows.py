@@ -89,12 +89,12 @@ class RemoteFlows:
         return newest
 
     def get_live(self, key: bytes) -> bytes | None:
-        """Returns the latest record of a flow, or None if the flow is unknown or was cut."""
+        """Returns the latest record of a flow, or None if the flow is unknown or was cut (forcibly terminated)."""
         value = self.get(key)
         return None if value is None or read_cut_time_ms(value) is not None else value
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yields the key and latest record of each flow that was not cut."""
+        """Yields the key and latest record of each flow that was not cut (forcibly terminated)."""
         tables = list(self._active_records.values())
         uncommitted = [(key, value) for key, (value, _) in self._uncommitted.items() if self.get_committed(key) is None]
         if len(tables) == 1 and not self._cut_records:
@@ -108,12 +108,12 @@ class RemoteFlows:
         yield from uncommitted
 
     def is_from_other_datacenter(self, key: bytes) -> bool:
-        """Returns whether only other datacenters have a record of the flow. A link may deliver such a record with any
+        """Returns whether only other datacenters have a record of the flow. A replication link may deliver such a record with any
         delay."""
         return bool(self.local_datacenter) and key not in self._active_records.get(self.local_datacenter, ())
 
     def get_cut_keys(self) -> list[bytes]:
-        """Returns the keys of the flows that were cut."""
+        """Returns the keys of the flows that were cut (forcibly terminated)."""
         return list(self._cut_records)
 
     def start_full_sync(self) -> None:

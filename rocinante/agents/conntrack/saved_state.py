@@ -58,7 +58,7 @@ class SavedState:
         return (not may_be_delayed and times_ms(value)[1] <= self.known_ms) or make_record_id(key, value) in self.recent
 
     def had_cut_record(self, key: bytes, value: bytes) -> bool:
-        """Returns whether the previous agent had received this cut record and had therefore deleted the entry. A record
+        """Returns whether the previous agent had received this record of a cut (terminated) connection and had therefore deleted the entry. A record
         from another datacenter may arrive long after its update time."""
         return times_ms(value)[1] <= self.known_ms if self.cuts is None else make_record_id(key, value) in self.cuts
 
@@ -69,7 +69,7 @@ def make_record_id(key: bytes, value: bytes) -> bytes:
 
 
 def collect_cut_ids(remote_flows: RemoteFlows) -> frozenset[bytes] | None:
-    """Returns the record IDs of all cut flows, or None if there are more than `RECENT_FLOWS_MAX`."""
+    """Returns the record IDs of all cut (terminated) flows, or None if there are more than `RECENT_FLOWS_MAX`."""
     keys = remote_flows.get_cut_keys()
     return (
         frozenset(make_record_id(key, remote_flows.get(key) or b"") for key in keys)

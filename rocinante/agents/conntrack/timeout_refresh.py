@@ -1,4 +1,4 @@
-"""Maintains policy timeouts for connections that were taken over from another gateway.
+"""Maintains custom timeouts (nftables `ct timeout` policies) for connections that were taken over from another gateway.
 
 The kernel applies a timeout policy (`ct timeout` in nftables) only to new connections, never to entries created through
 netlink. The next packet resets such an entry to the default timeout, so a connection with longer idle periods would be

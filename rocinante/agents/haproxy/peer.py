@@ -301,7 +301,7 @@ _IP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
 
 
 def get_local_location() -> str:
-    """Returns the location string of the HAProxy instances on this host. It is the same for all agents in a network
+    """Returns a string that identifies this host in the names of its HAProxy instances. It is the same for all agents in a network
     namespace."""
     try:
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -325,12 +325,12 @@ def get_local_location() -> str:
 
 
 def build_location(host: str, addresses: Sequence[str]) -> str:
-    """Builds the location string of a host from its ID and its IP addresses."""
+    """Builds the location string, which identifies a host, from its ID and its IP addresses."""
     return f"{host}+{''.join(map(_hash_short, addresses[:_ADDRESSES_MAX]))}"
 
 
 def is_same_location(first: str, second: str) -> bool:
-    """Returns whether two location strings can refer to the same host."""
+    """Returns whether two location strings (host ID and address hashes, or an address) can refer to the same host."""
     hosts = [location.partition("+") for location in (first, second) if "+" in location]
     if len(hosts) == 1:
         (address,) = [location for location in (first, second) if "+" not in location]
@@ -343,13 +343,13 @@ def is_same_location(first: str, second: str) -> bool:
 
 
 def build_route_id(agent_name: str, host: str, listen: str) -> str:
-    """Builds the route ID of a connection. `agent_name` is the agent's name in HAProxy's `peers` section. `host` and
+    """Builds the route ID, a hash that identifies the agent to which a HAProxy connected. `agent_name` is the agent's name in HAProxy's `peers` section. `host` and
     `listen` identify the agent across restarts."""
     return _hash_short(agent_name) + _hash_hex(f"{host.partition('+')[0]} {listen}", _AGENT_HASH_BYTES)
 
 
 def parse_route_id(writer: str) -> str:
-    """Returns the route ID in a writer name, or "" if it has none."""
+    """Returns the route ID (a hash that identifies the agent) in a writer name, or "" if it has none."""
     return writer.rpartition("@")[2].partition(".")[2]
 
 

@@ -39,7 +39,7 @@ _LENGTH_BYTES_MAX: Final = 4
 
 
 class StickFrameType(IntEnum):
-    """Frame types of the stick table class."""
+    """Types of the stick table messages in HAProxy's peers protocol."""
 
     UPDATE = 0x80
     INCREMENTAL_UPDATE = 0x81

@@ -239,7 +239,7 @@ class HaproxySession(asyncio.Protocol):
             self._decoder.warnings.clear()
 
     def _compare_tables(self, comparison: TableComparison, event: PushedUpdates) -> None:
-        """Feeds pushed updates into the table comparison, and requests a full resync from the HAProxy if that has not
+        """Feeds pushed updates into the comparison of the HAProxy's tables with the cluster's, and requests a full resync from the HAProxy if that has not
         been done yet."""
         if comparison.requested_at_s is None:
             self._request_resync()
@@ -260,7 +260,7 @@ class HaproxySession(asyncio.Protocol):
         self._write(RESYNC_REQUEST)
 
     def _finish_comparison(self) -> None:
-        """Ends the table comparison, applies its result to the peer, and processes the updates that it held back."""
+        """Ends the comparison of the HAProxy's tables with the cluster's, applies its result to the peer, and processes the updates that it held back."""
         if (comparison := self._comparison) is None:
             return
         self._comparison = None

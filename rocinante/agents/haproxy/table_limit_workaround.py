@@ -33,7 +33,7 @@ _BUSY_ROUND_INTERVAL_S: Final = 5.0
 
 
 class TableLimitWorkaround:
-    """Detects and works around the table limit bug on one HAProxy connection."""
+    """Detects and works around a HAProxy bug that stops updates on a connection with too many tables."""
 
     def __init__(self) -> None:
         self.is_affected = False

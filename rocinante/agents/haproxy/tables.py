@@ -1,14 +1,5 @@
-"""The agent's replicas of the cluster's stick tables, from which it updates each HAProxy, and the sums across load
-balancers. Performs no I/O.
-
-Changes are numbered, and a HAProxy's position is the last change that it has received. The agent sends it the entries
-that changed after that position. It finds them in a log of recent changes or, if the log does not reach back far
-enough, by scanning the entries. An entry can therefore change any number of times without using more memory while a
-HAProxy lags.
-
-A sum is a separate table that adds up the entries of all load balancers in one source table. HAProxy declares the sum
-table, but no rule in its configuration tracks anything in it. HAProxy therefore never pushes its entries, and they are
-not counted twice."""
+"""The agent's replicas of the cluster's stick tables, from which it updates each HAProxy, and the tables that sum
+counters across load balancers. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -295,7 +286,7 @@ _TYPES_BY_NAME: Final = {each.name: each for each in TYPES.values()}
 
 
 class TableSum:
-    """Computes the sum of one table across all load balancers. `members` holds one replica per load balancer, or more
+    """Computes the per-key sums of one stick table's counters across all load balancers. `members` holds one replica per load balancer, or more
     while the table's columns are being changed."""
 
     def __init__(self, name: str, key_type: KeyType, key_bytes: int) -> None:
@@ -324,7 +315,7 @@ class TableSum:
             self.dirty_keys = {key: None for contributor in self.members for key in contributor.entries}
 
     def recompute(self, now_ms: int, limit: int) -> None:
-        """Recomputes up to `limit` of the outdated sums."""
+        """Recomputes up to `limit` of the outdated per-key sums of the load balancers' counters."""
         assert self.replica is not None
         keys = list(self.dirty_keys)[:limit]
         sums: list[bytes | None] = []
@@ -352,7 +343,7 @@ class TableSum:
 
 
 class ReplicaRegistry:
-    """All table replicas and sums of the agent. `sums` maps a table name to the name of the table that receives its
+    """All table replicas of the agent, and the tables that sum counters across load balancers. `sums` maps a table name to the name of the table that receives its
     sum."""
 
     def __init__(self, sums: Mapping[str, str]) -> None:
@@ -407,11 +398,11 @@ class ReplicaRegistry:
 
     @property
     def sum_replicas(self) -> list[TableReplica]:
-        """Replicas that hold the computed sums."""
+        """Replicas that hold the counters summed across load balancers."""
         return [table_sum.replica for table_sum in self._table_sums.values() if table_sum.replica is not None]
 
     def sweep(self, now_ms: int) -> None:
-        """Removes expired entries from the replicas and sums. Each call checks a limited number of entries, one table
+        """Removes expired entries from the replicas and sum tables. Each call checks a limited number of entries, one table
         at a time."""
         if not self._unswept:
             self._unswept = [*self._replicas.values(), *self.sum_replicas]
@@ -437,7 +428,7 @@ class ReplicaRegistry:
         return idle
 
     def get_replicas_for_peer(self, peer: HaproxyPeer) -> list[TableReplica]:
-        """Returns the replicas that are sent to a HAProxy: shared tables, sums, and the tables with its own counters,
+        """Returns the replicas that are sent to a HAProxy: shared tables, counters summed across load balancers, and the tables with its own counters,
         which it loses when it restarts."""
         replicas = self._replicas_by_peer.get(peer.name)
         if replicas is None:
@@ -449,7 +440,7 @@ class ReplicaRegistry:
         return replicas
 
     def invalidate_sums(self, replica: TableReplica, keys: list[bytes]) -> bool:
-        """Marks the sums of changed keys as outdated. Returns whether the replica contributes to a sum."""
+        """Marks the cross-load-balancer counter sums of changed keys as outdated. Returns whether the replica contributes to a sum."""
         table_sum = self._table_sums.get(
             (self.sums.get(replica.table.name, ""), replica.table.key_type, replica.table.key_bytes)
         )
@@ -459,7 +450,7 @@ class ReplicaRegistry:
         return True
 
     def recompute_sums(self, now_ms: int) -> bool:
-        """Recomputes a batch of outdated sums and returns whether more remain."""
+        """Recomputes a batch of outdated cross-load-balancer counter sums and returns whether more remain."""
         outdated = [table_sum for table_sum in self._table_sums.values() if table_sum.dirty_keys]
         for table_sum in outdated:
             table_sum.recompute(now_ms, bounds.SUM_BATCH_ENTRIES)

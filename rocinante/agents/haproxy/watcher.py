@@ -1,4 +1,4 @@
-"""Applies the cluster's changes to the agent's stick table replicas and updates the sums. Runs on the agent's event
+"""Applies the cluster's changes to the agent's stick table replicas and updates the counters summed across load balancers. Runs on the agent's event
 loop.
 
 Changes arrive on a client thread (see `StickTableWatcher.enqueue_change`), which blocks while the event loop is busy.

@@ -178,7 +178,7 @@ class _PlanStep:
 
 
 class _RequestPlan(NamedTuple):
-    """A decoded request with its limits under the current rules. A step is None for a descriptor without a limit."""
+    """A decoded request with its limits under the current rules. A descriptor without a limit resolves to None."""
 
     steps: tuple[_PlanStep | None, ...]
     limited_steps: tuple[_PlanStep, ...]
@@ -209,7 +209,7 @@ class RatelimitDecider:
 
     def replace_rules(self, rules: LimitRules) -> Iterator[None]:
         """Replaces the rules and keeps the counters. Yields between small steps, because processing thousands of rules
-        and cached plans is slow."""
+        and cached requests is slow."""
         yield from self._counters.preallocate(rules)
         old_rules, plans = self._rules, self._plans
         self._rules, self._plans, self._unknown_domains = rules, OrderedDict(), set()
@@ -382,7 +382,7 @@ class RatelimitDecider:
         hits_by_counter: Counter[tuple[bytes, TimeUnit]],
         secret_keys: SecretKeys,
     ) -> _PlanStep:
-        """Builds the plan step for one descriptor. `hits_by_counter` holds the hits of the request's earlier
+        """Resolves one descriptor to its limit and counter. `hits_by_counter` holds the hits of the request's earlier
         descriptors, and this descriptor's hits are added to it."""
         limit = replace(match.limit, is_shadow=True) if self._is_shadow else match.limit
         is_charged = descriptor.HasField("hits_addend")
