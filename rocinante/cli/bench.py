@@ -44,7 +44,7 @@ app = typer.Typer(cls=CliGroup, help="Benchmark a cluster.", no_args_is_help=Tru
 
 
 def _build_command(benchmark: Benchmark) -> Callable[..., None]:
-    """Builds the Typer command for a benchmark function. A dataclass parameter (a plan) is expanded into one option for
+    """Builds the Typer command for a benchmark function. A dataclass of benchmark parameters is expanded into one option for
     each field that declares one."""
     hints = get_type_hints(benchmark, include_extras=True)
     _run, *declared = signature(benchmark).parameters.values()
@@ -71,7 +71,7 @@ def _build_command(benchmark: Benchmark) -> Callable[..., None]:
 
 
 def _collect_options(target: Callable[..., Any], *names: str) -> list[Parameter]:
-    """Returns the CLI options declared by the named parameters of a benchmark, or by all fields of a plan if `names` is
+    """Returns the CLI options declared by the named parameters of a benchmark, or by all fields of its parameter dataclass if `names` is
     empty."""
     hints, declared = get_type_hints(target, include_extras=True), signature(target).parameters
     annotated = ((declared[name], get_args(hints[name])) for name in names or declared)

@@ -333,7 +333,7 @@ def _get_tables(client: Client, name: str, *, stale: bool = False) -> Sequence[S
 
 
 def _describe_available_tables(client: Client, stale: bool) -> str:
-    """Returns an error suffix that lists the existing tables. Sum tables are not listed, because only the agents
+    """Returns an error suffix that lists the existing tables. Tables of summed counters are not listed, because only the agents
     compute them."""
     tables = client.sticks.tables(stale=stale)
     if not (names := sorted({info.table.name for info in tables})):

@@ -48,7 +48,7 @@ def to_display_entry(stick: FoundStick) -> DisplayEntry:
 
 
 def sum_by_key(sticks: Iterable[FoundStick]) -> Iterator[DisplayEntry]:
-    """Yields one sum per table and key, in order of first appearance. Entries that cannot be decoded contribute
+    """Yields the load balancers' entries summed per table and key, in order of first appearance. Entries that cannot be decoded contribute
     nothing."""
     groups: dict[tuple[StickTable, bytes], list[FoundStick]] = {}
     for item in sticks:

@@ -153,7 +153,7 @@ class LocalCluster(ProcessOwner):
         return leaders[0]
 
     def wait_linked(self, datacenter: str) -> None:
-        """Waits until this cluster's link to `datacenter` is live."""
+        """Waits until this cluster's replication link to `datacenter` is live."""
         links: list[LinkView] = []
 
         def is_link_live() -> bool:

@@ -158,7 +158,7 @@ def run_checker(endpoints: tuple[str, ...], plan: FlowPlan, control: JobControl)
 def count_changes(
     changes: Iterable[FlowChange], generator: BatchGenerator, last_stamps: NDArray[np.int64], result: CheckerResult
 ) -> None:
-    """Adds the changes and duplicates in a watch stream to `result`. `last_stamps` holds the latest stamp of each flow
+    """Adds the changes and duplicates in a watch stream to `result`. `last_stamps` holds the latest write marker (stamp) of each flow
     and is updated in place."""
     for change in changes:
         if change.kind is EventKind.PUT and change.batch:
@@ -260,7 +260,7 @@ def _run_round(cluster: LocalCluster, load: WorkerPool, down_s: float) -> _Failo
 def _count_lost_flows(
     cluster: LocalCluster, client: Client, generator: BatchGenerator, writer_result: WriterResult
 ) -> int:
-    """Returns the number of flows for which any node has an older stamp than the last acknowledged one."""
+    """Returns the number of flows for which any node has an older write marker (stamp) than the last acknowledged one."""
     lost = np.zeros(len(writer_result.acknowledged), bool)
     index = max(cluster.applied_index(name) for name in cluster.nodes)
     for name, node in cluster.nodes.items():

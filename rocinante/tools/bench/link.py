@@ -88,7 +88,7 @@ class _LinkBenchmark:
             )
 
     def _next_marker_record(self) -> FlowRecord:
-        """Returns an unstamped record for one of a small set of marker flows outside the benchmark zone."""
+        """Returns a record without a write marker (stamp) for one of a small set of marker flows outside the benchmark zone."""
         self._marker_count += 1
         flow = FlowTuple.from_text("udp", f"198.51.100.{self._marker_count % 250}:1", "192.0.2.1:53")
         now_ms = time.time_ns() // 1_000_000
@@ -137,7 +137,7 @@ class _LinkBenchmark:
         return _transfer_result(plan.table, self.time_link_action("resume", f"{REMOTE_DC} is catching up"))
 
     def time_link_action(self, action: str, activity: str) -> float:
-        """Applies `action` to the link and returns the seconds until the remote datacenter has all records."""
+        """Applies `action`, a link control command, to the replication link and returns the seconds until the remote datacenter has all records."""
         started_s = time.monotonic()
         self._remote.client.control_link(SOURCE_DC, action)
         self._bench.progress(activity)

@@ -42,6 +42,7 @@ ByteArray = NDArray[np.uint8]
 
 
 class FlowKind(StrEnum):
+    """The kind of flow record that a benchmark writes: IPv4, IPv6 or variable-size."""
     IPV4 = "ipv4"
     IPV6 = "ipv6"
     VARIABLE = "variable"
@@ -56,7 +57,7 @@ class BatchEncoding(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class BatchTemplate:
-    """A pre-encoded request or batch. Only the stamp remains to be filled in when it is sent."""
+    """A pre-encoded request or batch. Only the stamp, which identifies the write, remains to be filled in when it is sent."""
 
     content: bytearray
     offset: int
@@ -108,7 +109,7 @@ class BatchGenerator:
         self._header = b"RFB1" + bytes((1, kind_code, 0, 0)) + records.to_bytes(4, "big")
 
     def build_batch(self, first: int, stamp: int, wrap_at: int = BENCH_FLOWS_MAX) -> bytes:
-        """Returns a plain batch of consecutive flows that starts at number `first`. Flow numbers wrap around to 0 at
+        """Returns an unpacked (plain) batch of consecutive flows that starts at number `first`. Flow numbers wrap around to 0 at
         `wrap_at`."""
         return self._build_plain_template(first, wrap_at).with_stamp(stamp)
 
@@ -136,7 +137,7 @@ class BatchGenerator:
         return self._traffic.flow_keys(np.asarray(numbers, np.int64), self._zone).tobytes()
 
     def parse_batch(self, batch: bytes) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """Returns the flow numbers and the stamps of the records in a plain batch that this generator built."""
+        """Returns the flow numbers and the stamps (write markers) of the records in a plain batch that this generator built."""
         records = np.frombuffer(batch, self._traffic.records.dtype, offset=HEADER_BYTES)
         return self._traffic.flow_numbers(records["key"]), records["mark"].astype(np.int64)
 
@@ -198,7 +199,7 @@ def _get_traffic_model(kind: FlowKind) -> TrafficModel:
 
 
 def read_stamp(batch: bytes, zone: int = BENCH_ZONE) -> tuple[int, int] | None:
-    """Returns the stamp of the first record and the record count of a batch of any kind, or None if the batch is not in
+    """Returns the stamp (write marker) of the first record and the record count of a batch of any kind, or None if the batch is not in
     the benchmark zone."""
     offset = HEADER_BYTES
     key_bytes = _KEY_BYTES.get(batch[5], 0)
@@ -217,5 +218,5 @@ def time_to_stamp(time_s: float) -> int:
 
 
 def seconds_since_stamp(stamp: int, now_s: float) -> float:
-    """Returns the seconds from `stamp` until `now_s`."""
+    """Returns the seconds from `stamp`, a timestamp from `time_to_stamp`, until `now_s`."""
     return ((time_to_stamp(now_s) - stamp) & _STAMP_MASK) / _STAMPS_PER_S

@@ -96,13 +96,13 @@ class TrafficModel:
         """The encoded sample records. Their times are relative: the latest update is `AGE_MS_MAX` after the epoch."""
 
     def copy_samples(self, rows: Array) -> Array:
-        """Returns copies of the sample records at `rows`."""
+        """Returns copies of the template (sample) flow records at `rows`."""
         copied = self.records.view(f"V{self.records.itemsize}")[rows]  # copy entire records rather than field by field
         records: Array = copied.view(self.records.dtype)
         return records
 
     def sample_rows(self, numbers: Array, write_numbers: Array) -> Array:
-        """Returns the sample row for each record. Each further write of a flow uses a different sample of the same
+        """Returns the index of the template (sample) flow for each record. Each further write of a flow uses a different sample of the same
         service."""
         rows: Array = numbers & SERVICE_SLOTS - 1 | write_numbers & SAMPLE_COUNT - SERVICE_SLOTS
         return rows

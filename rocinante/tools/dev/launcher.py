@@ -57,6 +57,7 @@ _QUIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 @dataclass(frozen=True, slots=True)
 class DevOptions:
+    """Command-line settings of `rocinante dev`."""
     directory: Path
     nodes: int = 3
     storage: StorageEngine = StorageEngine.LEVELDB
@@ -73,6 +74,7 @@ class DevOptions:
 
 @dataclass(slots=True)
 class _DevNode:
+    """A node of the development cluster: its ports and paths, child process and status poller."""
     layout: NodeLayout
     child: ChildProcess
     poller: StatusPoller
@@ -225,7 +227,7 @@ class DevLauncher:
         return rows
 
     def _build_link_rows(self) -> list[LinkRow]:
-        """Returns a table row for each link, as reported by its datacenter's leader, or by another node if the leader
+        """Returns a table row for each replication link, as reported by its datacenter's leader, or by another node if the leader
         does not respond."""
         rows = []
         for datacenter in self._datacenters:
