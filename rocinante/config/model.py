@@ -23,6 +23,7 @@ NO_FILE: Final = Path()
 
 class LeaderRotationMode(StrEnum):
     """How the Raft leader periodically gives up leadership, if at all."""
+
     OFF = "off"
     DELAY_HEARTBEATS = "delay_heartbeats"
     """The leader pauses its messages for longer than the maximum election timeout, so that the followers elect a new
@@ -48,6 +49,7 @@ class GrpcTransport(StrEnum):
 
 class AuditTarget(StrEnum):
     """The destination of audit records."""
+
     OFF = "off"
     LOG = "log"
 

@@ -42,6 +42,7 @@ class Limited(NamedTuple):
 @dataclass(slots=True)
 class _KeyRejections:
     """The units that this process has rejected for one key in one rate limit window, and their publication state."""
+
     name: str | bytes
     key: str | bytes
     limit: int
@@ -165,6 +166,7 @@ def find_rejected_digests(entries: Iterable[tuple[bytes, bytes]], name: str, key
 @dataclass(slots=True)
 class _RejectionTotal:
     """The rejections of one key, summed across all processes."""
+
     latest: Limited
     rejected_units: int = 0
     per_second: float = 0.0

@@ -62,6 +62,7 @@ class SnapshotFile(NamedTuple):
 
 class SnapshotReader(Protocol):
     """The interface for reading the content of stored snapshots."""
+
     def read(self, snapshot: SnapshotFile, chunk_bytes: int) -> Iterator[bytes]:
         """Yields the snapshot's content in chunks. Raises StorageError after the last chunk if the content does not
         match its digest."""

@@ -110,7 +110,9 @@ def test_files_referenced_in_decisions_page_exist() -> None:
     must be in agents/ or pods/."""
     references = set(re.findall(r"`([\w/]+\.(?:py|c))`", (ROOT / "docs" / "internals" / "decisions.md").read_text()))
     assert references
-    bare_names = {path.name for package in ("agents", "kubernetes") for path in (ROOT / "rocinante" / package).rglob("*.py")}
+    bare_names = {
+        path.name for package in ("agents", "kubernetes") for path in (ROOT / "rocinante" / package).rglob("*.py")
+    }
     assert not {
         name
         for name in references

@@ -82,6 +82,7 @@ class _RateSample(NamedTuple):
 
 class FlowRate(NamedTuple):
     """A flow with its current packet and byte rates."""
+
     record: FlowRecord
     origin: str
     packets_per_s: float

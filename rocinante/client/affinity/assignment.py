@@ -54,6 +54,7 @@ class AffinityStats:
 
 class AssignmentPhase(Enum):
     """The lifecycle state of a flow's backend assignment: pending, confirmed, missing from the cluster, or released."""
+
     PENDING = auto()
     """A write is queued or in flight."""
     CONFIRMED = auto()

@@ -43,6 +43,7 @@ ByteArray = NDArray[np.uint8]
 
 class FlowKind(StrEnum):
     """The kind of flow record that a benchmark writes: IPv4, IPv6 or variable-size."""
+
     IPV4 = "ipv4"
     IPV6 = "ipv6"
     VARIABLE = "variable"

@@ -58,6 +58,7 @@ _QUIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 @dataclass(frozen=True, slots=True)
 class DevOptions:
     """Command-line settings of `rocinante dev`."""
+
     directory: Path
     nodes: int = 3
     storage: StorageEngine = StorageEngine.LEVELDB
@@ -75,6 +76,7 @@ class DevOptions:
 @dataclass(slots=True)
 class _DevNode:
     """A node of the development cluster: its ports and paths, child process and status poller."""
+
     layout: NodeLayout
     child: ChildProcess
     poller: StatusPoller

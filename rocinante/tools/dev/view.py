@@ -90,6 +90,7 @@ NODE_COLUMNS = ("dc", "node", "pid", "state", "term", "commit", "applied", "rate
 
 class DevView(Protocol):
     """The interface through which `rocinante dev` displays events and the state of its nodes."""
+
     def start(self) -> None: ...
 
     def show_message(self, message: str) -> None:

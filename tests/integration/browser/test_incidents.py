@@ -143,7 +143,7 @@ def test_overview_explains_common_incidents(page: DemoPage, monkeypatch: pytest.
         page.wait_text("health-text", "Healthy")
         scenario.trigger(page.node)
         page.wait_until(
-            lambda scenario=scenario: scenario.effect in page.node.monitor.health_summary().text,
+            lambda scenario=scenario: scenario.impact in page.node.monitor.health_summary().text,
             f"{name}: detection by the node",
         )
         detected_s = time.monotonic()

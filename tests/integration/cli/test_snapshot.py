@@ -150,7 +150,7 @@ USAGE_ERRORS = {"memory", "no lineage", "invalid lineage"}
     ("fault", "message"),
     [
         ("not empty", "is not empty"),
-        ("content", "content is corrupt"),
+        ("content", "invalid snapshot content"),
         ("header", "header is corrupt"),
         ("short", "expected"),
         ("foreign file", "is not a complete snapshot"),

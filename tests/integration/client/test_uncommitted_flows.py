@@ -19,9 +19,9 @@ def other(single_node: InProcessCluster) -> Iterator[Client]:
         yield client
 
 
-def open_writer(client: Client, *, early: bool = False) -> FlowWriter:
+def open_writer(client: Client, *, uncommitted: bool = False) -> FlowWriter:
     """Returns a writer whose session is already open, because opening one requires a commit."""
-    writer = client.flows.writer(early=early)
+    writer = client.flows.writer(uncommitted=uncommitted)
     writer.put(tcp_record(0), until="committed")
     return writer
 

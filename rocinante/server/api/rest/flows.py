@@ -422,8 +422,8 @@ def delete_flows(ctx: RestContext) -> RestResponse:
     """Deletes the flows that match all filters. Repeat with the returned cursor until it is empty.
 
     Flows of a linked datacenter are deleted only if `origin` selects it."""
-    options: dict[str, Any] = {"origin": ctx[DELETE_ORIGIN], "cursor": ctx[CURSOR], "everything": ctx[DELETE_ALL]}
-    result = ctx.run(flows.delete_where(ctx, ctx[DELETION_FILTER], **options))
+    origin, cursor, match_all = ctx[DELETE_ORIGIN], ctx[CURSOR], ctx[DELETE_ALL]
+    result = ctx.run(flows.delete_where(ctx, ctx[DELETION_FILTER], origin=origin, cursor=cursor, match_all=match_all))
     ctx.audit_count = result.deleted
     return json_response(result._asdict() | {"cursor": encode_cursor(result.cursor)}, index=result.index)
 

@@ -166,7 +166,7 @@ def test_group_zone_collision_is_detected(flow_server: FlowServer) -> None:
     for name in map(str, range(100_000)):
         if (other := by_zone.setdefault(zone_for_group(name), name)) != name:
             break
-    settings = cast(CliSettings, SimpleNamespace(open=lambda: Client(flow_server.endpoint, discover=False)))
+    settings = cast(CliSettings, SimpleNamespace(create_client=lambda: Client(flow_server.endpoint, discover=False)))
     for location in (f"group {other}, /run/control", "group site-a", ""):
         view = AgentView("conntrack", "gateway1", location, instance=len(location) + 1)
         flow_server.client.cluster.report_agent(view, ends=False, timeout_s=WAIT_S)
