@@ -57,7 +57,7 @@ class LogQueue:
         self._size_bytes = 0
         self._is_writing = self._is_closed = False
         self._changed = threading.Condition()
-        self._thread = threading.Thread(target=self._run, name="log", daemon=True)
+        self._thread = threading.Thread(target=self._run_writer_thread, name="log", daemon=True)
         self._thread.start()
 
     def put(self, content: bytes | Callable[[], None], size_bytes: int) -> None:
@@ -67,7 +67,7 @@ class LogQueue:
             self._items.append(_LogQueueItem(content, size_bytes + LINE_OVERHEAD_BYTES))
             self._size_bytes += size_bytes + LINE_OVERHEAD_BYTES
             while self._size_bytes > QUEUE_BYTES_MAX and len(self._items) > 1:
-                self.dropped += self._pop().line_count
+                self.dropped += self._pop_item().line_count
             self._changed.notify_all()
             if may_wait:
                 self._changed.wait_for(self._is_idle, FILE_WAIT_S)
@@ -87,15 +87,15 @@ class LogQueue:
     def _is_idle(self) -> bool:
         return not (self._items or self._is_writing)
 
-    def _pop(self) -> _LogQueueItem:
+    def _pop_item(self) -> _LogQueueItem:
         item = self._items.popleft()
         self._size_bytes -= item.size_bytes
         return item
 
-    def _run(self) -> None:
+    def _run_writer_thread(self) -> None:
         while (item := self._next_batch()) is not None:
             try:
-                self._report_dropped()
+                self._report_dropped_lines()
                 if isinstance(item.content, bytes):
                     self._write(item.content)
                 else:
@@ -118,10 +118,10 @@ class LogQueue:
                 if text and len(text) + len(content) > WRITE_BYTES_MAX:
                     break
                 text += content
-                self._pop()
-            return _LogQueueItem(bytes(text), len(text)) if text else self._pop()
+                self._pop_item()
+            return _LogQueueItem(bytes(text), len(text)) if text else self._pop_item()
 
-    def _report_dropped(self) -> None:
+    def _report_dropped_lines(self) -> None:
         if count := self.dropped - self._reported_drops:
             self._write(f"rocinante: {count} log lines were dropped because the log could not be written\n".encode())
             self._reported_drops += count
@@ -197,7 +197,7 @@ def queued_output(name: Literal["stdout", "stderr"]) -> Iterator[None]:
             queue.close(DRAIN_TIMEOUT_S)
 
 
-def submit(send: Callable[[], None], size_bytes: int) -> None:
+def submit_log_line(send: Callable[[], None], size_bytes: int) -> None:
     """Runs `send`, which emits one log line of `size_bytes`, on the log thread. Runs it immediately if no queue is
     active."""
     if _active_queues:
@@ -206,7 +206,7 @@ def submit(send: Callable[[], None], size_bytes: int) -> None:
         send()
 
 
-def drain() -> None:
+def drain_log_queues() -> None:
     """Waits, with a timeout, until the queued log lines are written. Call this before `os._exit`."""
     for queue in _active_queues:
         queue.drain(DRAIN_TIMEOUT_S)

@@ -30,7 +30,7 @@ class _UnixHttpConnection(http.client.HTTPConnection):
         self.sock.connect(os.fspath(self._path))
 
 
-def send_request(path: Path, method: str, target: str, timeout_s: float) -> tuple[int, Any]:
+def send_control_request(path: Path, method: str, target: str, timeout_s: float) -> tuple[int, Any]:
     """Sends an HTTP request to an agent's control socket, and returns the status code and the body, decoded as JSON if
     possible. Raises `AgentError` if the agent is unreachable."""
     connection = _UnixHttpConnection(path, timeout_s)

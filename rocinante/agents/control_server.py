@@ -35,9 +35,9 @@ class ControlServer:
     async def start(self) -> None:
         loop = asyncio.get_running_loop()
         if self._listener.family == socket.AF_UNIX:
-            self._server = await loop.create_unix_server(self._create_session, sock=self._listener)
+            self._server = await loop.create_unix_server(self._create_http_session, sock=self._listener)
         else:
-            self._server = await loop.create_server(self._create_session, sock=self._listener)
+            self._server = await loop.create_server(self._create_http_session, sock=self._listener)
 
     def close(self) -> None:
         name = self._listener.getsockname()
@@ -50,7 +50,7 @@ class ControlServer:
             with suppress(OSError):
                 Path(name).unlink()
 
-    def _create_session(self) -> HttpSession:
+    def _create_http_session(self) -> HttpSession:
         # Requests are answered immediately, so these are idle clients.
         if len(self._http.sessions) >= CONTROL_CONNECTIONS_MAX:
             self._http.close()

@@ -68,7 +68,7 @@ class HealthReporter:
             self._pending = health
             self._changed.notify()
         if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="agent-health", daemon=True)
+            self._thread = threading.Thread(target=self._run_report_loop, name="agent-health", daemon=True)
             self._thread.start()
 
     def reset_client(self) -> None:
@@ -83,7 +83,7 @@ class HealthReporter:
         if self._thread is not None:
             self._thread.join(FINAL_HEALTH_TIMEOUT_S)
 
-    def _run(self) -> None:
+    def _run_report_loop(self) -> None:
         client: Client | None = None
         try:
             while (health := self._wait_for_report()) is not None:
@@ -110,7 +110,7 @@ class HealthReporter:
         try:
             client = client or self._make_client()
             client.cluster.report_agent(
-                self._build_view(health),
+                self._build_agent_view(health),
                 ends=is_final,
                 timeout_s=FINAL_HEALTH_TIMEOUT_S if is_final else HEALTH_TIMEOUT_S,
             )
@@ -118,7 +118,7 @@ class HealthReporter:
             log.debug("cannot send the agent's health report to any node: %s", error)
         return client
 
-    def _build_view(self, health: AgentHealth) -> AgentView:
+    def _build_agent_view(self, health: AgentHealth) -> AgentView:
         return AgentView(
             kind=self._kind,
             host=socket.gethostname() or "?",

@@ -84,7 +84,7 @@ class AgentMetrics(ABC):
         registry.register(_AgentCollector(self))
         return generate_latest(registry).decode()
 
-    def format_nonzero(self, *names: str) -> str:
+    def format_nonzero_metrics(self, *names: str) -> str:
         """Formats the named metrics as a suffix for the progress line, omitting those that are 0."""
         return "".join(f" · {value:,} {name}" for name in names if (value := getattr(self, name)))
 

@@ -43,7 +43,7 @@ class ProgressPrinter:
         if self._live:
             self._live.start()
 
-    def is_due(self, now_s: float) -> bool:
+    def is_update_due(self, now_s: float) -> bool:
         return now_s >= self._due_s
 
     def print_progress(self, metrics: AgentMetrics, now_s: float) -> None:

@@ -133,19 +133,19 @@ class AgentDriver(Generic[ClusterT]):
         """Opens the control socket and the Prometheus port, if they are configured."""
         handlers: dict[str, Callable[[], ControlResponse]] = {
             "GET /status": lambda: HttpReply(200, self.collect_metrics().to_json(), JSON_CONTENT_TYPE),
-            "GET /ready": self._handle_ready,
-            "GET /metrics": self._handle_metrics,
+            "GET /ready": self._handle_ready_request,
+            "GET /metrics": self._handle_metrics_request,
         }
         if self._control_path is not None:
             servers.append(ControlServer(listen_unix(self._control_path), {**handlers, **self.agent.commands}))
         if self._metrics_address:
             servers.append(ControlServer(listen_tcp(self._metrics_address), handlers))
 
-    def _handle_ready(self) -> ControlResponse:
+    def _handle_ready_request(self) -> ControlResponse:
         health = self.collect_metrics().health()
         return HttpReply(200, "ready\n") if health.ready else HttpReply(503, f"{health.problem}\n")
 
-    def _handle_metrics(self) -> ControlResponse:
+    def _handle_metrics_request(self) -> ControlResponse:
         """Serves `/metrics`. The text is rendered on a worker thread, so that the metrics of thousands of rate limit
         rules do not delay decisions."""
         metrics = self.collect_metrics()
@@ -168,7 +168,7 @@ class AgentDriver(Generic[ClusterT]):
         if (cluster := self._poll_new_cluster()) is not None:
             self.agent.replace_cluster(cluster)
         metrics = self.collect_metrics()
-        if self._progress.is_due(now_s):
+        if self._progress.is_update_due(now_s):
             self._progress.print_progress(metrics, now_s)
         health = metrics.reported_health()
         if now_s >= self._status_due_at or health.ready != self._was_ready:

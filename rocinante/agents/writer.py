@@ -7,8 +7,8 @@ An agent that knows all fields of a flow calls `write_encoded`. Other agents fir
 it. None of these calls blocks.
 
 The writer has no queue. While too many batches are in flight or the cluster is unreachable, `can_write` is False and
-the agent keeps accumulating changes, so the next batch has the latest state of each flow. `take_failed` returns the
-flows that could not be written. The client's writer preserves the order of updates to a flow
+the agent keeps accumulating changes, so the next batch has the latest state of each flow. `take_failed_flows` returns
+the flows that could not be written. The client's writer preserves the order of updates to a flow
 (client/writer/writer.py)."""
 
 from __future__ import annotations
@@ -210,7 +210,7 @@ class ClusterWriter(Generic[FlowT]):
         return self.totals.last_s if since is None else self._clock() - since
 
     @property
-    def outstanding(self) -> int:
+    def unacked_flow_count(self) -> int:
         """Number of flows whose write has not been acknowledged."""
         with self._changed:
             return sum(len(batch.flows) for batch in self._in_flight) + len(self._failed)
@@ -261,7 +261,7 @@ class ClusterWriter(Generic[FlowT]):
         """Writes the records for a batch from `completed_lookups`. Some of its flows may have no record."""
         batch.records = len(records)
         if records:
-            self._submit(batch, records)
+            self._submit_batch(batch, records)
         else:
             self._complete_batch(batch, None)
 
@@ -271,9 +271,9 @@ class ClusterWriter(Generic[FlowT]):
         batch = PendingFlowBatch(flows, self._clock(), records=len(flows))
         with self._changed:
             self._in_flight.append(batch)
-        self._submit(batch, encoded)
+        self._submit_batch(batch, encoded)
 
-    def _submit(self, batch: PendingFlowBatch[FlowT], records: list[FlowRecord] | bytes) -> None:
+    def _submit_batch(self, batch: PendingFlowBatch[FlowT], records: list[FlowRecord] | bytes) -> None:
         try:
             future = self._cluster.submit(records)
         except RocinanteError as error:
@@ -281,7 +281,7 @@ class ClusterWriter(Generic[FlowT]):
         else:
             future.add_done_callback(lambda done: self._complete_batch(batch, done.exception()))
 
-    def take_failed(self) -> list[FlowT]:
+    def take_failed_flows(self) -> list[FlowT]:
         """Returns the flows whose writes have failed since the last call."""
         with self._changed:
             failed, self._failed = self._failed, []
@@ -300,7 +300,7 @@ class ClusterWriter(Generic[FlowT]):
                 self._changed.wait(min(backoff_s, timeout_s))
 
     def replace_cluster(self, cluster: FlowCluster) -> None:
-        """Switches to a new cluster connection. `take_failed` returns the flows that the previous one does not
+        """Switches to a new cluster connection. `take_failed_flows` returns the flows that the previous one does not
         acknowledge within a short grace period."""
         previous, self._cluster = self._cluster, cluster
         previous.close()

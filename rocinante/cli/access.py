@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from rocinante.cli.common import OutputCommand, get_settings, print_result, subcommand
+from rocinante.cli.common import OfflineCliCommand, get_settings, print_result, subcommand
 from rocinante.cli.help import CliGroup, argument, option
 from rocinante.cli.output import OutputTable, escape_unprintable, print_error, print_json, print_lines
 from rocinante.errors import InvalidArgument
@@ -42,7 +42,7 @@ ExistingTokenOption = Annotated[
     "token",
     "rocinante access token balancer --may 'flows: write'",
     "rocinante access token backup --may admin --save backup.token >> access.yaml",
-    cls=OutputCommand,
+    cls=OfflineCliCommand,
 )
 def create_token(
     ctx: typer.Context,
@@ -72,12 +72,12 @@ def create_token(
     print_lines(f"  - name: {name}", f"    token: {entry['token']}", f"    may: {permissions_json}")
 
 
-@subcommand(app, "check", "rocinante access check /etc/rocinante/access.yaml", cls=OutputCommand)
+@subcommand(app, "check", "rocinante access check /etc/rocinante/access.yaml", cls=OfflineCliCommand)
 def check_access_file(ctx: typer.Context, file: Annotated[Path, argument("FILE", "The access file.")]) -> None:
     """Validate an access file. Print one line per error, or a table of all callers and their permissions."""
-    from rocinante.server.auth.access_file import read_callers
+    from rocinante.server.auth.access_file import read_caller_entries
 
-    callers = read_callers(file)
+    callers = read_caller_entries(file)
     document = [
         {"name": caller.name, "may": list(map(str, caller.permissions)), "until": caller.expires} for caller in callers
     ]
@@ -143,7 +143,10 @@ def _print_created_files(ctx: typer.Context, paths: list[Path]) -> None:
 
 
 @subcommand(
-    certificate_app, "authority", 'rocinante certificate authority --name "Example load balancers"', cls=OutputCommand
+    certificate_app,
+    "authority",
+    'rocinante certificate authority --name "Example load balancers"',
+    cls=OfflineCliCommand,
 )
 def create_authority(
     ctx: typer.Context,
@@ -165,7 +168,7 @@ def create_authority(
     "nodes",
     "rocinante certificate nodes cluster.yaml",
     "rocinante certificate nodes cluster.yaml --also rocinante.example.net",
-    cls=OutputCommand,
+    cls=OfflineCliCommand,
 )
 def issue_node_certificates(
     ctx: typer.Context,
@@ -209,7 +212,7 @@ def _normalize_wildcard_address(address: str) -> str:
     return wildcard + normalize_address(address.removeprefix(wildcard))
 
 
-@subcommand(certificate_app, "client", "rocinante certificate client lb1.example.net", cls=OutputCommand)
+@subcommand(certificate_app, "client", "rocinante certificate client lb1.example.net", cls=OfflineCliCommand)
 def issue_client_certificate(
     ctx: typer.Context,
     name: Annotated[str, argument("NAME", "Name of the client, such as its host name.")],

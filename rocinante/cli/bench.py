@@ -44,8 +44,8 @@ app = typer.Typer(cls=CliGroup, help="Benchmark a cluster.", no_args_is_help=Tru
 
 
 def _build_command(benchmark: Benchmark) -> Callable[..., None]:
-    """Builds the Typer command for a benchmark function. A dataclass of benchmark parameters is expanded into one option for
-    each field that declares one."""
+    """Builds the Typer command for a benchmark function. A dataclass of benchmark parameters is expanded into one
+    option for each field that declares one."""
     hints = get_type_hints(benchmark, include_extras=True)
     _run, *declared = signature(benchmark).parameters.values()
     plans = {param.name: hints[param.name] for param in declared if is_dataclass(hints[param.name])}
@@ -55,7 +55,7 @@ def _build_command(benchmark: Benchmark) -> Callable[..., None]:
             _collect_options(plans[param.name]) if param.name in plans else _collect_options(benchmark, param.name)
         )
 
-    def run(ctx: typer.Context, **options: Any) -> None:
+    def invoke_benchmark(ctx: typer.Context, **options: Any) -> None:
         values = {name: value for name, value in options.items() if value is not None}
         plan_objects = {
             name: plan(
@@ -65,14 +65,14 @@ def _build_command(benchmark: Benchmark) -> Callable[..., None]:
         }
         _print_report(ctx, benchmark.__name__, *_run_benchmark(ctx, benchmark, values | plan_objects))
 
-    vars(run)["__signature__"] = Signature(parameters)
-    run.__annotations__ = {param.name: param.annotation for param in parameters}
-    return run
+    vars(invoke_benchmark)["__signature__"] = Signature(parameters)
+    invoke_benchmark.__annotations__ = {param.name: param.annotation for param in parameters}
+    return invoke_benchmark
 
 
 def _collect_options(target: Callable[..., Any], *names: str) -> list[Parameter]:
-    """Returns the CLI options declared by the named parameters of a benchmark, or by all fields of its parameter dataclass if `names` is
-    empty."""
+    """Returns the CLI options declared by the named parameters of a benchmark, or by all fields of its parameter
+    dataclass if `names` is empty."""
     hints, declared = get_type_hints(target, include_extras=True), signature(target).parameters
     annotated = ((declared[name], get_args(hints[name])) for name in names or declared)
     return [
@@ -101,7 +101,7 @@ def _to_typer_parameter(declared: Parameter, kind: Any, option: BenchOption) -> 
 def _number_list_parser(integers_only: bool) -> Callable[[object], tuple[float, ...]]:
     """Returns a parser for comma-separated numbers. It accepts forms such as 1_000 and 1e6."""
 
-    def parse(value: object) -> tuple[float, ...]:
+    def parse_number_list(value: object) -> tuple[float, ...]:
         try:
             numbers = tuple(float(part) for part in str(value).split(","))
         except ValueError:
@@ -111,7 +111,7 @@ def _number_list_parser(integers_only: bool) -> Callable[[object], tuple[float, 
             raise typer.BadParameter(f"expected {expected} such as 1000,4096, got {value!r}")
         return tuple(map(int, numbers)) if integers_only else numbers
 
-    return parse
+    return parse_number_list
 
 
 def _run_benchmark(

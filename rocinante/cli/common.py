@@ -1,8 +1,8 @@
 """Global CLI options (cluster, output format, timeout), client creation, and helpers shared by all subcommands.
 
 Global options may appear before or after the subcommand (`rocinante -o json status`, `rocinante status -o json`), and
-the last occurrence wins. A subcommand accepts them through `cls=ClusterCommand` (cluster, config, output, timeout) or
-`cls=OutputCommand` (output only) and reads them with `get_settings(ctx)`."""
+the last occurrence wins. A subcommand accepts them through `cls=ClusterCliCommand` (cluster, config, output, timeout)
+or `cls=OfflineCliCommand` (output only) and reads them with `get_settings(ctx)`."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class CliSettings:
         return self.output is OutputFormat.CSV
 
     @property
-    def is_live(self) -> bool:
+    def is_live_output(self) -> bool:
         """Whether a command that supports it should refresh its table on the terminal instead of printing it once."""
         return sys.stdout.isatty() and not (self.is_json_or_yaml or self.is_csv)
 
@@ -169,7 +169,7 @@ class CliSettings:
             os.environ.pop(TOKEN_ENV_VAR, None)
         return self.resolve_endpoints()
 
-    def set_output(self, output: OutputFormat) -> None:
+    def set_output_option(self, output: OutputFormat) -> None:
         self.output = output
         set_output_format(output)
 
@@ -216,11 +216,11 @@ def _global_option(usage: str, help_text: str, store: Callable[[CliSettings, Any
     )
 
 
-def _setting_setter(name: str) -> Callable[[CliSettings, Any], None]:
+def _make_setting_setter(name: str) -> Callable[[CliSettings, Any], None]:
     return lambda cli_settings, value: setattr(cli_settings, name, value)
 
 
-def _env_var_setter(variable: str) -> Callable[[CliSettings, Path], None]:
+def _make_env_var_setter(variable: str) -> Callable[[CliSettings, Path], None]:
     """Returns a callback that exports a path as an environment variable. All clients read it from there, including
     those in a benchmark's subprocesses."""
     return lambda _, path: os.environ.update({variable: str(path)})
@@ -231,7 +231,7 @@ OutputOption = Annotated[
     _global_option(
         "--output -o",
         "Output format: table (default), wide (all columns), json, yaml or csv.",
-        lambda run, value: run.set_output(value),
+        lambda run, value: run.set_output_option(value),
     ),
 ]
 
@@ -243,13 +243,15 @@ def _declare_global_options(  # only declares the options and is never passed th
             "--cluster -c HOST:PORT[,HOST:PORT]",
             f"gRPC endpoints of one or more nodes (environment: {CLUSTER_ENV_VAR}; default: "
             f"the nodes in {LOCAL_CONFIG_FILE}, or {DEFAULT_ENDPOINTS_HELP}).",
-            _setting_setter("cluster"),
+            _make_setting_setter("cluster"),
         ),
     ] = None,
     config: Annotated[
         Path | None,
         _global_option(
-            "--config FILE", "Read the node endpoints from this cluster configuration file.", _setting_setter("config")
+            "--config FILE",
+            "Read the node endpoints from this cluster configuration file.",
+            _make_setting_setter("config"),
         ),
     ] = None,
     token_file: Annotated[
@@ -267,7 +269,7 @@ def _declare_global_options(  # only declares the options and is never passed th
             "--cacert FILE",
             f"Use TLS and verify node certificates against this CA (environment: {CACERT_ENV_VAR}; default: "
             f"the CA of --config, or {LOCAL_CA_FILE}).",
-            _env_var_setter(CACERT_ENV_VAR),
+            _make_env_var_setter(CACERT_ENV_VAR),
         ),
     ] = None,
     tls_certificate: Annotated[
@@ -275,13 +277,13 @@ def _declare_global_options(  # only declares the options and is never passed th
         _global_option(
             "--cert FILE",
             f"Client certificate, for nodes that require one (environment: {CERT_ENV_VAR}).",
-            _env_var_setter(CERT_ENV_VAR),
+            _make_env_var_setter(CERT_ENV_VAR),
         ),
     ] = None,
     tls_key: Annotated[
         Path | None,
         _global_option(
-            "--key FILE", f"Private key for --cert (environment: {KEY_ENV_VAR}).", _env_var_setter(KEY_ENV_VAR)
+            "--key FILE", f"Private key for --cert (environment: {KEY_ENV_VAR}).", _make_env_var_setter(KEY_ENV_VAR)
         ),
     ] = None,
     output: OutputOption = None,
@@ -291,7 +293,7 @@ def _declare_global_options(  # only declares the options and is never passed th
             "--timeout DURATION",
             f"Request timeout including retries, such as 500ms or 2m (default {CLIENT_TIMEOUT_S:g}s). If set, "
             "the command also waits for nodes that have not started yet.",
-            _setting_setter("timeout_s"),
+            _make_setting_setter("timeout_s"),
             parser=duration_parser(above_s=0, max_s=CLIENT_TIMEOUT_S_MAX),
         ),
     ] = None,
@@ -313,21 +315,21 @@ def global_parameters() -> list[Any]:
     return extract_parameters(_declare_global_options)
 
 
-class ClusterCommand(CliCommand):
+class ClusterCliCommand(CliCommand):
     """A command that also accepts the global options after the subcommand name."""
 
     def __init__(self, *args: Any, params: Sequence[Any] | None = None, **kwargs: Any) -> None:
         super().__init__(*args, params=[*(params or ()), *global_parameters()], **kwargs)
 
 
-class ClusterGroup(CliGroup):
+class ClusterCliGroup(CliGroup):
     """A command group that also accepts the global options before the subcommand name."""
 
     def __init__(self, *, params: Sequence[Any] | None = None, **kwargs: Any) -> None:
         super().__init__(params=[*(params or ()), *global_parameters()], **kwargs)
 
 
-class OutputCommand(CliCommand):
+class OfflineCliCommand(CliCommand):
     """A command that does not contact a cluster and accepts only `-o` of the global options."""
 
     def __init__(self, *args: Any, params: Sequence[Any] | None = None, **kwargs: Any) -> None:
@@ -416,7 +418,7 @@ def print_result(ctx: typer.Context, document: Any, text: str | Iterable[str] | 
         print_lines(*([text] if isinstance(text, str) else text))
 
 
-def print_changes(
+def print_watch_events(
     ctx: typer.Context,
     changes: Iterable[Change],
     to_json: Callable[[Change], Any],
@@ -438,7 +440,7 @@ def cluster_completer(list_names: Callable[[Client, str], Iterable[str]]) -> Cal
     """Returns a shell completion callback that offers names from the cluster, if it responds immediately. `list_names`
     receives the prefix typed so far."""
 
-    def complete(ctx: typer.Context, incomplete: str) -> list[str]:
+    def complete_from_cluster(ctx: typer.Context, incomplete: str) -> list[str]:
         with suppress(errors.RocinanteError, errors.ConfigError, OSError):
             cli_settings = get_settings(ctx)
             cli_settings.timeout_s = None  # a timeout would make completion wait for nodes to start
@@ -447,14 +449,14 @@ def cluster_completer(list_names: Callable[[Client, str], Iterable[str]]) -> Cal
                 return sorted({name for name in candidates if name.startswith(incomplete)})[:COMPLETIONS_MAX]
         return []
 
-    return complete
+    return complete_from_cluster
 
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def subcommand(
-    app: typer.Typer, name: str, *example_lines: str, cls: type[TyperCommand] = ClusterCommand, **kwargs: Any
+    app: typer.Typer, name: str, *example_lines: str, cls: type[TyperCommand] = ClusterCliCommand, **kwargs: Any
 ) -> Callable[[Function], Function]:
     """Returns a decorator that registers a subcommand with `app`. `example_lines` are shown in its help."""
     return app.command(name, cls=cls, epilog=format_examples(*example_lines), **kwargs)

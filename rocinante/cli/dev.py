@@ -98,7 +98,7 @@ def run_dev_cluster(
     live = sys.stdout.isatty() and not headless and os.environ.get("TERM") != "dumb"
     interactive = live and sys.stdin.isatty()
     options = DevOptions(directory, nodes, storage, base_port, sniff, fresh, datacenters)
-    view: DevView = LiveView(options.help) if live else PlainView()
+    view: DevView = LiveDevView(options.help) if live else PlainDevView()
     try:
         launcher = DevLauncher(options, view)
         if not live:
@@ -110,7 +110,7 @@ def run_dev_cluster(
     raise typer.Exit(status)
 
 
-class LiveView:
+class LiveDevView:
     """Terminal view of a development cluster. Redraws the status tables, recent messages and the input line in
     place."""
 
@@ -166,7 +166,7 @@ class LiveView:
         return recent[::-1]
 
 
-class PlainView:
+class PlainDevView:
     """Line-oriented view of a development cluster. Prints one line per event and a periodic summary of all nodes."""
 
     def __init__(self, interval_s: float = SUMMARY_INTERVAL_S) -> None:

@@ -88,7 +88,7 @@ class _PlainHelpMixin:
         return ["[OPTIONS]", *arguments, *(["COMMAND ..."] if isinstance(self, TyperGroup) else [])]
 
     def shell_complete(self, ctx: Any, incomplete: str) -> list[Any]:
-        legacy_names = {name for param in self.params for name in _long_names(param)[1:]}
+        legacy_names = {name for param in self.params for name in _long_option_names(param)[1:]}
         # Defined by the Typer base class.
         completions: list[Any] = super().shell_complete(ctx, incomplete)  # type: ignore[misc]
         return [item for item in completions if item.value not in legacy_names]
@@ -191,13 +191,13 @@ def _format_parameter_row(parameter: Any) -> tuple[str, str]:
     if parameter.param_type_name == "argument":
         return _format_metavar(parameter), _format_description(parameter)
     short = [name for name in parameter.opts if not name.startswith("--")]
-    names = ", ".join([*short, *_long_names(parameter)[:1], *parameter.secondary_opts])
+    names = ", ".join([*short, *_long_option_names(parameter)[:1], *parameter.secondary_opts])
     return " ".join(filter(None, ("" if short else "   ", names, _format_metavar(parameter)))), _format_description(
         parameter
     )
 
 
-def _long_names(parameter: Any) -> Sequence[str]:
+def _long_option_names(parameter: Any) -> Sequence[str]:
     return [name for name in parameter.opts if name.startswith("--")]
 
 
@@ -206,7 +206,7 @@ def _format_metavar(parameter: Any) -> str:
     if getattr(parameter, "is_flag", False):
         return ""
     declared = get_declaration(parameter)
-    text = parameter.metavar or "|".join(map(_format_value, declared.choices))
+    text = parameter.metavar or "|".join(map(_format_option_value, declared.choices))
     text = text or _DEFAULT_METAVARS.get(getattr(declared.kind, "__name__", ""), "TEXT")
     if parameter.param_type_name == "argument":
         text += "..." if parameter.nargs == -1 and not text.endswith(("...", "…")) else ""
@@ -220,7 +220,7 @@ def _format_description(parameter: Any) -> str:
     notes: list[str] = []
     minimum, maximum = get_declaration(parameter).minimum, get_declaration(parameter).maximum
     if maximum is not None and maximum < _DISPLAYED_BOUND_MAX:
-        notes.append(f"{_format_value(minimum or 0)} to {_format_value(maximum)}")
+        notes.append(f"{_format_option_value(minimum or 0)} to {_format_option_value(maximum)}")
     default = parameter.default
     if (
         default
@@ -229,7 +229,7 @@ def _format_description(parameter: Any) -> str:
         and "default" not in help_text.lower()
     ):
         is_time = parameter.metavar in (DURATION_METAVAR, "SECONDS") and isinstance(default, float)
-        notes.append(f"default {DisplaySeconds(default) if is_time else _format_value(default)}")
+        notes.append(f"default {DisplaySeconds(default) if is_time else _format_option_value(default)}")
     if getattr(parameter, "envvar", None):
         notes.append(f"environment: {parameter.envvar}")
     if parameter.required and parameter.param_type_name == "option":
@@ -237,5 +237,5 @@ def _format_description(parameter: Any) -> str:
     return f"{help_text} [{', '.join(notes).replace(' ', _NO_BREAK_SPACE)}]" if notes else help_text
 
 
-def _format_value(value: Any) -> str:
+def _format_option_value(value: Any) -> str:
     return str(value.value) if isinstance(value, Enum) else f"{value:g}" if isinstance(value, float) else str(value)

@@ -15,15 +15,15 @@ import typer
 
 from rocinante.cli.common import (
     COMPLETIONS_MAX,
-    ClusterGroup,
+    ClusterCliGroup,
     StaleOption,
     YesOption,
     cluster_completer,
     confirm_action,
     get_settings,
     limit_option,
-    print_changes,
     print_result,
+    print_watch_events,
     subcommand,
 )
 from rocinante.cli.help import argument, option
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from rocinante.client import Client, KeyValue, KvEvent
 
 
-app = typer.Typer(cls=ClusterGroup, help="Put, get, delete, list and watch keys.", no_args_is_help=True)
+app = typer.Typer(cls=ClusterCliGroup, help="Put, get, delete, list and watch keys.", no_args_is_help=True)
 
 _CSV_COLUMNS: Final = ("key", "key_encoding", "value", "value_encoding", "mod_revision", "version", "lease")
 """Columns of the CSV output, identical to the web UI's export."""
@@ -124,7 +124,7 @@ def get_key(
     name = os.fsencode(key)
     with get_settings(ctx).connect() as client:
         if prefix:
-            _print_items(ctx, client.kv.prefix(name, revision=revision, serializable=stale), raw=raw)
+            _print_key_values(ctx, client.kv.prefix(name, revision=revision, serializable=stale), raw=raw)
             return
         item = client.kv.get(name, revision=revision, serializable=stale)
         if item is None:
@@ -135,7 +135,7 @@ def get_key(
     if get_settings(ctx).is_json_or_yaml and not raw:
         print_json(kv_to_json(item))
     else:
-        _print_items(ctx, iter([item]), raw=raw)
+        _print_key_values(ctx, iter([item]), raw=raw)
 
 
 @subcommand(
@@ -183,7 +183,7 @@ def list_keys(
     """List keys in sorted order, all read at the same revision."""
     with get_settings(ctx).connect() as client:
         items = client.kv.prefix(os.fsencode(prefix), revision=revision, keys_only=not values, serializable=stale)
-        _print_items(ctx, islice(items, limit) if limit else items, with_value=values)
+        _print_key_values(ctx, islice(items, limit) if limit else items, with_value=values)
 
 
 @subcommand(app, "watch", "rocinante kv watch --prefix config/", "rocinante kv watch greeting --revision 42 -o json")
@@ -213,7 +213,7 @@ def watch_keys(
             timeout_s=get_settings(ctx).effective_timeout_s,
         ) as events,
     ):
-        print_changes(ctx, events, _event_to_json, _format_event_lines, count)
+        print_watch_events(ctx, events, _event_to_json, _format_event_lines, count)
 
 
 def _describe_prefix_matches(client: Client, prefix: bytes, *, revision: int = 0, stale: bool = False) -> str:
@@ -245,7 +245,9 @@ def _read_value(value: str | None, file: Path | None) -> bytes:
     return content
 
 
-def _print_items(ctx: typer.Context, items: Iterator[KeyValue], *, raw: bool = False, with_value: bool = True) -> None:
+def _print_key_values(
+    ctx: typer.Context, items: Iterator[KeyValue], *, raw: bool = False, with_value: bool = True
+) -> None:
     if raw:
         for item in items:
             write_stdout(item.value)

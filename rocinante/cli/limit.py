@@ -14,7 +14,7 @@ import typer
 
 from rocinante.cli.common import (
     LOCAL_LIMITS_FILE,
-    ClusterGroup,
+    ClusterCliGroup,
     cluster_completer,
     get_settings,
     limit_option,
@@ -29,7 +29,7 @@ from rocinante.errors import NotFound
 if TYPE_CHECKING:
     from rocinante.ratelimit import Limited
 
-app = typer.Typer(cls=ClusterGroup, help="Show rate-limited clients and reset their counters.", no_args_is_help=True)
+app = typer.Typer(cls=ClusterCliGroup, help="Show rate-limited clients and reset their counters.", no_args_is_help=True)
 
 _NUMERIC_COLUMNS: Final = ("REFUSED/S", "REFUSED")
 _CSV_COLUMNS: Final = ("name", "key", "limit", "window_s", "resets_ms", "refused", "per_second", "front_ends")
@@ -59,7 +59,9 @@ def list_limited_clients(ctx: typer.Context, count: CountOption = None) -> None:
     print_result(
         ctx,
         documents,
-        _build_table(limited_keys)._replace(csv_table=OutputTable.from_documents(documents, _CSV_COLUMNS)),
+        _build_limited_clients_table(limited_keys)._replace(
+            csv_table=OutputTable.from_documents(documents, _CSV_COLUMNS)
+        ),
     )
 
 
@@ -72,16 +74,16 @@ def show_top(
     ] = 1.0,
 ) -> None:
     """Show a live view of rate-limited clients until Ctrl-C. Without a terminal, print once, like `list`."""
-    if not get_settings(ctx).is_live:
+    if not get_settings(ctx).is_live_output:
         list_limited_clients(ctx, count)
         return
 
-    def poll() -> Callable[[], None]:
+    def poll_limited_clients() -> Callable[[], None]:
         limited_keys, rows_max = client.limits.limited(), max(1, get_terminal_size().lines - _HEADER_LINES)
-        return partial(_print_top, limited_keys, min(rows_max, count or rows_max))
+        return partial(_print_top_limited_clients, limited_keys, min(rows_max, count or rows_max))
 
     with get_settings(ctx).connect() as client:
-        refresh_until_interrupted(poll, interval_s)
+        refresh_until_interrupted(poll_limited_clients, interval_s)
 
 
 @subcommand(
@@ -141,15 +143,15 @@ def clear_counter(ctx: typer.Context, limit: LimitArgument, key: KeyArgument) ->
     print_result(ctx, {"given_back": restored}, f"restored {restored:,} to the quota of {redact(limit, key)[1]}")
 
 
-def _print_top(limited_keys: Sequence[Limited], count: int) -> None:
+def _print_top_limited_clients(limited_keys: Sequence[Limited], count: int) -> None:
     keys_text = f"{len(limited_keys):,} keys are" if len(limited_keys) != 1 else "1 key is"
     summary = (
         f"{keys_text} rate limited, {sum(entry.per_second for entry in limited_keys):,.1f} requests rejected per second"
     )
-    print_table(_build_table(limited_keys[:count]), *([summary, ""] if limited_keys else []))
+    print_table(_build_limited_clients_table(limited_keys[:count]), *([summary, ""] if limited_keys else []))
 
 
-def _build_table(limited_keys: Sequence[Limited]) -> OutputTable:
+def _build_limited_clients_table(limited_keys: Sequence[Limited]) -> OutputTable:
     columns: Columns = {
         "LIMIT": "name",
         "KEY": "key",

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from rocinante.cli.common import (
-    ClusterGroup,
+    ClusterCliGroup,
     YesOption,
     can_prompt,
     cluster_completer,
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from rocinante.client import KeyConflict, KeyWrite, LinkView
 
 
-app = typer.Typer(cls=ClusterGroup, help="Show and manage links to other datacenters.")
+app = typer.Typer(cls=ClusterCliGroup, help="Show and manage links to other datacenters.")
 
 _NUMERIC_COLUMNS = ("LAG", "RECORDS/S", "THERE-LAG", "SKEW")
 _CONFLICT_COLUMNS = ("KEY", "WHEN", "KEPT", "VALUE", "LOST", "ITS-VALUE")
@@ -79,8 +79,8 @@ def list_links(ctx: typer.Context) -> None:
     columns = dict(_COLUMNS)
     if get_settings(ctx).output is OutputFormat.WIDE:
         columns |= _WIDE_COLUMNS
-    elif any(map(_is_skewed, links)):
-        columns["SKEW"] = _format_skew
+    elif any(map(_has_excess_clock_skew, links)):
+        columns["SKEW"] = _format_clock_skew
     print_result(
         ctx,
         document,
@@ -100,7 +100,7 @@ def _describe_problems(link: LinkView, local_datacenter: str) -> list[str]:
     problems = [link.problem, link.keys_apart]
     if link.diverged:
         problems.append("the local replica differs from its source; the node is repairing it with a full sync")
-    if _is_skewed(link):
+    if _has_excess_clock_skew(link):
         direction = "ahead of" if link.clock_skew_ms > 0 else "behind"
         problems.append(
             f"its clock is {format_duration(abs(link.clock_skew_ms))} {direction} the local clock; "
@@ -119,11 +119,11 @@ def _describe_problems(link: LinkView, local_datacenter: str) -> list[str]:
     return [problem for problem in problems if problem]
 
 
-def _is_skewed(link: LinkView) -> bool:
+def _has_excess_clock_skew(link: LinkView) -> bool:
     return abs(link.clock_skew_ms) > LINK_SKEW_MS_MAX
 
 
-def _format_skew(link: LinkView) -> str:
+def _format_clock_skew(link: LinkView) -> str:
     sign = "+" if link.clock_skew_ms > 0 else "-" if link.clock_skew_ms < 0 else ""
     return sign + format_duration(abs(link.clock_skew_ms))
 
@@ -174,27 +174,31 @@ _COLUMNS: Columns = {
     "FROM": lambda each: (f"{each.via} " if each.via != each.datacenter else "") + (each.endpoint or "-"),
     "VERSION": lambda each: each.version or "-",
 }
-_WIDE_COLUMNS: Columns = {"SKEW": _format_skew, "VERIFIED": "verifications_total", "MISMATCHES": "mismatches_total"}
+_WIDE_COLUMNS: Columns = {
+    "SKEW": _format_clock_skew,
+    "VERIFIED": "verifications_total",
+    "MISMATCHES": "mismatches_total",
+}
 
 
 @subcommand(app, "pause", "rocinante link pause dc2")
 def pause_link(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
     """Pause replication of flows from a datacenter until `resume`. Flows that were already replicated remain until they
     expire."""
-    _control_link(ctx, datacenter, LinkAction.PAUSE, "paused")
+    _run_link_action(ctx, datacenter, LinkAction.PAUSE, "paused")
 
 
 @subcommand(app, "resume", "rocinante link resume dc2")
 def resume_link(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
     """Resume a paused link."""
-    _control_link(ctx, datacenter, LinkAction.RESUME, "resumed")
+    _run_link_action(ctx, datacenter, LinkAction.RESUME, "resumed")
 
 
 @subcommand(app, "resync", "rocinante link resync dc2")
 def resync_link(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
     """Start a full sync of a datacenter's flow table. The existing replica stays in use until the new one is
     complete."""
-    _control_link(ctx, datacenter, LinkAction.RESYNC, "full sync requested")
+    _run_link_action(ctx, datacenter, LinkAction.RESYNC, "full sync requested")
 
 
 @subcommand(app, "takeover", "rocinante link takeover dc2", "rocinante link takeover dc2 --yes")
@@ -206,7 +210,7 @@ def take_over_flows(ctx: typer.Context, datacenter: DatacenterArgument, yes: Yes
 
     On a terminal, the command prompts for confirmation. Otherwise --yes is required."""
     _confirm_flow_action(ctx, datacenter, "be taken over by", yes)
-    _control_link(ctx, datacenter, LinkAction.TAKEOVER, "{flows} taken over")
+    _run_link_action(ctx, datacenter, LinkAction.TAKEOVER, "{flows} taken over")
 
 
 @subcommand(app, "forget", "rocinante link forget dc2", "rocinante link forget dc2 --yes")
@@ -215,19 +219,21 @@ def forget_flows(ctx: typer.Context, datacenter: DatacenterArgument, yes: YesOpt
 
     On a terminal, the command prompts for confirmation. Otherwise --yes is required."""
     _confirm_flow_action(ctx, datacenter, "be deleted from", yes)
-    _control_link(ctx, datacenter, LinkAction.FORGET, "{flows} deleted")
+    _run_link_action(ctx, datacenter, LinkAction.FORGET, "{flows} deleted")
 
 
-def _control_link(ctx: typer.Context, datacenter: str, action: LinkAction, result_template: str) -> None:
+def _run_link_action(ctx: typer.Context, datacenter: str, action: LinkAction, result_template: str) -> None:
     cli_settings = get_settings(ctx)
 
-    def on_step(progress: LinkDone) -> None:
+    def print_action_progress(progress: LinkDone) -> None:
         if progress.left:
             message = result_template.format(flows=_format_flow_count(progress.flows))
             typer.echo(f"{escape_unprintable(datacenter)}: {message}, about {progress.left} remaining", err=True)
 
     with cli_settings.connect() as client:
-        result = client.control_link(datacenter, action, timeout_s=cli_settings.timeout_s, on_step=on_step)
+        result = client.control_link(
+            datacenter, action, timeout_s=cli_settings.timeout_s, on_step=print_action_progress
+        )
     print_result(
         ctx,
         {"index": result.index, "flows": result.flows},

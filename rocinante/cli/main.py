@@ -25,7 +25,7 @@ from typer.core import TyperGroup
 
 from rocinante import errors
 from rocinante.cli import RELOADABLE_COMMANDS, unblock_sighup
-from rocinante.cli.common import CliSettings, ClusterGroup, error_hint, exit_status_for, format_examples
+from rocinante.cli.common import CliSettings, ClusterCliGroup, error_hint, exit_status_for, format_examples
 from rocinante.cli.help import GLOBAL_OPTIONS_TITLE, CliCommand, option
 from rocinante.cli.output import OutputFormat, exit_on_broken_pipe, print_error, set_output_format, write_stdout
 from rocinante.version import __version__
@@ -129,14 +129,14 @@ def load_subcommand(name: str) -> Any:
     return command
 
 
-class LazyRootGroup(ClusterGroup):
+class LazyRootGroup(ClusterCliGroup):
     """The root command group. It imports subcommands on demand and lists them from `SUBCOMMANDS` for help and
     completion."""
 
     _is_listing = False
 
     @contextmanager
-    def _listing_mode(self) -> Iterator[None]:
+    def _command_listing_mode(self) -> Iterator[None]:
         self._is_listing = True
         try:
             yield
@@ -167,11 +167,11 @@ class LazyRootGroup(ClusterGroup):
         return super().suggest_command(ctx, _COMMAND_SUGGESTIONS.get(name, name))
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        with self._listing_mode():
+        with self._command_listing_mode():
             super().format_help(ctx, formatter)
 
     def shell_complete(self, ctx: Any, incomplete: str) -> list[Any]:
-        with self._listing_mode():
+        with self._command_listing_mode():
             return super().shell_complete(ctx, incomplete)
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from rocinante.cli.common import (
-    ClusterGroup,
+    ClusterCliGroup,
     YesOption,
     cluster_completer,
     confirm_action,
@@ -24,7 +24,7 @@ from rocinante.identity import format_endpoint, format_id, is_ip, normalize_addr
 if TYPE_CHECKING:
     from rocinante.client import Client, Member, Members
 
-app = typer.Typer(cls=ClusterGroup, help="List, add, promote, move and remove nodes.")
+app = typer.Typer(cls=ClusterCliGroup, help="List, add, promote, move and remove nodes.")
 _complete_members = cluster_completer(lambda client, _: (member.name for member in client.cluster.members().members))
 NodeArgument = Annotated[
     str, argument("NODE", "Node name, HOST:PORT, or ID (16 hex digits).", autocompletion=_complete_members)
@@ -221,7 +221,7 @@ def member_to_json(member: Member) -> dict[str, Any]:
     return asdict(member) | {"id": format_id(member.id), "endpoint": member.endpoint}
 
 
-leader_app = typer.Typer(cls=ClusterGroup, help="Show the leader or transfer leadership.")
+leader_app = typer.Typer(cls=ClusterCliGroup, help="Show the leader or transfer leadership.")
 
 
 @leader_app.callback(invoke_without_command=True)

@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from rocinante import native
-from rocinante.cli.common import OutputCommand, get_settings, parse_nonempty_path, print_result, subcommand
+from rocinante.cli.common import OfflineCliCommand, get_settings, parse_nonempty_path, print_result, subcommand
 from rocinante.cli.help import CliCommand, CliGroup, argument, option
 from rocinante.cli.output import print_error, print_json
 from rocinante.errors import EXIT_USAGE, ConfigError
@@ -89,7 +89,7 @@ def run_node(
     raise SystemExit(run(config, name or None, data_dir, join=join, listen=addresses))
 
 
-@subcommand(app, "version", "rocinante version", "rocinante version -o json", cls=OutputCommand)
+@subcommand(app, "version", "rocinante version", "rocinante version -o json", cls=OfflineCliCommand)
 def show_version(ctx: typer.Context) -> None:
     """Show the versions of this program, the node-to-node protocol and the data format."""
     python = platform.python_version()
@@ -119,7 +119,7 @@ def config() -> None:
     "check",
     "rocinante config check /etc/rocinante/rocinante.yaml",
     "rocinante config check cluster.yaml -o json",
-    cls=OutputCommand,
+    cls=OfflineCliCommand,
 )
 def check_config(ctx: typer.Context, file: Annotated[Path, argument("FILE", "Cluster configuration file.")]) -> None:
     """Validate a cluster configuration file. Print each error with its line number and key.
@@ -128,11 +128,11 @@ def check_config(ctx: typer.Context, file: Annotated[Path, argument("FILE", "Clu
     Host names are resolved, and a name that does not resolve produces a warning."""
     from rocinante.config import load_config
     from rocinante.config.external_checks import check_tls_files, resolve_host_names
-    from rocinante.server.auth.access_file import check_access
+    from rocinante.server.auth.access_file import check_access_config
 
     try:
         cluster_config, warnings = load_config(file)
-        warnings += check_access(file, cluster_config) + check_tls_files(file, cluster_config)
+        warnings += check_access_config(file, cluster_config) + check_tls_files(file, cluster_config)
         names, dns_warnings = resolve_host_names(file, cluster_config)
         warnings += dns_warnings
     except ConfigError as error:

@@ -380,7 +380,9 @@ def format_value_cell(value: bytes) -> str:
     return text if len(text) <= _CELL_CHARACTERS_MAX else text[: _CELL_CHARACTERS_MAX - 1] + "…"
 
 
-def format_amount(number: float, step: int = 1000, units: Sequence[str] = ("", " k", " M", " G", " T", " P")) -> str:
+def format_scaled_number(
+    number: float, step: int = 1000, units: Sequence[str] = ("", " k", " M", " G", " T", " P")
+) -> str:
     """Formats a number with three significant digits and a unit, such as 7.5, 980, 1.25 k or 43 M. Each unit is `step`
     times the previous one."""
     for unit in units[:-1]:
@@ -419,14 +421,16 @@ def progress_bar(description: str) -> Iterator[Callable[..., None]]:
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
         task, active = bar.add_task(description, total=None, rate=""), [description]
 
-        def advance(completed: float, total: float, activity: str = description, rate: str | None = None) -> None:
+        def advance_progress(
+            completed: float, total: float, activity: str = description, rate: str | None = None
+        ) -> None:
             if activity != active[0]:
                 active[0] = activity
                 bar.reset(task)
-            text = f"{format_amount(completed)}B" if rate is None else rate
+            text = f"{format_scaled_number(completed)}B" if rate is None else rate
             bar.update(task, description=activity, completed=completed, total=total or None, rate=text)
 
-        yield advance
+        yield advance_progress
 
 
 @contextmanager

@@ -43,7 +43,7 @@ def install_fast_conversion(parameters: Iterable[Any], function: Callable[..., A
     for parameter in parameters:
         if not hasattr(parameter, "declared_by"):
             parameter.declared_by = function and unwrap(function)
-            parameter.process_value = partial(_process_value, parameter)
+            parameter.process_value = partial(_convert_parameter_value, parameter)
 
 
 @lru_cache(maxsize=256)
@@ -58,7 +58,7 @@ def _read_declarations(function: Callable[..., Any]) -> dict[str, ParameterDecla
     return declarations
 
 
-def _process_value(parameter: Any, ctx: Any, value: Any) -> Any:
+def _convert_parameter_value(parameter: Any, ctx: Any, value: Any) -> Any:
     """Converts a value in place of Typer's `process_value`. Lists, ranges and missing required values are delegated to
     Typer."""
     declared = get_declaration(parameter)

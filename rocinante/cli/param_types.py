@@ -40,7 +40,7 @@ def duration_parser(
     """Returns a parser that converts a duration to seconds. The value must be at least `min_s` (or greater than
     `above_s`) and at most `max_s`. `reason` explains these limits in the error message."""
 
-    def parse(value: object) -> float:
+    def parse_duration_option(value: object) -> float:
         seconds = float(value) if isinstance(value, int | float) else _parse_seconds(str(value))
         is_too_small = seconds <= above_s if above_s is not None else seconds < min_s
         if is_too_small or seconds > max_s or math.isnan(seconds):
@@ -52,7 +52,7 @@ def duration_parser(
             )
         return seconds
 
-    return parse
+    return parse_duration_option
 
 
 class DisplaySeconds(float):
@@ -76,7 +76,7 @@ def _parse_seconds(text: str) -> float:
 def integer_parser(minimum: int = 0, maximum: int = COUNT_MAX) -> Callable[[object], int]:
     """Returns a parser for decimal or hexadecimal (0x) integers from `minimum` to `maximum`."""
 
-    def parse(value: object) -> int:
+    def parse_bounded_integer(value: object) -> int:
         text = str(value).strip()
         match = _INTEGER_PATTERN.fullmatch(text[:_DIGITS_MAX])
         if match is None:
@@ -86,7 +86,7 @@ def integer_parser(minimum: int = 0, maximum: int = COUNT_MAX) -> Callable[[obje
             raise typer.BadParameter(f"{text[:_DIGITS_MAX]} is not in the range {minimum} to {maximum}")
         return number
 
-    return parse
+    return parse_bounded_integer
 
 
 def parse_ports(value: object) -> tuple[int, ...]:

@@ -69,10 +69,12 @@ def run_pod(
             stream=sys.stdout,
             force=True,
         )
-        raise SystemExit(_build_pod(config, cluster_config, StatefulSetClient(name), address, data_dir).run())
+        raise SystemExit(
+            _build_pod_supervisor(config, cluster_config, StatefulSetClient(name), address, data_dir).run()
+        )
 
 
-def _build_pod(
+def _build_pod_supervisor(
     config: Path, cluster_config: ClusterConfig, stateful_set: StatefulSetClient, address: str, data_dir: Path | None
 ) -> PodSupervisor:
     """Builds the pod supervisor and its dependencies. Raises InvalidArgument or ConfigError."""
@@ -91,7 +93,7 @@ def _build_pod(
     tls = TlsManager(pod_config.tls.files) if pod_config.tls.files else None
     probe_server = StartupProbeServer(node_config.rest, tls, hosts=node_client.listen or own_addresses)
 
-    def update_probes(reason: str) -> None:
+    def set_not_ready_reason(reason: str) -> None:
         probe_server.reason = reason
         probe_server.open() if reason else probe_server.close()
 
@@ -106,7 +108,7 @@ def _build_pod(
         find_data_dir=lambda: _find_existing_data(pod_config, node_config, data_dir),
         fetch_status=node_client.fetch_status,
         refresh_config=lambda: _refresh_config_file(config, stateful_set, address),
-        set_probe_reason=update_probes,
+        set_probe_reason=set_not_ready_reason,
     )
 
 

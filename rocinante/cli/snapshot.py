@@ -24,8 +24,8 @@ from rocinante.cli.bounds import (
 )
 from rocinante.cli.common import (
     CliSettings,
-    ClusterGroup,
-    OutputCommand,
+    ClusterCliGroup,
+    OfflineCliCommand,
     get_settings,
     parse_nonempty_path,
     print_result,
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 
 app = typer.Typer(
-    cls=ClusterGroup,
+    cls=ClusterCliGroup,
     help="Save, verify and restore snapshots of the cluster state, and manage periodic backups.",
     no_args_is_help=True,
 )
@@ -90,9 +90,9 @@ def save_snapshot(
     been verified and loaded, so a file that exists can be restored."""
     with SnapshotWriter(file, replace=force) as writer:
         if data_dir is None:
-            state, (cluster, datacenter, lineage) = _save_online(ctx, file, writer)
+            state, (cluster, datacenter, lineage) = _save_from_running_node(ctx, file, writer)
         else:
-            state, (cluster, datacenter, lineage) = _save_offline(data_dir, file, writer)
+            state, (cluster, datacenter, lineage) = _save_from_stopped_node(data_dir, file, writer)
         saved = writer.finish(cluster, datacenter, *state.position, lineage)
     _print_summary(ctx, "saved to", file, saved, state)
 
@@ -101,7 +101,9 @@ SnapshotSource = tuple[str, str, str]
 """The cluster name, datacenter and lineage that identify the source of a snapshot."""
 
 
-def _save_online(ctx: typer.Context, file: Path, writer: SnapshotWriter) -> tuple[StateMachine, SnapshotSource]:
+def _save_from_running_node(
+    ctx: typer.Context, file: Path, writer: SnapshotWriter
+) -> tuple[StateMachine, SnapshotSource]:
     """Downloads the state of a running node to `writer`. Returns the loaded state and its source."""
     cli_settings = get_settings(ctx)
     with cli_settings.connect() as client:
@@ -122,7 +124,7 @@ def _download_snapshot(
                 check_space(max(len(chunk), backup.total_bytes - writer.size_bytes))
             writer.write(chunk)
             advance(writer.size_bytes, backup.total_bytes)
-    state = _load_and_verify(writer.read_back(), writer.size_bytes, str(file))
+    state = _load_and_verify_state(writer.read_back(), writer.size_bytes, str(file))
     if backup.index and (backup.index, backup.term) != state.position:
         raise FailedPrecondition(
             f"the node announced a snapshot at log index {backup.index} but sent one at index {state.position.index}"
@@ -130,7 +132,7 @@ def _download_snapshot(
     return state
 
 
-def _save_offline(data_dir: Path, file: Path, writer: SnapshotWriter) -> tuple[StateMachine, SnapshotSource]:
+def _save_from_stopped_node(data_dir: Path, file: Path, writer: SnapshotWriter) -> tuple[StateMachine, SnapshotSource]:
     """Writes the state of a stopped node to `writer`, built from its snapshot and all subsequent log entries."""
     from rocinante.server.node.restore import open_stopped_node
 
@@ -255,11 +257,11 @@ def _fetch_statuses(client: Client, endpoints: Sequence[str]) -> Iterator[tuple[
             yield endpoint, client.cluster.status(endpoint, timeout_s=CLIENT_ATTEMPT_TIMEOUT_S)
 
 
-@subcommand(app, "verify", "rocinante snapshot verify backup.snap", cls=OutputCommand)
+@subcommand(app, "verify", "rocinante snapshot verify backup.snap", cls=OfflineCliCommand)
 def verify_snapshot(ctx: typer.Context, file: FileArgument) -> None:
     """Verify that a snapshot file is complete and can be restored. No running cluster is required."""
     saved = read_header(file)
-    state = _load_and_verify(read_content(file, saved), saved.bytes, str(file), saved)
+    state = _load_and_verify_state(read_content(file, saved), saved.bytes, str(file), saved)
     _print_summary(ctx, "verified", file, saved, state)
 
 
@@ -301,7 +303,7 @@ SkipOption = Annotated[
     "restore",
     "rocinante snapshot restore backup.snap --config cluster.yaml --name node1 --lineage 2026-11-23",
     "rocinante snapshot restore backup.snap --config cluster.yaml",
-    cls=OutputCommand,
+    cls=OfflineCliCommand,
 )
 def restore_snapshot(
     ctx: typer.Context,
@@ -318,11 +320,13 @@ def restore_snapshot(
     Run this command with the same --lineage on every host before starting any node. The new cluster has the members
     listed in the configuration file, which may differ from those of the old cluster. It rejects nodes with data from
     the old cluster or from a restore with a different --lineage."""
-    from rocinante.server.node.restore import create_data_directories, temporary_key_source
+    from rocinante.server.node.restore import create_data_directories, temporary_key_store_factory
 
     saved = read_header(file)
     cluster_config, nodes = _select_nodes(config, name)
-    new_lineage = _resolve_lineage(lineage, saved, is_single_host=name is None or len(cluster_config.controllers) == 1)
+    new_lineage = _resolve_lineage_id(
+        lineage, saved, is_single_host=name is None or len(cluster_config.controllers) == 1
+    )
     if saved.datacenter != cluster_config.datacenter:
         raise FailedPrecondition(
             f"{file} belongs to datacenter {saved.datacenter!r}, which owns its flows, but {config} specifies "
@@ -333,10 +337,10 @@ def restore_snapshot(
     }
     if not force:
         _check_directories_empty(directories.values())
-    with temporary_key_source(directories[nodes[0]]) as keys:
-        state = _load_and_verify(read_content(file, saved), saved.bytes, str(file), saved, keys)
+    with temporary_key_store_factory(directories[nodes[0]]) as keys:
+        state = _load_and_verify_state(read_content(file, saved), saved.bytes, str(file), saved, keys)
         counts = _count_state_items(state)
-        state.skip_ahead(skip, skip)
+        state.advance_index_and_revision(skip, skip)
         moved = create_data_directories(directories, cluster_config, state, new_lineage)
     cluster_id = format_id(cluster_config.cluster_id(new_lineage))
     paths, moved_paths = (list(map(os.fspath, path_group)) for path_group in (directories.values(), moved))
@@ -372,7 +376,7 @@ def _select_nodes(config: Path, name: str | None) -> tuple[ClusterConfig, tuple[
     return cluster_config, (node_config,)
 
 
-def _resolve_lineage(lineage: str | None, saved: SavedSnapshot, *, is_single_host: bool) -> str:
+def _resolve_lineage_id(lineage: str | None, saved: SavedSnapshot, *, is_single_host: bool) -> str:
     """Validates or generates the lineage, which distinguishes the new cluster from earlier ones with the same name.
 
     A lineage is generated only if `is_single_host` is true, because then no other host needs to know it."""
@@ -419,7 +423,7 @@ def _check_directories_empty(directories: Iterable[Path]) -> None:
             )
 
 
-def _load_and_verify(
+def _load_and_verify_state(
     chunks: Iterable[bytes],
     total: int,
     source_name: str,
@@ -433,7 +437,7 @@ def _load_and_verify(
     from rocinante.state.kv.backend import COUNT_ONLY
 
     with progress_bar("checking") as advance:
-        state = load_snapshot_state(_track_progress(chunks, total, advance), source_name, keys or COUNT_ONLY)
+        state = load_snapshot_state(_iter_chunks_with_progress(chunks, total, advance), source_name, keys or COUNT_ONLY)
     if saved is not None and (saved.index, saved.term) != state.position:
         raise FailedPrecondition(
             f"{source_name}: the header has log index {saved.index}, but the state is at index {state.position.index}; "
@@ -442,7 +446,9 @@ def _load_and_verify(
     return state
 
 
-def _track_progress(chunks: Iterable[bytes], total: int, advance: Callable[[int, int], None]) -> Iterator[bytes]:
+def _iter_chunks_with_progress(
+    chunks: Iterable[bytes], total: int, advance: Callable[[int, int], None]
+) -> Iterator[bytes]:
     bytes_read = 0
     for chunk in chunks:
         bytes_read += len(chunk)

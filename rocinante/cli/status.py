@@ -25,8 +25,8 @@ from rocinante.cli.output import (
     REFRESH_INTERVAL_S,
     Columns,
     OutputTable,
-    format_amount,
     format_duration,
+    format_scaled_number,
     print_error,
     print_json,
     print_lines,
@@ -94,7 +94,7 @@ def show_status(
             )
             return
         first_status, nodes = _fetch_cluster_status(client, cli_settings)
-    health_source = _select_health_source(first_status, nodes)
+    health_source = _select_best_health_status(first_status, nodes)
     is_healthy = health_source.headline is not None and health_source.headline.level is HealthLevel.GOOD
     if check and not cli_settings.is_json_or_yaml:
         if not is_healthy:
@@ -163,7 +163,7 @@ def _cluster_status_to_json(first_status: Status, nodes: dict[str, Status | None
         "leader_endpoint": first_status.leader_endpoint or None,
         "term": first_status.term,
         "asked": first_status.endpoint,
-        "headline": health_summary_to_json(_select_health_source(first_status, nodes)),
+        "headline": health_summary_to_json(_select_best_health_status(first_status, nodes)),
         "nodes": [
             status_to_json(node_status) | {"answered": True}
             if node_status is not None
@@ -183,7 +183,7 @@ def _print_status_table(first_status: Status, nodes: dict[str, Status | None]) -
         f"Cluster {first_status.cluster} in {first_status.datacenter}: {leader_text}, "
         f"{response_count} of {len(nodes)} nodes responded"
     )
-    print_health_summary(_select_health_source(first_status, nodes))
+    print_health_summary(_select_best_health_status(first_status, nodes))
     for node_status in nodes.values():
         # Older versions report no health summary to include these alarms.
         if node_status is not None and node_status.headline is None:
@@ -201,7 +201,7 @@ def _print_status_table(first_status: Status, nodes: dict[str, Status | None]) -
     print_table(OutputTable(_COLUMNS, rows, _NUMERIC_COLUMNS, ("VERSION", "STORAGE", "UP", "KEYS", "FLOWS")))
 
 
-def _select_health_source(first_status: Status, nodes: dict[str, Status | None]) -> Status:
+def _select_best_health_status(first_status: Status, nodes: dict[str, Status | None]) -> Status:
     """Returns the status with the most complete health summary. That is the leader's, because it knows the most about
     the other nodes, or else that of the first node that responded."""
     return next(
@@ -321,15 +321,15 @@ def _format_ms(value: float) -> str:
 
 
 def _format_size(value: float) -> str:
-    return format_amount(value, 1024, ("", " KiB", " MiB", " GiB", " TiB"))
+    return format_scaled_number(value, 1024, ("", " KiB", " MiB", " GiB", " TiB"))
 
 
 _METRIC_COLUMNS: Final[dict[str, tuple[str, Callable[[float], str]]]] = {
     "CPU": ("processor", lambda value: f"{100 * value:.0f} %"),
     "MEMORY": ("memory_bytes", _format_size),
     "DISK FREE": ("disk_free_bytes", _format_size),
-    "KEYS/S": ("keys_per_second", format_amount),
-    "FLOWS/S": ("flows_per_second", format_amount),
+    "KEYS/S": ("keys_per_second", format_scaled_number),
+    "FLOWS/S": ("flows_per_second", format_scaled_number),
     "WRITE": ("commit_ms", _format_ms),
     "P99": ("commit_p99_ms", _format_ms),
     "SYNC": ("sync_ms", _format_ms),
@@ -353,23 +353,23 @@ def show_top(
             status = client.cluster.status()
             print_json({"headline": health_summary_to_json(status), "figures": metrics_to_json(status)})
         elif cli_settings.is_csv:
-            _print_load(client.cluster.status(), ())
+            _print_cluster_load(client.cluster.status(), ())
         elif sys.stdout.isatty():
-            refresh_until_interrupted(lambda: _poll_load(client), interval_s)
+            refresh_until_interrupted(lambda: _poll_cluster_load(client), interval_s)
         else:
-            _poll_load(client)()
+            _poll_cluster_load(client)()
 
 
-def _poll_load(client: Client) -> Callable[[], None]:
+def _poll_cluster_load(client: Client) -> Callable[[], None]:
     status = client.cluster.status()
     try:
         incidents = client.cluster.incidents(limit=_RECENT_INCIDENTS_MAX)
     except RocinanteError:  # version 0.2.0 nodes do not store events
         incidents = ()
-    return lambda: _print_load(status, incidents)
+    return lambda: _print_cluster_load(status, incidents)
 
 
-def _print_load(status: Status, incidents: tuple[Incident, ...]) -> None:
+def _print_cluster_load(status: Status, incidents: tuple[Incident, ...]) -> None:
     print_health_summary(status)
     print_lines("")
     nodes = [(status.id, status.name, status.role, status.version)]

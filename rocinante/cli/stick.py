@@ -13,15 +13,15 @@ import typer
 
 from rocinante.cli import stick_input
 from rocinante.cli.common import (
-    ClusterGroup,
+    ClusterCliGroup,
     StaleOption,
     YesOption,
     cluster_completer,
     confirm_action,
     get_settings,
     limit_option,
-    print_changes,
     print_result,
+    print_watch_events,
     subcommand,
 )
 from rocinante.cli.help import argument, option
@@ -37,7 +37,7 @@ from rocinante.cli.output import (
 )
 from rocinante.cli.param_types import duration_parser as parse_duration
 from rocinante.cli.stick_format import (
-    DisplayEntry,
+    DisplayStickEntry,
     build_csv_table,
     change_to_json,
     display_entry_to_json,
@@ -45,7 +45,7 @@ from rocinante.cli.stick_format import (
     format_entry_row,
     get_column_titles,
     get_numeric_columns,
-    sum_by_key,
+    sum_entries_by_key,
     table_info_to_json,
     to_display_entry,
 )
@@ -58,7 +58,9 @@ from rocinante.sticks.values import SourceValues, StickEntryFilter, aggregate_en
 if TYPE_CHECKING:
     from rocinante.client import Client
 
-app = typer.Typer(cls=ClusterGroup, help="List, get, put, watch and clear HAProxy stick tables.", no_args_is_help=True)
+app = typer.Typer(
+    cls=ClusterCliGroup, help="List, get, put, watch and clear HAProxy stick tables.", no_args_is_help=True
+)
 
 _COUNT_MAX = 2**31
 _TTL_S_MAX: Final = (2**31 - 1) // 1000
@@ -114,13 +116,13 @@ def list_sticks(
             raise typer.BadParameter("these options apply to the entries of a table: specify TABLE")
         _list_tables(ctx, stale)
         return
-    selection = _parse_selection(server, above)
+    selection = _parse_entry_filter(server, above)
     _check_sum_options(is_sum, source)
     with get_settings(ctx).connect() as client:
         tables = _get_tables(client, table, stale=stale)
         # With --sum, the server filter applies to the summed entry, not to the individual entries.
         matches = client.sticks.list(table, source=source, server=None if is_sum else server, stale=stale)
-        entries = sum_by_key(matches) if is_sum else map(to_display_entry, matches)
+        entries = sum_entries_by_key(matches) if is_sum else map(to_display_entry, matches)
         _print_entries(
             ctx, islice((entry for entry in entries if entry.matches(selection)), count), tables, is_sum=is_sum
         )
@@ -187,7 +189,7 @@ def get_entry(
     tables = [info for info in tables if any(entry.table == info.table for entry in matches)]
     _print_entries(
         ctx,
-        sum_by_key(matches) if is_sum else map(to_display_entry, matches),
+        sum_entries_by_key(matches) if is_sum else map(to_display_entry, matches),
         tables,
         is_sum=is_sum,
         with_names=not name,
@@ -284,7 +286,7 @@ def watch_tables(
         get_settings(ctx).connect() as client,
         client.sticks.watch(table, snapshot=snapshot, timeout_s=get_settings(ctx).effective_timeout_s) as changes,
     ):
-        print_changes(ctx, changes, change_to_json, format_change_lines)
+        print_watch_events(ctx, changes, change_to_json, format_change_lines)
 
 
 @subcommand(
@@ -318,7 +320,7 @@ def clear_entries(
         if key is not None:
             # If the table has several definitions, use the one with the longest keys so that no other key is cleared by
             # accident.
-            key = max(_group_by_lookup_text(_get_tables(client, table), key), key=len)
+            key = max(_group_tables_by_lookup_key(_get_tables(client, table), key), key=len)
         result = client.sticks.clear(table, key, server=server, source=source)
     server_text = f" for server {escape_cli_argument(server)}" if server is not None else ""
     text = f"cleared {_format_entry_count(result.cleared)} in {table}{server_text}"
@@ -333,8 +335,8 @@ def _get_tables(client: Client, name: str, *, stale: bool = False) -> Sequence[S
 
 
 def _describe_available_tables(client: Client, stale: bool) -> str:
-    """Returns an error suffix that lists the existing tables. Tables of summed counters are not listed, because only the agents
-    compute them."""
+    """Returns an error suffix that lists the existing tables. Tables of summed counters are not listed, because only
+    the agents compute them."""
     tables = client.sticks.tables(stale=stale)
     if not (names := sorted({info.table.name for info in tables})):
         return ""
@@ -344,7 +346,7 @@ def _describe_available_tables(client: Client, stale: bool) -> str:
     return text + (f"; to see a sum table, use {commands}" if summed else "")
 
 
-def _group_by_lookup_text(tables: Sequence[StickTableInfo], key: str) -> dict[str, set[StickTable]]:
+def _group_tables_by_lookup_key(tables: Sequence[StickTableInfo], key: str) -> dict[str, set[StickTable]]:
     """Groups the tables for which `key` is valid by the text to look up, which some tables truncate. Raises
     InvalidArgument if the key is not valid for any table."""
     texts: dict[str, set[StickTable]] = {}
@@ -367,7 +369,7 @@ def _find_entries(
     """Looks up a key in `tables`, which are all called `name`. An empty name matches any table."""
     return [
         entry
-        for text, group in _group_by_lookup_text(tables, key).items()
+        for text, group in _group_tables_by_lookup_key(tables, key).items()
         for entry in client.sticks.get(name, text, stale=stale)
         if entry.table in group
     ]
@@ -383,7 +385,7 @@ def _format_entry_count(count: int) -> str:
 
 def _print_entries(
     ctx: typer.Context,
-    entries: Iterable[DisplayEntry],
+    entries: Iterable[DisplayStickEntry],
     tables: Sequence[StickTableInfo],
     *,
     is_sum: bool = False,
@@ -414,7 +416,7 @@ def _print_entries(
         print_lines("no entries")
 
 
-def _parse_selection(server: str | None, above: list[str] | None) -> StickEntryFilter:
+def _parse_entry_filter(server: str | None, above: list[str] | None) -> StickEntryFilter:
     try:
         return StickEntryFilter(server, parse_thresholds(above or ()))
     except StickError as error:

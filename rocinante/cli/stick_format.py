@@ -8,14 +8,14 @@ from typing import Any, Final, NamedTuple
 from rocinante.cli.output import OutputTable, escape_unprintable, format_duration
 from rocinante.client.key_types import EventKind
 from rocinante.client.sticks import FoundStick, StickChange, StickTableInfo
-from rocinante.formats.stick_json import data_to_json, table_to_json, values_to_json
+from rocinante.formats.stick_json import entry_data_to_json, table_to_json, values_to_json
 from rocinante.sticks import Column, Rate, Shape, StickError, StickTable, Value, decode_data
 from rocinante.sticks.values import SourceValues, StickEntryFilter, aggregate_entries
 
 _UNREADABLE: Final = "?"
 
 
-class DisplayEntry(NamedTuple):
+class DisplayStickEntry(NamedTuple):
     """A stick table entry, or the sum of several entries, decoded for display."""
 
     table: StickTable
@@ -36,20 +36,20 @@ class DisplayEntry(NamedTuple):
         return selection.matches_values(self.table, self.values, self.age_ms)
 
 
-def to_display_entry(stick: FoundStick) -> DisplayEntry:
+def to_display_entry(stick: FoundStick) -> DisplayStickEntry:
     try:
         values: Mapping[str, Value] | None = stick.values()
     except StickError:
         values = None
     sources = (stick.source,)
-    return DisplayEntry(
+    return DisplayStickEntry(
         stick.table, stick.key, sources, False, stick.left_ms, stick.written_ms, values, stick.data, stick.age_ms
     )
 
 
-def sum_by_key(sticks: Iterable[FoundStick]) -> Iterator[DisplayEntry]:
-    """Yields the load balancers' entries summed per table and key, in order of first appearance. Entries that cannot be decoded contribute
-    nothing."""
+def sum_entries_by_key(sticks: Iterable[FoundStick]) -> Iterator[DisplayStickEntry]:
+    """Yields the load balancers' entries summed per table and key, in order of first appearance. Entries that cannot be
+    decoded contribute nothing."""
     groups: dict[tuple[StickTable, bytes], list[FoundStick]] = {}
     for item in sticks:
         groups.setdefault((item.table, item.key), []).append(item)
@@ -60,7 +60,7 @@ def sum_by_key(sticks: Iterable[FoundStick]) -> Iterator[DisplayEntry]:
             if (entry := to_display_entry(item)).values is not None
         ]
         remaining_ms = [item.left_ms for item in group]
-        yield DisplayEntry(
+        yield DisplayStickEntry(
             table,
             key,
             tuple(item.source for item in group),
@@ -73,23 +73,23 @@ def sum_by_key(sticks: Iterable[FoundStick]) -> Iterator[DisplayEntry]:
         )
 
 
-def get_column_titles(entry: DisplayEntry) -> Sequence[str]:
+def get_column_titles(entry: DisplayStickEntry) -> Sequence[str]:
     names = [column.type.name.upper() for column in entry.table.columns]
     return ["KEY", "SOURCES" if entry.is_sum else "SOURCE", *names, "LEFT"]
 
 
-def get_numeric_columns(entry: DisplayEntry) -> Sequence[str]:
+def get_numeric_columns(entry: DisplayStickEntry) -> Sequence[str]:
     return [column.type.name.upper() for column in entry.table.columns if column.type.shape is not Shape.TEXT]
 
 
-def format_entry_row(entry: DisplayEntry) -> list[str]:
+def format_entry_row(entry: DisplayStickEntry) -> list[str]:
     """Formats an entry as a table row. A rate is shown as the number of events in its current period."""
     source = str(len(entry.sources)) if entry.is_sum else escape_unprintable(entry.sources[0]) or "-"
     remaining = "never" if entry.left_ms is None else format_duration(entry.left_ms)
     return [escape_unprintable(entry.table.key_text(entry.key)), source, *_format_value_cells(entry), remaining]
 
 
-def _format_value_cells(entry: DisplayEntry) -> list[str]:
+def _format_value_cells(entry: DisplayStickEntry) -> list[str]:
     if entry.values is None:
         return [_UNREADABLE for _ in entry.table.columns]
     return [_format_value(column, entry.values[column.type.name], entry.age_ms) for column in entry.table.columns]
@@ -105,17 +105,17 @@ def _format_value(column: Column, value: Value, age_ms: int) -> str:
     return str(value)
 
 
-def build_csv_table(entries: Iterable[DisplayEntry], tables: Sequence[StickTable], *, is_sum: bool) -> OutputTable:
+def build_csv_table(entries: Iterable[DisplayStickEntry], tables: Sequence[StickTable], *, is_sum: bool) -> OutputTable:
     """Builds one CSV table with the columns of all table definitions. A rate is the number of events in its current
     period."""
     names = [kind.name for kind in sorted({column.type for table in tables for column in table.columns})]
 
-    def flatten(entry: DisplayEntry) -> dict[str, Any]:
+    def flatten_entry(entry: DisplayStickEntry) -> dict[str, Any]:
         document = display_entry_to_json(entry)
         return document | {name: _to_csv_value(value) for name, value in document["values"].items()}
 
     return OutputTable.from_documents(
-        map(flatten, entries), ("table", "key", "sources" if is_sum else "source", *names, "left_ms")
+        map(flatten_entry, entries), ("table", "key", "sources" if is_sum else "source", *names, "left_ms")
     )
 
 
@@ -125,14 +125,14 @@ def _to_csv_value(value: Any) -> Any:
     return value["per_period"] if isinstance(value, dict) else value
 
 
-def display_entry_to_json(entry: DisplayEntry) -> dict[str, Any]:
+def display_entry_to_json(entry: DisplayStickEntry) -> dict[str, Any]:
     """Converts an entry to the JSON format of the REST API, with the table name added."""
     table = entry.table
     document: dict[str, Any] = {"table": table.name, "key": table.key_text(entry.key)}
     document |= {"sources": list(entry.sources)} if entry.is_sum else {"source": entry.sources[0]}
     document |= {"left_ms": entry.left_ms, "written_ms": entry.written_ms}
     if entry.values is None:
-        return document | data_to_json(table, entry.data, entry.age_ms)
+        return document | entry_data_to_json(table, entry.data, entry.age_ms)
     return document | {"values": values_to_json(table, entry.values, entry.age_ms)}
 
 
@@ -155,7 +155,7 @@ def change_to_json(change: StickChange) -> dict[str, Any]:
     document |= {"table": table.name, "source": change.source, "writer": change.writer, "datacenter": change.datacenter}
     if change.kind is EventKind.PUT:
         entries = [
-            {"key": table.key_text(entry.key), "left_ms": entry.left_ms} | data_to_json(table, entry.data, 0)
+            {"key": table.key_text(entry.key), "left_ms": entry.left_ms} | entry_data_to_json(table, entry.data, 0)
             for entry in change.entries
         ]
         return document | {"entries": entries}
@@ -172,13 +172,13 @@ def format_change_lines(change: StickChange) -> list[str]:
     )
     if change.kind is EventKind.PUT:
         return [
-            f"{prefix}  {escape_unprintable(table.key_text(entry.key))}  {_format_data(table, entry.data)}"
+            f"{prefix}  {escape_unprintable(table.key_text(entry.key))}  {_format_entry_data(table, entry.data)}"
             for entry in change.entries
         ]
     return [f"{prefix}  {escape_unprintable(table.key_text(key))}" for key in change.keys] or [f"{prefix}  all entries"]
 
 
-def _format_data(table: StickTable, data: bytes) -> str:
+def _format_entry_data(table: StickTable, data: bytes) -> str:
     try:
         values = decode_data(table, data)
     except StickError:

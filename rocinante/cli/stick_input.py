@@ -146,7 +146,7 @@ def select_existing_table(
         (candidate for candidate in tables if not candidate.source), key=lambda candidate: -candidate.written_ms
     ):
         try:
-            _check_entry(info.table, key, assignments, ttl_ms)
+            _check_entry_fits_table(info.table, key, assignments, ttl_ms)
         except StickError as problem:
             error = InvalidArgument(problem.field, problem.problem)
         else:
@@ -154,7 +154,7 @@ def select_existing_table(
     raise error
 
 
-def _check_entry(table: StickTable, key: str, assignments: Sequence[ColumnAssignment], ttl_ms: int) -> None:
+def _check_entry_fits_table(table: StickTable, key: str, assignments: Sequence[ColumnAssignment], ttl_ms: int) -> None:
     encode_key(table, key)
     element_counts = {column.type.name: column.items for column in table.columns}
     for assignment in assignments:

@@ -110,14 +110,14 @@ def prevent_finalization(instance: object) -> None:
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(instance))
 
 
-def _reset_all() -> None:
+def _reset_registered_objects() -> None:
     fork_guard.after_fork()
     for instance in list(_registered):
         instance.after_fork()
 
 
 def _after_fork_in_child() -> None:
-    _reset_all()
+    _reset_registered_objects()
     if "gevent" in sys.modules:
         subscribers = import_module("gevent.events").subscribers
         if _on_gevent_event not in subscribers:
@@ -126,7 +126,7 @@ def _after_fork_in_child() -> None:
 
 def _on_gevent_event(event: object) -> None:
     if type(event).__name__ == "GeventDidPatchAllEvent":
-        _reset_all()
+        _reset_registered_objects()
 
 
 os.register_at_fork(

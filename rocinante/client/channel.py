@@ -190,7 +190,7 @@ class ClientChannel:
             raise NonGrpcServerError(errno.EPROTO, bytes(self._buffer[:size]).decode("latin-1"))
         sock.setblocking(False)
         with self._lock:
-            self._process_received(size)
+            self._process_received_bytes(size)
             self._flush()
 
     # --- calls
@@ -214,17 +214,17 @@ class ClientChannel:
             if not self._is_usable():
                 return None
             try:
-                stream_id = self._http2.call(path, metadata, timeout_s=timeout_s)
+                stream_id = self._http2.start_call(path, metadata, timeout_s=timeout_s)
                 self._http2.send(stream_id, request, last=not is_open)
             except StreamClosed:
                 return None
             call = self._calls[stream_id] = ClientCall(self, stream_id, timeout_s)
             if is_background_read:
-                self._read_in_background(call)
+                self._assign_to_reader_thread(call)
             if (task := sync.current_task()) is None:
-                self._send_all(call)
+                self._flush_blocking(call)
             else:
-                task.call_soon(partial(self._send_deferred, call))
+                task.call_soon(partial(self._send_deferred_request, call))
             return call
 
     def cancel_nowait(self, call: ClientCall) -> None:
@@ -256,16 +256,16 @@ class ClientChannel:
             finally:
                 self._lock.release()
 
-    def _send_deferred(self, call: ClientCall) -> None:
+    def _send_deferred_request(self, call: ClientCall) -> None:
         """Sends the call's request if it is still buffered. If several asyncio tasks have buffered requests, the first
         one sends them all in one write."""
         if self._http2.needs_flush or self._unsent:
             with self._lock:
-                self._send_all(call)
+                self._flush_blocking(call)
 
     # --- methods that require the lock
 
-    def _send_all(self, call: ClientCall) -> None:
+    def _flush_blocking(self, call: ClientCall) -> None:
         self._flush()
         while self._unsent and not self.is_closed and (remaining_s := call.deadline_s - time.monotonic()) > 0:
             self._wait_for_socket(select.POLLOUT, remaining_s)
@@ -309,7 +309,7 @@ class ClientChannel:
         """Reads and processes all available data without blocking."""
         try:
             while size := self._socket.recv_into(self._buffer):
-                self._process_received(size)
+                self._process_received_bytes(size)
                 if size < _BUFFER_BYTES and not (isinstance(self._socket, ssl.SSLSocket) and self._socket.pending()):
                     return
             self._handle_disconnect("the connection was closed")
@@ -322,7 +322,7 @@ class ClientChannel:
                 "the connection was reset" if error.errno == errno.ECONNRESET else "the connection was closed"
             )
 
-    def _process_received(self, size: int) -> None:
+    def _process_received_bytes(self, size: int) -> None:
         self._last_receive_s = time.monotonic()
         self._http2.receive(self._buffer[:size], self._last_receive_s)
         self._dispatch_events()
@@ -383,7 +383,7 @@ class ClientChannel:
         """Blocks until the thread that reads the socket wakes this call, or `remaining_s` has passed."""
         call.condition = call.condition or sync.TaskAwareCondition(self._lock)
         if in_background:
-            self._read_in_background(call)
+            self._assign_to_reader_thread(call)
         else:
             self._waiting_calls[call] = None
         try:
@@ -438,15 +438,15 @@ class ClientChannel:
 
     # --- the background reader thread (`client-answer`)
 
-    def _read_in_background(self, call: ClientCall) -> None:
+    def _assign_to_reader_thread(self, call: ClientCall) -> None:
         self._background_calls[call.stream_id] = call
         if self._has_thread:
             self._reader_wakeup.notify()
         else:
             self._has_thread = True
-            threading.Thread(target=self._run_reader, name="client-answer", daemon=True).start()
+            threading.Thread(target=self._run_reader_thread, name="client-answer", daemon=True).start()
 
-    def _run_reader(self) -> None:
+    def _run_reader_thread(self) -> None:
         with self._lock:
             while True:
                 if self._background_calls:

@@ -73,16 +73,16 @@ class CommonClient(ClosingContext):
     def links(self, *, timeout_s: float | None = None) -> tuple[LinkView, ...]:
         """Returns the other configured datacenters and the status of the link to each. Any node can serve this
         request."""
-        from rocinante.client.cluster import list_links
+        from rocinante.client.cluster import list_datacenter_links
 
-        return list_links(self._connection, timeout_s)
+        return list_datacenter_links(self._connection, timeout_s)
 
     def link_conflicts(self, *, timeout_s: float | None = None) -> KeyConflicts:
         """Returns the last 1,000 conflicts between concurrent writes of a key in different datacenters, newest first.
         Any node can serve this request."""
-        from rocinante.client.cluster import list_conflicts
+        from rocinante.client.cluster import list_link_conflicts
 
-        return list_conflicts(self._connection, timeout_s)
+        return list_link_conflicts(self._connection, timeout_s)
 
     def control_link(
         self,

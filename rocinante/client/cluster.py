@@ -296,12 +296,12 @@ _NON_RETRIED_ACTIONS: Final = frozenset({LinkAction.TAKEOVER, LinkAction.FORGET}
 affected."""
 
 
-def list_links(connection: Connection, timeout_s: float | None) -> tuple[LinkView, ...]:
+def list_datacenter_links(connection: Connection, timeout_s: float | None) -> tuple[LinkView, ...]:
     response = connection.read(LIST_LINKS, link_pb2.ListLinksRequest(), timeout_s)
     return tuple(message_to_dataclass(LinkView, message) for message in response.links)
 
 
-def list_conflicts(connection: Connection, timeout_s: float | None) -> KeyConflicts:
+def list_link_conflicts(connection: Connection, timeout_s: float | None) -> KeyConflicts:
     response = connection.read(LIST_CONFLICTS, link_pb2.KeyConflictsRequest(), timeout_s)
     return KeyConflicts(
         tuple(message_to_dataclass(KeyConflict, message) for message in response.conflicts), response.total

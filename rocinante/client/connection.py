@@ -107,11 +107,11 @@ class Connection:
         cert: str | Path | None = None,
         key: str | Path | None = None,
     ) -> None:
-        from rocinante.net.tls import client_tls_files
+        from rocinante.net.tls import resolve_client_tls_files
 
         self._seeds, self._discover = self._parse_endpoints(endpoints), discover
         self._timeout_s, self._try_timeout_s = check_timeout(timeout_s), check_timeout(try_timeout_s)
-        self._token, self._tls = resolve_client_token(token), client_tls_files(cacert, cert, key)
+        self._token, self._tls = resolve_client_token(token), resolve_client_tls_files(cacert, cert, key)
         self.reader = token_hex(8)
         """Random ID that identifies this client's watches, so that they receive the client's own writes only once,
         after the commit."""
@@ -178,7 +178,7 @@ class Connection:
 
     def read(self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None, *, is_once: bool = False) -> R:
         """Makes an idempotent call, retrying it on failure. With `is_once`, each node is tried at most once."""
-        return self._run_call(
+        return self._run_with_retries(
             method, request, RetryingCall(self.caller, self.caller.deadline(timeout_s), is_once=is_once)
         )
 
@@ -186,13 +186,13 @@ class Connection:
         """Makes a call that must be applied only once. Retries are deduplicated by a request ID in the client's
         session."""
         call = RetryingCall(self.caller, self.caller.deadline(timeout_s), sessions=self._sessions)
-        return self._run_call(method, request, call)
+        return self._run_with_retries(method, request, call)
 
     def change(self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None) -> R:
         """Makes a non-idempotent call without a session. If the outcome of an attempt is unknown, raises OutcomeUnknown
         instead of retrying."""
         deadline = self.caller.deadline(timeout_s)
-        return self._run_call(
+        return self._run_with_retries(
             method, request, RetryingCall(self.caller, deadline, is_idempotent=False, timeout_factor=inf)
         )
 
@@ -212,9 +212,11 @@ class Connection:
         call = RetryingCall(
             self.caller, deadline, is_idempotent=is_idempotent, timeout_factor=inf, endpoint=endpoint, is_once=True
         )
-        return self._run_call(method, request, call, discover=False)
+        return self._run_with_retries(method, request, call, discover=False)
 
-    def _run_call(self, method: ClientMethod[Q, R], request: Q, call: RetryingCall, *, discover: bool = True) -> R:
+    def _run_with_retries(
+        self, method: ClientMethod[Q, R], request: Q, call: RetryingCall, *, discover: bool = True
+    ) -> R:
         if discover:
             self.discover(call.deadline)
         return call.run(partial(self.transport.call, method, request))
@@ -228,7 +230,7 @@ class Connection:
             discovery_deadline = self.caller.deadline(
                 max(0.001, min(deadline.remaining_s() / 2, CLIENT_ATTEMPT_TIMEOUT_S))
             )
-            response = self._run_call(
+            response = self._run_with_retries(
                 MEMBERS, cluster_pb2.MembersRequest(), RetryingCall(self.caller, discovery_deadline), discover=False
             )
         except RocinanteError:
@@ -239,7 +241,7 @@ class Connection:
         """Updates the known endpoints and the leader from a member list, and closes the connections to former
         members."""
         endpoints = [self.endpoint_of(member) for member in answer.members]
-        self.router.set_discovered(endpoint for endpoint in endpoints if endpoint)
+        self.router.set_discovered_endpoints(endpoint for endpoint in endpoints if endpoint)
         self.transport.keep_only(self.router.endpoints)
         leader = next((self.endpoint_of(member) for member in answer.members if member.leader), "")
         if leader:
@@ -248,12 +250,12 @@ class Connection:
     def end_session(self, session: int, deadline: Deadline) -> None:
         """Closes a session on the cluster and waits for the confirmation. Raises Unavailable or OutcomeUnknown."""
         request = cluster_pb2.CloseSessionRequest(session=session)
-        self._run_call(CLOSE_SESSION, request, RetryingCall(self.caller, deadline), discover=False)
+        self._run_with_retries(CLOSE_SESSION, request, RetryingCall(self.caller, deadline), discover=False)
 
     def forget_session(self, session: int) -> None:
         """Closes a session on a best-effort basis, with one attempt of at most half a second. An idle session
         eventually expires anyway."""
-        endpoint = self.router.pick() or self.router.seeds[0]
+        endpoint = self.router.pick_endpoint() or self.router.seeds[0]
         request = cluster_pb2.CloseSessionRequest(session=session)
         try:
             self.transport.call(CLOSE_SESSION, request, AttemptParams(endpoint, CLIENT_CLOSE_TIMEOUT_S, None))
@@ -263,7 +265,9 @@ class Connection:
     def open_session(self, deadline: Deadline) -> int:
         """Opens a session on the cluster and returns its ID. Raises Unavailable."""
         request = cluster_pb2.OpenSessionRequest()
-        return self._run_call(OPEN_SESSION, request, RetryingCall(self.caller, deadline), discover=False).session
+        return self._run_with_retries(
+            OPEN_SESSION, request, RetryingCall(self.caller, deadline), discover=False
+        ).session
 
     def endpoint_of(self, member: cluster_pb2.Member | Member) -> str:
         """Returns the endpoint of a member, or "" if its advertised address is invalid."""

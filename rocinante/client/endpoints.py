@@ -107,7 +107,7 @@ class EndpointSelector:
         """The endpoint of the last known leader, or "" if the leader is unknown."""
         return self._leader
 
-    def pick(self, tried: Collection[str] = ()) -> str | None:
+    def pick_endpoint(self, tried: Collection[str] = ()) -> str | None:
         """Returns the best endpoint that is not in `tried`, or None if all have been tried."""
         leader = self._leader
         if leader and leader not in tried and leader not in self._health:
@@ -173,7 +173,7 @@ class EndpointSelector:
             self._discovery_due_s = self._clock() + bounds.CLIENT_DISCOVERY_INTERVAL_S
             return True
 
-    def set_discovered(self, endpoints: Iterable[str]) -> None:
+    def set_discovered_endpoints(self, endpoints: Iterable[str]) -> None:
         """Replaces the discovered endpoints with the member list that a node reported."""
         with self._lock:
             self._discovered = tuple(dict.fromkeys(endpoints))[: bounds.CLIENT_ENDPOINTS_MAX]

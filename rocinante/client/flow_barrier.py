@@ -36,7 +36,7 @@ _RESPONSE_MARGIN_S: Final = 0.2
 _PROBE_TIMEOUT_S: Final = 0.25
 
 
-def check_until(until: str) -> str:
+def validate_until_argument(until: str) -> str:
     """Validates and returns `until`. Raises InvalidArgument unless it is `committed`, `all`, or `applied:` followed by
     a datacenter or by a member's name, ID or endpoint."""
     if until in (COMMITTED, ALL) or (until.startswith(APPLIED) and len(until) > len(APPLIED)):
@@ -51,13 +51,13 @@ def check_barrier_target(connection: Connection, until: str, deadline: Deadline)
     """Checks before a write that `until` is valid and that its member or datacenter exists. Raises InvalidArgument.
 
     If no node responds, the check passes, and the wait after the write reports the problem."""
-    check_until(until)
+    validate_until_argument(until)
     name = until.removeprefix(APPLIED)
     if until in (COMMITTED, ALL) or name in connection.datacenters:
         return
     try:
         response = connection.read(MEMBERS, cluster_pb2.MembersRequest(), deadline)
-        if _select_members([Member.from_pb(member) for member in response.members], until):
+        if _select_barrier_members([Member.from_pb(member) for member in response.members], until):
             return
         _check_datacenter_exists(connection, name, min(deadline.remaining_s() / 4, _PROBE_TIMEOUT_S))
     except NotFound:
@@ -98,7 +98,7 @@ def wait_applied(connection: Connection, index: int, until: str, deadline: Deadl
     except RocinanteError as error:
         raise NotApplied(index, {"member list": error.message}) from None
     members = [Member.from_pb(member) for member in response.members]
-    if not (targets := _select_members(members, until)):
+    if not (targets := _select_barrier_members(members, until)):
         _wait_for_datacenter(connection, index, name, ", ".join(member.name for member in members), deadline)
         return
     first, *others = (
@@ -141,7 +141,7 @@ def _wait_for_datacenter(connection: Connection, index: int, datacenter: str, me
         raise NotApplied(index, {datacenter: error.message}) from None
 
 
-def _select_members(members: Sequence[Member], until: str) -> Sequence[Member]:
+def _select_barrier_members(members: Sequence[Member], until: str) -> Sequence[Member]:
     """Returns the members that `until` refers to. The result is empty if it names a datacenter."""
     if until == ALL:
         return members

@@ -48,14 +48,14 @@ def pack_keys(flows: bytes | FlowColumns | Flow | Iterable[Flow]) -> bytes:
     keys = keys_of(flow_list)
     # flows specified with IPv4-mapped addresses may be mixed with IPv6 flows
     if len({len(key) for key in keys}) > 1:
-        keys = [alternate_key(key) if _is_mapped(flow) else key for flow, key in zip(flow_list, keys, strict=True)]
+        keys = [alternate_key(key) if _is_ipv4_mapped(flow) else key for flow, key in zip(flow_list, keys, strict=True)]
     for position, key in enumerate(keys):
         if len(key) != len(keys[0]):
             raise InvalidArgument(f"flows[{position}]", "has a different address family than the first flow")
     return b"".join(keys)
 
 
-def _is_mapped(flow: Flow) -> bool:
+def _is_ipv4_mapped(flow: Flow) -> bool:
     """Returns whether a flow was specified with IPv4-mapped IPv6 addresses, which `pack_flow_key` converts to IPv4."""
     if isinstance(flow, FlowEntry):
         flow = flow.record

@@ -199,7 +199,7 @@ class ExpiredRecordCounter:
         self.count = 0
         self._now_ms = int(time.time() * 1000)
 
-    def wrap(
+    def wrap_records(
         self, flows: FlowRecord | Iterable[FlowRecord] | FlowColumns | bytes
     ) -> Iterable[FlowRecord] | FlowColumns | bytes:
         """Returns the records wrapped in an iterator that counts the expired ones as they are consumed. Columns and

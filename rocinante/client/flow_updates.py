@@ -102,7 +102,7 @@ class FlowOutcomes:
     @cached_property
     def _decoders(self) -> list[Callable[[int], FlowEntry | None]]:
         """One function per response that decodes the flow record at a given position."""
-        return [_create_decoder(response) for response in self._responses]
+        return [_create_record_decoder(response) for response in self._responses]
 
     def __iter__(self) -> Iterator[FlowOutcome]:
         return (self[position] for position in range(len(self)))
@@ -177,7 +177,7 @@ def send_updates(
         responses.append(connection.write(FLOW_UPDATE, request, deadline))
     if isinstance(flows, FlowRecord):
         (response,) = responses
-        return FlowOutcome(bool(response.records), _create_decoder(response)(0), response.index)
+        return FlowOutcome(bool(response.records), _create_record_decoder(response)(0), response.index)
     return FlowOutcomes(responses, order)
 
 
@@ -232,7 +232,7 @@ def _split_batch(encoded: bytes) -> Iterator[bytes]:
         )
 
 
-def _create_decoder(response: flow_pb2.UpdateFlowsResponse) -> Callable[[int], FlowEntry | None]:
+def _create_record_decoder(response: flow_pb2.UpdateFlowsResponse) -> Callable[[int], FlowEntry | None]:
     """Returns a function that decodes the live record at a given position of a response."""
     if results := response.results:  # only responses over REST use `results`
         return lambda number: entry_from_pb(results[number].flow) if results[number].HasField("flow") else None

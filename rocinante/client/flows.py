@@ -193,7 +193,7 @@ class CommonFlows:
         check_barrier_target(self._connection, until, deadline)
         records = index = 0
         expired = ExpiredRecordCounter()
-        for batch in encode_batches(expired.wrap(flows)):
+        for batch in encode_batches(expired.wrap_records(flows)):
             response = self._connection.write(FLOW_PUT, flow_pb2.PutFlowsRequest(batch=batch, origin=origin), deadline)
             records, index = records + response.records, response.index
         wait_applied(self._connection, index, until, deadline)
@@ -479,9 +479,9 @@ class FlowTableClient(CommonFlows):
         decoded on demand, as columns or as objects. With `endpoint` (HOST:PORT), only that node is queried. Raises
         InvalidArgument or Unavailable."""
         node = None if endpoint is None else self._connection.only(endpoint)
-        return self._get_packed(pack_keys(flows), stale=stale, endpoint=node, timeout_s=timeout_s)
+        return self._get_by_packed_keys(pack_keys(flows), stale=stale, endpoint=node, timeout_s=timeout_s)
 
-    def _get_packed(
+    def _get_by_packed_keys(
         self,
         packed_keys: bytes,
         *,
@@ -507,7 +507,7 @@ class FlowTableClient(CommonFlows):
         Each node is tried at most once, starting with the leader. Call the method again to retry. Raises
         InvalidArgument. Other failures are set on the future as a RocinanteError."""
         packed = pack_keys(flows)
-        return run_in_background(lambda: self._get_packed(packed, timeout_s=timeout_s, is_once=True))
+        return run_in_background(lambda: self._get_by_packed_keys(packed, timeout_s=timeout_s, is_once=True))
 
     look_up = lookup  # alias for compatibility with 0.4.0
 
@@ -593,7 +593,7 @@ class FlowTableClient(CommonFlows):
         # agents delete the connection from the kernel. Nodes of every version accept these records.
         cut = index = cut_ms = 0
         seen: set[bytes] = set()
-        matches = _find_flows(self, flows, everything, timeout_s)
+        matches = _find_flows_to_cut(self, flows, everything, timeout_s)
         while entries := list(islice(matches, bounds.CLIENT_LIST_PAGE_RECORDS)):
             unseen = {key: entry for entry in entries if (key := entry.record.original.key()) not in seen}
             seen |= unseen.keys()
@@ -602,7 +602,7 @@ class FlowTableClient(CommonFlows):
             if not cut_ms:  # prefer the cluster time, if the nodes report it
                 first = next(iter(unseen.values()))
                 cut_ms = self.get_many(first, timeout_s=timeout_s).now_ms or int(time.time() * 1000)
-            batch, count = build_cut_batch(_encode_pairs(unseen.values()), cut_ms)
+            batch, count = build_cut_batch(_encode_key_value_pairs(unseen.values()), cut_ms)
             if count:
                 index = self.put(batch, timeout_s=timeout_s).index
                 cut += count
@@ -736,7 +736,7 @@ def _count_gateways(table: FlowTableClient, timeout_s: float | None) -> int | No
         return None
 
 
-def _find_flows(
+def _find_flows_to_cut(
     table: FlowTableClient, flows: FlowSelection | Flow | Iterable[Flow], everything: bool, timeout_s: float | None
 ) -> Iterator[FlowEntry]:
     if isinstance(flows, FlowSelection):
@@ -748,7 +748,7 @@ def _find_flows(
     return (entry for page in pages for entry in table.get(page, timeout_s=timeout_s) if entry is not None)
 
 
-def _encode_pairs(entries: Iterable[FlowEntry]) -> Iterator[tuple[bytes, bytes]]:
+def _encode_key_value_pairs(entries: Iterable[FlowEntry]) -> Iterator[tuple[bytes, bytes]]:
     limits = {"records_max": FLOW_BATCH_RECORDS_MAX, "bytes_max": FLOW_BATCH_BYTES_MAX}
     for batch in encode_batch([entry.record for entry in entries], **limits):
         yield from iter_pairs(batch, validate_batch(batch, **limits))

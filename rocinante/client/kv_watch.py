@@ -108,7 +108,7 @@ class KvWatch(ResumableWatch[KvEvent]):
         self.stream.restart()
 
 
-class KeyReader(Protocol):
+class KvReadApi(Protocol):
     """The subset of `KvClient` that locks and mirrors use to list and watch keys."""
 
     def pages(self, prefix: bytes) -> Iterator[RangeResult]: ...

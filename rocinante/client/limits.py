@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 from rocinante.client import atfork, shutdown
 from rocinante.client.connection import Connection
 from rocinante.client.key_types import to_bytes
-from rocinante.client.limits_sync import CountExchange, PublishUrgency
+from rocinante.client.limits_sync import CountExchange, CountPublishUrgency
 from rocinante.errors import InvalidArgument, NotFound, RocinanteError
 from rocinante.ratelimit import (
     REJECTIONS_TABLE,
@@ -57,7 +57,7 @@ def _uptime_ms() -> float:
     return time.clock_gettime(_CLOCK) * 1000
 
 
-def _is_valid_count(number: object) -> bool:
+def _is_valid_unit_count(number: object) -> bool:
     return isinstance(number, int) and 0 <= number <= bounds.LIMIT_MAX
 
 
@@ -105,7 +105,7 @@ class RateLimitClient:
         self._rejections = RejectionTracker(self._counts.identity, socket.gethostname() or "?")
         self._exchange = CountExchange(connection, self._counts, self._rejections, self._clock, self._lock)
         atfork.register(self)
-        shutdown.register(self)
+        shutdown.register_exit_hook(self)
         connection.writers.add(self)
 
     def after_fork(self) -> None:
@@ -147,7 +147,7 @@ class RateLimitClient:
 
         Set `already_used` for usage that is known only afterward, such as the tokens or bytes of a response. These
         units are counted in full, even beyond the limit. Raises InvalidArgument."""
-        if not (_is_valid_count(limit) and _is_valid_count(units)):
+        if not (_is_valid_unit_count(limit) and _is_valid_unit_count(units)):
             text = f"{limit!r} with {units!r} units: both must be integers from 0 to {bounds.LIMIT_MAX}"
             raise InvalidArgument("limit", text)
         if not isinstance(window_s, int) or not 1 <= window_s <= bounds.WINDOW_S_MAX:
@@ -169,7 +169,7 @@ class RateLimitClient:
         which is 0 if the window has ended and never exceeds the current count."""
         if units is None:
             units = taken.units
-        if not (_is_valid_count(units) and units <= taken.units):
+        if not (_is_valid_unit_count(units) and units <= taken.units):
             raise InvalidArgument(
                 "units", f"is {units!r}, must be an integer from 0 to the {taken.units} units that were taken"
             )
@@ -253,10 +253,10 @@ class RateLimitClient:
         with self._lock:
             result = self._counts.take(window, digest, limit, units, already_used)
         if self._counts.urgent:
-            if exchange.due is not PublishUrgency.NOW:
+            if exchange.due is not CountPublishUrgency.NOW:
                 exchange.schedule_publish()
-        elif exchange.due is PublishUrgency.NOTHING and (units or not exchange.is_started):
-            exchange.schedule_publish(PublishUrgency.SOON)
+        elif exchange.due is CountPublishUrgency.NOTHING and (units or not exchange.is_started):
+            exchange.schedule_publish(CountPublishUrgency.SOON)
         return result
 
     def credit(self, window: int, digest: bytes, units: int) -> tuple[int, int]:
@@ -264,7 +264,7 @@ class RateLimitClient:
         and the resulting count."""
         with self._lock:
             result = self._counts.refund(window, digest, units)
-        if self._exchange.due is not PublishUrgency.NOW:
+        if self._exchange.due is not CountPublishUrgency.NOW:
             self._exchange.schedule_publish()
         return result
 
@@ -272,6 +272,6 @@ class RateLimitClient:
         """Records a rejection for reporting to operators. A rejected request for 0 units is recorded too."""
         if (
             self._rejections.record_rejection(window, digest, name, key, limit, max(1, units))
-            and self._exchange.due is PublishUrgency.NOTHING
+            and self._exchange.due is CountPublishUrgency.NOTHING
         ):
-            self._exchange.schedule_publish(PublishUrgency.SOON)
+            self._exchange.schedule_publish(CountPublishUrgency.SOON)

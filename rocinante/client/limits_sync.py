@@ -5,8 +5,8 @@ The `limits` thread publishes changed counts one batch at a time, and each batch
 one. As a result, an older count never overtakes a newer one, and the load on the cluster does not grow with the request
 rate. Urgent counts (see `LimitCounts`) are published immediately, and the others a few times per second.
 
-`CountFollower` watches the counts of all processes, like a mirror. If one of this process's own entries differs from
-the expected value, it is published again, regardless of the outcome of the earlier write."""
+`RateLimitCountWatcher` watches the counts of all processes, like a mirror. If one of this process's own entries differs
+from the expected value, it is published again, regardless of the outcome of the earlier write."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ _PROBE_REQUEST: Final = stick_pb2.ListSticksRequest(table="rocinante/none", limi
 """A list request that matches no entry. It is used because its response carries the cluster time and the log index."""
 
 
-class PublishUrgency(IntEnum):
+class CountPublishUrgency(IntEnum):
     """How soon this process must write its rate limit counts to the cluster: not at all, after
     `NON_URGENT_PUBLISH_INTERVAL_S`, or immediately."""
 
@@ -81,7 +81,7 @@ class PublishUrgency(IntEnum):
     NOW = 2
 
 
-class CountFollower(StreamingMirror):
+class RateLimitCountWatcher(StreamingMirror):
     """Watches the rate limit counts that all processes publish, including this process's own entries."""
 
     def __init__(
@@ -124,7 +124,7 @@ class CountFollower(StreamingMirror):
             for batch in batches
         ]
 
-    def _change_count(self) -> None:
+    def _on_status_change(self) -> None:
         if self._stream_error is not None and self._is_healthy and not self.closed:
             logger.warning("cannot read the rate limit counts of other processes: %s", self._stream_error.message)
         self._is_healthy = self._stream_error is None
@@ -173,21 +173,21 @@ class CountFollower(StreamingMirror):
         if change.kind is EventKind.DELETE:
             self._apply_clear(change, snapshot_counts or self._counts.remote_counts)
             return
-        keys, data = _extract_pairs(change)
+        keys, data = _extract_key_data_pairs(change)
         if change.is_uncommitted:
             if snapshot_counts is None:
                 self._counts.remote_counts.apply_uncommitted_entries(keys, data, self._clock.now_ms())
         elif snapshot_counts is None:
-            if echoes := self._merge_counts(self._counts.remote_counts, keys, data, change):
+            if echoes := self._merge_remote_counts(self._counts.remote_counts, keys, data, change):
                 self._verify_own_counts(echoes)
         else:
             self._queue_renewals(keys, data, change)
             own_counts |= {
                 (window, digest): count
-                for window, digest, count in self._merge_counts(snapshot_counts, keys, data, change)
+                for window, digest, count in self._merge_remote_counts(snapshot_counts, keys, data, change)
             }
 
-    def _merge_counts(
+    def _merge_remote_counts(
         self, others: RemoteCounts, keys: list[bytes], data: list[bytes], change: StickChange
     ) -> list[PublishedCount]:
         if change.datacenter:
@@ -253,8 +253,8 @@ class CountExchange:
     ) -> None:
         self._connection, self.sticks = connection, StickTableClient(connection)
         self.counts, self.clock, self._rejections, self._lock = counts, clock, rejections, lock
-        self.reader = CountFollower(connection, counts, clock, lock, self._publish_soon)
-        self.due = PublishUrgency.NOTHING
+        self.reader = RateLimitCountWatcher(connection, counts, clock, lock, self._publish_soon)
+        self.due = CountPublishUrgency.NOTHING
         """How soon the `limits` thread must publish counts."""
         self._wakeup, self._urgent_wakeup = threading.Event(), threading.Event()
         self._start_lock = threading.Lock()
@@ -277,20 +277,20 @@ class CountExchange:
     def problem(self) -> RocinanteError | None:
         return self._put_error or self._capacity_error or self.reader.problem
 
-    def schedule_publish(self, due: PublishUrgency = PublishUrgency.NOW) -> None:
+    def schedule_publish(self, due: CountPublishUrgency = CountPublishUrgency.NOW) -> None:
         """Wakes the publisher thread because counts may have changed. Never blocks."""
         if self._thread is None:
-            self._start()
+            self._start_threads()
         self.due = due
         self._wakeup.set()
-        if due is PublishUrgency.NOW:
+        if due is CountPublishUrgency.NOW:
             self._urgent_wakeup.set()
 
     def _publish_soon(self) -> None:
-        if self.due is PublishUrgency.NOTHING:
-            self.schedule_publish(PublishUrgency.SOON)
+        if self.due is CountPublishUrgency.NOTHING:
+            self.schedule_publish(CountPublishUrgency.SOON)
 
-    def _start(self) -> None:
+    def _start_threads(self) -> None:
         with self._start_lock:
             if self._thread is None and not self._is_closing:
                 self._thread = threading.Thread(target=self._run_publisher, name="limits", daemon=True)
@@ -299,7 +299,7 @@ class CountExchange:
 
     def wait(self, timeout_s: float | None) -> None:
         """Waits until the counts of all other processes have been loaded. Raises Unavailable."""
-        self._start()
+        self._start_threads()
         try:
             self.reader._wait_for_position(0, timeout_s)
         except RocinanteError as error:
@@ -335,20 +335,22 @@ class CountExchange:
             if not self._is_closing and (pause_s := self._last_publish_s + PUBLISH_INTERVAL_S - time.monotonic()) > 0:
                 time.sleep(pause_s)
             next_full_publish_s = self._last_full_publish_s + NON_URGENT_PUBLISH_INTERVAL_S
-            if self.due is PublishUrgency.SOON and (pause_s := next_full_publish_s - time.monotonic()) > 0:
+            if self.due is CountPublishUrgency.SOON and (pause_s := next_full_publish_s - time.monotonic()) > 0:
                 self._urgent_wakeup.wait(pause_s)
             self._wakeup.clear()
             self._urgent_wakeup.clear()
-            due, self.due = self.due, PublishUrgency.NOTHING
+            due, self.due = self.due, CountPublishUrgency.NOTHING
             is_last, is_written = self._is_closing, False  # `close` sets `_is_closing` before `_wakeup`
             self._last_publish_s = time.monotonic()
-            only_urgent = due is PublishUrgency.NOW and self._last_publish_s < next_full_publish_s and not is_last
+            only_urgent = due is CountPublishUrgency.NOW and self._last_publish_s < next_full_publish_s and not is_last
             if not only_urgent:
                 self._last_full_publish_s = self._last_publish_s
             try:
-                is_written = self._publish(only_urgent=only_urgent, uncommitted=due is PublishUrgency.NOW)
+                is_written = self._publish_changed_counts(
+                    only_urgent=only_urgent, uncommitted=due is CountPublishUrgency.NOW
+                )
                 self._run_housekeeping(time.monotonic())
-                while self.counts.free_expired_shards() and self.due is PublishUrgency.NOTHING:
+                while self.counts.free_expired_shards() and self.due is CountPublishUrgency.NOTHING:
                     time.sleep(0)  # yield to other threads
             except Exception:
                 logger.exception("failed to publish rate limit counts, will retry")
@@ -356,10 +358,10 @@ class CountExchange:
                 return
             if not is_written:
                 time.sleep(_RETRY_DELAY_S)
-            if (only_urgent or not is_written) and self.due is PublishUrgency.NOTHING:
-                self.schedule_publish(PublishUrgency.SOON)
+            if (only_urgent or not is_written) and self.due is CountPublishUrgency.NOTHING:
+                self.schedule_publish(CountPublishUrgency.SOON)
 
-    def _publish(self, *, only_urgent: bool, uncommitted: bool) -> bool:
+    def _publish_changed_counts(self, *, only_urgent: bool, uncommitted: bool) -> bool:
         """Publishes the changed counts and returns whether they were written.
 
         New entries that exceed the cluster's capacity do not count as a failure: they are postponed while the others
@@ -370,8 +372,8 @@ class CountExchange:
             existing, new = self.counts.begin_publish(with_new=has_capacity, only_urgent=only_urgent)
         is_written = are_new_written = False
         try:
-            is_written = self._put_all(existing, seen, uncommitted=uncommitted)
-            are_new_written = is_written and self._put_all(new, seen, uncommitted=uncommitted)
+            is_written = self._write_count_batches(existing, seen, uncommitted=uncommitted)
+            are_new_written = is_written and self._write_count_batches(new, seen, uncommitted=uncommitted)
         finally:
             with self._lock:
                 self.counts.finish_publish(is_written=is_written, are_new_written=are_new_written)
@@ -383,11 +385,11 @@ class CountExchange:
             self._capacity_error = None
         return are_new_written
 
-    def _put_all(self, changed: Changes, seen: int, *, uncommitted: bool) -> bool:
+    def _write_count_batches(self, changed: Changes, seen: int, *, uncommitted: bool) -> bool:
         batches = self.counts.encode_batches(changed, self.clock.now_ms(), _BATCH_ENTRIES)
-        return all(self._put_batch(batch, seen, uncommitted=uncommitted) for batch in batches)
+        return all(self._write_count_batch(batch, seen, uncommitted=uncommitted) for batch in batches)
 
-    def _put_batch(self, entries: EncodedCounts, seen: int, *, uncommitted: bool = False) -> bool:
+    def _write_count_batch(self, entries: EncodedCounts, seen: int, *, uncommitted: bool = False) -> bool:
         """Writes one batch of rate limit counts and returns whether it succeeded. The cluster ignores entries that were
         cleared after the timestamp `seen`."""
         started_s = time.monotonic()
@@ -412,7 +414,7 @@ class CountExchange:
 
         Both block on the cluster, so they yield to urgent counts: rejections start when a limit is reached, which is
         exactly when other processes most need the latest counts."""
-        if self.due is PublishUrgency.NOW and now_s - self._last_housekeeping_s < _HOUSEKEEPING_DELAY_S_MAX:
+        if self.due is CountPublishUrgency.NOW and now_s - self._last_housekeeping_s < _HOUSEKEEPING_DELAY_S_MAX:
             return
         self._last_housekeeping_s = now_s
         if len(self._rejections) and now_s - self._last_report_s >= _TICK_S:
@@ -427,7 +429,7 @@ class CountExchange:
         if self._is_closing:
             return
         for entries in self.reader.pop_renewals():
-            if not self._put_batch(entries, self.reader.seen):
+            if not self._write_count_batch(entries, self.reader.seen):
                 return  # another process renews them, or this one does a day later
 
     def _report_rejections(self, now_s: float) -> None:
@@ -446,7 +448,7 @@ class CountExchange:
             logger.debug("failed to publish rate limit rejections: %s", error.message)
 
 
-def _extract_pairs(change: StickChange) -> tuple[list[bytes], list[bytes]]:
+def _extract_key_data_pairs(change: StickChange) -> tuple[list[bytes], list[bytes]]:
     if change.batch is not None:
         return change.batch.pairs()
     return [entry.key for entry in change.entries], [entry.data for entry in change.entries]

@@ -38,7 +38,7 @@ from rocinante.client.key_types import (
     key_range,
     seconds_of,
 )
-from rocinante.client.kv_watch import KeyReader
+from rocinante.client.kv_watch import KvReadApi
 from rocinante.client.sync import TaskAwareEvent
 from rocinante.errors import FailedPrecondition, NotFound, OutOfRange, RocinanteError, Unavailable
 from rocinante.pb.etcd import rpc_pb2
@@ -92,14 +92,14 @@ class _LockLease:
             if _now_s() >= self._alarm_s:
                 self._alarm_s = math.inf
                 self._on_event()
-            elif not self._renew():
+            elif not self._renew_lease():
                 self._valid_until_s = -math.inf
                 self._on_event()
                 break
-        self._revoke()
+        self._revoke_lease()
         self._revoked.set()
 
-    def _renew(self) -> bool:
+    def _renew_lease(self) -> bool:
         while (remaining_s := self._valid_until_s - (started_s := _now_s())) > 0 and not self._stop.is_set():
             try:
                 response = self._connection.read(
@@ -113,7 +113,7 @@ class _LockLease:
                 return response.TTL > 0
         return self._stop.is_set()
 
-    def _revoke(self) -> None:
+    def _revoke_lease(self) -> None:
         try:
             self._connection.read(KV_END_LEASE, rpc_pb2.LeaseRevokeRequest(ID=self.id))
         except NotFound:
@@ -129,7 +129,7 @@ class DistributedLock(ClosingContext):
     def __init__(
         self,
         connection: Connection,
-        kv: KeyReader,
+        kv: KvReadApi,
         name: bytes | str,
         *,
         ttl: Ttl,

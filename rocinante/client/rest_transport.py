@@ -25,7 +25,7 @@ from rocinante.client.bounds import CLIENT_REST_BODY_BYTES_MAX, CLIENT_REST_CONN
 from rocinante.client.flow_messages import entry_from_json
 from rocinante.client.methods import ClientMethod
 from rocinante.client.retry import AttemptFailed, AttemptParams, RetryAction, classify_node_error
-from rocinante.client.session import SessionRef
+from rocinante.client.session import WriteRequestId
 from rocinante.errors import (
     Code,
     ConfigError,
@@ -41,7 +41,7 @@ from rocinante.formats.flow_messages import record_to_message
 from rocinante.formats.links import link_from_json
 from rocinante.identity import format_id, parse_id
 from rocinante.limits import REQUEST_TIMEOUT_S_MAX
-from rocinante.net.tls import TlsFiles, client_context
+from rocinante.net.tls import TlsFiles, create_client_context
 from rocinante.net.tokens import bearer_header
 from rocinante.pb.v1 import cluster_pb2, flow_pb2, link_pb2
 from rocinante.protocol_texts import ASKS_FOR_PAGES, NO_SUCH_PATH
@@ -75,7 +75,7 @@ class Ask:
     body: bytes = b""
     content_type: str = ""
 
-    def headers(self, timeout_s: float, ref: SessionRef | None) -> dict[str, str]:
+    def headers(self, timeout_s: float, ref: WriteRequestId | None) -> dict[str, str]:
         timeout_ms = int(min(timeout_s, REQUEST_TIMEOUT_S_MAX) * 1000)
         headers = {"Rocinante-Timeout-Ms": str(max(1, timeout_ms))}
         if self.content_type:
@@ -348,8 +348,8 @@ class RestTransport:
         )
         verify: ssl.SSLContext | bool = self._tls
         if self._files is not None and self._tls:
-            self._stamps = self._files.stamps()
-            verify = client_context(self._files)
+            self._stamps = self._files.stat_files()
+            verify = create_client_context(self._files)
         # Ignore proxy environment variables, which are not meant for cluster connections.
         return httpx.Client(
             headers=self._headers, limits=pool_limits, trust_env=False, follow_redirects=False, verify=verify
@@ -372,7 +372,7 @@ class RestTransport:
     def _reload_tls_files(self) -> None:
         """Replaces the connection pool if the TLS files have changed and are valid. Runs after a connection has failed
         or broken."""
-        if self._files is None or not self._tls or self._stamps == self._files.stamps():
+        if self._files is None or not self._tls or self._stamps == self._files.stat_files():
             return
         with self._lock:
             if self._pool is None or self._pool.is_closed:

@@ -32,7 +32,7 @@ from typing import Final, NamedTuple, TypeVar
 from rocinante import protocol_texts
 from rocinante.client.bounds import CLIENT_ATTEMPTS_MAX, CLIENT_BACKOFF_S, CLIENT_BACKOFF_S_MAX
 from rocinante.client.endpoints import EndpointSelector
-from rocinante.client.session import SessionRef, SessionTracker, WriteTicket
+from rocinante.client.session import InFlightWrite, SessionTracker, WriteRequestId
 from rocinante.client.sync import TaskAwareEvent
 from rocinante.errors import (
     Closed,
@@ -155,7 +155,7 @@ def resolve_retry_action(failed: AttemptFailed, router: EndpointSelector, tried:
     tried so far, including the one that failed."""
     if failed.action is not RetryAction.TRY_EACH_NODE_ONCE:
         return failed.action
-    return RetryAction.STOP if router.pick(tried) is None else RetryAction.TRY_OTHER_NODE
+    return RetryAction.STOP if router.pick_endpoint(tried) is None else RetryAction.TRY_OTHER_NODE
 
 
 def resolve_final_error(error: RocinanteError, *, outcome_unknown: bool) -> RocinanteError:
@@ -175,7 +175,7 @@ class AttemptParams(NamedTuple):
 
     endpoint: str
     timeout_s: float
-    ref: SessionRef | None
+    ref: WriteRequestId | None
 
 
 @dataclass(slots=True, eq=False)
@@ -236,7 +236,7 @@ class RetryingCall:
     `ticket`."""
     outcome_unknown: bool = field(default=False, init=False)
     """Whether any attempt may have been executed."""
-    ticket: WriteTicket | None = field(default=None, init=False)
+    ticket: InFlightWrite | None = field(default=None, init=False)
     last_error: RocinanteError | None = field(default=None, init=False)
     _tried: set[str] = field(default_factory=set, init=False)
     _errors_by_node: dict[str, str] = field(default_factory=dict, init=False)
@@ -251,7 +251,7 @@ class RetryingCall:
             for _ in range(CLIENT_ATTEMPTS_MAX):
                 if caller.closed:
                     raise self._build_closed_error()
-                endpoint = self.endpoint or caller.router.pick(self._tried)
+                endpoint = self.endpoint or caller.router.pick_endpoint(self._tried)
                 if endpoint is None or endpoint in self._tried:
                     self._back_off()
                     continue
@@ -308,7 +308,7 @@ class RetryingCall:
                 text = "the request may or may not have been applied: check the result before you retry"
                 raise OutcomeUnknown(f"{failed.error.message}; {text}")
         needs_backoff = action in (RetryAction.REOPEN_SESSION, RetryAction.BACK_OFF)
-        if self.is_once and (is_pinned or needs_backoff or router.pick(self._tried) is None):
+        if self.is_once and (is_pinned or needs_backoff or router.pick_endpoint(self._tried) is None):
             text = (
                 self._error_summary
                 if is_pinned

@@ -30,7 +30,7 @@ METADATA_ACK = "rocinante-ack"
 case."""
 
 
-class SessionRef(NamedTuple):
+class WriteRequestId(NamedTuple):
     """The request ID and acknowledgment that are sent with one attempt of a write."""
 
     session: int
@@ -65,7 +65,7 @@ class _OpenSession:
         return self.next_seq - self.ack >= SESSION_WINDOW_MAX
 
 
-class WriteTicket:
+class InFlightWrite:
     """A write that has not completed yet. It keeps the same request ID (session and sequence number) across all
     attempts."""
 
@@ -74,10 +74,10 @@ class WriteTicket:
         self.session = session
         self.seq = seq
 
-    def ref(self) -> SessionRef:
+    def ref(self) -> WriteRequestId:
         """Returns the request ID and the current acknowledgment for the next attempt."""
         with self._sessions._condition:
-            return SessionRef(self.session.id, self.seq, self.session.ack)
+            return WriteRequestId(self.session.id, self.seq, self.session.ack)
 
 
 class SessionTracker:
@@ -90,7 +90,7 @@ class SessionTracker:
         self._current: _OpenSession | None = None
         self._is_opening = False
 
-    def begin_write(self, deadline: Deadline) -> WriteTicket:
+    def begin_write(self, deadline: Deadline) -> InFlightWrite:
         """Allocates the request ID of a new write, opening a session if there is none.
 
         Raises the error from opening the session, or ResourceExhausted if so many writes stay in flight until
@@ -102,7 +102,7 @@ class SessionTracker:
                     seq = session.next_seq
                     session.next_seq += 1
                     session.in_flight_seqs[seq] = None
-                    return WriteTicket(self, session, seq)
+                    return InFlightWrite(self, session, seq)
                 if session is not None or self._is_opening:
                     if not self._condition.wait(deadline.remaining_s()) and deadline.has_expired():
                         raise ResourceExhausted(
@@ -124,13 +124,13 @@ class SessionTracker:
                 self._current = opened
                 self._condition.notify_all()
 
-    def end(self, ticket: WriteTicket) -> None:
+    def end(self, ticket: InFlightWrite) -> None:
         """Marks a write as no longer in flight, because it completed or its caller abandoned it."""
         with self._condition:
             ticket.session.in_flight_seqs.pop(ticket.seq, None)
             self._condition.notify_all()
 
-    def mark_expired(self, ticket: WriteTicket) -> None:
+    def mark_expired(self, ticket: InFlightWrite) -> None:
         """Discards a session that has expired on the cluster, so that the next write opens a new one."""
         with self._condition:
             ticket.session.in_flight_seqs.pop(ticket.seq, None)
@@ -138,7 +138,7 @@ class SessionTracker:
                 self._current = None
             self._condition.notify_all()
 
-    def is_superseded(self, ticket: WriteTicket) -> bool:
+    def is_superseded(self, ticket: InFlightWrite) -> bool:
         """Returns whether any later write makes the cluster reject this finished write if it still arrives. That is the
         case if its sequence number is below the next `ack`, or if its session is no longer in use."""
         with self._condition:

@@ -37,7 +37,7 @@ _worker_pids: Final[set[int]] = set()
 _is_exiting = False
 
 
-def register(hook: ExitHook) -> None:
+def register_exit_hook(hook: ExitHook) -> None:
     """Registers an object to be finished when the process exits. Only a weak reference is kept."""
     _hooks.add(hook)
     if multiprocessing.process.parent_process() is not None and os.getpid() not in _worker_pids:

@@ -134,7 +134,7 @@ class StickChange(NamedTuple):
         return self.is_early
 
 
-def decode_table(definition: bytes) -> StickTable:
+def decode_table_definition(definition: bytes) -> StickTable:
     """Decodes a stick table definition from a response. Raises Internal."""
     try:
         table, unknown = read_table(definition)
@@ -149,7 +149,7 @@ def decode_table(definition: bytes) -> StickTable:
     return table
 
 
-def decode_batch(batch: bytes) -> StickColumns:
+def decode_stick_batch(batch: bytes) -> StickColumns:
     """Decodes a batch of stick table entries from a response into columns. Raises Internal."""
     try:
         return decode_stick_columns(batch)
@@ -161,20 +161,20 @@ def decode_batch(batch: bytes) -> StickColumns:
 
 def decode_entries(response: stick_pb2.ListSticksResponse) -> Iterator[FoundStick]:
     for message in response.batches:
-        table = decode_table(message.definition)
-        for entry in decode_batch(message.batch).entries():
+        table = decode_table_definition(message.definition)
+        for entry in decode_stick_batch(message.batch).entries():
             written_ms = entry.written_ms(table, response.now_ms)
             age_ms = max(0, response.now_ms - written_ms)
             yield FoundStick(table, message.source, entry.key, entry.data, entry.left_ms, written_ms, age_ms)
 
 
-def decode_changes(message: stick_pb2.StickBatch, index: int, *, batches: bool = False) -> Iterator[StickChange]:
+def decode_stick_changes(message: stick_pb2.StickBatch, index: int, *, batches: bool = False) -> Iterator[StickChange]:
     """Decodes one write into stick table changes. With `batches`, written entries stay encoded unless the write also
     cleared entries."""
     change = StickChange(
         EventKind.DELETE,
         index,
-        decode_table(message.definition),
+        decode_table_definition(message.definition),
         message.source,
         writer=message.writer,
         datacenter=message.datacenter,
@@ -184,7 +184,7 @@ def decode_changes(message: stick_pb2.StickBatch, index: int, *, batches: bool =
     if not message.batch:
         yield change
         return
-    columns = decode_batch(message.batch)
+    columns = decode_stick_batch(message.batch)
     if columns.stamps is not None:
         change = change._replace(stamp=int(columns.stamps.max()))
     if batches and (columns.stamps is None or not (columns.data_bytes == DELETED_LENGTH).any()):
@@ -232,7 +232,7 @@ class StickWatch(LogWatch[StickChange]):
 
     def _extract_changes(self, response: stick_pb2.WatchSticksResponse) -> Iterator[StickChange]:
         for batch in response.batches:
-            yield from decode_changes(batch, batch.index or response.index, batches=self._batches)
+            yield from decode_stick_changes(batch, batch.index or response.index, batches=self._batches)
 
 
 _ENTRY_OVERHEAD_BYTES: Final = 8
@@ -368,7 +368,9 @@ class StickTableClient:
             STICK_TABLES, stick_pb2.StickTablesRequest(table=table, stale=stale), timeout_s
         )
         return tuple(
-            StickTableInfo(decode_table(info.definition), info.source, info.entries, info.size_bytes, info.written_ms)
+            StickTableInfo(
+                decode_table_definition(info.definition), info.source, info.entries, info.size_bytes, info.written_ms
+            )
             for info in response.tables
         )
 

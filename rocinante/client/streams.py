@@ -142,7 +142,7 @@ class ResumableStream(Generic[R]):
                 deadline = None
             # discover the other members now, so that they are known if this node fails
             self._connection.discover(deadline or self._connection.caller.deadline())
-            endpoint = self._connection.router.pick(self._rejected_nodes) or self._connection.router.seeds[0]
+            endpoint = self._connection.router.pick_endpoint(self._rejected_nodes) or self._connection.router.seeds[0]
             started_s = math.inf
             try:
                 call = self._start_call(endpoint)

@@ -14,7 +14,7 @@ from typing import Any, Protocol, TypeVar
 T = TypeVar("T")
 
 
-class BridgeTask(Protocol):
+class AsyncioTaskBridge(Protocol):
     """The interface through which synchronous client code waits without blocking the event loop when it runs in an
     asyncio task."""
 
@@ -29,7 +29,7 @@ class BridgeTask(Protocol):
         """Schedules a function to run after the other tasks that are currently ready."""
 
 
-current_task: Callable[[], BridgeTask | None] = lambda: None  # noqa: E731
+current_task: Callable[[], AsyncioTaskBridge | None] = lambda: None  # noqa: E731
 """Returns the task that is running the current code, or None in a plain thread, which may block. `client/aio/bridge.py`
 replaces this function."""
 
@@ -117,13 +117,13 @@ def run_in_background(function: Callable[[], T]) -> Future[T]:
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
 
-    def run() -> None:
+    def run_and_set_result() -> None:
         try:
             future.set_result(function())
         except Exception as error:  # noqa: BLE001  # top of a thread: the future re-raises the error
             future.set_exception(error)
 
-    threading.Thread(target=run, name="client-beside", daemon=True).start()
+    threading.Thread(target=run_and_set_result, name="client-beside", daemon=True).start()
     return future
 
 

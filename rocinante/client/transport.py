@@ -114,13 +114,13 @@ _tls_contexts: Final[dict[TlsFiles, tuple[object, ssl.SSLContext]]] = {}
 def get_tls_context(files: TlsFiles) -> ssl.SSLContext:
     """Returns the TLS context for the current content of the files, or for their last valid content. Raises ConfigError
     if they have never been valid."""
-    from rocinante.net.tls import client_context
+    from rocinante.net.tls import create_client_context
 
-    stamps, cached = files.stamps(), _tls_contexts.get(files)
+    stamps, cached = files.stat_files(), _tls_contexts.get(files)
     if cached is not None and cached[0] == stamps:
         return cached[1]
     try:
-        context = client_context(files)
+        context = create_client_context(files)
     except ConfigError:  # a certificate and its key are rarely replaced atomically
         if cached is None:
             raise

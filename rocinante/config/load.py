@@ -53,14 +53,14 @@ def load_config(path: str | Path) -> tuple[model.ClusterConfig, list[str]]:
     problems = ConfigDiagnostics(str(path))
     root = compose_yaml_file(Path(path), problems)
     problems.raise_if_errors()
-    config = _parse_artifact(ConfigSection(root, "", problems)) if root is not None else None
+    config = _parse_cluster_config(ConfigSection(root, "", problems)) if root is not None else None
     problems.raise_if_errors()
     if config is None:
         raise ConfigError([f"{path}:1: artifact: the file is empty, expected artifact: {{cluster: …}}"])
     return config, problems.warnings
 
 
-class _BoundedComposer(Composer):
+class _BoundedYamlComposer(Composer):
     """A YAML composer that limits the number and depth of nodes and never constructs objects.
 
     It resolves merge keys (`<<`) and ignores empty documents, such as the one after a trailing `---`."""
@@ -126,13 +126,13 @@ class _BoundedComposer(Composer):
         return root
 
 
-class _BoundedLoader(_BoundedComposer, yaml.SafeLoader):
+class _BoundedYamlLoader(_BoundedYamlComposer, yaml.SafeLoader):
     pass
 
 
-def _compose_yaml_file(text: str, values_max: int) -> yaml.Node | None:
+def _compose_with_pyyaml(text: str, values_max: int) -> yaml.Node | None:
     """Parses YAML with PyYAML's pure Python parser, which has the most helpful error messages. Raises YAMLError."""
-    loader = _BoundedLoader(text)
+    loader = _BoundedYamlLoader(text)
     loader.nodes_max = values_max
     try:
         return loader.get_single_node()
@@ -144,10 +144,10 @@ def _compose_with_libyaml(text: str, values_max: int) -> yaml.Node | None:
     """Parses YAML with libyaml if it is available. Raises YAMLError, with different messages than
     `_compose_with_pyyaml`."""
     if not yaml.__with_libyaml__:
-        return _compose_yaml_file(text, values_max)
+        return _compose_with_pyyaml(text, values_max)
     from yaml.cyaml import CParser  # type: ignore[attr-defined]  # exists if libyaml does
 
-    class LibyamlLoader(_BoundedComposer, CParser, Resolver):
+    class LibyamlLoader(_BoundedYamlComposer, CParser, Resolver):
         def __init__(self) -> None:
             CParser.__init__(self, text)
             Composer.__init__(self)
@@ -188,7 +188,7 @@ def compose_yaml_file(
         if is_large:
             with suppress(yaml.YAMLError):
                 return _compose_with_libyaml(text, values_max)
-        return _compose_yaml_file(text, values_max)  # gives the most helpful error message
+        return _compose_with_pyyaml(text, values_max)  # gives the most helpful error message
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         problems.add_error(line, "", "is not UTF-8 text: save it as UTF-8")
@@ -232,7 +232,7 @@ def option_location(path: Path, *keys: str) -> str:
     return f"{path}:{line}: {'.'.join(keys)}"
 
 
-def _parse_artifact(root: ConfigSection) -> model.ClusterConfig | None:
+def _parse_cluster_config(root: ConfigSection) -> model.ClusterConfig | None:
     root.reject_unknown_keys(("artifact",))
     artifact = root.get_section("artifact", required=True)
     if artifact is None:
@@ -246,12 +246,12 @@ def _parse_artifact(root: ConfigSection) -> model.ClusterConfig | None:
     name = cluster.get_name("name")
     datacenter = cluster.get_name("datacenter", default="dc1")
     uniqueness = validation.UniquenessChecker(cluster.problems)
-    controllers = _nodes(cluster, uniqueness)
+    controllers = _parse_nodes(cluster, uniqueness)
     datacenters = _parse_datacenters(cluster, datacenter, uniqueness)
     sections = {key: _parse_options_section(cluster, key, options_class) for key, options_class in _SECTIONS.items()}
     validation.check_timers(cluster, sections["timers"], sections["rotation"])
     validation.check_tls(cluster, sections["tls"], sections["grpc"])
-    validation.check_links(cluster, sections["links"], datacenter, [remote.name for remote in datacenters])
+    validation.check_datacenter_links(cluster, sections["links"], datacenter, [remote.name for remote in datacenters])
     if cluster.problems.errors or name is None or datacenter is None:
         return None
     return model.ClusterConfig(name, controllers, datacenter, cleanup, datacenters, **sections)
@@ -318,7 +318,7 @@ def _parse_zones(
     return tuple(timeouts_by_zone.items())
 
 
-def _nodes(cluster: ConfigSection, uniqueness: validation.UniquenessChecker) -> tuple[model.NodeConfig, ...]:
+def _parse_nodes(cluster: ConfigSection, uniqueness: validation.UniquenessChecker) -> tuple[model.NodeConfig, ...]:
     items = cluster.get_items("controllers", maximum=bounds.CONFIG_MEMBERS_MAX)
     nodes = []
     missing_wwwroots: dict[str, tuple[int, str]] = {}

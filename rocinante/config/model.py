@@ -123,7 +123,7 @@ class IngressLimits:
     Above the quota, puts are rejected, but deletes and compactions are allowed."""
 
 
-def _timeout_option(key: str, default: int) -> Any:
+def _flow_timeout_option(key: str, default: int) -> Any:
     return option(key, default, 1, _TEN_YEARS_S, "s")
 
 
@@ -135,30 +135,30 @@ class FlowTimeouts:
     Documentation/networking/nf_conntrack-sysctl.rst in Linux, and net/netfilter/nf_conntrack_proto_*.c for timeouts
     without a sysctl."""
 
-    tcp_none: int = _timeout_option("tcpNone", 600)
+    tcp_none: int = _flow_timeout_option("tcpNone", 600)
     """For writers that do not track TCP states. conntrack has no such flows, so the default is its generic timeout."""
-    tcp_syn_sent: int = _timeout_option("tcpSynSent", 120)
-    tcp_syn_recv: int = _timeout_option("tcpSynRecv", 60)
-    tcp_established: int = _timeout_option("tcpEstablished", 432_000)
-    tcp_fin_wait: int = _timeout_option("tcpFinWait", 120)
-    tcp_close_wait: int = _timeout_option("tcpCloseWait", 60)
-    tcp_last_ack: int = _timeout_option("tcpLastAck", 30)
-    tcp_time_wait: int = _timeout_option("tcpTimeWait", 120)
-    tcp_close: int = _timeout_option("tcpClose", 10)
-    tcp_syn_sent2: int = _timeout_option("tcpSynSent2", 120)
-    udp: int = _timeout_option("udp", 30)
+    tcp_syn_sent: int = _flow_timeout_option("tcpSynSent", 120)
+    tcp_syn_recv: int = _flow_timeout_option("tcpSynRecv", 60)
+    tcp_established: int = _flow_timeout_option("tcpEstablished", 432_000)
+    tcp_fin_wait: int = _flow_timeout_option("tcpFinWait", 120)
+    tcp_close_wait: int = _flow_timeout_option("tcpCloseWait", 60)
+    tcp_last_ack: int = _flow_timeout_option("tcpLastAck", 30)
+    tcp_time_wait: int = _flow_timeout_option("tcpTimeWait", 120)
+    tcp_close: int = _flow_timeout_option("tcpClose", 10)
+    tcp_syn_sent2: int = _flow_timeout_option("tcpSynSent2", 120)
+    udp: int = _flow_timeout_option("udp", 30)
     """Timeout of a UDP or UDP-Lite flow that has seen no reply."""
-    udp_stream: int = _timeout_option("udpStream", 120)
+    udp_stream: int = _flow_timeout_option("udpStream", 120)
     """Timeout of a UDP flow that has seen replies."""
-    gre: int = _timeout_option("gre", 30)
-    gre_stream: int = _timeout_option("greStream", 180)
-    sctp: int = _timeout_option("sctp", 210)
+    gre: int = _flow_timeout_option("gre", 30)
+    gre_stream: int = _flow_timeout_option("greStream", 180)
+    sctp: int = _flow_timeout_option("sctp", 210)
     """The timeout of an established SCTP association. Records do not track SCTP states."""
-    dccp: int = _timeout_option("dccp", 43_200)
+    dccp: int = _flow_timeout_option("dccp", 43_200)
     """The timeout of an established DCCP connection. Records do not track DCCP states."""
-    icmp: int = _timeout_option("icmp", 30)
-    icmpv6: int = _timeout_option("icmpv6", 30)
-    generic: int = _timeout_option("generic", 600)
+    icmp: int = _flow_timeout_option("icmp", 30)
+    icmpv6: int = _flow_timeout_option("icmpv6", 30)
+    generic: int = _flow_timeout_option("generic", 600)
     """Timeout for all other protocols."""
 
 

@@ -23,7 +23,7 @@ import psutil
 
 from rocinante.config import bounds
 from rocinante.config.model import ClusterConfig, NodeConfig
-from rocinante.config.parsers import did_you_mean
+from rocinante.config.parsers import format_spelling_hint
 from rocinante.identity import format_endpoint, is_ip
 from rocinante.net.resolver import RESOLVER, describe_lookup_error
 
@@ -102,7 +102,8 @@ def claim_node(
         if node is None:
             names = [candidate.name for candidate in config.controllers]
             raise ClaimError(
-                f"no node is named {name!r}{did_you_mean(name, names)}: the configured nodes are {', '.join(names)}"
+                f"no node is named {name!r}{format_spelling_hint(name, names)}: "
+                f"the configured nodes are {', '.join(names)}"
             )
         try:
             return _try_claim(node, listen or node.listen, release_ports)
@@ -120,7 +121,7 @@ def claim_node(
                     "cannot identify this node by its host name, which may resolve to another host: use --name"
                 )
             if listen_addresses:
-                _local(node.address)  # skips the nodes of other hosts
+                _resolve_local_addresses(node.address)  # skips the nodes of other hosts
             return _try_claim(node, listen_addresses, release_ports)
         except _NodeUnavailableError as reason:
             reasons.append(f"{node.name}: {reason}")
@@ -138,7 +139,7 @@ def _try_claim(node: NodeConfig, listen: tuple[str, ...], release_ports: Callabl
             for address in listen:
                 _check_local_address(address)
         else:
-            listen = _local(node.address)
+            listen = _resolve_local_addresses(node.address)
         release_ports()
         for port in (node.port, node.rest):
             lock_sockets.append(_lock_endpoint(node.address, port))
@@ -151,7 +152,7 @@ def _try_claim(node: NodeConfig, listen: tuple[str, ...], release_ports: Callabl
     return NodeClaim(node, lock_sockets, listen, tracks_dns=tracks_dns)
 
 
-def _local(address: str) -> tuple[str, ...]:
+def _resolve_local_addresses(address: str) -> tuple[str, ...]:
     """Returns the local IP addresses that a node's address resolves to. Raises `_NodeUnavailableError` if there are
     none."""
     if is_ip(address):
@@ -194,7 +195,7 @@ def _check_local_address(address: str) -> None:
 def is_local_address(address: str) -> bool:
     """Returns whether an IP address or host name refers to this host, so that a node with that address can run here."""
     try:
-        _local(address)
+        _resolve_local_addresses(address)
     except _NodeUnavailableError:
         return False
     return True
@@ -241,7 +242,7 @@ def _try_bind(address: str, port: int) -> None:
 def _describe_lock_holder(address_port: str) -> str:
     """Returns a message suffix that names the process holding an endpoint's lock, as far as /proc reveals it."""
     name = "@" + _LOCK_NAME_PREFIX[1:] + address_port
-    return _describe_process(next((c.pid for c in _list_connections("unix") if str(c.laddr) == name), None))
+    return _describe_process(next((c.pid for c in _list_host_sockets("unix") if str(c.laddr) == name), None))
 
 
 def _describe_port_owner(address: str, port: int) -> str:
@@ -249,13 +250,13 @@ def _describe_port_owner(address: str, port: int) -> str:
     wildcards = {"0.0.0.0", "::"}
     pids = (
         c.pid
-        for c in _list_connections("tcp")
+        for c in _list_host_sockets("tcp")
         if c.laddr and c.laddr.port == port and c.pid and (c.laddr.ip == address or {c.laddr.ip, address} & wildcards)
     )
     return _describe_process(next(pids, None))
 
 
-def _list_connections(kind: str) -> list[psutil._ntuples.sconn]:
+def _list_host_sockets(kind: str) -> list[psutil._ntuples.sconn]:
     try:
         return psutil.net_connections(kind)
     except (psutil.Error, OSError):

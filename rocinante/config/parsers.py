@@ -36,12 +36,12 @@ class ConfigDiagnostics:
         self.warnings: list[str] = []
 
     def add_error(self, line: int, path: str, text: str) -> None:
-        self.errors.append((line, self._format(line, path, text)))
+        self.errors.append((line, self._format_diagnostic(line, path, text)))
 
     def warn(self, line: int, path: str, text: str) -> None:
-        self.warnings.append(self._format(line, path, text))
+        self.warnings.append(self._format_diagnostic(line, path, text))
 
-    def _format(self, line: int, path: str, text: str) -> str:
+    def _format_diagnostic(self, line: int, path: str, text: str) -> str:
         location = f"{self.file}:{line}: " if line else f"{self.file}: "
         return f"{location}{path}: {text}" if path else f"{location}{text}"
 
@@ -61,7 +61,7 @@ def quote_value(text: str) -> str:
     return repr(text if len(text) <= _QUOTED_CHARACTERS_MAX else text[:_QUOTED_CHARACTERS_MAX] + "…")
 
 
-def did_you_mean(word: str, known: Iterable[str]) -> str:
+def format_spelling_hint(word: str, known: Iterable[str]) -> str:
     """Returns the hint ` (did you mean X?)`, or "" if no known word is similar."""
     by_lower = {name.lower(): name for name in known}
     normalized = word.replace("_", "").replace("-", "").lower()
@@ -71,7 +71,7 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
     return f" (did you mean {by_lower[matches[0]]}?)" if matches else ""
 
 
-def describe_node(node: yaml.Node) -> str:
+def describe_yaml_node(node: yaml.Node) -> str:
     """Describes a YAML node for an error message: its type, or its quoted value if it is a scalar."""
     if isinstance(node, yaml.MappingNode):
         return "a mapping"
@@ -96,7 +96,7 @@ class ConfigSection:
             self._index_keys(node)
         elif not path:
             problems.add_error(
-                self.line, "artifact", f"expected a mapping with the key artifact, got {describe_node(node)}"
+                self.line, "artifact", f"expected a mapping with the key artifact, got {describe_yaml_node(node)}"
             )
 
     @property
@@ -107,7 +107,7 @@ class ConfigSection:
         for key_node, value in node.value:
             line = key_node.start_mark.line + 1
             if not isinstance(key_node, yaml.ScalarNode):
-                self.problems.add_error(line, self.path, f"a key must be a string, got {describe_node(key_node)}")
+                self.problems.add_error(line, self.path, f"a key must be a string, got {describe_yaml_node(key_node)}")
                 continue
             key = key_node.value
             if key in self._values:
@@ -139,14 +139,14 @@ class ConfigSection:
         known = tuple(known)
         for key in self._values:
             if key not in known:
-                hint = did_you_mean(key, known) or f", expected one of {', '.join(known)}"
+                hint = format_spelling_hint(key, known) or f", expected one of {', '.join(known)}"
                 self.problems.add_error(self.key_line(key), self.key_path(quote_value(key)[1:-1]), f"unknown key{hint}")
 
     def expect_mapping(self, expected: str) -> bool:
         if isinstance(self.node, yaml.MappingNode):
             return True
         self.problems.add_error(
-            self.line, self.path, f"expected a mapping with {expected}, got {describe_node(self.node)}"
+            self.line, self.path, f"expected a mapping with {expected}, got {describe_yaml_node(self.node)}"
         )
         return False
 
@@ -166,7 +166,7 @@ class ConfigSection:
                 self.report_error(key, "missing, expected a mapping")
             return None
         if not isinstance(node, yaml.MappingNode):
-            self.report_error(key, f"expected a mapping, got {describe_node(node)}")
+            self.report_error(key, f"expected a mapping, got {describe_yaml_node(node)}")
             return None
         return ConfigSection(node, self.key_path(key), self.problems)
 
@@ -179,7 +179,7 @@ class ConfigSection:
                 self.report_error(key, f"missing, {expected}")
             return []
         if not isinstance(node, yaml.SequenceNode) or not minimum <= len(node.value) <= maximum:
-            size = f"a list of {len(node.value)}" if isinstance(node, yaml.SequenceNode) else describe_node(node)
+            size = f"a list of {len(node.value)}" if isinstance(node, yaml.SequenceNode) else describe_yaml_node(node)
             self.report_error(key, f"{expected}, got {size}")
             return []
         return [
@@ -198,7 +198,7 @@ class ConfigSection:
         if node is None:
             return None
         if not isinstance(node, yaml.ScalarNode) or node.value == "" or node.tag == "tag:yaml.org,2002:null":
-            self.report_error(key, f"expected {expected}, got {describe_node(node)}")
+            self.report_error(key, f"expected {expected}, got {describe_yaml_node(node)}")
             return None
         return str(node.value)
 
@@ -260,7 +260,9 @@ class ConfigSection:
             quoted = (
                 isinstance(node, yaml.ScalarNode) and node.style is not None and _INTEGER_PATTERN.fullmatch(node.value)
             )
-            self.report_error(key, f"{expected}, got {describe_node(node)}{' (remove the quotes)' if quoted else ''}")
+            self.report_error(
+                key, f"{expected}, got {describe_yaml_node(node)}{' (remove the quotes)' if quoted else ''}"
+            )
             return default
         number = int(node.value)
         if not minimum <= number <= maximum:
@@ -274,7 +276,7 @@ class ConfigSection:
             return default
         if isinstance(node, yaml.ScalarNode) and node.tag == "tag:yaml.org,2002:bool":
             return str(node.value).lower() in ("true", "yes", "on")
-        self.report_error(key, f"expected true or false, got {describe_node(node)}")
+        self.report_error(key, f"expected true or false, got {describe_yaml_node(node)}")
         return default
 
     def get_path(self, key: str, expected: str) -> Path | None:
@@ -290,7 +292,7 @@ class ConfigSection:
         names = [choice.value for choice in choices]
         if text in names:
             return choices(text)
-        hint = did_you_mean(text, names)
+        hint = format_spelling_hint(text, names)
         self.report_error(key, f"expected one of {', '.join(names)}, got {quote_value(text)}{hint}")
         return None
 
@@ -325,7 +327,7 @@ class ConfigSection:
                 values.append(parse(text))
             except ValueError as error:
                 path = f"{self.key_path(key)}[{index}]" if is_list else self.key_path(key)
-                actual = "" if secret else f", got {quote_value(text) if text else describe_node(item)}"
+                actual = "" if secret else f", got {quote_value(text) if text else describe_yaml_node(item)}"
                 self.problems.add_error(
                     item.start_mark.line + 1, path, f"{str(error) or f'expected {expected}'}{actual}"
                 )
@@ -348,7 +350,7 @@ class ConfigSection:
         self.reject_unknown_keys([option.key for option in declared.values()])
         return type(defaults)(**{name: self.parse_option(getattr(defaults, name), declared[name]) for name in declared})
 
-    def parse_option(self, default: Any, declared: OptionSpec) -> Any:
+    def parse_option(self, default: Any, declared: ConfigOptionSpec) -> Any:
         """Parses one option. Its type is determined by its default value."""
         key = declared.key
         if declared.prefixes:
@@ -414,11 +416,11 @@ def _parse_prefix(text: str) -> str:
 
 
 OPTION_METADATA_KEY: Final = "rocinante.option"
-"""The key under which a dataclass field's metadata stores its `OptionSpec`."""
+"""The key under which a dataclass field's metadata stores its `ConfigOptionSpec`."""
 
 
 @dataclass(frozen=True, slots=True)
-class OptionSpec:
+class ConfigOptionSpec:
     """The declaration of one configuration option, used by `load.py` and the documentation."""
 
     key: str
@@ -440,7 +442,9 @@ def option(
     prefixes: bool = False,
 ) -> Any:
     """Declares a dataclass field as a configuration option. `default` applies if the key is absent."""
-    return field(default=default, metadata={OPTION_METADATA_KEY: OptionSpec(key, minimum, maximum, unit, prefixes)})
+    return field(
+        default=default, metadata={OPTION_METADATA_KEY: ConfigOptionSpec(key, minimum, maximum, unit, prefixes)}
+    )
 
 
 LISTEN_FORMAT: Final = (

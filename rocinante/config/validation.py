@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from rocinante.config import model
-from rocinante.config.parsers import ConfigDiagnostics, ConfigSection, did_you_mean
+from rocinante.config.parsers import ConfigDiagnostics, ConfigSection, format_spelling_hint
 from rocinante.identity import format_endpoint
 
 ELECTION_HEARTBEATS_MIN: Final = 5
@@ -63,7 +63,7 @@ def check_timers(cluster: ConfigSection, timers: model.TimerOptions, rotation: m
             )
 
 
-def check_links(
+def check_datacenter_links(
     cluster: ConfigSection, options: model.LinkOptions, local_name: str | None, remote_names: Sequence[str]
 ) -> None:
     """Checks that `via` names a remote datacenter, and warns if link options are set without any remote datacenters."""
@@ -76,7 +76,7 @@ def check_links(
             "via", f"{via!r} is the local datacenter, expected an entry of datacenters, or no value for direct links"
         )
     elif via and via not in remote_names:
-        known = f" ({', '.join(remote_names)}), expected one of them{did_you_mean(via, remote_names)}"
+        known = f" ({', '.join(remote_names)}), expected one of them{format_spelling_hint(via, remote_names)}"
         section.report_error(
             "via",
             f"{via!r} is not listed in datacenters"

@@ -9,7 +9,7 @@ The format is big-endian and specified in docs/internals/flow-format.md:
 
 Kinds 1 and 2 have fixed-width records, so numpy can read such a batch as an array, and it can be validated and written
 to a table (`tables/rows.py`) without running Python code per record. If a key occurs more than once, the last record
-wins. All batches are assembled by `build_batch` and `frame_pair`."""
+wins. All batches are assembled by `build_batch` and `frame_key_value`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from rocinante.flows.value import (
     VALUE_BYTES_MAX,
     WIDE_BYTES,
     check_value,
-    is_narrow,
+    fits_ipv4_layout,
     pack_value,
     unpack_record,
     unpack_tail,
@@ -131,16 +131,16 @@ def encode_single_batch(records: Sequence[FlowRecord]) -> bytes:
     if len(batches) == 1:
         return batches[0]
     return build_batch(
-        BatchKind.VARIABLE, len(records), [_frame_record(coerce_record(record).plain()) for record in records]
+        BatchKind.VARIABLE, len(records), [_encode_variable_record(coerce_record(record).plain()) for record in records]
     )
 
 
-def _frame_record(record: FlowRecord) -> bytes:
+def _encode_variable_record(record: FlowRecord) -> bytes:
     """Encodes a valid flow record with a length prefix, for a batch of variable-length records."""
     kind, encoded = _encode_valid_record(record)
     if kind is BatchKind.VARIABLE:
         return encoded
-    return frame_pair(record.original.key(), pack_value(record, narrow=False, tail=False))
+    return frame_key_value(record.original.key(), pack_value(record, narrow=False, tail=False))
 
 
 def _chunk_records(encoded: list[bytes], records_max: int, bytes_max: int) -> Iterator[list[bytes]]:
@@ -162,13 +162,13 @@ def _encode_valid_record(record: FlowRecord) -> tuple[BatchKind, bytes]:
     has_tail = bool(record.backend_name or record.application_data)
     if not has_tail and len(key) == KEY_V6_BYTES:
         return BatchKind.V6, key + pack_value(record, narrow=False, tail=False)
-    if not has_tail and is_narrow(record):
+    if not has_tail and fits_ipv4_layout(record):
         return BatchKind.V4, key + pack_value(record, narrow=True, tail=False)
     value = pack_value(record, narrow=False, tail=has_tail)
-    return BatchKind.VARIABLE, frame_pair(key, value)
+    return BatchKind.VARIABLE, frame_key_value(key, value)
 
 
-def frame_pair(key: bytes, value: bytes) -> bytes:
+def frame_key_value(key: bytes, value: bytes) -> bytes:
     """Encodes a flow key and value as a length-prefixed record of a variable-length batch. The value must have the wide
     (IPv6) layout, optionally followed by a backend name and application data."""
     return FRAME_HEADER.pack(len(key), len(value)) + key + value
@@ -206,13 +206,13 @@ def build_fixed_batch(keys: RawArray, values: RawArray) -> bytes:
 def build_variable_batch(pairs: Sequence[tuple[bytes, bytes]]) -> bytes:
     """Builds a variable-kind batch from (key, wide value) pairs. There must be at least one, and all must fit in one
     batch."""
-    return build_batch(BatchKind.VARIABLE, len(pairs), [frame_pair(key, value) for key, value in pairs])
+    return build_batch(BatchKind.VARIABLE, len(pairs), [frame_key_value(key, value) for key, value in pairs])
 
 
 def build_variable_batches(pairs: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
     """Builds variable-kind batches from any number of (key, wide value) pairs. Each batch has at most `RECORDS_MAX`
     records and `BYTES_MAX` bytes."""
-    frames = [frame_pair(key, value) for key, value in pairs]
+    frames = [frame_key_value(key, value) for key, value in pairs]
     return [
         build_batch(BatchKind.VARIABLE, len(chunk), chunk)
         for chunk in _chunk_records(frames, RECORDS_MAX, BYTES_MAX - HEADER_BYTES)
@@ -315,11 +315,11 @@ def check_records(
         invalid_index = native.compiled.find_invalid_record(batch)
         if invalid_index >= 0:
             keys, values = split_batch(batch, info.kind)
-            _check_pair(keys[invalid_index].tobytes(), values[invalid_index].tobytes(), invalid_index)
+            _check_key_and_value(keys[invalid_index].tobytes(), values[invalid_index].tobytes(), invalid_index)
             raise FlowError("record", "is not valid", invalid_index)
         return
     for index, (key, value) in enumerate(iter_pairs(batch, info)):
-        _check_pair(key, value, index)
+        _check_key_and_value(key, value, index)
         name, data = unpack_tail(value)
         if len(name) > backend_name_bytes_max:
             raise FlowError("backend_name", f"{len(name)} bytes; at most {backend_name_bytes_max}", index)
@@ -327,7 +327,7 @@ def check_records(
             raise FlowError("application_data", f"{len(data)} bytes; at most {application_data_bytes_max}", index)
 
 
-def _check_pair(key: bytes, value: bytes, index: int) -> None:
+def _check_key_and_value(key: bytes, value: bytes, index: int) -> None:
     try:
         check_key(key)
         check_value(key, value)

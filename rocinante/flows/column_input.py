@@ -175,19 +175,19 @@ class AddressColumn(NamedTuple):
         is_mapped: Mask = (self.high == 0) & (self.low >> _HALF_WORD_BITS == _MAPPED_MARKER) & ~self.is_v4
         return is_mapped
 
-    def unmap(self, rows: Mask) -> AddressColumn:
+    def unmap_to_ipv4(self, rows: Mask) -> AddressColumn:
         """Returns a copy of the column in which the IPv4-mapped addresses in `rows` are converted to IPv4."""
         low = np.where(rows, np.uint64(0), self.low)
         return AddressColumn(np.where(rows, self.low << _HALF_WORD_BITS, self.high), low, self.is_v4 | rows)
 
 
-def _from_ipv4_ints(numbers: Array) -> AddressColumn:
+def _column_from_ipv4_ints(numbers: Array) -> AddressColumn:
     return AddressColumn(
         numbers.astype(np.uint64) << _HALF_WORD_BITS, np.zeros(len(numbers), np.uint64), np.ones(len(numbers), np.bool_)
     )
 
 
-def _from_wide_rows(rows: Bytes, is_v4: Mask) -> AddressColumn:
+def _column_from_16_byte_rows(rows: Bytes, is_v4: Mask) -> AddressColumn:
     """Builds an address column from an array with 16 bytes per row."""
     halves = np.ascontiguousarray(rows).view(">u8").astype(np.uint64)
     return AddressColumn(halves[:, 0], halves[:, 1], is_v4)
@@ -226,17 +226,17 @@ def _parse_address_array(column: str, data: Any, rows: int) -> AddressColumn:
         array = np.ascontiguousarray(array).view(np.uint8).reshape(len(array), -1)
     if array.ndim == 2 and array.dtype == np.uint8 and array.shape[1] in (4, 16):
         if array.shape[1] == 4:
-            return _from_ipv4_ints(np.ascontiguousarray(array).view(">u4")[:, 0])
-        return _from_wide_rows(array, np.zeros(len(array), np.bool_))
+            return _column_from_ipv4_ints(np.ascontiguousarray(array).view(">u4")[:, 0])
+        return _column_from_16_byte_rows(array, np.zeros(len(array), np.bool_))
     if array.ndim == 2:
         raise FlowError(column, f"has shape {array.shape} and dtype {array.dtype}; expected rows of 4 or 16 uint8")
-    return _from_ipv4_ints(np.atleast_1d(parse_int_column(column, data, rows, _V4_MAX)))
+    return _column_from_ipv4_ints(np.atleast_1d(parse_int_column(column, data, rows, _V4_MAX)))
 
 
 def _parse_address_list(column: str, data: Sequence[Any]) -> AddressColumn:
     """Parses a sequence of address strings and packed addresses. Each distinct string is parsed only once."""
     try:
-        return _from_ipv4_ints(np.frombuffer(b"".join(map(inet_pton, repeat(AF_INET), data)), ">u4"))
+        return _column_from_ipv4_ints(np.frombuffer(b"".join(map(inet_pton, repeat(AF_INET), data)), ">u4"))
     except (TypeError, ValueError, OSError):
         pass  # not all are IPv4 strings, so use the general path
     packed: list[bytes] = []
@@ -260,7 +260,7 @@ def _parse_address_list(column: str, data: Sequence[Any]) -> AddressColumn:
         ports.append(endpoint[1])
     is_v4 = np.fromiter((len(item) == 4 for item in packed), np.bool_, len(packed))
     wide = np.frombuffer(b"".join(item.ljust(16, b"\0") for item in packed), np.uint8).reshape(len(packed), 16)
-    return _from_wide_rows(wide, is_v4)._replace(port=None if max(ports) == NO_PORT else np.array(ports))
+    return _column_from_16_byte_rows(wide, is_v4)._replace(port=None if max(ports) == NO_PORT else np.array(ports))
 
 
 def _parse_address_or_endpoint(text: str, column: str) -> tuple[bytes, int]:

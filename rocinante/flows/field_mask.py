@@ -75,7 +75,7 @@ def parse_fields(names: Iterable[str]) -> FieldMask:
     return FieldMask(mask)
 
 
-def merge_slots(fields: FieldMask, stored: RawArray, update: RawArray) -> RawArray:
+def merge_value_arrays(fields: FieldMask, stored: RawArray, update: RawArray) -> RawArray:
     """Returns an array of the fixed-width `stored` flow values with the selected fields taken from `update`. Each
     stored value must have the same flow direction as its update."""
     width = stored.dtype.itemsize
@@ -95,20 +95,20 @@ def merge_value(fields: FieldMask, stored: bytes, update: bytes) -> bytes:
     """Returns a stored value of any layout with the selected fields taken from `update`. Counters are swapped as needed
     to match the direction of the result."""
     if (stored[_LOW_FLAGS_OFFSET] ^ update[_LOW_FLAGS_OFFSET]) & REVERSED:
-        if _changes_direction(fields, stored):
+        if _update_sets_flow_direction(fields, stored):
             stored = _reverse_direction(stored)
         else:
             update, fields = _reverse_direction(update), _swap_counter_fields(fields)
     if len(stored) == len(update) == NARROW_BYTES:
-        return _merge_bytes(fields, stored, update)
+        return _merge_masked_bytes(fields, stored, update)
     (name, data), (update_name, update_data) = unpack_tail(stored), unpack_tail(update)
     name = update_name if FieldMask.BACKEND_NAME in fields else name
     data = update_data if FieldMask.APPLICATION_DATA in fields else data
-    wide = _merge_bytes(fields, widen_value(stored), widen_value(update))
+    wide = _merge_masked_bytes(fields, widen_value(stored), widen_value(update))
     return append_tail(wide, name, data) if name or data else wide
 
 
-def _changes_direction(fields: FieldMask, stored: bytes) -> bool:
+def _update_sets_flow_direction(fields: FieldMask, stored: bytes) -> bool:
     if FieldMask.REPLY in fields:  # a NAT tuple is valid only for the direction it was written with
         return True
     has_backend = stored[_LOW_FLAGS_OFFSET] & HAS_BACKEND or (len(stored) > WIDE_BYTES and stored[WIDE_BYTES])
@@ -130,7 +130,7 @@ def _swap_counter_fields(fields: FieldMask) -> FieldMask:
     return fields
 
 
-def _merge_bytes(fields: FieldMask, stored: bytes, update: bytes) -> bytes:
+def _merge_masked_bytes(fields: FieldMask, stored: bytes, update: bytes) -> bytes:
     old, mask = int.from_bytes(stored), int.from_bytes(_build_byte_mask(fields, len(stored)))
     return (old ^ ((old ^ int.from_bytes(update)) & mask)).to_bytes(len(stored))
 

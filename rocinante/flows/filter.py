@@ -188,10 +188,12 @@ class FlowFilter:
             if len(values) > CONDITION_VALUES_MAX:
                 raise FlowError(field, f"has {len(values)} values; the maximum is {CONDITION_VALUES_MAX}")
         return cls(
-            networks=tuple(dict.fromkeys(chain.from_iterable(_parse_values("address", address, parse_networks)))),
-            ports=frozenset(_parse_values("port", port, parse_u16)),
-            protocols=frozenset(_parse_values("protocol", protocol, parse_protocol)),
-            states=frozenset(_parse_values("tcp_state", tcp_state, parse_tcp_state)),
+            networks=tuple(
+                dict.fromkeys(chain.from_iterable(_parse_condition_values("address", address, parse_networks)))
+            ),
+            ports=frozenset(_parse_condition_values("port", port, parse_u16)),
+            protocols=frozenset(_parse_condition_values("protocol", protocol, parse_protocol)),
+            states=frozenset(_parse_condition_values("tcp_state", tcp_state, parse_tcp_state)),
             backend=BackendMatch.parse(backend) if backend else None,
             zone=None if zone is None else parse_u16(zone, "zone"),
             origin=origin,
@@ -227,7 +229,7 @@ class FlowFilter:
         )
 
 
-def _parse_values(field: str, values: Sequence[_C], parse: Callable[[_C, str], _T]) -> list[_T]:
+def _parse_condition_values(field: str, values: Sequence[_C], parse: Callable[[_C, str], _T]) -> list[_T]:
     return [parse(value, f"{field}[{index}]") for index, value in enumerate(values)]
 
 

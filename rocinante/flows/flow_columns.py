@@ -240,7 +240,7 @@ class _ValidatedColumns:
                 raise FlowError(f"{name}_port", f"is specified twice: the addresses in {name} already include ports")
             if name not in _OPTIONAL_ADDRESS_COLUMNS:
                 lacks_port = (column.port == NO_PORT) & np.isin(self.integers["protocol"], list(PROTOCOLS_WITH_PORTS))
-                _reject_rows(name, "has no port, but other rows do", lacks_port)
+                _raise_if_invalid_rows(name, "has no port, but other rows do", lacks_port)
             self.integers[f"{name}_port"] = np.maximum(column.port, 0).astype(np.uint16)
 
     def _parse_optional_address(self, name: str, part: str, flows: FlowColumns) -> None:
@@ -252,7 +252,7 @@ class _ValidatedColumns:
             if is_present is not None:
                 is_present = np.broadcast_to(is_present, (self.count,))
                 if has_column is not None:
-                    _reject_rows(name, f"is empty, but has_{part} is set", row_mask & ~is_present)
+                    _raise_if_invalid_rows(name, f"is empty, but has_{part} is set", row_mask & ~is_present)
                 row_mask = row_mask & is_present
             self.present[name] = row_mask
         elif has_column is not None and row_mask.any():
@@ -272,7 +272,7 @@ class _ValidatedColumns:
         for name, row_mask in mapped.items():
             convertible = convertible & (self.address_columns[name].is_v4 | row_mask | ~self.present[name])
         for name, row_mask in mapped.items():
-            self.address_columns[name] = self.address_columns[name].unmap(convertible & row_mask)
+            self.address_columns[name] = self.address_columns[name].unmap_to_ipv4(convertible & row_mask)
 
     def _validate(self) -> None:
         state = np.atleast_1d(self.integers["tcp_state"])
@@ -290,17 +290,19 @@ class _ValidatedColumns:
         for name in ("backend", "reply_source"):
             if name in self.address_columns:
                 problem = "is IPv6 in an IPv4 flow, which columns do not support; use FlowRecord objects instead"
-                _reject_rows(name, problem, is_v4 & ~self.address_columns[name].is_v4 & self.present[name])
+                _raise_if_invalid_rows(name, problem, is_v4 & ~self.address_columns[name].is_v4 & self.present[name])
 
     def _validate_endpoints(self, source: str, destination: str) -> None:
         """Validates that both endpoints of a tuple have the same address family and, for ICMP, the same port."""
         mismatch = self.address_columns[source].is_v4 != self.address_columns[destination].is_v4
-        _reject_rows(destination, "must have the same address family as the source", mismatch & self.present[source])
+        _raise_if_invalid_rows(
+            destination, "must have the same address family as the source", mismatch & self.present[source]
+        )
         protocol = self.integers["protocol"]
         is_icmp = (protocol == PROTOCOL_ICMP) | (protocol == PROTOCOL_ICMPV6)
         mismatch = self.integers[f"{source}_port"] != self.integers[f"{destination}_port"]
         problem = "for ICMP both ports hold the identifier, so they are the same"
-        _reject_rows(f"{destination}_port", problem, is_icmp & mismatch & self.present[source])
+        _raise_if_invalid_rows(f"{destination}_port", problem, is_icmp & mismatch & self.present[source])
 
     def select_rows(self, rows: Array) -> _ValidatedColumns:
         """Returns a copy of the columns with only the selected rows."""
@@ -332,7 +334,7 @@ class _ValidatedColumns:
                 name,
                 *(
                     np.where(swap, *halves)
-                    for halves in _zip_halves(self.address_columns[other], self.address_columns[endpoint])
+                    for halves in _zip_address_halves(self.address_columns[other], self.address_columns[endpoint])
                 ),
             )
         for name in _VERBATIM_FIELDS:
@@ -354,12 +356,12 @@ class _ValidatedColumns:
         return records
 
 
-def _reject_rows(column: str, problem: str, invalid: Mask) -> None:
+def _raise_if_invalid_rows(column: str, problem: str, invalid: Mask) -> None:
     if invalid.any():
         raise FlowError(column, problem, int(np.atleast_1d(invalid).argmax()))
 
 
-def _zip_halves(first: AddressColumn, second: AddressColumn) -> Iterator[tuple[Array, Array]]:
+def _zip_address_halves(first: AddressColumn, second: AddressColumn) -> Iterator[tuple[Array, Array]]:
     return zip(first[:2], second[:2], strict=True)
 
 

@@ -113,7 +113,7 @@ class TimeoutTable:
         Update times are set to `now_ms + ahead_ms`, to keep up with the clock of a linked datacenter. Deadlines do not
         include `ahead_ms`. The batch must have passed `validate_batch` and `check_records`."""
         if info.kind is BatchKind.VARIABLE:
-            return self._fill_times_variable(batch, info.count, now_ms, ahead_ms)
+            return self._fill_variable_batch_times(batch, info.count, now_ms, ahead_ms)
         _, raw = split_batch(batch, info.kind)
         missing_updated = np.flatnonzero(view_value_fields(raw)["updated_ms"] == 0)
         missing_deadline = (
@@ -137,7 +137,7 @@ class TimeoutTable:
         )
         return bytes(result)
 
-    def _fill_times_variable(self, batch: Buffer, count: int, now_ms: int, ahead_ms: int) -> Buffer:
+    def _fill_variable_batch_times(self, batch: Buffer, count: int, now_ms: int, ahead_ms: int) -> Buffer:
         result: bytearray | None = None
         offset = HEADER_BYTES
         for _ in range(count):

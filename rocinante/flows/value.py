@@ -112,7 +112,7 @@ def widen_value(value: bytes) -> bytes:
     return WIDE_LAYOUT.pack(*fields)
 
 
-def is_narrow(record: FlowRecord) -> bool:
+def fits_ipv4_layout(record: FlowRecord) -> bool:
     """Returns whether a record has only IPv4 addresses and therefore fits the narrow layout."""
     return (
         len(record.original.source) == 4

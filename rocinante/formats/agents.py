@@ -82,7 +82,7 @@ def _agent_identity(view: AgentView) -> tuple[str, str, str]:
     return view.kind, view.host, view.place
 
 
-def check_agent(view: AgentView) -> None:
+def validate_agent_report(view: AgentView) -> None:
     """Validates an agent's report before it is stored and displayed. Raises InvalidArgument."""
     for name, size_max in _TEXT_BYTES_MAX.items():
         if (size := len(getattr(view, name).encode())) > size_max:

@@ -15,12 +15,12 @@ V = TypeVar("V")
 
 def dataclass_to_dict(instance: Any) -> dict[str, Any]:
     """Converts a dataclass with slots to a dict. Equivalent to `dataclasses.asdict`, but ten times faster."""
-    return {name: _to_builtin(getattr(instance, name)) for name in instance.__slots__}
+    return {name: _to_json_value(getattr(instance, name)) for name in instance.__slots__}
 
 
-def _to_builtin(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     if isinstance(value, tuple):
-        return [_to_builtin(item) for item in value]
+        return [_to_json_value(item) for item in value]
     return dataclass_to_dict(value) if is_dataclass(value) else value
 
 

@@ -100,7 +100,7 @@ def record_from_json(item: Any, field_path: str, now_ms: int) -> FlowRecord:
         raise InvalidArgument(f"{field_path}.{unknown[0]}", "is not a field of a flow")
     item = _drop_nulls(item)
     try:
-        original = _parse_tuple(item, _parse_integer(item, "zone", 0), item.get("protocol"), "")
+        original = _parse_flow_tuple(item, _parse_integer(item, "zone", 0), item.get("protocol"), "")
         reply = item.get("reply")
         if reply is not None and not (isinstance(reply, Mapping) and set(reply) <= {"source", "destination"}):
             raise FlowError("reply", "must be an object with source and destination")
@@ -112,12 +112,12 @@ def record_from_json(item: Any, field_path: str, now_ms: int) -> FlowRecord:
             backend_name=_parse_string(item, "backend_name"),
             reply=None
             if reply is None
-            else _parse_tuple(_drop_nulls(reply), original.zone, original.protocol, "reply."),
+            else _parse_flow_tuple(_drop_nulls(reply), original.zone, original.protocol, "reply."),
             application_data=_decode_application_data(_parse_string(item, "application_data")),
             **{name: _parse_integer(item, name, now_ms if name == "updated_ms" else 0) for name in NUMERIC_FIELDS},
         ).plain()
         record.check()
-        _check_sizes(record)
+        _check_field_sizes(record)
     except FlowError as error:
         # The model's `original` field has no counterpart in the JSON field names.
         raise InvalidArgument(f"{field_path}.{error.field.removeprefix('original.')}", error.problem) from None
@@ -129,7 +129,7 @@ def _drop_nulls(item: Mapping[str, Any]) -> Mapping[str, Any]:
     return {name: value for name, value in item.items() if value is not None}
 
 
-def _check_sizes(record: FlowRecord) -> None:
+def _check_field_sizes(record: FlowRecord) -> None:
     if len(record.backend_name.encode()) > limits.FLOW_BACKEND_NAME_BYTES_MAX:
         raise FlowError("backend_name", f"is longer than {limits.FLOW_BACKEND_NAME_BYTES_MAX} bytes")
     if len(record.application_data) > limits.FLOW_APPLICATION_DATA_BYTES_MAX:
@@ -147,7 +147,7 @@ def _endpoints_to_json(flow_tuple: FlowTuple) -> dict[str, Any]:
     }
 
 
-def _parse_tuple(item: Mapping[str, Any], zone: int, protocol: Any, prefix: str) -> FlowTuple:
+def _parse_flow_tuple(item: Mapping[str, Any], zone: int, protocol: Any, prefix: str) -> FlowTuple:
     if isinstance(protocol, bool) or not isinstance(protocol, str | int):
         raise FlowError("protocol", "is missing" if protocol is None else "must be a name or a number")
     for name in ("source", "destination"):

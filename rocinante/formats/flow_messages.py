@@ -139,7 +139,7 @@ def records_from_messages(messages: Iterable[pb.FlowRecord]) -> list[FlowRecord]
     return records
 
 
-def encode_put(records: Sequence[FlowRecord], field_path: str = "flows") -> bytes:
+def encode_put_batch(records: Sequence[FlowRecord], field_path: str = "flows") -> bytes:
     """Encodes records, in order, as a single batch. A batch is one command, so its records become visible atomically
     and are retried as one request.
 

@@ -153,10 +153,10 @@ def link_from_json(item: dict[str, Any]) -> LinkView:
 def conflict_to_json(conflict: KeyConflict) -> dict[str, Any]:
     """Converts a key conflict to its REST API representation."""
     fields = {**bytes_to_json("key", conflict.key), "seen_ms": conflict.seen_ms}
-    return {**fields, "won": _write_to_json(conflict.won), "lost": _write_to_json(conflict.lost)}
+    return {**fields, "won": _key_write_to_json(conflict.won), "lost": _key_write_to_json(conflict.lost)}
 
 
-def _write_to_json(write: KeyWrite) -> dict[str, Any]:
+def _key_write_to_json(write: KeyWrite) -> dict[str, Any]:
     fields = {"datacenter": write.datacenter, "written_ms": write.written_ms, "deleted": write.deleted}
     return {**fields, **bytes_to_json("value", write.value), "size": write.size}
 

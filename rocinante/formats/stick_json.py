@@ -28,7 +28,7 @@ def _column_to_json(column: Column) -> dict[str, Any]:
     return result
 
 
-def data_to_json(table: StickTable, data: bytes, age_ms: int) -> dict[str, Any]:
+def entry_data_to_json(table: StickTable, data: bytes, age_ms: int) -> dict[str, Any]:
     """Converts the data of an entry that was written `age_ms` ago to JSON. Data that cannot be decoded is returned in
     hex, together with the error."""
     try:

@@ -75,9 +75,9 @@ class PodMembership:
                 else MembershipState.VOTER
             )
             if own_member is None:
-                self._join()
+                self._join_cluster()
             elif own_member.learner:
-                self._promote(own_member)
+                self._promote_to_voter(own_member)
             elif node_status is not None and node_status["role"] == "leader":
                 self._remove_dead_members(members, node_status["peers"])
             if self.state is MembershipState.VOTER:
@@ -161,7 +161,7 @@ class PodMembership:
     def _find_own_member(self, members: Sequence[Member]) -> Member | None:
         return next((member for member in members if member.id == self._node_config.id), None)
 
-    def _join(self) -> None:
+    def _join_cluster(self) -> None:
         if not self._stateful_set.fetch_replicas().keeps_pod(self._stateful_set.ordinal):
             return
         node_config = self._node_config
@@ -178,7 +178,7 @@ class PodMembership:
             return
         logger.info("%s was added to the cluster as a learner", node_config.name)
 
-    def _promote(self, own_member: Member) -> None:
+    def _promote_to_voter(self, own_member: Member) -> None:
         try:
             self._cluster_client.cluster.promote(own_member.id, timeout_s=bounds.REQUEST_TIMEOUT_S)
         except FailedPrecondition:
@@ -200,7 +200,7 @@ class PodMembership:
                 return
 
     def _remove_dead_members(self, members: Sequence[Member], peers: Sequence[Mapping[str, Any]]) -> None:
-        unresponsive_ids = {parse_id(peer["id"]) for peer in peers if _is_unresponsive(peer)}
+        unresponsive_ids = {parse_id(peer["id"]) for peer in peers if _is_member_unresponsive(peer)}
         suspects = {
             member.id: ordinal
             for member in members
@@ -224,5 +224,5 @@ class PodMembership:
             logger.info("%s", message)
 
 
-def _is_unresponsive(peer: Mapping[str, Any]) -> bool:
+def _is_member_unresponsive(peer: Mapping[str, Any]) -> bool:
     return not peer["connected"] and not 0 <= peer["heard_ms"] < bounds.MEMBER_DEAD_MS

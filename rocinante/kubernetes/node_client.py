@@ -13,7 +13,7 @@ from rocinante.config import NO_FILE, ClusterConfig, NodeConfig
 from rocinante.errors import ConfigError
 from rocinante.identity import format_id
 from rocinante.kubernetes import bounds
-from rocinante.net.tls import client_context
+from rocinante.net.tls import create_client_context
 from rocinante.net.tokens import bearer_header, read_client_token
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class NodeClient:
         """Returns the `GET /v1/status` response of this pod's node, or None if the node does not respond."""
         connection: http.client.HTTPConnection | None = None
         try:
-            context = client_context(self._files) if self._files else None
+            context = create_client_context(self._files) if self._files else None
             connection = _LocalNodeConnection(self._local_address, self._node_config, context)
             connection.request("GET", "/v1/status", headers=bearer_header(self._read_token()))
             response = connection.getresponse()

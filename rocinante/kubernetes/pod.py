@@ -76,12 +76,12 @@ class PodSupervisor:
         """Starts and supervises the node until it exits or the pod is stopped. Returns the exit status."""
         self._install_signal_handlers()
         try:
-            join = self._must_join()
+            join = self._must_join_cluster()
             self._set_probe_reason("")
             if self._stop_requested:
                 return EXIT_OK
             self._start_node(join=join)
-            return self._supervise()
+            return self._supervise_node()
         finally:
             self._membership.close()
 
@@ -104,7 +104,7 @@ class PodSupervisor:
         if select.select([self._wakeup_reader], [], [], seconds)[0]:
             self._wakeup_reader.recv(limits.KIB)
 
-    def _must_join(self) -> bool:
+    def _must_join_cluster(self) -> bool:
         """Returns whether the node must join a running cluster if it has no data, instead of bootstrapping one with the
         other nodes in the YAML.
 
@@ -140,7 +140,7 @@ class PodSupervisor:
         assert self._node is not None, "the node process has not been started"
         return self._node
 
-    def _supervise(self) -> int:
+    def _supervise_node(self) -> int:
         while True:
             is_stable = self._is_bootstrap_recorded and self._membership.state is MembershipState.VOTER
             self._sleep(bounds.VOTER_POLL_INTERVAL_S if is_stable else bounds.POLL_INTERVAL_S)
@@ -154,9 +154,9 @@ class PodSupervisor:
                 self._reload_requested = False
                 self._refresh_config()
                 self._node_process.send_signal(signal.SIGHUP)
-            self._reconcile()
+            self._reconcile_membership()
 
-    def _reconcile(self) -> None:
+    def _reconcile_membership(self) -> None:
         node_status = self._fetch_status()
         self._membership.reconcile(node_status)
         if node_status is None:

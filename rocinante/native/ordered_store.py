@@ -15,7 +15,7 @@ Item = tuple[bytes, bytes]
 T = TypeVar("T")
 
 
-class KeyStore(Protocol):
+class OrderedKeyValueStore(Protocol):
     """An ordered, thread-safe key-value store. Methods raise StorageError on disk failure or data corruption.
 
     Items with the key prefix "r" hold the values, and are stored in a separate partition from all other items."""
@@ -66,7 +66,7 @@ class KeyStore(Protocol):
         """Closes the store. No thread may still be reading from it."""
 
 
-class ScanGuard(Protocol):
+class ScanErrorHandler(Protocol):
     """A wrapper that adds database error handling to a scan iterator."""
 
     def __call__(self, items: Iterator[T], /) -> Iterator[T]:
@@ -80,7 +80,7 @@ class BulkScanner:
     each scan yields."""
 
     def __init__(
-        self, keys: native.compiled.NativeLevelDb, values: native.compiled.NativeLevelDb, guard: ScanGuard
+        self, keys: native.compiled.NativeLevelDb, values: native.compiled.NativeLevelDb, guard: ScanErrorHandler
     ) -> None:
         self._databases, self._values, self._guard = (keys, values), values, guard
 

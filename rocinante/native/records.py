@@ -14,12 +14,12 @@ _MAIN_REV_MAX: Final = (1 << 64) - 1
 _SUB_REV_MAX: Final = (1 << 32) - 1
 
 
-def encode_key_prefix(key: bytes) -> bytes:
+def encode_index_key_prefix(key: bytes) -> bytes:
     """Returns the storage key prefix shared by all on-disk index records (type "k") of a key."""
     return b"k" + key.replace(b"\0", b"\0\xff") + b"\0\0"
 
 
-def decode_key_prefix(prefix: bytes) -> bytes:
+def decode_index_key_prefix(prefix: bytes) -> bytes:
     """Extracts the key from the prefix of an on-disk index record (type "k"). This is the inverse of
     `encode_index_key_prefix`."""
     return prefix[1:-2].replace(b"\0\xff", b"\0")

@@ -49,7 +49,7 @@ def create_ca(directory: Path, name: str, days: int = CA_VALIDITY_DAYS) -> Path:
             f"{path} already exists: hosts that trust this CA would reject certificates from a new one"
         )
     key = ec.generate_private_key(ec.SECP256R1())
-    subject = _subject_name(name)
+    subject = _build_subject_name(name)
     builder = _new_certificate_builder(subject, subject, key, days, is_ca=True)
     _write_key_pair(directory, CA_FILE_STEM, CertificateKeyPair(builder.sign(key, hashes.SHA256()), key))
     return path
@@ -96,7 +96,7 @@ def issue_certificate(
     purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if addresses:
         purposes.append(ExtendedKeyUsageOID.SERVER_AUTH)
-    builder = _new_certificate_builder(_subject_name(name), ca.certificate.subject, key, days, is_ca=False)
+    builder = _new_certificate_builder(_build_subject_name(name), ca.certificate.subject, key, days, is_ca=False)
     builder = builder.add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
     builder = builder.add_extension(x509.SubjectAlternativeName(alt_names), critical=False)
     ca_key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(ca.key.public_key())
@@ -105,7 +105,7 @@ def issue_certificate(
     return path
 
 
-def _subject_name(name: str) -> x509.Name:
+def _build_subject_name(name: str) -> x509.Name:
     try:
         return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     except ValueError:

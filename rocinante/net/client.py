@@ -28,7 +28,7 @@ from rocinante.net.connection import CallEnded, ConnectionDraining, ConnectionEv
 from rocinante.net.http2 import StreamClosed
 from rocinante.net.keepalive import next_check_time
 from rocinante.net.metadata import Metadata
-from rocinante.net.transport import GrpcProtocol, MessageInbox
+from rocinante.net.transport import GrpcProtocol, ReceivedMessageQueue
 
 _KEEPALIVE_CHECK_INTERVAL_S: Final = 1.0
 _NO_METADATA: Final[Metadata] = ()
@@ -54,7 +54,7 @@ class OutgoingCall:
     def __init__(self, protocol: GrpcClientProtocol, stream: int) -> None:
         self._protocol = protocol
         self._stream = stream
-        self._inbox = MessageInbox(protocol.release_window)
+        self._inbox = ReceivedMessageQueue(protocol.release_window)
         self.initial_metadata: Metadata = _NO_METADATA
         """The server's initial metadata, which arrives before its first message."""
         self.outcome: CallEnded | None = None
@@ -72,7 +72,7 @@ class OutgoingCall:
         try:
             protocol.connection.send(self._stream, *message)
         except StreamClosed as error:
-            raise self._make_error(str(error)) from None
+            raise self._make_call_error(str(error)) from None
         protocol.flush_soon()
         await protocol.wait_writable(self._stream)
 
@@ -119,10 +119,10 @@ class OutgoingCall:
             return None
         return partial(shared_socket.write_frame, direct_frames.encode_frame(self._stream, message))
 
-    def end(self) -> None:
+    def half_close(self) -> None:
         """Half-closes the call to signal that no more messages follow. Does nothing if the call has ended."""
         try:
-            self._protocol.connection.end(self._stream)
+            self._protocol.connection.half_close(self._stream)
         except StreamClosed:
             return
         self._protocol.flush_soon()
@@ -137,7 +137,7 @@ class OutgoingCall:
         """Returns the next message, or None if the call has ended with status OK. Raises CallFailed."""
         message = await self._inbox.next_message()
         if message is None and (self.outcome is None or self.outcome.status is not GrpcStatus.OK):
-            raise self._make_error("the call was cancelled")
+            raise self._make_call_error("the call was cancelled")
         return message
 
     def cancel(self) -> None:
@@ -146,7 +146,7 @@ class OutgoingCall:
             self._protocol.cancel(self._stream)
             self._inbox.end()
 
-    def _make_error(self, default_text: str) -> CallFailed:
+    def _make_call_error(self, default_text: str) -> CallFailed:
         outcome = self.outcome
         if outcome is None:
             return CallFailed(GrpcStatus.CANCELLED, default_text)
@@ -188,7 +188,7 @@ class GrpcClientProtocol(GrpcProtocol[ClientConnection]):
         if not self.is_usable:
             raise CallFailed(GrpcStatus.UNAVAILABLE, self._unavailable_reason)
         try:
-            stream = self.connection.call(path, metadata, timeout_s=timeout_s)
+            stream = self.connection.start_call(path, metadata, timeout_s=timeout_s)
         except StreamClosed as error:
             raise CallFailed(GrpcStatus.UNAVAILABLE, str(error)) from None
         call = self._calls[stream] = OutgoingCall(self, stream)
@@ -255,7 +255,7 @@ class GrpcClientProtocol(GrpcProtocol[ClientConnection]):
             self.shared_socket.close()
         super().connection_lost(error)
 
-    def abandon(self, error: BaseException) -> None:
+    def abort_connection_attempt(self, error: BaseException) -> None:
         """Cleans up after a failed or canceled connection attempt.
 
         If the connection was established at the same moment, uvloop closes its transport without calling

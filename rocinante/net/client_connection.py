@@ -14,9 +14,9 @@ from rocinante.net.codes import (
     status_from_http2_error,
     status_from_http_code,
 )
-from rocinante.net.connection import CallEnded, ConnectionDraining, GrpcConnection, ResponseStarted, StreamState
+from rocinante.net.connection import CallEnded, ConnectionDraining, GrpcConnection, GrpcStreamState, ResponseStarted
 from rocinante.net.keepalive import KeepaliveOptions
-from rocinante.net.messages import ENCODINGS, CallFault, frame_message
+from rocinante.net.messages import ENCODINGS, GrpcCallError, frame_message
 from rocinante.net.metadata import (
     Headers,
     decode_header_value,
@@ -73,7 +73,7 @@ class ClientConnection(GrpcConnection):
         self.is_draining = False
         """Whether the server has stopped accepting new calls on this connection."""
 
-    def call(
+    def start_call(
         self, path: str, metadata: Iterable[tuple[str, str | bytes]] = (), *, timeout_s: float | None = None
     ) -> int:
         """Starts a call and returns its stream ID.
@@ -84,7 +84,7 @@ class ClientConnection(GrpcConnection):
         if timeout_s is not None:
             headers += ((b"grpc-timeout", encode_timeout(timeout_s)),)
         stream_id = self._http2.send_request(headers + encode_metadata(metadata))
-        stream = self._streams[stream_id] = StreamState()
+        stream = self._streams[stream_id] = GrpcStreamState()
         stream.is_active = stream.headers_sent = True
         return stream_id
 
@@ -95,7 +95,7 @@ class ClientConnection(GrpcConnection):
         self._keepalive.record_data_sent()
         state.local_closed |= last
 
-    def end(self, stream: int) -> None:
+    def half_close(self, stream: int) -> None:
         """Half-closes the stream to signal that no more messages follow."""
         state = self._get_stream(stream)
         self._http2.send_data(stream, b"", ended=True)
@@ -120,10 +120,10 @@ class ClientConnection(GrpcConnection):
                 self._end_with_status(stream_id, stream, headers)
                 return
             if fields.get(b":status") != b"200" or not fields.get(b"content-type", b"").startswith(b"application/grpc"):
-                raise _non_grpc_response_error(fields)
+                raise _make_non_grpc_error(fields)
             stream.encoding = decode_header_value(fields.get(b"grpc-encoding", b"identity"))
             self._events.append(ResponseStarted(stream_id, decode_metadata(headers)))
-        except CallFault as fault:
+        except GrpcCallError as fault:
             self._fail_call(stream_id, stream, fault)
 
     def on_trailers(self, stream_id: int, headers: Headers) -> None:
@@ -132,16 +132,16 @@ class ClientConnection(GrpcConnection):
             return
         try:
             if stream.reader is not None and not stream.reader.at_message_boundary:
-                raise CallFault(GrpcStatus.INTERNAL, "the last message is truncated")
+                raise GrpcCallError(GrpcStatus.INTERNAL, "the last message is truncated")
             self._end_with_status(stream_id, stream, headers)
-        except CallFault as fault:
+        except GrpcCallError as fault:
             self._fail_call(stream_id, stream, fault)
 
-    def _end_with_status(self, stream_id: int, stream: StreamState, headers: Headers) -> None:
+    def _end_with_status(self, stream_id: int, stream: GrpcStreamState, headers: Headers) -> None:
         fields = dict(headers)
         status = fields.get(b"grpc-status")
         if status is None:
-            raise _non_grpc_response_error(fields)
+            raise _make_non_grpc_error(fields)
         text = decode_status_message(fields.get(b"grpc-message", b""))
         self._end_call(
             stream_id,
@@ -149,7 +149,7 @@ class ClientConnection(GrpcConnection):
             CallEnded(stream_id, parse_grpc_status(decode_header_value(status)), text, decode_metadata(headers)),
         )
 
-    def _end_call(self, stream_id: int, stream: StreamState, event: CallEnded) -> None:
+    def _end_call(self, stream_id: int, stream: GrpcStreamState, event: CallEnded) -> None:
         if stream.is_active:
             stream.is_active = False
             stream.remote_closed = True
@@ -158,15 +158,15 @@ class ClientConnection(GrpcConnection):
                 # The server has responded and needs no more messages.
                 self._http2.reset_stream(stream_id, Http2ErrorCode.CANCEL)
 
-    def _fail_call(self, stream_id: int, stream: StreamState, fault: CallFault) -> None:
+    def _fail_call(self, stream_id: int, stream: GrpcStreamState, fault: GrpcCallError) -> None:
         self._end_call(stream_id, stream, CallEnded(stream_id, fault.status, fault.text, ()))
         self._http2.reset_stream(stream_id, Http2ErrorCode.CANCEL)
 
-    def _on_remote_half_close(self, stream_id: int, stream: StreamState) -> None:
-        self._fail_call(stream_id, stream, CallFault(GrpcStatus.INTERNAL, "the response has no grpc-status"))
+    def _on_remote_half_close(self, stream_id: int, stream: GrpcStreamState) -> None:
+        self._fail_call(stream_id, stream, GrpcCallError(GrpcStatus.INTERNAL, "the response has no grpc-status"))
 
     def _on_stream_closed(
-        self, stream_id: int, stream: StreamState, code: int, text: str, *, lost: bool = False
+        self, stream_id: int, stream: GrpcStreamState, code: int, text: str, *, lost: bool = False
     ) -> None:
         if not stream.is_active:
             return
@@ -198,7 +198,9 @@ class ClientConnection(GrpcConnection):
         self.is_draining = True
 
 
-def _non_grpc_response_error(fields: dict[bytes, bytes]) -> CallFault:
+def _make_non_grpc_error(fields: dict[bytes, bytes]) -> GrpcCallError:
     status = decode_header_value(fields.get(b":status", b""))
     grpc_status = status_from_http_code(int(status)) if status.isdigit() else GrpcStatus.UNKNOWN
-    return CallFault(grpc_status, f"received a non-gRPC response: HTTP status {status or 'missing'}, no grpc-status")
+    return GrpcCallError(
+        grpc_status, f"received a non-gRPC response: HTTP status {status or 'missing'}, no grpc-status"
+    )

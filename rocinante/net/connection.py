@@ -11,13 +11,13 @@ from dataclasses import dataclass
 
 from rocinante.net import bounds, http2
 from rocinante.net.codes import GrpcStatus, Http2ErrorCode
-from rocinante.net.http2 import FatalConnectionError, Http2Listener, StreamClosed
+from rocinante.net.http2 import FatalConnectionError, Http2EventListener, StreamClosed
 from rocinante.net.keepalive import KeepaliveAction, KeepaliveMonitor, KeepaliveOptions
-from rocinante.net.messages import CallFault, MessageReader, try_parse_single_message
+from rocinante.net.messages import GrpcCallError, MessageReader, try_parse_single_message
 from rocinante.net.metadata import Metadata
 
 
-class StreamState:
+class GrpcStreamState:
     """The state of one call, kept while its stream is open in either direction."""
 
     __slots__ = (
@@ -50,7 +50,7 @@ class StreamState:
         """The part of `held_bytes` that does not belong to a delivered message."""
 
 
-class GrpcConnection(Http2Listener):
+class GrpcConnection(Http2EventListener):
     """Base class for a sans-I/O gRPC connection. Not thread-safe.
 
     The owner passes incoming data to `receive`, handles the result of `pop_events`, sends messages, and writes the
@@ -78,7 +78,7 @@ class GrpcConnection(Http2Listener):
         self.record_activity = self._keepalive.record_activity
         """Call this with the current time when the peer consumes data. It proves that the peer is alive, even if
         nothing arrives from it for a long time over a slow link."""
-        self._streams: dict[int, StreamState] = {}
+        self._streams: dict[int, GrpcStreamState] = {}
         self._events: list[ConnectionEvent] = []
         self.partial_message_bytes = 0
         """Bytes of partially received messages."""
@@ -178,26 +178,26 @@ class GrpcConnection(Http2Listener):
         self._http2.detach_listener()
 
     @abstractmethod
-    def _fail_call(self, stream_id: int, stream: StreamState, fault: CallFault) -> None:
+    def _fail_call(self, stream_id: int, stream: GrpcStreamState, fault: GrpcCallError) -> None:
         """Fails a call whose incoming data is invalid."""
 
     @abstractmethod
-    def _on_remote_half_close(self, stream_id: int, stream: StreamState) -> None:
+    def _on_remote_half_close(self, stream_id: int, stream: GrpcStreamState) -> None:
         """Handles a half-close by the peer that arrived separately from its last message."""
 
     @abstractmethod
     def _on_stream_closed(
-        self, stream_id: int, stream: StreamState, code: int, text: str, *, lost: bool = False
+        self, stream_id: int, stream: GrpcStreamState, code: int, text: str, *, lost: bool = False
     ) -> None:
         """Handles the closing of a stream. `lost` means that the connection was lost too."""
 
-    def _get_stream(self, stream_id: int) -> StreamState:
+    def _get_stream(self, stream_id: int) -> GrpcStreamState:
         try:
             return self._streams[stream_id]
         except KeyError:
             raise StreamClosed("the call has ended") from None
 
-    def _remove_stream(self, stream_id: int) -> StreamState | None:
+    def _remove_stream(self, stream_id: int) -> GrpcStreamState | None:
         stream = self._streams.pop(stream_id, None)
         if stream is not None:
             if stream.reader is not None:
@@ -206,7 +206,7 @@ class GrpcConnection(Http2Listener):
                 self._http2.release_window(stream_id, stream.held_bytes)
         return stream
 
-    # --- HTTP/2 callbacks (`Http2Listener`)
+    # --- HTTP/2 callbacks (`Http2EventListener`)
 
     def on_data(self, stream_id: int, parts: Sequence[bytes], ended: bool) -> None:
         stream = self._streams.get(stream_id)
@@ -224,7 +224,7 @@ class GrpcConnection(Http2Listener):
         else:
             try:
                 messages = self._read_messages(stream, parts, ended)
-            except CallFault as fault:
+            except GrpcCallError as fault:
                 self._http2.release_window(stream_id, size)
                 stream.remote_closed = ended
                 self._fail_call(stream_id, stream, fault)
@@ -239,8 +239,8 @@ class GrpcConnection(Http2Listener):
         elif ended:
             self._on_remote_half_close(stream_id, stream)
 
-    def _read_messages(self, stream: StreamState, parts: Sequence[bytes], ended: bool) -> list[bytes]:
-        """Buffers received data and returns the messages that it completes. Raises `CallFault`."""
+    def _read_messages(self, stream: GrpcStreamState, parts: Sequence[bytes], ended: bool) -> list[bytes]:
+        """Buffers received data and returns the messages that it completes. Raises `GrpcCallError`."""
         reader = stream.reader
         if reader is None:
             reader = stream.reader = MessageReader(self._message_bytes_max, stream.encoding)
@@ -248,10 +248,10 @@ class GrpcConnection(Http2Listener):
         try:
             messages = reader.feed(*parts)
             if self.partial_message_bytes + reader.buffered_bytes > bounds.PARTIAL_MESSAGE_BYTES_MAX:
-                raise CallFault(GrpcStatus.RESOURCE_EXHAUSTED, "too much data in partially received messages")
+                raise GrpcCallError(GrpcStatus.RESOURCE_EXHAUSTED, "too much data in partially received messages")
             if ended and not reader.at_message_boundary:
-                raise CallFault(GrpcStatus.INTERNAL, "the last message is truncated")
-        except CallFault:
+                raise GrpcCallError(GrpcStatus.INTERNAL, "the last message is truncated")
+        except GrpcCallError:
             stream.reader = None  # the rest of the stream is discarded
             raise
         self.partial_message_bytes += reader.buffered_bytes
@@ -259,7 +259,7 @@ class GrpcConnection(Http2Listener):
             stream.reader = None  # re-enables the fast path for unfragmented messages
         return messages
 
-    def _account_received_bytes(self, stream_id: int, stream: StreamState, size: int, *, has_messages: bool) -> int:
+    def _account_received_bytes(self, stream_id: int, stream: GrpcStreamState, size: int, *, has_messages: bool) -> int:
         """Accounts for received data in flow control. Returns the bytes that are held until the new messages are
         released."""
         if stream.remote_closed or not (has_messages or stream.unreleased_batches):

@@ -1,8 +1,8 @@
 """Opens gRPC channels to other nodes. All outgoing node connections are created here.
 
-The addresses of a host name are tried until one connects (`AddressRace`). An unresponsive address delays the next
-attempt only by `ATTEMPT_DELAY_S`, as in RFC 8305, section 5. While no address responds, the name is resolved again, so
-that a node that has just moved is found despite a stale DNS response."""
+The addresses of a host name are tried until one connects (`HappyEyeballsConnector`). An unresponsive address delays the
+next attempt only by `ATTEMPT_DELAY_S`, as in RFC 8305, section 5. While no address responds, the name is resolved
+again, so that a node that has just moved is found despite a stale DNS response."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ __all__ = [
     "DialFunction",
     "describe_dial_error",
     "dial",
-    "dial_error_clause",
+    "format_dial_error_clause",
     "peer_address",
 ]
 
@@ -52,19 +52,19 @@ async def dial(
 
     Raises OSError, also for TLS errors. Use `describe_dial_error` to format it."""
     host, port = split_endpoint(endpoint)
-    connect = partial(_connect, endpoint, port, keepalive, message_bytes_max, tls)
+    connect = partial(_connect_to_address, endpoint, port, keepalive, message_bytes_max, tls)
     if is_ip(host):
         return await connect(host)
-    return await AddressRace(host, resolver, connect, lambda loser: loser.close()).run()
+    return await HappyEyeballsConnector(host, resolver, connect, lambda loser: loser.close()).connect_first()
 
 
-async def _connect(
+async def _connect_to_address(
     endpoint: str, port: int, keepalive: KeepaliveOptions, message_bytes_max: int, tls: TlsManager | None, address: str
 ) -> GrpcClientProtocol:
     """Connects to one IP address of the endpoint."""
     loop = asyncio.get_running_loop()
 
-    async def connect(scheme: str, **options: Any) -> GrpcClientProtocol:
+    async def open_connection(scheme: str, **options: Any) -> GrpcClientProtocol:
         connection = ClientConnection(
             loop.time(),
             endpoint,
@@ -77,19 +77,19 @@ async def _connect(
         try:
             await loop.create_connection(lambda: channel, address, port, **options)
         except BaseException as error:
-            channel.abandon(error)
+            channel.abort_connection_attempt(error)
             raise
         allow_local_port_reuse(channel)
         return channel
 
     if tls is None:
-        return await connect("http")
+        return await open_connection("http")
     try:
-        return await connect("https", ssl=tls.client, server_hostname=split_endpoint(endpoint)[0])
+        return await open_connection("https", ssl=tls.client, server_hostname=split_endpoint(endpoint)[0])
     except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError) as error:
         if not tls.allow_plaintext or isinstance(error, ssl.SSLCertVerificationError):
             raise
-    return await connect("http")  # the peer has not enabled TLS yet
+    return await open_connection("http")  # the peer has not enabled TLS yet
 
 
 def peer_address(channel: GrpcClientProtocol) -> str:
@@ -122,7 +122,7 @@ def describe_dial_error(error: OSError, endpoint: str = "", resolver: HostResolv
     return describe_tls_error(error) or UNREACHABLE
 
 
-def dial_error_clause(error: OSError, description: str) -> str:
+def format_dial_error_clause(error: OSError, description: str) -> str:
     """Turns the result of `describe_dial_error` into a full clause, such as `it cannot be reached`."""
     return description if describe_tls_error(error) else f"it {description}"
 
@@ -135,7 +135,7 @@ RESOLVE_RETRY_S: Final = 0.5
 """Time without a response from any address after which the host name is resolved again."""
 
 
-class AddressRace(Generic[C]):
+class HappyEyeballsConnector(Generic[C]):
     """Connects to a host name by racing its IP addresses (Happy Eyeballs). Each instance is used once.
 
     `connect` connects to an IP address. `close` closes a connection that lost the race."""
@@ -152,7 +152,7 @@ class AddressRace(Generic[C]):
         self._known_addresses: set[str] = set()
         self._last_error: OSError | None = None
 
-    async def run(self) -> C:
+    async def connect_first(self) -> C:
         """Returns the first connection that succeeds. Raises OSError if all addresses fail."""
         try:
             self._start_lookup()

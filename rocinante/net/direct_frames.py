@@ -7,7 +7,7 @@ control:
     message length (3 bytes), FRAME_TYPE, flags (0), stream ID (4 bytes), message
 
 - The client sets `SETTING_ID` to 1 in its first SETTINGS frame if it may send direct frames. The server then scans the
-  connection for them (`FrameSplitter`).
+  connection for them (`Http2FrameSplitter`).
 - The server allows them per call by sending `ALLOWED_METADATA` in the initial metadata. It does so only if it processes
   each message immediately, so data that is exempt from flow control is never queued.
 - The client sends a small message as a direct frame only while its socket is writable and no other message of the call
@@ -85,7 +85,7 @@ def parse_client_settings(initial_data: bytes) -> dict[int, int] | None:
     return dict(_SETTING_STRUCT.iter_unpack(settings)) if len(settings) == size else None
 
 
-class FrameSplitter:
+class Http2FrameSplitter:
     """Extracts the frames of one type from an HTTP/2 byte stream. It must see the stream from its first byte.
 
     Frames larger than `bytes_max` are left in the stream for the HTTP/2 library to reject."""

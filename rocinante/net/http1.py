@@ -1,6 +1,6 @@
 """A small HTTP/1 server (RFC 9112) for the rate limit agent, and for a node's REST port until the REST server starts.
 
-The REST listener also parses its requests with `split_head` and `HttpBodyReader`.
+The REST listener also parses its requests with `split_request_head` and `HttpBodyReader`.
 
 `HttpRequestParser` and `HttpReply` perform no I/O. `HttpServer` serves connections on an event loop, and supports
 persistent connections and pipelining."""
@@ -27,7 +27,7 @@ __all__ = [
     "HttpRequestParser",
     "HttpServer",
     "HttpSession",
-    "split_head",
+    "split_request_head",
 ]
 
 HEAD_BYTES_MAX: Final = 64 * KIB
@@ -138,7 +138,7 @@ class HttpRequestParser:
     def next_request(self) -> HttpRequest | None:
         """Returns the next request, or None if it is incomplete. Raises `HttpRequestError`."""
         if self._current is None:
-            request, self._received = split_head(self._received, HEAD_BYTES_MAX)
+            request, self._received = split_request_head(self._received, HEAD_BYTES_MAX)
             if request is None:
                 return None
             if self._heads_only or not _BODY_HEADERS.intersection(request.headers):
@@ -168,7 +168,7 @@ mistaken for a delimiter, because nginx forwards such bytes from its clients to 
 _TLS_HANDSHAKE: Final = b"\x16"
 
 
-def split_head(data: bytes, bytes_max: int) -> tuple[HttpRequest | None, bytes]:
+def split_request_head(data: bytes, bytes_max: int) -> tuple[HttpRequest | None, bytes]:
     """Validates and parses the request head at the start of `data`.
 
     Returns the request, or None if its head is incomplete, and the remaining bytes. Raises `HttpRequestError`."""

@@ -2,7 +2,7 @@
 
 ngh2 (`http2_ngh2.py`) is fast, but is an alpha release for only two platforms. If it is not installed, or if
 `ROCINANTE_HTTP2=h2` is set, the pure Python h2 library is used (`http2_h2.py`). Incoming frames are reported to an
-`Http2Listener`. Outgoing data is buffered until `Http2Connection.data_to_send` is called."""
+`Http2EventListener`. Outgoing data is buffered until `Http2Connection.data_to_send` is called."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ __all__ = [
     "NGH2_LIBRARY",
     "FatalConnectionError",
     "Http2Connection",
-    "Http2Listener",
+    "Http2EventListener",
     "StreamClosed",
     "create_connection",
 ]
@@ -47,7 +47,7 @@ else:
 """The HTTP/2 library that this process uses for new connections."""
 
 
-class Http2Listener(Protocol):
+class Http2EventListener(Protocol):
     """Callbacks for the incoming frames of an `Http2Connection`. They must not raise."""
 
     def on_headers(self, stream: int, headers: Headers, ended: bool) -> None:
@@ -82,7 +82,7 @@ class Http2Listener(Protocol):
 class Http2Connection(Protocol):
     """A sans-I/O HTTP/2 connection. Not thread-safe."""
 
-    _listener: Http2Listener | None
+    _listener: Http2EventListener | None
     is_finished: bool = False
     """Whether the connection is finished: `data_to_send` has returned the final data, and nothing more is received."""
 
@@ -141,7 +141,7 @@ class Http2Connection(Protocol):
         """Resets a stream and discards its unsent data. Does nothing if the stream is closed."""
 
     def ping(self) -> None:
-        """Sends a PING. Its acknowledgment is reported to `Http2Listener.on_ping_ack`."""
+        """Sends a PING. Its acknowledgment is reported to `Http2EventListener.on_ping_ack`."""
 
     def send_shutdown_notice(self) -> None:
         """Sends a graceful GOAWAY that asks the client to open no new streams. Streams in flight are still accepted."""
@@ -155,7 +155,7 @@ class Http2Connection(Protocol):
 
 
 def create_connection(
-    listener: Http2Listener, *, is_client: bool, streams_max: int, extra_settings: Mapping[int, int] | None = None
+    listener: Http2EventListener, *, is_client: bool, streams_max: int, extra_settings: Mapping[int, int] | None = None
 ) -> Http2Connection:
     """Creates an HTTP/2 connection with the selected library. `extra_settings` maps extension setting IDs to values."""
     settings = {

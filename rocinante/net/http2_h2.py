@@ -21,8 +21,8 @@ from hyperframe.frame import Frame, GoAwayFrame
 
 from rocinante.net import bounds
 from rocinante.net.codes import Http2ErrorCode
-from rocinante.net.direct_frames import HEADER_BYTES, FrameSplitter
-from rocinante.net.http2 import FatalConnectionError, Http2Connection, Http2Listener, StreamClosed
+from rocinante.net.direct_frames import HEADER_BYTES, Http2FrameSplitter
+from rocinante.net.http2 import FatalConnectionError, Http2Connection, Http2EventListener, StreamClosed
 from rocinante.net.keepalive import FrameRateLimiter
 from rocinante.net.metadata import Headers
 
@@ -69,10 +69,10 @@ def _append_settings(initial_data: bytes, extra_settings: Mapping[int, int]) -> 
 class H2Backend(Http2Connection):
     """An HTTP/2 connection implemented with the pure Python h2 library."""
 
-    def __init__(self, listener: Http2Listener, settings: Mapping[int, int], *, is_client: bool) -> None:
+    def __init__(self, listener: Http2EventListener, settings: Mapping[int, int], *, is_client: bool) -> None:
         self._listener = listener
         self._is_client = is_client
-        self._goaway_splitter = FrameSplitter(_GOAWAY_FRAME_TYPE, from_client=not is_client)
+        self._goaway_splitter = Http2FrameSplitter(_GOAWAY_FRAME_TYPE, from_client=not is_client)
         """Intercepts GOAWAY frames. h2 would close the connection immediately, but calls that the peer has already
         received must continue."""
         self._streams: dict[int, _H2Stream] = {}
@@ -166,7 +166,7 @@ class H2Backend(Http2Connection):
         elif kind is h2.events.PingAckReceived:
             listener.on_ping_ack()
 
-    def _on_data(self, listener: Http2Listener, event: Any) -> None:
+    def _on_data(self, listener: Http2EventListener, event: Any) -> None:
         stream_id, ended = event.stream_id, event.stream_ended is not None
         size = len(event.data)
         if stream_id not in self._streams:

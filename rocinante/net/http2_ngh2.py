@@ -16,8 +16,8 @@ import ngh2
 from rocinante.limits import KIB
 from rocinante.net import bounds
 from rocinante.net.codes import Http2ErrorCode
-from rocinante.net.direct_frames import HEADER_BYTES, PREFACE, FrameSplitter
-from rocinante.net.http2 import FatalConnectionError, Http2Connection, Http2Listener, StreamClosed
+from rocinante.net.direct_frames import HEADER_BYTES, PREFACE, Http2FrameSplitter
+from rocinante.net.http2 import FatalConnectionError, Http2Connection, Http2EventListener, StreamClosed
 from rocinante.net.metadata import Headers
 
 _SETTINGS_MAX: Final = 32
@@ -30,7 +30,7 @@ _DUMMY_REQUEST_PREFIX: Final = b"\x83\x86\x84\x01\1x\0\1v"
 """An HPACK block for a dummy request (POST, http, /, x) that ends just before the value of a header named `v`."""
 
 
-class _CoalescedData(NamedTuple):
+class _CoalescedDataFrames(NamedTuple):
     """Consecutive DATA frames of one stream."""
 
     stream_id: int
@@ -51,7 +51,7 @@ def _coalesce_data_events(events: Sequence[Any]) -> Sequence[Any]:
             continue
         parts.append(event.data)
         if event.end_stream or not _is_large_data_frame(next_event) or next_event.stream_id != event.stream_id:
-            merged.append(_CoalescedData(event.stream_id, parts, event.end_stream))
+            merged.append(_CoalescedDataFrames(event.stream_id, parts, event.end_stream))
             parts = []
     return merged
 
@@ -78,7 +78,7 @@ def _decode_huffman(text: bytes) -> bytes:
 class Ngh2Backend(Http2Connection):
     """An HTTP/2 connection implemented with ngh2 (libnghttp2)."""
 
-    def __init__(self, listener: Http2Listener, settings: Mapping[int, int], *, is_client: bool) -> None:
+    def __init__(self, listener: Http2EventListener, settings: Mapping[int, int], *, is_client: bool) -> None:
         self._listener = listener
         self._h2: Any = ngh2.Connection(
             ngh2.Role.CLIENT if is_client else ngh2.Role.SERVER,
@@ -132,7 +132,7 @@ class Ngh2Backend(Http2Connection):
             if kind is ngh2.DataReceived:
                 self._unreleased_bytes += len(event.data)
                 listener.on_data(event.stream_id, (event.data,), event.end_stream)
-            elif kind is _CoalescedData:
+            elif kind is _CoalescedDataFrames:
                 self._unreleased_bytes += sum(map(len, event.parts))
                 listener.on_data(event.stream_id, event.parts, event.end_stream)
             elif kind is ngh2.RequestReceived or kind is ngh2.ResponseReceived:
@@ -145,7 +145,7 @@ class Ngh2Backend(Http2Connection):
             else:
                 self._dispatch_connection_event(listener, event, kind)
 
-    def _dispatch_connection_event(self, listener: Http2Listener, event: Any, kind: type) -> None:
+    def _dispatch_connection_event(self, listener: Http2EventListener, event: Any, kind: type) -> None:
         if kind is ngh2.PingReceived:
             listener.on_ping()
         elif kind is ngh2.PingAcknowledged:
@@ -256,7 +256,7 @@ class AuthoritySanitizer:
 
     def __init__(self, decode: HuffmanDecoder) -> None:
         self._decode = decode
-        self._splitter = FrameSplitter(_HEADERS_FRAME_TYPE)
+        self._splitter = Http2FrameSplitter(_HEADERS_FRAME_TYPE)
         self._has_rewritten = False
         self.is_done = False
         """Whether the first request had a valid authority. Later requests use the same one, so they need no checks."""
@@ -292,14 +292,14 @@ def _sanitize_headers_frame(frame: bytes, decode: HuffmanDecoder) -> bytes:
                     offset += size
                 size, start = _decode_hpack_integer(frame, offset, 7)
                 if name == _AUTHORITY_INDEX:
-                    return _sanitize_string(frame, offset, start, start + size, decode)
+                    return _sanitize_hpack_string(frame, offset, start, start + size, decode)
                 offset = start + size
     except IndexError:
         return frame  # let the library report the malformed frame
     return frame
 
 
-def _sanitize_string(frame: bytes, offset: int, start: int, stop: int, decode: HuffmanDecoder) -> bytes:
+def _sanitize_hpack_string(frame: bytes, offset: int, start: int, stop: int, decode: HuffmanDecoder) -> bytes:
     """Returns the frame with invalid characters replaced in the string between `start` and `stop`.
 
     `offset` is the position of the string's length prefix."""

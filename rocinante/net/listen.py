@@ -165,7 +165,7 @@ def raise_open_file_limit() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
-class DescriptorBudget:
+class FileDescriptorBudget:
     """Decides which connections to keep, based on the process's file descriptor limit. Thread-safe."""
 
     def __init__(self) -> None:
@@ -203,7 +203,7 @@ class DescriptorBudget:
         """Returns whether a file descriptor is in the reserved range, which ordinary clients may not use."""
         return fd >= self.connection_fd_limit - bounds.CONNECTIONS_RESERVED
 
-    def is_node_reserved(self, fd: int) -> bool:
+    def is_reserved_for_peers(self, fd: int) -> bool:
         """Returns whether a file descriptor is in the range that is reserved for other nodes and HTTP only."""
         return fd >= self.connection_fd_limit - bounds.CONNECTIONS_RESERVED // 2
 
@@ -244,5 +244,5 @@ class DescriptorBudget:
         )
 
 
-DESCRIPTOR_BUDGET: Final = DescriptorBudget()
+DESCRIPTOR_BUDGET: Final = FileDescriptorBudget()
 """The file descriptor budget of this process."""

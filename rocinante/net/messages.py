@@ -16,7 +16,7 @@ _ZERO_COPY_BYTES_MIN: Final = 32 * limits.KIB
 ENCODINGS: Final = ("identity", *_WINDOW_BITS)
 
 
-class CallFault(Exception):
+class GrpcCallError(Exception):
     """An error that ends one call with the given status. Other calls on the connection are not affected."""
 
     def __init__(self, status: GrpcStatus, text: str) -> None:
@@ -80,7 +80,7 @@ class MessageReader:
         return self._missing_bytes < 0 and not self._partial_prefix
 
     def feed(self, *parts: bytes) -> list[bytes]:
-        """Consumes data and returns the messages that it completes. Raises `CallFault`."""
+        """Consumes data and returns the messages that it completes. Raises `GrpcCallError`."""
         messages: list[bytes] = []
         for part in parts:
             if 0 < len(part) < self._missing_bytes:  # fast path for the middle of a large message
@@ -123,29 +123,31 @@ class MessageReader:
         self._compressed = prefix[0]
         self._missing_bytes = int.from_bytes(prefix[1:], "big")
         if self._compressed > 1:
-            raise CallFault(
+            raise GrpcCallError(
                 GrpcStatus.INTERNAL, f"invalid compression flag {self._compressed} in a message, expected 0 or 1"
             )
         if self._missing_bytes > self._bytes_max:
             raise self._too_large_error(f"{self._missing_bytes}")
 
-    def _too_large_error(self, size: str) -> CallFault:
+    def _too_large_error(self, size: str) -> GrpcCallError:
         """Returns the error for an oversized message. It uses the wording of the gRPC libraries, which users search
         for."""
         text = f"received message {protocol_texts.MESSAGE_TOO_LARGE} ({size} vs. {self._bytes_max})"
-        return CallFault(GrpcStatus.RESOURCE_EXHAUSTED, text)
+        return GrpcCallError(GrpcStatus.RESOURCE_EXHAUSTED, text)
 
     def _decompress(self, compressed: bytes) -> bytes:
         bits = _WINDOW_BITS.get(self._encoding)
         if bits is None:
-            raise CallFault(GrpcStatus.INTERNAL, "received a compressed message in a call without grpc-encoding")
+            raise GrpcCallError(GrpcStatus.INTERNAL, "received a compressed message in a call without grpc-encoding")
         decompressor = zlib.decompressobj(bits)
         try:
             message = decompressor.decompress(compressed, self._bytes_max + 1)
         except zlib.error as error:
-            raise CallFault(GrpcStatus.INTERNAL, f"cannot decompress a {self._encoding} message: {error}") from None
+            raise GrpcCallError(GrpcStatus.INTERNAL, f"cannot decompress a {self._encoding} message: {error}") from None
         if len(message) > self._bytes_max:
             raise self._too_large_error(f"{self._bytes_max} and more")
         if not decompressor.eof:
-            raise CallFault(GrpcStatus.INTERNAL, f"cannot decompress a {self._encoding} message: the data is truncated")
+            raise GrpcCallError(
+                GrpcStatus.INTERNAL, f"cannot decompress a {self._encoding} message: the data is truncated"
+            )
         return message

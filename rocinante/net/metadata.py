@@ -14,7 +14,7 @@ from urllib.parse import quote, unquote
 
 from rocinante.net import bounds
 from rocinante.net.codes import GrpcStatus
-from rocinante.net.messages import ENCODINGS, CallFault
+from rocinante.net.messages import ENCODINGS, GrpcCallError
 
 Headers = tuple[tuple[bytes, bytes], ...]
 Metadata = tuple[tuple[str, str | bytes], ...]
@@ -46,7 +46,7 @@ def decode_header_value(value: bytes) -> str:
 
 
 def decode_metadata(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
-    """Extracts the custom metadata from HTTP/2 headers. Raises `CallFault`."""
+    """Extracts the custom metadata from HTTP/2 headers. Raises `GrpcCallError`."""
     return tuple(
         [
             (
@@ -69,7 +69,9 @@ def _decode_binary_value(key: bytes, value: bytes) -> bytes:
             for part in value.split(b",")
         )
     except binascii.Error:
-        raise CallFault(GrpcStatus.INTERNAL, f"metadata: {decode_header_value(key)}: invalid base64 value") from None
+        raise GrpcCallError(
+            GrpcStatus.INTERNAL, f"metadata: {decode_header_value(key)}: invalid base64 value"
+        ) from None
 
 
 def encode_metadata(metadata: Iterable[tuple[str, str | bytes]]) -> Headers:
@@ -96,10 +98,10 @@ def _encode_header(key: str, value: str | bytes) -> tuple[bytes, bytes]:
 
 
 def parse_timeout(timeout: bytes) -> float:
-    """Parses a `grpc-timeout` header into seconds. Raises `CallFault`."""
+    """Parses a `grpc-timeout` header into seconds. Raises `GrpcCallError`."""
     unit, digits = _SECONDS_BY_UNIT.get(timeout[-1:]), timeout[:-1]
     if unit is None or not digits.isdigit() or len(digits) > _TIMEOUT_DIGITS_MAX:
-        raise CallFault(GrpcStatus.INTERNAL, "grpc-timeout: expected 1 to 8 digits followed by H, M, S, m, u or n")
+        raise GrpcCallError(GrpcStatus.INTERNAL, "grpc-timeout: expected 1 to 8 digits followed by H, M, S, m, u or n")
     return int(digits) * unit
 
 
@@ -155,7 +157,7 @@ _request_cache: dict[Headers, GrpcRequestHeaders] = {}
 
 
 def parse_request_headers(headers: Headers) -> GrpcRequestHeaders:
-    """Parses the request headers of a call. Raises `CallFault` or `NotGrpcError`."""
+    """Parses the request headers of a call. Raises `GrpcCallError` or `NotGrpcError`."""
     if (cached := _request_cache.get(headers)) is not None:
         return cached
     fields = dict(headers)
@@ -166,10 +168,12 @@ def parse_request_headers(headers: Headers) -> GrpcRequestHeaders:
     size = sum([len(name) + len(value) for name, value in headers]) + _HEADER_OVERHEAD_BYTES * len(headers)
     if size > bounds.METADATA_BYTES_MAX:
         text = f"metadata: size of {size} bytes exceeds the limit of {bounds.METADATA_BYTES_MAX}"
-        raise CallFault(GrpcStatus.RESOURCE_EXHAUSTED, text)
+        raise GrpcCallError(GrpcStatus.RESOURCE_EXHAUSTED, text)
     encoding = decode_header_value(fields.get(b"grpc-encoding", b"identity"))
     if encoding not in ENCODINGS:
-        raise CallFault(GrpcStatus.UNIMPLEMENTED, f"grpc-encoding: {encoding}: expected one of {', '.join(ENCODINGS)}")
+        raise GrpcCallError(
+            GrpcStatus.UNIMPLEMENTED, f"grpc-encoding: {encoding}: expected one of {', '.join(ENCODINGS)}"
+        )
     timeout = fields.get(b"grpc-timeout")
     timeout_s = None if timeout is None else parse_timeout(timeout)
     request = GrpcRequestHeaders(decode_header_value(fields[b":path"]), decode_metadata(headers), timeout_s, encoding)

@@ -79,11 +79,11 @@ class ProtocolDetector(SharedBufferProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)  # uvloop transports do not subclass it
         server = self._server
-        if not server.is_full:
+        if not server.is_at_connection_limit:
             fd = transport.get_extra_info("socket").fileno()
             self.has_reserved_fd, self.has_node_reserved_fd = (
                 DESCRIPTOR_BUDGET.is_reserved(fd),
-                DESCRIPTOR_BUDGET.is_node_reserved(fd),
+                DESCRIPTOR_BUDGET.is_reserved_for_peers(fd),
             )
             server.detectors.add(self)
             return

@@ -16,7 +16,7 @@ from rocinante import protocol_texts
 from rocinante.net import bounds
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallCanceled, CallStarted, ConnectionDraining, ConnectionEvent, MessageReceived
-from rocinante.net.direct_frames import FRAME_TYPE, LARGE_MESSAGE_BYTES_MAX, FrameSplitter, decode_frame
+from rocinante.net.direct_frames import FRAME_TYPE, LARGE_MESSAGE_BYTES_MAX, Http2FrameSplitter, decode_frame
 from rocinante.net.http2 import FatalConnectionError
 from rocinante.net.keepalive import KeepaliveOptions, next_check_time
 from rocinante.net.listen import SocketAcceptor, create_listening_socket
@@ -68,7 +68,9 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
         self.certificate_names: tuple[str, ...] = ()
         """The names in the client's TLS certificate."""
         self.calls: dict[int, IncomingCall] = {}
-        self.frame_splitter = FrameSplitter(FRAME_TYPE, LARGE_MESSAGE_BYTES_MAX) if detector.has_direct_frames else None
+        self.frame_splitter = (
+            Http2FrameSplitter(FRAME_TYPE, LARGE_MESSAGE_BYTES_MAX) if detector.has_direct_frames else None
+        )
         self.is_native_client = detector.is_native_client
         self.drained = asyncio.Event()
         """Set when no new calls can start on this connection."""
@@ -278,7 +280,7 @@ class AsyncGrpcServer:
         self._suppressed_log_count = 0
 
     @property
-    def is_full(self) -> bool:
+    def is_at_connection_limit(self) -> bool:
         return len(self.detectors) + len(self.connections) + len(self._relay_tasks) >= bounds.CONNECTIONS_MAX
 
     def log_connection_error(self, peer: tuple[str, int] | None, reason: str) -> None:

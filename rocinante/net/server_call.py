@@ -12,7 +12,7 @@ from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallStarted
 from rocinante.net.http2 import StreamClosed
 from rocinante.net.metadata import Metadata
-from rocinante.net.transport import MessageInbox
+from rocinante.net.transport import ReceivedMessageQueue
 
 if TYPE_CHECKING:
     from rocinante.net.server import GrpcServerProtocol
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 OutgoingMetadata = Iterable[tuple[str, str | bytes]]
 
 
-class RequestStream(MessageInbox):
+class RequestStream(ReceivedMessageQueue):
     """An async iterator over a call's request messages. Consuming a message grants the client flow-control credit."""
 
     __slots__ = ("_call", "has_direct_frames")
@@ -82,7 +82,7 @@ class IncomingCall:
         self.on_disconnect: Callable[[], object] | None = None
 
     @property
-    def names(self) -> Sequence[str]:
+    def certificate_names(self) -> Sequence[str]:
         """The names in the client's TLS certificate."""
         return self.protocol.certificate_names
 

@@ -15,11 +15,17 @@ from rocinante.net.connection import (
     ClientHalfClosed,
     ConnectionDraining,
     GrpcConnection,
-    StreamState,
+    GrpcStreamState,
 )
 from rocinante.net.http2 import StreamClosed
 from rocinante.net.keepalive import KeepaliveOptions
-from rocinante.net.messages import ENCODINGS, CallFault, encode_length_prefix, frame_message, try_parse_single_message
+from rocinante.net.messages import (
+    ENCODINGS,
+    GrpcCallError,
+    encode_length_prefix,
+    frame_message,
+    try_parse_single_message,
+)
 from rocinante.net.metadata import Headers, NotGrpcError, encode_metadata, encode_status_message, parse_request_headers
 
 _ACCEPT_ENCODING_HEADER: Final = (b"grpc-accept-encoding", ",".join(ENCODINGS).encode())
@@ -111,7 +117,7 @@ class ServerConnection(GrpcConnection):
             self._http2.send_response_headers(stream, RESPONSE_HEADERS + headers, ended=True)
         self._mark_finished(stream, state)
 
-    def _mark_finished(self, stream_id: int, stream: StreamState) -> None:
+    def _mark_finished(self, stream_id: int, stream: GrpcStreamState) -> None:
         stream.local_closed = True
         stream.is_active = False
         self._keepalive.record_data_sent()
@@ -150,11 +156,11 @@ class ServerConnection(GrpcConnection):
     # --- HTTP/2 callbacks
 
     def on_headers(self, stream_id: int, headers: Headers, ended: bool) -> None:
-        stream = self._streams[stream_id] = StreamState()
+        stream = self._streams[stream_id] = GrpcStreamState()
         stream.remote_closed = ended
         try:
             path, metadata, timeout_s, stream.encoding = parse_request_headers(headers)
-        except CallFault as fault:
+        except GrpcCallError as fault:
             self._fail_call(stream_id, stream, fault)
             return
         except NotGrpcError as error:
@@ -174,7 +180,7 @@ class ServerConnection(GrpcConnection):
             self._http2.send_response_headers(stream_id, ((b":status", status),), ended=True)
             self._mark_finished(stream_id, self._get_stream(stream_id))
 
-    def _fail_call(self, stream_id: int, stream: StreamState, fault: CallFault) -> None:
+    def _fail_call(self, stream_id: int, stream: GrpcStreamState, fault: GrpcCallError) -> None:
         if stream.local_closed:
             return
         if stream.is_active:
@@ -182,14 +188,14 @@ class ServerConnection(GrpcConnection):
         with suppress(StreamClosed):
             self.finish(stream_id, fault.status, fault.text)
 
-    def _on_remote_half_close(self, stream_id: int, stream: StreamState) -> None:
+    def _on_remote_half_close(self, stream_id: int, stream: GrpcStreamState) -> None:
         if stream.is_active:
             self._events.append(ClientHalfClosed(stream_id))
 
     def _on_stream_closed(
         self,
         stream_id: int,
-        stream: StreamState,
+        stream: GrpcStreamState,
         code: int,  # noqa: ARG002
         text: str,  # noqa: ARG002
         *,
@@ -259,7 +265,7 @@ class FastPathConnection(ServerConnection):
         """Returns and caches the fast path handler for the request headers, or None if the method has none."""
         try:
             method = self._methods.get(parse_request_headers(headers).path)
-        except (CallFault, NotGrpcError):
+        except (GrpcCallError, NotGrpcError):
             return None
         if method is not None:
             if len(self._handler_cache) >= _HANDLER_CACHE_MAX:

@@ -79,9 +79,9 @@ class TlsFiles:
             contents[str(self.key)] if self.key else b"",
         )
 
-    def stamps(self) -> tuple[object, ...]:
+    def stat_files(self) -> tuple[object, ...]:
         """Returns the inode, size and modification time of each file, for change detection."""
-        return tuple(map(_file_stamp, (self.authority, self.certificate, self.key)))
+        return tuple(map(_get_file_fingerprint, (self.authority, self.certificate, self.key)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,7 @@ class TlsFileContents:
     key: bytes
 
 
-def _file_stamp(path: Path | None) -> object:
+def _get_file_fingerprint(path: Path | None) -> object:
     try:
         file_stat = path.stat() if path else None
     except OSError:
@@ -118,7 +118,7 @@ class _TlsContexts:
 
 def _load_contexts(files: TlsFiles) -> _TlsContexts:
     """Builds the TLS contexts from the current files. Raises ConfigError."""
-    stamps, parts = files.stamps(), files.read_contents()
+    stamps, parts = files.stat_files(), files.read_contents()
     client, web_client = (
         _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, files, [alpn_protocol]) for alpn_protocol in ("h2", "http/1.1")
     )
@@ -130,7 +130,7 @@ def _load_contexts(files: TlsFiles) -> _TlsContexts:
     chain = read_certificates(parts.certificate, files.certificate)
     trusted = read_certificates(parts.authority, files.authority)
     ends_s = chain[0].not_valid_after_utc.timestamp()
-    if files.stamps() != stamps:
+    if files.stat_files() != stamps:
         raise ConfigError([f"{files.certificate}: changed while it was being read"])
     return _TlsContexts(stamps, parts, client, web_client, server, web, ends_s, ca_expiry_time(chain, trusted))
 
@@ -186,7 +186,7 @@ class TlsManager:
         Raises ConfigError if the new files are invalid and the old ones are still valid. The old ones then stay in use,
         an alarm reports the reason, and the next call tries again."""
         self._verification_error = self._describe_tls_error(self._current)
-        if self.files.stamps() == self._current.stamps:
+        if self.files.stat_files() == self._current.stamps:
             self._reload_error = ""
             return False
         try:
@@ -254,11 +254,11 @@ def _create_ssl_context(protocol: int, files: TlsFiles, alpn_protocols: list[str
     return context
 
 
-def client_context(files: TlsFiles) -> ssl.SSLContext:
+def create_client_context(files: TlsFiles) -> ssl.SSLContext:
     """Returns a client TLS context for HTTP/1. Raises ConfigError if the files are invalid."""
     parts = files.read_contents()
     if files.certificate is not None:
-        check_valid_now(parts.certificate, files.certificate)
+        check_certificate_validity(parts.certificate, files.certificate)
     return _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, files, ["http/1.1"])
 
 
@@ -289,7 +289,7 @@ def describe_tls_error(error: BaseException) -> str:
     return ""
 
 
-def client_tls_files(authority: Any = None, certificate: Any = None, key: Any = None) -> TlsFiles | None:
+def resolve_client_tls_files(authority: Any = None, certificate: Any = None, key: Any = None) -> TlsFiles | None:
     """Returns a client's TLS files from the arguments or else the environment, or None for plaintext.
 
     The certificate and its key always come from the same source. Raises InvalidArgument."""
@@ -332,7 +332,7 @@ def read_certificates(content: bytes, path: Path | None) -> list[Certificate]:
         raise ConfigError([f"{path}: contains no certificate in PEM format"]) from None
 
 
-def check_valid_now(content: bytes, path: Path) -> None:
+def check_certificate_validity(content: bytes, path: Path) -> None:
     """Raises ConfigError if the first certificate has expired or is not valid yet.
 
     A client-only installation lacks `cryptography` and leaves this check to the node."""
@@ -341,11 +341,11 @@ def check_valid_now(content: bytes, path: Path) -> None:
     except ImportError:
         return
     leaf = read_certificates(content, path)[0]
-    if reason := _validity_error(leaf):
+    if reason := _describe_validity_error(leaf):
         raise ConfigError([f"{path}: {reason}"])
 
 
-def _validity_error(certificate: Certificate) -> str:
+def _describe_validity_error(certificate: Certificate) -> str:
     now = datetime.now(UTC)
     if certificate.not_valid_before_utc > now:
         return f"is not valid before {format_utc_time(certificate.not_valid_before_utc.timestamp())}"
@@ -364,15 +364,15 @@ def ca_expiry_time(chain: Sequence[Certificate], trusted: Sequence[Certificate])
     This is the earliest CA expiry on the path to one of the `trusted` certificates. If there are several paths, the one
     that is valid longest counts."""
     leaf, intermediates = chain[0], list(chain[1:])
-    latest_s = max((_expiry_time(issuer) for issuer in trusted if _is_issued_by(leaf, issuer)), default=0.0)
+    latest_s = max((_certificate_expiry_time(issuer) for issuer in trusted if _is_issued_by(leaf, issuer)), default=0.0)
     for index, issuer in enumerate(intermediates):
         if _is_issued_by(leaf, issuer):
             issuer_expiry_s = ca_expiry_time([issuer, *intermediates[:index], *intermediates[index + 1 :]], trusted)
-            latest_s = max(latest_s, min(_expiry_time(issuer), issuer_expiry_s))
+            latest_s = max(latest_s, min(_certificate_expiry_time(issuer), issuer_expiry_s))
     return latest_s
 
 
-def _expiry_time(certificate: Certificate) -> float:
+def _certificate_expiry_time(certificate: Certificate) -> float:
     return certificate.not_valid_after_utc.timestamp()
 
 

@@ -210,7 +210,7 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
             self.transport.abort()
 
 
-class MessageInbox:
+class ReceivedMessageQueue:
     """A queue of received messages. Consuming a message grants the sender flow-control credit.
 
     Only one task may use it at a time."""

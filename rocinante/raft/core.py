@@ -17,7 +17,7 @@ from random import Random
 from .candidate import CandidateState, PreCandidateState
 from .follower import FollowerState, check_term_start
 from .leader import LeaderState
-from .log import EntryReader, RaftLog, fail_entry_read
+from .log import EntryReader, RaftLog, fail_evicted_entry_read
 from .membership import apply_config_entry, check_config
 from .node_state import NodeState, NotReadyState
 from .options import RaftOptions
@@ -74,7 +74,7 @@ class Raft(NodeState):
         applied: int,
         random: Random,
         ready: bool = False,
-        read_entries: EntryReader = fail_entry_read,
+        read_entries: EntryReader = fail_evicted_entry_read,
     ) -> None:
         """Initializes the node from its stored state.
 
@@ -374,11 +374,11 @@ class Raft(NodeState):
             or self.role_state.has_output
             or self.confirmed_reads
             or self.failed_reads
-            or self._must_write_state
+            or self._must_write_hard_state
         )
 
     @property
-    def _must_write_state(self) -> bool:
+    def _must_write_hard_state(self) -> bool:
         return (
             self._submitted_vote != (self.term, self.vote) or self._unsaved_commit_ticks >= self.options.election_ticks
         )
@@ -389,7 +389,7 @@ class Raft(NodeState):
         self._ready_number = number = self._ready_number + 1
         snapshot, entries = self.log.take_unsubmitted(number)
         hard_state = None
-        if entries or snapshot is not None or self._must_write_state:
+        if entries or snapshot is not None or self._must_write_hard_state:
             hard_state = HardState(self.term, self.vote, self.log.commit)
             self._submitted_vote = (self.term, self.vote)
             self._submitted_commit = self.log.commit

@@ -68,7 +68,7 @@ def _accept_leader(node: NodeState, message: Message) -> None:
 def on_append(node: NodeState, message: Message) -> None:
     _accept_leader(node, message)
     log, entries = node.log, message.entries
-    if entries and not _is_well_formed(message, entries):
+    if entries and not _is_append_well_formed(message, entries):
         node.ignored_messages += 1
         return
     if message.log_index <= log.commit and _halt_on_conflict(node, message.log_index, message.log_term):
@@ -117,7 +117,7 @@ def check_term_start(node: NodeState, term: int, start: int) -> None:
         node.halt(f"term {term} starts before entry {start} in the local log")
 
 
-def _is_well_formed(message: Message, entries: tuple[RaftEntry, ...]) -> bool:
+def _is_append_well_formed(message: Message, entries: tuple[RaftEntry, ...]) -> bool:
     return (
         entries[0].index == message.log_index + 1
         and entries[-1].index == message.log_index + len(entries)

@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 from .membership import decode_config, encode_change, leave_joint, next_config
 from .node_state import NodeState, RoleState
-from .progress import PeerProgress, ProgressState
+from .progress import PeerProgress, PeerProgressState
 from .quorum import joint_commit_index
 from .read_index import ReadIndexQueue
 from .replication import ReplicationTracker
@@ -85,7 +85,7 @@ class LeaderState(RoleState):
         self.heartbeat_elapsed += 1
         if node.options.lazy_commit:
             self.replication.schedule_broadcast()
-        self._tick_rotation()
+        self._tick_leader_rotation()
         if not self._check_disk_stall():
             return
         if node.election_elapsed >= node.options.election_ticks:
@@ -122,7 +122,7 @@ class LeaderState(RoleState):
         if node.options.check_quorum and not self.replication.quorum_active():
             node.become_follower(node.term, NONE)
             return False
-        self.replication.set_active(False)
+        self.replication.set_all_peers_active(False)
         return True
 
     def _check_disk_stall(self) -> bool:
@@ -147,27 +147,27 @@ class LeaderState(RoleState):
             self.node.disk_stalled = True
             self.transfer_leadership(peer)
 
-    def _tick_rotation(self) -> None:
+    def _tick_leader_rotation(self) -> None:
         log = self.node.log
         action = self.rotation.tick(all_committed=log.commit == log.last_index)
         if action is RotationAction.DRAIN:
-            if self._may_rotate():
+            if self._may_rotate_leadership():
                 self.rotation.start_drain()
         elif action is RotationAction.HOLD:
             self.node.failed_reads.extend(self.reads.fail_unsent())
             self.heartbeat_due = False
         elif action is RotationAction.RESUME:
             # The peers had nothing to respond to during the hold, so give them a full election timeout.
-            self.replication.set_active(True)
+            self.replication.set_all_peers_active(True)
             self.replication.flush_due = self.heartbeat_due = True
             self.node.election_elapsed = self.heartbeat_elapsed = 0
             self._leave_joint_if_due()
-        elif action is RotationAction.TRANSFER and self._may_rotate():
+        elif action is RotationAction.TRANSFER and self._may_rotate_leadership():
             up_to_date = self._find_up_to_date_voters()
             if up_to_date:
                 self.transfer_leadership(self.node.random.choice(up_to_date))
 
-    def _may_rotate(self) -> bool:
+    def _may_rotate_leadership(self) -> bool:
         config = self.node.config
         return (
             self.transferee == NONE
@@ -182,7 +182,7 @@ class LeaderState(RoleState):
         return [
             peer.id
             for peer in self.replication.peers.values()
-            if peer.id in config.voters and peer.state is ProgressState.REPLICATE and peer.match >= commit
+            if peer.id in config.voters and peer.state is PeerProgressState.REPLICATE and peer.match >= commit
         ]
 
     # --- requests -----------------------------------------------------------------------------------------------
@@ -326,21 +326,21 @@ class LeaderState(RoleState):
 
     def report_unreachable(self, peer: int) -> None:
         """Returns a peer to the probe state, because messages to it were probably lost."""
-        progress = self._get_progress(peer)
-        if progress is not None and progress.state is ProgressState.REPLICATE:
+        progress = self._get_peer_progress(peer)
+        if progress is not None and progress.state is PeerProgressState.REPLICATE:
             progress.become_probe()
 
     def report_snapshot(self, peer: int, ok: bool) -> None:
         """Records the result of a snapshot transfer to a peer. Probing resumes when the peer next responds."""
-        progress = self._get_progress(peer)
-        if progress is None or progress.state is not ProgressState.SNAPSHOT:
+        progress = self._get_peer_progress(peer)
+        if progress is None or progress.state is not PeerProgressState.SNAPSHOT:
             return
         if not ok:
             progress.pending_snapshot = 0
         progress.become_probe()
         progress.awaiting_response = True
 
-    def _get_progress(self, peer: int) -> PeerProgress | None:
+    def _get_peer_progress(self, peer: int) -> PeerProgress | None:
         return self.replication.peers.get(peer)
 
     # --- output -------------------------------------------------------------------------------------------------
@@ -380,7 +380,7 @@ class LeaderState(RoleState):
     def all_caught_up(self) -> bool:
         last_index = self.node.log.last_index
         return all(
-            peer.match == last_index and peer.state is ProgressState.REPLICATE
+            peer.match == last_index and peer.state is PeerProgressState.REPLICATE
             for peer in self.replication.peers.values()
         )
 

@@ -38,11 +38,11 @@ _CONFIG: Final = EntryKind.CONFIG
 _get_term = attrgetter("term")
 
 
-def _range_size(entry: RaftEntry) -> int:
+def _entry_size_with_overhead(entry: RaftEntry) -> int:
     return len(entry.data) + entry.evicted_bytes + ENTRY_OVERHEAD_BYTES
 
 
-def fail_entry_read(first: int, last: int) -> Sequence[RaftEntry]:
+def fail_evicted_entry_read(first: int, last: int) -> Sequence[RaftEntry]:
     raise FatalInconsistency(
         f"cannot reload entries {first} to {last}: their data was evicted from memory and no disk reader is configured"
     )
@@ -95,7 +95,7 @@ class RaftLog:
         *,
         commit: int,
         applied: int,
-        read_entries: EntryReader = fail_entry_read,
+        read_entries: EntryReader = fail_evicted_entry_read,
     ) -> None:
         """Builds the log from a stored snapshot and stored entries, which may start before the snapshot.
 
@@ -111,7 +111,7 @@ class RaftLog:
         self.min_match_index = self._offset if self._offset in (snapshot.index, 0) else self._offset + 1
         self._entries: list[RaftEntry] = list(entries)
         self._compacted_bytes = 0
-        self._cumulative_sizes: list[int] = list(accumulate(map(_range_size, entries)))
+        self._cumulative_sizes: list[int] = list(accumulate(map(_entry_size_with_overhead, entries)))
         self._read_entries = read_entries
         self._evicted_index = max((entry.index for entry in entries if entry.evicted_bytes), default=0)
         """The highest index whose entry data may have been evicted from memory."""
@@ -255,7 +255,7 @@ class RaftLog:
         The entry that precedes `entries` must have passed `matches`. Existing entries are kept, so a delayed, shorter
         append truncates nothing (paper, figure 2, steps 3 and 4)."""
         if entries[0].index <= self.last_index:
-            entries = self._skip_existing(entries)
+            entries = self._skip_existing_entries(entries)
             if not entries:
                 return
             if entries[0].index <= self.last_index:
@@ -275,7 +275,7 @@ class RaftLog:
         self.last_index = entries[-1].index
         self.last_term = entries[-1].term
 
-    def _skip_existing(self, entries: tuple[RaftEntry, ...]) -> tuple[RaftEntry, ...]:
+    def _skip_existing_entries(self, entries: tuple[RaftEntry, ...]) -> tuple[RaftEntry, ...]:
         for position, entry in enumerate(entries):
             if entry.index > self.last_index or self.term(entry.index) != entry.term:
                 return entries[position:] if position else entries
@@ -287,13 +287,13 @@ class RaftLog:
             raise FatalInconsistency(f"entry {index} conflicts with a committed one (commit is {self.commit})")
         keep_count = index - self._offset - 1
         del self._entries[keep_count:], self._cumulative_sizes[keep_count:]
-        self._clip_writes(index - 1)
+        self._truncate_inflight_writes(index - 1)
         while self.config_indexes and self.config_indexes[-1] >= index:
             self.config_indexes.pop()
         self.last_index = index - 1
         self.last_term = self.term(index - 1)
 
-    def _clip_writes(self, index: int) -> None:
+    def _truncate_inflight_writes(self, index: int) -> None:
         for write in self._inflight_writes:
             write.last_index = min(write.last_index, index)
         self._submitted_index = min(self._submitted_index, index)
@@ -328,13 +328,13 @@ class RaftLog:
         return True
 
     @property
-    def has_committed(self) -> bool:
+    def has_entries_to_apply(self) -> bool:
         """Whether committed entries are ready to be applied."""
         return self.applying < self.commit and self.applying < self.persisted and not self.pending_snapshot
 
     def take_committed(self, max_bytes: int, max_applying_bytes: int) -> tuple[RaftEntry, ...]:
         """Returns the next committed and locally persisted entries, and marks them as being applied."""
-        if not self.has_committed or self.applying_bytes >= max_applying_bytes:
+        if not self.has_entries_to_apply or self.applying_bytes >= max_applying_bytes:
             return ()
         entries = self.slice(self.applying + 1, min(self.commit, self.persisted), max_bytes)
         last = entries[-1].index
@@ -357,18 +357,18 @@ class RaftLog:
     # --- the disk -----------------------------------------------------------------------------------------------
 
     @property
-    def has_unsubmitted(self) -> bool:
+    def has_unsubmitted_writes(self) -> bool:
         """Whether any entries or a snapshot have not yet been submitted for writing."""
         return self._submitted_index < self.last_index or self._unsubmitted_snapshot > 0
 
     def has_work(self, max_applying_bytes: int) -> bool:
         """Returns whether there are entries to persist or to apply."""
-        return self.has_unsubmitted or (self.has_committed and self.applying_bytes < max_applying_bytes)
+        return self.has_unsubmitted_writes or (self.has_entries_to_apply and self.applying_bytes < max_applying_bytes)
 
     def take_unsubmitted(self, number: int) -> tuple[SnapshotMeta | None, tuple[RaftEntry, ...]]:
         """Returns the restored snapshot and the entries that write `number` must persist, and marks them as
         submitted."""
-        if not self.has_unsubmitted:
+        if not self.has_unsubmitted_writes:
             return None, ()
         snapshot = self.snapshot if self._unsubmitted_snapshot else None
         entries = tuple(self._entries[self._submitted_index - self._offset :])
@@ -397,7 +397,7 @@ class RaftLog:
                 f"cannot restore snapshot {snapshot.index}: it is not ahead of commit index {self.commit}"
             )
         # In-flight writes refer to entries that are being discarded, so they may acknowledge only the committed prefix.
-        self._clip_writes(self.commit)
+        self._truncate_inflight_writes(self.commit)
         self._entries.clear()
         self._cumulative_sizes.clear()
         self._compacted_bytes = 0

@@ -152,11 +152,11 @@ def next_config(config: MembershipConfig, change: ConfigChange) -> MembershipCon
     nodes = [_check_node_id(node) for _, node in change.changes]
     if len(set(nodes)) != len(nodes):
         raise InvalidChange("changes: duplicate node ID")
-    simple_config = _apply_changes(config, change, joint=False)
+    simple_config = _apply_member_changes(config, change, joint=False)
     voters_changed = len(simple_config.voters ^ config.voters)
     if change.transition is ConfigTransition.AUTO and (voters_changed <= 1 or not config.voters):
         return check_config(simple_config)
-    return check_config(_apply_changes(config, change, joint=True))
+    return check_config(_apply_member_changes(config, change, joint=True))
 
 
 def leave_joint(config: MembershipConfig) -> MembershipConfig:
@@ -168,7 +168,7 @@ def leave_joint(config: MembershipConfig) -> MembershipConfig:
     return check_config(MembershipConfig(voters=config.voters, learners=config.learners | config.learners_next))
 
 
-def _apply_changes(config: MembershipConfig, change: ConfigChange, *, joint: bool) -> MembershipConfig:
+def _apply_member_changes(config: MembershipConfig, change: ConfigChange, *, joint: bool) -> MembershipConfig:
     if joint and not config.voters:
         raise InvalidChange("cannot enter a joint configuration from a configuration without voters")
     voters = set(config.voters)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, fields
 from enum import StrEnum
 
 
-class RaftRotationMode(StrEnum):
+class LeaderRotationPolicy(StrEnum):
     """Specifies whether and how a leader periodically gives up leadership: by delaying heartbeats or by a leadership
     transfer (see `rotation.py`)."""
 
@@ -73,7 +73,7 @@ class RaftOptions:
     spare_heartbeats: bool = False
     """Whether to skip every second heartbeat while all peers are caught up. Peers may then go two heartbeat intervals
     without contact from the leader."""
-    rotation: RaftRotationMode = RaftRotationMode.OFF
+    rotation: LeaderRotationPolicy = LeaderRotationPolicy.OFF
     rotation_min_ticks: int = 600
     """The minimum time that a node stays leader before it rotates leadership."""
     rotation_max_ticks: int = 1200
@@ -82,7 +82,7 @@ class RaftOptions:
     """How long a rotating leader withholds heartbeats beyond the maximum election timeout of 2 * election_ticks."""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "rotation", _parse_rotation_mode(self.rotation))  # also accepts a string
+        object.__setattr__(self, "rotation", _parse_rotation_policy(self.rotation))  # also accepts a string
         for field in fields(self):
             value = getattr(self, field.name)
             if field.name in _BOOL_FIELDS:
@@ -105,9 +105,9 @@ class RaftOptions:
 _BOOL_FIELDS = frozenset({"pre_vote", "check_quorum", "lazy_commit", "frugal_reads", "spare_heartbeats"})
 
 
-def _parse_rotation_mode(value: object) -> RaftRotationMode:
+def _parse_rotation_policy(value: object) -> LeaderRotationPolicy:
     try:
-        return RaftRotationMode(str(value))
+        return LeaderRotationPolicy(str(value))
     except ValueError:
-        allowed = ", ".join(mode.value for mode in RaftRotationMode)
+        allowed = ", ".join(mode.value for mode in LeaderRotationPolicy)
         raise ValueError(f"rotation: expected one of {allowed}, got {value!r}") from None

@@ -20,13 +20,13 @@ from typing import Final
 NO_PENDING_HEARTBEAT: Final = -1
 
 
-class ProgressState(StrEnum):
+class PeerProgressState(StrEnum):
     PROBE = "probe"
     REPLICATE = "replicate"
     SNAPSHOT = "snapshot"
 
 
-class Inflights:
+class InflightWindow:
     """The flow control window for one peer. Stores the last index and size of each unacknowledged non-empty append.
 
     Each rejection halves the window, and each new acknowledgment grows it by one, as in TCP (RFC 5681). Appends sent
@@ -92,9 +92,9 @@ class PeerProgress:
         "state",
     )
 
-    def __init__(self, peer: int, next_index: int, inflights: Inflights, *, recent_active: bool = False) -> None:
+    def __init__(self, peer: int, next_index: int, inflights: InflightWindow, *, recent_active: bool = False) -> None:
         self.id = peer
-        self.state = ProgressState.PROBE
+        self.state = PeerProgressState.PROBE
         self.match = 0
         self.next = next_index
         self.inflights = inflights
@@ -124,7 +124,7 @@ class PeerProgress:
 
     @property
     def paused(self) -> bool:
-        return self.awaiting_response or self.state is ProgressState.SNAPSHOT
+        return self.awaiting_response or self.state is PeerProgressState.SNAPSHOT
 
     @property
     def is_active(self) -> bool:
@@ -140,9 +140,9 @@ class PeerProgress:
     def become_probe(self) -> None:
         """Enters the probe state, starting after the match index or after the pending snapshot."""
         base_index = self.match
-        if self.state is ProgressState.SNAPSHOT:
+        if self.state is PeerProgressState.SNAPSHOT:
             base_index = max(base_index, self.pending_snapshot)
-        self._reset_state(ProgressState.PROBE, base_index + 1)
+        self._reset_state(PeerProgressState.PROBE, base_index + 1)
         self.sent_commit = min(self.sent_commit, base_index)
 
     def reset_after_log_loss(self, last_index: int) -> None:
@@ -150,17 +150,17 @@ class PeerProgress:
         acknowledgments."""
         self.match = 0
         self.commit_notice_index = self.sent_commit = 0
-        self._reset_state(ProgressState.PROBE, last_index + 1)
+        self._reset_state(PeerProgressState.PROBE, last_index + 1)
 
     def become_replicate(self) -> None:
-        self._reset_state(ProgressState.REPLICATE, self.match + 1)
+        self._reset_state(PeerProgressState.REPLICATE, self.match + 1)
 
     def become_snapshot(self, index: int) -> None:
-        self._reset_state(ProgressState.SNAPSHOT, index + 1)
+        self._reset_state(PeerProgressState.SNAPSHOT, index + 1)
         self.pending_snapshot = index
         self.sent_commit = index
 
-    def _reset_state(self, state: ProgressState, next_index: int) -> None:
+    def _reset_state(self, state: PeerProgressState, next_index: int) -> None:
         self.state = state
         self.next = next_index
         self.awaiting_response = False
@@ -170,7 +170,7 @@ class PeerProgress:
     def record_append(self, last_index: int, size: int) -> None:
         """Records that an append up to `last_index` with `size` bytes of entries was sent. A size of 0 means an empty
         append."""
-        if self.state is ProgressState.REPLICATE:
+        if self.state is PeerProgressState.REPLICATE:
             inflights = self.inflights
             if size:
                 self.next = last_index + 1
@@ -200,7 +200,7 @@ class PeerProgress:
 
         `hint` is the last index at which the logs may match. Returns False if the rejection is stale or there is no
         earlier index to try."""
-        if self.state is ProgressState.REPLICATE:
+        if self.state is PeerProgressState.REPLICATE:
             if rejected <= self.match:
                 return False
             self.inflights.shrink()

@@ -16,14 +16,14 @@ from operator import attrgetter
 
 from .log import ENTRY_OVERHEAD_BYTES
 from .node_state import NodeState
-from .progress import NO_PENDING_HEARTBEAT, Inflights, PeerProgress, ProgressState
+from .progress import NO_PENDING_HEARTBEAT, InflightWindow, PeerProgress, PeerProgressState
 from .quorum import VoteResult, joint_commit_index, tally_joint_votes
 from .types import MembershipConfig, Message, MessageType, RaftEntry
 
 _APPEND = MessageType.APPEND
-_PROBE = ProgressState.PROBE
-_REPLICATE = ProgressState.REPLICATE
-_SNAPSHOT = ProgressState.SNAPSHOT
+_PROBE = PeerProgressState.PROBE
+_REPLICATE = PeerProgressState.REPLICATE
+_SNAPSHOT = PeerProgressState.SNAPSHOT
 _get_ack_rank, _needs_commit_notice = attrgetter("ack_rank"), attrgetter("needs_commit_notice")
 
 
@@ -68,7 +68,7 @@ class ReplicationTracker:
 
     def _add_peer(self, peer: int, *, next_index: int, recent_active: bool) -> None:
         options = self.node.options
-        window = Inflights(options.max_inflight_appends, options.max_inflight_bytes)
+        window = InflightWindow(options.max_inflight_appends, options.max_inflight_bytes)
         self.peers[peer] = PeerProgress(peer, next_index, window, recent_active=recent_active)
         self.matches[peer] = 0
 
@@ -373,6 +373,6 @@ class ReplicationTracker:
         active[self.node.id] = True
         return tally_joint_votes(self.node.config, active) is VoteResult.WON
 
-    def set_active(self, active: bool) -> None:
+    def set_all_peers_active(self, active: bool) -> None:
         for peer in self.peers.values():
             peer.recent_active, peer.previously_active = active, peer.recent_active

@@ -18,7 +18,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from random import Random
 
-from .options import RaftOptions, RaftRotationMode
+from .options import LeaderRotationPolicy, RaftOptions
 
 
 class RotationAction(Enum):
@@ -57,7 +57,7 @@ class LeaderRotation:
         self._schedule_rotation()
 
     def _schedule_rotation(self) -> None:
-        if self._options.rotation is not RaftRotationMode.OFF:
+        if self._options.rotation is not LeaderRotationPolicy.OFF:
             self.ticks_until_rotation = self._random.randint(
                 self._options.rotation_min_ticks, self._options.rotation_max_ticks
             )
@@ -105,7 +105,7 @@ class LeaderRotation:
         self._schedule_rotation()  # takes effect if the leader cannot rotate now
         return (
             RotationAction.DRAIN
-            if self._options.rotation is RaftRotationMode.DELAY_HEARTBEATS
+            if self._options.rotation is LeaderRotationPolicy.DELAY_HEARTBEATS
             else RotationAction.TRANSFER
         )
 

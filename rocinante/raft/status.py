@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from .leader import LeaderState
 from .node_state import NodeState
-from .progress import ProgressState
+from .progress import PeerProgressState
 from .types import MembershipConfig, RaftRole
 
 
@@ -15,7 +15,7 @@ class RaftPeerStatus(NamedTuple):
     """The leader's view of one peer's replication status."""
 
     match: int
-    state: ProgressState
+    state: PeerProgressState
     learner: bool
     is_active: bool
     """Whether the peer has responded during the current or the previous quorum check interval."""

@@ -56,7 +56,7 @@ class WindowClock:
         `received_ms`. A `cluster_ms` of 0 means that the node did not report its time."""
         if not cluster_ms:
             return
-        self._rotate_period(received_ms)
+        self._rotate_observation_period(received_ms)
         error_ms = (received_ms - sent_ms) / 2 + _RESOLUTION_MS
         sample_offset_ms = cluster_ms + _RESOLUTION_MS / 2 - (sent_ms + received_ms) / 2
         current_error_ms = self._compute_error_ms(received_ms)
@@ -64,7 +64,7 @@ class WindowClock:
         has_stepped = abs(sample_offset_ms - self._cluster_offset_ms) > error_ms + current_error_ms
         if error_ms <= current_error_ms or has_stepped:
             self._cluster_offset_ms, self._error_ms, self._last_sample_ms = sample_offset_ms, error_ms, received_ms
-        self._update_offset()
+        self._update_clock_offset()
 
     def observe_remote_stamp(self, stamp: int) -> None:
         """Adopts another datacenter's time, taken from the timestamp of one of its writes, if it is ahead."""
@@ -72,17 +72,17 @@ class WindowClock:
             return
         now_ms = self.monotonic_ms()
         remote_offset_ms = stamp / 1000 - now_ms
-        self._rotate_period(now_ms)
+        self._rotate_observation_period(now_ms)
         if remote_offset_ms <= self._cluster_offset_ms + bounds.REMOTE_CLOCK_AHEAD_MS_MAX:
             self._remote_offsets_ms = self._remote_offsets_ms[0], max(self._remote_offsets_ms[1], remote_offset_ms)
-        self._update_offset()
+        self._update_clock_offset()
 
-    def _rotate_period(self, now_ms: float) -> None:
+    def _rotate_observation_period(self, now_ms: float) -> None:
         """Starts a new observation period for remote clocks if the current one has ended."""
         if now_ms - self._period_start_ms > bounds.REMOTE_CLOCK_PERIOD_MS:
             self._remote_offsets_ms, self._period_start_ms = (self._remote_offsets_ms[1], -math.inf), now_ms
 
-    def _update_offset(self) -> None:
+    def _update_clock_offset(self) -> None:
         remote_offset_ms = max(self._remote_offsets_ms)
         is_plausible = remote_offset_ms <= self._cluster_offset_ms + bounds.REMOTE_CLOCK_AHEAD_MS_MAX
         self._offset_ms = max(self._cluster_offset_ms, remote_offset_ms) if is_plausible else self._cluster_offset_ms

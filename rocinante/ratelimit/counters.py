@@ -172,7 +172,7 @@ class RemoteCounts:
             if (shards := self.windows.get(window)) is not None and identity != self._identity:
                 self._set_count(shards[digest[0] & _SHARD_MASK], digest, identity, 0)
 
-    def get_sum(self, window: int, digest: bytes) -> int:
+    def get_total_count(self, window: int, digest: bytes) -> int:
         """Returns the sum of a key's counts in all other processes."""
         shards = self.windows.get(window)
         return 0 if shards is None else shards[digest[0] & _SHARD_MASK].sums.get(digest, 0)
@@ -185,7 +185,7 @@ class RemoteCounts:
     def find_active_windows(self, digests: Collection[bytes], now_ms: int) -> list[tuple[int, bytes]]:
         """Returns (window, digest) for each current window in which other processes have counts for these keys."""
         windows = [window for window in list(self.windows) if get_window_end_ms(window) > now_ms]
-        return [(window, digest) for digest in digests for window in windows if self.get_sum(window, digest)]
+        return [(window, digest) for digest in digests for window in windows if self.get_total_count(window, digest)]
 
     @property
     def key_count(self) -> int:
@@ -202,7 +202,7 @@ def _replace_shards(shards: list[T], factory: Callable[[], T]) -> Iterator[int]:
 
 
 @dataclass(slots=True, eq=False)
-class _LocalWindow:
+class _LocalWindowCounts:
     """This process's own counts in one rate limit window."""
 
     counts: list[dict[bytes, int]] = field(default_factory=lambda: [{} for _ in range(_SHARD_COUNT)])
@@ -249,7 +249,7 @@ class LimitCounts:
     def __init__(self, identity: bytes, keys_max: int = bounds.KEYS_MAX) -> None:
         self.identity, self._keys_max = identity, keys_max
         self.remote_counts = RemoteCounts(identity)
-        self._windows: dict[int, _LocalWindow] = {}
+        self._windows: dict[int, _LocalWindowCounts] = {}
         self._in_flight: DirtyCounts = {}
         self._in_flight_new: DirtyCounts = {}
         """Counts of new keys that are being written to the cluster."""
@@ -271,7 +271,7 @@ class LimitCounts:
         If `already_used` is set, the units are counted even if they exceed the limit."""
         local_window = self._windows.get(window)
         if local_window is None:
-            local_window = self._windows[window] = _LocalWindow()
+            local_window = self._windows[window] = _LocalWindowCounts()
         shard_index = digest[0] & _SHARD_MASK
         counts = local_window.counts[shard_index]
         own_count = counts.get(digest)
@@ -303,11 +303,11 @@ class LimitCounts:
         """Refunds units to a key's quota, but never more than its total count across all processes. Returns the number
         of refunded units and the new total count."""
         local_window, own_count = self._windows.get(window), self._get_own_count(window, digest)
-        used = max(0, (own_count or 0) + self.remote_counts.get_sum(window, digest))
+        used = max(0, (own_count or 0) + self.remote_counts.get_total_count(window, digest))
         units = min(units, used)
         if units:
             if local_window is None:
-                local_window = self._windows[window] = _LocalWindow()
+                local_window = self._windows[window] = _LocalWindowCounts()
             local_window.mark_dirty(digest, own_count)
             local_window.counts[digest[0] & _SHARD_MASK][digest] = (own_count or 0) - units
             self.urgent.setdefault(window, {})[digest] = None
@@ -392,7 +392,7 @@ class LimitCounts:
         has_mismatch = False
         cleared, self.remote_counts.pending_clears = self.remote_counts.pending_clears, []
         for window, digest, clears in cleared:
-            cleared_window = self._windows.setdefault(window, _LocalWindow())
+            cleared_window = self._windows.setdefault(window, _LocalWindowCounts())
             if cleared_window.clears.get(digest, 0) < clears:
                 cleared_window.remove_key(digest)
                 cleared_window.clears[digest] = clears
@@ -401,7 +401,7 @@ class LimitCounts:
             if local_window is None:
                 if not count:
                     continue
-                local_window = self._windows[window] = _LocalWindow()
+                local_window = self._windows[window] = _LocalWindowCounts()
             if any(digest in in_flight.get(window, ()) for in_flight in (self._in_flight, self._in_flight_new)):
                 continue
             if digest in local_window.dirty or digest in local_window.dirty_new:
@@ -509,7 +509,7 @@ class LimitCounts:
         child.remote_counts.windows = self.remote_counts.windows
         for window, local_window in self._windows.items():
             if local_window.clears:
-                child._windows.setdefault(window, _LocalWindow()).clears = local_window.clears.copy()
+                child._windows.setdefault(window, _LocalWindowCounts()).clears = local_window.clears.copy()
             for counts in local_window.counts:
                 for digest, count in counts.items():
                     child.remote_counts.add_parent_count(self.identity, window, digest, count)

@@ -121,7 +121,7 @@ def find_digests_for_text(name: str, key: str) -> set[bytes]:
     There can be several, because the name does not show where its domain ends. None of them matches if the text was
     truncated or contained invalid UTF-8."""
     digests = {compute_key_digest(name.encode(errors="replace"), key.encode(errors="replace"))}
-    if _is_too_long(name, key):
+    if _is_name_or_key_too_long(name, key):
         return digests
     return (
         digests
@@ -130,14 +130,14 @@ def find_digests_for_text(name: str, key: str) -> set[bytes]:
     )
 
 
-def _is_too_long(name: str, key: str) -> bool:
+def _is_name_or_key_too_long(name: str, key: str) -> bool:
     return len(name) > bounds.DISPLAY_CHARACTERS_MAX or len(key) > bounds.CLEAR_KEY_CHARACTERS_MAX
 
 
 def parse_descriptors(name: str, key: str) -> Iterator[tuple[bytes, list[DescriptorEntry]]]:
     """Parses a displayed limit name and key, and yields the domain and descriptor entries of each Envoy rate limit
     request that they may represent."""
-    if _is_too_long(name, key):
+    if _is_name_or_key_too_long(name, key):
         return
     limit_name, text = name.encode(errors="replace"), key.encode(errors="replace")
     for entries in islice(_iter_entry_parses(text), _PARSES_MAX if len(key) <= bounds.DISPLAY_CHARACTERS_MAX else 1):

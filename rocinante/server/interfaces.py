@@ -220,7 +220,8 @@ class NodeWatch(Protocol):
         when old key revisions were compacted. It must be short and must not block."""
 
     def pause(self) -> None:
-        """Suspends the callback registered with `on_events`, so that the watch costs nothing. Do not call `get` until after `resume`."""
+        """Suspends the callback registered with `on_events`, so that the watch costs nothing. Do not call `get` until
+        after `resume`."""
 
     def resume(self, index: int) -> None:
         """Resumes a paused watch, skipping the entries up to `index`."""
@@ -246,7 +247,7 @@ class LinkSubscriber(Protocol):
     def close(self) -> None: ...
 
 
-class LinkPoint(NamedTuple):
+class RemoteLogPosition(NamedTuple):
     """A position in the log of another datacenter."""
 
     incarnation: int
@@ -265,7 +266,9 @@ class LinksPort(Protocol):
         """Registers a datacenter that replicates from this node. The registration lasts until `close` is called on the
         result."""
 
-    def wait_relayed(self, hub: str, origin: str, point: LinkPoint, *, timeout_s: float) -> Future[LinkPoint]:
+    def wait_relayed_by_hub(
+        self, hub: str, origin: str, point: RemoteLogPosition, *, timeout_s: float
+    ) -> Future[RemoteLogPosition]:
         """Finds the position in the hub's log that includes everything that the origin wrote up to `point` in its own
         log. The future fails with Unavailable."""
 
@@ -284,7 +287,7 @@ class LinksPort(Protocol):
         """Executes an administrative action on a link. Raises or fails with NotFound (unknown datacenter),
         FailedPrecondition, Unavailable or OutcomeUnknown."""
 
-    def wait_reached(self, datacenter: str, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:
+    def wait_remote_applied(self, datacenter: str, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:
         """Returns a future that completes when the leader of another datacenter has committed and applied this log up
         to `index`.
 
@@ -299,7 +302,7 @@ class AgentsPort(Protocol):
 
     def record_exit(self, instance: int) -> None: ...
 
-    def views(self) -> tuple[AgentView, ...]: ...
+    def list_reports(self) -> tuple[AgentView, ...]: ...
 
 
 class MonitorPort(Protocol):
@@ -336,10 +339,10 @@ class MonitorPort(Protocol):
         """Returns the traffic grouped by `backend` or `service`. Takes about 0.2 s unless it was requested just
         before."""
 
-    def changes(self) -> AnomaliesView:
+    def traffic_anomalies(self) -> AnomaliesView:
         """Returns the backends, services and clients whose flows differ most from those of the previous hour."""
 
-    def busiest_since(self, backend: str) -> int:
+    def busiest_backend_since(self, backend: str) -> int:
         """Returns the time (Unix ms) since which `backend` has had the most flows. Returns 0 if another backend has the
         most, or if this one has led for less than a minute."""
 

@@ -35,7 +35,7 @@ from rocinante.state.command import (
 from rocinante.state.events import AppliedEvents, KvChangeRun, KvChanges
 from rocinante.state.kv.single_key import SingleKeyBatch
 from rocinante.state.kv.writer import KvWriter, reject_oversized_response
-from rocinante.state.leases import decode_grant, decode_lease_ids, decode_uptime
+from rocinante.state.leases import decode_lease_grant, decode_lease_ids, decode_uptime
 from rocinante.state.links import apply as importing
 from rocinante.state.links import recovery
 from rocinante.state.links.commands import decode_incarnation, decode_link_keys, decode_link_time
@@ -86,7 +86,7 @@ class CommandApplier:
             CommandKind.LINK_IMPORT: (2, self._apply_link_import),
             CommandKind.LINK_SWEEP: (2, self._make_flow_handler(importing.apply_link_sweep)),
             CommandKind.LINK_SET: (2, partial(importing.apply_link_set, state.tables)),
-            CommandKind.LINK_TAKE: (2, self._make_flow_handler(importing.apply_link_take)),
+            CommandKind.LINK_TAKE: (2, self._make_flow_handler(importing.apply_link_takeover)),
             CommandKind.LINK_KEYS: (2, self._apply_link_keys),
             CommandKind.LINK_TIME: (2, self._apply_link_time),
             CommandKind.STICK_PUT: (2, partial(self._apply_stick_command, state.sticks.put)),
@@ -103,12 +103,12 @@ class CommandApplier:
             CommandKind.FLOW_END: (5, self._make_flow_handler(flow_order.apply_flow_end)),
             CommandKind.FLOW_UPDATE: (5, self._apply_flow_update),
             CommandKind.ETCD_ALARM: (5, partial(etcd_alarms.apply_alarm_change, state)),
-            CommandKind.LINK_EPOCH: (5, partial(recovery.start_epoch, state)),
+            CommandKind.LINK_EPOCH: (5, partial(recovery.start_log_epoch, state)),
             CommandKind.LINK_REWIND: (5, partial(recovery.apply_link_rewind, state)),
             CommandKind.LINK_RECOVER: (5, self._make_flow_handler(recovery.apply_link_recover)),
         }
         """Maps each command kind to the first cluster version that supports it and to its handler."""
-        self._handlers.update(time_correction.build_handlers(state, self._handlers))
+        self._handlers.update(time_correction.build_clock_handlers(state, self._handlers))
 
     def close(self) -> None:
         """Breaks the reference cycles of a state that has been replaced. Its memory and key store are then freed after
@@ -123,7 +123,7 @@ class CommandApplier:
         """Applies one log entry, and returns the outcomes of its commands and the resulting events."""
         self._index, self._term, self._state.tables.causal_links = index, term, self._state.cluster_version.causal_links
         if term != self._state.term:
-            recovery.end_epoch(self._state, index - 1)
+            recovery.end_log_epoch(self._state, index - 1)
         self._state.entry.begin(index, track_changes=self._state.tables.links.tracks_changes)
         outcomes = self._execute_entry(data)
         self._flush_single_writes()
@@ -181,7 +181,7 @@ class CommandApplier:
         this release does not support the new version."""
         version = decode_cluster_version(data)
         if term != self._state.term:
-            recovery.end_epoch(self._state, index - 1)
+            recovery.end_log_epoch(self._state, index - 1)
         if version > self._state.cluster_version.number:
             current, previous = get_cluster_version(version), self._state.cluster_version
             self._state.cluster_version = self._writer.cluster_version = current
@@ -189,7 +189,7 @@ class CommandApplier:
                 self._state.uptime_ms = self._state.now_ms  # preserves the idle time of sessions
                 self._state.leases.switch_to_uptime(index)
             if current.incremental_stamps and not previous.incremental_stamps:
-                self._state.replicated_keys.init_latest_ms()
+                self._state.replicated_keys.init_latest_stamp_ms()
             if current.causal_links and not previous.causal_links:
                 recovery.init_link_history(self._state, index)
         self._state.index, self._state.term = index, term
@@ -275,15 +275,15 @@ class CommandApplier:
         """Builds a command handler that parses a key-value request, executes it with `write` and records the
         changes."""
 
-        def handle(body: memoryview) -> CommandValue:
+        def handle_kv_command(body: memoryview) -> CommandValue:
             response, changes = write(_parse_request(message, body))
             self._record_kv_changes(changes)
             return response
 
-        return handle
+        return handle_kv_command
 
     def _apply_lease_grant(self, body: memoryview) -> CommandValue:
-        now_ms, request = decode_grant(body)
+        now_ms, request = decode_lease_grant(body)
         self._state.leases.grant(request.ID, request.TTL, *self._renewal_time_and_index(now_ms))
         return None
 
@@ -373,12 +373,12 @@ class CommandApplier:
     ) -> Callable[[memoryview], CommandValue]:
         """Builds a handler for a command that modifies only flows. The handler returns the number of affected flows."""
 
-        def handle(body: memoryview) -> CommandValue:
+        def handle_flow_command(body: memoryview) -> CommandValue:
             count, changes = apply_command(self._state.tables, bytes(body))
             self._record_flow_changes(changes)
             return count
 
-        return handle
+        return handle_flow_command
 
     def _apply_flow_put(self, body: memoryview) -> CommandValue:
         count, change = flow_order.apply_flow_put(self._state.tables, body)
@@ -398,7 +398,7 @@ class CommandApplier:
             return 0
         self._state.store.finish_deletions()
         links.incarnation = incarnation
-        self._state.replicated_keys.set_writer(incarnation)
+        self._state.replicated_keys.set_writer_id(incarnation)
         return 1
 
     def _apply_link_import(self, body: memoryview) -> CommandValue:

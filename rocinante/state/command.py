@@ -172,7 +172,7 @@ def encode_command(kind: CommandKind, session: int, seq: int, ack: int, body: by
     return b"".join((_HEADER.pack(kind, session, seq, ack), body))
 
 
-def encode_framed(kind: CommandKind, session: int, seq: int, ack: int, body: bytes | memoryview) -> bytes:
+def encode_framed_command(kind: CommandKind, session: int, seq: int, ack: int, body: bytes | memoryview) -> bytes:
     """Encodes a command with its length prefix. The data of a log entry is a sequence of such frames."""
     return b"".join((_LENGTH.pack(HEADER_BYTES + len(body)), _HEADER.pack(kind, session, seq, ack), body))
 
@@ -306,7 +306,7 @@ def encode_outcome(outcome: CommandValue | RocinanteError) -> bytes:
     return bytes((tag,)) + _FIELD_LENGTH.pack(len(field)) + field + text
 
 
-def decode_if_encoded(outcome: CommandResult) -> CommandValue | RocinanteError:
+def decode_outcome_if_encoded(outcome: CommandResult) -> CommandValue | RocinanteError:
     """Returns a command's result or error, decoding it first if it is encoded."""
     return decode_outcome(outcome) if isinstance(outcome, bytes) else outcome
 
@@ -315,7 +315,7 @@ def serialize_kv_response(outcome: CommandResult) -> CommandResult:
     """Converts the outcome of a key-value command to a serialized etcd response, or returns its error."""
     if isinstance(outcome, bytes) and outcome[0] in _MESSAGES_BY_TAG:
         return outcome[1:]
-    return outcome.SerializeToString() if isinstance(outcome, Message) else decode_if_encoded(outcome)
+    return outcome.SerializeToString() if isinstance(outcome, Message) else decode_outcome_if_encoded(outcome)
 
 
 def decode_outcome(data: bytes) -> CommandValue | RocinanteError:
@@ -350,7 +350,7 @@ class CommandOutcome(NamedTuple):
 
     @property
     def result(self) -> CommandValue | RocinanteError:
-        return decode_if_encoded(self.raw_result)
+        return decode_outcome_if_encoded(self.raw_result)
 
 
 class AppliedEntry(NamedTuple):

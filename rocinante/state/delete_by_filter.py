@@ -52,7 +52,7 @@ class FilteredFlowDeletion:
                 self.rows_scanned += page.rows.stop - page.rows.first
             self._next_cursor = page.cursor
             if page.rows is not None and page.flow_count:
-                self._pending_bodies.extend(self._build_commands(page.rows))
+                self._pending_bodies.extend(self._build_delete_commands(page.rows))
                 if self._pending_bodies:
                     return self._pending_bodies.popleft()
             self._advance_cursor()
@@ -67,7 +67,7 @@ class FilteredFlowDeletion:
         if not self._pending_bodies:
             self._advance_cursor()
 
-    def _build_commands(self, rows: RowRange) -> Iterator[bytes]:
+    def _build_delete_commands(self, rows: RowRange) -> Iterator[bytes]:
         """Yields the bodies of the commands that delete the matching flows in a row range."""
         flow_filter = self.flow_filter
         if flow_filter.networks:  # networks of the other address family cannot match these rows

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from rocinante.pb.etcd import kv_pb2
-from rocinante.state.replicated_keys.writes import KeyWrites
+from rocinante.state.replicated_keys.writes import ReplicatedKeyWrites
 from rocinante.state.sticks.commands import StickTableChange
 from rocinante.tables.events import FlowChanges
 
@@ -15,7 +15,7 @@ _CACHED_VALUE_BYTES_MAX: Final = 1024
 their accounted size excludes these values."""
 
 
-class BuiltEvents(NamedTuple):
+class RevisionEvents(NamedTuple):
     """The etcd events built for one revision."""
 
     events: tuple[kv_pb2.Event, ...]
@@ -32,14 +32,14 @@ class KvChanges:
     __slots__ = ("_build", "_events", "count", "revision")
 
     def __init__(
-        self, revision: int, events: tuple[kv_pb2.Event, ...] | Callable[[], BuiltEvents], count: int = 0
+        self, revision: int, events: tuple[kv_pb2.Event, ...] | Callable[[], RevisionEvents], count: int = 0
     ) -> None:
         """Stores a revision's events, or a callable that builds them lazily. With a callable, `count` is the number of
         events."""
         self.revision = revision
         self.count = count if callable(events) else len(events)
         self._events: tuple[kv_pb2.Event, ...] | None
-        self._build: Callable[[], BuiltEvents] | None
+        self._build: Callable[[], RevisionEvents] | None
         self._events, self._build = (None, events) if callable(events) else (events, None)
 
     @property
@@ -47,7 +47,7 @@ class KvChanges:
         # Two threads may build the messages concurrently. The results are equal, so either one can be cached.
         events, build = self._events, self._build
         if events is None:
-            events, read_bytes = build() if build is not None else BuiltEvents((), 0)
+            events, read_bytes = build() if build is not None else RevisionEvents((), 0)
             if read_bytes <= _CACHED_VALUE_BYTES_MAX:
                 self._events = events
         return events
@@ -89,7 +89,7 @@ class AppliedEvents(NamedTuple):
     kv_runs: tuple[KvChangeRun, ...]
     flows: tuple[FlowChanges, ...]
     size_bytes: int
-    keys: tuple[KeyWrites, ...] = ()
+    keys: tuple[ReplicatedKeyWrites, ...] = ()
     """Changes to replicated keys, to be sent to other datacenters."""
     sticks: tuple[StickTableChange, ...] = ()
 

@@ -18,7 +18,7 @@ from rocinante.flows.value import times_ms
 from rocinante.tables.events import FlowChanges
 from rocinante.tables.flow_commands import decode_delete
 from rocinante.tables.flow_rows import (
-    ParsedBatch,
+    ParsedFlowBatch,
     add_saturating,
     find_live_rows,
     group_by_key_length,
@@ -39,11 +39,11 @@ def apply_flow_put(tables: FlowTables, body: bytes | memoryview) -> tuple[int, F
     return batch.info.count, write_local_batch(tables, origin, batch)
 
 
-def write_local_batch(tables: FlowTables, origin: str, batch: ParsedBatch) -> FlowChanges:
+def write_local_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> FlowChanges:
     """Writes a batch of local flows, raising the timestamp of each record that would otherwise lose to data already in
     this datacenter."""
     if tables.causal_links and tables.links.imports:
-        batch = _raise_timestamps(tables, origin, batch)
+        batch = _raise_flow_timestamps(tables, origin, batch)
     return tables.write(origin, batch)
 
 
@@ -69,7 +69,7 @@ def apply_flow_end(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChang
     return count, changes
 
 
-def end_late_records(tables: FlowTables, origin: str, batch: ParsedBatch, changes: list[FlowChanges]) -> None:
+def end_late_records(tables: FlowTables, origin: str, batch: ParsedFlowBatch, changes: list[FlowChanges]) -> None:
     """Ends the imported records of a batch whose flow has already ended in another origin at a later timestamp."""
     if not tables.tombstones.get_newest_ms(excluded_origin=origin):
         return
@@ -87,7 +87,7 @@ def end_late_records(tables: FlowTables, origin: str, batch: ParsedBatch, change
                 tables.supersede_rows(origin, store, rows, ended_ms[stored_indexes[is_late]][first], changes)
 
 
-def _raise_timestamps(tables: FlowTables, origin: str, batch: ParsedBatch) -> ParsedBatch:
+def _raise_flow_timestamps(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> ParsedFlowBatch:
     tombstones, imports = tables.tombstones, tables.links.imports
     # After a recovery, other datacenters may still send back the local records that this write replaces.
     recovered_origin = origin if tables.links.history.inherited or any(map(is_recovery_origin, imports)) else ""
@@ -156,7 +156,7 @@ def _min_winning_timestamps(tables: FlowTables, keys: RawArray, oldest_ms: int, 
     return floor_ms
 
 
-def _oldest_timestamp_ms(batch: ParsedBatch) -> int:
+def _oldest_timestamp_ms(batch: ParsedFlowBatch) -> int:
     if batch.pairs is not None:
         return min(times_ms(value)[1] for _, value in batch.pairs)
     if batch.packed is not None:

@@ -41,8 +41,8 @@ from rocinante.flows.field_mask import (
     WHOLE_RECORD,
     FieldMask,
     have_same_direction,
-    merge_slots,
     merge_value,
+    merge_value_arrays,
 )
 from rocinante.flows.filter import BackendMatch, NetworkPrefix, unpack_backend
 from rocinante.flows.ipv4_mapped import find_mapped_keys
@@ -53,8 +53,8 @@ from rocinante.flows.value import NARROW_BYTES, is_past, widen_value
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.state import flow_order
 from rocinante.tables.events import FlowChanges
-from rocinante.tables.flow_commands import decode_put, decode_text, encode_text
-from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkLookup, PackedFlows
+from rocinante.tables.flow_commands import decode_prefixed_bytes, decode_put, encode_prefixed_bytes
+from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkFlowLookup, PackedFlows
 from rocinante.tables.flow_rows import StoredFlow, add_saturating, parse_batch
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import I64
@@ -97,17 +97,17 @@ class FlowUpdateOptions(NamedTuple):
     nodes."""
 
 
-def encode_update(update: FlowUpdateOptions, put_body: bytes) -> bytes:
+def encode_flow_update(update: FlowUpdateOptions, put_body: bytes) -> bytes:
     """Encodes the body of a FLOW_UPDATE command: `u64 deadline | u64 now | u64 hold | u64 node start | u8 existence |
     u32 fields | u16 length | backend | FLOW_PUT body`."""
     header = _HEADER.pack(*update[3:], update.existence, update.fields)
-    condition = b"" if update.if_backend is None else _encode_backend(update.if_backend)
-    return b"".join((header, encode_text(condition), put_body))
+    condition = b"" if update.if_backend is None else _encode_backend_condition(update.if_backend)
+    return b"".join((header, encode_prefixed_bytes(condition), put_body))
 
 
-def decode_update(body: bytes | memoryview) -> tuple[FlowUpdateOptions, memoryview]:
+def decode_flow_update(body: bytes | memoryview) -> tuple[FlowUpdateOptions, memoryview]:
     """Decodes a FLOW_UPDATE body into its options and the embedded FLOW_PUT body. Raises InvalidArgument."""
-    condition, end = decode_text(body, _HEADER.size)
+    condition, end = decode_prefixed_bytes(body, _HEADER.size)
     *times, existence, fields = _HEADER.unpack_from(body)
     return FlowUpdateOptions(*_decode_options(existence, condition, fields), *times), memoryview(body)[end:]
 
@@ -118,10 +118,10 @@ def _decode_options(
 ) -> tuple[ExistenceCondition, BackendMatch | None, FieldMask]:
     if existence > sum(ExistenceCondition) or fields > ALL_FIELDS:
         raise InvalidArgument("body", "has unknown conditions or fields")
-    return ExistenceCondition(existence), _decode_backend(condition) if condition else None, FieldMask(fields)
+    return ExistenceCondition(existence), _decode_backend_condition(condition) if condition else None, FieldMask(fields)
 
 
-def _encode_backend(backend: BackendMatch) -> bytes:
+def _encode_backend_condition(backend: BackendMatch) -> bytes:
     """Encodes a backend condition as `i32 port (-1 if unset) | u16 length | name | (u8 key width | u128 base | u128
     mask)…`."""
     networks = [
@@ -129,12 +129,16 @@ def _encode_backend(backend: BackendMatch) -> bytes:
         for network in backend.networks
     ]
     return b"".join(
-        (_PORT_LAYOUT.pack(-1 if backend.port is None else backend.port), encode_text(backend.name), *networks)
+        (
+            _PORT_LAYOUT.pack(-1 if backend.port is None else backend.port),
+            encode_prefixed_bytes(backend.name),
+            *networks,
+        )
     )
 
 
-def _decode_backend(encoded: bytes) -> BackendMatch:
-    name, end = decode_text(encoded, _PORT_LAYOUT.size)
+def _decode_backend_condition(encoded: bytes) -> BackendMatch:
+    name, end = decode_prefixed_bytes(encoded, _PORT_LAYOUT.size)
     (port,) = _PORT_LAYOUT.unpack_from(encoded)
     if (len(encoded) - end) % _NETWORK_LAYOUT.size or not -1 <= port <= U16_MAX:
         raise InvalidArgument("if_backend", "is malformed")
@@ -155,7 +159,7 @@ def apply_flow_update(
 ) -> tuple[pb.UpdateFlowsResponse, list[FlowChanges]]:
     """Applies a FLOW_UPDATE command at cluster time `now_ms`. The response contains each flow's live record after the
     update."""
-    update, put_body = decode_update(body)
+    update, put_body = decode_flow_update(body)
     origin, encoded = decode_put(put_body)
     if not origin:
         raise InvalidArgument("origin", "is empty")
@@ -205,7 +209,7 @@ class _FlowUpdater:
                 live[key] = self._get_live_record(key)
             applied.append(passes := self._meets_condition(live[key]))
             if passes:
-                written[key] = value = self._compute_value(live[key], new_value)
+                written[key] = value = self._compute_stored_value(live[key], new_value)
                 live[key] = None if is_past(value, self._now_ms) else StoredFlow(self._origin, key, value)
         if not self._write_batches(_encode_batches(written)):
             live = {key: self._get_live_record(key) for key in live}
@@ -225,7 +229,7 @@ class _FlowUpdater:
         condition = self._update.if_backend
         return self._if_present or (condition is not None and condition.matches(live.value))
 
-    def _compute_value(self, live: StoredFlow | None, new_value: bytes) -> bytes:
+    def _compute_stored_value(self, live: StoredFlow | None, new_value: bytes) -> bytes:
         deadline_ms, updated_ms = times_ms(new_value)
         if live is not None:  # the new record must be newer, so that reads return it
             updated_ms = max(updated_ms, min(times_ms(live.value)[1] + 1, U64_MAX))
@@ -269,8 +273,8 @@ class _FlowUpdater:
         return passes.tobytes(), self._look_up_live_records(keys).build_result()
 
     def _compute_slots(self, new_slots: RawArray, replaced: I64, old: RawArray) -> RawArray:
-        """Computes the values to store for a fixed-width batch, as the vectorized form of `_compute_value`. `old`
-        contains the live values of the records at the indexes `replaced`."""
+        """Computes the values to store for a fixed-width batch, as the vectorized form of `_compute_stored_value`.
+        `old` contains the live values of the records at the indexes `replaced`."""
         slots, update = new_slots.copy(), self._update
         if update.deadline_ms:
             view_value_fields(slots)["deadline_ms"] = update.deadline_ms
@@ -278,15 +282,15 @@ class _FlowUpdater:
             new = slots[replaced]
             updated_ms = view_value_fields(new)["updated_ms"]
             updated_ms[:] = np.maximum(updated_ms, add_saturating(view_value_fields(old)["updated_ms"], 1))
-            slots[replaced] = merge_slots(update.fields, old, new) if update.fields else new
+            slots[replaced] = merge_value_arrays(update.fields, old, new) if update.fields else new
         return slots
 
-    def _look_up_live_records(self, keys: RawArray) -> BulkLookup:
-        tables, lookup = self._tables.select_tables(""), BulkLookup(keys, self._now_ms, self._links)
+    def _look_up_live_records(self, keys: RawArray) -> BulkFlowLookup:
+        tables, lookup = self._tables.select_tables(""), BulkFlowLookup(keys, self._now_ms, self._links)
         lookup.lookup_chunk(tables, 0, len(keys))
         if (twins := lookup.get_alternate_keys(tables)) is not None:
             indexes, mapped = twins
-            mapped_lookup = BulkLookup(mapped, self._now_ms, self._links)
+            mapped_lookup = BulkFlowLookup(mapped, self._now_ms, self._links)
             mapped_lookup.lookup_chunk(tables, 0, len(mapped))
             lookup.merge_alternate_results(mapped_lookup, indexes)
         return lookup

@@ -82,7 +82,7 @@ class LeaseTable:
 
     def __init__(self, store: KvStore) -> None:
         self._store = store
-        store.on_lease_changes = self._update_attachments
+        store.on_lease_changes = self._update_attached_keys
         self.all: dict[int, Lease] = {}
         self._keys: dict[int, _LeaseKeys] = {}
         self._unverified_leases: list[int] = []
@@ -236,7 +236,7 @@ class LeaseTable:
         if lease_id not in self.all:
             raise errors.lease_not_found()
 
-    def _update_attachments(self, changes: Iterable[LeaseChange]) -> None:
+    def _update_attached_keys(self, changes: Iterable[LeaseChange]) -> None:
         """Updates the keys attached to each lease after a write."""
         for key, old_lease, new_lease in changes:
             if old_lease != new_lease and (keys := self._keys.get(old_lease)) is not None:
@@ -352,12 +352,12 @@ class LeaseTable:
 # --- Bodies of the LEASE_* and UPTIME commands (big endian)
 
 
-def encode_grant(now_ms: int, request: bytes) -> bytes:
+def encode_lease_grant(now_ms: int, request: bytes) -> bytes:
     """Encodes the body of a LEASE_GRANT command: `u64 now | etcdserverpb.LeaseGrantRequest`."""
     return _TIMESTAMP_LAYOUT.pack(now_ms) + request
 
 
-def decode_grant(body: memoryview) -> tuple[int, rpc_pb2.LeaseGrantRequest]:
+def decode_lease_grant(body: memoryview) -> tuple[int, rpc_pb2.LeaseGrantRequest]:
     """Decodes the body of a LEASE_GRANT command. Raises InvalidArgument."""
     if len(body) < _TIMESTAMP_LAYOUT.size:
         raise InvalidArgument("now", "is cut off")
@@ -430,6 +430,6 @@ def encode_outages(leases: LeaseTable) -> bytes:
     return _TERM_LAYOUT.pack(leases.leader_term) + b"".join(_OUTAGE_LAYOUT.pack(*outage) for outage in leases.outages)
 
 
-def load_outages(leases: LeaseTable, payload: bytes) -> None:
+def load_leader_outages(leases: LeaseTable, payload: bytes) -> None:
     (leases.leader_term,) = _TERM_LAYOUT.unpack_from(payload)
     leases.outages += map(LeaderOutage._make, _OUTAGE_LAYOUT.iter_unpack(payload[_TERM_LAYOUT.size :]))

@@ -25,17 +25,17 @@ from rocinante.state.kv import errors
 from rocinante.state.kv.backend import IN_MEMORY, BackendFactory
 from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.kv.prev_kv import DeletingRequest, PrevKvReader, should_defer_prev_kv
-from rocinante.state.kv.validation import check_range, check_txn, txn_is_readonly
+from rocinante.state.kv.validation import check_range_request, check_txn_request, txn_is_readonly
 from rocinante.state.kv.versions import Version
-from rocinante.state.kv.view import KvView, LargeRangeReader, PinnedView, read_events_since, read_range
-from rocinante.state.kv.writer import check_branch, execute_branch, select_branch
+from rocinante.state.kv.view import KvView, LargeRangeReader, PinnedKvView, read_events_since, read_range
+from rocinante.state.kv.writer import check_txn_branch, execute_txn_branch, select_txn_branch
 from rocinante.state.lease_reads import LeaseReads
 from rocinante.state.links.digest import FlowDigest
-from rocinante.state.links.reads import LinkReads
+from rocinante.state.links.reads import LinkExportReads
 from rocinante.state.snapshot.encode import FrozenState
 from rocinante.state.snapshot.restore import restore_state
 from rocinante.state.state import Alarms, ReplicatedState
-from rocinante.state.sticks.reads import StickReads
+from rocinante.state.sticks.reads import StickTableReads
 from rocinante.state.versions import ClusterVersion
 from rocinante.tables import bounds as table_bounds
 from rocinante.tables.flow_reads import AppliedPosition, FlowReadMixin
@@ -71,7 +71,7 @@ class _UnlockedSection:
         gc.enable()
 
 
-class StateMachine(FlowReadMixin, LeaseReads, LinkReads, StickReads):
+class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
     """Applies committed log entries to the replicated state, and serves reads and snapshots of it."""
 
     def __init__(self, keys: BackendFactory | None = None) -> None:
@@ -186,7 +186,8 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkReads, StickReads):
 
     @property
     def is_deleting(self) -> bool:
-        """Whether a deferred key deletion still has work for `run_deletion_step`. `freeze` completes that work first."""
+        """Whether a deferred key deletion still has work for `run_deletion_step`. `freeze` completes that work
+        first."""
         store = self._state.store
         return store.keys is not store.base_backend
 
@@ -204,7 +205,7 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkReads, StickReads):
         """Switches reads to memory after all keys on disk have been loaded (`DiskBackend.finish_reload`)."""
         with self._apply_lock, self.lock:
             if (keys := self.disk_keys) is not None:
-                keys.finish_reload()
+                keys.finish_key_reload()
 
     def warm_version_cache(self) -> bool:
         """Loads the next batch of key versions that writes need from disk into the version cache. Returns False if
@@ -294,11 +295,11 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkReads, StickReads):
         Raises InvalidArgument, OutOfRange for a compacted or future revision, or ResourceExhausted if the response
         exceeds `RANGE_RESPONSE_BYTES_MAX`. With `may_truncate`, an oversized response is truncated and has `more` set
         instead."""
-        check_range(request)
+        check_range_request(request)
         if not request.range_end and not self.key_reads_may_block():
             with self.lock:
                 return read_range(KvView(self._state.store), request)
-        view = PinnedView(self._state.store, self.lock)
+        view = PinnedKvView(self._state.store, self.lock)
         try:
             return read_range(view, request, allow_truncation=may_truncate)
         finally:
@@ -306,7 +307,7 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkReads, StickReads):
 
     def kv_large_range(self, request: rpc_pb2.RangeRequest) -> LargeRangeReader:
         """Returns a reader that produces the response to a range request of any size in chunks."""
-        check_range(request)
+        check_range_request(request)
         return LargeRangeReader(self._state.store, self.lock, request)
 
     def kv_latest_versions(self, keys: Sequence[bytes]) -> tuple[int, list[Version | None]]:
@@ -321,7 +322,7 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkReads, StickReads):
             return self.kv_latest_versions(keys)
         return revision, versions
 
-    def kv_deletes_many(self, request: DeletingRequest) -> bool:
+    def kv_has_large_prev_kvs(self, request: DeletingRequest) -> bool:
         """Returns whether a write requests so many previous values that they must be read with `kv_deleted_values`."""
         with self.lock:
             return should_defer_prev_kv(self._state.store, request)
@@ -332,16 +333,16 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkReads, StickReads):
 
     def kv_txn_read(self, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
         """Executes a read-only transaction (see `txn_is_readonly`). Raises the same errors as `kv_range`."""
-        check_txn(request, self.cluster_version)
+        check_txn_request(request, self.cluster_version)
         if not txn_is_readonly(request):
             raise InvalidArgument(
                 "request_txn", "contains writes, so it must be proposed instead of executed as a read"
             )
-        view = PinnedView(self._state.store, self.lock)
+        view = PinnedKvView(self._state.store, self.lock)
         try:
-            branch = select_branch(view, request)
-            check_branch(view, branch)
-            response = execute_branch(view, branch, None, None)
+            branch = select_txn_branch(view, request)
+            check_txn_branch(view, branch)
+            response = execute_txn_branch(view, branch, None, None)
             response.header.revision = view.revision
             return response
         finally:
@@ -395,7 +396,7 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkReads, StickReads):
         with self._apply_lock, self.lock:
             return FlowDigest(self._state.tables.get_stores(origin), self._state.index, after_ms, self.lock)
 
-    def skip_ahead(self, entries: int, revisions: int) -> AppliedPosition:
+    def advance_index_and_revision(self, entries: int, revisions: int) -> AppliedPosition:
         """Advances the log index and revision to start a new cluster from this state, so that no number that the
         original cluster has used since is reused.
 
@@ -405,12 +406,12 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkReads, StickReads):
         with self.lock:
             state = self._state
             state.store.skip_revisions(revisions)
-            state.replicated_keys.retire_writer()
+            state.replicated_keys.retire_writer_id()
             links = state.tables.links
             if links.tracks_changes:
                 links.history = links.history.for_restored_cluster(links.incarnation, state.index)
                 for origin in state.tables.tables.keys() - links.imports.keys():
-                    state.tables.mark_origin(origin)
+                    state.tables.mark_origin_for_sweep(origin)
             state.index += entries
             links.incarnation = 0
             state.reset_change_tracking()

@@ -108,7 +108,7 @@ class SessionTable:
         if seq == 0:
             raise InvalidArgument("seq", "must be greater than 0")
         self._mark_used(session, entry, now_ms)
-        self._raise_floor(session, entry, ack)
+        self._discard_outcomes_below(session, entry, ack)
         if seq < entry.floor:
             raise SessionExpired(
                 f"session {session:016x}: the result of seq {seq} is no longer kept, as it was acknowledged or too old"
@@ -128,10 +128,10 @@ class SessionTable:
         insort(entry.seqs, seq)
         self._cached_bytes += len(outcome) + bounds.SESSION_OUTCOME_OVERHEAD_BYTES
         if len(entry.seqs) > limits.SESSION_WINDOW_MAX:
-            self._raise_floor(session, entry, entry.seqs[0] + 1)
+            self._discard_outcomes_below(session, entry, entry.seqs[0] + 1)
         while self._cached_bytes > bounds.SESSION_RESULT_BYTES_MAX:
             oldest, oldest_seq = next(iter(self._outcomes))
-            self._raise_floor(oldest, self._sessions[oldest], oldest_seq + 1)
+            self._discard_outcomes_below(oldest, self._sessions[oldest], oldest_seq + 1)
 
     def are_commands_new(self, session: int, seq: int, ack: int) -> bool:
         """Returns True if all of a session's commands from `seq` onward are guaranteed to be new rather than
@@ -155,13 +155,13 @@ class SessionTable:
                 self.cache_outcome(session, number, outcome)
             return
         self._mark_used(session, entry, now_ms)
-        self._raise_floor(session, entry, ack)
+        self._discard_outcomes_below(session, entry, ack)
         seqs = range(seq, seq + len(outcomes))
         self._outcomes.update(zip(zip(repeat(session), seqs), outcomes, strict=False))
         entry.seqs += seqs
         self._cached_bytes += added_bytes
         if len(entry.seqs) > limits.SESSION_WINDOW_MAX:
-            self._raise_floor(session, entry, entry.seqs[-limits.SESSION_WINDOW_MAX - 1] + 1)
+            self._discard_outcomes_below(session, entry, entry.seqs[-limits.SESSION_WINDOW_MAX - 1] + 1)
 
     def expire(self, before_ms: int, now_ms: int) -> int:
         """Closes the sessions that have been idle for more than `SESSION_IDLE_MS_MAX`, and returns their number. Call
@@ -214,7 +214,7 @@ class SessionTable:
         entry.used_ms = now_ms
         self._sessions.move_to_end(session)
 
-    def _raise_floor(self, session: int, entry: _SessionEntry, floor: int) -> None:
+    def _discard_outcomes_below(self, session: int, entry: _SessionEntry, floor: int) -> None:
         if floor <= entry.floor:
             return
         entry.floor = floor

@@ -13,10 +13,10 @@ from rocinante.state.replicated_keys.keys import ReplicatedKeys
 from rocinante.state.sessions import SessionTable
 from rocinante.state.sticks.tables import StickTables
 from rocinante.state.versions import FIRST_CLUSTER_VERSION, ClusterVersion
-from rocinante.tables.duplicates import DuplicateCounter
+from rocinante.tables.duplicates import DuplicateFlowCounter
 from rocinante.tables.flow_rows import FlowRowStore
 from rocinante.tables.flows import FlowTables
-from rocinante.tables.mmap_array import CurrentEntry
+from rocinante.tables.mmap_array import CurrentLogEntry
 
 Alarms = frozenset[tuple[int, int]]
 """The active etcd alarms, as (member ID, `etcdserverpb.AlarmType`) pairs."""
@@ -35,7 +35,7 @@ class ReplicatedState:
     cluster version 3, and unused before."""
     cluster_version: ClusterVersion = FIRST_CLUSTER_VERSION
     store: KvStore = field(default_factory=KvStore)
-    entry: CurrentEntry = field(default_factory=CurrentEntry)
+    entry: CurrentLogEntry = field(default_factory=CurrentLogEntry)
     tables: FlowTables = field(init=False)
     sessions: SessionTable = field(default_factory=SessionTable)
     replicated_keys: ReplicatedKeys = field(init=False)
@@ -48,7 +48,7 @@ class ReplicatedState:
         self.leases = LeaseTable(self.store)
         self.replicated_keys = ReplicatedKeys(self.store)
         self.tables = FlowTables(partial(FlowRowStore, entry=self.entry), self.entry)
-        self.tables.duplicates, links = DuplicateCounter(), self.tables.links
+        self.tables.duplicates, links = DuplicateFlowCounter(), self.tables.links
         self.sticks = StickTables(self.entry, lambda: self.cluster_version, lambda: links.max_skew_ms)
 
     @property

@@ -74,15 +74,15 @@ class TimeCorrection(NamedTuple):
         )
 
 
-def wrap_in_fence(corrections: int, kind: CommandKind, body: bytes) -> tuple[CommandKind, bytes]:
-    """Wraps a time-dependent command in a CLOCK_FENCE with the current number of cluster time corrections. Returns the command
-    unchanged if it needs no fence."""
+def wrap_in_clock_fence(corrections: int, kind: CommandKind, body: bytes) -> tuple[CommandKind, bytes]:
+    """Wraps a time-dependent command in a CLOCK_FENCE with the current number of cluster time corrections. Returns the
+    command unchanged if it needs no fence."""
     if corrections and kind in _FENCED_KINDS:
         return CommandKind.CLOCK_FENCE, _FENCE_LAYOUT.pack(corrections, kind) + body
     return kind, body
 
 
-def decode_fence(body: bytes | memoryview) -> tuple[int, CommandKind, memoryview]:
+def decode_clock_fence(body: bytes | memoryview) -> tuple[int, CommandKind, memoryview]:
     """Decodes a CLOCK_FENCE body into (corrections, inner kind, inner body). Raises InvalidArgument."""
     if len(body) < _FENCE_LAYOUT.size or body[_FENCE_LAYOUT.size - 1] not in _FENCED_KINDS:
         raise InvalidArgument("body", "is not a command with a time")
@@ -90,12 +90,12 @@ def decode_fence(body: bytes | memoryview) -> tuple[int, CommandKind, memoryview
     return corrections, CommandKind(kind), memoryview(body)[_FENCE_LAYOUT.size :]
 
 
-def build_handlers(state: ReplicatedState, base_handlers: _Handlers) -> _Handlers:
+def build_clock_handlers(state: ReplicatedState, base_handlers: _Handlers) -> _Handlers:
     """Returns the command handlers for CLOCK_SET and CLOCK_FENCE, and fenced replacements for the time-dependent
     handlers in `base_handlers`."""
     unfenced = {kind: base_handlers[kind][1] for kind in _FENCED_KINDS}
 
-    def run_fenced(corrections: int, kind: CommandKind, body: memoryview) -> CommandValue | bytes:
+    def run_unless_time_corrected(corrections: int, kind: CommandKind, body: memoryview) -> CommandValue | bytes:
         if corrections != state.time_corrections:
             return 0
         result = unfenced[kind](body)
@@ -105,8 +105,11 @@ def build_handlers(state: ReplicatedState, base_handlers: _Handlers) -> _Handler
         return result
 
     return {
-        **{kind: (base_handlers[kind][0], partial(run_fenced, 0, kind)) for kind in _FENCED_KINDS},
-        CommandKind.CLOCK_FENCE: (CORRECTION_CLUSTER_VERSION, lambda body: run_fenced(*decode_fence(body))),
+        **{kind: (base_handlers[kind][0], partial(run_unless_time_corrected, 0, kind)) for kind in _FENCED_KINDS},
+        CommandKind.CLOCK_FENCE: (
+            CORRECTION_CLUSTER_VERSION,
+            lambda body: run_unless_time_corrected(*decode_clock_fence(body)),
+        ),
         CommandKind.CLOCK_SET: (
             CORRECTION_CLUSTER_VERSION,
             lambda body: _apply_correction(state, TimeCorrection.decode(body)),
@@ -121,8 +124,8 @@ def _apply_correction(state: ReplicatedState, correction: TimeCorrection) -> int
     state.time_corrections += 1
     state.now_ms = correction.correct_ms
     state.replicated_keys.now_ms = min(state.replicated_keys.now_ms, state.now_ms)
-    _correct_flows(state, correction)
-    _correct_sticks(state, correction)
+    _correct_flow_timestamps(state, correction)
+    _correct_stick_timestamps(state, correction)
     links, step_ms = state.tables.links, correction.step_ms
     for origin, imported in links.imports.items():
         if imported.local_ms:
@@ -134,17 +137,17 @@ def _apply_correction(state: ReplicatedState, correction: TimeCorrection) -> int
     return state.time_corrections
 
 
-def _correct_flows(state: ReplicatedState, correction: TimeCorrection) -> None:
-    def correct_updated(times_ms: U64) -> U64:
+def _correct_flow_timestamps(state: ReplicatedState, correction: TimeCorrection) -> None:
+    def correct_update_times(times_ms: U64) -> U64:
         shifted = correction.correct_timestamps(times_ms)
         return np.minimum(shifted, np.uint64(correction.correct_ms)) if correction.step_ms < 0 else shifted
 
     for origin in state.tables.tables.keys() - state.tables.links.imports.keys():
         for store in state.tables.get_stores(origin):
-            _rewrite_timestamps(store, correction.correct_timestamps, correct_updated)
+            _rewrite_timestamps(store, correction.correct_timestamps, correct_update_times)
 
 
-def _correct_sticks(state: ReplicatedState, correction: TimeCorrection) -> None:
+def _correct_stick_timestamps(state: ReplicatedState, correction: TimeCorrection) -> None:
     links = state.tables.links
     # The stamps of clear operations must remain multiples of `CLEAR_STAMP_STEP_US`.
     step_us = (

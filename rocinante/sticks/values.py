@@ -57,17 +57,17 @@ def decode_data(table: StickTable, data: bytes | memoryview) -> dict[str, Value]
         if column.type.is_array:
             items: list[ScalarValue] = []
             for _ in range(column.items):
-                item, offset = _decode_item(column, data, offset)
+                item, offset = _decode_column_element(column, data, offset)
                 items.append(item)
             values[column.type.name] = tuple(items)
         else:
-            values[column.type.name], offset = _decode_item(column, data, offset)
+            values[column.type.name], offset = _decode_column_element(column, data, offset)
     if offset != len(data):
         raise StickError("data", f"{len(data) - offset} bytes stand behind the last column")
     return values
 
 
-def _decode_item(column: Column, data: bytes | memoryview, offset: int) -> tuple[ScalarValue, int]:
+def _decode_column_element(column: Column, data: bytes | memoryview, offset: int) -> tuple[ScalarValue, int]:
     first, offset = read_varint(data, offset)
     if column.type.shape is Shape.NUMBER:
         return first, offset
@@ -92,7 +92,7 @@ def encode_data(table: StickTable, values: Mapping[str, Value]) -> bytes:
         items = value if column.type.is_array and isinstance(value, tuple) else (value,)
         if len(items) != column.items:
             raise StickError(column.type.name, f"has {len(items)} items, {column.items} are expected")
-        parts += [_encode_item(column, item) for item in items]
+        parts += [_encode_column_element(column, item) for item in items]
     data = b"".join(parts)
     if len(data) > bounds.DATA_BYTES_MAX:
         raise StickError("data", f"has {len(data)} bytes, more than {bounds.DATA_BYTES_MAX}")
@@ -104,7 +104,7 @@ def _get_default_value(column: Column) -> Value:
     return (default,) * column.items if column.type.is_array else default
 
 
-def _encode_item(column: Column, item: object) -> bytes:
+def _encode_column_element(column: Column, item: object) -> bytes:
     if column.type.shape is Shape.TEXT and isinstance(item, str):
         text = item.encode(errors="surrogateescape")
         return varint(len(text)) + text
@@ -230,17 +230,19 @@ def _aggregate_column(column: Column, latest_first: Sequence[SourceValues], coun
     name = column.type.name
     aged_values = [(value, source.age_ms) for source in latest_first if (value := source.values.get(name)) is not None]
     if not column.type.is_array:
-        return _aggregate_item(column, aged_values, counter_max)
+        return _aggregate_column_element(column, aged_values, counter_max)
     arrays = [(value, age_ms) for value, age_ms in aged_values if isinstance(value, tuple)]
     return tuple(
-        _aggregate_item(
+        _aggregate_column_element(
             column, [(value[item_index], age_ms) for value, age_ms in arrays if item_index < len(value)], counter_max
         )
         for item_index in range(column.items)
     )
 
 
-def _aggregate_item(column: Column, aged_values: Sequence[tuple[Value, int]], counter_max: int) -> ScalarValue:
+def _aggregate_column_element(
+    column: Column, aged_values: Sequence[tuple[Value, int]], counter_max: int
+) -> ScalarValue:
     name = column.type.name
     if column.type.shape is Shape.RATE:
         return sum_rates(

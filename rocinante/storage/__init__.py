@@ -11,7 +11,7 @@ from rocinante.storage.directory import (
     is_transient_error,
     read_identity,
 )
-from rocinante.storage.engine import NodeStorage, load_payloads, open_disk, open_memory
+from rocinante.storage.engine import NodeStorage, load_payloads, open_disk_engine, open_memory_engine
 from rocinante.storage.types import LoadedLog, LogWrite, NodeIdentity, SnapshotFile
 
 __all__ = [
@@ -28,7 +28,7 @@ __all__ = [
     "is_resource_exhausted",
     "is_transient_error",
     "load_payloads",
-    "open_disk",
-    "open_memory",
+    "open_disk_engine",
+    "open_memory_engine",
     "read_identity",
 ]

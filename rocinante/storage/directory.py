@@ -158,7 +158,7 @@ class LockedDataDirectory:
                     f"{CORRUPTION_ADVICE}"
                 )
         else:
-            check_format(self.path, stored["format"])
+            check_data_format(self.path, stored["format"])
             check_identity(self.path, stored["identity"], identity)
             if stored["complete"]:
                 self.format = stored["format"]
@@ -388,7 +388,7 @@ def check_not_in_use(path: Path) -> None:
     directory.close()
 
 
-def check_format(path: Path, data_format: int) -> None:
+def check_data_format(path: Path, data_format: int) -> None:
     """Raises DataDirectoryError if this version does not support the data format."""
     if data_format > DATA_FORMAT:
         raise DataDirectoryError(

@@ -190,7 +190,7 @@ class NodeStorage:
     def close(self) -> None:
         self.log.close()
 
-    def abandon(self) -> None:
+    def abort_startup(self) -> None:
         """Closes the engine after a node's first startup failed. With `cleanup_on_failure`, also removes the files that
         this open created.
 
@@ -250,13 +250,13 @@ class DiskEngine(NodeStorage):
         self.log.close()
         self._directory.close()
 
-    def abandon(self) -> None:
+    def abort_startup(self) -> None:
         self._key_stores.close()
         self.log.close()
         self._directory.abort_open(cleanup=self._cleanup)
 
 
-def open_disk(directory: str | Path, identity: NodeIdentity, *, cleanup_on_failure: bool = False) -> NodeStorage:
+def open_disk_engine(directory: str | Path, identity: NodeIdentity, *, cleanup_on_failure: bool = False) -> NodeStorage:
     """Opens or creates the node's data directory and returns a disk engine for it.
 
     Raises DataDirectoryError, with a one-line message that includes the remedy, if the directory belongs to another
@@ -291,7 +291,7 @@ def _open_engine(data_dir: LockedDataDirectory, identity: NodeIdentity, cleanup:
     return DiskEngine(data_dir, identity, log, snapshots, cleanup=cleanup)
 
 
-def open_memory() -> NodeStorage:
+def open_memory_engine() -> NodeStorage:
     """Returns an empty in-memory storage engine."""
     return NodeStorage(MemoryLog(), MemorySnapshotStore())
 

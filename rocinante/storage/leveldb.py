@@ -28,7 +28,7 @@ import plyvel
 
 from rocinante import native
 from rocinante.errors import DataDirectoryError, StorageError
-from rocinante.native.ordered_store import BulkScanner, Item, KeyStore, T
+from rocinante.native.ordered_store import BulkScanner, Item, OrderedKeyValueStore, T
 from rocinante.storage import bounds
 from rocinante.storage.directory import CORRUPTION_ADVICE, format_os_error
 from rocinante.storage.mmap_prefetch import SstablePrefetcher
@@ -79,7 +79,7 @@ class KeyStoreManager:
         self.cache_bytes = bounds.KEYS_CACHE_BYTES
         """Maximum size of each store's read cache."""
 
-    def create_store(self) -> KeyStore:
+    def create_store(self) -> OrderedKeyValueStore:
         """Creates an empty store with a previously unused name. Raises StorageError."""
         try:
             self.path.mkdir(mode=0o700, exist_ok=True)
@@ -93,7 +93,7 @@ class KeyStoreManager:
             raise KeyStoreError(f"cannot create a key store in {self.path}: {format_os_error(error)}") from error
         return store
 
-    def open_store(self, name: str) -> KeyStore:
+    def open_store(self, name: str) -> OrderedKeyValueStore:
         """Opens an existing store by name. Raises DataDirectoryError if it does not exist, or StorageError."""
         path = self.path / name
         if not path.is_dir():
@@ -147,7 +147,7 @@ class KeyStoreManager:
 
 
 class LevelDbKeyStore:
-    """A `KeyStore` backed by two LevelDB databases: one for the values and one for all other records."""
+    """A `OrderedKeyValueStore` backed by two LevelDB databases: one for the values and one for all other records."""
 
     def __init__(
         self,
@@ -224,9 +224,9 @@ class LevelDbKeyStore:
     def bulk_scanner(self) -> BulkScanner | None:
         if isinstance(self._db, PlyvelDatabase) or isinstance(self._values, PlyvelDatabase):
             return None
-        return BulkScanner(self._db, self._values, self._guard_iterator)
+        return BulkScanner(self._db, self._values, self._wrap_scan_iterator)
 
-    def _guard_iterator(self, iterator: Iterator[T]) -> Iterator[T]:
+    def _wrap_scan_iterator(self, iterator: Iterator[T]) -> Iterator[T]:
         try:
             for part in iterator:
                 self._maybe_prefetch()
@@ -245,7 +245,8 @@ class LevelDbKeyStore:
             raise self._report_error("write", error) from error
 
     def sync(self, marks: list[Item]) -> None:
-        """Flushes all previous writes to synced SSTables, then writes and flushes `marks`, which record the synced revision.
+        """Flushes all previous writes to synced SSTables, then writes and flushes `marks`, which record the synced
+        revision.
 
         A synced write to LevelDB's own log is not sufficient, because a power failure may drop earlier writes from the
         middle of that log."""

@@ -102,7 +102,7 @@ def _unpack_record(layout: struct.Struct, value: bytes) -> tuple[int, ...]:
     return layout.unpack(content)
 
 
-def decode_format(value: bytes) -> int:
+def decode_format_version(value: bytes) -> int:
     return _unpack_record(_FORMAT, value)[0]
 
 
@@ -121,7 +121,7 @@ def decode_identity(value: bytes) -> NodeIdentity:
         raise CorruptionError("the datacenter name is not valid UTF-8") from None
 
 
-def decode_bounds(value: bytes) -> LegacyLogBounds:
+def decode_log_bounds(value: bytes) -> LegacyLogBounds:
     bounds = LegacyLogBounds(*_unpack_record(_THREE_U64, value))
     if bounds.first < 1 or bounds.last < bounds.first - 1:
         raise CorruptionError(f"invalid log bounds {bounds.first} to {bounds.last}")

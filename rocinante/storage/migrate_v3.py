@@ -21,7 +21,7 @@ from rocinante.raft.types import HardState, RaftEntry, SnapshotMeta
 from rocinante.storage import bounds, leveldb_log_format
 from rocinante.storage.directory import (
     LockedDataDirectory,
-    check_format,
+    check_data_format,
     check_identity,
     check_readable,
     classify_startup_error,
@@ -95,11 +95,13 @@ class LegacyLogReader:
 
     def __init__(self, path: Path, db: Any, identity: NodeIdentity, acknowledged: int) -> None:
         self._db = db
-        check_format(path, leveldb_log_format.decode_format(self._read_record(leveldb_log_format.KEY_FORMAT)))
+        check_data_format(
+            path, leveldb_log_format.decode_format_version(self._read_record(leveldb_log_format.KEY_FORMAT))
+        )
         check_identity(
             path, leveldb_log_format.decode_identity(self._read_record(leveldb_log_format.KEY_IDENTITY)), identity
         )
-        self.log_bounds: LegacyLogBounds = leveldb_log_format.decode_bounds(
+        self.log_bounds: LegacyLogBounds = leveldb_log_format.decode_log_bounds(
             self._read_record(leveldb_log_format.KEY_BOUNDS)
         )
         self.hard_state: HardState = leveldb_log_format.decode_hard_state(

@@ -30,7 +30,7 @@ from rocinante.storage.directory import (
     CORRUPTION_ADVICE,
     MARK_FILE,
     SEGMENTS_FORMAT,
-    check_format,
+    check_data_format,
     check_identity,
     classify_startup_error,
     format_os_error,
@@ -41,8 +41,8 @@ from rocinante.storage.wal_files import HighWaterMark, SegmentFile, WalDirectory
 from rocinante.storage.wal_format import HEADER_BYTES, SegmentHeader, WalState
 from rocinante.storage.wal_replay import (
     SEGMENT_NAME_PATTERN,
-    ExtentIndex,
-    ReplayResult,
+    WalExtentIndex,
+    WalReplayResult,
     WalSegment,
     replay_wal,
     update_segment_bounds,
@@ -53,7 +53,7 @@ _LOG = logging.getLogger(__name__)
 _FORMAT_VERSION_OFFSET: Final = 2
 
 
-class PreparedWrite(NamedTuple):
+class PreparedWalWrite(NamedTuple):
     """An encoded WAL frame with an assigned file offset, for which only the disk I/O remains.
 
     One thread prepares it, and another may execute it, possibly in C without the GIL
@@ -75,7 +75,7 @@ class PreparedWrite(NamedTuple):
         self.mark.advance(self.sequence)
 
 
-class SnapshotCatalog(Protocol):
+class WalSnapshotCatalog(Protocol):
     """The snapshot store operations that the WAL needs: listing, verifying and removing snapshots."""
 
     recorded_index: int
@@ -98,7 +98,7 @@ class SegmentLog:
         self,
         directory: WalDirectory,
         mark: HighWaterMark,
-        snapshots: SnapshotCatalog,
+        snapshots: WalSnapshotCatalog,
         identity: NodeIdentity,
         *,
         segment_bytes: int | None = None,
@@ -114,7 +114,7 @@ class SegmentLog:
         """Encoded snapshot metadata of `_state`."""
         self._sequence = 0
         self._segments: deque[WalSegment] = deque()
-        self._extents = ExtentIndex()
+        self._extents = WalExtentIndex()
         self._free_segments: list[str] = []
         self._free_segments_max = bounds.LOG_FREE_SEGMENTS_MIN
         self._surplus_segments: list[str] = []
@@ -162,10 +162,10 @@ class SegmentLog:
         )
 
     def _check_format_and_identity(self, data_format: int, identity: NodeIdentity) -> None:
-        check_format(self._path, data_format)
+        check_data_format(self._path, data_format)
         check_identity(self._path, identity, self._identity)
 
-    def _resume_writing(self, replayed: ReplayResult, *, is_synced: bool) -> None:
+    def _resume_writing(self, replayed: WalReplayResult, *, is_synced: bool) -> None:
         """Prepares the replayed log for appending and makes all replayed data durable. Raises OSError or
         StorageError."""
         if self._file is not None:
@@ -216,7 +216,7 @@ class SegmentLog:
             return
         first, last = state.first, state.last
         for write in writes:
-            first, last = _check_write(write, first, last)
+            first, last = _validate_write_range(write, first, last)
         hard_state, snapshot = state.hard_state, state.snapshot
         entries: list[RaftEntry] = []
         for write in writes:
@@ -247,7 +247,7 @@ class SegmentLog:
         self._append_or_fail(state._replace(first=max(state.first, keep_from), snapshot=snapshot), ())
         self._snapshots.recorded_index = snapshot.index
 
-    def prepare_write(self, write: LogWrite) -> PreparedWrite | None:
+    def prepare_write(self, write: LogWrite) -> PreparedWalWrite | None:
         """Prepares a small append-only write to the active segment. Returns None for any other write, which must use
         `persist`."""
         state, file, entries = self._check_writable(), self._file, tuple(write.entries)
@@ -262,7 +262,7 @@ class SegmentLog:
             return None
         if self._needs_zero_fill(size):
             return None
-        _, last = _check_write(write, state.first, state.last)
+        _, last = _validate_write_range(write, state.first, state.last)
         self._segments[-1].last = last
         hard_state = write.hard_state or state.hard_state
         return self._prepare_frame(
@@ -319,7 +319,7 @@ class SegmentLog:
 
     def _prepare_frame(
         self, file: SegmentFile, state: WalState, entries: tuple[RaftEntry, ...], size: int
-    ) -> PreparedWrite:
+    ) -> PreparedWalWrite:
         """Encodes a frame, assigns it the next offset and advances the log state as if it were written. A failure of
         that write therefore fails the log."""
         segment, sequence, offset = self._segments[-1], self._sequence + 1, self._write_offset
@@ -327,7 +327,7 @@ class SegmentLog:
         self._extents.add_write(segment, sequence, (offset, offset + size), (state.last - len(entries) + 1, state.last))
         self._write_offset += size
         self._state, self._sequence = state, sequence
-        return PreparedWrite(file, offset, buffers, self._mark, sequence, self._mark_failed)
+        return PreparedWalWrite(file, offset, buffers, self._mark, sequence, self._mark_failed)
 
     @property
     def _needs_segment_cleanup(self) -> bool:
@@ -416,7 +416,7 @@ class SegmentLog:
         self._mark.close()
 
 
-def open_wal(path: Path, identity: NodeIdentity, snapshots: SnapshotCatalog, *, create: bool = False) -> SegmentLog:
+def open_wal(path: Path, identity: NodeIdentity, snapshots: WalSnapshotCatalog, *, create: bool = False) -> SegmentLog:
     """Opens the WAL in a directory or, with `create`, initializes one in an empty directory. Raises OSError."""
     log = SegmentLog(WalDirectory(path), HighWaterMark(path / MARK_FILE, create=create), snapshots, identity)
     if create:
@@ -460,7 +460,7 @@ def _check_terms(entries: Sequence[RaftEntry], current_term: int, snapshot: Snap
             )
 
 
-def find_usable_snapshot(snapshots: SnapshotCatalog, meta: SnapshotMeta, first: int, data_dir: Path) -> SnapshotMeta:
+def find_usable_snapshot(snapshots: WalSnapshotCatalog, meta: SnapshotMeta, first: int, data_dir: Path) -> SnapshotMeta:
     """Returns the snapshot recorded in the log or, if it is corrupt, an older one for which the log has all later
     entries. Raises DataDirectoryError if there is none, and OSError or StorageError on a read error."""
     if meta.index == 0:
@@ -489,7 +489,7 @@ def _get_required_format(entry: RaftEntry) -> int:
     return min(DATA_FORMAT, _FORMAT_VERSION_OFFSET + int.from_bytes(entry.data))
 
 
-def _check_write(write: LogWrite, first: int, last: int) -> tuple[int, int]:
+def _validate_write_range(write: LogWrite, first: int, last: int) -> tuple[int, int]:
     """Returns the log's (first, last) index after `write`. Raises StorageError if the write would leave a gap or
     overwrite compacted entries."""
     if write.snapshot is not None:

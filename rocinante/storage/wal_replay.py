@@ -4,8 +4,8 @@ A write starts only after the previous one is synced, so only the last write can
 acknowledged and is ignored. An incomplete write is corruption if a later write follows it or if the `HighWaterMark`
 shows that it was acknowledged.
 
-Only the most recent entries are kept in memory. `ExtentIndex` locates the others in the segments, so that they can be
-read for a lagging follower or applied at startup."""
+Only the most recent entries are kept in memory. `WalExtentIndex` locates the others in the segments, so that they can
+be read for a lagging follower or applied at startup."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class WalExtent:
     is_truncated: bool = False
 
 
-class ExtentIndex:
+class WalExtentIndex:
     """Maps log indexes to extents in the WAL segments. The thread that writes the log updates it, and any thread may
     read."""
 
@@ -149,12 +149,12 @@ def _read_extent(directory: WalDirectory, extent: WalExtent) -> list[RaftEntry]:
             entries += wal_format.decode_entries(content, frame)
             offset, sequence = frame.end, sequence + 1
     except CorruptionError:
-        pass  # `ExtentIndex.read` reports the missing entry
+        pass  # `WalExtentIndex.read` reports the missing entry
     return entries
 
 
 @dataclass(slots=True)
-class ReplayResult:
+class WalReplayResult:
     """Result of WAL replay: the recovered log and the position of the next write."""
 
     state: WalState
@@ -170,7 +170,7 @@ class ReplayResult:
     """Bytes of the last write in the active segment, or of its header if it contains no frames."""
     entries: list[RaftEntry] = field(default_factory=list)
     """Log entries from `state.first` onward."""
-    extents: ExtentIndex = field(default_factory=ExtentIndex)
+    extents: WalExtentIndex = field(default_factory=WalExtentIndex)
     """Locations of the entries in the segment files."""
 
 
@@ -195,7 +195,7 @@ def replay_wal(
     check: Callable[[int, NodeIdentity], None],
     progress: ProgressCallback,
     entry_cache_bytes: int | None = None,
-) -> ReplayResult:
+) -> WalReplayResult:
     """Replays all needed WAL segments and returns the recovered log.
 
     Calls `check` with the data format and identity of each part before decoding it. Of the committed entries, only the
@@ -233,8 +233,8 @@ def replay_wal(
         raise CorruptionError(f"write {sequence} is corrupt or missing, but the later write {later_sequence} exists")
     used = {segment.name for segment in needed}
     free = [name for name in [*valid_headers, *invalid_names] if name not in used]
-    final_state = replayer.finish()
-    return ReplayResult(
+    final_state = replayer.finish_replay()
+    return WalReplayResult(
         final_state,
         sequence - 1,
         needed,
@@ -282,7 +282,7 @@ class _WalReplayer:
         """Log index of the first item in `entries`."""
         self._segments: deque[WalSegment] = deque()
         self.entries: list[RaftEntry] = []
-        self.extents = ExtentIndex()
+        self.extents = WalExtentIndex()
         self._committed = final_state.hard_state.commit
         self._cached_bytes_max = entry_cache_bytes
         self._cached_entries: deque[RaftEntry] = deque()
@@ -334,7 +334,7 @@ class _WalReplayer:
             if position >= 0:  # otherwise the entry precedes the current start of the log
                 self.entries[position] = oldest.without_data()
 
-    def finish(self) -> WalState:
+    def finish_replay(self) -> WalState:
         """Completes the replay and returns the final log state. Raises CorruptionError if entries are missing."""
         state = self._state
         if self._start > state.first and self._total:

@@ -171,7 +171,7 @@ def _count_inline_groups(store: RowStore, rows: I64) -> Counter[FlowGroup]:
         groups, counts = np.unique(packed_groups, return_counts=True)
         return Counter(
             {
-                _unpack_narrow_group(int(number)): int(count)
+                _unpack_ipv4_group(int(number)): int(count)
                 for number, count in zip(groups.tolist(), counts.tolist(), strict=True)
             }
         )
@@ -185,7 +185,7 @@ def _count_inline_groups(store: RowStore, rows: I64) -> Counter[FlowGroup]:
     )
 
 
-def _unpack_narrow_group(number: int) -> FlowGroup:
+def _unpack_ipv4_group(number: int) -> FlowGroup:
     address = (number >> 24 & 0xFFFF_FFFF).to_bytes(4) if number >> 56 else b""
     return FlowGroup(number & 0xFF, b"", address, number >> _STATE_BITS & 0xFFFF)
 
@@ -215,7 +215,7 @@ class FlowSample(NamedTuple):
     """Values too large for their slot, keyed by the flow's position in this sample."""
 
 
-def get_stratum_rows(tables: FlowTables, size_max: int) -> int:
+def get_sample_stratum_rows(tables: FlowTables, size_max: int) -> int:
     """Returns the number of rows per stratum that limits the sample to `size_max` rows."""
     return max(1, -(-tables.count_used_rows("") // size_max))
 

@@ -17,7 +17,7 @@ from rocinante.tables.mmap_array import I64
 from rocinante.tables.rows import RawArray, RowStore
 
 
-class DuplicateCounter:
+class DuplicateFlowCounter:
     """Tracks the number of flow records that duplicate a record of another origin."""
 
     def __init__(self, stores: Sequence[RowStore] = ()) -> None:

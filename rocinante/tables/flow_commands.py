@@ -44,12 +44,12 @@ def decode_origin(body: bytes | memoryview, offset: int) -> tuple[str, int]:
         raise InvalidArgument("origin", "is not UTF-8") from error
 
 
-def encode_text(text: bytes) -> bytes:
+def encode_prefixed_bytes(text: bytes) -> bytes:
     """Encodes a byte string as `u16 length | text`."""
     return _LENGTH.pack(len(text)) + text
 
 
-def decode_text(body: bytes | memoryview, offset: int) -> tuple[bytes, int]:
+def decode_prefixed_bytes(body: bytes | memoryview, offset: int) -> tuple[bytes, int]:
     """Decodes the length-prefixed byte string at `offset` and returns it with the next offset."""
     start = offset + _LENGTH.size
     end = start + int.from_bytes(body[offset:start])
@@ -132,7 +132,7 @@ def encode_delete(origin: str, keys: Iterable[bytes]) -> bytes:
     return encode_origin(origin) + _COUNT.pack(len(key_list)) + b"".join([bytes((len(key),)) + key for key in key_list])
 
 
-def encode_end(now_ms: int, origin: str, keys: Iterable[bytes]) -> bytes:
+def encode_flow_end(now_ms: int, origin: str, keys: Iterable[bytes]) -> bytes:
     """Encodes the body of a FLOW_END command."""
     return _NOW.pack(now_ms) + encode_delete(origin, keys)
 

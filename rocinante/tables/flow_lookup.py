@@ -1,6 +1,6 @@
 """Vectorized lookup of many flows at once.
 
-`BulkLookup` maps packed keys to packed records without running Python code per key (docs/internals/flow-format.md
+`BulkFlowLookup` maps packed keys to packed records without running Python code per key (docs/internals/flow-format.md
 describes the response). If several origins have a record for a key, the newest wins, as in `FlowTables.get`. Ties go to
 the origin whose name sorts first."""
 
@@ -83,7 +83,7 @@ class _NewestRecords:
         self.updated_ms: NDArray[np.uint64] = np.zeros(count, np.uint64)
 
 
-class BulkLookup:
+class BulkFlowLookup:
     """A lookup of many flow keys, executed in chunks. `lookup_chunk` requires the state machine's lock; `build_result`
     does not."""
 
@@ -132,7 +132,7 @@ class BulkLookup:
         positions = np.flatnonzero(find_mapped_keys(self._keys))
         return (positions, to_ipv4_keys(self._keys[positions])) if positions.size else None
 
-    def merge_alternate_results(self, other: BulkLookup, positions: I64) -> None:
+    def merge_alternate_results(self, other: BulkFlowLookup, positions: I64) -> None:
         """Merges the records found under the keys from `get_alternate_keys`, as if they were stored under the requested
         keys."""
         hits = np.flatnonzero(other._statuses)

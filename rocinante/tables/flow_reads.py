@@ -26,12 +26,12 @@ from rocinante.tables.aggregation import (
     count_by_group,
     count_matching,
     find_top_flows,
-    get_stratum_rows,
+    get_sample_stratum_rows,
     plan_sample_chunks,
     sample_chunk,
 )
 from rocinante.tables.flow_commands import RowRange
-from rocinante.tables.flow_lookup import BulkLookup, PackedFlows, parse_packed_keys
+from rocinante.tables.flow_lookup import BulkFlowLookup, PackedFlows, parse_packed_keys
 from rocinante.tables.flow_rows import StoredFlow, can_use_key_search, group_by_key_length
 from rocinante.tables.flows import FlowTables, encode_cursor_after
 from rocinante.tables.rows import ROW_OVERHEAD_BYTES, RawArray
@@ -46,11 +46,11 @@ FLOW_GROUPS_MAX: Final = 10_000
 """Maximum number of distinct (backend, TCP state) groups in one flow aggregation."""
 
 
-def _lookup_chunk(tables: FlowTables, lookup: BulkLookup, origin: str, first: int) -> None:
+def _lookup_chunk(tables: FlowTables, lookup: BulkFlowLookup, origin: str, first: int) -> None:
     lookup.lookup_chunk(tables.select_tables(origin), first, first + bounds.FLOW_CHUNK_RECORDS)
 
 
-def _select_top(candidates: list[RankedFlow], limit: int) -> list[RankedFlow]:
+def _select_top_flows(candidates: list[RankedFlow], limit: int) -> list[RankedFlow]:
     return sorted(candidates, key=lambda candidate: candidate.sort_value, reverse=True)[:limit]
 
 
@@ -140,9 +140,9 @@ class FlowReadMixin:
 
     def _run_bulk_lookup(
         self, keys: RawArray, now_ms: int, origin: str, *, enforce_size_limit: bool = True
-    ) -> BulkLookup:
+    ) -> BulkFlowLookup:
         """Runs a bulk lookup in chunks. With `enforce_size_limit`, the records must fit in one response."""
-        lookup = BulkLookup(keys, now_ms, self._tables.links)
+        lookup = BulkFlowLookup(keys, now_ms, self._tables.links)
         for first in range(0, len(keys), bounds.FLOW_CHUNK_RECORDS):
             self._call_locked(_lookup_chunk, lookup, origin, first)
             if enforce_size_limit:
@@ -217,9 +217,9 @@ class FlowReadMixin:
                 find_top_flows, row_range, flow_filter, now_ms, order, threshold=threshold, limit=limit
             )
             if len(candidates) >= 2 * limit:
-                candidates = _select_top(candidates, limit)
+                candidates = _select_top_flows(candidates, limit)
                 threshold = candidates[-1].sort_value
-        candidates = _select_top(candidates, limit)
+        candidates = _select_top_flows(candidates, limit)
         entries = self._get_flows([candidate.key for candidate in candidates], now_ms, flow_filter.origin)
         # As in a listing, omit a record if another origin has a newer one.
         return [
@@ -237,7 +237,7 @@ class FlowReadMixin:
     def sample_flows(self, size_max: int, now_ms: int) -> tuple[int, list[FlowSample]]:
         """Samples at most `size_max` flows. Returns the number of table rows that each sampled row represents, and the
         samples."""
-        stratum_rows = self._call_locked(get_stratum_rows, size_max)
+        stratum_rows = self._call_locked(get_sample_stratum_rows, size_max)
         samples = [
             self._call_locked(sample_chunk, chunk, stratum_rows, now_ms)
             for chunk in self._call_locked(plan_sample_chunks, stratum_rows)

@@ -18,7 +18,7 @@ from rocinante.flows.columnar import PackedBatch, parse_packed
 from rocinante.flows.matching import build_search_patterns, match_records
 from rocinante.flows.record import U64_MAX
 from rocinante.tables.flow_commands import KEY_LENGTHS
-from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, ArrayAllocator, CurrentEntry, reserve_array
+from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, ArrayAllocator, CurrentLogEntry, reserve_array
 from rocinante.tables.rows import INLINE, OVERFLOW, SUPERSEDED, RawArray, RowStore
 
 ROWS_MAX: Final = limits.FLOW_RECORDS_MAX + limits.FLOW_BATCH_RECORDS_MAX
@@ -37,7 +37,7 @@ class FlowRowStore(RowStore):
         capacity: int = ROWS_MAX,
         reserve: ArrayAllocator = reserve_array,
         hash_secrets: Sequence[int] = (),
-        entry: CurrentEntry = NO_ENTRY,
+        entry: CurrentLogEntry = NO_ENTRY,
     ) -> None:
         super().__init__(key_bytes, SLOT_BYTES[key_bytes], capacity, reserve, hash_secrets, entry)
         self.shortened_rows = []
@@ -89,7 +89,7 @@ class FlowTable:
             store = self.stores[key_bytes] = self._store_factory(key_bytes)
         return store
 
-    def put_variable(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:
+    def put_variable_records(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:
         """Writes variable-length records. If a key occurs more than once, the last record wins."""
         for key_bytes, values in group_by_key_length(dict(pairs)).items():
             store = self.get_or_create_store(key_bytes)
@@ -108,7 +108,7 @@ class FlowTable:
         return StoredFlow(self.origin, key, store.get_value(row))
 
 
-class ParsedBatch(NamedTuple):
+class ParsedFlowBatch(NamedTuple):
     """A decoded and validated flow batch that is ready to be written."""
 
     raw_batch: Buffer
@@ -118,20 +118,20 @@ class ParsedBatch(NamedTuple):
     """The (key, value) records of a variable-length batch."""
 
 
-def parse_batch(raw_batch: Buffer) -> ParsedBatch:
+def parse_batch(raw_batch: Buffer) -> ParsedFlowBatch:
     """Decodes and validates a flow batch. Raises FlowError."""
     batch_limits = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
     packed = parse_packed(raw_batch, **batch_limits)
     if packed is not None:
-        return ParsedBatch(raw_batch, BatchInfo(packed.kind, packed.count), packed, None)
+        return ParsedFlowBatch(raw_batch, BatchInfo(packed.kind, packed.count), packed, None)
     raw_batch = bytes(raw_batch)  # watchers receive these bytes unchanged
     info = validate_batch(raw_batch, **batch_limits)
-    return ParsedBatch(
+    return ParsedFlowBatch(
         raw_batch, info, None, list(iter_pairs(raw_batch, info)) if info.kind is BatchKind.VARIABLE else None
     )
 
 
-def iter_batch_keys(batch: ParsedBatch) -> Iterator[RawArray]:
+def iter_batch_keys(batch: ParsedFlowBatch) -> Iterator[RawArray]:
     """Yields the keys of a batch as one array per key length."""
     raw_batch, info, packed, pairs = batch
     if pairs is not None:

@@ -21,7 +21,7 @@ from rocinante.flows import FlowError, FlowFilter, TcpState, iter_pairs, payload
 from rocinante.flows.batch import split_payload, view_value_fields
 from rocinante.native.fallback.layout import FIXED_KINDS
 from rocinante.tables import bounds
-from rocinante.tables.duplicates import DuplicateCounter
+from rocinante.tables.duplicates import DuplicateFlowCounter
 from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
 from rocinante.tables.flow_commands import (
     KEY_LENGTHS,
@@ -34,7 +34,7 @@ from rocinante.tables.flow_commands import (
 from rocinante.tables.flow_rows import (
     FlowRowStore,
     FlowTable,
-    ParsedBatch,
+    ParsedFlowBatch,
     StoredFlow,
     add_saturating,
     can_use_key_search,
@@ -47,7 +47,7 @@ from rocinante.tables.flow_rows import (
     parse_batch,
 )
 from rocinante.tables.links import LinkRegistry, is_recovery_origin
-from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentEntry
+from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
 from rocinante.tables.rows import SUPERSEDED, RawArray, RowStore
 from rocinante.tables.tombstones import Tombstones
 
@@ -60,7 +60,7 @@ class FlowTables:
     changes nothing."""
 
     def __init__(
-        self, store_factory: Callable[[int], FlowRowStore] = FlowRowStore, entry: CurrentEntry = NO_ENTRY
+        self, store_factory: Callable[[int], FlowRowStore] = FlowRowStore, entry: CurrentLogEntry = NO_ENTRY
     ) -> None:
         """Creates empty tables. `store_factory` creates the row store for a key length, and `entry` tracks the log
         entry being applied."""
@@ -70,7 +70,7 @@ class FlowTables:
         self.tombstones = Tombstones()
         self.causal_links = False
         """Value of `ClusterVersion.causal_links` (`state/versions.py`) for the entry being applied."""
-        self.duplicates: DuplicateCounter | None = None
+        self.duplicates: DuplicateFlowCounter | None = None
         """Counter of duplicate records. Set only on nodes, which need it to enforce quotas."""
         self.retired_stores: list[RowStore] = []
         """Emptied stores whose memory has not been released yet (`StateMachine.release_memory`)."""
@@ -119,7 +119,7 @@ class FlowTables:
 
     # --- commands
 
-    def parse_put(self, body: bytes | memoryview) -> tuple[str, ParsedBatch]:
+    def parse_put(self, body: bytes | memoryview) -> tuple[str, ParsedFlowBatch]:
         """Decodes and validates a FLOW_PUT body for `write`. Raises InvalidArgument, ResourceExhausted (too many
         origins or flows) or FailedPrecondition (linked origin)."""
         origin, raw_batch = decode_put(body)
@@ -138,7 +138,7 @@ class FlowTables:
         if origin in self.links.imports:
             raise FailedPrecondition(f"origin: the flows of {origin} are written in that datacenter alone")
 
-    def check_capacity(self, origin: str, batches: Sequence[ParsedBatch]) -> None:
+    def check_capacity(self, origin: str, batches: Sequence[ParsedFlowBatch]) -> None:
         """Raises ResourceExhausted if writing the batches could exceed a table limit."""
         if self.count() + sum(batch.info.count for batch in batches) > limits.FLOW_RECORDS_MAX:
             raise ResourceExhausted(f"batch: the tables hold at most {limits.FLOW_RECORDS_MAX} flows")
@@ -154,7 +154,7 @@ class FlowTables:
         if batches and origin not in self.tables and len(self.tables) >= bounds.FLOW_ORIGINS_MAX:
             raise ResourceExhausted(f"origin: there are flows of {bounds.FLOW_ORIGINS_MAX} origins already")
 
-    def write(self, origin: str, batch: ParsedBatch) -> FlowChanges:
+    def write(self, origin: str, batch: ParsedFlowBatch) -> FlowChanges:
         """Writes a batch that passed `check_capacity` and returns the change event."""
         table = self.tables.get(origin)
         if table is None:
@@ -164,7 +164,7 @@ class FlowTables:
                 self.duplicates.add(keys, self.get_store(origin, keys.dtype.itemsize), self.get_stores())
         raw_batch, info, packed, pairs = batch
         if pairs is not None:
-            table.put_variable(pairs)
+            table.put_variable_records(pairs)
         elif packed is not None:
             table.get_or_create_store(packed.key_bytes).put_columns(packed)
         elif info.count == 1:
@@ -321,7 +321,7 @@ class FlowTables:
             return rows[:0]
         return self.duplicates.remove(store, rows, self.get_stores())
 
-    def mark_origin(self, origin: str) -> None:
+    def mark_origin_for_sweep(self, origin: str) -> None:
         """Marks all rows of an origin for mark-and-sweep (`RowStore.mark_all`)."""
         for store in self.get_stores(origin):
             store.mark_all()

@@ -58,7 +58,7 @@ class ReplicaInfo(NamedTuple):
     datacenter: str = ""
     """Name of the datacenter that stores the replica."""
 
-    def covers(self, position: EpochPosition) -> bool:
+    def covers_position(self, position: EpochPosition) -> bool:
         return any(epoch == position.epoch and last >= position.last for epoch, last in self.history)
 
     @property
@@ -85,7 +85,7 @@ class EpochHistory(NamedTuple):
         """The end position of each past epoch."""
         return tuple(EpochPosition(epoch.id, epoch.last) for epoch in self.past)
 
-    def covers(self, position: EpochPosition, incarnation: int, applied: int) -> bool:
+    def covers_position(self, position: EpochPosition, incarnation: int, applied: int) -> bool:
         """Returns whether this datacenter's own table contains all changes up to `position`. `applied` is the last
         applied log index."""
         if position.epoch in (self.current, incarnation) and position.last <= applied:
@@ -110,7 +110,9 @@ class EpochHistory(NamedTuple):
         """Returns the history that results from recovering from a replica."""
         known = set(self.positions)
         merged = self.with_epochs(Epoch(*position) for position in replica.recovered_positions if position not in known)
-        retained = [position for position in self.inherited if replica.incomplete or not replica.covers(position)]
+        retained = [
+            position for position in self.inherited if replica.incomplete or not replica.covers_position(position)
+        ]
         return merged._replace(inherited=(*retained, *replica.history[-1:])[-EPOCHS_MAX:])
 
     def for_restored_cluster(self, incarnation: int, applied: int) -> EpochHistory:

@@ -38,7 +38,7 @@ class LinkPosition(NamedTuple):
         return 0 < self.part <= FULL_SYNC_PART_MAX
 
 
-class ImportState(NamedTuple):
+class LinkImportState(NamedTuple):
     """Replicated import state of one linked origin."""
 
     source: str = ""
@@ -69,7 +69,7 @@ class ImportState(NamedTuple):
     def replica_info(self) -> ReplicaInfo:
         return ReplicaInfo((*self.epochs, self.position) if self.position.epoch else (), self.incomplete)
 
-    def without_replica(self) -> ImportState:
+    def without_replica(self) -> LinkImportState:
         """Returns the import state with its positions reset, for use after the replica has been deleted."""
         return self._replace(link_position=LinkPosition(), epochs=(), position=EpochPosition())
 
@@ -95,7 +95,7 @@ class LinkRegistry:
         self.max_skew_ms = 0
         """How far the fastest clock among the linked datacenters is ahead of this cluster's. Timestamps follow that
         clock."""
-        self.imports: Mapping[str, ImportState] = {}
+        self.imports: Mapping[str, LinkImportState] = {}
         self.hold_ms = 0
         """How long a source's clock is held after the source stops responding. This is a per-node setting and is not
         replicated."""
@@ -113,7 +113,7 @@ class LinkRegistry:
         self.last_key_change_index = 0
         """Log index of the last change to a replicated key, or the index at which this node loaded the state."""
 
-    def set(self, origin: str, import_state: ImportState | None) -> None:
+    def set(self, origin: str, import_state: LinkImportState | None) -> None:
         """Sets the import state of a linked origin, or removes the link if `import_state` is None."""
         others = {name: other for name, other in self.imports.items() if name != origin}
         if import_state is not None:

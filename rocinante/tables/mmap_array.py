@@ -168,7 +168,7 @@ CHANGE_WINDOW_ENTRIES: Final = _LOW_32_BITS
 """Maximum distance in log entries over which the 32-bit change indexes are unambiguous."""
 
 
-class CurrentEntry:
+class CurrentLogEntry:
     """The log entry that is currently being applied. All row stores of a state machine share one instance."""
 
     __slots__ = ("change_index", "index")
@@ -183,7 +183,7 @@ class CurrentEntry:
         self.change_index = index & _LOW_32_BITS if track_changes else None
 
 
-NO_ENTRY: Final = CurrentEntry()
+NO_ENTRY: Final = CurrentLogEntry()
 """Placeholder log entry for row stores that are not part of the replicated state."""
 
 

@@ -29,7 +29,7 @@ from rocinante.tables.mmap_array import (
     U32,
     U64,
     ArrayAllocator,
-    CurrentEntry,
+    CurrentLogEntry,
     RowFreeList,
     advise_huge_pages,
     count_blocks,
@@ -119,7 +119,7 @@ class RowStore:
         capacity: int,
         allocate: ArrayAllocator = reserve_array,
         hash_secrets: Sequence[int] = (),
-        entry: CurrentEntry = NO_ENTRY,
+        entry: CurrentLogEntry = NO_ENTRY,
     ) -> None:
         """Reserves address space for `capacity` rows. `key_bytes` must be a multiple of 8. For `hash_secrets`, see
         `create_hash_index`."""

@@ -22,7 +22,7 @@ import numpy as np
 
 from rocinante import limits
 from rocinante.tables import bounds
-from rocinante.tables.mmap_array import CHANGE_WINDOW_ENTRIES, I64, U64, CurrentEntry, changed_since
+from rocinante.tables.mmap_array import CHANGE_WINDOW_ENTRIES, I64, U64, CurrentLogEntry, changed_since
 from rocinante.tables.rows import RawArray, RowStore
 
 TombstoneLogId = tuple[str, int]
@@ -138,19 +138,19 @@ class Tombstones:
         since = max(self.since, *(log.since for log in logs), 0)
         return since <= since_index and index - since_index <= CHANGE_WINDOW_ENTRIES
 
-    def add_rows(self, origin: str, store: RowStore, rows: RawArray, entry: CurrentEntry) -> None:
+    def add_rows(self, origin: str, store: RowStore, rows: RawArray, entry: CurrentLogEntry) -> None:
         """Adds tombstones for rows whose deadline was moved earlier or, before cluster version 5, for rows that are
         being deleted."""
         self._append(origin, store.keys[rows], store.get_updated_ms(rows), entry, store.live)
 
     def add_deletions(
-        self, origin: str, keys: RawArray, ended_ms: RawArray, entry: CurrentEntry, flow_count: int
+        self, origin: str, keys: RawArray, ended_ms: RawArray, entry: CurrentLogEntry, flow_count: int
     ) -> None:
         """Adds tombstones for deleted flows. `flow_count` is the number of the origin's flows with this key length."""
         self.ended_ms = max(self.ended_ms, int(ended_ms.max(initial=0)))
         self._append(origin, keys, ended_ms, entry, flow_count)
 
-    def _append(self, origin: str, keys: RawArray, times: RawArray, entry: CurrentEntry, flow_count: int) -> None:
+    def _append(self, origin: str, keys: RawArray, times: RawArray, entry: CurrentLogEntry, flow_count: int) -> None:
         name = origin, keys.dtype.itemsize
         log = self._logs.get(name)
         if log is None:

@@ -14,10 +14,10 @@ TEST_FUNCTION_LINES_MAX = 120
 
 BROAD_EXCEPTS: dict[str, str] = {
     # Maps each function that catches `Exception` or more without re-raising to the reason why that is allowed.
-    "rocinante/client/affinity/workers.py: AffinityWorkers._run_loop": "thread entry point: logged and retried",
+    "rocinante/client/affinity/workers.py: AffinityWorkers._run_worker_loop": "thread entry point: logged and retried",
     "rocinante/client/affinity/workers.py: AffinityWorkers._report_conflicts": "application callback: logged",
     "rocinante/client/aio/bridge.py: drive_greenlet": "re-raised in the waiting caller",
-    "rocinante/client/sync.py: run_in_background.run": "re-raised in the waiting caller",
+    "rocinante/client/sync.py: run_in_background.run_and_set_result": "re-raised in the waiting caller",
     "rocinante/client/limits_sync.py: CountExchange._run_publisher": "thread entry point: logged and retried",
     "rocinante/client/mirror/base.py: "
     "StreamingMirror._run_stream_loop": "thread entry point: logged, and the mirror resyncs",
@@ -31,22 +31,24 @@ BROAD_EXCEPTS: dict[str, str] = {
     "FlowWriter._report_batch": "application callback: logged, and the writer continues",
     "rocinante/cli/main.py: run": "command entry point: prints one line instead of a traceback",
     "rocinante/server/links/manager.py: "
-    "LinkManager._update_views": "periodic update: logged, and the next one may succeed",
+    "LinkManager._refresh_link_views": "periodic update: logged, and the next one may succeed",
     "rocinante/server/links/puller.py: LinkPuller._run_stream": "stream entry point: logged, and the stream reconnects",
     "rocinante/server/api/grpc/router.py: GrpcRouter.dispatch": "request entry point: logged, returns INTERNAL",
     "rocinante/server/monitoring/monitor.py: "
     "ClusterMonitor.run_checks": "periodic poll: logged, because its thread has other work",
-    "rocinante/server/node/fatal.py: abort_on_error.run": "thread entry point: stops the node",
-    "rocinante/server/node/health.py: HealthMonitor._run": "thread entry point: logged, and the next check may succeed",
+    "rocinante/server/node/fatal.py: abort_on_error.run_guarded_target": "thread entry point: stops the node",
+    "rocinante/server/node/health.py: "
+    "HealthMonitor._run_health_checks": "thread entry point: logged, and the next check may succeed",
     "rocinante/server/node/maintenance/housekeeping.py: "
     "Housekeeping._run": "thread entry point: logged, and the next round may succeed",
-    "rocinante/server/peers/channel.py: PeerChannel._run": "task entry point: logged, and the channel reconnects",
+    "rocinante/server/peers/channel.py: "
+    "PeerChannel._run_reconnect_loop": "task entry point: logged, and the channel reconnects",
     "rocinante/server/api/rest/app.py: RestApp._process_request": "request entry point: logged, returns 500",
     "rocinante/server/api/grpc/etcd/kv.py: "
     "RequestBatcher._send_responses": "request batch entry point: logged, returns INTERNAL",
     "rocinante/server/api/grpc/etcd/kv.py: "
     "RequestBatcher._submit_batch": "request batch entry point: logged, returns INTERNAL",
-    "rocinante/net/transport.py: MessageInbox.deliver_direct": "re-raised in the waiting task",
+    "rocinante/net/transport.py: ReceivedMessageQueue.deliver_direct": "re-raised in the waiting task",
     "rocinante/server/api/grpc/server.py: GrpcServer._serve": "thread entry point: passed to the caller of `start`",
 }
 

@@ -38,7 +38,7 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tools.bench.bounds import BENCH_TABLE_MAX, BENCH_ZONE
 from rocinante.tools.bench.flows import PUT_METHOD as FLOW_PUT
-from rocinante.tools.bench.load import CallStats, call_numbers, open_channels, run_closed_loop
+from rocinante.tools.bench.load import CallStats, iter_call_numbers, open_channels, run_closed_loop
 from rocinante.tools.bench.payloads import HEADER_BYTES, BatchEncoding, BatchGenerator, FlowKind
 from rocinante.tools.bench.stats import MeasuredInterval
 from rocinante.tools.bench.worker_pool import wait_until
@@ -310,7 +310,7 @@ class WriteWorkload:
                 map(process_cpu_s, target.system.pids())
             ) - cpu_before_s
 
-        numbers, clients = call_numbers(self.warm_up + self.seconds), setting.connections * setting.in_flight
+        numbers, clients = iter_call_numbers(self.warm_up + self.seconds), setting.connections * setting.in_flight
         (interval, cpu_s), _ = await asyncio.gather(
             measure_interval(), run_closed_loop(calls, send, numbers, channels, clients)
         )

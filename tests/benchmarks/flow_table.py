@@ -26,7 +26,7 @@ from rocinante import native
 from rocinante.flows import packed
 from rocinante.formats.flow_messages import sanitize_batch
 from rocinante.tables.flow_rows import FlowRowStore, parse_batch
-from rocinante.tables.mmap_array import CurrentEntry
+from rocinante.tables.mmap_array import CurrentLogEntry
 from rocinante.tools.bench.payloads import HEADER_BYTES, BatchGenerator, FlowKind
 from rocinante.tools.bench.stats import describe_host
 from tests.support.native_backends import BACKENDS, use_backend
@@ -118,7 +118,7 @@ def _measure_cpu(rows: int, records: int, rounds: int) -> dict[tuple[str, str], 
 
 
 def measure_memory(options: argparse.Namespace) -> dict[str, float]:
-    entry, batches = CurrentEntry(), PackedBatches(BATCH_RECORDS_MAX)
+    entry, batches = CurrentLogEntry(), PackedBatches(BATCH_RECORDS_MAX)
     entry.begin(1, track_changes=True)
     store = FlowRowStore(_KEY_BYTES, entry=entry)
     apply_batch(store, batches.build_batch(0))

@@ -166,9 +166,9 @@ class KeyWorkload:
         """Runs the workload for about `seconds`, and repeats it if the leader has changed.
 
         Raises `SystemExit` if calls were rejected or puts were lost."""
-        leader = system.wait_leader()
+        leader = system.wait_for_leader()
         metrics = self._measure(system)
-        return metrics if system.wait_leader() == leader else self.run_once(system)
+        return metrics if system.wait_for_leader() == leader else self.run_once(system)
 
     def _measure(self, system: BenchmarkCluster) -> RunMetrics:
         put = rpc_pb2.PutRequest(key=KEY, value=self.value)

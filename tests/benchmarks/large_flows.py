@@ -26,10 +26,10 @@ from rocinante.client import Client, FlowSelection
 from rocinante.flows import format_address, packed
 from rocinante.tools.bench.bounds import BENCH_POLL_S, BENCH_ZONE
 from rocinante.tools.bench.clusters import LocalCluster
-from rocinante.tools.bench.flows import FlowCallStats, FlowPlan
+from rocinante.tools.bench.flows import FlowCallStats, FlowLoadPlan
 from rocinante.tools.bench.harness import MeasuredCluster
 from rocinante.tools.bench.load import CallStats
-from rocinante.tools.bench.lookup import LookupPlan, run_lookups
+from rocinante.tools.bench.lookup import LookupLoadPlan, run_lookups
 from rocinante.tools.bench.payloads import HEADER_BYTES, BatchGenerator, FlowKind
 from rocinante.tools.bench.stats import MeasuredInterval, describe_host, diff_metrics, longest_gap_s, summarize_latency
 from rocinante.tools.bench.worker_pool import WorkerPool, wait_until
@@ -72,9 +72,9 @@ def put_expiring_flows(client: Client, flows: int, deadline_ms: int) -> None:
 def measure_expiry(bench: MeasuredCluster, cluster: LocalCluster, options: argparse.Namespace) -> dict[str, float]:
     deadline_ms = int((time.time() + EXPIRY_DELAY_S) * 1000)
     put_expiring_flows(bench.client, options.flows, deadline_ms)
-    plan = FlowPlan((bench.leader_endpoint,), batch=1_000, rate=options.rate, updates=True, table=20_000)
-    bench.write_all(replace(plan, rate=None, records=plan.table), "the long-lived flows")
-    with plan.create_pool(EXPIRY_DELAY_S) as load:
+    plan = FlowLoadPlan((bench.leader_endpoint,), batch=1_000, rate=options.rate, updates=True, table=20_000)
+    bench.write_all_records(replace(plan, rate=None, records=plan.table), "the long-lived flows")
+    with plan.create_worker_pool(EXPIRY_DELAY_S) as load:
         load.start_jobs()
         load.run_for(deadline_ms / 1000 - time.time())
         due_s, before = time.monotonic(), bench.nodes.scrape_all()
@@ -104,7 +104,7 @@ def client_address(key: bytes) -> str:
 def measure_search(bench: MeasuredCluster, _cluster: LocalCluster, options: argparse.Namespace) -> dict[str, float]:
     bench.preload_flows(FlowKind.IPV4, options.flows)
     pattern, durations_s, match_count = BatchGenerator(FlowKind.IPV4, 1), [], 0
-    plan = LookupPlan(endpoints=(bench.leader_endpoint,), table=options.flows, batch=1, clients=1)
+    plan = LookupLoadPlan(endpoints=(bench.leader_endpoint,), table=options.flows, batch=1, clients=1)
     with WorkerPool("load process", [partial(run_lookups, plan, 0)]) as load:
         load.start_jobs()
         load.run_for(2.0)

@@ -31,7 +31,14 @@ from google.protobuf.message import Message
 from rocinante.errors import Unavailable
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.tools.bench.kv import PUT_METHOD, RANGE_METHOD
-from rocinante.tools.bench.load import CallFailed, CallStats, LoadChannel, call_numbers, open_channels, run_closed_loop
+from rocinante.tools.bench.load import (
+    CallFailed,
+    CallStats,
+    LoadChannel,
+    iter_call_numbers,
+    open_channels,
+    run_closed_loop,
+)
 from tests.benchmarks.harness import (
     RunMetrics,
     comma_separated,
@@ -141,7 +148,7 @@ class RandomKeyWorkload:
     def run_once(self, system: BenchmarkCluster) -> RunMetrics:
         cpu_before_s = system.total_cpu_s()
         calls = asyncio.run(
-            run_calls(system.endpoint("leader"), call_numbers(self.seconds), self.in_flight, self.build_call)
+            run_calls(system.endpoint("leader"), iter_call_numbers(self.seconds), self.in_flight, self.build_call)
         )
         return summarize_run(calls, system.total_cpu_s() - cpu_before_s)
 
@@ -222,7 +229,7 @@ def memory_mb(pid: int) -> float:
 
 def measure_restart_s(system: BenchmarkCluster) -> float:
     """Restarts a follower, or the only node, and returns the seconds from its start to its first response."""
-    node = (system.wait_leader() - 1) % len(system.endpoints())
+    node = (system.wait_for_leader() - 1) % len(system.endpoints())
     system.stop_node(node)
     started_s = time.monotonic()
     system.start(node)
@@ -276,7 +283,7 @@ def main() -> int:
         rows = run_interleaved(systems, workloads, options.rounds)
         for system in systems:
             with pause_systems([other for other in systems if other is not system]):
-                leader = system.pids()[system.wait_leader()]
+                leader = system.pids()[system.wait_for_leader()]
                 extra_results[system.name] |= print_results(
                     system, {"memory without mapped files, MB": memory_mb(leader)}
                 )

@@ -18,7 +18,7 @@ from rocinante.agents.sniffer.packet import CapturedPacket, get_decoder
 from rocinante.agents.sniffer.pcap_file import FileCapture
 from rocinante.agents.sniffer.tracker import FlowTracker
 from rocinante.cli.bounds import SNIFF_SNAPLEN_BYTES
-from rocinante.tools.dev.launcher import can_capture
+from rocinante.tools.dev.launcher import can_capture_packets
 from tests.support.ports import free_port
 from tests.unit.agents.sniffer.packets import ethernet_frame, write_pcap
 
@@ -100,7 +100,7 @@ def main() -> None:
             source.read(tracker.add_packet, 0.1)
         print_stage("file", packets, time.process_time() - started_s)
         source.close()
-    if can_capture():
+    if can_capture_packets():
         measure_live_capture()
 
 

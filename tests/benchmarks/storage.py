@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 from rocinante.raft.types import EntryKind, HardState, RaftEntry
-from rocinante.storage import LogWrite, NodeIdentity, open_disk
+from rocinante.storage import LogWrite, NodeIdentity, open_disk_engine
 from rocinante.tools.bench.stats import summarize_latency
 
 IDENTITY = NodeIdentity(1, 1, "benchmark")
@@ -40,7 +40,7 @@ def measure_fdatasync(directory: Path, count: int) -> None:
 
 def measure_persist(directory: Path, name: str, count: int, entries: int, entry_bytes: int) -> None:
     """Measures `count` synced log writes, and then the time to reload the log."""
-    engine, durations_s = open_disk(directory, IDENTITY), []
+    engine, durations_s = open_disk_engine(directory, IDENTITY), []
     engine.log.load()
     data, cpu_before_s = os.urandom(entry_bytes), time.process_time()
     for first in range(1, count * entries + 1, entries):
@@ -51,7 +51,7 @@ def measure_persist(directory: Path, name: str, count: int, entries: int, entry_
     print_latency(f"persist {name}", durations_s, time.process_time() - cpu_before_s)
     engine.close()
     started_s, cpu_before_s = time.perf_counter(), time.process_time()
-    engine = open_disk(directory, IDENTITY)
+    engine = open_disk_engine(directory, IDENTITY)
     loaded = len(engine.log.load().entries)
     print_latency(
         f"  restart with {loaded:,} entries", [time.perf_counter() - started_s], time.process_time() - cpu_before_s

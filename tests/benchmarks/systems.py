@@ -15,7 +15,7 @@ import httpx
 import redis
 
 from rocinante.tools.bench.clusters import check_alive, kill_processes
-from rocinante.tools.bench.worker_pool import ProcessOwner, wait_until
+from rocinante.tools.bench.worker_pool import ChildProcessOwner, wait_until
 from rocinante.tools.dev.process import ChildProcess
 from tests.support.cluster import Cluster
 from tests.support.ports import HOST, free_ports
@@ -28,7 +28,7 @@ def process_cpu_s(pid: int) -> float:
     return time.clock_gettime((~pid << 3) | 2)
 
 
-class BenchmarkCluster(ProcessOwner):
+class BenchmarkCluster(ChildProcessOwner):
     """A cluster under test. The context manager starts the nodes, waits until they agree on a leader, and kills them on
     exit."""
 
@@ -57,7 +57,7 @@ class BenchmarkCluster(ProcessOwner):
     def start(self, node: int) -> None:
         """Starts a node without waiting for it to become ready."""
 
-    def wait_leader(self) -> int:
+    def wait_for_leader(self) -> int:
         leader: list[int | None] = [None]
 
         def has_leader() -> bool:
@@ -70,7 +70,7 @@ class BenchmarkCluster(ProcessOwner):
 
     def endpoint(self, target: str) -> str:
         """Returns the IP:PORT of the `leader` or of a `follower`."""
-        leader = self.wait_leader()
+        leader = self.wait_for_leader()
         return self.endpoints()[leader if target == "leader" else leader - 1]
 
     def total_cpu_s(self) -> float:
@@ -90,7 +90,7 @@ class RocinanteCluster(BenchmarkCluster):
 
     def start_processes(self) -> None:
         self.cluster.start()
-        self.wait_leader()
+        self.wait_for_leader()
 
     def close(self) -> None:
         self.cluster.close()
@@ -152,7 +152,7 @@ class EtcdCluster(BenchmarkCluster):
     def start_processes(self) -> None:
         for child in self._children:
             child.start()
-        self.wait_leader()
+        self.wait_for_leader()
 
     def close(self) -> None:
         kill_processes(*self._children)
@@ -192,7 +192,7 @@ class EtcdCluster(BenchmarkCluster):
         self._children[node].start()
 
 
-class RedisCluster(ProcessOwner):
+class RedisCluster(ChildProcessOwner):
     """A Redis primary and its replicas. Each syncs every change before responding, as Rocinante nodes do with their
     log."""
 

@@ -17,7 +17,7 @@ from typing import Final
 
 import yaml
 
-from rocinante.net.tls import client_context
+from rocinante.net.tls import create_client_context
 from rocinante.server.auth.policy import hash_token
 from tests.benchmarks.harness import RunMetrics, create_parser, report_results, run_interleaved
 from tests.benchmarks.systems import RocinanteCluster
@@ -45,7 +45,7 @@ class SecuredCluster(RocinanteCluster):
         auth = {"tokenFile": str(tokens), "accessFile": str(access)}
         super().__init__(directory / "nodes", name="with TLS and auth", tls=tls, auth=auth)
         for node in self.cluster.nodes.values():
-            node.tls = client_context(ca.files("me", addresses=()))
+            node.tls = create_client_context(ca.files("me", addresses=()))
             node.headers = {"Authorization": f"Bearer {TOKEN}"}
         self.client_args = ("--cacert", str(ca.path), "--token-file", str(tokens))
 

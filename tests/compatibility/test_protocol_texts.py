@@ -17,7 +17,7 @@ from rocinante.client.retry import RetryAction, classify_node_error
 from rocinante.client.transport import classify_grpc_status
 from rocinante.config import ClusterConfig, NodeConfig
 from rocinante.errors import Code, FailedPrecondition, OutcomeUnknown, ResourceExhausted, Unavailable
-from rocinante.net.messages import CallFault, MessageReader
+from rocinante.net.messages import GrpcCallError, MessageReader
 from rocinante.net.server import TLS_REQUIRED_MESSAGE
 from rocinante.protocol_texts import Alarm
 from rocinante.server.api.grpc.etcd.service import LEADER_FAILED, translate_write_error
@@ -218,7 +218,7 @@ def test_oversized_response_triggers_pagination() -> None:
 
 
 def test_oversized_message_is_not_retried() -> None:
-    with pytest.raises(CallFault, match="larger than max") as caught:
+    with pytest.raises(GrpcCallError, match="larger than max") as caught:
         MessageReader(100).feed(b"\0" + (101).to_bytes(4, "big"))
     assert classify_node_error(Code.RESOURCE_EXHAUSTED, str(caught.value)).action is RetryAction.STOP
 

@@ -16,7 +16,7 @@ from rocinante.client import types
 from rocinante.config import load_config
 from rocinante.formats.snapshot_file import read_content, read_header
 from rocinante.net.tokens import read_tokens
-from rocinante.server.node.bootstrap import open_node
+from rocinante.server.node.bootstrap import load_node_storage
 from rocinante.server.node.restore import StoppedNodeData, load_snapshot_state, open_stopped_node
 from rocinante.state.machine import StateMachine
 from tests.compatibility.record import RELEASES, SUMMARY_FIELDS, TOKENS, record_files
@@ -60,7 +60,7 @@ def assert_files_open(release: Path, work_dir: Path) -> None:
 
     config, _ = load_config(work_dir / "cluster.yaml")
     (node_config,) = config.controllers
-    opened = open_node(config, node_config, work_dir / "node", join=False, progress=lambda *_: None)
+    opened = load_node_storage(config, node_config, work_dir / "node", join=False, progress=lambda *_: None)
     opened.engine.close()
     assert opened.loaded.snapshot.index + len(opened.loaded.entries) == summary["index"]
 

@@ -84,7 +84,7 @@ class WorkloadDaemon(NodeDaemon):
         if self._mode == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         node.drain(TIMEOUT_S)
-        node.replica.snapshotter.take_final(TIMEOUT_S)
+        node.replica.snapshotter.take_shutdown_snapshot(TIMEOUT_S)
         node.leave()
         node.monitor.record_stop()
         node.close()

@@ -20,7 +20,7 @@ from rocinante.net.client import CallFailed
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
 from rocinante.raft.types import MessageType, RaftRole
-from rocinante.server.node.bootstrap import StartupState, create_raft_core, open_node
+from rocinante.server.node.bootstrap import StartupState, create_raft_core, load_node_storage
 from rocinante.server.node.consensus.recovery import CatchUpMarker
 from rocinante.server.node.consensus.ticker import build_raft_options
 from rocinante.server.node.node import Node
@@ -47,7 +47,7 @@ class ManualNode:
     Use it as `with ManualNode.leader() as node: node.receive(batch)`, and call `settle` after changing it directly."""
 
     def __init__(self) -> None:
-        opened = open_node(CONFIG, NODE_CONFIGS[0], Path(), join=False, progress=lambda *_: None)
+        opened = load_node_storage(CONFIG, NODE_CONFIGS[0], Path(), join=False, progress=lambda *_: None)
         self.node = Node(CONFIG, NODE_CONFIGS[0], opened)
         # Avoids the log entry that opens the node's own session.
         self.node.replica.proposer.node_session.is_open = True
@@ -112,7 +112,7 @@ class ManualNode:
         real driver."""
         rejection: StreamRejected | None = None
         try:
-            _run_without_loop(self.node.replica.receiver._read_batches(_stream(batches)))
+            _run_without_loop(self.node.replica.receiver._read_message_batches(_stream(batches)))
         except (CallFailed, DecodeError, MalformedPeerMessage) as error:
             rejection = StreamRejected(str(error))
         self.settle()
@@ -147,7 +147,7 @@ class ManualNode:
             elif not node.replica.apply_worker._queue.empty():
                 item = node.replica.apply_worker._queue.get()
                 assert item is not None
-                node.replica.apply_worker._process_item(item)
+                node.replica.apply_worker._process_queue_item(item)
                 with node.replica.apply_worker._lock:
                     node.replica.apply_worker._queue_length -= 1
             elif not (

@@ -31,7 +31,7 @@ TAKE_OVERS: Final = (
         "conntrack",
         "the next event of a connection takes away by how much its sequence numbers are shifted",
         "found here: connections through SYNPROXY and FTP break at a take-over",
-        ("agents/conntrack/convert.py", "    return inherit_extras(value, previous)\n", "    return value\n"),
+        ("agents/conntrack/convert.py", "    return inherit_extension_fields(value, previous)\n", "    return value\n"),
         script=f"{_TESTS}test_convert.py::test_event_without_extensions_inherits_previous_ones",
     ),
     agent_mutant(
@@ -63,8 +63,8 @@ TAKE_OVERS: Final = (
         ("agents/conntrack/local_flows.py", "if needs_write and remote_value is not None:", "if False:"),
         (
             "agents/conntrack/convert.py",
-            "return inherit_policy_timeout(inherit_from_previous(value, remote_value), remote_value)",
-            "return inherit_from_previous(value, remote_value)",
+            "return inherit_policy_timeout(inherit_omitted_fields(value, remote_value), remote_value)",
+            "return inherit_omitted_fields(value, remote_value)",
         ),
         script=f"{_TESTS}test_two_writers.py::test_restarted_agent_writes_policy_timeout_after_scan",
     ),
@@ -121,8 +121,8 @@ ENDS: Final = (
         "found here: what conntrack -D cut off is alive again at the next take-over",
         (
             "agents/conntrack/local_flows.py",
-            "self._removal_counts[_CAUSE_DELETED] += 1\n            self._handle_deleted(flow, value)",
-            "self._removal_counts[_CAUSE_DELETED] += 1\n            self._handle_ended(flow, value)",
+            "self._removal_counts[_CAUSE_DELETED] += 1\n            self._handle_deleted_entry(flow, value)",
+            "self._removal_counts[_CAUSE_DELETED] += 1\n            self._handle_ended_entry(flow, value)",
         ),
         script=f"{_TESTS}test_teardown.py::test_deleted_entry_cuts_connection_on_all_gateways",
     ),

@@ -111,7 +111,7 @@ BALANCERS: Final = (
         "found here: a client is sent to two servers",
         (
             "agents/haproxy/writer.py",
-            "return expected.batch.peer, self._handle_pushed_again(expected.batch, index)",
+            "return expected.batch.peer, self._handle_repushed_keys(expected.batch, index)",
             "return expected.batch.peer, expected.batch.concurrent_keys",
         ),
         script=f"{_TESTS}test_writer.py::test_own_write_is_resent_after_local_conflict",
@@ -122,7 +122,7 @@ BALANCERS: Final = (
         "found here: its choices replace the remembered servers",
         (
             "agents/haproxy/peer.py",
-            "return self.startup_kind is StartupKind.UNKNOWN or self.has_all_tables",
+            "return self.startup_kind is HaproxyStartupKind.UNKNOWN or self.has_all_tables",
             "return True",
         ),
         script=f"{_TESTS}test_startup.py::test_restarted_agent_does_not_trust_unsynchronized_haproxy",

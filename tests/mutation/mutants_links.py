@@ -13,7 +13,7 @@ PLACES: Final = (
         (
             "server/api/grpc/link_export.py",
             "            or position.incarnation != self._incarnation\n            or not "
-            "self._log_contains(position.epoch, position.index)\n",
+            "self._log_contains_position(position.epoch, position.index)\n",
             "",
         ),
         (
@@ -28,8 +28,8 @@ PLACES: Final = (
         "consul-replicate #29",
         (
             "server/api/grpc/link_export.py",
-            "        position = self._build_position(index)\n",
-            "        position = self._build_position(index + 1)\n",
+            "        position = self._build_link_position(index)\n",
+            "        position = self._build_link_position(index + 1)\n",
         ),
         seed=10,
     ),
@@ -46,7 +46,7 @@ TABLES: Final = (
         "consul-replicate #82",
         (
             "state/links/apply.py",
-            "sweeping=bool(command.flags & ImportFlags.FULL_SYNC_DONE)",
+            "sweeping=bool(command.flags & LinkImportFlags.FULL_SYNC_DONE)",
             "sweeping=bool(command.flags)",
         ),
         script="tests/unit/state/test_link_tables.py::test_full_sync_sweeps_missing_flows_after_completion",
@@ -159,7 +159,7 @@ LARGE: Final = (
         (
             "server/api/grpc/link_export.py",
             "Response(mode=Response.CHANGED, now_ms=now_ms, changes=changes, records=records)",
-            "Response(position=self._build_position(index), now_ms=now_ms, changes=changes, records=records)",
+            "Response(position=self._build_link_position(index), now_ms=now_ms, changes=changes, records=records)",
         ),
         script="tests/integration/grpc/test_link.py::test_large_delete_is_chunked_without_delaying_flows",
     ),

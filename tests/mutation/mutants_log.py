@@ -61,7 +61,8 @@ REPLICATION: Final = (
         "WRaft #118",
         (
             "raft/log.py",
-            "            entries = self._skip_existing(entries)\n            if not entries:\n                return\n",
+            "            entries = self._skip_existing_entries(entries)\n            if not entries:\n              "
+            "  return\n",
             "",
         ),
         script="late_append_erases_nothing",
@@ -237,7 +238,7 @@ SNAPSHOTS: Final = (
         "etcd/raft, snapshot_succeed_via_app_resp",
         (
             "raft/leader.py",
-            "if progress is None or progress.state is not ProgressState.SNAPSHOT:",
+            "if progress is None or progress.state is not PeerProgressState.SNAPSHOT:",
             "if True:",
         ),
         script="snapshot_report_ends_the_wait",

@@ -37,8 +37,8 @@ def test_every_mutant_is_detected() -> None:
         (Patch("raft/quorum.py", "no such text", ""), "found it 0 times"),
         (Patch("raft/quorum.py", "return", ""), "expected this text once"),
         (Patch("raft/nothing.py", "a", "b"), "no such file"),
-        (Patch("raft/quorum.py", "needed = size // 2 + 1", "needed = size // 2 + 1"), "changes nothing"),
-        (Patch("raft/quorum.py", "needed = size // 2 + 1", "needed = ("), "not valid Python"),
+        (Patch("raft/quorum.py", "quorum_size = size // 2 + 1", "quorum_size = size // 2 + 1"), "changes nothing"),
+        (Patch("raft/quorum.py", "quorum_size = size // 2 + 1", "quorum_size = ("), "not valid Python"),
     ],
 )
 def test_inapplicable_patch_raises_error(patch: Patch, message: str) -> None:

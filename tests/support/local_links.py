@@ -6,7 +6,7 @@ from concurrent.futures import Future
 from typing import TypeVar
 
 from rocinante.errors import NotFound, RocinanteError
-from rocinante.server.interfaces import KeyConflicts, LinkAction, LinkDone, LinkPoint, LinkView, ReadPoint
+from rocinante.server.interfaces import KeyConflicts, LinkAction, LinkDone, LinkView, ReadPoint, RemoteLogPosition
 
 T = TypeVar("T")
 
@@ -41,13 +41,15 @@ class LocalLinks:
         """Results that `control` returns first, in order."""
         self.subscribers: dict[str, LocalSubscriber] = {}
         self.error: RocinanteError | None = None
-        """The error that `control` and `wait_reached` raise, or `None` if they succeed."""
+        """The error that `control` and `wait_remote_applied` raise, or `None` if they succeed."""
 
     def register_subscriber(self, datacenter: str) -> LocalSubscriber:
         self.subscribers[datacenter] = LocalSubscriber()
         return self.subscribers[datacenter]
 
-    def wait_relayed(self, hub: str, origin: str, point: LinkPoint, *, timeout_s: float) -> Future[LinkPoint]:
+    def wait_relayed_by_hub(
+        self, hub: str, origin: str, point: RemoteLogPosition, *, timeout_s: float
+    ) -> Future[RemoteLogPosition]:
         return _completed_future(point)
 
     def first_write_after_ms(self, index: int) -> int:
@@ -68,7 +70,7 @@ class LocalLinks:
             LinkDone(len(self.control_calls), 3 if action in (LinkAction.TAKEOVER, LinkAction.FORGET) else 0)
         )
 
-    def wait_reached(self, datacenter: str, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:
+    def wait_remote_applied(self, datacenter: str, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:
         self._check_request(datacenter)
         self.wait_calls.append((datacenter, index))
         return _completed_future(ReadPoint(index + 1000, 0))

@@ -46,7 +46,7 @@ from rocinante.server.monitoring import ClusterMonitor
 from rocinante.server.monitoring.stats import NodeCounters
 from rocinante.server.node import bounds as node_bounds
 from rocinante.server.node.persistence.watch import WatchCursor
-from rocinante.server.node.requests.read_index import AppliedIndex
+from rocinante.server.node.requests.read_index import AppliedIndexTracker
 from rocinante.server.node.status import AgentRegistry
 from rocinante.state import command
 from rocinante.state.command import CommandKind, CommandValue, serialize_kv_response
@@ -123,7 +123,7 @@ class LocalNode:
         self._log_entries: deque[LogEntrySummary] = deque(maxlen=LOG_LINES_MAX)
         self._hub = LocalWatchHub(self._notify_change)
         self._hub.entries_max = watch_events_max
-        self._applied_waits = AppliedIndex()
+        self._applied_waits = AppliedIndexTracker()
         self._applied_deadlines: list[float] = []
         self._session = SessionRequestId(self.member.id, 0)
         self._session_acked = 1
@@ -481,7 +481,7 @@ class LocalNode:
     def _fail_all(self, error: RocinanteError) -> None:
         for item in self._pending_requests():
             _resolve_future(item.future, error)
-        self._hub.end()
+        self._hub.terminate_watches()
 
     def _apply_batch(
         self, batch: list[_PendingProposal]

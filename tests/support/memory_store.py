@@ -18,7 +18,7 @@ Item = tuple[bytes, bytes]
 
 
 class MemoryKeyStore:
-    """An in-memory implementation of `rocinante.native.ordered_store.KeyStore`."""
+    """An in-memory implementation of `rocinante.native.ordered_store.OrderedKeyValueStore`."""
 
     def __init__(self, name: str = "1") -> None:
         self.name = name

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from rocinante.config import ClusterConfig, NodeConfig, StorageOptions
-from rocinante.server.node.bootstrap import open_node
+from rocinante.server.node.bootstrap import load_node_storage
 from rocinante.server.node.persistence.data_directory import resolve_data_directory
 from rocinante.storage import read_identity
 
@@ -26,8 +26,8 @@ def open_data_directory(config: ClusterConfig, name: str, requested_dir: Path | 
     assert node_config is not None
     resolved = resolve_data_directory(config, node_config, requested_dir)
     previous_identity = read_identity(resolved.path)
-    opened = open_node(config, node_config, resolved.path, join=False, progress=lambda *_: None)
-    resolved.record_name()
+    opened = load_node_storage(config, node_config, resolved.path, join=False, progress=lambda *_: None)
+    resolved.record_directory_name()
     opened.engine.close()
     identity = read_identity(resolved.path)
     assert identity is not None

@@ -80,12 +80,12 @@ class AddressMonitor:
     def _reload_addresses(self) -> None:
         """Reloads all addresses from the kernel. Keeps the known addresses if every attempt fails."""
         previous = self._interface_addresses.copy()
-        if any(self._try_dump() for _ in range(_DUMP_ATTEMPTS_MAX)):
+        if any(self._try_dump_addresses() for _ in range(_DUMP_ATTEMPTS_MAX)):
             self.current = self._collect_addresses()
         else:
             self._interface_addresses = previous
 
-    def _try_dump(self) -> bool:
+    def _try_dump_addresses(self) -> bool:
         """Makes one attempt to dump all addresses, and returns False if a message was lost.
 
         Queued notifications are discarded first, because one may report an added address whose removal notification was

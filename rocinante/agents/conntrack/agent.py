@@ -22,7 +22,7 @@ from rocinante.agents.conntrack.packet_hold import NetfilterQueue
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.saved_state import SavedStateStore, get_table_id
 from rocinante.agents.conntrack.scope import ReplicationScope
-from rocinante.agents.conntrack.sysctl import read_default_timeouts, read_free_entries
+from rocinante.agents.conntrack.sysctl import read_default_timeouts, read_free_entry_count
 from rocinante.agents.conntrack.watcher import ClusterFlowWatcher
 from rocinante.agents.control_server import ControlResponse
 from rocinante.agents.runner import Agent
@@ -67,7 +67,7 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
             log_line=log_line,
             clock=clock,
             read_default_timeouts=read_default_timeouts,
-            read_free_entries=read_free_entries,
+            read_free_entries=read_free_entry_count,
             queue=None if options.hold_queue is None else NetfilterQueue(options.hold_queue),
             state_store=SavedStateStore(JsonStateFile(options.control.with_suffix(".state")), get_table_id()),
         )
@@ -80,7 +80,7 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
         return self.gateway.collect_metrics()
 
     async def start(self) -> None:
-        for source, read in self.gateway.get_sources():
+        for source, read in self.gateway.get_poll_sources():
             self._source_fds.append(source.fileno())
             asyncio.get_running_loop().add_reader(source.fileno(), self._on_readable, read)
         self.gateway.start()

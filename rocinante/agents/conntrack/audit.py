@@ -82,7 +82,7 @@ class FlowAuditor:
                     self._lookups = []  # the cluster is unreachable, which is reported elsewhere
                     return
 
-    def finish(self) -> None:
+    def finish_audit(self) -> None:
         """Compares the lookup responses with the local flows, and marks missing or differing flows dirty."""
         result = AuditResult()
         lookups, self._lookups = self._lookups, []
@@ -96,7 +96,7 @@ class FlowAuditor:
                 if self._local_flows.get(flow.key) is not flow or flow.value is not value:
                     continue  # the flow changed after it was sampled
                 record = records.get(flow.key)
-                if self._local_flows.is_orphaned(flow.key) or (record is not None and _is_cut(flow, record)):
+                if self._local_flows.is_orphaned(flow.key) or (record is not None and _is_connection_cut(flow, record)):
                     continue  # left to the table scans or the watch
                 if record is not None and is_tuple_reused(record, value):
                     continue  # the record belongs to a new connection that reuses the tuple
@@ -113,7 +113,7 @@ class FlowAuditor:
         self.result = result
 
 
-def _is_cut(flow: LocalFlow, record: bytes) -> bool:
+def _is_connection_cut(flow: LocalFlow, record: bytes) -> bool:
     """Returns whether `record` terminates (cuts) this connection, as opposed to an earlier one with the same tuple."""
     cut_ms = read_cut_time_ms(record)
     return cut_ms is not None and not flow.is_created_after(cut_ms) and flow.written_ms < times_ms(record)[1]

@@ -26,7 +26,7 @@ _GROUP_ZONE_HIGH_BYTE_MIN: Final = GROUP_ZONES[0] >> 8
 """Lowest value of the high byte of a zone that is reserved for groups."""
 
 
-class UngroupedView(ClientFlowCluster):
+class UngroupedClusterView(ClientFlowCluster):
     """Cluster connection of a gateway without a group. Its watch hides the flows of all groups."""
 
     uses_uncommitted = True
@@ -35,7 +35,7 @@ class UngroupedView(ClientFlowCluster):
         return _FilteredWatch(super().watch(), _hide_group_flows)
 
 
-class GroupView(ClientFlowCluster):
+class GroupClusterView(ClientFlowCluster):
     """Cluster connection of a gateway that belongs to a group.
 
     `group_zone` is the zone of the group's flows in the cluster (flows/key.py), and `kernel_zone` is their conntrack
@@ -51,7 +51,7 @@ class GroupView(ClientFlowCluster):
         zone = self._group_zone.to_bytes(_ZONE_BYTES)
         result: Future[FlowsFound] = Future()
         lookup = super().look_up([zone + key[_ZONE_BYTES:] for key in keys])
-        lookup.add_done_callback(lambda done: self._complete_lookup(done, result))
+        lookup.add_done_callback(lambda done: self._finish_zone_mapped_lookup(done, result))
         return result
 
     def submit(self, flows: Iterable[FlowRecord] | bytes, /) -> Future[PutFlowsResult]:
@@ -67,7 +67,7 @@ class GroupView(ClientFlowCluster):
         batch = rewrite_zone(change.batch, self._kernel_zone) if change.batch else b""
         return replace(change, batch=batch, keys=tuple(zone + key[_ZONE_BYTES:] for key in change.keys))
 
-    def _complete_lookup(self, done: Future[FlowsFound], result: Future[FlowsFound]) -> None:
+    def _finish_zone_mapped_lookup(self, done: Future[FlowsFound], result: Future[FlowsFound]) -> None:
         if (error := done.exception()) is not None:
             result.set_exception(error)
             return

@@ -15,7 +15,13 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, Protocol, TypeVar
 
-from rocinante.agents.conntrack.entry import ICMP_ECHO_TYPES, NO_STATE, UNKNOWN_TIMEOUTS, ConntrackEntry, timeout_index
+from rocinante.agents.conntrack.entry import (
+    ICMP_ECHO_TYPES,
+    NO_STATE,
+    UNKNOWN_TIMEOUTS,
+    ConntrackEntry,
+    default_timeout_index,
+)
 from rocinante.flows import BatchKind, FlowFlag, TcpState
 from rocinante.flows.batch import build_batch, build_variable_batch
 from rocinante.flows.extensions import ExtensionKind, Extensions, pack_extensions, read_extensions
@@ -47,7 +53,7 @@ much faster than `TcpState` members."""
 HALF_OPEN_STATES: Final = frozenset(map(int, (TcpState.SYN_SENT, TcpState.SYN_RECV, TcpState.SYN_SENT2)))
 _NONE, _ESTABLISHED = int(TcpState.NONE), int(TcpState.ESTABLISHED)
 _SEEN_REPLY, _ASSURED = int(FlowFlag.SEEN_REPLY), int(FlowFlag.ASSURED)
-ESTABLISHED_TIMEOUT_INDEX: Final = timeout_index(6, int(FlowFlag.ASSURED))
+ESTABLISHED_TIMEOUT_INDEX: Final = default_timeout_index(6, int(FlowFlag.ASSURED))
 """Index of the timeout for established TCP connections in the kernel's default timeouts (entry.py)."""
 _UNKNOWN_TIMEOUT_S: Final = UNKNOWN_TIMEOUTS[0]
 _STATE_SLICE: Final = slice(16, 24)
@@ -80,7 +86,7 @@ def entry_to_record(entry: ConntrackEntry, now_ms: int, grace_ms: int) -> tuple[
     """Encodes a conntrack entry, observed at `now_ms`, as a record key and value.
 
     The record's deadline is `grace_ms` later than the entry's. If the entry has no TCP state, the value contains
-    `NO_STATE`, which `inherit_from_previous` replaces."""
+    `NO_STATE`, which `inherit_omitted_fields` replaces."""
     (
         source, destination, source_port, destination_port, reply_source, reply_destination, reply_source_port,
         reply_destination_port, protocol, zone, status, timeout_s, mark, tcp_state, packets_original, bytes_original,
@@ -121,7 +127,7 @@ def entry_to_record(entry: ConntrackEntry, now_ms: int, grace_ms: int) -> tuple[
     return packed_key, append_tail(value, b"", extras) if extras else value
 
 
-def inherit_from_previous(value: bytes, previous: bytes) -> bytes:
+def inherit_omitted_fields(value: bytes, previous: bytes) -> bytes:
     """Fills in the fields that a conntrack event omitted, using the flow's previous value.
 
     Events carry the TCP state and extension fields only when these change, and counters only when the connection ends.
@@ -135,7 +141,7 @@ def inherit_from_previous(value: bytes, previous: bytes) -> bytes:
     if not previous or (previous[_COUNTERS_SLICE] == _ZERO_COUNTERS and len(previous) <= WIDE_BYTES):
         return value
     value = _replace_counters(value, map(max, _COUNTERS.unpack_from(value, 24), _COUNTERS.unpack_from(previous, 24)))
-    return inherit_extras(value, previous)
+    return inherit_extension_fields(value, previous)
 
 
 def merge_remote_record(value: bytes, remote_value: bytes) -> bytes:
@@ -148,10 +154,10 @@ def merge_remote_record(value: bytes, remote_value: bytes) -> bytes:
         return value
     if not value[STATE_OFFSET]:
         value = value[:22] + remote_value[22:23] + value[23:]
-    return inherit_policy_timeout(inherit_from_previous(value, remote_value), remote_value)
+    return inherit_policy_timeout(inherit_omitted_fields(value, remote_value), remote_value)
 
 
-def inherit_extras(value: bytes, previous: bytes) -> bytes:
+def inherit_extension_fields(value: bytes, previous: bytes) -> bytes:
     """Copies the extension fields that only the previous value has into `value`.
 
     Version 0.2.0 gateways write no extension fields. If they were dropped here, such a gateway and this one would
@@ -159,7 +165,9 @@ def inherit_extras(value: bytes, previous: bytes) -> bytes:
     if len(previous) <= WIDE_BYTES or not (previous_extras := read_extensions(previous)):
         return value
     previous_extras.pop(ExtensionKind.CUT, None)  # belongs to an earlier connection
-    return replace_extras(value, {**previous_extras, **_keep_longer_timeout(read_extensions(value), previous_extras)})
+    return replace_extension_fields(
+        value, {**previous_extras, **_keep_longer_timeout(read_extensions(value), previous_extras)}
+    )
 
 
 def inherit_policy_timeout(value: bytes, previous: bytes, packet_ms: int = 0) -> bytes:
@@ -175,7 +183,7 @@ def inherit_policy_timeout(value: bytes, previous: bytes, packet_ms: int = 0) ->
         return value
     policy_timeout = max(previous_extras[ExtensionKind.TIMEOUT], extras.get(ExtensionKind.TIMEOUT, b""))
     deadline = max(value[:8], previous[:8], (packet_ms + 1000 * int.from_bytes(policy_timeout)).to_bytes(8))
-    return replace_extras(deadline + value[8:], {**extras, ExtensionKind.TIMEOUT: policy_timeout})
+    return replace_extension_fields(deadline + value[8:], {**extras, ExtensionKind.TIMEOUT: policy_timeout})
 
 
 def extend_established_deadline(
@@ -204,7 +212,7 @@ def _keep_longer_timeout(extras: Extensions, previous_extras: Extensions) -> Ext
     return {**extras, ExtensionKind.TIMEOUT: max(extras[ExtensionKind.TIMEOUT], previous_extras[ExtensionKind.TIMEOUT])}
 
 
-def replace_extras(value: bytes, extras: Extensions) -> bytes:
+def replace_extension_fields(value: bytes, extras: Extensions) -> bytes:
     """Returns the value with its extension fields replaced by `extras`, in the layout that they require."""
     data = pack_extensions(extras)
     if not data:
@@ -284,7 +292,7 @@ def counters_differ(value: bytes, previous: bytes) -> bool:
     return value[_COUNTERS_SLICE] != previous[_COUNTERS_SLICE]
 
 
-def set_update_time(value: bytes, now_ms: int) -> bytes:
+def with_update_time(value: bytes, now_ms: int) -> bytes:
     """Returns the value with its update time set to `now_ms`."""
     return value[:8] + now_ms.to_bytes(8) + value[16:]
 
@@ -373,7 +381,7 @@ _TCP_STATE_ORDER: Final = (
 _TCP_STATE_RANK: Final = {int(state): rank for rank, state in enumerate(_TCP_STATE_ORDER)}
 
 
-def is_earlier_stage(value: bytes, other: bytes) -> bool:
+def is_earlier_connection_stage(value: bytes, other: bytes) -> bool:
     """Returns whether `value` shows an earlier stage of the connection than `other`.
 
     TCP states are compared first. If they are equal or absent, the SEEN_REPLY and ASSURED flags decide."""
@@ -386,7 +394,7 @@ def is_earlier_stage(value: bytes, other: bytes) -> bool:
 def is_remote_newer(remote_value: bytes | None, value: bytes, grace_ms: int) -> bool:
     """Returns whether the cluster's record is more recent than the local entry encoded in `value`, so that the entry
     needs an update. `grace_ms` is the time by which a record outlives its entry."""
-    if remote_value is None or is_earlier_stage(remote_value, value):
+    if remote_value is None or is_earlier_connection_stage(remote_value, value):
         return False
     return state_differs(remote_value, value) or times_ms(remote_value)[0] - times_ms(value)[0] > grace_ms // 2
 

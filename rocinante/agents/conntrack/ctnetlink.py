@@ -173,7 +173,7 @@ class ConntrackEventReader:
         self._socket.close()
 
 
-class TableDumper:
+class ConntrackTableDumper:
     """Dumps the conntrack table incrementally, a few datagrams at a time."""
 
     def __init__(
@@ -272,7 +272,7 @@ class CtnetlinkClient:
         rejected |= self._submit_entries(by_helper, self._encode_update, *_TOLERATED_ERRNOS)
         return {index: error for index, error in rejected.items() if error != errno.ENOSPC}
 
-    def take_policy_entries(self) -> list[ConntrackEntry]:
+    def take_policy_timeout_entries(self) -> list[ConntrackEntry]:
         """Returns the entries with a policy timeout that were created or updated since the last call (see
         timeout_refresh.py)."""
         entries, self._policy_entries = self._policy_entries, []
@@ -362,7 +362,8 @@ class CtnetlinkClient:
         retries = {
             index: entry
             for index, error in errors.items()
-            if error == errno.EOPNOTSUPP and (entry := netlink_requests.strip_helper(entries[index])) is not None
+            if error == errno.EOPNOTSUPP
+            and (entry := netlink_requests.strip_conntrack_helper(entries[index])) is not None
         }
         other_errors = {index: error for index, error in errors.items() if index not in retries}
         return other_errors | (self.send([encode(entry, index) for index, entry in retries.items()]) if retries else {})

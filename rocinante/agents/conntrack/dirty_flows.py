@@ -18,12 +18,12 @@ from rocinante.agents.conntrack.convert import (
     counters_differ,
     encode_batches,
     has_newer_seqadj,
-    is_earlier_stage,
+    is_earlier_connection_stage,
     is_tuple_reused,
     merge_remote_record,
     record_to_entry,
-    set_update_time,
     state_differs,
+    with_update_time,
 )
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.flow import NO_TRAFFIC_EPOCH, ConntrackCounters, LocalFlow, OrphanedFlow
@@ -48,8 +48,8 @@ class DirtyFlows:
 
     def __init__(self, scope: ReplicationScope, remote_flows: RemoteFlows) -> None:
         self._scope, self._remote_flows, self._get_remote = scope, remote_flows, remote_flows.get
-        remote_flows.is_own_record, remote_flows.on_overwritten = self.confirm_write, self.merge_overwritten
-        remote_flows.is_local, remote_flows.is_stale_end = self.has_flow, self.check_stale_end
+        remote_flows.is_own_record, remote_flows.on_overwritten = self.confirm_write, self.merge_overwritten_record
+        remote_flows.is_local, remote_flows.is_stale_end = self.has_flow, self.handle_stale_end_record
         self._flows: dict[bytes, LocalFlow] = {}
         self._dirty: dict[bytes, LocalFlow] = {}
         self._ended: dict[bytes, LocalFlow] = {}
@@ -138,9 +138,9 @@ class DirtyFlows:
             return self.was_sole_forwarder or not self._is_standby
         if self._is_standby or self._scope.is_routed_elsewhere(entry) or has_newer_seqadj(value, remote_value):
             return has_newer_seqadj(value, remote_value)
-        is_stage_behind = is_earlier_stage(value, remote_value) and not is_tuple_reused(value, remote_value)
+        is_stage_behind = is_earlier_connection_stage(value, remote_value) and not is_tuple_reused(value, remote_value)
         is_older = is_stage_behind or 0 < self.last_written_ms < times_ms(remote_value)[1]
-        if state_differs(value, remote_value) and (not is_older or is_earlier_stage(remote_value, value)):
+        if state_differs(value, remote_value) and (not is_older or is_earlier_connection_stage(remote_value, value)):
             return True
         if value[STATE_OFFSET] in CLOSED_STATES:
             return False
@@ -240,7 +240,7 @@ class DirtyFlows:
         self._orphans.pop(key, None)
         return True
 
-    def check_stale_end(self, key: bytes, end_record: bytes) -> bool:
+    def handle_stale_end_record(self, key: bytes, end_record: bytes) -> bool:
         """Returns whether `end_record` ends an earlier connection with the same tuple as the local flow. If it
         overwrote the local flow's record, marks the flow dirty."""
         (ended_ms, updated_ms), flow = times_ms(end_record), self._flows.get(key)
@@ -271,7 +271,8 @@ class DirtyFlows:
         return key in self._orphans
 
     def take_ended_orphans(self) -> list[bytes]:
-        """Returns the keys of flows whose records were deleted and whose connections have since ended, and stops tracking them.
+        """Returns the keys of flows whose records were deleted and whose connections have since ended, and stops
+        tracking them.
 
         A connection has ended if, for several scans, no other gateway has rewritten its deleted record and no packets
         have arrived here. If its address has moved to this gateway in that time, the next scan rewrites the flow
@@ -316,7 +317,7 @@ class DirtyFlows:
         if only_new:
             candidates = (flow for flow in candidates if flow.written_ms == -1 and flow.is_created_after(0))
         if only_stored:
-            candidates = (flow for flow in candidates if self._is_stored(flow))
+            candidates = (flow for flow in candidates if self._has_cluster_record(flow))
         taken = list(islice(candidates, limit))
         for flow in taken:
             self._ended.pop(flow.key, None)
@@ -327,7 +328,7 @@ class DirtyFlows:
             flow.prepare_write(self.now_ms, after_ms)
         yield from encode_batches(taken)
 
-    def _is_stored(self, flow: LocalFlow) -> bool:
+    def _has_cluster_record(self, flow: LocalFlow) -> bool:
         """Returns whether the cluster has a record of the flow from any gateway."""
         return flow.confirmed_ms >= 0 or self._remote_flows.get_committed(flow.key) is not None
 
@@ -352,7 +353,7 @@ class DirtyFlows:
 
         A flow that has just expired is skipped, because its record would also end the flow on other gateways."""
         if times_ms(flow.value)[0] > self.now_ms:
-            flow.value = set_update_time(flow.value, self.now_ms)
+            flow.value = with_update_time(flow.value, self.now_ms)
             self._dirty[flow.key] = flow
 
     def _retain_record(self, flow: LocalFlow) -> None:
@@ -363,7 +364,7 @@ class DirtyFlows:
         remote_value = self._remote_flows.get_live(flow.key)
         is_latest = flow.written_ms > (-1 if remote_value is None else times_ms(remote_value)[1])
         if is_latest and flow.value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS:
-            self._remote_flows.retain(flow.key, flow.value)
+            self._remote_flows.retain_local_record(flow.key, flow.value)
             has_unsynced_seqadj = has_newer_seqadj(
                 flow.value, (remote_value or b"") if flow.is_in_flight else flow.last_written
             )
@@ -378,13 +379,13 @@ class DirtyFlows:
             del self._ended[next(iter(self._ended))]
 
     def _queue_cut_record(self, flow: LocalFlow, value: bytes, after_ms: int) -> None:
-        """Queues a record that marks the flow as cut (forcibly terminated). `after_ms` is the update time of the record that it must
-        supersede."""
+        """Queues a record that marks the flow as cut (forcibly terminated). `after_ms` is the update time of the record
+        that it must supersede."""
         value = mark_as_cut(flow.key, value, self.now_ms, max(self.now_ms, after_ms + 1), KERNEL_CUT_RETENTION_MS)
         self._queue_final_record(flow, value)
-        self._remote_flows.retain(flow.key, value)  # take effect locally before the watch delivers it
+        self._remote_flows.retain_local_record(flow.key, value)  # take effect locally before the watch delivers it
 
-    def merge_overwritten(self, key: bytes, remote_value: bytes, own_value: bytes) -> None:
+    def merge_overwritten_record(self, key: bytes, remote_value: bytes, own_value: bytes) -> None:
         """Handles a concurrent write in which this gateway's record overwrote another gateway's. Queues a merged record
         if the other one had additional extension fields or higher counters."""
         flow = self._flows.get(key)

@@ -9,7 +9,13 @@ from enum import IntFlag
 from typing import Final, NamedTuple
 
 from rocinante.agents.conntrack import netlink
-from rocinante.agents.conntrack.netlink import ATTRIBUTE, VARIABLE_FORMAT, AttributeTree, MessageLayout, locate_values
+from rocinante.agents.conntrack.netlink import (
+    ATTRIBUTE,
+    VARIABLE_FORMAT,
+    AttributeTree,
+    MessageLayout,
+    locate_attribute_values,
+)
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, pack_extensions
 
@@ -77,7 +83,7 @@ _FORMATS: Final = (
 )  # fmt: skip
 
 
-def _build_tuple_tree(prefix: str) -> AttributeTree:
+def _build_tuple_attribute_tree(prefix: str) -> AttributeTree:
     source, destination = _FIELD_INDEX[f"{prefix}source"], _FIELD_INDEX[f"{prefix}destination"]
     ports = {2: _FIELD_INDEX[f"{prefix}source_port"], 3: _FIELD_INDEX[f"{prefix}destination_port"]}
     ports |= {4: ports[2], 7: ports[2]}  # the ICMP and ICMPv6 identifier
@@ -91,8 +97,8 @@ def _build_tuple_tree(prefix: str) -> AttributeTree:
 
 
 _ATTRIBUTE_TREE: Final[AttributeTree] = {
-    1: _build_tuple_tree(""),
-    2: _build_tuple_tree("reply_"),
+    1: _build_tuple_attribute_tree(""),
+    2: _build_tuple_attribute_tree("reply_"),
     3: _FIELD_INDEX["status"],
     4: {1: {1: _FIELD_INDEX["tcp_state"]}},
     7: _FIELD_INDEX["timeout_s"],
@@ -124,7 +130,7 @@ _OFFLOAD_TIMEOUT_S: Final = 86_400
 """Timeout assumed for offloaded entries when the kernel's timeout settings are unknown."""
 
 
-def timeout_index(protocol: int, status: int) -> int:
+def default_timeout_index(protocol: int, status: int) -> int:
     """Returns the index of an entry's timeout in the list of the kernel's default timeouts. Assured entries have a
     separate timeout."""
     return protocol | (status & _ASSURED) << 6
@@ -137,8 +143,8 @@ UNKNOWN_TIMEOUTS: Final = (0xFFFF_FFFF,) * 512
 class EntryDecoder:
     """Decodes ctnetlink messages into entries, and caches the message layouts.
 
-    `default_timeouts_s` holds the kernel's timeout settings, indexed by `timeout_index`. A longer timeout must come
-    from a timeout policy, and is stored in the entry's `extras`."""
+    `default_timeouts_s` holds the kernel's timeout settings, indexed by `default_timeout_index`. A longer timeout must
+    come from a timeout policy, and is stored in the entry's `extras`."""
 
     def __init__(self, default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS) -> None:
         self._layouts: dict[int, list[MessageLayout]] = {}
@@ -148,21 +154,21 @@ class EntryDecoder:
         """Decodes a CT_NEW or CT_DELETE message, including its header. Raises `MalformedMessage`."""
         for layout in self._layouts.get(len(message), ()):
             if (values := layout.read(message)) is not None:
-                # Hot path: `timeout_index` is inlined, and the entry is constructed without validation.
+                # Hot path: `default_timeout_index` is inlined, and the entry is constructed without validation.
                 default_s = self._default_timeouts_s[values[_PROTOCOL] | (values[_STATUS] & 4) << 6]
                 if layout.extras_layout is None and values[_TIMEOUT] <= default_s and values[_STATUS] < _OFFLOAD:
                     return tuple.__new__(ConntrackEntry, values)
-                return self._add_extras(
-                    self._complete_offloaded(ConntrackEntry._make(values)), layout.extras_layout, message
+                return self._add_extension_fields(
+                    self._complete_offloaded_entry(ConntrackEntry._make(values)), layout.extras_layout, message
                 )
-        layout = _derive_layout(message)
+        layout = _derive_message_layout(message)
         layouts = self._layouts.setdefault(len(message), [])
         if len(layouts) >= _LAYOUTS_MAX:
             layouts.clear()
         layouts.insert(0, layout)
         return self.decode(message)
 
-    def _complete_offloaded(self, entry: ConntrackEntry) -> ConntrackEntry:
+    def _complete_offloaded_entry(self, entry: ConntrackEntry) -> ConntrackEntry:
         """Fills in the timeout and state of an entry that is offloaded to a flowtable.
 
         For such entries the kernel reports either no timeout and state, or a fixed timeout of one day. Only established
@@ -175,13 +181,15 @@ class EntryDecoder:
             return entry
         if entry.protocol == _UDP and entry.status & ConntrackStatus.SEEN_REPLY:
             entry = entry._replace(status=entry.status | _ASSURED)
-        default_s = self._default_timeouts_s[timeout_index(entry.protocol, entry.status)]
+        default_s = self._default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]
         state = _ESTABLISHED if entry.protocol == _TCP else entry.tcp_state
         return entry._replace(
             timeout_s=default_s if default_s != UNKNOWN_TIMEOUTS[0] else _OFFLOAD_TIMEOUT_S, tcp_state=state
         )
 
-    def _add_extras(self, entry: ConntrackEntry, extras_layout: MessageLayout | None, message: bytes) -> ConntrackEntry:
+    def _add_extension_fields(
+        self, entry: ConntrackEntry, extras_layout: MessageLayout | None, message: bytes
+    ) -> ConntrackEntry:
         extras: dict[int, bytes] = {}
         if extras_layout is not None:
             values = extras_layout.read(message)
@@ -189,7 +197,7 @@ class EntryDecoder:
             parts = b"".join(values[:6]), b"".join(values[6:9]), values[9].rstrip(b"\0"), values[10]
             kinds = ExtensionKind.SEQ_ADJUST, ExtensionKind.SYNPROXY, ExtensionKind.HELPER, ExtensionKind.LABELS
             extras = {kind: part for kind, part in zip(kinds, parts, strict=True) if part.strip(b"\0")}
-        if entry.timeout_s > self._default_timeouts_s[timeout_index(entry.protocol, entry.status)]:
+        if entry.timeout_s > self._default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]:
             extras[ExtensionKind.TIMEOUT] = (-(-entry.timeout_s // _POLICY_ROUNDING_S) * _POLICY_ROUNDING_S).to_bytes(4)
         return entry._replace(extras=pack_extensions(extras)) if extras else entry
 
@@ -199,8 +207,8 @@ _POLICY_ROUNDING_S: Final = 5
 would otherwise see a different timeout."""
 
 
-def _derive_layout(message: bytes) -> MessageLayout:
-    positions, headers = locate_values(message, _ATTRIBUTES_OFFSET, _ATTRIBUTE_TREE, _FORMATS)
+def _derive_message_layout(message: bytes) -> MessageLayout:
+    positions, headers = locate_attribute_values(message, _ATTRIBUTES_OFFSET, _ATTRIBUTE_TREE, _FORMATS)
     mask = bytearray(len(message))
     for offset in headers:
         mask[offset : offset + ATTRIBUTE.size] = b"\xff" * ATTRIBUTE.size

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from rocinante.agents.conntrack.convert import set_update_time
+from rocinante.agents.conntrack.convert import with_update_time
 from rocinante.flows.value import times_ms
 
 NO_TRAFFIC_EPOCH: Final = -(1 << 62)
@@ -107,7 +107,7 @@ class LocalFlow:
         one."""
         updated_ms = times_ms(self.value)[1]
         if updated_ms <= after_ms or updated_ms < now_ms - _STALE_UPDATE_MS:
-            self.value = set_update_time(self.value, max(now_ms, after_ms + 1))
+            self.value = with_update_time(self.value, max(now_ms, after_ms + 1))
         if self.written_ms >= 0:
             self.earlier_writes_ms = (*self.earlier_writes_ms[1 - _EARLIER_WRITES_MAX :], self.written_ms)
         self.written_ms, self.last_written = times_ms(self.value)[1], self.value

@@ -15,9 +15,9 @@ from rocinante.agents.conntrack import bounds
 from rocinante.agents.conntrack.audit import ClusterProbe, FlowAuditor
 from rocinante.agents.conntrack.ctnetlink import (
     ConntrackEventReader,
+    ConntrackTableDumper,
     CtnetlinkClient,
     SocketFactory,
-    TableDumper,
     open_netfilter_socket,
 )
 from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS
@@ -25,10 +25,15 @@ from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.metrics import RAISE_MAX_HINT, TABLE_FULL_MESSAGE, ConntrackMetrics
-from rocinante.agents.conntrack.packet_hold import NetfilterQueue, ReplyHolder
+from rocinante.agents.conntrack.packet_hold import NetfilterQueue, ReplyPacketHolder
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.roles import GatewayRole, InstallMode
-from rocinante.agents.conntrack.saved_state import SavedState, SavedStateStore, collect_cut_ids, collect_recent_ids
+from rocinante.agents.conntrack.saved_state import (
+    SavedState,
+    SavedStateStore,
+    collect_cut_record_ids,
+    collect_recent_record_ids,
+)
 from rocinante.agents.conntrack.scope import HostAddresses, ReplicationScope, VirtualAddressTracker
 from rocinante.agents.conntrack.sysctl import KernelTimeouts, WarningReporter
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
@@ -40,10 +45,10 @@ from rocinante.client import EventKind, FlowChange
 class Gateway:
     """Replicates one gateway's conntrack table to and from the cluster. Not thread-safe.
 
-    In each iteration, the caller's loop runs the callbacks from `get_sources` whose descriptors are readable, calls
-    `run_due_work`, and then waits for at most `get_poll_timeout_s`. At startup the gateway first receives the remote
-    flows (`FlowChangeSource`), then scans the local table, and only then installs flows, so it never creates an entry
-    that the kernel already has.
+    In each iteration, the caller's loop runs the callbacks from `get_poll_sources` whose descriptors are readable,
+    calls `run_due_work`, and then waits for at most `get_poll_timeout_s`. At startup the gateway first receives the
+    remote flows (`FlowChangeSource`), then scans the local table, and only then installs flows, so it never creates an
+    entry that the kernel already has.
 
     - `log_line` receives messages for the operator.
     - `open_socket` connects to the kernel, `read_default_timeouts` reads its default timeouts (entry.py), and
@@ -85,14 +90,12 @@ class Gateway:
         # Half-open connections need not survive a takeover, because the client can repeat the handshake. Active-active
         # gateways do need them, because each may see only half of a handshake.
         is_active_active = install_mode is InstallMode.ALWAYS
+        port = self._ctnetlink.port
         self._events = ConntrackEventReader(
-            self._ctnetlink.port,
-            half_open=is_active_active,
-            open_socket=open_socket,
-            default_timeouts_s=longest_timeouts_s,
+            port, half_open=is_active_active, open_socket=open_socket, default_timeouts_s=longest_timeouts_s
         )
         self._timeout_refresher = TimeoutRefresher(self._ctnetlink, default_timeouts_s)
-        self._dump = TableDumper(open_socket, longest_timeouts_s)
+        self._dump = ConntrackTableDumper(open_socket, longest_timeouts_s)
         self._remote_flows = RemoteFlows()
         self._local_flows = LocalFlows(
             scope,
@@ -104,14 +107,15 @@ class Gateway:
         if is_active_active:
             self._local_flows.set_role(GatewayRole.ACTIVE_ACTIVE)
         local_flows, remote_flows = self._local_flows, self._remote_flows
-        self._reply_holder = None if queue is None else ReplyHolder(queue, self._ctnetlink, local_flows, monotonic)
+        self._reply_holder = (
+            None if queue is None else ReplyPacketHolder(queue, self._ctnetlink, local_flows, monotonic)
+        )
         self._flow_installer = FlowInstaller(local_flows, remote_flows, scope, self._ctnetlink, self._deleter)
         self._auditor = FlowAuditor(self._local_flows)
         self._probe = ClusterProbe(writer.look_up, clock, monotonic())
         self._warnings = WarningReporter(log_line)
-        self._address_tracker = VirtualAddressTracker(
-            scope, addresses, self._saved_state.staying if self._saved_state is not None else frozenset()
-        )
+        static_addresses = self._saved_state.staying if self._saved_state is not None else frozenset()
+        self._address_tracker = VirtualAddressTracker(scope, addresses, static_addresses)
         self._standby_role = GatewayRole.HOT_STANDBY if is_active_active else GatewayRole.STANDBY
         """Role to assume while other gateways hold the virtual addresses."""
         self._has_scanned = False
@@ -125,12 +129,12 @@ class Gateway:
         self._synced_until_ms = 0
         """Cluster time up to which all writes of other gateways have been received."""
 
-    def get_sources(self) -> list[tuple[Pollable, Callable[[], None]]]:
+    def get_poll_sources(self) -> list[tuple[Pollable, Callable[[], None]]]:
         """Returns the file descriptors to poll, each with the callback to run when it is readable."""
         sources: list[tuple[Pollable, Callable[[], None]]] = [
-            (self._events, self._read_events),
+            (self._events, self._read_conntrack_events),
             (self._addresses, self._update_addresses),
-            (self._dump, self._read_dump),
+            (self._dump, self._read_table_dump),
             (self._watcher, self._read_remote_changes),
         ]
         if self._reply_holder is not None:
@@ -155,11 +159,11 @@ class Gateway:
         self._update_addresses()
         self._address_tracker.detect_static_addresses(self._monotonic(), at_start=True)
         if self._scope.held_virtual:
-            acquired_at_s = self._monotonic() - self._address_tracker.get_virtual_age_s()
+            acquired_at_s = self._monotonic() - self._address_tracker.get_virtual_address_age_s()
             if self._saved_state is not None and acquired_at_s > self._saved_state.alive_s:
                 self._saved_state = None  # other gateways carried the traffic while no agent was running
             self._local_flows.was_sole_forwarder = (
-                self._saved_state is not None and self._saved_state.has_all and self._scope.holds_all_virtual
+                self._saved_state is not None and self._saved_state.has_all and self._scope.holds_all_virtual_addresses
             )
             self.take_over("this gateway holds the virtual address")
         elif self._scope.virtual:
@@ -175,7 +179,7 @@ class Gateway:
         if self._scope.held_virtual and not self._is_active and not self._has_event_backlog:
             self.take_over("this gateway holds the virtual address")
         if now >= self._flush_at:  # flush first, because other gateways depend on it
-            self._flush(now)
+            self._flush_pending_flows(now)
         self._flow_installer.run_step()
         self._timeout_refresher.refresh_due_entries(now)
         if self._reply_holder is not None:
@@ -190,9 +194,11 @@ class Gateway:
             # A gateway that now carries all traffic writes the uncommitted flows immediately, because their original
             # gateway may have died.
             inherits_flows = self._local_flows.is_sole_forwarder and not self._flow_installer.is_installing
-            self._flow_installer.end_uncommitted(self._remote_flows.take_timed_out(inf if inherits_flows else now))
+            self._flow_installer.end_uncommitted_flows(
+                self._remote_flows.take_timed_out_flows(inf if inherits_flows else now)
+            )
         if self._auditor.has_all_responses:
-            self._auditor.finish()
+            self._auditor.finish_audit()
         if adjustment_ms := self._probe.poll(now):
             self._update_clock()
             self._local_flows.adjust_clock(adjustment_ms)
@@ -211,7 +217,7 @@ class Gateway:
                 return bounds.FLUSH_INTERVAL_S_MAX
             can_flush = self._writer.can_write and self._probe.has_responded and self._remote_flows.is_synced
             return max(self._flush_at - self._monotonic(), 0.0) if can_flush else bounds.WRITER_POLL_S
-        if self._writer.outstanding or self._auditor.is_in_flight or self._probe.is_in_flight:
+        if self._writer.unacked_flow_count or self._auditor.is_in_flight or self._probe.is_in_flight:
             timeout_s = bounds.FLUSH_INTERVAL_S_MAX
         else:
             timeout_s = max(self._save_at - self._monotonic(), 0.0)
@@ -224,8 +230,8 @@ class Gateway:
             self._reply_holder.close()
         deadline = self._monotonic() + bounds.FINAL_FLUSH_S
         while (now := self._monotonic()) < deadline and not should_abort():
-            self._flush(now)
-            if not self._local_flows.pending_count and not self._writer.outstanding:
+            self._flush_pending_flows(now)
+            if not self._local_flows.pending_count and not self._writer.unacked_flow_count:
                 break
             self._writer.wait(bounds.FLUSH_INTERVAL_S_MAX)
         self._update_clock()
@@ -239,8 +245,10 @@ class Gateway:
             self._synced_until_ms = self._local_flows.now_ms - int(1000 * bounds.WATCH_LAG_S_MAX)
         has_all = self._local_flows.role.installs_flows and self._local_flows.role.ends_flows
         has_all = has_all and not (self._flow_installer.is_installing or self._flow_installer.has_failed_installs)
-        recent = collect_recent_ids(self._local_flows.flows(), self._synced_until_ms) if is_final else frozenset()
-        cuts = collect_cut_ids(self._remote_flows) if is_final else None
+        recent = (
+            collect_recent_record_ids(self._local_flows.flows(), self._synced_until_ms) if is_final else frozenset()
+        )
+        cuts = collect_cut_record_ids(self._remote_flows) if is_final else None
         alive_times = self._local_flows.now_ms, self._monotonic()
         is_forced_active, datacenter = (
             self._local_flows.role is GatewayRole.FORCED_ACTIVE,
@@ -290,13 +298,13 @@ class Gateway:
             GatewayRole.FORCED_ACTIVE
             if forced
             else GatewayRole.ACTIVE
-            if self._scope.holds_all_virtual
+            if self._scope.holds_all_virtual_addresses
             else GatewayRole.PARTIALLY_ACTIVE
         )
         self._timeouts.reload()
         if self._has_scanned:
             self._log_line(f"{reason}: taking over, installing {len(self._remote_flows):,} flows from other gateways")
-            self._install_all()
+            self._install_missing_flows()
             self._scan_at = 0.0  # entries may have been removed without an event
         else:
             self._log_line(f"{reason}: taking over, flows from other gateways will be installed after the initial sync")
@@ -308,14 +316,14 @@ class Gateway:
         self._log_line(f"{reason}: switching to standby")
         if self._install_mode is InstallMode.ON_TAKEOVER:
             self._flow_installer.cancel_bulk_install()
-        self._flow_installer.start_liberal_pass()
+        self._flow_installer.start_window_check_disabling()
 
-    def _install_all(self) -> None:
+    def _install_missing_flows(self) -> None:
         """Starts installing the remote flows that the kernel lacks.
 
         TCP window checks are first disabled for existing entries, because other gateways may have forwarded some of
         their packets."""
-        self._flow_installer.start_liberal_pass()
+        self._flow_installer.start_window_check_disabling()
         self._flow_installer.start_bulk_install()
 
     def get_not_ready_reason(self) -> str:
@@ -352,7 +360,7 @@ class Gateway:
         )
         flows, waiting, reason = (
             len(self._local_flows),
-            self._local_flows.pending_count + self._writer.outstanding,
+            self._local_flows.pending_count + self._writer.unacked_flow_count,
             self.get_not_ready_reason(),
         )
         missing = self._flow_installer.missing_count
@@ -388,12 +396,12 @@ class Gateway:
         self._local_flows.now_ms = self._clock.cluster_ms()
         return self._monotonic()
 
-    def _flush(self, now: float) -> None:
+    def _flush_pending_flows(self, now: float) -> None:
         """Writes pending flows to the cluster if the writer can accept a batch.
 
         While remote records may be missing locally, only new connections are written, because rewriting an older one
         could overwrite the record that cut it."""
-        self._local_flows.requeue(self._writer.take_failed())
+        self._local_flows.requeue(self._writer.take_failed_flows())
         if not self._local_flows.pending_count or not self._writer.can_write or not self._probe.has_responded:
             return
         self._is_in_sync = self._is_in_sync and self._watcher.is_live
@@ -426,7 +434,7 @@ class Gateway:
         """Whether writes to the cluster are failing or the watch is down."""
         return self._writer.is_failing or not self._watcher.is_live
 
-    def _read_events(self) -> None:
+    def _read_conntrack_events(self) -> None:
         self._has_event_backlog = True
         self._update_addresses()  # event handling depends on the gateway's role
         if self._monotonic() - self._last_iteration_at > bounds.PAUSE_THRESHOLD_S:
@@ -469,9 +477,9 @@ class Gateway:
         if not self._dump.running:
             self._start_scan()
         while self._dump.running:
-            self._read_dump()
+            self._read_table_dump()
 
-    def _read_dump(self) -> None:
+    def _read_table_dump(self) -> None:
         self._update_clock()
         cpu_start_s = self._cpu_time()
         self._dump.read(self._local_flows.on_scanned_entry, 1 if self._has_event_backlog else bounds.DUMP_DATAGRAMS_MAX)
@@ -494,7 +502,7 @@ class Gateway:
             self._end_missing_flows()
             self._flow_installer.apply_remote_changes(self._remote_flows.get_cut_keys(), create=False)
             if self._is_active:
-                self._install_all()
+                self._install_missing_flows()
             self._has_scanned = True
         if self._install_mode is InstallMode.ALWAYS or (
             self._is_active and (lost_count or self._flow_installer.has_failed_installs)
@@ -531,10 +539,10 @@ class Gateway:
             self.release("the virtual address was removed")
         elif address_tracker.lost_virtual:
             self.release("the virtual address was removed and added again")
-        elif self._scope.holds_all_virtual and not self._local_flows.is_sole_forwarder:
+        elif self._scope.holds_all_virtual_addresses and not self._local_flows.is_sole_forwarder:
             self._local_flows.set_role(GatewayRole.ACTIVE)
             if self._has_scanned:
-                self._install_all()
+                self._install_missing_flows()
 
     # --- Remote flows
 

@@ -22,7 +22,7 @@ from rocinante.agents.conntrack.convert import (
     STICKY_FLAGS_OFFSET,
     entry_to_record,
     has_newer_seqadj,
-    is_earlier_stage,
+    is_earlier_connection_stage,
     is_tuple_reused,
     record_to_entry,
     state_differs,
@@ -107,7 +107,7 @@ class FlowInstaller:
         self._pending_installs = self._uncounted = None
         self._rejected_count = self.missing_count = 0
 
-    def start_liberal_pass(self) -> None:
+    def start_window_check_disabling(self) -> None:
         """Starts disabling TCP window checks for all local connections.
 
         Call it when other gateways carry or have carried the traffic, because they may have forwarded packets of these
@@ -124,12 +124,12 @@ class FlowInstaller:
         self._delete_cut_entries()
         if self._local_flows.flows_to_set_liberal:
             flows, self._local_flows.flows_to_set_liberal = self._local_flows.flows_to_set_liberal, []
-            self._set_liberal(flows)
+            self._disable_window_checks(flows)
         if self._local_flows.timeouts_to_extend:
             extensions, self._local_flows.timeouts_to_extend = self._local_flows.timeouts_to_extend, []
             self._ctnetlink.set_timeouts(extensions)
         if self._pending_liberal is not None:
-            self._set_liberal(liberal_batch := list(islice(self._pending_liberal, INSTALL_BATCH_SIZE)))
+            self._disable_window_checks(liberal_batch := list(islice(self._pending_liberal, INSTALL_BATCH_SIZE)))
             if len(liberal_batch) < INSTALL_BATCH_SIZE:
                 self._pending_liberal = None
         elif self._pending_installs is not None:
@@ -157,14 +157,14 @@ class FlowInstaller:
             local_flow = self._get_current_flow(key, value)
             if value is not None and read_cut_time_ms(value) is not None:
                 self._local_flows.apply_cut(key, value)
-            elif local_flow is not None and value is not None and _is_stale_end(value, local_flow):
+            elif local_flow is not None and value is not None and _is_stale_end_record(value, local_flow):
                 continue
             elif local_flow is not None:
-                if (change := self._plan_update(key, local_flow.effective_value, value)) is not None:
+                if (change := self._plan_entry_update(key, local_flow.effective_value, value)) is not None:
                     changes.append(change)
                 elif value is not None:
                     self._local_flows.reconcile_remote_record(local_flow, value)
-            elif create and value is not None and (change := self._plan_create(key, value)) is not None:
+            elif create and value is not None and (change := self._plan_entry_creation(key, value)) is not None:
                 changes.append(change)
         self._apply_changes(changes)
         self._delete_cut_entries()
@@ -187,7 +187,7 @@ class FlowInstaller:
         self._local_flows.remove(local_flow)
         return None
 
-    def end_uncommitted(self, keys: Iterable[bytes]) -> None:
+    def end_uncommitted_flows(self, keys: Iterable[bytes]) -> None:
         """Ends remote flows whose uncommitted writes have failed. If their packets now pass through this gateway,
         queues them for writing instead."""
         for key in keys:
@@ -201,19 +201,19 @@ class FlowInstaller:
     def iter_missing_flows(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields the key and record of each remote flow that the kernel should have but lacks."""
         for key, value in self._remote_flows.items():
-            if self._local_flows.get(key) is None and self._plan_create(key, value):
+            if self._local_flows.get(key) is None and self._plan_entry_creation(key, value):
                 yield key, value
 
     def _iter_required_changes(self) -> Iterator[EntryChange]:
         for key, value in self._remote_flows.items():
             if (local_flow := self._get_current_flow(key, value)) is None:
-                change = self._plan_create(key, value)
-            elif _is_stale_end(value, local_flow) or (
+                change = self._plan_entry_creation(key, value)
+            elif _is_stale_end_record(value, local_flow) or (
                 is_tuple_reused(local_flow.value, value) and self._local_flows.has_pending_write(local_flow)
             ):
                 continue
             elif state_differs(value, local_flow.value) or self._expires_prematurely(local_flow.value, value):
-                change = self._plan_update(key, local_flow.effective_value, value)
+                change = self._plan_entry_update(key, local_flow.effective_value, value)
             else:
                 continue
             if change is not None:
@@ -225,7 +225,7 @@ class FlowInstaller:
         deadline_ms = times_ms(local_value)[0]
         return deadline_ms < self._local_flows.now_ms + _EXPIRY_HORIZON_MS and times_ms(value)[0] > deadline_ms
 
-    def _plan_create(self, key: bytes, value: bytes) -> EntryChange | None:
+    def _plan_entry_creation(self, key: bytes, value: bytes) -> EntryChange | None:
         """Returns the change that creates the entry for a missing flow, or None if the flow should not be installed."""
         if (
             value[STATE_OFFSET] in CLOSED_STATES
@@ -239,7 +239,7 @@ class FlowInstaller:
             return None
         return key, value, self._promote_half_open(entry)
 
-    def _plan_update(self, key: bytes, local_value: bytes, value: bytes | None) -> EntryChange | None:
+    def _plan_entry_update(self, key: bytes, local_value: bytes, value: bytes | None) -> EntryChange | None:
         """Returns the change that updates an existing entry from the remote record `value`, or None if no update is
         needed. A `value` of None means that the flow has ended."""
         now_ms = self._local_flows.now_ms
@@ -250,7 +250,7 @@ class FlowInstaller:
             deadline_ms = now_ms + 1000 * final_timeout_s + self._local_flows.grace_ms
             return key, deadline_ms.to_bytes(8) + local_value[8:], final_entry._replace(timeout_s=final_timeout_s)
         expires_later = times_ms(value)[0] > times_ms(local_value)[0]
-        if not (state_differs(value, local_value) or expires_later) or is_earlier_stage(value, local_value):
+        if not (state_differs(value, local_value) or expires_later) or is_earlier_connection_stage(value, local_value):
             return None
         # An older record must not shorten the entry's timeout.
         if not expires_later and value[STATE_OFFSET] == local_value[STATE_OFFSET]:
@@ -303,20 +303,20 @@ class FlowInstaller:
                     to_replace.append(change)
         if to_update:
             rejected = self._ctnetlink.change([entry for _, _, entry in to_update])
-            self._record_results(to_update, rejected, created=False)
+            self._record_install_results(to_update, rejected, created=False)
             if self.is_installing and errno.ENOENT in rejected.values():  # the entry has just expired
                 self.has_failed_installs = True
         if to_create:
             rejected = self._ctnetlink.create([entry for _, _, entry in to_create])
-            self._record_results(to_create, rejected)
+            self._record_install_results(to_create, rejected)
             for index, error in rejected.items():
                 if error != errno.EEXIST:
                     self.has_failed_installs = True
                 elif self._resolve_conflict(to_create[index]):
                     to_replace.append(to_create[index])
-        if to_replace := [change for change in to_replace if not self._conflicts_with_unreplicated(change[2])]:
+        if to_replace := [change for change in to_replace if not self._conflicts_with_local_only(change[2])]:
             rejected = self._ctnetlink.replace([entry for _, _, entry in to_replace])
-            self._record_results(to_replace, rejected)
+            self._record_install_results(to_replace, rejected)
             self.has_failed_installs = self.has_failed_installs or bool(rejected)
 
     def _resolve_conflict(self, change: EntryChange) -> bool:
@@ -328,11 +328,11 @@ class FlowInstaller:
         for existing in self._ctnetlink.find_conflicts(entry):
             existing_key, existing_value = entry_to_record(existing, self._local_flows.now_ms, 0)
             if existing[_IDENTITY_FIELDS] == entry[_IDENTITY_FIELDS]:
-                if not is_earlier_stage(existing_value, value):
+                if not is_earlier_connection_stage(existing_value, value):
                     return False
                 if not _can_update_in_place(existing_value, change):
                     return True  # an update cannot add the missing sequence number adjustment
-                self._record_results([change], self._ctnetlink.change([entry]), created=False)
+                self._record_install_results([change], self._ctnetlink.change([entry]), created=False)
                 return False
             local_flow = self._local_flows.get(existing_key)
             if existing_key != key and local_flow is not None and self._local_flows.is_forwarding(local_flow):
@@ -340,7 +340,7 @@ class FlowInstaller:
         # An uncommitted record may arrive late, when the entry already belongs to a newer connection.
         return self._remote_flows.get_committed(key) is not None
 
-    def _conflicts_with_unreplicated(self, entry: ConntrackEntry) -> bool:
+    def _conflicts_with_local_only(self, entry: ConntrackEntry) -> bool:
         """Returns whether a connection that is not replicated, such as one of this host's own, uses one of the entry's
         tuples. Replacing it would break that connection."""
         return any(not self._scope.is_replicated(existing) for existing in self._ctnetlink.find_conflicts(entry))
@@ -354,7 +354,7 @@ class FlowInstaller:
             for entry in self._ctnetlink.look_up(entries).values():
                 self._local_flows.on_tuple_reused(entry)
 
-    def _set_liberal(self, flows: list[LocalFlow]) -> None:
+    def _disable_window_checks(self, flows: list[LocalFlow]) -> None:
         for flow in flows:
             flow.is_liberal = True
         entries = [
@@ -374,7 +374,9 @@ class FlowInstaller:
         ]
         self._ctnetlink.change([self._promote_half_open(entry) for entry in entries if entry is not None])
 
-    def _record_results(self, changes: list[EntryChange], rejected: dict[int, int], *, created: bool = True) -> None:
+    def _record_install_results(
+        self, changes: list[EntryChange], rejected: dict[int, int], *, created: bool = True
+    ) -> None:
         if created and rejected and self._local_flows.role.installs_flows:
             self._rejected_count += sum(error in _TABLE_FULL_ERRNOS for error in rejected.values())
             self.missing_count = max(self.missing_count, self._rejected_count)
@@ -383,7 +385,7 @@ class FlowInstaller:
                 self._local_flows.mark_installed(key, value, created=created)
 
 
-def _is_stale_end(value: bytes, local_flow: LocalFlow) -> bool:
+def _is_stale_end_record(value: bytes, local_flow: LocalFlow) -> bool:
     """Returns whether a record reports the end of an earlier connection with the same tuple as the local flow."""
     return is_tuple_reused(local_flow.value, value) and local_flow.created_ms > times_ms(value)[1]
 

@@ -32,9 +32,9 @@ from rocinante.agents.conntrack.convert import (
     extend_established_deadline,
     get_counters,
     has_newer_seqadj,
-    inherit_from_previous,
+    inherit_omitted_fields,
     inherit_policy_timeout,
-    is_earlier_stage,
+    is_earlier_connection_stage,
     is_remote_newer,
     is_replicable,
     is_tuple_reused,
@@ -155,7 +155,7 @@ class LocalFlows(DirtyFlows):
             orphan.observe_deadline(
                 times_ms(value)[0], max(self.grace_ms // 2, DEADLINE_TOLERANCE_MS), from_event=from_event
             )
-        if not from_event and value < flow.value and self._expires_early(flow, value):
+        if not from_event and value < flow.value and self._has_too_short_timeout(flow, value):
             remaining_s = min(
                 (times_ms(flow.value)[0] - self.now_ms) // 1000, self._default_timeouts_s[ESTABLISHED_TIMEOUT_INDEX]
             )
@@ -165,7 +165,7 @@ class LocalFlows(DirtyFlows):
         if from_event:
             flow.epoch = self._events_epoch
         elif self._is_standby:
-            if self._can_ignore_idle(flow, value, is_stale=is_stale):
+            if self._can_ignore_idle_entry(flow, value, is_stale=is_stale):
                 return
         elif times_ms(value)[0] <= flow.installed_deadline_ms + DEADLINE_TOLERANCE_MS and self._expires_soon(
             flow.value
@@ -178,7 +178,7 @@ class LocalFlows(DirtyFlows):
     def _update_flow(self, flow: LocalFlow, key: bytes, value: bytes, entry: ConntrackEntry, from_event: bool) -> None:
         """Merges a new value into a known flow, and marks the flow dirty if the cluster needs the result."""
         previous = flow.value
-        value = inherit_from_previous(
+        value = inherit_omitted_fields(
             value if flow.base_counters is None else add_base_counters(value, flow.base_counters), previous
         )
         if len(previous) > WIDE_BYTES:
@@ -206,9 +206,9 @@ class LocalFlows(DirtyFlows):
             flow.value = value
             self._dirty[key] = flow
             if is_established and self._is_active_active:
-                self._queue_set_liberal(flow)
+                self._queue_window_check_disable(flow)
 
-    def _expires_early(self, flow: LocalFlow, value: bytes) -> bool:
+    def _has_too_short_timeout(self, flow: LocalFlow, value: bytes) -> bool:
         """Returns whether the first scan after a failover finds an established connection with a short timeout.
 
         The kernel shortens the timeout while data is unacknowledged, and in this case the ACK passed through another
@@ -222,7 +222,7 @@ class LocalFlows(DirtyFlows):
             and recorded_deadline_ms - deadline_ms > _ESTABLISHED_TIMEOUT_MS_MIN > deadline_ms - self.now_ms
         )
 
-    def _can_ignore_idle(self, flow: LocalFlow, value: bytes, *, is_stale: bool) -> bool:
+    def _can_ignore_idle_entry(self, flow: LocalFlow, value: bytes, *, is_stale: bool) -> bool:
         """Returns whether a standby gateway can ignore an entry because it receives no packets.
 
         A new sequence number adjustment is not ignored unless another gateway has reported the end of the connection.
@@ -247,14 +247,14 @@ class LocalFlows(DirtyFlows):
         if remote_value is not None and (cut_ms := read_cut_time_ms(remote_value)) is not None:
             # The first event of a new TCP connection always includes its state.
             if (not from_event or lacks_state) and not self._is_created_after_cut(key, remote_value):
-                self._queue_delete(key, entry)
+                self._queue_entry_deletion(key, entry)
                 return
             remote_value, created_ms = None, created_ms or max(self.last_full_scan_ms, cut_ms + 1)
         if from_event and remote_value is not None and is_tuple_reused(value, remote_value):
             self._remote_flows.remove(key)
             remote_value = None
         if from_event or is_stale:
-            value = inherit_from_previous(value, remote_value or b"")  # events may omit fields, unlike scanned entries
+            value = inherit_omitted_fields(value, remote_value or b"")  # events may omit fields, unlike scanned entries
             if entry.timeout_s < self._default_timeouts_s[ESTABLISHED_TIMEOUT_INDEX]:
                 value = extend_established_deadline(value, b"", self._default_timeouts_s, self.now_ms + self.grace_ms)
         # An established entry with only seconds left, and no packet, was shortened by an agent because its record was
@@ -285,18 +285,18 @@ class LocalFlows(DirtyFlows):
         if needs_write:
             self._dirty[key] = flow
         if self._is_active_active:
-            self._queue_set_liberal(flow)
+            self._queue_window_check_disable(flow)
 
     def _is_created_after_cut(self, key: bytes, cut_record: bytes) -> bool:
-        """Returns whether a scanned entry was created after the given record cut (terminated) its connection, which would have removed
-        any older entry."""
+        """Returns whether a scanned entry was created after the given record cut (terminated) its connection, which
+        would have removed any older entry."""
         return (
             times_ms(cut_record)[1] <= self.last_full_scan_ms
             if self.had_cut_record is None
             else self.had_cut_record(key, cut_record)
         )
 
-    def _queue_set_liberal(self, flow: LocalFlow) -> None:
+    def _queue_window_check_disable(self, flow: LocalFlow) -> None:
         """Queues an established connection for disabling TCP window checks, because each active-active gateway may see
         only some of its packets."""
         if not flow.is_liberal and flow.value[STATE_OFFSET] == _ESTABLISHED:
@@ -320,26 +320,26 @@ class LocalFlows(DirtyFlows):
             return
         if (flow := self._flows.get(key)) is None:
             if deleter_port and not self._is_standby and self._scope.is_replicated(entry):
-                self._handle_untracked_deleted(key, value)
+                self._handle_untracked_deletion(key, value)
             return
-        value = inherit_from_previous(add_base_counters(value, flow.base_counters), flow.value)
+        value = inherit_omitted_fields(add_base_counters(value, flow.base_counters), flow.value)
         if deleter_port:
             self._removal_counts[_CAUSE_DELETED] += 1
-            self._handle_deleted(flow, value)
+            self._handle_deleted_entry(flow, value)
         # Before Linux 5.11, destroy events have neither timeout nor state. Established connections rarely expire, so
         # assume an eviction.
         elif entry.timeout_s or (entry.tcp_state == NO_STATE and value[STATE_OFFSET] == _ESTABLISHED):
             self._removal_counts[_CAUSE_EVICTED] += 1
-            self._handle_evicted(flow)
+            self._handle_evicted_entry(flow)
         else:
-            self._handle_ended(flow, value)
+            self._handle_ended_entry(flow, value)
 
-    def _handle_deleted(self, flow: LocalFlow, value: bytes) -> None:
+    def _handle_deleted_entry(self, flow: LocalFlow, value: bytes) -> None:
         """Handles an entry that a process deleted, by cutting its connection on all gateways. `value` is its last known
         state."""
         is_new = flow.key in self._dirty
         if value[STATE_OFFSET] in CLOSED_STATES:
-            self._handle_ended(flow, value)
+            self._handle_ended_entry(flow, value)
         elif self.remove(flow):
             remote_value = self._remote_flows.get_live(flow.key)
             if flow.written_ms >= 0 or remote_value is not None or not is_new or flow.is_replica:
@@ -349,20 +349,20 @@ class LocalFlows(DirtyFlows):
         else:
             self._retain_record(flow)
 
-    def _handle_untracked_deleted(self, key: bytes, value: bytes) -> None:
+    def _handle_untracked_deletion(self, key: bytes, value: bytes) -> None:
         """Handles an entry that a process deleted before any scan had found it."""
         if self._remote_flows.get_live(key) is not None:
             self._flows[key] = flow = LocalFlow(key, value, self._scan_number, 0, self._epoch)
-            self._handle_deleted(flow, inherit_from_previous(value, b""))
+            self._handle_deleted_entry(flow, inherit_omitted_fields(value, b""))
         elif self._deleted_before_scan is not None:
             self._deleted_before_scan[key] = value
 
-    def _handle_evicted(self, flow: LocalFlow) -> None:
+    def _handle_evicted_entry(self, flow: LocalFlow) -> None:
         """Handles an entry that the kernel evicted before it expired."""
         self.remove(flow)
         self._retain_record(flow)
 
-    def _handle_ended(self, flow: LocalFlow, value: bytes, *, early: bool = False) -> None:
+    def _handle_ended_entry(self, flow: LocalFlow, value: bytes, *, early: bool = False) -> None:
         """Handles an entry that expired or, with `early`, one that was removed after its connection had ended. `value`
         is its last known state."""
         is_unwritten = flow.key in self._dirty
@@ -386,7 +386,7 @@ class LocalFlows(DirtyFlows):
         addresses."""
         for flow in self.flows():
             if (entry := record_to_entry(flow.key, flow.value, 0)) is not None and not self._scope.is_replicated(entry):
-                self._handle_ended(flow, flow.value, early=True)
+                self._handle_ended_entry(flow, flow.value, early=True)
 
     def remove(self, flow: LocalFlow) -> bool:
         """Removes a flow whose entry has been or is being removed from the kernel. Returns whether this gateway may
@@ -423,7 +423,7 @@ class LocalFlows(DirtyFlows):
                 self.mark_dirty(flow)
         else:
             has_lost_state = self._has_lost_state(value, flow)
-            flow.value, flow.last_scan = inherit_from_previous(value, flow.value), self._scan_number
+            flow.value, flow.last_scan = inherit_omitted_fields(value, flow.value), self._scan_number
             flow.written_ms, flow.earlier_writes_ms = -1 if self._get_remote(key) is not None else ENDED_REMOTELY, ()
             if has_lost_state:
                 self.mark_dirty(flow)
@@ -437,8 +437,8 @@ class LocalFlows(DirtyFlows):
         flow.is_liberal = True
 
     def apply_cut(self, key: bytes, value: bytes) -> None:
-        """Queues the entry of a flow for deletion because another gateway or an operator has cut (terminated) it. A later connection
-        with the same tuple is kept."""
+        """Queues the entry of a flow for deletion because another gateway or an operator has cut (terminated) it. A
+        later connection with the same tuple is kept."""
         cut_ms, flow = read_cut_time_ms(value), self._flows.get(key)
         if flow is None or cut_ms is None:
             return
@@ -447,11 +447,11 @@ class LocalFlows(DirtyFlows):
                 self.mark_dirty(flow)
             return
         self.remove(flow)
-        self._queue_delete(key, record_to_entry(key, flow.value, 0))
+        self._queue_entry_deletion(key, record_to_entry(key, flow.value, 0))
         if flow.is_in_flight or flow.written_ms >= times_ms(value)[1]:  # our own record would revive the connection
             self._queue_cut_record(flow, flow.value, flow.written_ms)
 
-    def _queue_delete(self, key: bytes, entry: ConntrackEntry | None) -> None:
+    def _queue_entry_deletion(self, key: bytes, entry: ConntrackEntry | None) -> None:
         self._pending_deletes[key] = self._scan_number
         self.counters.cut += 1
         if entry is not None:
@@ -460,12 +460,12 @@ class LocalFlows(DirtyFlows):
     def reconcile_remote_record(self, flow: LocalFlow, value: bytes) -> None:
         """Reconciles a remote record with a local entry that is in the same or a later state."""
         if times_ms(value)[1] < flow.written_ms:  # concurrent writes
-            self.merge_overwritten(flow.key, value, flow.value)
+            self.merge_overwritten_record(flow.key, value, flow.value)
         elif self._has_lost_state(value, flow):
             self.mark_dirty(flow)
         if self._is_standby or flow.key in self._dirty or flow.is_in_flight:
             return
-        if is_earlier_stage(value, flow.value):
+        if is_earlier_connection_stage(value, flow.value):
             self.mark_dirty(flow)
         else:
             flow.value = value[:8] + flow.value[8:]  # adopt the deadline of the remote record
@@ -479,7 +479,7 @@ class LocalFlows(DirtyFlows):
         if flow.is_in_flight or (self._is_standby and flow.written_ms < 0):
             return False
         has_lost_seqadj = flow.written_ms >= 0 and has_newer_seqadj(flow.value, value)
-        return has_lost_seqadj or counters_differ(inherit_from_previous(value, flow.value), value)
+        return has_lost_seqadj or counters_differ(inherit_omitted_fields(value, flow.value), value)
 
     def on_tuple_reused(self, entry: ConntrackEntry) -> None:
         """Handles a new connection that reuses the tuple of one that was cut (forcibly terminated)."""
@@ -504,16 +504,16 @@ class LocalFlows(DirtyFlows):
         for flow in missing:
             has_expired = times_ms(flow.value)[0] - self.grace_ms <= self.now_ms
             if has_expired or not flow.value[STICKY_FLAGS_OFFSET] & _ASSURED:
-                self._handle_ended(flow, flow.value)
+                self._handle_ended_entry(flow, flow.value)
             elif is_first_scan and flow.epoch != self._epoch:
-                self._handle_evicted(flow)
+                self._handle_evicted_entry(flow)
                 lost_count += 1
             elif cause == _CAUSE_DELETED:
-                self._handle_deleted(flow, flow.value)
+                self._handle_deleted_entry(flow, flow.value)
             elif cause == _CAUSE_EVICTED:
-                self._handle_evicted(flow)
+                self._handle_evicted_entry(flow)
             else:
-                self._handle_ended(flow, flow.value, early=True)
+                self._handle_ended_entry(flow, flow.value, early=True)
         self.counters.missed += len(missing)
         self._pending_deletes = {
             key: scan_number for key, scan_number in self._pending_deletes.items() if scan_number == self._scan_number
@@ -521,7 +521,7 @@ class LocalFlows(DirtyFlows):
         deleted, self._deleted_before_scan = self._deleted_before_scan or {}, None
         for key, value in deleted.items():
             if key not in self._flows:
-                self._handle_untracked_deleted(key, value)
+                self._handle_untracked_deletion(key, value)
         self.last_full_scan_ms = self.last_written_ms = self._scan_started_ms
         self.had_cut_record = None
         self._removal_counts = {_CAUSE_ENDED: 0, _CAUSE_DELETED: 0, _CAUSE_EVICTED: 0}

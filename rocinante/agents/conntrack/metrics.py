@@ -63,7 +63,7 @@ class ConntrackMetrics(AgentMetrics):
             f"{self.flows:,} flows, {self.coverage:.1%} covered · {self.others:,} remote · {events_per_s:,.0f} "
             f"events/s · {records_per_s:,.0f} records/s ({self.write_s * 1e3:.0f} ms)"
         )
-        return text + self.format_nonzero(
+        return text + self.format_nonzero_metrics(
             "waiting", "missing", "failures", "refused", "overruns", "missed", "held_in_vain"
         )
 

@@ -122,7 +122,7 @@ class MalformedMessage(ValueError):
     it."""
 
 
-class ValuePosition(NamedTuple):
+class AttributeValuePosition(NamedTuple):
     """Position and format of an attribute value in a netlink message."""
 
     offset: int
@@ -141,7 +141,11 @@ class MessageLayout:
     __slots__ = ("_defaults", "_length", "_mask", "_order", "_template", "_values", "extras_layout")
 
     def __init__(
-        self, template: bytes, positions: Sequence[ValuePosition], mask: bytes = b"", defaults: Sequence[object] = ()
+        self,
+        template: bytes,
+        positions: Sequence[AttributeValuePosition],
+        mask: bytes = b"",
+        defaults: Sequence[object] = (),
     ) -> None:
         positions = sorted(positions)
         self._length = len(template)
@@ -172,15 +176,15 @@ class MessageLayout:
         return (packed | self._template).to_bytes(self._length, "little")
 
 
-def locate_values(
+def locate_attribute_values(
     message: bytes, offset: int, tree: AttributeTree, formats: Sequence[str]
-) -> tuple[list[ValuePosition], list[int]]:
+) -> tuple[list[AttributeValuePosition], list[int]]:
     """Returns the positions of the attribute values from `offset` onward, and the offset of each attribute header.
     Raises `MalformedMessage`.
 
     `formats` gives the format of each value: "" for an IP address, or `VARIABLE_FORMAT` for bytes of any length.
     Attributes that are not in `tree` or whose size does not match their format are skipped."""
-    positions: list[ValuePosition] = []
+    positions: list[AttributeValuePosition] = []
     headers: list[int] = []
     _walk_attributes(message, offset, len(message), tree, formats, positions, headers)
     return positions, headers
@@ -189,7 +193,7 @@ def locate_values(
 def parse_attributes(message: bytes, offset: int, tree: AttributeTree) -> dict[int, bytes]:
     """Returns the raw attribute values from `offset` onward, keyed by their index in `tree`. Raises
     `MalformedMessage`."""
-    positions, _ = locate_values(message, offset, tree, (VARIABLE_FORMAT,) * len(tree))
+    positions, _ = locate_attribute_values(message, offset, tree, (VARIABLE_FORMAT,) * len(tree))
     return {
         position.value_index: message[position.offset : position.offset + int(position.format[:-1])]
         for position in positions
@@ -202,7 +206,7 @@ def _walk_attributes(
     end: int,
     tree: AttributeTree,
     formats: Sequence[str],
-    positions: list[ValuePosition],
+    positions: list[AttributeValuePosition],
     headers: list[int],
 ) -> None:
     while offset < end:
@@ -221,7 +225,7 @@ def _walk_attributes(
             if value_format == VARIABLE_FORMAT:
                 value_format = f"{width}s"
             if value_format and struct.calcsize(value_format) == width:
-                positions.append(ValuePosition(value_offset, value_format, subtree))
+                positions.append(AttributeValuePosition(value_offset, value_format, subtree))
         offset += align_length(length)
 
 

@@ -21,9 +21,9 @@ from rocinante.agents.conntrack.entry import (
     UNKNOWN_TIMEOUTS,
     ConntrackEntry,
     ConntrackStatus,
-    timeout_index,
+    default_timeout_index,
 )
-from rocinante.agents.conntrack.netlink import ATTRIBUTE, MessageLayout, ValuePosition, encode_attribute
+from rocinante.agents.conntrack.netlink import ATTRIBUTE, AttributeValuePosition, MessageLayout, encode_attribute
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, pack_extensions, unpack_extensions
 
@@ -41,7 +41,7 @@ _STATE_MAX: Final = int(TcpState.SYN_SENT2)
 _FAMILY: Final = {4: 2, 16: 10}
 """Maps an address length in bytes to AF_INET or AF_INET6."""
 _NESTED: Final = 0x8000
-_SEQUENCE: Final = ValuePosition(8, "I", 0)
+_SEQUENCE: Final = AttributeValuePosition(8, "I", 0)
 _LENGTH: Final = struct.Struct("=I")
 
 
@@ -50,19 +50,21 @@ _AttributeSpec = tuple[int, "str | bytes | list[_AttributeSpec]"]
 attributes."""
 
 
-def _encode_template(specs: Sequence[_AttributeSpec], offset: int = 0) -> tuple[bytes, list[ValuePosition]]:
+def _encode_attribute_template(
+    specs: Sequence[_AttributeSpec], offset: int = 0
+) -> tuple[bytes, list[AttributeValuePosition]]:
     """Encodes attributes with zeros in place of their values. Returns the bytes and the positions of the values,
     assuming that the attributes start at `offset`."""
-    encoded, positions = b"", list[ValuePosition]()
+    encoded, positions = b"", list[AttributeValuePosition]()
     for kind, value in specs:
         value_offset = offset + len(encoded) + ATTRIBUTE.size
         if isinstance(value, list):
-            nested, nested_positions = _encode_template(value, value_offset)
+            nested, nested_positions = _encode_attribute_template(value, value_offset)
             encoded += encode_attribute(kind | _NESTED, nested)
             positions += nested_positions
         elif isinstance(value, str):
             encoded += encode_attribute(kind, bytes(struct.calcsize(value)))
-            positions.append(ValuePosition(value_offset, value, 0))
+            positions.append(AttributeValuePosition(value_offset, value, 0))
         else:
             encoded += encode_attribute(kind, value)
     return encoded, positions
@@ -71,7 +73,7 @@ def _encode_template(specs: Sequence[_AttributeSpec], offset: int = 0) -> tuple[
 def _build_request_layout(kind: int, flags: int, width: int, *specs: _AttributeSpec) -> MessageLayout:
     """Builds the layout of a request for addresses of `width` bytes. The first value of the layout is the sequence
     number."""
-    encoded, positions = _encode_template(specs, netlink.HEADER_BYTES + 4)
+    encoded, positions = _encode_attribute_template(specs, netlink.HEADER_BYTES + 4)
     message = netlink.encode_request(kind, flags, bytes((_FAMILY[width], 0, 0, 0)) + encoded)
     return MessageLayout(message, [_SEQUENCE, *positions])
 
@@ -126,7 +128,7 @@ def _build_create_layout(width: int, protocol: int, has_zone: bool, has_snat: bo
     return _build_request_layout(CT_NEW, netlink.CREATE | netlink.EXCLUSIVE, width, *specs)
 
 
-class _EntryRequest:
+class _EntryRequestEncoder:
     """Encodes one type of request for an existing conntrack entry.
 
     `specs` are the attributes that follow the tuple. With `reply`, the entry is identified by its reply tuple."""
@@ -150,14 +152,14 @@ class _EntryRequest:
         return layout.write(sequence, *addresses, *port_values, *values, *((entry.zone,) if has_zone else ()))
 
 
-SET_TIMEOUT: Final = _EntryRequest(CT_NEW, _TIMEOUT)
-SET_LIBERAL: Final = _EntryRequest(CT_NEW, (4, [(1, _build_tcp_flags_spec(_LIBERAL))]))
+SET_TIMEOUT: Final = _EntryRequestEncoder(CT_NEW, _TIMEOUT)
+SET_LIBERAL: Final = _EntryRequestEncoder(CT_NEW, (4, [(1, _build_tcp_flags_spec(_LIBERAL))]))
 """Request that disables window checks for a TCP entry and changes nothing else."""
-DELETE, DELETE_BY_REPLY = _EntryRequest(CT_DELETE), _EntryRequest(CT_DELETE, reply=True)
-FIND, FIND_BY_REPLY = _EntryRequest(CT_GET), _EntryRequest(CT_GET, reply=True)
-_SET_STATUS: Final = _EntryRequest(CT_NEW, _STATUS)
-_UPDATE: Final = _EntryRequest(CT_NEW, _STATUS, _TIMEOUT, _MARK)
-_UPDATE_TCP: Final = _EntryRequest(CT_NEW, _STATUS, _TIMEOUT, _MARK, _TCP_STATE)
+DELETE, DELETE_BY_REPLY = _EntryRequestEncoder(CT_DELETE), _EntryRequestEncoder(CT_DELETE, reply=True)
+FIND, FIND_BY_REPLY = _EntryRequestEncoder(CT_GET), _EntryRequestEncoder(CT_GET, reply=True)
+_SET_STATUS: Final = _EntryRequestEncoder(CT_NEW, _STATUS)
+_UPDATE: Final = _EntryRequestEncoder(CT_NEW, _STATUS, _TIMEOUT, _MARK)
+_UPDATE_TCP: Final = _EntryRequestEncoder(CT_NEW, _STATUS, _TIMEOUT, _MARK, _TCP_STATE)
 
 
 def encode_create(entry: ConntrackEntry, sequence: int, default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS) -> bytes:
@@ -219,14 +221,14 @@ def encode_create(entry: ConntrackEntry, sequence: int, default_timeouts_s: Sequ
     encoded = _build_create_layout(len(source), protocol, zone != 0, has_snat, has_dnat).write(
         sequence, *tuple_values, *values
     )
-    return _append_extras(encoded, extras) if extras else encoded
+    return _append_extension_fields(encoded, extras) if extras else encoded
 
 
 def _get_max_timeout_s(extras: bytes, default_s: int) -> int:
     return max(int.from_bytes(unpack_extensions(extras).get(ExtensionKind.TIMEOUT, b"")), default_s)
 
 
-def _append_extras(message: bytes, extras: bytes, *, with_helper: bool = True) -> bytes:
+def _append_extension_fields(message: bytes, extras: bytes, *, with_helper: bool = True) -> bytes:
     """Appends the extension fields that the kernel accepts to a request. A helper can be assigned only to a new
     entry."""
     fields, attributes = unpack_extensions(extras), []
@@ -250,7 +252,7 @@ def _encode_u32_triple(kind: int, numbers: bytes) -> bytes:
     )
 
 
-def strip_helper(entry: ConntrackEntry) -> ConntrackEntry | None:
+def strip_conntrack_helper(entry: ConntrackEntry) -> ConntrackEntry | None:
     """Returns the entry without its conntrack helper, for a kernel that lacks that helper, or None if the entry has
     none."""
     fields = unpack_extensions(entry.extras)
@@ -267,14 +269,14 @@ def encode_update(entry: ConntrackEntry, sequence: int, default_timeouts_s: Sequ
     rejects the request."""
     timeout_s = min(
         entry.timeout_s,
-        _get_max_timeout_s(entry.extras, default_timeouts_s[timeout_index(entry.protocol, entry.status)]),
+        _get_max_timeout_s(entry.extras, default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]),
     )
     values = entry.status & (_REPLICATED_STATUS | ConntrackStatus.EXPECTED) | _CONFIRMED, timeout_s, entry.mark
     if entry.protocol == _TCP:
         encoded = _UPDATE_TCP(entry, sequence, *values, entry.tcp_state if entry.tcp_state <= _STATE_MAX else 0)
     else:
         encoded = _UPDATE(entry, sequence, *values)
-    return _append_extras(encoded, entry.extras, with_helper=False) if entry.extras else encoded
+    return _append_extension_fields(encoded, entry.extras, with_helper=False) if entry.extras else encoded
 
 
 def encode_set_status(entry: ConntrackEntry, sequence: int) -> bytes:

@@ -30,7 +30,7 @@ _PORTS: Final = struct.Struct(">HH")
 _MISSING_RULE_WARNING_S: Final = 30.0
 
 
-class ReplyHolder:
+class ReplyPacketHolder:
     """Holds reply packets in an NFQUEUE until their flows are committed to the cluster. `monotonic` returns seconds."""
 
     def __init__(

@@ -108,8 +108,8 @@ class RemoteFlows:
         yield from uncommitted
 
     def is_from_other_datacenter(self, key: bytes) -> bool:
-        """Returns whether only other datacenters have a record of the flow. A replication link may deliver such a record with any
-        delay."""
+        """Returns whether only other datacenters have a record of the flow. A replication link may deliver such a
+        record with any delay."""
         return bool(self.local_datacenter) and key not in self._active_records.get(self.local_datacenter, ())
 
     def get_cut_keys(self) -> list[bytes]:
@@ -148,7 +148,7 @@ class RemoteFlows:
             if self._uncommitted:
                 self._uncommitted.pop(key, None)
             if self._cut_records:
-                self._supersede_cut(key, value)
+                self._supersede_cut_record(key, value)
             if is_own_record(key, value):
                 self.local_datacenter = origin
                 if remote_keys:  # a flow can occur twice in a batch
@@ -189,7 +189,7 @@ class RemoteFlows:
                 added_keys.append(key)
         return added_keys
 
-    def take_timed_out(self, now_s: float) -> list[bytes]:
+    def take_timed_out_flows(self, now_s: float) -> list[bytes]:
         """Removes the uncommitted flows whose commit deadline has passed, and returns their keys."""
         timed_out = list(takewhile(lambda key: self._uncommitted[key][1] <= now_s, self._uncommitted))
         for key in timed_out:
@@ -209,14 +209,14 @@ class RemoteFlows:
                 del records[key]
         return has_later
 
-    def _supersede_cut(self, key: bytes, value: bytes) -> None:
+    def _supersede_cut_record(self, key: bytes, value: bytes) -> None:
         """Retires the cut record of a flow if the received record `value` belongs to a later connection with the same
         tuple."""
         cut = self._cut_records.get(key)
         if cut is not None and cut[1] != value and _get_updated_ms(cut[1]) <= _get_updated_ms(value):
             self._superseded_cuts[key] = self._cut_records.pop(key)[1]
 
-    def retain(self, key: bytes, value: bytes) -> None:
+    def retain_local_record(self, key: bytes, value: bytes) -> None:
         """Retains this gateway's record of a flow whose entry was removed from the kernel, because the connection may
         continue on another gateway or was cut."""
         if read_cut_time_ms(value) is not None:

@@ -58,8 +58,8 @@ class SavedState:
         return (not may_be_delayed and times_ms(value)[1] <= self.known_ms) or make_record_id(key, value) in self.recent
 
     def had_cut_record(self, key: bytes, value: bytes) -> bool:
-        """Returns whether the previous agent had received this record of a cut (terminated) connection and had therefore deleted the entry. A record
-        from another datacenter may arrive long after its update time."""
+        """Returns whether the previous agent had received this record of a cut (terminated) connection and had
+        therefore deleted the entry. A record from another datacenter may arrive long after its update time."""
         return times_ms(value)[1] <= self.known_ms if self.cuts is None else make_record_id(key, value) in self.cuts
 
 
@@ -68,7 +68,7 @@ def make_record_id(key: bytes, value: bytes) -> bytes:
     return key + value[8:16]
 
 
-def collect_cut_ids(remote_flows: RemoteFlows) -> frozenset[bytes] | None:
+def collect_cut_record_ids(remote_flows: RemoteFlows) -> frozenset[bytes] | None:
     """Returns the record IDs of all cut (terminated) flows, or None if there are more than `RECENT_FLOWS_MAX`."""
     keys = remote_flows.get_cut_keys()
     return (
@@ -78,7 +78,7 @@ def collect_cut_ids(remote_flows: RemoteFlows) -> frozenset[bytes] | None:
     )
 
 
-def collect_recent_ids(flows: Iterable[LocalFlow], since_ms: int) -> frozenset[bytes]:
+def collect_recent_record_ids(flows: Iterable[LocalFlow], since_ms: int) -> frozenset[bytes]:
     """Returns the IDs of up to `RECENT_FLOWS_MAX` records of `flows` that were updated at or after `since_ms`.
 
     A flow's latest change may not have been written, so its last written record is included too."""

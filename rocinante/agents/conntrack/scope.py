@@ -51,7 +51,7 @@ class ReplicationScope:
         self.static_addresses = static_addresses - self.virtual
 
     @property
-    def holds_all_virtual(self) -> bool:
+    def holds_all_virtual_addresses(self) -> bool:
         """Whether virtual addresses are configured and the host holds all of them."""
         return bool(self.virtual) and self.held_virtual == self.virtual
 
@@ -125,7 +125,7 @@ class VirtualAddressTracker:
             self._released_at_s = now_s
         self.lost_virtual = bool(scope.virtual & self._addresses.removed)
 
-    def get_virtual_age_s(self) -> float:
+    def get_virtual_address_age_s(self) -> float:
         """Returns the number of seconds since the host most recently acquired a virtual address."""
         return self._addresses.get_age_s(self._scope.virtual)
 

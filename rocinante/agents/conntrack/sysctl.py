@@ -13,7 +13,7 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
-from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackStatus, timeout_index
+from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackStatus, default_timeout_index
 
 _SYSCTL_DIR: Final = Path("/proc/sys/net/netfilter")
 _TIMEOUT_SYSCTLS: Final = (
@@ -94,17 +94,17 @@ class WarningReporter:
 
 
 def read_default_timeouts() -> list[int]:
-    """Returns the kernel's default conntrack timeouts in seconds, indexed by `timeout_index`."""
+    """Returns the kernel's default conntrack timeouts in seconds, indexed by `default_timeout_index`."""
     defaults_s = [int(_read_sysctl("nf_conntrack_generic_timeout") or 0) or UNKNOWN_TIMEOUTS[0]] * len(UNKNOWN_TIMEOUTS)
     for protocol, *names in _TIMEOUT_SYSCTLS:
         for status, name in zip((0, ConntrackStatus.ASSURED), names, strict=True):
-            defaults_s[timeout_index(protocol, status)] = int(
+            defaults_s[default_timeout_index(protocol, status)] = int(
                 _read_sysctl(f"nf_conntrack_{name}") or UNKNOWN_TIMEOUTS[0]
             )
     return defaults_s
 
 
-def read_free_entries() -> float:
+def read_free_entry_count() -> float:
     """Returns the number of free entries in the conntrack table, or infinity if its size is unknown."""
     size = int(_read_sysctl("nf_conntrack_max") or 0)
     return size - int(_read_sysctl("nf_conntrack_count") or 0) if size else inf

@@ -17,7 +17,7 @@ from rocinante.agents.conntrack.bounds import (
 )
 from rocinante.agents.conntrack.convert import record_to_entry
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus, timeout_index
+from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus, default_timeout_index
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, unpack_extensions
@@ -66,18 +66,18 @@ class TimeoutRefresher:
 
     def refresh_due_entries(self, now_s: float) -> None:
         """Checks the next batch of entries if a pass is due, and restores their policy timeouts."""
-        for entry in self._ctnetlink.take_policy_entries():
+        for entry in self._ctnetlink.take_policy_timeout_entries():
             self._tracked.pop(_make_entry_key(entry), None)  # its timeout has changed since the last check
             # An entry with a short remaining timeout has long been idle, and must not be treated as if a packet had
             # just arrived.
-            is_short = entry.timeout_s <= self._default_timeouts_s[timeout_index(entry.protocol, entry.status)]
+            is_short = entry.timeout_s <= self._default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]
             self._track_entry(self._tracked, entry, now_s + entry.timeout_s if is_short else None)
             self._due_s = min(self._due_s, now_s + POLICY_CHECK_INTERVAL_S_MIN)
         if not self._pending_keys:
             if not self._tracked or now_s < self._due_s:
                 return
             self._pending_keys = [key for key, tracked in self._tracked.items() if not tracked.is_native]
-            self._due_s = now_s + self._get_interval_s()
+            self._due_s = now_s + self._get_check_interval_s()
         keys, self._pending_keys = (
             self._pending_keys[:POLICY_CHECK_BATCH_SIZE],
             self._pending_keys[POLICY_CHECK_BATCH_SIZE:],
@@ -96,9 +96,10 @@ class TimeoutRefresher:
         if policy_s and key not in tracked:
             tracked[key] = self._tracked.get(key) or _TrackedEntry(entry, policy_s, expires_at_s)
 
-    def _get_interval_s(self) -> float:
+    def _get_check_interval_s(self) -> float:
         shortest_s = min(
-            self._default_timeouts_s[timeout_index(tracked.entry.protocol, 0)] for tracked in self._tracked.values()
+            self._default_timeouts_s[default_timeout_index(tracked.entry.protocol, 0)]
+            for tracked in self._tracked.values()
         )
         return max(POLICY_CHECK_INTERVAL_S_MIN, min(shortest_s / _CHECKS_PER_TIMEOUT, POLICY_CHECK_INTERVAL_S_MAX))
 
@@ -113,7 +114,7 @@ class TimeoutRefresher:
             entry.protocol == _TCP and entry.tcp_state != TcpState.ESTABLISHED
         ):
             return 0
-        default_s = self._default_timeouts_s[timeout_index(entry.protocol, entry.status)]
+        default_s = self._default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]
         if entry.timeout_s > default_s:
             tracked.is_native = tracked.expires_at_s is not None
             tracked.expires_at_s = now_s + entry.timeout_s

@@ -51,7 +51,7 @@ class ClusterFlowWatcher:
         self._event_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._stopped = threading.Event()
         self._watch: FlowChangeStream | None = None
-        self._thread = threading.Thread(target=self._run, name="conntrack-watch", daemon=True)
+        self._thread = threading.Thread(target=self._run_watch_loop, name="conntrack-watch", daemon=True)
         self.is_live = False
         """Whether the full sync has completed and changes are arriving as they happen."""
         self.problem = ""
@@ -92,7 +92,7 @@ class ClusterFlowWatcher:
         if self._watch is not None:
             self._watch.close()
 
-    def _run(self) -> None:
+    def _run_watch_loop(self) -> None:
         while not self._stopped.is_set():
             try:
                 self._watch = self._open_watch()

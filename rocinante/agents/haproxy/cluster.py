@@ -24,7 +24,7 @@ from rocinante.sticks.batch import USE_TABLE_TTL, encode_pairs
 
 
 @dataclass(slots=True)
-class TableChange:
+class WatchedTableChange:
     """A change of a stick table, such as a set of entries that were written together. Changes arrive in log order."""
 
     kind: EventKind | None
@@ -58,17 +58,17 @@ class StickWriteBatch:
     """Remaining TTL of each entry. None selects the `expire` setting of the table."""
     writer: str
     seen_stamp: int
-    """Highest `TableChange.stamp` of this table that the writer has received. If an entry was cleared after this stamp,
-    the cluster ignores the write of that entry and reports the clear again."""
+    """Highest `WatchedTableChange.stamp` of this table that the writer has received. If an entry was cleared after this
+    stamp, the cluster ignores the write of that entry and reports the clear again."""
 
     @property
     def is_forwarded_uncommitted(self) -> bool:
         """Whether the entries are forwarded to other agents before they are committed (see
-        `TableChange.is_uncommitted`)."""
+        `WatchedTableChange.is_uncommitted`)."""
         return not self.source and len(self.keys) <= bounds.UNCOMMITTED_ENTRIES_MAX
 
 
-ChangeListener = Callable[[TableChange], None]
+ChangeListener = Callable[[WatchedTableChange], None]
 """Callback that receives changes on a client thread. It blocks that thread while the agent's queue is full."""
 
 
@@ -102,7 +102,7 @@ class ClientStickBackend:
         self._thread: threading.Thread | None = None
 
     def put(self, batch: StickWriteBatch) -> Future[None]:
-        def write() -> None:
+        def put_entries() -> None:
             self._client.sticks.put(
                 batch.table,
                 encode_pairs(batch.keys, batch.data, batch.ttls_ms),
@@ -113,7 +113,7 @@ class ClientStickBackend:
                 timeout_s=self._timeout_s,
             )
 
-        future = self._write_executor.submit(write)
+        future = self._write_executor.submit(put_entries)
         yield_cpu()  # let the write thread run, because other load balancers are waiting for this batch
         return future
 
@@ -129,10 +129,10 @@ class ClientStickBackend:
                 )
                 for change in self._watch:
                     if change.table is None or not change.table.name.startswith(_INTERNAL_TABLE_PREFIX):
-                        listener(_convert_change(change))
+                        listener(_to_table_change(change))
             except RocinanteError as error:
                 if not self._stopped.is_set():
-                    listener(TableChange(None, problem=error.message))
+                    listener(WatchedTableChange(None, problem=error.message))
             self._stopped.wait(bounds.WATCH_RETRY_DELAY_S)
 
     def close(self) -> None:
@@ -145,8 +145,8 @@ class ClientStickBackend:
             self._thread.join()
 
 
-def _convert_change(change: StickChange) -> TableChange:
-    result = TableChange(change.kind, change.table, change.source, list(change.keys), writer=change.writer)
+def _to_table_change(change: StickChange) -> WatchedTableChange:
+    result = WatchedTableChange(change.kind, change.table, change.source, list(change.keys), writer=change.writer)
     result.stamp, result.is_uncommitted = change.stamp, change.is_early
     if change.table is None or change.kind is not EventKind.PUT:
         return result

@@ -95,7 +95,7 @@ class EntryLayout:
         length, start = read_varint(data, self.find_server_offset(data))
         return data[start : start + length]
 
-    def measure_suffix(self, rest: bytes) -> int:
+    def measure_trailing_columns(self, rest: bytes) -> int:
         """Returns the length in bytes of the known columns that follow the string column. Raises StickError if they are
         truncated."""
         if (suffix := self.match_suffix(rest)) is None:
@@ -114,13 +114,13 @@ class EntryLayout:
         if self.has_server_name:
             length, start = read_varint(data, self.find_server_offset(data))
             rest = data[start + length :]
-            if start + length <= len(data) and self.measure_suffix(rest) == len(rest):
+            if start + length <= len(data) and self.measure_trailing_columns(rest) == len(rest):
                 return
         elif self.match_complete(data):
             return
         raise StickError("data", "does not match the table definition")
 
-    def age_rates(self, data: bytes, age_ms: int) -> bytes:
+    def age_rate_counters(self, data: bytes, age_ms: int) -> bytes:
         """Returns the entry data as of `age_ms` after it was written, by adding that time to the elapsed time of each
         rate period."""
         chunks, offset = [], 0
@@ -144,7 +144,7 @@ _U32: Final = 0xFFFF_FFFF
 
 
 @cache
-def get_layout(table: StickTable) -> EntryLayout:
+def get_entry_layout(table: StickTable) -> EntryLayout:
     return EntryLayout(table)
 
 
@@ -160,7 +160,7 @@ def _cache_translation(cache: _TranslationCache, layout: EntryLayout, data: byte
         translations[data] = translated
 
 
-def _clear_cache(cache: _TranslationCache) -> None:
+def _clear_translation_cache(cache: _TranslationCache) -> None:
     for translations in cache.values():
         translations.clear()
 
@@ -189,17 +189,17 @@ class ServerNameDecoder:
         end = start + length
         if end > len(data):
             raise StickError("server_key", "is truncated")
-        name = self._resolve_name(data[start:end]) if length else _NO_SERVER
+        name = self._resolve_server_name(data[start:end]) if length else _NO_SERVER
         rest = data[end:]
         if rest:
-            rest = rest[: layout.measure_suffix(rest)]
+            rest = rest[: layout.measure_trailing_columns(rest)]
         elif layout.has_suffix:
             raise StickError("data", "is truncated")
         translated = data[:offset] + name + rest
         _cache_translation(self._cache, layout, data, translated)
         return translated
 
-    def _resolve_name(self, encoded: bytes) -> bytes:
+    def _resolve_server_name(self, encoded: bytes) -> bytes:
         """Returns the server name for an encoded server ID, and records the name if it accompanies the ID. Raises
         StickError if the field is invalid."""
         server_id = encoded[0]
@@ -215,7 +215,7 @@ class ServerNameDecoder:
         name = varint(length) + name
         if self._names.get(server_id) != name:
             self._names[server_id] = name
-            _clear_cache(self._cache)
+            _clear_translation_cache(self._cache)
         return name
 
 
@@ -243,7 +243,7 @@ class ServerNameEncoder:
         end = start + length
         name = data[start:end]
         if (encoded_id := self._encoded_ids.get(name)) is None:
-            return data[:offset] + self._assign_id(name) + data[end:]
+            return data[:offset] + self._assign_server_id(name) + data[end:]
         translated = data[:offset] + encoded_id + data[end:]
         _cache_translation(self._cache, layout, data, translated)
         return translated
@@ -252,9 +252,9 @@ class ServerNameEncoder:
         """Encodes entry data that has no server so that HAProxy clears the server it has stored. An empty name is sent,
         because HAProxy keeps its server if the name is omitted."""
         offset = layout.find_server_offset(data)
-        return data[:offset] + self._assign_id(b"") + data[offset + 1 :]
+        return data[:offset] + self._assign_server_id(b"") + data[offset + 1 :]
 
-    def _assign_id(self, name: bytes) -> bytes:
+    def _assign_server_id(self, name: bytes) -> bytes:
         """Assigns an ID to a server name and returns the encoded ID and name. Reuses the oldest ID if all are taken."""
         if name in self._encoded_ids:
             server_id = varint(self._names_by_id.index(name) + 1)
@@ -264,7 +264,7 @@ class ServerNameEncoder:
             else:
                 del self._encoded_ids[self._names_by_id[self._next_index]]
                 self._names_by_id[self._next_index] = name
-                _clear_cache(self._cache)
+                _clear_translation_cache(self._cache)
             server_id = varint(self._next_index + 1)
             self._next_index = (self._next_index + 1) % bounds.CACHED_SERVER_NAMES_MAX
             self._encoded_ids[name] = varint(len(server_id)) + server_id

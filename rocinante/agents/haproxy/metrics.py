@@ -53,7 +53,7 @@ class HaproxyMetrics(AgentMetrics):
             f"{self.load_balancers} HAProxy · {self.entries:,} entries · {updates_per_s:,.0f} updates/s · "
             f"{sent_per_s:,.0f} sent/s ({self.write_s * 1e3:.0f} ms)"
         )
-        text += self.format_nonzero("waiting", "failures", "refused", "ended")
+        text += self.format_nonzero_metrics("waiting", "failures", "refused", "ended")
         health = self.reported_health()
         return text if health.ready else f"{text} · {health.problem}"
 

@@ -37,13 +37,13 @@ import psutil
 from rocinante.agents.haproxy import bounds
 
 
-class AckConnection(Protocol):
+class UpdateAckSender(Protocol):
     """A peer connection that can send update acknowledgements to HAProxy."""
 
     def acknowledge(self, table_id: int, update_id: int, /) -> None: ...
 
 
-class StartupKind(Enum):
+class HaproxyStartupKind(Enum):
     """How a HAProxy process was started, as far as the agent can tell."""
 
     UNKNOWN = auto()
@@ -57,7 +57,7 @@ class StartupKind(Enum):
 
 
 @dataclass(slots=True)
-class TableProgress:
+class TableSyncProgress:
     """Replication progress of one HAProxy in one table."""
 
     change: int = 0
@@ -95,9 +95,9 @@ class HaproxyPeer:
     location: str = ""
     """Host on which the HAProxy runs. Two instances with the same name can also have the same process ID if they run in
     containers."""
-    connection: AckConnection | None = None
+    connection: UpdateAckSender | None = None
     """Current connection, or None if the HAProxy is disconnected."""
-    progress: defaultdict[object, TableProgress] = field(default_factory=lambda: defaultdict(TableProgress))
+    progress: defaultdict[object, TableSyncProgress] = field(default_factory=lambda: defaultdict(TableSyncProgress))
     """Maps a table replica to the HAProxy's replication progress in that table."""
     resync_completed_s: float | None = None
     """Time at which the HAProxy completed its full resync and therefore had all tables."""
@@ -118,14 +118,14 @@ class HaproxyPeer:
     is_receiving_from_peers: bool = False
     """Whether the HAProxy is still receiving entries from other peers, such as its old process after a reload. Those
     entries can be older than the cluster's and overwrite newer ones in the HAProxy."""
-    startup_kind: StartupKind = StartupKind.UNKNOWN
+    startup_kind: HaproxyStartupKind = HaproxyStartupKind.UNKNOWN
     connected_at_s: float = 0.0
     """Time at which the current connection was established."""
     disconnected_at_s: float | None = None
     """Time at which the last connection ended, or None if the HAProxy is connected or has never connected."""
     may_have_restarted: bool = False
-    """Whether the HAProxy may have restarted while this agent was not serving it. `resync_conflicts.TableComparison`
-    determines whether it did."""
+    """Whether the HAProxy may have restarted while this agent was not serving it.
+    `resync_conflicts.PeerTableComparison` determines whether it did."""
     route_id: str = ""
     """Route ID of the current connection (see `build_route_id`)."""
     expected_push: tuple[object, bytes, float] | None = None
@@ -141,7 +141,7 @@ class HaproxyPeer:
     def is_synchronized(self) -> bool:
         """Whether the HAProxy has the cluster's tables, provided that its update IDs continue from the acknowledged
         ones. A restarted HAProxy must receive the tables first."""
-        return self.startup_kind is StartupKind.UNKNOWN or self.has_all_tables
+        return self.startup_kind is HaproxyStartupKind.UNKNOWN or self.has_all_tables
 
 
 SavedAcks = Mapping[str, Mapping[int, int]]
@@ -184,9 +184,9 @@ class HaproxyPeerRegistry:
             acked_updates = _merge_lowest_acks(candidate.acked_updates for candidate in disconnected)
             peers = [candidate for candidate in peers if candidate.connection is not None]
             startup_kind = (
-                StartupKind.UNKNOWN
+                HaproxyStartupKind.UNKNOWN
                 if all(candidate.is_synchronized for candidate in disconnected)
-                else StartupKind.RESTARTED
+                else HaproxyStartupKind.RESTARTED
             )
             for _ in disconnected:
                 peer = HaproxyPeer(
@@ -197,7 +197,7 @@ class HaproxyPeerRegistry:
                         (candidate.progress[replica] for candidate in disconnected),
                         key=lambda progress: progress.change,
                     )
-                    peer.progress[replica] = TableProgress(slowest.change, slowest.synced_at_s)
+                    peer.progress[replica] = TableSyncProgress(slowest.change, slowest.synced_at_s)
                 peers.append(peer)
         else:
             peer.acked_updates = dict(self._saved_acks.get(peer.writer_name, {}))
@@ -211,13 +211,13 @@ class HaproxyPeerRegistry:
             # A connection that arrives much later comes from a new process in a container, not from another `peers`
             # section.
             if any(now_s - candidate.connected_at_s > bounds.RELOAD_WINDOW_S for candidate in peers):
-                peer.startup_kind = StartupKind.RELOADED
+                peer.startup_kind = HaproxyStartupKind.RELOADED
             elif predecessors:
                 was_just_connected = any(
                     candidate.disconnected_at_s is None or now_s - candidate.disconnected_at_s < bounds.RELOAD_WINDOW_S
                     for candidate in predecessors
                 )
-                peer.startup_kind = StartupKind.RELOADED if was_just_connected else StartupKind.RESTARTED
+                peer.startup_kind = HaproxyStartupKind.RELOADED if was_just_connected else HaproxyStartupKind.RESTARTED
             peers.append(peer)
         self._peers_by_writer[peer.writer_name] = peers
         self._local_names.clear()
@@ -226,10 +226,10 @@ class HaproxyPeerRegistry:
         return peer
 
     @staticmethod
-    def mark_connected(peer: HaproxyPeer, connection: AckConnection, now_s: float) -> None:
+    def mark_connected(peer: HaproxyPeer, connection: UpdateAckSender, now_s: float) -> None:
         """Records that a peer has connected, and whether it may have restarted since its last connection."""
         if peer.disconnected_at_s is None:
-            peer.may_have_restarted = peer.startup_kind is not StartupKind.RELOADED
+            peer.may_have_restarted = peer.startup_kind is not HaproxyStartupKind.RELOADED
         elif now_s - peer.disconnected_at_s > bounds.RELOAD_WINDOW_S:
             peer.may_have_restarted = True
         peer.connection, peer.disconnected_at_s, peer.connected_at_s = connection, None, now_s
@@ -243,7 +243,7 @@ class HaproxyPeerRegistry:
             peer.process_id,
             peer.location,
             resync_request_count=peer.resync_request_count + 1,
-            startup_kind=StartupKind.RESTARTED,
+            startup_kind=HaproxyStartupKind.RESTARTED,
             route_id=peer.route_id,
         )
         peers = self._peers_by_writer.setdefault(peer.writer_name, [])
@@ -254,16 +254,16 @@ class HaproxyPeerRegistry:
         """Returns whether this agent also serves the HAProxy with the given writer name."""
         return any(
             not _is_different_haproxy(writer, peer)
-            for peer in self._peers_by_writer.get(self._resolve_local_name(writer), ())
+            for peer in self._peers_by_writer.get(self._find_served_peer_name(writer), ())
         )
 
     def find_by_writer(self, writer: str) -> HaproxyPeer | None:
         """Returns the peer with the given writer name, or None if that HAProxy is not connected to this agent or has
         several connections."""
-        peers = self._peers_by_writer.get(self._resolve_local_name(writer), ())
+        peers = self._peers_by_writer.get(self._find_served_peer_name(writer), ())
         return peers[0] if len(peers) == 1 and not _is_different_haproxy(writer, peers[0]) else None
 
-    def _resolve_local_name(self, writer: str) -> str:
+    def _find_served_peer_name(self, writer: str) -> str:
         name = self._local_names.get(writer)
         if name is None:
             identity = strip_agent_suffix(writer)
@@ -301,8 +301,8 @@ _IP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
 
 
 def get_local_location() -> str:
-    """Returns a string that identifies this host in the names of its HAProxy instances. It is the same for all agents in a network
-    namespace."""
+    """Returns a string that identifies this host in the names of its HAProxy instances. It is the same for all agents
+    in a network namespace."""
     try:
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         host = _hash_hex(f"{boot_id} {Path('/proc/self/ns/net').readlink()}", _HOST_HASH_BYTES)
@@ -343,8 +343,8 @@ def is_same_location(first: str, second: str) -> bool:
 
 
 def build_route_id(agent_name: str, host: str, listen: str) -> str:
-    """Builds the route ID, a hash that identifies the agent to which a HAProxy connected. `agent_name` is the agent's name in HAProxy's `peers` section. `host` and
-    `listen` identify the agent across restarts."""
+    """Builds the route ID, a hash that identifies the agent to which a HAProxy connected. `agent_name` is the agent's
+    name in HAProxy's `peers` section. `host` and `listen` identify the agent across restarts."""
     return _hash_short(agent_name) + _hash_hex(f"{host.partition('+')[0]} {listen}", _AGENT_HASH_BYTES)
 
 

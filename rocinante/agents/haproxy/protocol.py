@@ -14,7 +14,7 @@ from enum import IntEnum
 from typing import Final
 
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.entry_codec import EntryLayout, ServerNameDecoder, get_layout
+from rocinante.agents.haproxy.entry_codec import EntryLayout, ServerNameDecoder, get_entry_layout
 from rocinante.sticks import KeyType, StickError, StickTable, read_table
 from rocinante.sticks.varint import SINGLE_BYTE_LIMIT, read_varint, varint
 
@@ -55,7 +55,7 @@ class PeersProtocolError(ValueError):
     """Raised when received bytes violate the peers protocol."""
 
 
-def locate_body(data: bytes, offset: int) -> tuple[int, int] | None:
+def locate_frame_body(data: bytes, offset: int) -> tuple[int, int] | None:
     """Returns the start and end offsets of the body of the frame at `offset`, or None if its length field is
     incomplete. Raises PeersProtocolError if the frame is too large."""
     offset += 2
@@ -75,7 +75,7 @@ def locate_body(data: bytes, offset: int) -> tuple[int, int] | None:
     return start, start + length
 
 
-def is_at_or_after(update_id: int, first_id: int) -> bool:
+def is_update_id_at_or_after(update_id: int, first_id: int) -> bool:
     """Returns whether `update_id` is equal to or later than `first_id`, allowing for wraparound."""
     return (update_id - first_id) & U32_MAX < _HALF_ID_RANGE
 
@@ -84,7 +84,7 @@ def encode_frame(frame_type: StickFrameType, body: bytes) -> bytes:
     return bytes((CLASS_STICK_TABLE, frame_type)) + varint(len(body)) + body
 
 
-def encode_definition(table_id: int, definition: bytes) -> bytes:
+def encode_table_definition(table_id: int, definition: bytes) -> bytes:
     """Encodes a frame that announces a table. `definition` comes from `rocinante.sticks.table_bytes`."""
     return encode_frame(StickFrameType.DEFINE, varint(table_id) + definition)
 
@@ -154,7 +154,7 @@ class UpdateAck:
 PeerEvent = PushedUpdates | TableAnnouncement | ControlFrame | UpdateAck
 
 
-class PeersDecoder:
+class PeersProtocolDecoder:
     """Decodes the byte stream of one peer connection into events. The connection is unusable after an error."""
 
     def __init__(self) -> None:
@@ -196,10 +196,10 @@ class PeersDecoder:
                     break
                 offset = stop
                 continue
-            body_span = locate_body(data, offset)
+            body_span = locate_frame_body(data, offset)
             if body_span is None or body_span[1] > end:
                 break
-            event = self._decode_other_frame(data[offset], frame_type, data[body_span[0] : body_span[1]])
+            event = self._decode_non_update_frame(data[offset], frame_type, data[body_span[0] : body_span[1]])
             if event is not None:
                 yield event
             offset = body_span[1]
@@ -225,7 +225,7 @@ class PeersDecoder:
             frame_type, length, start = data[offset + 1], data[offset + 2], offset + 3
             stop = start + length
             if length >= SINGLE_BYTE_LIMIT:
-                if (body_span := locate_body(data, offset)) is None:
+                if (body_span := locate_frame_body(data, offset)) is None:
                     break
                 start, stop = body_span
             if stop > end:
@@ -271,7 +271,7 @@ class PeersDecoder:
             raise PeersProtocolError(f"invalid key in table {table.table.name}: {key[:64]!r}")
         return key, start + length
 
-    def _decode_other_frame(self, cls: int, frame_type: int, body: bytes) -> PeerEvent | None:
+    def _decode_non_update_frame(self, cls: int, frame_type: int, body: bytes) -> PeerEvent | None:
         if cls != CLASS_STICK_TABLE:
             self._skip_frame(cls, frame_type)
         elif frame_type == StickFrameType.ACK:
@@ -304,7 +304,7 @@ class PeersDecoder:
         if previous is not None and previous.table == table:
             self._current_table, previous.definition_bytes = previous, body
             return None
-        announced = AnnouncedTable(table_id, table, get_layout(table), definition_bytes=body)
+        announced = AnnouncedTable(table_id, table, get_entry_layout(table), definition_bytes=body)
         self.tables[table_id] = self._current_table = announced
         if unknown_types:
             self._add_warning(

@@ -18,12 +18,12 @@ from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyPeerRegistry, Save
 from rocinante.agents.haproxy.protocol import PushedUpdates, TableAnnouncement
 from rocinante.agents.haproxy.resync_conflicts import (
     NEWER_THRESHOLD_MS,
-    TableComparison,
+    PeerTableComparison,
     find_protected_keys,
     find_stale_keys,
 )
 from rocinante.agents.haproxy.session import HaproxySession
-from rocinante.agents.haproxy.tables import ReplicaEntry, ReplicaRegistry, TableReplica
+from rocinante.agents.haproxy.tables import ReplicaEntry, TableReplica, TableReplicaRegistry
 from rocinante.agents.haproxy.watcher import StickTableWatcher
 from rocinante.agents.haproxy.writer import PendingUpdateBatch, StickWriterGroup
 from rocinante.agents.state_file import AgentStateStorage
@@ -54,7 +54,7 @@ class StickReplicator:
         self._name, self.now_s, self._state_store = name, clock, state_store
         self._host, self._listen, self._saved_acks = host, listen, _load_saved_acks(state_store, host)
         self._loop = asyncio.get_running_loop()
-        self.tables = ReplicaRegistry(sums)
+        self.tables = TableReplicaRegistry(sums)
         self.sessions: dict[HaproxySession, None] = {}
         """Open sessions, in the order in which they were established."""
         self.sent_count = self.error_close_count = 0
@@ -66,7 +66,7 @@ class StickReplicator:
         self._is_send_scheduled = self._is_draining = False
         self.warning_log, self.peers = DeduplicatingLogger(), HaproxyPeerRegistry(self._saved_acks)
         """`peers` tracks the HAProxy instances that this agent has served."""
-        self.writers = StickWriterGroup(cluster, self.warning_log, clock, self._set_reading)
+        self.writers = StickWriterGroup(cluster, self.warning_log, clock, self._set_sessions_reading)
         self.watcher = StickTableWatcher(
             self.tables,
             self.writers,
@@ -108,7 +108,7 @@ class StickReplicator:
             return None
         if not self.watcher.has_all_tables:
             self.warning_log.warn(f"cannot serve {name} yet: {self.watcher.problem}")
-        location = self._get_location(session)
+        location = self._get_peer_location(session)
         for other in list(self.sessions):
             if other.is_superseded_by(HaproxyPeer(name, process_id, location)):
                 other.close()
@@ -122,7 +122,7 @@ class StickReplicator:
         log.info("%s (%s) connected", name, session.address)
         return peer
 
-    def _get_location(self, session: HaproxySession) -> str:
+    def _get_peer_location(self, session: HaproxySession) -> str:
         """Returns the location of the session's HAProxy. All agents that serve the same HAProxy derive a matching
         location."""
         try:
@@ -161,7 +161,7 @@ class StickReplicator:
         """Returns the replica of the table that the updates belong to, or None if the table is not shared."""
         table = pushed.table.table
         assert session.peer is not None
-        if self.tables.is_sum(table):
+        if self.tables.is_sum_table(table):
             return None
         replica = self.tables.get_or_create(table, self.tables.get_source(table, session.peer))
         if replica is None:
@@ -170,7 +170,7 @@ class StickReplicator:
             )
         return replica
 
-    def compare_entries(self, session: HaproxySession, pushed: PushedUpdates, comparison: TableComparison) -> None:
+    def compare_entries(self, session: HaproxySession, pushed: PushedUpdates, comparison: PeerTableComparison) -> None:
         """Compares part of a HAProxy's full resync with the cluster's entries, to determine whether it has the
         cluster's tables."""
         if (replica := self._get_replica(session, pushed)) is not None:
@@ -271,13 +271,13 @@ class StickReplicator:
                     ambiguous[key] = entry
         self._resend_entries(session, replica, older)
         if ambiguous:
-            self._loop.call_later(bounds.SETTLE_MAX_S, self._recheck_ambiguous, session, replica, ambiguous)
+            self._loop.call_later(bounds.SETTLE_MAX_S, self._recheck_ambiguous_entries, session, replica, ambiguous)
         if cleared_keys:
             replica.clear(cleared_keys, now_ms)
             self.schedule_updates()
         return newer
 
-    def _recheck_ambiguous(
+    def _recheck_ambiguous_entries(
         self, session: HaproxySession, replica: TableReplica, ambiguous: dict[bytes, ReplicaEntry]
     ) -> None:
         """Rechecks resync entries that differed from the cluster's but had about the same age, and resends those that
@@ -286,7 +286,7 @@ class StickReplicator:
         By now the HAProxy has pushed its own changes, so the remaining entries were inherited from the old process in a
         reload, and the cluster's entries win."""
         if session.is_receiving_resync and session in self.sessions:
-            self._loop.call_later(bounds.SETTLE_MAX_S, self._recheck_ambiguous, session, replica, ambiguous)
+            self._loop.call_later(bounds.SETTLE_MAX_S, self._recheck_ambiguous_entries, session, replica, ambiguous)
         else:
             self._resend_entries(
                 session, replica, {key for key, entry in ambiguous.items() if replica.entries.get(key) is entry}
@@ -310,7 +310,7 @@ class StickReplicator:
         for session in list(self.sessions):
             session.send_updates()
 
-    def _set_reading(self, enabled: bool) -> None:
+    def _set_sessions_reading(self, enabled: bool) -> None:
         if not (enabled and self._is_draining):
             for session in self.sessions:
                 session.set_reading(enabled=enabled)
@@ -350,7 +350,7 @@ class StickReplicator:
         """Stops reading from HAProxy and waits until the pending entries are committed, `timeout_s` elapses or
         `is_urgent()` returns True."""
         self._is_draining = True
-        self._set_reading(False)
+        self._set_sessions_reading(False)
         deadline_s = self.now_s() + timeout_s
         while self.writers.pending_count and self.now_s() < deadline_s and not is_urgent():
             await asyncio.sleep(bounds.DRAIN_POLL_S)
@@ -374,7 +374,7 @@ class StickReplicator:
             if self.is_ready:
                 self.watcher.revert_expired_uncommitted()
             self.tables.sweep(self.now_ms())
-            for table_key in self.tables.remove_idle(self.now_ms()):
+            for table_key in self.tables.remove_idle_replicas(self.now_ms()):
                 self.writers.remove_table(table_key)
 
     def _warn_duplicate_names(self, now_s: float) -> None:

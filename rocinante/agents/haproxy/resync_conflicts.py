@@ -6,8 +6,8 @@ stores the server when the response arrives, so a request that started before th
 entry afterward.
 
 A HAProxy is considered *unsynchronized* if it has requested a full resync, if it replaces another process with its
-name, or if `TableComparison` shows that it lacks the tables. The cluster's entry then wins and is resent to the HAProxy
-in these cases:
+name, or if `PeerTableComparison` shows that it lacks the tables. The cluster's entry then wins and is resent to the
+HAProxy in these cases:
 
     1. always, until the HAProxy has received the table;
     2. for `RESPONSE_WINDOW_S` after that, if the HAProxy chose a different server;
@@ -35,8 +35,8 @@ import re
 from collections.abc import Container, Mapping, Set
 from typing import Final
 
-from rocinante.agents.haproxy.peer import HaproxyPeer, StartupKind, TableProgress
-from rocinante.agents.haproxy.protocol import U32_MAX, AnnouncedTable, PushedUpdates, is_at_or_after
+from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyStartupKind, TableSyncProgress
+from rocinante.agents.haproxy.protocol import U32_MAX, AnnouncedTable, PushedUpdates, is_update_id_at_or_after
 from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.sticks import decode_data
 
@@ -60,7 +60,7 @@ def find_protected_keys(
     """Returns the pushed keys for which the cluster's entry wins over the HAProxy's. `undelivered_keys` are the keys
     that the HAProxy may not have received yet."""
     startup_kind, is_recently_verified = peer.startup_kind, now_s - peer.verified_at_s <= RESPONSE_WINDOW_S
-    if startup_kind is StartupKind.UNKNOWN and not (
+    if startup_kind is HaproxyStartupKind.UNKNOWN and not (
         replica.source or peer.is_receiving_from_peers or is_recently_verified
     ):
         return []
@@ -150,7 +150,7 @@ def _find_conflicts(
 
 
 def _count_server_choices(
-    progress: TableProgress,
+    progress: TableSyncProgress,
     replica: TableReplica,
     entries: Mapping[bytes, bytes],
     conflicts: Mapping[bytes, tuple[bytes, bool]],
@@ -166,11 +166,11 @@ def _count_server_choices(
 
 
 def _should_keep_server(
-    progress: TableProgress, server: bytes, startup_kind: StartupKind, since_sync_s: float | None
+    progress: TableSyncProgress, server: bytes, startup_kind: HaproxyStartupKind, since_sync_s: float | None
 ) -> bool:
     if since_sync_s is not None and since_sync_s > RESPONSE_WINDOW_S:
         return server in progress.chosen_servers
-    threshold = RESTART_CHOICE_THRESHOLD if startup_kind is StartupKind.RESTARTED else RELOAD_CHOICE_THRESHOLD
+    threshold = RESTART_CHOICE_THRESHOLD if startup_kind is HaproxyStartupKind.RESTARTED else RELOAD_CHOICE_THRESHOLD
     return server in progress.chosen_servers or progress.server_choice_count < threshold
 
 
@@ -185,7 +185,7 @@ _HELD_ENTRIES_MAX: Final = 100_000
 received so far."""
 
 
-class TableComparison:
+class PeerTableComparison:
     """Determines whether a HAProxy that this agent has not served before has the cluster's tables.
 
     A HAProxy that restarts while no agent is running requests the tables for only 5 s. After that it chooses servers on
@@ -228,7 +228,7 @@ class TableComparison:
         """Whether the HAProxy's update IDs continue from those that an agent has acknowledged."""
 
     @property
-    def is_full(self) -> bool:
+    def is_deferral_buffer_full(self) -> bool:
         return sum(len(updates.entries) for updates in self.held_updates) >= _HELD_ENTRIES_MAX
 
     @property
@@ -245,7 +245,8 @@ class TableComparison:
         table = pushed.table
         if table.first_update_id is not None:
             self.continues_update_ids = self.continues_update_ids or (
-                acked_update_id is not None and is_at_or_after(table.first_update_id, max(acked_update_id // 2, 1) + 1)
+                acked_update_id is not None
+                and is_update_id_at_or_after(table.first_update_id, max(acked_update_id // 2, 1) + 1)
             )
             self._first_deferred_ids.setdefault(table, table.first_update_id)
             table.first_update_id = None
@@ -269,7 +270,7 @@ class TableComparison:
         """Compares part of the HAProxy's full resync with the cluster's entries, and counts matches and
         contradictions."""
         expire_ms, layout, entries_to_write = replica.table.expire_ms, replica.layout, dict[bytes, bytes]()
-        will_be_repeated = self._will_be_repeated(pushed)
+        will_be_repeated = self._will_be_pushed_again(pushed)
         unacked_keys: Container[bytes] = (
             pushed.entries if will_be_repeated else self._unacked_keys.get(pushed.table, ())
         )
@@ -296,7 +297,7 @@ class TableComparison:
             ttls_ms = {key: pushed.ttls_ms[key] for key in entries_to_write if key in pushed.ttls_ms}
             self.held_updates.append(PushedUpdates(pushed.table, pushed.update_id, entries_to_write, ttls_ms))
 
-    def _will_be_repeated(self, pushed: PushedUpdates) -> bool:
+    def _will_be_pushed_again(self, pushed: PushedUpdates) -> bool:
         """Returns whether HAProxy will push all of these entries again after its full resync. The resync starts with
         such entries. Entries that HAProxy received from a peer follow them and are not pushed."""
         first_deferred_id = self._first_deferred_ids.get(pushed.table)

@@ -13,7 +13,7 @@ from typing import Final, Protocol, cast
 
 from rocinante.agents.haproxy import bounds
 from rocinante.agents.haproxy.metrics import escape_unprintable
-from rocinante.agents.haproxy.peer import HaproxyPeer, StartupKind
+from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyStartupKind
 from rocinante.agents.haproxy.protocol import (
     HEARTBEAT,
     RESYNC_CONFIRM,
@@ -21,16 +21,16 @@ from rocinante.agents.haproxy.protocol import (
     RESYNC_PARTIAL,
     RESYNC_REQUEST,
     ControlFrame,
-    PeersDecoder,
+    PeersProtocolDecoder,
     PeersProtocolError,
     PushedUpdates,
     TableAnnouncement,
     UpdateAck,
     encode_ack,
 )
-from rocinante.agents.haproxy.resync_conflicts import TableComparison
+from rocinante.agents.haproxy.resync_conflicts import PeerTableComparison
 from rocinante.agents.haproxy.table_limit_workaround import ROUND_INTERVAL_S, TABLES_PER_SCAN, TableLimitWorkaround
-from rocinante.agents.haproxy.tables import ReplicaEntry, ReplicaRegistry, TableReplica
+from rocinante.agents.haproxy.tables import ReplicaEntry, TableReplica, TableReplicaRegistry
 from rocinante.agents.haproxy.update_sender import UpdateSender
 from rocinante.agents.haproxy.writer import StickWriterGroup
 from rocinante.sticks import StickError
@@ -44,10 +44,10 @@ _STATUS_OK: Final = b"200\n"
 _STATUS_BAD_VERSION: Final = b"502\n"
 
 
-class SessionOwner(Protocol):
+class PeerSessionCallbacks(Protocol):
     """Shared state and event callbacks that a `HaproxySession` needs. `StickReplicator` implements it."""
 
-    tables: ReplicaRegistry
+    tables: TableReplicaRegistry
     writers: StickWriterGroup
     now_s: Callable[[], float]
     sent_count: int
@@ -67,7 +67,9 @@ class SessionOwner(Protocol):
 
     def on_table_announced(self, session: HaproxySession, announcement: TableAnnouncement) -> None: ...
 
-    def compare_entries(self, session: HaproxySession, pushed: PushedUpdates, comparison: TableComparison) -> None: ...
+    def compare_entries(
+        self, session: HaproxySession, pushed: PushedUpdates, comparison: PeerTableComparison
+    ) -> None: ...
 
     def on_updates_pushed(self, session: HaproxySession, pushed: PushedUpdates, *, is_resync: bool) -> None: ...
 
@@ -77,11 +79,11 @@ class SessionOwner(Protocol):
 class HaproxySession(asyncio.Protocol):
     """The peers protocol connection of one HAProxy. Runs on the agent's event loop."""
 
-    def __init__(self, owner: SessionOwner) -> None:
+    def __init__(self, owner: PeerSessionCallbacks) -> None:
         self._owner = owner
         self._loop = asyncio.get_running_loop()
         self._handshake_buffer = b""
-        self._decoder = PeersDecoder()
+        self._decoder = PeersProtocolDecoder()
         self.peer: HaproxyPeer | None = None
         self._previously_acked_tables: frozenset[int] = frozenset()
         """HAProxy's IDs of the tables that had acknowledged updates on an earlier connection."""
@@ -99,7 +101,7 @@ class HaproxySession(asyncio.Protocol):
         self._is_settled = False
         self.is_receiving_resync = False
         """Whether the HAProxy is currently sending a full resync."""
-        self._comparison: TableComparison | None = None
+        self._comparison: PeerTableComparison | None = None
         """Comparison in progress that determines whether the HAProxy has the cluster's tables."""
         self._workaround = TableLimitWorkaround()
 
@@ -196,7 +198,7 @@ class HaproxySession(asyncio.Protocol):
             frozenset(peer.acked_updates),
         )
         if self._supports_timed_updates and peer.may_have_restarted:
-            self._comparison, self._previously_acked_tables = TableComparison(), frozenset()
+            self._comparison, self._previously_acked_tables = PeerTableComparison(), frozenset()
         self._workaround.is_affected = peer.has_table_limit_bug
         self._loop.call_later(bounds.SETTLE_S, self.send_updates)
         if buffered:
@@ -238,9 +240,9 @@ class HaproxySession(asyncio.Protocol):
                 log.warning("%s: %s", self, escape_unprintable(warning))
             self._decoder.warnings.clear()
 
-    def _compare_tables(self, comparison: TableComparison, event: PushedUpdates) -> None:
-        """Feeds pushed updates into the comparison of the HAProxy's tables with the cluster's, and requests a full resync from the HAProxy if that has not
-        been done yet."""
+    def _compare_tables(self, comparison: PeerTableComparison, event: PushedUpdates) -> None:
+        """Feeds pushed updates into the comparison of the HAProxy's tables with the cluster's, and requests a full
+        resync from the HAProxy if that has not been done yet."""
         if comparison.requested_at_s is None:
             self._request_resync()
         if self.is_receiving_resync and event.ttls_ms:
@@ -249,7 +251,7 @@ class HaproxySession(asyncio.Protocol):
         else:
             acked_updates = self._connected_peer.acked_updates if self._connected_peer.is_synchronized else {}
             comparison.defer_updates(event, acked_updates.get(event.table.table_id))
-        if comparison.is_full:
+        if comparison.is_deferral_buffer_full:
             self._finish_comparison()
 
     def _request_resync(self) -> None:
@@ -260,7 +262,8 @@ class HaproxySession(asyncio.Protocol):
         self._write(RESYNC_REQUEST)
 
     def _finish_comparison(self) -> None:
-        """Ends the comparison of the HAProxy's tables with the cluster's, applies its result to the peer, and processes the updates that it held back."""
+        """Ends the comparison of the HAProxy's tables with the cluster's, applies its result to the peer, and processes
+        the updates that it held back."""
         if (comparison := self._comparison) is None:
             return
         self._comparison = None
@@ -268,8 +271,8 @@ class HaproxySession(asyncio.Protocol):
             self._reset_peer(is_resync_requested=False)
         else:
             self._connected_peer.verified_at_s = -inf if comparison.continues_update_ids else self._last_received_s
-            if self._connected_peer.startup_kind is StartupKind.RESTARTED:
-                self._connected_peer.startup_kind = StartupKind.UNKNOWN
+            if self._connected_peer.startup_kind is HaproxyStartupKind.RESTARTED:
+                self._connected_peer.startup_kind = HaproxyStartupKind.UNKNOWN
         self._connected_peer.is_resync_needed = self._connected_peer.may_have_restarted = False
         for replica, stale_entries in comparison.stale_entries.items():
             progress = self._connected_peer.progress[replica]
@@ -333,7 +336,7 @@ class HaproxySession(asyncio.Protocol):
         """Sends all pending changes to the HAProxy, as fast as it reads them."""
         if self._startup_buffer is not None:
             self._start_serving()
-        if self._optional_sender is None or not self._writable or not self._has_settled():
+        if self._optional_sender is None or not self._writable or not self._has_pushed_backlog():
             return
         if self._comparison is not None:  # the HAProxy would include these updates in its full resync
             if self._comparison.requested_at_s is None:
@@ -351,10 +354,10 @@ class HaproxySession(asyncio.Protocol):
             self._optional_sender is None
             or not self._writable
             or self._comparison is not None
-            or not self._has_settled()
+            or not self._has_pushed_backlog()
         ):
             return False
-        data = self._optional_sender.build_uncommitted(replica, entries, self._owner.now_ms())
+        data = self._optional_sender.build_uncommitted_frames(replica, entries, self._owner.now_ms())
         if data:
             self._write(data)
         return bool(data)
@@ -375,7 +378,7 @@ class HaproxySession(asyncio.Protocol):
         """Returns the table replicas that are sent to this HAProxy."""
         return self._owner.tables.get_replicas_for_peer(self._connected_peer)
 
-    def _has_settled(self) -> bool:
+    def _has_pushed_backlog(self) -> bool:
         """Returns whether the HAProxy has finished pushing the changes that it made while it was disconnected.
 
         HAProxy pushes the current state of an entry. If it received the cluster's entries first, it would push those
@@ -437,7 +440,7 @@ class HaproxySession(asyncio.Protocol):
         ):
             # HAProxy announces all of its tables in a full resync.
             workaround.is_affected = workaround.is_affected or is_unconfirmed or exceeds_table_limit
-        is_due = workaround.is_due(now_s, self._owner.writers.pending_count, is_resync=self.is_receiving_resync)
+        is_due = workaround.is_round_due(now_s, self._owner.writers.pending_count, is_resync=self.is_receiving_resync)
         if not is_due or not self._writable or self._owner.writers.is_cluster_unavailable:
             return
         self._write(workaround.build_frames(now_s, peer.acked_updates, is_resync=self.is_receiving_resync))

@@ -52,7 +52,7 @@ class TableLimitWorkaround:
         self._is_stalled = now_s - since_s > _STALL_TIMEOUT_S
         return self._is_stalled
 
-    def is_due(self, now_s: float, pending_entries: int, *, is_resync: bool) -> bool:
+    def is_round_due(self, now_s: float, pending_entries: int, *, is_resync: bool) -> bool:
         """Returns whether the next round of the workaround is due.
 
         `pending_entries` is the number of uncommitted entries. `is_resync` means that the HAProxy is sending a full

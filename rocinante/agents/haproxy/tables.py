@@ -9,7 +9,7 @@ from itertools import chain, repeat
 from typing import Final
 
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.entry_codec import get_layout
+from rocinante.agents.haproxy.entry_codec import get_entry_layout
 from rocinante.agents.haproxy.peer import HaproxyPeer
 from rocinante.sticks import (
     TYPES,
@@ -38,7 +38,7 @@ class TableReplica:
 
     def __init__(self, table: StickTable, source: str = "") -> None:
         self.table, self.source = table, source
-        self.layout = get_layout(table)
+        self.layout = get_entry_layout(table)
         self.siblings: list[TableReplica] = []
         """Replicas with the same table name but different columns or expiry. They exist while a configuration change is
         rolled out to the load balancers. HAProxy uses the columns that it also has."""
@@ -80,7 +80,7 @@ class TableReplica:
         except for the keys in `resend_keys`."""
         times = repeat(written_ms) if isinstance(written_ms, int) else written_ms
         if self._reloaded_keys is not None:
-            self._apply_reloaded(keys, data, times)
+            self._apply_reloaded_entries(keys, data, times)
         else:
             self._store_entries(keys, data, times, author, resend_keys)
 
@@ -96,9 +96,9 @@ class TableReplica:
         authors = [None if key in resend_keys else author for key in keys] if resend_keys else repeat(author)
         new_entries = zip(data, times, repeat(self.change), authors, strict=False)
         self.entries.update(zip(keys, new_entries, strict=False))
-        self._log_change(keys)
+        self._append_to_change_log(keys)
 
-    def record_clear(self, keys: list[bytes], stamp: int, now_ms: int) -> None:
+    def record_clear_stamp(self, keys: list[bytes], stamp: int, now_ms: int) -> None:
         """Records the version stamp of the clear that was just applied. An empty `keys` means that the entire table was
         cleared."""
         if keys:
@@ -115,7 +115,7 @@ class TableReplica:
             return 0 < stamp <= self.last_clear_stamp
         return stamp > 0 and all(key in self.recent_clears and stamp <= self.recent_clears[key][0] for key in keys)
 
-    def record_write(self, keys: list[bytes], stamp: int) -> None:
+    def record_write_stamp(self, keys: list[bytes], stamp: int) -> None:
         """Records the version stamp of a write. Ignores writes of recently cleared keys, whose stamps are ahead of the
         clock and cannot be compared with those of other keys."""
         if stamp > self.seen_stamp and (not self.recent_clears or self.recent_clears.keys().isdisjoint(keys)):
@@ -165,7 +165,7 @@ class TableReplica:
             if (entry is not None and entry[0] is None) or (key in recent_clears and recent_clears[key][2] > position)
         }
 
-    def _apply_reloaded(self, keys: list[bytes], data: Iterable[bytes | None], times: Iterable[int]) -> None:
+    def _apply_reloaded_entries(self, keys: list[bytes], data: Iterable[bytes | None], times: Iterable[int]) -> None:
         """Applies part of a table reload. Only entries that differ from the replica count as changes."""
         assert self._reloaded_keys is not None
         self._reloaded_keys.update(keys)
@@ -176,9 +176,9 @@ class TableReplica:
             if previous is None or previous[0] != entry_data or time_ms > previous[1] + _SAME_WRITE_TOLERANCE_MS:
                 self.entries[key] = (entry_data, time_ms, self.change, None)
                 changed.append(key)
-        self._log_change(changed)
+        self._append_to_change_log(changed)
 
-    def _log_change(self, keys: list[bytes]) -> None:
+    def _append_to_change_log(self, keys: list[bytes]) -> None:
         self._change_log.append((self.change, keys))
         if self.uncommitted_keys:
             entries = self.entries
@@ -213,7 +213,7 @@ class TableReplica:
         sibling_entries = (sibling.entries.get(key) for sibling in self.siblings)
         return any(entry is not None and entry[1] > written_ms for entry in sibling_entries)
 
-    def find_invalid(self, data: Iterable[bytes]) -> set[int]:
+    def find_invalid_entries(self, data: Iterable[bytes]) -> set[int]:
         """Returns the indexes of the invalid items in `data`. HAProxy would close the connection if it received
         them."""
         invalid = set()
@@ -248,7 +248,7 @@ class TableReplica:
             self._empty_since_ms = now_ms
         return now_ms - self._empty_since_ms > bounds.TABLE_IDLE_TIMEOUT_MS
 
-    def sweep(self, now_ms: int, limit: int) -> int:
+    def sweep_expired_entries(self, now_ms: int, limit: int) -> int:
         """Checks up to `limit` entries and removes the expired ones. Returns the number of entries checked."""
         while self.recent_clears and next(iter(self.recent_clears.values()))[1] + _RECENT_CLEAR_WINDOW_MS < now_ms:
             del self.recent_clears[next(iter(self.recent_clears))]
@@ -285,9 +285,9 @@ from peers only since 3.2, and only for tables with `recv-only`."""
 _TYPES_BY_NAME: Final = {each.name: each for each in TYPES.values()}
 
 
-class TableSum:
-    """Computes the per-key sums of one stick table's counters across all load balancers. `members` holds one replica per load balancer, or more
-    while the table's columns are being changed."""
+class SumTableAggregator:
+    """Computes the per-key sums of one stick table's counters across all load balancers. `members` holds one replica
+    per load balancer, or more while the table's columns are being changed."""
 
     def __init__(self, name: str, key_type: KeyType, key_bytes: int) -> None:
         self._name, self._key_type, self._key_bytes = name, key_type, key_bytes
@@ -342,15 +342,15 @@ class TableSum:
         return encode_data(table, values)
 
 
-class ReplicaRegistry:
-    """All table replicas of the agent, and the tables that sum counters across load balancers. `sums` maps a table name to the name of the table that receives its
-    sum."""
+class TableReplicaRegistry:
+    """All table replicas of the agent, and the tables that sum counters across load balancers. `sums` maps a table name
+    to the name of the table that receives its sum."""
 
     def __init__(self, sums: Mapping[str, str]) -> None:
         self.sums = sums
         self._sum_table_names = frozenset(sums.values())
         self._replicas: dict[tuple[StickTable, str], TableReplica] = {}
-        self._table_sums: dict[tuple[str, KeyType, int], TableSum] = {}
+        self._table_sums: dict[tuple[str, KeyType, int], SumTableAggregator] = {}
         self._replicas_by_peer: dict[str, list[TableReplica]] = {}
         self._unswept: list[TableReplica] = []
         """Replicas that `sweep` has yet to check in the current pass."""
@@ -362,7 +362,7 @@ class ReplicaRegistry:
         """Returns the name of the load balancer that owns this table's entries, or "" if the table is shared."""
         return peer.name if table.name in self.sums else ""
 
-    def is_sum(self, table: StickTable) -> bool:
+    def is_sum_table(self, table: StickTable) -> bool:
         return table.name in self._sum_table_names
 
     def find(self, table: StickTable, source: str) -> TableReplica | None:
@@ -392,7 +392,7 @@ class ReplicaRegistry:
         if replica.source and (name := self.sums.get(table.name)):
             sum_key = name, table.key_type, table.key_bytes
             if sum_key not in self._table_sums:
-                self._table_sums[sum_key] = TableSum(*sum_key)
+                self._table_sums[sum_key] = SumTableAggregator(*sum_key)
             self._table_sums[sum_key].add(replica)
         self._replicas_by_peer.clear()
 
@@ -402,17 +402,17 @@ class ReplicaRegistry:
         return [table_sum.replica for table_sum in self._table_sums.values() if table_sum.replica is not None]
 
     def sweep(self, now_ms: int) -> None:
-        """Removes expired entries from the replicas and sum tables. Each call checks a limited number of entries, one table
-        at a time."""
+        """Removes expired entries from the replicas and sum tables. Each call checks a limited number of entries, one
+        table at a time."""
         if not self._unswept:
             self._unswept = [*self._replicas.values(), *self.sum_replicas]
         limit = bounds.SWEEP_ENTRIES
         while self._unswept and limit:
-            limit -= self._unswept[-1].sweep(now_ms, limit)
+            limit -= self._unswept[-1].sweep_expired_entries(now_ms, limit)
             if not self._unswept[-1].unswept:
                 self._unswept.pop()
 
-    def remove_idle(self, now_ms: int) -> list[tuple[StickTable, str]]:
+    def remove_idle_replicas(self, now_ms: int) -> list[tuple[StickTable, str]]:
         """Removes the replicas that have been empty for a long time and returns their keys. Such tables are unused or
         have an obsolete definition."""
         idle = [table_key for table_key, replica in self._replicas.items() if replica.is_idle(now_ms)]
@@ -428,8 +428,8 @@ class ReplicaRegistry:
         return idle
 
     def get_replicas_for_peer(self, peer: HaproxyPeer) -> list[TableReplica]:
-        """Returns the replicas that are sent to a HAProxy: shared tables, counters summed across load balancers, and the tables with its own counters,
-        which it loses when it restarts."""
+        """Returns the replicas that are sent to a HAProxy: shared tables, counters summed across load balancers, and
+        the tables with its own counters, which it loses when it restarts."""
         replicas = self._replicas_by_peer.get(peer.name)
         if replicas is None:
             replicas = self.sum_replicas
@@ -440,7 +440,8 @@ class ReplicaRegistry:
         return replicas
 
     def invalidate_sums(self, replica: TableReplica, keys: list[bytes]) -> bool:
-        """Marks the cross-load-balancer counter sums of changed keys as outdated. Returns whether the replica contributes to a sum."""
+        """Marks the cross-load-balancer counter sums of changed keys as outdated. Returns whether the replica
+        contributes to a sum."""
         table_sum = self._table_sums.get(
             (self.sums.get(replica.table.name, ""), replica.table.key_type, replica.table.key_bytes)
         )

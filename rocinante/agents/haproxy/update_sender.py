@@ -8,9 +8,9 @@ I/O.
 A HAProxy receives the latest state of each entry, except for its own writes. If it wrote an entry concurrently with
 another HAProxy, it receives the cluster's result (see `find_concurrent_keys`), so that all instances converge.
 
-Some entries are sent before they are committed (see `build_uncommitted`). They are not resent after the commit if the
-HAProxy is certain to still have them, which is the case if it has neither received nor pushed another state of the
-entry since."""
+Some entries are sent before they are committed (see `build_uncommitted_frames`). They are not resent after the commit
+if the HAProxy is certain to still have them, which is the case if it has neither received nor pushed another state of
+the entry since."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from typing import Final
 
 from rocinante.agents.haproxy import bounds
 from rocinante.agents.haproxy.entry_codec import ServerNameEncoder
-from rocinante.agents.haproxy.peer import HaproxyPeer, TableProgress
+from rocinante.agents.haproxy.peer import HaproxyPeer, TableSyncProgress
 from rocinante.agents.haproxy.protocol import (
     CLASS_STICK_TABLE,
     RESYNC_FINISHED,
     U32_MAX,
     StickFrameType,
-    encode_definition,
-    is_at_or_after,
+    encode_table_definition,
+    is_update_id_at_or_after,
 )
 from rocinante.agents.haproxy.tables import ReplicaEntry, TableReplica
 from rocinante.sticks import KeyType, table_bytes
@@ -52,7 +52,7 @@ class _TableSendState:
     replica: TableReplica
     definition: bytes
     """Encoded frame that announces the table."""
-    progress: TableProgress
+    progress: TableSyncProgress
     target_change: int = 0
     """Number of the change that the HAProxy reaches once it has received all of `keys`."""
     keys: list[bytes] = field(default_factory=list)
@@ -85,7 +85,7 @@ class _TableSendState:
             self.keys, self.next_index, self._key_indexes = keys, 0, {}
             self.target_change = self.replica.change
 
-    def filter_already_sent(self, keys: list[bytes]) -> list[bytes]:
+    def select_unsent_keys(self, keys: list[bytes]) -> list[bytes]:
         """Returns the subset of `keys` whose current state was not already sent to the HAProxy before the commit."""
         entries, unsent_keys = self.replica.entries, []
         for key in keys:
@@ -189,7 +189,7 @@ class UpdateSender:
         table_id, progress = len(self._table_states) + 1, self._peer.progress[replica]
         self._table_names[table_id] = replica.table.name
         definition, target_change = (
-            encode_definition(table_id, table_bytes(replica.table)),
+            encode_table_definition(table_id, table_bytes(replica.table)),
             0 if self._is_resync_requested else progress.change,
         )
         state = self._table_states[replica] = _TableSendState(
@@ -203,7 +203,7 @@ class UpdateSender:
         is_last_chunk = state.next_index >= len(state.keys)
         change = state.target_change if is_last_chunk else None
         if state.sent_uncommitted:
-            keys = state.filter_already_sent(keys)
+            keys = state.select_unsent_keys(keys)
         frames, sent_keys = self._encode_updates(state, keys, state.replica.entries, now_ms)
         if not frames:
             self._skip_change(state, change, now_ms)
@@ -220,7 +220,9 @@ class UpdateSender:
         self._current_replica = state.replica
         return state.definition + frames
 
-    def build_uncommitted(self, replica: TableReplica, entries: Mapping[bytes, ReplicaEntry], now_ms: int) -> bytes:
+    def build_uncommitted_frames(
+        self, replica: TableReplica, entries: Mapping[bytes, ReplicaEntry], now_ms: int
+    ) -> bytes:
         """Returns the update frames for uncommitted entries, omitting those that the HAProxy wrote itself. Returns
         empty bytes during a full resync."""
         state = self._table_states.get(replica)
@@ -283,7 +285,7 @@ class UpdateSender:
                 if expire_ms and age_ms >= expire_ms:
                     continue
                 if rate_aging_threshold_ms is not None and age_ms >= rate_aging_threshold_ms:
-                    data = layout.age_rates(data, age_ms)
+                    data = layout.age_rate_counters(data, age_ms)
                 encoded_data, ttl_field = (
                     (lookup_cached(data) or self._name_encoder.encode(layout, data)) if has_server_name else data,
                     encoded_ttl,
@@ -320,7 +322,7 @@ class UpdateSender:
 
     @staticmethod
     def _apply_ack(state: _TableSendState, update_id: int, now_s: float) -> None:
-        while state.unacked and is_at_or_after(update_id, state.unacked[0][0]):
+        while state.unacked and is_update_id_at_or_after(update_id, state.unacked[0][0]):
             _, change, _ = state.unacked.popleft()
             if change is not None:
                 state.progress.advance(change, now_s)

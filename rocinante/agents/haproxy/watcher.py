@@ -1,5 +1,5 @@
-"""Applies the cluster's changes to the agent's stick table replicas and updates the counters summed across load balancers. Runs on the agent's event
-loop.
+"""Applies the cluster's changes to the agent's stick table replicas and updates the counters summed across load
+balancers. Runs on the agent's event loop.
 
 Changes arrive on a client thread (see `StickTableWatcher.enqueue_change`), which blocks while the event loop is busy.
 
@@ -24,11 +24,11 @@ from contextlib import suppress
 from itertools import repeat
 
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.cluster import StickBackend, TableChange
+from rocinante.agents.haproxy.cluster import StickBackend, WatchedTableChange
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
 from rocinante.agents.haproxy.peer import HaproxyPeerRegistry, parse_route_id
 from rocinante.agents.haproxy.session import HaproxySession
-from rocinante.agents.haproxy.tables import ReplicaEntry, ReplicaRegistry, TableReplica
+from rocinante.agents.haproxy.tables import ReplicaEntry, TableReplica, TableReplicaRegistry
 from rocinante.agents.haproxy.writer import PendingUpdateBatch, StickWriterGroup
 from rocinante.client import EventKind
 
@@ -40,7 +40,7 @@ class StickTableWatcher:
 
     def __init__(
         self,
-        tables: ReplicaRegistry,
+        tables: TableReplicaRegistry,
         writers: StickWriterGroup,
         *,
         peers: HaproxyPeerRegistry,
@@ -77,7 +77,7 @@ class StickTableWatcher:
     def _now_ms(self) -> int:
         return int(self._now_s() * 1000)
 
-    def enqueue_change(self, cluster: StickBackend, change: TableChange) -> None:
+    def enqueue_change(self, cluster: StickBackend, change: WatchedTableChange) -> None:
         """Queues a change for the event loop, blocking while the queue is full. Runs on the watch thread."""
         while not self._queue_slots.acquire(timeout=bounds.TICK_S):
             if self._is_stopped:
@@ -85,7 +85,7 @@ class StickTableWatcher:
         with suppress(RuntimeError):  # the event loop is closed
             self._loop.call_soon_threadsafe(self._apply_change, cluster, change)
 
-    def _apply_change(self, cluster: StickBackend, change: TableChange) -> None:
+    def _apply_change(self, cluster: StickBackend, change: WatchedTableChange) -> None:
         self._queue_slots.release()
         if cluster is not self._cluster:  # changes from a replaced connection may be older than the replica
             return
@@ -96,7 +96,7 @@ class StickTableWatcher:
         if change.kind is EventKind.PUT:
             self._apply_write(change, now_ms)
         elif change.kind is EventKind.DELETE:
-            self._apply_clear(change, now_ms)
+            self._apply_table_clear(change, now_ms)
         elif change.kind is None:
             if not self.problem:
                 log.warning("lost the watch on the cluster; HAProxy keeps its entries: %s", change.problem)
@@ -112,7 +112,7 @@ class StickTableWatcher:
             self._warning_log.reset()
         self._schedule_updates()
 
-    def _apply_clear(self, change: TableChange, now_ms: int) -> None:
+    def _apply_table_clear(self, change: WatchedTableChange, now_ms: int) -> None:
         assert change.table is not None
         replica = self._tables.get_or_create(change.table, change.source)
         if replica is not None and not replica.has_applied_clear(change.keys, change.stamp):
@@ -120,13 +120,13 @@ class StickTableWatcher:
                 replica.uncommitted_keys.keys() & change.keys if change.keys else replica.uncommitted_keys
             )
             cleared = replica.clear(change.keys, now_ms)
-            replica.record_clear(change.keys, change.stamp, now_ms)
+            replica.record_clear_stamp(change.keys, change.stamp, now_ms)
             writer = self._writers.get_writer(replica)
             writer.on_external_clear(cleared, change.stamp)
             writer.on_external_change(uncommitted_keys)  # a write in flight may override the clear
-            self._schedule_sums(replica, cleared)
+            self._schedule_sum_table_update(replica, cleared)
 
-    def _apply_write(self, change: TableChange, now_ms: int) -> None:
+    def _apply_write(self, change: WatchedTableChange, now_ms: int) -> None:
         assert change.table is not None
         replica = self._tables.get_or_create(change.table, change.source)
         if replica is None:
@@ -135,7 +135,7 @@ class StickTableWatcher:
             )
             return
         keys, data, ages_ms = change.keys, change.data, change.ages_ms
-        replica.record_write(keys, change.stamp)
+        replica.record_write_stamp(keys, change.stamp)
         local_peer = self._peers.find_by_writer(change.writer) if change.writer else None
         if (
             local_peer is not None
@@ -147,12 +147,14 @@ class StickTableWatcher:
                 keys[:1]
             )
             local_peer.expected_push = (replica, keys[0], self._now_s()) if is_new else None
-        author, resend_keys = self._writers.get_writer(replica).attribute_change(keys, data, change.writer, local_peer)
+        author, resend_keys = self._writers.get_writer(replica).identify_change_author(
+            keys, data, change.writer, local_peer
+        )
         has_source_name = bool(replica.source) and change.writer.startswith(f"{replica.source} ")
         if author is None and has_source_name and not self._peers.serves_writer(change.writer):
             self.remote_write_times_s[replica.source] = self._now_s()
         written_ms = now_ms - ages_ms if isinstance(ages_ms, int) else [now_ms - age_ms for age_ms in ages_ms]
-        if author is None and (invalid_indexes := replica.find_invalid(data)):
+        if author is None and (invalid_indexes := replica.find_invalid_entries(data)):
             self._warning_log.warn(
                 f"entries of table {change.table.name} do not match its definition and are not sent to HAProxy"
             )
@@ -161,30 +163,34 @@ class StickTableWatcher:
             if not isinstance(written_ms, int):
                 written_ms = [written_ms[index] for index in valid_indexes]
         replica.put(keys, data, written_ms, author, resend_keys)
-        self._schedule_sums(replica, keys)
+        self._schedule_sum_table_update(replica, keys)
 
-    def _schedule_sums(self, replica: TableReplica, keys: list[bytes]) -> None:
+    def _schedule_sum_table_update(self, replica: TableReplica, keys: list[bytes]) -> None:
         if self._tables.invalidate_sums(replica, keys) and not self._is_sum_scheduled:
             self._is_sum_scheduled = True
             self._loop.call_later(
-                max(self._last_sum_s + bounds.SUM_INTERVAL_S - self._now_s(), 0.0), self._recompute_sums
+                max(self._last_sum_s + bounds.SUM_INTERVAL_S - self._now_s(), 0.0), self._recompute_sum_tables
             )
 
-    def _recompute_sums(self) -> None:
+    def _recompute_sum_tables(self) -> None:
         self._last_sum_s = self._now_s()
         self._is_sum_scheduled = False
         if self._tables.recompute_sums(self._now_ms()):
             self._is_sum_scheduled = True
-            self._loop.call_soon(self._recompute_sums)
+            self._loop.call_soon(self._recompute_sum_tables)
         self._schedule_updates()
 
     # --- uncommitted entries
 
-    def _forward_remote_uncommitted(self, change: TableChange) -> None:
+    def _forward_remote_uncommitted(self, change: WatchedTableChange) -> None:
         """Forwards another agent's uncommitted entries to the connected HAProxy instances."""
         assert change.table is not None
         replica = self._tables.find(change.table, change.source)
-        if replica is None or len(change.keys) > bounds.UNCOMMITTED_ENTRIES_MAX or replica.find_invalid(change.data):
+        if (
+            replica is None
+            or len(change.keys) > bounds.UNCOMMITTED_ENTRIES_MAX
+            or replica.find_invalid_entries(change.data)
+        ):
             return
         now_ms, author = self._now_ms(), self._peers.find_by_writer(change.writer)
         ages_ms = repeat(change.ages_ms) if isinstance(change.ages_ms, int) else change.ages_ms

@@ -6,7 +6,7 @@ and an older state of an entry never overtakes a newer one. A batch that the clu
 retried. HAProxy receives no acknowledgement until the commit, so it retains the updates as well.
 
 A batch contains the entries of a single HAProxy. The agent also receives every change from the cluster's watch and
-sends it to all HAProxy instances except the one that wrote it (see `StickTableWriter.attribute_change`)."""
+sends it to all HAProxy instances except the one that wrote it (see `StickTableWriter.identify_change_author`)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from rocinante import protocol_texts
 from rocinante.agents.haproxy import bounds
 from rocinante.agents.haproxy.cluster import StickBackend, StickWriteBatch
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
-from rocinante.agents.haproxy.peer import AckConnection, HaproxyPeer, build_writer_name
+from rocinante.agents.haproxy.peer import HaproxyPeer, UpdateAckSender, build_writer_name
 from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.agents.writer import WriteTotals
 from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError, Unavailable
@@ -50,7 +50,7 @@ class PendingUpdateBatch:
     """HAProxy's ID for the table, which is the same on all of its connections to this agent."""
     update_id: int = 0
     """ID of the update to acknowledge, or 0 if there is none."""
-    connection: AckConnection | None = None
+    connection: UpdateAckSender | None = None
     """Connection on which the update arrived and must be acknowledged. A later connection may belong to a new process
     with the same name and process ID, which reuses the same update IDs."""
     seen_stamp: int = 0
@@ -193,7 +193,7 @@ class StickWriterGroup:
 
 
 @dataclass(slots=True, eq=False)
-class _ExpectedWrite:
+class _WriteAwaitingWatch:
     """A write of all or part of a batch, whose change the watch is expected to report."""
 
     batch: PendingUpdateBatch
@@ -239,7 +239,7 @@ class StickTableWriter:
         """Batch that is currently being written."""
         self._cleared_keys: set[bytes] = set()
         """Keys that were cleared since the in-flight batch started. They are omitted from retries."""
-        self._expected_writes: list[_ExpectedWrite] = []
+        self._expected_writes: list[_WriteAwaitingWatch] = []
         self._writer_id = token_hex(4)
         """Random ID in the writer name of every batch. It is unique among agents, so that this agent can recognize its
         own changes."""
@@ -326,7 +326,7 @@ class StickTableWriter:
                 totals.rejected += 1
                 self._log_rejection(error.message)
 
-    def _submit_write(self, batch: PendingUpdateBatch, keys: list[bytes]) -> _ExpectedWrite:
+    def _submit_write(self, batch: PendingUpdateBatch, keys: list[bytes]) -> _WriteAwaitingWatch:
         loop, now_s = asyncio.get_running_loop(), self._writers.now_s()
         data, writer = (
             [batch.entries[key] for key in keys],
@@ -337,7 +337,7 @@ class StickTableWriter:
             (expected for expected in self._expected_writes if expected.batch is batch and expected.keys == keys), None
         )
         if write is None:
-            write = _ExpectedWrite(batch, writer, keys, data, now_s, loop.create_future())
+            write = _WriteAwaitingWatch(batch, writer, keys, data, now_s, loop.create_future())
             self._expected_writes.append(write)
         else:  # this is a retry
             write.sent_s, write.result, write.expires_at_s = now_s, loop.create_future(), inf
@@ -345,13 +345,13 @@ class StickTableWriter:
         if not self.table.expire_ms:
             ttls_ms = [bounds.FALLBACK_TTL_MS] * len(keys)
 
-        def on_done(future: Future[None]) -> None:  # may run on any thread
+        def on_write_done(future: Future[None]) -> None:  # may run on any thread
             error = Unavailable("the cluster connection was replaced") if future.cancelled() else future.exception()
             with suppress(RuntimeError):  # the event loop is closed
                 loop.call_soon_threadsafe(write.resolve, error)
 
         request = StickWriteBatch(self.table, self._source, keys, data, ttls_ms, writer, batch.seen_stamp)
-        self._writers.cluster.put(request).add_done_callback(on_done)
+        self._writers.cluster.put(request).add_done_callback(on_write_done)
         return write
 
     def _log_rejection(self, reason: str) -> None:
@@ -359,7 +359,7 @@ class StickTableWriter:
             self._logged_rejections.add(reason)
             log.warning("the cluster rejected entries of table %s: %s", self.table.name, reason)
 
-    def attribute_change(
+    def identify_change_author(
         self, keys: list[bytes], data: list[bytes], writer: str, local_peer: HaproxyPeer | None = None
     ) -> tuple[HaproxyPeer | None, Set[bytes]]:
         """Returns the peer that wrote a change and therefore already has it, and the keys that must be sent to that
@@ -372,11 +372,11 @@ class StickTableWriter:
                 del self._expected_writes[index]
                 expected.is_seen_by_watch = True
                 expected.resolve(None)
-                return expected.batch.peer, self._handle_pushed_again(expected.batch, index)
+                return expected.batch.peer, self._handle_repushed_keys(expected.batch, index)
         self.on_external_change(keys, local_peer)
         return local_peer, frozenset()
 
-    def _handle_pushed_again(self, batch: PendingUpdateBatch, start_index: int) -> set[bytes]:
+    def _handle_repushed_keys(self, batch: PendingUpdateBatch, start_index: int) -> set[bytes]:
         """Handles keys of a committed batch that were pushed to this agent again while it was in flight. Returns the
         keys that the batch's HAProxy must receive. `start_index` is the position of the next write in
         `_expected_writes`.

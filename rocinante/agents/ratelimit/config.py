@@ -16,7 +16,14 @@ import yaml
 from rocinante.agents.ratelimit import bounds
 from rocinante.agents.ratelimit.rules import DomainRoot, LimitDefinition, LimitRules, RuleNode, TimeUnit
 from rocinante.config.load import compose_yaml_file
-from rocinante.config.parsers import ConfigDiagnostics, ConfigSection, describe_node, did_you_mean, is_null, quote_value
+from rocinante.config.parsers import (
+    ConfigDiagnostics,
+    ConfigSection,
+    describe_yaml_node,
+    format_spelling_hint,
+    is_null,
+    quote_value,
+)
 from rocinante.errors import ConfigError
 
 _TOP_LEVEL_KEYS: Final = ("domain", "descriptors")
@@ -56,7 +63,7 @@ def load_rules(paths: Sequence[Path]) -> LimitRules:
             normalize_yaml(root, _ALL_KEYS, diagnostics)
             _parse_domain(ConfigSection(root, "", diagnostics), domains, budget)
         elif not diagnostics.errors:
-            actual = "an empty file" if root is None else describe_node(root)
+            actual = "an empty file" if root is None else describe_yaml_node(root)
             diagnostics.add_error(1, "", f"expected a mapping with {' and '.join(_TOP_LEVEL_KEYS)}, got {actual}")
         try:
             diagnostics.raise_if_errors()
@@ -74,7 +81,7 @@ class _DescriptorBudget:
     def __init__(self) -> None:
         self.remaining = bounds.FILE_VALUES_MAX
 
-    def consume(self, item: ConfigSection, depth: int) -> None:
+    def consume_descriptor(self, item: ConfigSection, depth: int) -> None:
         """Counts one descriptor. Raises ConfigError if there are too many or they are nested too deeply."""
         self.remaining -= 1
         if self.remaining < 0 or depth > _DEPTH_MAX:
@@ -158,7 +165,7 @@ def _parse_domain(top: ConfigSection, domains: dict[bytes, DomainRoot], budget: 
 
 def _parse_descriptors(section: ConfigSection, node: RuleNode, budget: _DescriptorBudget, depth: int) -> None:
     for item in section.get_items("descriptors", minimum=0, maximum=bounds.DESCRIPTORS_MAX):
-        budget.consume(item, depth)
+        budget.consume_descriptor(item, depth)
         if item.expect_mapping("a key"):
             _parse_descriptor(item, node, budget, depth)
 
@@ -191,7 +198,7 @@ def _parse_value(item: ConfigSection) -> str:
     if node is None:
         return ""
     if not isinstance(node, yaml.ScalarNode):
-        item.report_error("value", f"expected a string, got {describe_node(node)}")
+        item.report_error("value", f"expected a string, got {describe_yaml_node(node)}")
         return ""
     return str(node.value)
 
@@ -205,7 +212,7 @@ def _parse_limit(item: ConfigSection) -> LimitDefinition | None:
         return None
     section.reject_unknown_keys(_LIMIT_KEYS)
     name = section.get_string("name", "a name") or ""
-    replaces = _parse_replaces(section, name)
+    replaces = _parse_replaces_field(section, name)
     if section.get_bool("unlimited", default=False):
         if section.get_node("unit") is not None:
             section.report_error("unit", "cannot be combined with unlimited")
@@ -235,11 +242,11 @@ def _parse_unit(section: ConfigSection) -> TimeUnit | None:
         return None
     unit = _UNITS.get(text.lower())
     if unit is None:
-        section.report_error("unit", f"{expected}, got {quote_value(text)}{did_you_mean(text, _UNITS)}")
+        section.report_error("unit", f"{expected}, got {quote_value(text)}{format_spelling_hint(text, _UNITS)}")
     return unit
 
 
-def _parse_replaces(section: ConfigSection, own_name: str) -> tuple[str, ...]:
+def _parse_replaces_field(section: ConfigSection, own_name: str) -> tuple[str, ...]:
     names = []
     for item in section.get_items("replaces", minimum=0, maximum=bounds.DESCRIPTORS_MAX):
         if not item.expect_mapping("a name"):

@@ -49,7 +49,7 @@ async def load_rules_in_subprocess(paths: Sequence[Path]) -> LimitRules:
     """Runs `load_rules` in a subprocess and returns the rules. Raises ConfigError if a file is invalid and AgentError
     if the subprocess fails."""
     loop = asyncio.get_running_loop()
-    process = await loop.run_in_executor(None, _start_loader, paths)
+    process = await loop.run_in_executor(None, _start_loader_process, paths)
     stream = asyncio.StreamReader()
     pipe, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(stream), process.stdout)
     try:
@@ -74,7 +74,7 @@ async def load_rules_in_subprocess(paths: Sequence[Path]) -> LimitRules:
         await loop.run_in_executor(None, process.wait)
 
 
-def _start_loader(paths: Sequence[Path]) -> subprocess.Popen[bytes]:
+def _start_loader_process(paths: Sequence[Path]) -> subprocess.Popen[bytes]:
     isolation_flag = "-I" if sys.flags.isolated else "-P"  # do not import modules from the working directory
     command = [sys.executable, isolation_flag, "-c", _PROGRAM, *map(str, paths)]
     try:

@@ -118,7 +118,7 @@ class RatelimitMetrics(AgentMetrics):
             f"{format_limit_count(self.limits)} · {self.keys:,} keys · {decisions_per_s:,.0f} decisions/s · "
             f"{rejected_per_s:,.0f} rejected/s"
         )
-        text += self.format_nonzero("waiting", "errors", "uncounted")
+        text += self.format_nonzero_metrics("waiting", "errors", "uncounted")
         return text if self.ready else f"{text} · {self.why}"
 
     def health(self) -> AgentHealth:

@@ -200,16 +200,16 @@ class LimitRules:
         for key, value in entries:
             if node is None:
                 return None
-            node, name_part, counted_value = _match_level(node, key, value, secret_keys)
+            node, name_part, counted_value = _match_descriptor_entry(node, key, value, secret_keys)
             names.append(name_part)
             counter_key.append((key, counted_value))
         if node is None or node.limit is None:
             return None
         if node.limit.has_detailed_metric:
             names = [
-                _format_level(key, value, secret_keys)
+                _format_rule_name_part(key, value, secret_keys)
                 if counted_value == value
-                else _format_pattern_level(key, counted_value)
+                else _format_wildcard_name_part(key, counted_value)
                 for (key, value), (_, counted_value) in zip(entries, counter_key, strict=True)
             ]
         return RuleMatch(node.limit, decode_for_display(b".".join(names)), tuple(counter_key))
@@ -220,24 +220,28 @@ def decode_for_display(value: bytes) -> str:
     return value[: bounds.DISPLAY_BYTES_MAX].decode(errors="backslashreplace")
 
 
-def _match_level(
+def _match_descriptor_entry(
     node: RuleNode, key: bytes, value: bytes, secret_keys: Container[bytes]
 ) -> tuple[RuleNode | None, bytes, bytes]:
     """Matches one key-value pair against a node's children. Returns the child, its part of the rule name, and the value
     to count."""
     if (child := node.exact_children.get((key, value))) is not None:
-        return child, _format_level(key, value, secret_keys), value
+        return child, _format_rule_name_part(key, value, secret_keys), value
     for pattern in node.pattern_children.get(key, _NO_PATTERNS).values():
         if pattern.matches(value):
             counted_value = pattern.value if pattern.node.shares_threshold else value
             if pattern.node.value_to_metric and not pattern.node.shares_threshold:
-                return pattern.node, _format_level(key, value, secret_keys), counted_value
-            return pattern.node, _format_pattern_level(key, pattern.value), counted_value
+                return pattern.node, _format_rule_name_part(key, value, secret_keys), counted_value
+            return pattern.node, _format_wildcard_name_part(key, pattern.value), counted_value
     child = node.any_value_children.get(key)
-    return child, _format_level(key, value if child is not None and child.value_to_metric else b"", secret_keys), value
+    return (
+        child,
+        _format_rule_name_part(key, value if child is not None and child.value_to_metric else b"", secret_keys),
+        value,
+    )
 
 
-def _format_level(key: bytes, value: bytes, secret_keys: Container[bytes] = ()) -> bytes:
+def _format_rule_name_part(key: bytes, value: bytes, secret_keys: Container[bytes] = ()) -> bytes:
     """Formats one level of a rule name. Secret values are replaced with a short hash, because rule names appear in
     metrics."""
     if value and (key in secret_keys or is_secret(key, value)):
@@ -245,7 +249,7 @@ def _format_level(key: bytes, value: bytes, secret_keys: Container[bytes] = ()) 
     return b"%b_%b" % (key, value) if value else key
 
 
-def _format_pattern_level(key: bytes, pattern: bytes) -> bytes:
+def _format_wildcard_name_part(key: bytes, pattern: bytes) -> bytes:
     return b"%b_%b" % (key, pattern)
 
 
@@ -257,7 +261,10 @@ def _walk_descriptors(
     `is_variable` means that an ancestor matches several values that are counted separately. `is_value_in_metrics` means
     that metrics are broken down by such a value."""
     for key, value, node in parent.iter_children():
-        child_names = (*names, _format_pattern_level(key, value) if b"*" in value else _format_level(key, value))
+        child_names = (
+            *names,
+            _format_wildcard_name_part(key, value) if b"*" in value else _format_rule_name_part(key, value),
+        )
         matches_many = not node.shares_threshold and (not value or b"*" in value)
         is_child_variable, is_child_value_in_metrics = (
             is_variable or matches_many,

@@ -59,7 +59,10 @@ class RatelimitServer(AsyncGrpcServer):
         with_headers: bool = False,
     ) -> None:
         super().__init__(
-            self._dispatch_call, tls=tls, http=_close_connection, fast_methods={RATE_LIMIT_METHOD: self._decide_fast}
+            self._dispatch_call,
+            tls=tls,
+            http=_close_connection,
+            fast_methods={RATE_LIMIT_METHOD: self._decide_on_fast_path},
         )
         self._decider, self._http_handler, self._requires_client_certificate = (
             decider,
@@ -106,7 +109,7 @@ class RatelimitServer(AsyncGrpcServer):
         else:
             call.on_message = method
 
-    def _decide_fast(self, message: bytes) -> bytes | None:
+    def _decide_on_fast_path(self, message: bytes) -> bytes | None:
         """Decides a gRPC request on the fast path and returns the encoded response. Returns None for an invalid
         request, which `_handle_decide_call` then reports."""
         try:
@@ -164,7 +167,7 @@ class RatelimitHttpHandler:
     def handle_request(self, request: HttpRequest) -> HttpReply | asyncio.Future[HttpReply]:
         """Returns the response to an HTTP request, or a future if the response is built on another thread."""
         if request.path in _SLOW_PATHS:
-            return asyncio.get_running_loop().run_in_executor(None, self._build_slow_response, request.path)
+            return asyncio.get_running_loop().run_in_executor(None, self._build_rules_or_metrics_reply, request.path)
         root, _, domain = request.path[1:].partition("/")
         try:
             if root in ("limit", "auth"):
@@ -183,7 +186,7 @@ class RatelimitHttpHandler:
             return HttpReply(503, f"{reason}\n") if reason else HttpReply(200, "ready\n")
         return HttpReply(404, _NOT_FOUND_BODY)
 
-    def _build_slow_response(self, path: str) -> HttpReply:
+    def _build_rules_or_metrics_reply(self, path: str) -> HttpReply:
         return (
             HttpReply(200, self._format_rules())
             if path == "/rlconfig"
@@ -282,20 +285,20 @@ def _parse_json_request(body: bytes) -> pb.RateLimitRequest:
     try:
         document = json.loads(body)
         proto_request = pb.RateLimitRequest(
-            domain=_encode_string(document["domain"]), hits_addend=int(_get_field(document, "hits_addend", 0))
+            domain=_encode_string(document["domain"]), hits_addend=int(_get_json_field(document, "hits_addend", 0))
         )
         for descriptor_json in document["descriptors"]:
             descriptor = proto_request.descriptors.add(
-                is_negative_hits=bool(_get_field(descriptor_json, "is_negative_hits", False))
+                is_negative_hits=bool(_get_json_field(descriptor_json, "is_negative_hits", False))
             )
             for entry in descriptor_json["entries"]:
                 descriptor.entries.add(key=_encode_string(entry["key"]), value=_encode_string(entry.get("value", "")))
-            if (hits := _get_field(descriptor_json, "hits_addend", None)) is not None:
+            if (hits := _get_json_field(descriptor_json, "hits_addend", None)) is not None:
                 descriptor.hits_addend.value = int(hits)
             if (limit := descriptor_json.get("limit")) is not None:
                 unit = limit["unit"]
                 time_unit = TimeUnit[unit.upper()] if isinstance(unit, str) else TimeUnit(unit)
-                descriptor.limit.requests_per_unit = int(_get_field(limit, "requests_per_unit", 0))
+                descriptor.limit.requests_per_unit = int(_get_json_field(limit, "requests_per_unit", 0))
                 descriptor.limit.unit = time_unit
     except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
         raise InvalidArgument(
@@ -304,7 +307,7 @@ def _parse_json_request(body: bytes) -> pb.RateLimitRequest:
     return proto_request
 
 
-def _get_field(document: Mapping[str, Any], name: str, default: Any) -> Any:
+def _get_json_field(document: Mapping[str, Any], name: str, default: Any) -> Any:
     """Returns a field of a JSON object by its snake_case protobuf name or its camelCase JSON name."""
     first_word, *remaining_words = name.split("_")
     return document.get(name, document.get(first_word + "".join(map(str.title, remaining_words)), default))

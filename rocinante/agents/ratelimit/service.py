@@ -5,8 +5,8 @@ descriptor with its own `hits_addend` is charged beyond its limit. Envoy uses th
 response (`apply_on_stream_done`), and such a report is indistinguishable from any other request.
 
 Envoy sends identical bytes for every request of a user, so the agent caches the decoded request with its limits (see
-`_RequestPlan`). Encoded response fields are cached as well, because the protobuf library would take longer to encode
-them than the rest of the decision takes."""
+`_ResolvedRequest`). Encoded response fields are cached as well, because the protobuf library would take longer to
+encode them than the rest of the decision takes."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class DescriptorStatus(NamedTuple):
     limit: LimitDefinition | None = None
     """Limit that applies, or None if there is none or it is unlimited."""
     encoded_limit: bytes = b""
-    """The `current_limit` field, as encoded by `encode_limit`."""
+    """The `current_limit` field, as encoded by `encode_current_limit`."""
     remaining: int = 0
     reset_after_s: int = 0
     is_shadow: bool = False
@@ -123,7 +123,7 @@ def _encode_header(name: str, number: int) -> bytes:
 
 
 @lru_cache(_ENCODING_CACHE_SIZE)
-def encode_limit(limit: LimitDefinition) -> bytes:
+def encode_current_limit(limit: LimitDefinition) -> bytes:
     """Encodes the field `current_limit` of a DescriptorStatus."""
     message = pb.RateLimitResponse.RateLimit(requests_per_unit=limit.requests, unit=limit.unit.name, name=limit.name)
     return pb.RateLimitResponse.DescriptorStatus(current_limit=message).SerializeToString()
@@ -153,7 +153,7 @@ _QUOTA_KEYS: Final = (b"backend_name", b"model_name_override")
 
 
 @dataclass(frozen=True, slots=True)
-class _PlanStep:
+class _ResolvedDescriptor:
     """One descriptor of a request, resolved to its limit and counter."""
 
     limit: LimitDefinition
@@ -177,11 +177,11 @@ class _PlanStep:
     """Quota that this limit belongs to, if the request has several quotas."""
 
 
-class _RequestPlan(NamedTuple):
+class _ResolvedRequest(NamedTuple):
     """A decoded request with its limits under the current rules. A descriptor without a limit resolves to None."""
 
-    steps: tuple[_PlanStep | None, ...]
-    limited_steps: tuple[_PlanStep, ...]
+    steps: tuple[_ResolvedDescriptor | None, ...]
+    limited_steps: tuple[_ResolvedDescriptor, ...]
 
 
 class RatelimitDecider:
@@ -194,7 +194,7 @@ class RatelimitDecider:
         self, limits: RateLimitClient, rules: LimitRules, counters: RatelimitCounters, *, is_shadow: bool = False
     ) -> None:
         self.limits, self._rules, self._counters, self._is_shadow = limits, rules, counters, is_shadow
-        self._plans: OrderedDict[tuple[bytes, SecretKeys], _RequestPlan] = OrderedDict()
+        self._plans: OrderedDict[tuple[bytes, SecretKeys], _ResolvedRequest] = OrderedDict()
         self._now_s = 0
         self._windows: dict[TimeUnit, tuple[int, int]] = {}
         """Results of `_compute_window`, cached for the current second."""
@@ -222,7 +222,7 @@ class RatelimitDecider:
         """Decides an encoded RateLimitRequest and counts its hits. Raises InvalidArgument if the request is invalid."""
         plan = self._plans.get((request, secret_keys))
         if plan is None:
-            plan = self._build_plan(request, secret_keys)
+            plan = self._resolve_request(request, secret_keys)
             if len(request) <= bounds.CACHED_REQUEST_BYTES_MAX:
                 if len(self._plans) >= bounds.CACHED_PLANS_MAX:
                     self._plans.popitem(last=False)
@@ -248,7 +248,7 @@ class RatelimitDecider:
         window = self._windows[unit] = get_window_id(length_s, self._now_s * 1000), length_s - self._now_s % length_s
         return window
 
-    def _is_within_limits(self, steps: Sequence[_PlanStep]) -> bool:
+    def _is_within_limits(self, steps: Sequence[_ResolvedDescriptor]) -> bool:
         """Returns whether all limits have enough hits remaining for the request. If there are several quotas, one of
         them suffices."""
         quotas: dict[QuotaKey, bool] = {}
@@ -261,14 +261,14 @@ class RatelimitDecider:
                 return False
         return not quotas or not all(quotas.values())
 
-    def _check_limit(self, step: _PlanStep) -> tuple[bool, int]:
+    def _check_limit(self, step: _ResolvedDescriptor) -> tuple[bool, int]:
         """Returns whether the hits of one descriptor would exceed its limit, and the current count."""
         unit = step.limit.unit
         window, _ = self._windows.get(unit) or self._compute_window(unit)
         used = self.limits.decide(window, step.digest, _UINT32_MAX, 0)[1]
         return used + step.earlier_hits + step.hits > step.limit.requests, used
 
-    def _count_hits(self, step: _PlanStep, fits: bool, can_charge: bool) -> DescriptorStatus:
+    def _count_hits(self, step: _ResolvedDescriptor, fits: bool, can_charge: bool) -> DescriptorStatus:
         """Counts the hits of one descriptor and returns its status.
 
         If `fits` is False, another limit rejects the request, so this one only reports its remaining hits. If
@@ -308,7 +308,7 @@ class RatelimitDecider:
 
     # --- request plans
 
-    def _build_plan(self, request: bytes, secret_keys: SecretKeys) -> _RequestPlan:
+    def _resolve_request(self, request: bytes, secret_keys: SecretKeys) -> _ResolvedRequest:
         try:
             proto_request = pb.RateLimitRequest.FromString(request)
         except DecodeError:
@@ -336,12 +336,14 @@ class RatelimitDecider:
         steps = tuple(
             None
             if match is None
-            else self._build_step(
+            else self._resolve_descriptor(
                 proto_request, descriptor, match, quota if has_several_quotas else None, hits, secret_keys
             )
             for (descriptor, match), quota in zip(matches, quotas, strict=True)
         )
-        return _RequestPlan(steps, tuple(step for step in steps if step is not None and not step.limit.is_unlimited))
+        return _ResolvedRequest(
+            steps, tuple(step for step in steps if step is not None and not step.limit.is_unlimited)
+        )
 
     def _log_unknown_domain(self, domain: bytes) -> None:
         """Logs a warning the first time an unknown domain is requested. All of its requests are allowed, and the usual
@@ -373,7 +375,7 @@ class RatelimitDecider:
             raise InvalidArgument("limit.unit", f"{override.unit} is not a known time unit") from None
         return RuleMatch(limit, decode_for_display(b".".join(key for key, _ in entries)), tuple(entries))
 
-    def _build_step(
+    def _resolve_descriptor(
         self,
         proto_request: pb.RateLimitRequest,
         descriptor: pb.Descriptor,
@@ -381,7 +383,7 @@ class RatelimitDecider:
         quota: QuotaKey | None,
         hits_by_counter: Counter[tuple[bytes, TimeUnit]],
         secret_keys: SecretKeys,
-    ) -> _PlanStep:
+    ) -> _ResolvedDescriptor:
         """Resolves one descriptor to its limit and counter. `hits_by_counter` holds the hits of the request's earlier
         descriptors, and this descriptor's hits are added to it."""
         limit = replace(match.limit, is_shadow=True) if self._is_shadow else match.limit
@@ -395,8 +397,8 @@ class RatelimitDecider:
         earlier_hits = hits_by_counter[counter_key]
         if not is_refund:
             hits_by_counter[counter_key] += hits
-        near_threshold, encoded_limit = limit.requests * bounds.NEAR_LIMIT_PERCENT // 100, encode_limit(limit)
-        return _PlanStep(
+        near_threshold, encoded_limit = limit.requests * bounds.NEAR_LIMIT_PERCENT // 100, encode_current_limit(limit)
+        return _ResolvedDescriptor(
             limit,
             digest,
             hits,

@@ -310,10 +310,10 @@ class SkippedFrameCounter:
         except MalformedPacket:
             self.malformed += 1
         except UnsupportedPacket as other:
-            self.count_other(str(other))
+            self.count_unsupported_packet(str(other))
         return None
 
-    def count_other(self, kind: str) -> None:
+    def count_unsupported_packet(self, kind: str) -> None:
         if kind not in self.others and len(self.others) >= _PACKET_KINDS_MAX:
             kind = "others"
         self.others[kind] += 1

@@ -48,7 +48,7 @@ class SnifferCluster(ClientFlowCluster):
             else:
                 result.set_exception(error)
 
-        def fall_back(future: Future[PutFlowsResult]) -> None:
+        def fall_back_to_full_records(future: Future[PutFlowsResult]) -> None:
             if not isinstance(error := future.exception(), FailedPrecondition):
                 return forward_result(future)
             if not self._retry_updates_at:
@@ -61,7 +61,7 @@ class SnifferCluster(ClientFlowCluster):
             except RocinanteError as failure:
                 return result.set_exception(failure)
 
-        self._update_writer.submit(records).add_done_callback(fall_back)
+        self._update_writer.submit(records).add_done_callback(fall_back_to_full_records)
         return result
 
     def close(self) -> None:

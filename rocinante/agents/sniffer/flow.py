@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from rocinante.agents.sniffer.tcp import PacketDirection, SegmentEvent, get_next_state
+from rocinante.agents.sniffer.tcp import PacketDirection, TcpSegmentKind, get_next_state
 from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState
 
 FiveTuple = tuple[int, bytes, int, bytes, int]
@@ -23,14 +23,14 @@ _NAT_FLAGS: Final = FlowFlag.NAT_SRC | FlowFlag.NAT_DST
 _CLOSING_STATES: Final = frozenset(
     {TcpState.FIN_WAIT, TcpState.CLOSE_WAIT, TcpState.LAST_ACK, TcpState.TIME_WAIT, TcpState.CLOSE}
 )
-_FIRST_PACKET_EVENTS: Final = {TcpState.ESTABLISHED: SegmentEvent.ACK, TcpState.FIN_WAIT: SegmentEvent.FIN}
+_FIRST_PACKET_EVENTS: Final = {TcpState.ESTABLISHED: TcpSegmentKind.ACK, TcpState.FIN_WAIT: TcpSegmentKind.FIN}
 """Maps the state inferred from the first captured packet of a connection to that packet's TCP event."""
 _CLOCK_SKEW_TOLERANCE_MS: Final = 2_000
 """Time by which a record may predate the captured SYN and still belong to the same connection, because a load balancer
 uses a different clock. An older record belongs to an earlier connection on the same ports."""
 
 
-class PreservedFields(NamedTuple):
+class PreservedFlowFields(NamedTuple):
     """Fields of a flow record that other writers set and that the sniffer writes back unchanged."""
 
     mark: int
@@ -41,7 +41,7 @@ class PreservedFields(NamedTuple):
     flags: int
 
 
-_NO_PRESERVED_FIELDS: Final = PreservedFields(0, None, "", None, b"", 0)
+_NO_PRESERVED_FIELDS: Final = PreservedFlowFields(0, None, "", None, b"", 0)
 
 
 class TrackedFlow:
@@ -126,7 +126,7 @@ class TrackedFlow:
             self._merge_counters(stored, is_same_direction=is_same_direction, add=is_first_lookup and predates_capture)
             self.assured = self.assured or FlowFlag.ASSURED in stored.flags
         reply = stored.reply if is_same_direction is not self.is_reversed else None
-        self.preserved = PreservedFields(
+        self.preserved = PreservedFlowFields(
             stored.mark, stored.backend, stored.backend_name, reply, stored.application_data, stored.flags & _NAT_FLAGS
         )
 

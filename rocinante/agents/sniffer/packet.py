@@ -270,13 +270,13 @@ def _make_ip_locator(name: str, type_offset: int, header_bytes: int) -> Callable
 _skip_cisco_hdlc: Final = _make_ip_locator("Cisco HDLC", 2, 4)
 
 
-def _skip_serial(data: bytes) -> int:
+def _skip_serial_header(data: bytes) -> int:
     """Returns the offset of the IP packet in a serial frame. The first byte distinguishes PPP from Cisco HDLC framing
     (RFC 1547, section 4.3.1)."""
     return _skip_cisco_hdlc(data) if data[:1] in (b"\x0f", b"\x8f") else _skip_ppp(data, 0)
 
 
-def _skip_loopback(data: bytes) -> int:
+def _skip_loopback_header(data: bytes) -> int:
     """Returns the offset of the IP packet in a BSD loopback frame, which starts with an address family in the byte
     order of the capturing host."""
     family = data[:4]
@@ -317,16 +317,16 @@ class LinkLayer(NamedTuple):
 
 
 LINK_LAYERS: Final[dict[int, LinkLayer]] = {
-    0: LinkLayer("NULL (BSD loopback)", _skip_loopback),
+    0: LinkLayer("NULL (BSD loopback)", _skip_loopback_header),
     1: LinkLayer("EN10MB (Ethernet)", _make_ip_locator("Ethernet", 12, 14)),
-    9: LinkLayer("PPP", _skip_serial),
+    9: LinkLayer("PPP", _skip_serial_header),
     12: LinkLayer("RAW", lambda _data: 0),
     14: LinkLayer("RAW", lambda _data: 0),
-    50: LinkLayer("PPP_SERIAL", _skip_serial),
+    50: LinkLayer("PPP_SERIAL", _skip_serial_header),
     51: LinkLayer("PPP_ETHER (PPPoE)", lambda data: _skip_ppp(data, 6)),
     101: LinkLayer("RAW", lambda _data: 0),
     104: LinkLayer("C_HDLC (Cisco)", _skip_cisco_hdlc),
-    108: LinkLayer("LOOP (OpenBSD loopback)", _skip_loopback),
+    108: LinkLayer("LOOP (OpenBSD loopback)", _skip_loopback_header),
     113: LinkLayer("LINUX_SLL (cooked)", _make_ip_locator("LINUX_SLL", 14, 16)),
     228: LinkLayer("IPV4", lambda _data: 0),
     229: LinkLayer("IPV6", lambda _data: 0),

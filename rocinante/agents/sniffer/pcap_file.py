@@ -91,9 +91,9 @@ class FileCapture:
 
     def _process_frame(self, frame: CapturedFrame, sink: PacketSink) -> None:
         time_ms = self._clock.advance(frame.time_ms)
-        handler = self._link_handlers.get(frame.link_type) or self._create_link_handler(frame.link_type)
+        handler = self._link_handlers.get(frame.link_type) or self._create_link_type_handler(frame.link_type)
         if isinstance(handler, str):
-            self.skipped.count_other(handler)
+            self.skipped.count_unsupported_packet(handler)
             return
         decode, bpf_filter = handler
         if bpf_filter is None or bpf_filter.matches(frame):
@@ -101,7 +101,7 @@ class FileCapture:
             if packet is not None:
                 sink(packet, time_ms)
 
-    def _create_link_handler(self, link_type: int) -> _LinkHandler | str:
+    def _create_link_type_handler(self, link_type: int) -> _LinkHandler | str:
         """Returns and caches the decoder and filter for a link type, or a label for counting its packets if it is
         unsupported. Other interfaces in the file may still be readable."""
         handler: _LinkHandler | str

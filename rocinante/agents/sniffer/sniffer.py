@@ -84,7 +84,7 @@ class SnifferMetrics(AgentMetrics):
             f"{self.batches:,} batches ({self.write_s * 1e3:.0f} ms) · "
             f"{self.waiting:,} waiting · lag {self.lag_s:.1f} s"
         )
-        return text + self.format_nonzero("dropped", "malformed", "evicted")
+        return text + self.format_nonzero_metrics("dropped", "malformed", "evicted")
 
     def health(self) -> AgentHealth:
         dropped = f", {self.dropped:,} packets dropped" if self.dropped else ""
@@ -133,7 +133,7 @@ class SnifferAgent(Agent[FlowCluster]):
         return SnifferMetrics(
             packets=self._tracker.packets,
             flows=len(self._tracker),
-            waiting=self._tracker.unwritten_count + self._writer.outstanding,
+            waiting=self._tracker.unwritten_count + self._writer.unacked_flow_count,
             records=totals.records,
             batches=totals.batches,
             dropped=self._source.count_dropped(),
@@ -159,8 +159,8 @@ class SnifferAgent(Agent[FlowCluster]):
                 bounds.ENDPOINT_REFRESH_INTERVAL_S if self._writer.totals.batches else self._flush_interval_s
             )
         timeout_s = _LOOKUP_POLL_INTERVAL_S if self._writer.has_pending_lookups else self._flush_interval_s
-        if self._must_pause():
-            self._flush(flush_all=True)
+        if self._must_pause_reading():
+            self._flush_due_flows(flush_all=True)
             self._writer.wait(timeout_s)
             self._last_packet_at = time.monotonic()
         elif self._source.read(self._tracker.add_packet, min(timeout_s, max(self._flush_at - now, 0.0))):
@@ -169,7 +169,7 @@ class SnifferAgent(Agent[FlowCluster]):
         self._write_looked_up_flows()
         if now >= self._flush_at:
             self._flush_at = now + self._flush_interval_s
-            self._flush()
+            self._flush_due_flows()
         if now >= self._expire_at:
             self._expire_at = now + _EXPIRE_INTERVAL_S
             self._expire_flows()
@@ -187,34 +187,34 @@ class SnifferAgent(Agent[FlowCluster]):
         batches = self._writer.totals.batches
         while (remaining_s := deadline - time.monotonic()) > 0 and not should_abort():
             self._write_looked_up_flows()
-            self._flush(flush_all=True)
+            self._flush_due_flows(flush_all=True)
             if batches != self._writer.totals.batches and self._has_ended:
                 batches = self._writer.totals.batches
                 deadline = time.monotonic() + bounds.FINAL_FLUSH_S
-            if not self._writer.outstanding and not self._tracker.unwritten_count:
+            if not self._writer.unacked_flow_count and not self._tracker.unwritten_count:
                 break
             self._writer.wait(min(remaining_s, AGENT_RETRY_PAUSE_S))
         self._writer.close()
 
-    def _must_pause(self) -> bool:
+    def _must_pause_reading(self) -> bool:
         """Returns whether reading must pause until the captured flows are written. Only a file can be paused. Without
         the pause, the tracker would evict unwritten flows."""
         if not self._source.is_pausable or not self._tracker.is_half_full:
             return False
-        return bool(self._tracker.unwritten_count or self._writer.outstanding)
+        return bool(self._tracker.unwritten_count or self._writer.unacked_flow_count)
 
     def _expire_flows(self) -> None:
         if self._options.live:
             self._tracker.expire(self._clock.now_ms())
-        elif not self._tracker.unwritten_count and not self._writer.outstanding:
+        elif not self._tracker.unwritten_count and not self._writer.unacked_flow_count:
             # A file is read faster than real time, so expire its flows only after all of them are written.
             self._tracker.expire(self._tracker.now_ms)
 
-    def _flush(self, *, flush_all: bool = False) -> None:
+    def _flush_due_flows(self, *, flush_all: bool = False) -> None:
         """Submits a batch of flows to the writer if it is idle. Flows count as unwritten until the cluster confirms
         them."""
         now = time.monotonic()
-        self._tracker.requeue(self._writer.take_failed())
+        self._tracker.requeue(self._writer.take_failed_flows())
         if not self._writer.can_write:
             return
         if not self._writer.is_failing:

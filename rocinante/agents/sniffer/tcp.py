@@ -25,7 +25,7 @@ RST: Final = 0x04
 ACK: Final = 0x10
 
 
-class SegmentEvent(IntEnum):
+class TcpSegmentKind(IntEnum):
     """Kinds of TCP segment that the state machine distinguishes."""
 
     SYN = 0
@@ -98,7 +98,7 @@ UNACKNOWLEDGED_TIMEOUT_MS: Final = 300_000
 TransitionTable = tuple[tuple[TcpState | None, ...], ...]
 
 
-def _parse_table(table: str) -> TransitionTable:
+def _parse_transition_table(table: str) -> TransitionTable:
     """Parses a transition table into rows indexed by state and event. A dot becomes None, and the event NONE never
     causes a transition."""
     rows: dict[TcpState, tuple[TcpState | None, ...]] = {}
@@ -109,24 +109,24 @@ def _parse_table(table: str) -> TransitionTable:
 
 
 _TRANSITIONS: Final[tuple[TransitionTable, TransitionTable]] = (
-    _parse_table(ORIGINAL_TRANSITIONS),
-    _parse_table(REPLY_TRANSITIONS),
+    _parse_transition_table(ORIGINAL_TRANSITIONS),
+    _parse_transition_table(REPLY_TRANSITIONS),
 )
 
 
-def classify_segment(flags: int) -> SegmentEvent:
+def classify_segment(flags: int) -> TcpSegmentKind:
     """Classifies a segment by its TCP flags. As in conntrack's get_conntrack_index, the precedence is RST, SYN, FIN,
     ACK."""
     if flags & RST:
-        return SegmentEvent.RST
+        return TcpSegmentKind.RST
     if flags & SYN:
-        return SegmentEvent.SYN_ACK if flags & ACK else SegmentEvent.SYN
+        return TcpSegmentKind.SYN_ACK if flags & ACK else TcpSegmentKind.SYN
     if flags & FIN:
-        return SegmentEvent.FIN
-    return SegmentEvent.ACK if flags & ACK else SegmentEvent.NONE
+        return TcpSegmentKind.FIN
+    return TcpSegmentKind.ACK if flags & ACK else TcpSegmentKind.NONE
 
 
-def get_next_state(state: TcpState, direction: PacketDirection, event: SegmentEvent) -> TcpState | None:
+def get_next_state(state: TcpState, direction: PacketDirection, event: TcpSegmentKind) -> TcpState | None:
     """Returns the TCP state after a segment, or None if the state and deadline do not change."""
     return _TRANSITIONS[direction][state][event]
 

@@ -35,7 +35,7 @@ from rocinante.agents.sniffer.packet import NO_FRAGMENT, PROTOCOL_TCP, CapturedP
 from rocinante.agents.sniffer.tcp import (
     ACK,
     PacketDirection,
-    SegmentEvent,
+    TcpSegmentKind,
     classify_segment,
     get_next_state,
     get_timeout_ms,
@@ -54,10 +54,10 @@ SYSTEM_PORT_LIMIT: Final = 1024
 
 Endpoint = tuple[bytes, int]
 _MIDSTREAM_STATES: Final = {
-    SegmentEvent.SYN_ACK: TcpState.SYN_RECV,
-    SegmentEvent.ACK: TcpState.ESTABLISHED,
-    SegmentEvent.FIN: TcpState.FIN_WAIT,
-    SegmentEvent.RST: TcpState.CLOSE,
+    TcpSegmentKind.SYN_ACK: TcpState.SYN_RECV,
+    TcpSegmentKind.ACK: TcpState.ESTABLISHED,
+    TcpSegmentKind.FIN: TcpState.FIN_WAIT,
+    TcpSegmentKind.RST: TcpState.CLOSE,
 }
 """Initial state of a connection that is picked up midstream, by the event of its first captured packet."""
 
@@ -104,7 +104,7 @@ class FlowTracker:
         if not packet.has_ports:
             self._add_fragment(packet, now_ms)
             return
-        if self.excluded_endpoints and packet.protocol == PROTOCOL_TCP and self._is_excluded(packet):
+        if self.excluded_endpoints and packet.protocol == PROTOCOL_TCP and self._is_packet_excluded(packet):
             return
         key: FiveTuple = packet[:5]
         direction = PacketDirection.ORIGINAL
@@ -190,7 +190,7 @@ class FlowTracker:
                 self._urgent[flow.key] = flow
                 self._stale.pop(flow.key, None)
 
-    def _is_excluded(self, packet: CapturedPacket) -> bool:
+    def _is_packet_excluded(self, packet: CapturedPacket) -> bool:
         return (packet.source, packet.source_port) in self.excluded_endpoints or (
             packet.destination,
             packet.destination_port,
@@ -204,11 +204,13 @@ class FlowTracker:
         is_reply, is_midstream, is_tentative = False, True, False
         if packet.protocol == PROTOCOL_TCP:
             event = classify_segment(packet.flags)
-            if event is SegmentEvent.NONE:
+            if event is TcpSegmentKind.NONE:
                 return None
-            is_midstream = event not in (SegmentEvent.SYN, SegmentEvent.SYN_ACK)
-            is_tentative = event in (SegmentEvent.FIN, SegmentEvent.RST)
-            is_reply = event is SegmentEvent.SYN_ACK or (is_midstream and packet.source_port < packet.destination_port)
+            is_midstream = event not in (TcpSegmentKind.SYN, TcpSegmentKind.SYN_ACK)
+            is_tentative = event in (TcpSegmentKind.FIN, TcpSegmentKind.RST)
+            is_reply = event is TcpSegmentKind.SYN_ACK or (
+                is_midstream and packet.source_port < packet.destination_port
+            )
         else:
             is_reply = packet.source_port < SYSTEM_PORT_LIMIT <= packet.destination_port
         if len(self._flows) >= self._flows_max:
@@ -229,7 +231,7 @@ class FlowTracker:
     ) -> TrackedFlow:
         event = classify_segment(packet.flags)
         state: TcpState | None
-        if flow.state is TcpState.NONE and event is not SegmentEvent.SYN:
+        if flow.state is TcpState.NONE and event is not TcpSegmentKind.SYN:
             # conntrack's table has no row for a connection that is picked up midstream.
             state = _MIDSTREAM_STATES[event]
         else:
@@ -242,7 +244,7 @@ class FlowTracker:
         previous_state, was_bidirectional = flow.state, flow.is_bidirectional
         self._count_packet(flow, direction, packet, now_ms)
         if state is None:
-            if event is SegmentEvent.SYN:
+            if event is TcpSegmentKind.SYN:
                 flow.unexpected_syn = (direction, (packet.sequence + 1) & 0xFFFF_FFFF)
             self._mark_dirty(flow, now_ms)
             return flow
@@ -261,11 +263,11 @@ class FlowTracker:
 
     @staticmethod
     def _acks_unexpected_syn(
-        flow: TrackedFlow, direction: PacketDirection, packet: CapturedPacket, event: SegmentEvent
+        flow: TrackedFlow, direction: PacketDirection, packet: CapturedPacket, event: TcpSegmentKind
     ) -> bool:
         """Returns whether the packet is a SYN/ACK for an earlier unexpected SYN. If so, the sniffer missed the end of
         the previous connection on these ports ("out of sync" and TCP_CONNTRACK_IGNORE in conntrack)."""
-        if event is not SegmentEvent.SYN_ACK or flow.unexpected_syn is None or not packet.flags & ACK:
+        if event is not TcpSegmentKind.SYN_ACK or flow.unexpected_syn is None or not packet.flags & ACK:
             return False
         sender, expected = flow.unexpected_syn
         return sender is not direction and packet.acknowledgement == expected

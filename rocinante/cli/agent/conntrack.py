@@ -11,19 +11,19 @@ from rocinante.agents.conntrack.bounds import TAKEOVER_TIMEOUT_S
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.control_client import default_socket_path
 from rocinante.cli.agent.control import (
-    AgentGroup,
+    AgentCommandGroup,
     ControlSocketOption,
     MetricsOption,
     QuietOption,
     add_status_commands,
     call_agent,
 )
-from rocinante.cli.common import OutputCommand, format_examples, get_settings, print_result, subcommand
+from rocinante.cli.common import OfflineCliCommand, format_examples, get_settings, print_result, subcommand
 from rocinante.cli.help import option
 from rocinante.cli.param_types import parse_ports
 
 app = typer.Typer(
-    cls=AgentGroup,
+    cls=AgentCommandGroup,
     help="Share this gateway's connections so that other gateways can take them over if it fails.",
     epilog=format_examples(
         "rocinante agent conntrack --virtual-address 192.0.2.1",
@@ -114,7 +114,7 @@ def conntrack(
     from rocinante.cli.agent import conntrack_run
 
     include_filters = {"address": address or (), "port": _flatten_ports(port), "protocol": protocol or (), "zone": zone}
-    scope = conntrack_run.build_scope(
+    scope = conntrack_run.build_replication_scope(
         virtual_address or [], include_filters, exclude or [], _flatten_ports(exclude_port), group
     )
     options = ConntrackOptions(scope, install, control or default_socket_path("conntrack"), metrics, hold)
@@ -125,7 +125,7 @@ def _flatten_ports(port_lists: list[Any] | None) -> list[int]:
     return [number for port_list in port_lists or () for number in port_list]
 
 
-@subcommand(app, "takeover", "rocinante agent conntrack takeover", cls=OutputCommand)
+@subcommand(app, "takeover", "rocinante agent conntrack takeover", cls=OfflineCliCommand)
 def takeover(ctx: typer.Context, control: ControlSocketOption = None) -> None:
     """Install the other gateways' flows in the local kernel when this gateway becomes active. Intended for keepalived's
     notify_master."""
@@ -133,7 +133,7 @@ def takeover(ctx: typer.Context, control: ControlSocketOption = None) -> None:
     print_result(ctx, result, f"installed {result['installed']:,} flows in {result['seconds']:.2f} s")
 
 
-@subcommand(app, "release", "rocinante agent conntrack release", cls=OutputCommand)
+@subcommand(app, "release", "rocinante agent conntrack release", cls=OfflineCliCommand)
 def release(control: ControlSocketOption = None) -> None:
     """Notify the agent that another gateway is now active. Intended for keepalived's notify_backup, and not needed with
     --virtual-address."""

@@ -12,7 +12,7 @@ from typing import Any, Final
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
 from rocinante.agents.conntrack.bounds import REPORT_INTERVAL_S
-from rocinante.agents.conntrack.cluster_view import GroupView, UngroupedView
+from rocinante.agents.conntrack.cluster_view import GroupClusterView, UngroupedClusterView
 from rocinante.agents.conntrack.scope import ReplicationScope
 from rocinante.agents.conntrack.sysctl import check_sysctls
 from rocinante.agents.control_client import default_socket_path
@@ -37,9 +37,9 @@ def run_conntrack_agent(cli_settings: CliSettings, options: ConntrackOptions, gr
     group."""
     parts = [f"{_GROUP_PREFIX}{group}"] if group else []
     parts += [str(options.control)] if options.control != default_socket_path("conntrack") else []
-    make_cluster: Callable[[Client, float], ClientFlowCluster] = UngroupedView
+    make_cluster: Callable[[Client, float], ClientFlowCluster] = UngroupedClusterView
     if group:
-        make_cluster = partial(GroupView, group_zone=zone_for_group(group), kernel_zone=options.scope.zone or 0)
+        make_cluster = partial(GroupClusterView, group_zone=zone_for_group(group), kernel_zone=options.scope.zone or 0)
     with AgentRunner(
         cli_settings,
         make_cluster,
@@ -51,7 +51,7 @@ def run_conntrack_agent(cli_settings: CliSettings, options: ConntrackOptions, gr
         if group:
             _check_zone_collision(cli_settings, group)
             runner.report.print_line(f"group {group}: its flows are stored in cluster zone {zone_for_group(group)}")
-        agent = ConntrackAgent(runner.open(), options, runner.report.print_line, HostClock())
+        agent = ConntrackAgent(runner.open_cluster_connection(), options, runner.report.print_line, HostClock())
         title = f"sharing this host's connections through {', '.join(cli_settings.resolve_endpoints())}"
         runner.run(agent, title, check_sysctls(), control=options.control, metrics=options.metrics)
 
@@ -80,7 +80,7 @@ def _check_zone_collision(cli_settings: CliSettings, group: str) -> None:
             )
 
 
-def build_scope(
+def build_replication_scope(
     virtual_addresses: list[str],
     include_filters: dict[str, Any],
     exclude: list[str],

@@ -9,9 +9,9 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from rocinante.agents.control_client import default_socket_path, send_request
+from rocinante.agents.control_client import default_socket_path, send_control_request
 from rocinante.agents.errors import AgentError
-from rocinante.cli.common import ClusterGroup, OutputCommand, print_result, subcommand
+from rocinante.cli.common import ClusterCliGroup, OfflineCliCommand, print_result, subcommand
 from rocinante.cli.help import option
 from rocinante.cli.output import print_error, print_lines
 from rocinante.errors import EXIT_UNAVAILABLE
@@ -33,7 +33,7 @@ QuietOption = Annotated[bool, option("--quiet -q", "Do not print statistics whil
 WaitOption = Annotated[float, option("--wait SECONDS", "Maximum time to wait for the agent to become ready.", min=0.0)]
 
 
-class AgentGroup(ClusterGroup):
+class AgentCommandGroup(ClusterCliGroup):
     """The command group of one agent. An option that both the agent and a subcommand accept may also precede the
     subcommand."""
 
@@ -60,7 +60,7 @@ def call_agent(
     """Sends a request to the running agent and returns the HTTP status and the response body. Raises typer.Exit if no
     agent is running."""
     try:
-        return send_request(control or default_socket_path(kind), method, path, timeout_s)
+        return send_control_request(control or default_socket_path(kind), method, path, timeout_s)
     except AgentError as error:
         raise report_agent_error(kind, error) from None
 
@@ -82,7 +82,7 @@ def add_status_commands(app: typer.Typer, kind: str) -> None:
     """Adds the `ready` and `status` subcommands to an agent's command group."""
     command = f"rocinante agent {kind}"
 
-    @subcommand(app, "ready", f"{command} ready", f"{command} ready --wait 15", cls=OutputCommand)
+    @subcommand(app, "ready", f"{command} ready", f"{command} ready --wait 15", cls=OfflineCliCommand)
     def check_ready(control: ControlSocketOption = None, wait: WaitOption = 0.0) -> None:
         """Check whether the local agent is ready. Exit with status 0 if it is, or print the reason and exit with status
         3."""
@@ -94,7 +94,7 @@ def add_status_commands(app: typer.Typer, kind: str) -> None:
             time.sleep(min(_POLL_INTERVAL_S, max(deadline_s - time.monotonic(), 0.0)))
         print_lines("ready")
 
-    @subcommand(app, "status", f"{command} status -o json", cls=OutputCommand)
+    @subcommand(app, "status", f"{command} status -o json", cls=OfflineCliCommand)
     def show_status(ctx: typer.Context, control: ControlSocketOption = None) -> None:
         """Show the status of the local agent."""
         _, stats = call_agent(kind, "GET", "/status", control)
@@ -108,7 +108,7 @@ def add_status_commands(app: typer.Typer, kind: str) -> None:
 def _get_not_ready_reason(kind: str, control: Path | None) -> str:
     """Returns the reason why the agent is not ready, or "" if it is ready."""
     try:
-        status, text = send_request(control or default_socket_path(kind), "GET", "/ready", _REQUEST_TIMEOUT_S)
+        status, text = send_control_request(control or default_socket_path(kind), "GET", "/ready", _REQUEST_TIMEOUT_S)
     except AgentError as error:
         return str(error)
     return "" if status == 200 else f"not ready: {str(text).strip()}"

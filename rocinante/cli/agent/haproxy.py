@@ -14,7 +14,7 @@ from rocinante.agents.haproxy.bounds import (
     STARTUP_WAIT_S,
 )
 from rocinante.cli.agent.control import (
-    AgentGroup,
+    AgentCommandGroup,
     ControlSocketOption,
     MetricsOption,
     QuietOption,
@@ -26,7 +26,7 @@ from rocinante.cli.help import option
 from rocinante.errors import InvalidArgument
 
 app = typer.Typer(
-    cls=AgentGroup,
+    cls=AgentCommandGroup,
     help="Share HAProxy stick tables between load balancers and preserve them across HAProxy restarts.",
     epilog=format_examples(
         "rocinante agent haproxy",
@@ -88,7 +88,9 @@ def haproxy(
     from rocinante.cli.agent.run import AgentRunner
 
     options, cli_settings = (
-        HaproxyAgentOptions(listen, name, _parse_sums(sums or []), control or default_control_socket("haproxy"), wait),
+        HaproxyAgentOptions(
+            listen, name, _parse_sum_table_options(sums or []), control or default_control_socket("haproxy"), wait
+        ),
         get_settings(ctx),
     )
     location = "" if listen == DEFAULT_LISTEN_ADDRESS else listen
@@ -99,10 +101,12 @@ def haproxy(
             f"sharing the stick tables of HAProxy peers on {listen} through "
             f"{', '.join(cli_settings.resolve_endpoints())}"
         )
-        runner.run(HaproxyAgent(runner.open(), options), title, control=options.control, metrics=metrics)
+        runner.run(
+            HaproxyAgent(runner.open_cluster_connection(), options), title, control=options.control, metrics=metrics
+        )
 
 
-def _parse_sums(texts: list[str]) -> dict[str, str]:
+def _parse_sum_table_options(texts: list[str]) -> dict[str, str]:
     """Parses the --sum options into a mapping from source table to sum table. Raises InvalidArgument."""
     sum_tables: dict[str, str] = {}
     for text in texts:

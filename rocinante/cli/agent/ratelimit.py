@@ -15,7 +15,7 @@ from rocinante.agents.ratelimit.bounds import (
     STARTUP_WAIT_S,
 )
 from rocinante.cli.agent.control import (
-    AgentGroup,
+    AgentCommandGroup,
     ControlSocketOption,
     QuietOption,
     add_status_commands,
@@ -23,7 +23,7 @@ from rocinante.cli.agent.control import (
 )
 from rocinante.cli.common import (
     LOCAL_LIMITS_FILE,
-    OutputCommand,
+    OfflineCliCommand,
     format_examples,
     get_settings,
     print_result,
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from rocinante.net.tls import TlsFiles
 
 app = typer.Typer(
-    cls=AgentGroup,
+    cls=AgentCommandGroup,
     help="Enforce global rate limits across Envoy, nginx and other front ends.",
     epilog=format_examples(
         "rocinante agent ratelimit --limits limits.yaml",
@@ -140,7 +140,7 @@ def ratelimit(
     with AgentRunner(
         cli_settings, lambda client, _: client, "ratelimit", location, report_interval_s=REPORT_INTERVAL_S, quiet=quiet
     ) as runner:
-        agent = RatelimitAgent(runner.open(), options, runner.report.print_line)
+        agent = RatelimitAgent(runner.open_cluster_connection(), options, runner.report.print_line)
         runner.reload_files = agent.request_reload
         title = (
             f"enforcing {format_limit_count(agent.collect_metrics().limits)} on {', '.join(addresses)} with cluster "
@@ -167,7 +167,7 @@ def _build_tls_files(certificate: Path | None, key: Path | None, authority: Path
 FilesArgument = Annotated[list[Path], argument("FILE…", "Limits files, or directories that contain *.yaml files.")]
 
 
-@subcommand(app, "check", "rocinante agent ratelimit check limits.yaml", cls=OutputCommand)
+@subcommand(app, "check", "rocinante agent ratelimit check limits.yaml", cls=OfflineCliCommand)
 def check_limits(ctx: typer.Context, files: FilesArgument) -> None:
     """Validate limits files. Exit with status 0 if they are valid, or print one line per error and exit with status
     2."""

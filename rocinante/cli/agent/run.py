@@ -28,7 +28,7 @@ from rocinante.client import Client, streams
 from rocinante.errors import ConfigError, RocinanteError
 from rocinante.gc_tuning import freeze_existing_objects
 from rocinante.log_queue import queued_output
-from rocinante.net.tls import client_context, client_tls_files
+from rocinante.net.tls import create_client_context, resolve_client_tls_files
 from rocinante.net.tokens import resolve_client_token
 
 Cluster = TypeVar("Cluster")
@@ -84,7 +84,7 @@ class AgentRunner(Generic[Cluster]):
     def endpoints(self) -> tuple[str, ...]:
         return self._client.endpoints if self._client is not None else ()
 
-    def open(self) -> Cluster:
+    def open_cluster_connection(self) -> Cluster:
         """Creates a client for the configured cluster and returns the agent's wrapper for it. Raises InvalidArgument or
         ConfigError."""
         self._client_config = self.cli_settings.resolve_endpoints(), resolve_client_token(None), _tls_fingerprint()
@@ -105,8 +105,8 @@ class AgentRunner(Generic[Cluster]):
                     "configuration reloaded: the cluster endpoints, access token and certificates are unchanged"
                 )
                 return None
-            if files := client_tls_files():
-                client_context(files)  # raises ConfigError if the files are unusable
+            if files := resolve_client_tls_files():
+                create_client_context(files)  # raises ConfigError if the files are unusable
             client = self.cli_settings.create_client()
         except (ConfigError, RocinanteError) as error:
             self.report.print_line(f"reload failed, keeping the previous configuration: {error}")
@@ -162,8 +162,8 @@ class AgentRunner(Generic[Cluster]):
 
 def _tls_fingerprint() -> tuple[object, ...]:
     """Returns a fingerprint that changes whenever one of the client's TLS files changes."""
-    files = client_tls_files()
-    return () if files is None else (files, *files.stamps())
+    files = resolve_client_tls_files()
+    return () if files is None else (files, *files.stat_files())
 
 
 def _has_terminal() -> bool:
@@ -187,7 +187,7 @@ def _discard_health(_health: AgentHealth) -> None:
 def stop_on_signal(stop: Callable[[], None], report: ProgressPrinter) -> Iterator[None]:
     """Calls `stop` on SIGINT or SIGTERM and routes log messages to `report` within the context. Restores the previous
     handlers on exit."""
-    handler = _ReportLogHandler(report)
+    handler = _ProgressLogHandler(report)
     logging.getLogger("rocinante").addHandler(handler)
     streams.logger.setLevel(logging.INFO)
 
@@ -204,7 +204,7 @@ def stop_on_signal(stop: Callable[[], None], report: ProgressPrinter) -> Iterato
             signal.signal(signum, previous_handler)
 
 
-class _ReportLogHandler(logging.Handler):
+class _ProgressLogHandler(logging.Handler):
     """A log handler that prints through the agent's status report so that messages do not corrupt its live status line.
     It shows warnings and each switch of a watch to another node."""
 

@@ -60,7 +60,12 @@ def run_sniff_agent(cli_settings: CliSettings, arguments: SniffArguments) -> int
             options = SnifferOptions(arguments.flush_ms, live=not arguments.pcap, idle_timeout_s=arguments.idle_s)
             own_endpoints = None if arguments.include_own else runner.endpoints
             sniffer = SnifferAgent(
-                source, tracker, ClusterWriter[TrackedFlow](runner.open()), options, clock, own_endpoints
+                source,
+                tracker,
+                ClusterWriter[TrackedFlow](runner.open_cluster_connection()),
+                options,
+                clock,
+                own_endpoints,
             )
             runner.run(
                 sniffer, f"capturing from {title}, writing to {', '.join(endpoints)}", reports_health=options.live

@@ -12,19 +12,19 @@ import typer
 
 from rocinante.cli.bounds import CLI_TOP_ROWS_MAX
 from rocinante.cli.common import (
-    ClusterGroup,
+    ClusterCliGroup,
     StaleOption,
     YesOption,
     confirm_action,
     get_settings,
     limit_option,
-    print_changes,
     print_result,
+    print_watch_events,
     subcommand,
 )
 from rocinante.cli.flow import format as views
 from rocinante.cli.flow import options, update
-from rocinante.cli.flow.delete import delete_matching_flows, delete_named_flows, report_cut
+from rocinante.cli.flow.delete import delete_matching_flows, delete_specified_flows, report_cut_result
 from rocinante.cli.flow.input import build_record, write_flows_from_file, write_single_flow
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import OutputTable, print_json
@@ -36,21 +36,21 @@ if TYPE_CHECKING:
 
 
 app = typer.Typer(
-    cls=ClusterGroup, help="Put, get, list, watch, rank and delete flows, and cut connections.", no_args_is_help=True
+    cls=ClusterCliGroup, help="Put, get, list, watch, rank and delete flows, and cut connections.", no_args_is_help=True
 )
 
 _TOP_DEFAULT_ROWS: Final = 20
 """Number of rows that `flow top` shows without a terminal, unless --limit is set."""
 
 
-class TopMetric(StrEnum):
+class FlowRankingMetric(StrEnum):
     """The metric by which `flow top` ranks flows."""
 
     BYTES = "bytes"
     PACKETS = "packets"
 
 
-class CountGrouping(StrEnum):
+class FlowCountGrouping(StrEnum):
     """The field by which `flow count` groups flows."""
 
     BACKEND = "backend"
@@ -58,7 +58,7 @@ class CountGrouping(StrEnum):
     DESTINATION = "destination"
 
 
-class ListOrder(StrEnum):
+class FlowListOrder(StrEnum):
     """The sort order of `flow list`."""
 
     BYTES = "bytes"
@@ -136,7 +136,7 @@ def put_flows(
     )
     if if_absent or if_backend is not None:
         conditions = {"if_absent": if_absent, "if_backend": if_backend, "origin": origin, "until": until}
-        update.put_conditionally(ctx, file[0] if len(file) == 1 else None, option_fields, ttl, **conditions)
+        update.put_flows_conditionally(ctx, file[0] if len(file) == 1 else None, option_fields, ttl, **conditions)
     elif len(file) == 1:
         write_flows_from_file(ctx, file[0], option_fields, origin, until, now_ms)
     else:
@@ -201,7 +201,7 @@ def list_flows(
         bool, option("--lines", "Print one line of JSON per flow, suitable as input for `flow put`.")
     ] = False,
     sort: Annotated[
-        ListOrder | None,
+        FlowListOrder | None,
         option(
             "--sort ORDER",
             "Sort by bytes or packets (highest first), updated (newest first) or expires (soonest first).",
@@ -238,8 +238,8 @@ def list_flows(
 def count_flows(
     ctx: typer.Context,
     by: Annotated[
-        CountGrouping, option("--by", "Group by backend, client address, or destination address and port.")
-    ] = CountGrouping.BACKEND,
+        FlowCountGrouping, option("--by", "Group by backend, client address, or destination address and port.")
+    ] = FlowCountGrouping.BACKEND,
     limit: Annotated[int, limit_option("Maximum number of rows to show (0 for no limit).")] = 0,
     stale: StaleOption = False,
 ) -> None:
@@ -248,7 +248,7 @@ def count_flows(
     --by source and --by destination read all matching flows, which is slower on a large table."""
     query = options.get_flow_query(ctx)
     with get_settings(ctx).connect() as client:
-        if by is CountGrouping.BACKEND:
+        if by is FlowCountGrouping.BACKEND:
             document, table = views.format_backend_counts(query.count_by_backend(client, stale=stale), limit)
         else:
             document, table = views.count_by_endpoint(query.iter_entries(client, stale=stale), by.value, limit)
@@ -280,7 +280,7 @@ def watch_flows(
             query.selection, from_index=from_index, snapshot=snapshot, timeout_s=get_settings(ctx).effective_timeout_s
         ) as changes,
     ):
-        print_changes(ctx, query.filter_changes(changes), views.change_to_json, views.format_change_lines, count)
+        print_watch_events(ctx, query.filter_changes(changes), views.change_to_json, views.format_change_lines, count)
 
 
 @subcommand(
@@ -293,7 +293,9 @@ def watch_flows(
 )
 def show_top(
     ctx: typer.Context,
-    sort: Annotated[TopMetric, option("--sort", "Rank by bytes or packets per second.")] = TopMetric.BYTES,
+    sort: Annotated[
+        FlowRankingMetric, option("--sort", "Rank by bytes or packets per second.")
+    ] = FlowRankingMetric.BYTES,
     count: Annotated[
         int | None,
         limit_option(
@@ -309,17 +311,17 @@ def show_top(
 
     Rates are computed from two consecutive updates, so a flow appears after its second update. With -o json or without
     a terminal, the command watches for one interval and prints once."""
-    from rocinante.cli.flow.top import FlowRateMonitor, show_live, show_once
+    from rocinante.cli.flow.top import FlowRateMonitor, show_top_flows_live, show_top_flows_once
 
     query = options.get_flow_query(ctx)
     with get_settings(ctx).connect() as client:
         rates = FlowRateMonitor(
-            client, query, by_packets=sort is TopMetric.PACKETS, timeout_s=get_settings(ctx).effective_timeout_s
+            client, query, by_packets=sort is FlowRankingMetric.PACKETS, timeout_s=get_settings(ctx).effective_timeout_s
         )
-        if not get_settings(ctx).is_live:
-            show_once(rates, count or _TOP_DEFAULT_ROWS, interval, json=get_settings(ctx).is_json_or_yaml)
+        if not get_settings(ctx).is_live_output:
+            show_top_flows_once(rates, count or _TOP_DEFAULT_ROWS, interval, json=get_settings(ctx).is_json_or_yaml)
         else:
-            show_live(rates, count, interval)
+            show_top_flows_live(rates, count, interval)
 
 
 @subcommand(
@@ -353,7 +355,7 @@ def delete_flows(
     flows = options.get_flows_or_query(ctx, all_flows=all_flows, standalone_option=origin)
     with get_settings(ctx).connect() as client:
         if isinstance(flows, list):
-            delete_named_flows(ctx, client, flows, origin)
+            delete_specified_flows(ctx, client, flows, origin)
             return
         if all_flows:
             confirm_action(f"this deletes all flows of {origin or 'this datacenter'}", yes=yes)
@@ -397,7 +399,7 @@ def cut_connections(
             result = client.flows.cut(
                 query.iter_entries(client) if query.needs_client_filter else query.selection, everything=all_flows
             )
-    report_cut(ctx, result)
+    report_cut_result(ctx, result)
 
 
 subcommand(

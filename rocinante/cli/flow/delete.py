@@ -25,7 +25,7 @@ _ORIGIN_SAMPLE_FLOWS: Final = 1_000
 """Number of remaining flows to sample in order to find origins that are not linked datacenters."""
 
 
-def delete_named_flows(ctx: typer.Context, client: Client, flows: list[str | FlowTuple], origin: str) -> None:
+def delete_specified_flows(ctx: typer.Context, client: Client, flows: list[str | FlowTuple], origin: str) -> None:
     result = client.flows.delete(flows, origin=origin)
     skipped: Counter[str] = Counter()
     if result.deleted < len(flows):
@@ -84,7 +84,7 @@ def _print_progress(progress: DeleteProgress) -> None:
         )
 
 
-def report_cut(ctx: typer.Context, result: CutFlowsResult) -> None:
+def report_cut_result(ctx: typer.Context, result: CutFlowsResult) -> None:
     """Prints the result of `flow cut`. Raises Exit if records were marked but no gateway is connected to close the
     connections."""
     document = {"cut": result.cut, "index": result.index, "gateways": result.gateways}

@@ -49,7 +49,7 @@ class ExpiredFlowCounter:
                 self.expired += 1
                 self.expired_by_skew += record.deadline_ms > now_ms and self._skew_ms > _SKEW_MS_MAX
 
-    def describe_skew(self) -> str:
+    def describe_clock_skew(self) -> str:
         flows = "1 flow" if self.expired_by_skew == 1 else f"{self.expired_by_skew:,} flows"
         return (
             f"{flows} had already expired on arrival: the cluster time is {format_duration(self._skew_ms)} ahead of "

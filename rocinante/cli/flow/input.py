@@ -117,9 +117,9 @@ def write_flows_from_file(
 ) -> None:
     """Writes the flows in a file to the cluster and prints their count, even if the command is interrupted or fails
     partway."""
-    from rocinante.client.flow_barrier import check_until
+    from rocinante.client.flow_barrier import validate_until_argument
 
-    check_until(until)
+    validate_until_argument(until)
     written = 0
     with open_input(file) as (source, name, size), get_settings(ctx).connect() as client, exit_on_sigterm():
         expiry = ExpiredFlowCounter(client)
@@ -171,7 +171,7 @@ def _print_write_result(ctx: typer.Context, written: int, index: int, expiry: Ex
     text = f"wrote {written} at log index {index}{expired_text}" if written else "no flows to write"
     print_result(ctx, {"records": written, "index": index} | ({"ended": expired} if expired else {}), text)
     if expiry.expired_by_skew:
-        print_error(expiry.describe_skew())
+        print_error(expiry.describe_clock_skew())
         raise typer.Exit(EXIT_FAILED)
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from rocinante.cli.common import ClusterCommand, extract_parameters
+from rocinante.cli.common import ClusterCliCommand, extract_parameters
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import print_error
 from rocinante.cli.param_types import duration_parser, integer_parser, parse_ports, resolve_service_port
@@ -99,7 +99,7 @@ ProtocolFilterOption = Annotated[
 ]
 
 
-def _complete_states(incomplete: str) -> list[str]:
+def _complete_tcp_states(incomplete: str) -> list[str]:
     """Returns shell completions for a TCP state, including the last item of a comma-separated list."""
     from rocinante.flows import TcpState
 
@@ -112,12 +112,14 @@ StateFilterOption = Annotated[
     option(
         "--state NAME[,…]",
         "Match one or more TCP states, such as ESTABLISHED,SYN_SENT.",
-        autocompletion=_complete_states,
+        autocompletion=_complete_tcp_states,
     ),
 ]
 StateOption = Annotated[
     str | None,
-    option("--state NAME", "TCP state as named by conntrack, such as ESTABLISHED.", autocompletion=_complete_states),
+    option(
+        "--state NAME", "TCP state as named by conntrack, such as ESTABLISHED.", autocompletion=_complete_tcp_states
+    ),
 ]
 FlagOption = Annotated[
     list[str] | None, option("--flag NAME", "Flag to set, such as SEEN_REPLY or ASSURED. May be repeated.")
@@ -278,7 +280,7 @@ def _declare_target_options(
 ) -> None: ...
 
 
-class FlowFilterCommand(ClusterCommand):
+class FlowFilterCommand(ClusterCliCommand):
     """A command that accepts the flow filter options. Its function reads them with `get_flow_query(ctx)`."""
 
     options: Callable[..., None] = staticmethod(_declare_filter_options)

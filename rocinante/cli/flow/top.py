@@ -27,7 +27,7 @@ from rocinante import limits
 from rocinante.cli import bounds
 from rocinante.cli.flow.format import CSV_COLUMNS, format_csv_row
 from rocinante.cli.flow.query import FlowQuery
-from rocinante.cli.output import OutputTable, format_amount, print_json, print_table, refresh_until_interrupted
+from rocinante.cli.output import OutputTable, format_scaled_number, print_json, print_table, refresh_until_interrupted
 from rocinante.client.flow_messages import entry_to_json
 from rocinante.client.key_types import EventKind
 from rocinante.client.types import FlowEntry
@@ -171,7 +171,7 @@ class FlowRateMonitor:
         self._by_packets = by_packets
         self._lock = threading.Lock()
         self._rates = FlowRateTracker()
-        self._thread = threading.Thread(target=self._run, name="flow-top", daemon=True)
+        self._thread = threading.Thread(target=self._run_watch, name="flow-top", daemon=True)
         self._ended = threading.Event()
         self._stopping = False
         self.error: RocinanteError | None = None
@@ -180,7 +180,7 @@ class FlowRateMonitor:
         self._watch = client.flows.watch(selection, snapshot=with_snapshot, batches=True, timeout_s=timeout_s)
 
     @contextmanager
-    def running(self) -> Iterator[FlowRateMonitor]:
+    def run_in_background(self) -> Iterator[FlowRateMonitor]:
         self._thread.start()
         try:
             yield self
@@ -204,11 +204,11 @@ class FlowRateMonitor:
             packets_per_s, bytes_per_s = self._rates.get_total_rates(_now_ms())
             flows, updates = len(self._rates), self._rates.updates
         return (
-            f"{flows} flows, {updates} updates: {format_amount(bytes_per_s)}B/s, "
-            f"{format_amount(packets_per_s)} packets/s"
+            f"{flows} flows, {updates} updates: {format_scaled_number(bytes_per_s)}B/s, "
+            f"{format_scaled_number(packets_per_s)} packets/s"
         )
 
-    def _run(self) -> None:
+    def _run_watch(self) -> None:
         try:
             while not self._stopping:
                 try:
@@ -235,9 +235,9 @@ class FlowRateMonitor:
                 self._rates.remove_flows(change.origin, change.keys)
 
 
-def show_once(monitor: FlowRateMonitor, count: int, seconds: float, *, json: bool) -> None:
+def show_top_flows_once(monitor: FlowRateMonitor, count: int, seconds: float, *, json: bool) -> None:
     """Watches for `seconds` and then prints the busiest flows once."""
-    with monitor.running():
+    with monitor.run_in_background():
         monitor.wait(seconds)
         top_flows = monitor.get_top_flows(count)
         if json:
@@ -251,10 +251,10 @@ def show_once(monitor: FlowRateMonitor, count: int, seconds: float, *, json: boo
             )
 
 
-def show_live(monitor: FlowRateMonitor, count: int | None, seconds: float) -> None:
+def show_top_flows_live(monitor: FlowRateMonitor, count: int | None, seconds: float) -> None:
     """Refreshes a table of the busiest flows until Ctrl-C, showing as many as fit on the terminal."""
 
-    def poll() -> Callable[[], None]:
+    def poll_top_flows() -> Callable[[], None]:
         rows_max = max(1, get_terminal_size().lines - _HEADER_LINES)
         rows = [_format_top_row(rate) for rate in monitor.get_top_flows(min(rows_max, count or rows_max))]
         return partial(
@@ -264,15 +264,15 @@ def show_live(monitor: FlowRateMonitor, count: int | None, seconds: float) -> No
             "",
         )
 
-    with monitor.running():
-        refresh_until_interrupted(poll, seconds, wait=monitor.wait)
+    with monitor.run_in_background():
+        refresh_until_interrupted(poll_top_flows, seconds, wait=monitor.wait)
 
 
 def _format_top_row(rate: FlowRate) -> list[str]:
     record, original = rate.record, rate.record.original
     return [
-        format_amount(rate.bytes_per_s),
-        format_amount(rate.packets_per_s),
+        format_scaled_number(rate.bytes_per_s),
+        format_scaled_number(rate.packets_per_s),
         PROTOCOL_NAMES.get(original.protocol, str(original.protocol)),
         format_endpoint(original.source, original.source_port),
         format_endpoint(original.destination, original.destination_port),

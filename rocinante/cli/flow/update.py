@@ -31,7 +31,7 @@ FlowsArgument = Annotated[
 ]
 
 
-def put_conditionally(
+def put_flows_conditionally(
     ctx: typer.Context, file: str | None, option_fields: dict[str, Any], ttl_s: float | None, **conditions: Any
 ) -> None:
     """Conditionally writes the flow in `option_fields`, or the flows in `file` with `option_fields` as defaults.
@@ -52,10 +52,10 @@ def put_conditionally(
                     results.append(outcomes)
             except BaseException:
                 if results:  # the caller needs the winning records of the flows processed so far
-                    _print_outcomes(ctx, results)
+                    _print_write_outcomes(ctx, results)
                     print_error(f"aborted: the output covers only the first {sum(map(len, results)):,} flows")
                 raise
-    _report_outcomes(ctx, results)
+    _report_write_outcomes(ctx, results)
 
 
 def update_flows(
@@ -100,7 +100,7 @@ def update_flows(
     fields = [*(name for name in option_fields if name != "flags"), *(f"flags.{name.lower()}" for name in flag or ())]
     with get_settings(ctx).connect() as client:
         results = client.flows.update(records, fields=fields, if_backend=if_backend, ttl=ttl, until=until)
-    _report_outcomes(ctx, [list(results)])
+    _report_write_outcomes(ctx, [list(results)])
 
 
 def renew_flows(
@@ -122,7 +122,7 @@ def renew_flows(
     tuples = _parse_tuples(flows, protocol, source, destination, zone)
     with get_settings(ctx).connect() as client:
         results = client.flows.renew(tuples, ttl, if_backend=if_backend, until=until)
-    _report_outcomes(ctx, [list(results)])
+    _report_write_outcomes(ctx, [list(results)])
 
 
 def _parse_tuples(
@@ -164,9 +164,9 @@ def _tuple_to_fields(flow: FlowTuple) -> dict[str, Any]:
     }
 
 
-def _report_outcomes(ctx: typer.Context, results: Sequence[Sequence[FlowOutcome]]) -> None:
+def _report_write_outcomes(ctx: typer.Context, results: Sequence[Sequence[FlowOutcome]]) -> None:
     """Prints the live records of a write. Raises Exit unless every flow was written and is still live."""
-    _print_outcomes(ctx, results)
+    _print_write_outcomes(ctx, results)
     total = failed = missing = expired = 0
     for outcome in chain.from_iterable(results):
         total += 1
@@ -183,7 +183,7 @@ def _report_outcomes(ctx: typer.Context, results: Sequence[Sequence[FlowOutcome]
         raise typer.Exit(EXIT_CONDITION if failed else EXIT_FAILED)
 
 
-def _print_outcomes(ctx: typer.Context, results: Sequence[Sequence[FlowOutcome]]) -> None:
+def _print_write_outcomes(ctx: typer.Context, results: Sequence[Sequence[FlowOutcome]]) -> None:
     outcomes = list(chain.from_iterable(results))
     live = [(outcome.applied, outcome.entry) for outcome in outcomes if outcome.entry is not None]
     now_ms = int(time.time() * 1000)

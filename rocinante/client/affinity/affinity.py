@@ -24,7 +24,7 @@ from rocinante.client import atfork, bounds
 from rocinante.client.affinity.assignment import AffinityConflict, AffinityStats, FlowAssignment
 from rocinante.client.affinity.table import AssignmentTable
 from rocinante.client.affinity.view import AffinityMirror
-from rocinante.client.affinity.workers import AffinityWorkers, FlowStore
+from rocinante.client.affinity.workers import AffinityFlowApi, AffinityWorkers
 from rocinante.client.connection import ClosingContext, Connection
 from rocinante.client.flow_messages import FlowSelection, pack_flow_key
 from rocinante.client.key_types import Ttl, ttl_to_exact_seconds
@@ -48,7 +48,7 @@ class FlowAffinity(ClosingContext):
 
     def __init__(
         self,
-        flows: FlowStore,
+        flows: AffinityFlowApi,
         connection: Connection,
         selection: FlowSelection | None,
         *,
@@ -129,7 +129,9 @@ class FlowAffinity(ClosingContext):
         asyncio client calls separately."""
         flow, key = _parse_flow(flow)
         with self._choose_lock:
-            assignment = self._touch_flow(key, flow) or self._table.assign(key, flow, _parse_backend(choose()), None)
+            assignment = self._touch_flow(key, flow) or self._table.assign_backend(
+                key, flow, _parse_backend(choose()), None
+            )
         return self._resolve_backend(assignment)
 
     def reassign(self, flow: FlowTuple | str, failed: Backend | str, choose: BackendChooser) -> Backend:
@@ -147,7 +149,7 @@ class FlowAffinity(ClosingContext):
             if assignment is None or assignment.choice == failed:
                 choices = (_parse_backend(choose()) for _ in range(_CHOOSE_ATTEMPTS_MAX))
                 choice = next((backend for backend in choices if backend != failed), failed)
-                assignment = self._table.assign(key, flow, choice, failed)
+                assignment = self._table.assign_backend(key, flow, choice, failed)
         return self._resolve_backend(assignment)
 
     def release(self, flow: FlowTuple | str) -> None:

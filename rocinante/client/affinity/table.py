@@ -89,7 +89,7 @@ class AssignmentTable:
                 if mirrored is None or (backend := mirrored.backend) is None:
                     return None
                 assignment = FlowAssignment(key, mirrored, AssignmentPhase.CONFIRMED, backend, now_s, backend, index)
-                self._insert(assignment)
+                self._insert_assignment(assignment)
                 self._adopt_deadline(assignment, mirrored.deadline_ms, now_s)
             elif assignment.choice is None:
                 return None
@@ -98,7 +98,7 @@ class AssignmentTable:
             assignment.last_used_s = now_s
             return assignment
 
-    def assign(self, key: bytes, flow: FlowTuple, choice: Backend, failed: Backend | None) -> FlowAssignment:
+    def assign_backend(self, key: bytes, flow: FlowTuple, choice: Backend, failed: Backend | None) -> FlowAssignment:
         """Queues a write that claims a backend for a flow, or a compare-and-set that replaces `failed` if it is
         given."""
         assignment = FlowAssignment(
@@ -133,7 +133,11 @@ class AssignmentTable:
     def get_write_future(self, assignment: FlowAssignment) -> Future[None] | None:
         """Returns the shared future for an assignment's pending write, or None if the caller should not wait."""
         with self._lock:
-            if self.is_degraded or assignment.phase is not AssignmentPhase.PENDING or not self._is_current(assignment):
+            if (
+                self.is_degraded
+                or assignment.phase is not AssignmentPhase.PENDING
+                or not self._is_current_assignment(assignment)
+            ):
                 return None
             if assignment.write_future is None:
                 assignment.write_future = Future()
@@ -189,7 +193,7 @@ class AssignmentTable:
         with self._lock:
             self._in_flight = 0
             for assignment in batch:
-                if assignment.phase is AssignmentPhase.PENDING and self._is_current(assignment):
+                if assignment.phase is AssignmentPhase.PENDING and self._is_current_assignment(assignment):
                     self._queue[assignment.key] = assignment
             if not self._queue:
                 self._idle.notify_all()
@@ -223,7 +227,7 @@ class AssignmentTable:
                 self._counters["claims"] += not assignment.failed_backends
                 winner = assignment.choice if outcome.applied else outcome.backend
                 assert winner is not None, "a write applies to every flow without a backend"
-                if not self._is_current(assignment):
+                if not self._is_current_assignment(assignment):
                     if (successor := self.assignments.get(assignment.key)) is not None:
                         successor.index = max(successor.index, outcome.index)
                 elif outcome.index < assignment.index and assignment.phase is not AssignmentPhase.PENDING:
@@ -233,7 +237,7 @@ class AssignmentTable:
                 else:
                     assignment.confirmed_s = now_s
                     self._confirm_backend(assignment, winner, outcome.index)
-                    self._set_deadline(assignment, outcome, sent_s)
+                    self._update_expiry(assignment, outcome, sent_s)
                     self._reconcile_with_mirror(assignment)
 
     # --- called by the renewal thread
@@ -246,14 +250,14 @@ class AssignmentTable:
             urgent, self._urgent_assignments = self._urgent_assignments, {}
         for chunk in iter_batches(urgent.values()):
             with self._lock:
-                for assignment in filter(self._is_current, chunk):
+                for assignment in filter(self._is_current_assignment, chunk):
                     if assignment.phase is AssignmentPhase.CONFIRMED:
                         due.append(assignment)
                     elif assignment.phase is AssignmentPhase.MISSING:
                         self._reclaim_flow(assignment, now_s)
         return due
 
-    def sweep(self) -> Iterator[list[FlowAssignment]]:
+    def sweep_assignments(self) -> Iterator[list[FlowAssignment]]:
         """Drops idle flows and yields batches of assignments that are due for renewal."""
         with self._lock:
             all_assignments = list(dict.values(self.assignments))  # much faster than iterating in OrderedDict order
@@ -261,7 +265,7 @@ class AssignmentTable:
             now_s, due = time.monotonic(), []
             renew_s = now_s + _RENEW_TTL_FRACTION * self._ttl_s
             with self._lock:
-                for assignment in filter(self._is_current, chunk):
+                for assignment in filter(self._is_current_assignment, chunk):
                     if now_s - assignment.last_used_s >= self._ttl_s:
                         if not self._supersedes_mirror(assignment):
                             self._drop_assignment(assignment)
@@ -275,10 +279,10 @@ class AssignmentTable:
         with self._lock:
             for assignment, outcome in results:
                 self._counters["renewals"] += outcome.applied
-                if assignment.phase is not AssignmentPhase.CONFIRMED or not self._is_current(assignment):
+                if assignment.phase is not AssignmentPhase.CONFIRMED or not self._is_current_assignment(assignment):
                     continue
                 if outcome.applied:
-                    self._set_deadline(assignment, outcome, sent_s)
+                    self._update_expiry(assignment, outcome, sent_s)
                 if outcome.index >= assignment.index:
                     assignment.confirmed_s = now_s
                     if (winner := outcome.backend) is not None:
@@ -315,7 +319,7 @@ class AssignmentTable:
             all_assignments = list(dict.values(self.assignments))
         for chunk in iter_batches(all_assignments):
             with self._lock:
-                for assignment in filter(self._is_current, chunk):
+                for assignment in filter(self._is_current_assignment, chunk):
                     if assignment.confirmed_s < as_of_s:  # log indexes go backward after a cluster restore
                         assignment.index = min(assignment.index, index)
                     assignment.is_changed, assignment.is_deleted = True, False
@@ -323,7 +327,7 @@ class AssignmentTable:
 
     # --- state transitions (the lock must be held)
 
-    def _is_current(self, assignment: FlowAssignment) -> bool:
+    def _is_current_assignment(self, assignment: FlowAssignment) -> bool:
         return self.assignments.get(assignment.key) is assignment
 
     def _supersedes_mirror(self, assignment: FlowAssignment) -> bool:
@@ -331,12 +335,12 @@ class AssignmentTable:
         is_ahead = assignment.phase is AssignmentPhase.PENDING or assignment.index > self._mirror_index
         return is_ahead and self.find_in_mirror(assignment.key) is not None
 
-    def _insert(self, assignment: FlowAssignment) -> None:
+    def _insert_assignment(self, assignment: FlowAssignment) -> None:
         if len(self.assignments) >= self._flows_max:
-            self._evict()
+            self._evict_assignment()
         self.assignments[assignment.key] = assignment
 
-    def _evict(self) -> None:
+    def _evict_assignment(self) -> None:
         """Evicts the least recently used of the oldest assignments, preferring one that can be reloaded from the
         mirror."""
         candidates = list(islice(self.assignments.values(), _EVICTION_CANDIDATES))
@@ -355,10 +359,10 @@ class AssignmentTable:
             assignment.index, assignment.release = previous.index, previous.pending_release
             assignment.confirmed_s = previous.confirmed_s
             self._drop_assignment(previous)
-        self._insert(assignment)
-        self._enqueue(assignment)
+        self._insert_assignment(assignment)
+        self._enqueue_write(assignment)
 
-    def _enqueue(self, assignment: FlowAssignment) -> None:
+    def _enqueue_write(self, assignment: FlowAssignment) -> None:
         self._queue[assignment.key] = assignment
         self._write_queued.notify()
 
@@ -387,7 +391,7 @@ class AssignmentTable:
         self._queue.pop(assignment.key, None)
         self._wake_waiters(assignment)
 
-    def _set_deadline(self, assignment: FlowAssignment, outcome: FlowOutcome, sent_s: float) -> None:
+    def _update_expiry(self, assignment: FlowAssignment, outcome: FlowOutcome, sent_s: float) -> None:
         if outcome.applied:
             assignment.renewed_s, assignment.expires_s = sent_s, sent_s + self._ttl_s
         elif outcome.record is not None:
@@ -409,7 +413,11 @@ class AssignmentTable:
     def _resolve_from_mirror(self, assignment: FlowAssignment) -> None:
         """Resolves a pending write from the mirror if the mirror already has a record that would make the write
         fail."""
-        if assignment.pending_release or assignment.index > self._mirror_index or not self._is_current(assignment):
+        if (
+            assignment.pending_release
+            or assignment.index > self._mirror_index
+            or not self._is_current_assignment(assignment)
+        ):
             return
         mirrored = self.find_in_mirror(assignment.key)
         if (
@@ -464,7 +472,7 @@ class AssignmentTable:
             self._urgent_assignments[assignment.key] = assignment
         else:
             assignment.phase, assignment.is_deleted = AssignmentPhase.PENDING, False
-            self._enqueue(assignment)
+            self._enqueue_write(assignment)
 
 
 def iter_batches(items: Iterable[T]) -> Iterator[list[T]]:

@@ -31,7 +31,7 @@ _SWEEPS_PER_TTL: Final = 6
 _REQUEST_TIMEOUT_S: Final = bounds.AFFINITY_REQUEST_TIMEOUT_S
 
 
-class FlowStore(Protocol):
+class AffinityFlowApi(Protocol):
     """The subset of the flow table API (`client.flows`) that the affinity's background threads use."""
 
     def get_many(self, flows: bytes, *, timeout_s: float) -> FlowsFound: ...
@@ -60,7 +60,7 @@ class AffinityWorkers:
 
     def __init__(
         self,
-        flows: FlowStore,
+        flows: AffinityFlowApi,
         caller: ClientCallContext,
         table: AssignmentTable,
         *,
@@ -79,8 +79,12 @@ class AffinityWorkers:
         self._next_sweep_s = 0.0
         """Monotonic time at which the next sweep is due."""
         self._threads = [
-            threading.Thread(target=self._run_loop, args=(self._write_batch,), name="affinity-write", daemon=True),
-            threading.Thread(target=self._run_loop, args=(self._run_maintenance,), name="affinity-renew", daemon=True),
+            threading.Thread(
+                target=self._run_worker_loop, args=(self._write_batch,), name="affinity-write", daemon=True
+            ),
+            threading.Thread(
+                target=self._run_worker_loop, args=(self._run_maintenance,), name="affinity-renew", daemon=True
+            ),
         ]
         for thread in self._threads:
             thread.start()
@@ -98,7 +102,7 @@ class AffinityWorkers:
             if thread is not threading.current_thread():
                 thread.join(max(0.0, deadline_s - time.monotonic()))
 
-    def _run_loop(self, step: Callable[[], None]) -> None:
+    def _run_worker_loop(self, step: Callable[[], None]) -> None:
         while not self._table.is_closed and not self._caller.closed:
             try:
                 step()
@@ -219,7 +223,7 @@ class AffinityWorkers:
         batches: Iterable[list[FlowAssignment]] = iter_batches(table.collect_urgent_renewals())
         if (now_s := time.monotonic()) >= self._next_sweep_s:
             self._next_sweep_s = now_s + interval_s
-            batches = chain(batches, table.sweep())
+            batches = chain(batches, table.sweep_assignments())
         is_available = True
         for batch in batches:  # keep iterating after a failure, so that the sweep still drops idle flows
             if batch and is_available and not table.is_closed:

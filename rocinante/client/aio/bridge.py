@@ -138,11 +138,11 @@ class AsyncContextWrapper(AsyncWrapper):
 def wrap_blocking(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
     """Wraps a blocking client method as a coroutine method of an `AsyncWrapper`."""
 
-    async def call(self: AsyncWrapper, /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def call_in_greenlet(self: AsyncWrapper, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return await run_in_greenlet(method, self._wrapped, *args, **kwargs)
 
-    update_wrapper(call, method)
-    return call
+    update_wrapper(call_in_greenlet, method)
+    return call_in_greenlet
 
 
 def wrap_factory(
@@ -150,11 +150,11 @@ def wrap_factory(
 ) -> Callable[Concatenate[Any, P], R]:
     """Wraps a non-blocking client method as an `AsyncWrapper` method that converts its result with `wrapper_type`."""
 
-    def call(self: AsyncWrapper, /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def call_and_wrap_result(self: AsyncWrapper, /, *args: P.args, **kwargs: P.kwargs) -> R:
         return wrapper_type(method(self._wrapped, *args, **kwargs))
 
-    update_wrapper(call, method)
-    return call
+    update_wrapper(call_and_wrap_result, method)
+    return call_and_wrap_result
 
 
 def wrap_nonblocking(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:

@@ -61,7 +61,7 @@ C = TypeVar("C", bound=_AsyncClosable)
 P = ParamSpec("P")
 
 
-class AsyncOpener(Awaitable[C], Generic[C]):
+class AsyncResourceOpener(Awaitable[C], Generic[C]):
     """An awaitable that opens a resource such as a mirror. Use it with `async with`, or `await` it and close the result
     explicitly."""
 
@@ -86,14 +86,14 @@ class AsyncOpener(Awaitable[C], Generic[C]):
 
 def wrap_mirror_factory(
     _mirror_type: Callable[..., C], method: Callable[Concatenate[Any, P], Any]
-) -> Callable[Concatenate[Any, P], AsyncOpener[C]]:
-    """Wraps a client method that blocks until a mirror is loaded as a method that returns an `AsyncOpener`."""
+) -> Callable[Concatenate[Any, P], AsyncResourceOpener[C]]:
+    """Wraps a client method that blocks until a mirror is loaded as a method that returns an `AsyncResourceOpener`."""
 
-    def call(self: AsyncWrapper, /, *args: P.args, **kwargs: P.kwargs) -> AsyncOpener[C]:
-        return AsyncOpener(partial(method, self._wrapped, *args, **kwargs))
+    def create_opener(self: AsyncWrapper, /, *args: P.args, **kwargs: P.kwargs) -> AsyncResourceOpener[C]:
+        return AsyncResourceOpener(partial(method, self._wrapped, *args, **kwargs))
 
-    update_wrapper(call, method)
-    return call
+    update_wrapper(create_opener, method)
+    return create_opener
 
 
 class _AsyncCloseMixin:

@@ -214,7 +214,7 @@ class StreamingMirror(BaseMirror):
     def _request_progress(self) -> None:
         """Requests a progress notification from the stream's node, for streams that do not send them automatically."""
 
-    def _change_count(self) -> None:
+    def _on_status_change(self) -> None:
         """Handles a change in the mirror's age or error state. Does nothing by default."""
 
     # --- lifecycle
@@ -224,7 +224,7 @@ class StreamingMirror(BaseMirror):
             if self._thread is None and not self.closed:
                 self._thread = threading.Thread(target=self._run_stream_loop, name="mirror", daemon=True)
                 self._thread.start()
-                threading.Thread(target=self._run_age_loop, name="mirror-age", daemon=True).start()
+                threading.Thread(target=self._run_staleness_poller, name="mirror-age", daemon=True).start()
 
     def after_fork(self) -> None:
         """Resets the thread and stream state in a forked child."""
@@ -331,7 +331,7 @@ class StreamingMirror(BaseMirror):
             while self._position_samples and self._position_samples[0][0] <= position:
                 self._fresh_as_of_s = self._position_samples.popleft()[1]
             self._changed.notify_all()
-        self._change_count()
+        self._on_status_change()
 
     def _mark_loaded(self, position: int, requested_s: float) -> None:
         """Marks the mirror as fully loaded at `position`, with all writes made before `requested_s`. The position may
@@ -342,7 +342,7 @@ class StreamingMirror(BaseMirror):
             self._stream_error = None
             self._is_loaded, self._fresh_as_of_s = True, max(self._fresh_as_of_s, requested_s)
             self._changed.notify_all()
-        self._change_count()
+        self._on_status_change()
 
     def _raise_memory_exhausted(self, message: str) -> Never:
         """Marks the mirror as unloaded after it exceeded its memory limit, and fails waiting callers. Then pauses and
@@ -350,7 +350,7 @@ class StreamingMirror(BaseMirror):
         with self._changed:
             self._stream_error, self._is_loaded = ResourceExhausted(message), False
             self._changed.notify_all()
-        self._change_count()
+        self._on_status_change()
         self._closed_event.wait(bounds.MIRROR_OVERFLOW_RETRY_S)
         raise ResourceExhausted(message)
 
@@ -388,7 +388,7 @@ class StreamingMirror(BaseMirror):
             # A gevent greenlet survives a fork: park it indefinitely in the child.
             if self._closed_event is not closed_event:
                 threading.Event().wait()
-            self._change_count()
+            self._on_status_change()
             if time.monotonic() - started_s > bounds.MIRROR_RETRY_DELAY_S_MAX:
                 pause_s = bounds.MIRROR_RETRY_DELAY_S
             self._closed_event.wait(pause_s)
@@ -398,7 +398,7 @@ class StreamingMirror(BaseMirror):
 
     # --- `mirror-age` thread
 
-    def _run_age_loop(self) -> None:
+    def _run_staleness_poller(self) -> None:
         closed_event, pause_s = self._closed_event, 0.0
         while not closed_event.wait(pause_s) and not self.closed:
             requested_s, pause_s = time.monotonic(), bounds.MIRROR_POLL_INTERVAL_S
@@ -408,7 +408,7 @@ class StreamingMirror(BaseMirror):
                 # `_consume_stream` determines whether other errors are permanent.
                 if isinstance(error, TRANSIENT_ERRORS):
                     self._poll_error = error
-                    self._change_count()
+                    self._on_status_change()
                 continue
             self._poll_error = None
             if position < self._cluster_position:
@@ -419,7 +419,7 @@ class StreamingMirror(BaseMirror):
                     self._fresh_as_of_s = max(self._fresh_as_of_s, requested_s)
                 elif len(self._position_samples) < bounds.MIRROR_PENDING_POLLS_MAX:
                     self._position_samples.append((position, requested_s))
-            self._change_count()
+            self._on_status_change()
             if self._position_samples:
                 self._request_progress()
 

@@ -153,7 +153,7 @@ class StreamingFlowMirror(StreamingMirror):
         return self._connection.transport.open_stream(FLOW_WATCH, self._request, endpoint, metadata=RESUMABLE_METADATA)
 
     def _consume_stream(self) -> None:
-        self._try_finish_load()
+        self._try_finish_full_load()
         timeout_s = self._connection.caller.timeout_s
         stream: ResumableStream[flow_pb2.WatchFlowsResponse] = ResumableStream(
             self._connection, self._open_stream, timeout_s
@@ -178,9 +178,9 @@ class StreamingFlowMirror(StreamingMirror):
         if response.state == _WATCH_STATE.SNAPSHOT_DONE:
             table.commit_changes(response.index)
             self._needs_full_load = False
-            self._try_finish_load()
+            self._try_finish_full_load()
 
-    def _try_finish_load(self) -> None:
+    def _try_finish_full_load(self) -> None:
         """Publishes the newly loaded table once it reaches the index that the cluster had after the last snapshot
         chunk. Before that, some chunks may be newer than others."""
         table = self._loading_table
@@ -215,7 +215,7 @@ class StreamingFlowMirror(StreamingMirror):
             self._is_applying = False
         self._check_memory_limit(table.size_bytes, "flows", "narrow the selection")
         if self._loading_table is not None:
-            self._try_finish_load()
+            self._try_finish_full_load()
             return
         self._advance_position(table.index)
         for change in changes:
@@ -444,7 +444,7 @@ class LocalFlowMirror(StreamingFlowMirror, FlowMirror):
                 return MirroredFlow(key, value, origin)
         origin_dicts = self._table.origin_dicts
         if origin_dicts is None:
-            return self._table.find_newest(key)  # type: ignore[no-any-return]
+            return self._table.find_newest_record(key)  # type: ignore[no-any-return]
         candidates = [
             (value[8:16], origin, value) for origin, values in origin_dicts if (value := values.get(key)) is not None
         ]

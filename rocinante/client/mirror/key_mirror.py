@@ -33,7 +33,7 @@ from rocinante.client.key_types import (
     prefix_end,
     to_bytes,
 )
-from rocinante.client.kv_watch import KeyReader, KvWatch
+from rocinante.client.kv_watch import KvReadApi, KvWatch
 from rocinante.client.mirror.base import StreamingMirror, get_write_position
 from rocinante.errors import InvalidArgument, OutOfRange
 from rocinante.pb.etcd import rpc_pb2
@@ -68,7 +68,7 @@ class KeyMirror(StreamingMirror):
     def __init__(
         self,
         connection: Connection,
-        kv: KeyReader,
+        kv: KvReadApi,
         prefix: bytes | str,
         *,
         bytes_max: int,

@@ -41,7 +41,7 @@ from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, ti
 from rocinante.limits import FLOW_BATCH_RECORDS_MAX, FLOW_LOOKUP_KEYS_MAX, GRPC_MESSAGE_BYTES_MAX
 from rocinante.tables.events import FlowChangeKind as RowChange
 from rocinante.tables.flow_reads import AppliedPosition, FlowReadMixin
-from rocinante.tables.flow_rows import FlowRowStore, ParsedBatch, group_by_key_length
+from rocinante.tables.flow_rows import FlowRowStore, ParsedFlowBatch, group_by_key_length
 from rocinante.tables.flows import FlowTables
 
 _IPV4_BACKEND_STRUCT: Final = struct.Struct(">4sH")
@@ -151,7 +151,7 @@ def check_columns(only: Sequence[str]) -> None:
 class MirrorReadMixin(FlowReadMixin):
     """Read methods common to process-local and shared mirror tables."""
 
-    def find_newest(self, key: bytes) -> MirroredFlow | None:
+    def find_newest_record(self, key: bytes) -> MirroredFlow | None:
         """Returns the newest record for a flow key across all datacenters. It reads the table's row storage directly,
         bypassing the per-datacenter lookup dicts."""
         (entry,) = self.get_flows([key], 0)
@@ -256,7 +256,7 @@ class MirrorTable(MirrorReadMixin):
         nonmatching = self._find_nonmatching_flows(batch, info, pairs) if self.has_value_filter else {}
         existed = {key: self._has_flow(origin, key) for flows in nonmatching.values() for key in flows}
         self.has_ipv6_keys |= info.kind is not BatchKind.V4
-        self._tables.write(origin, ParsedBatch(batch, info, None, pairs))
+        self._tables.write(origin, ParsedFlowBatch(batch, info, None, pairs))
         if not self._columns_only:
             origin_dict = self._dicts_by_origin.get(origin)
             if origin_dict is None:

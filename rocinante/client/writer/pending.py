@@ -256,7 +256,7 @@ class RecordBuffer:
         self.in_flight_bytes += len(batch)
         return OutgoingBatch(batch, keys)
 
-    def release_flows(self, keys: Collection[bytes], size_bytes: int) -> None:
+    def unblock_flows(self, keys: Collection[bytes], size_bytes: int) -> None:
         """Unblocks later records of these flows, because the outcome of their in-flight records is now certain."""
         self._in_flight_keys.difference_update(keys)
         self.in_flight_bytes -= size_bytes

@@ -62,7 +62,7 @@ _BLOCK: Final = "block"
 
 
 @dataclass(frozen=True, slots=True)
-class WriterOptions:
+class FlowWriterOptions:
     """Options of a flow writer, documented in `client.flows.writer`. Raises InvalidArgument if a value is out of
     range."""
 
@@ -130,7 +130,7 @@ class FlowWriter(ClosingContext):
     ) -> None:
         self._update_template = build_update_template(origin, fields, uncommitted=early)
         batch_records = batch_records if fields is None else min(batch_records, FLOW_UPDATE_RECORDS_MAX)
-        self._options = WriterOptions(
+        self._options = FlowWriterOptions(
             batch_records, batch_bytes, linger_s, in_flight, records_max, bytes_max, when_full, when_unavailable
         )
         self._connection = connection
@@ -139,7 +139,7 @@ class FlowWriter(ClosingContext):
         self._origin, self._uncommitted = origin, early
         self._reset_state()
         atfork.register(self)
-        shutdown.register(self)
+        shutdown.register_exit_hook(self)
         connection.writers.add(self)
 
     def _reset_state(self) -> None:
@@ -448,14 +448,14 @@ class FlowWriter(ClosingContext):
     def _send_batch(self, in_flight_batch: InFlightBatch) -> None:
         index, failure = 0, None
         try:
-            index = self._sender.send(in_flight_batch, self._expire_futures)
+            index = self._sender.send(in_flight_batch, self._fail_timed_out_futures)
         except RocinanteError as error:
             failure = error
         if self._record_outcome(in_flight_batch, index, failure):
             self._report_batch(in_flight_batch, index, failure)
         self._resolve_waiters()
 
-    def _expire_futures(self, retained_batch: InFlightBatch) -> None:
+    def _fail_timed_out_futures(self, retained_batch: InFlightBatch) -> None:
         """Fails the `submit` futures that an outage has delayed past their timeout. Their records are still retried."""
         with self._lock:
             now_s = time.monotonic()
@@ -514,7 +514,7 @@ class FlowWriter(ClosingContext):
             self._in_flight_batches.remove(in_flight_batch)
             self._uncertain_batches.append(in_flight_batch)  # removed again by the next line if its outcome is final
             self._uncertain_batches = [
-                uncertain for uncertain in self._uncertain_batches if not self._try_release_flows(uncertain)
+                uncertain for uncertain in self._uncertain_batches if not self._try_unblock_flows(uncertain)
             ]
             self.counters.count_batch(
                 in_flight_batch.record_count,
@@ -553,11 +553,11 @@ class FlowWriter(ClosingContext):
         except Exception:  # a failing callback must not lose other callers' records
             logger.exception("on_batch callback raised an exception")
 
-    def _try_release_flows(self, in_flight_batch: InFlightBatch) -> bool:
+    def _try_unblock_flows(self, in_flight_batch: InFlightBatch) -> bool:
         """Unblocks later updates of a batch's flows if its outcome is final, and returns whether it did."""
         if not self._sender.is_outcome_final(in_flight_batch):
             return False
-        self._pending.release_flows(in_flight_batch.outgoing.keys, len(in_flight_batch.outgoing.batch))
+        self._pending.unblock_flows(in_flight_batch.outgoing.keys, len(in_flight_batch.outgoing.batch))
         return True
 
     def _stop_and_fail_all(self, error: RocinanteError) -> None:

@@ -83,12 +83,12 @@ class Index:
         return -1
 
     def find(self, keys: NDArray[Any] | bytes, rows: I64) -> int:
-        slots = self._find_slots(self._to_words(keys))
+        slots = self._find_slots(self._keys_to_words(keys))
         is_found = slots >= 0
         rows[:] = np.where(is_found, self._slots.take(slots).astype(np.int64) - _ROW_BIAS, -1)
         return int(np.count_nonzero(is_found))
 
-    def _to_words(self, keys: NDArray[Any] | bytes) -> U64:
+    def _keys_to_words(self, keys: NDArray[Any] | bytes) -> U64:
         """Converts packed keys to a matrix of uint64 words with one row per key."""
         numbers = np.frombuffer(keys, np.uint64) if isinstance(keys, bytes) else np.ascontiguousarray(keys)
         return numbers.view(np.uint64).reshape(-1, self._keys.shape[1])
@@ -130,7 +130,7 @@ class Index:
 
     def add(self, keys: NDArray[Any] | bytes, rows: I64, reused: I64, first: int) -> bytes:
         missing = np.flatnonzero(rows < 0)
-        words = self._to_words(keys)[missing]
+        words = self._keys_to_words(keys)[missing]
         allocated: I64 = np.concatenate((reused, np.arange(first, first + len(missing) - len(reused))))
         self._keys[allocated] = words
         # A dict keeps the last of duplicate keys, and is faster here than sorting.

@@ -11,10 +11,10 @@ from rocinante.native.records import (
     POSITION,
     REPLACED_RECORD_HEADER,
     VALUE_RECORD_HEADER,
-    decode_key_prefix,
+    decode_index_key_prefix,
     decode_version_fields,
     encode_descending_position,
-    encode_key_prefix,
+    encode_index_key_prefix,
 )
 from rocinante.pb.etcd import kv_pb2, rpc_pb2
 
@@ -38,7 +38,7 @@ def encode_changes(changes: Iterable[tuple[Any, ...]], latest: dict[bytes, Any],
         items.append((b"r" + position, record))
         items.append(
             (
-                encode_key_prefix(key) + encode_descending_position(main, sub),
+                encode_index_key_prefix(key) + encode_descending_position(main, sub),
                 INDEX_RECORD.pack(create_revision, version_number, lease, len(content)),
             )
         )
@@ -60,7 +60,10 @@ def decode_newest_versions(
         if prefix != last and record_key[-POSITION.size :] >= limit and len(versions) < pairs_max:
             last = prefix
             versions.append(
-                (decode_key_prefix(prefix), version._make(decode_version_fields(record_key, record_value, unread)))
+                (
+                    decode_index_key_prefix(prefix),
+                    version._make(decode_version_fields(record_key, record_value, unread)),
+                )
             )
     return versions
 

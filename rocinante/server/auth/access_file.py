@@ -48,22 +48,22 @@ class AccessConfig(NamedTuple):
     callers: tuple[CallerEntry, ...]
 
 
-def read_access(options: AuthOptions) -> AccessConfig:
+def read_access_config(options: AuthOptions) -> AccessConfig:
     """Reads the token file, whose tokens grant all permissions, and the access file. If neither is configured, every
     caller is allowed. Raises ConfigError."""
     has_callers = options.access_file != NO_FILE
-    callers = read_callers(options.access_file) if has_callers else ()
+    callers = read_caller_entries(options.access_file) if has_callers else ()
     if options.token_file != NO_FILE:
         return AccessConfig(read_tokens(options.token_file), callers)
     return AccessConfig(TokenSet(anonymous=not has_callers), callers)
 
 
-class _Expiry(NamedTuple):
+class _PermissionExpiry(NamedTuple):
     text: str = ""
     at_s: float = 0.0
 
 
-def read_callers(path: Path) -> tuple[CallerEntry, ...]:
+def read_caller_entries(path: Path) -> tuple[CallerEntry, ...]:
     """Reads the caller entries from the access file. Raises ConfigError with one line per error. Errors never quote
     text that could be a token."""
     problems = ConfigDiagnostics(str(path))
@@ -85,33 +85,37 @@ def read_callers(path: Path) -> tuple[CallerEntry, ...]:
     if top.get_node("callers") is None:
         top.report_error("callers", "missing, expected a list")
     owners: _Owners = {}
-    callers = [_parse_caller(item, owners) for item in items if item.expect_mapping(", ".join(_KEYS))]
+    callers = [_parse_caller_entry(item, owners) for item in items if item.expect_mapping(", ".join(_KEYS))]
     problems.raise_if_errors()
     return tuple(callers)
 
 
-def _check_unique(owners: _Owners, item: ConfigSection, key: str, text: str) -> None:
+def _check_unique_identity(owners: _Owners, item: ConfigSection, key: str, text: str) -> None:
     """Records that an entry uses a name, token or certificate, and reports an error if another entry already does."""
     other = owners.setdefault((key, text), item.path)
     if other != item.path:
         item.report_error(key, f"is already used by {other}, expected a unique value")
 
 
-def _parse_caller(item: ConfigSection, owners: _Owners) -> CallerEntry:
+def _parse_caller_entry(item: ConfigSection, owners: _Owners) -> CallerEntry:
     item.reject_unknown_keys(_KEYS)
     name = item.get_name("name") or ""
     if name:
-        _check_unique(owners, item, "name", name)
+        _check_unique_identity(owners, item, "name", name)
     max_count = bounds.TOKENS_PER_CALLER_MAX
     hashes = item.get_values(
-        "token", _EXPECTED_HASH, lambda text: _require_match(_HASH, text.lower()), max_count=max_count, secret=True
+        "token",
+        _EXPECTED_HASH,
+        lambda text: _require_pattern_match(_HASH, text.lower()),
+        max_count=max_count,
+        secret=True,
     )
     names = item.get_values(
-        "certificate", "a certificate name", lambda text: _require_match(_CERT_NAME, text), max_count=max_count
+        "certificate", "a certificate name", lambda text: _require_pattern_match(_CERT_NAME, text), max_count=max_count
     )
     for key, texts in (("token", hashes), ("certificate", names)):
         for text in texts:
-            _check_unique(owners, item, key, text)
+            _check_unique_identity(owners, item, key, text)
     credential_keys = {"token", "certificate"} & set(item.keys())
     if name == ANONYMOUS and credential_keys:
         item.report_error(min(credential_keys), f"the caller {ANONYMOUS} cannot have credentials")
@@ -130,42 +134,42 @@ def _parse_caller(item: ConfigSection, owners: _Owners) -> CallerEntry:
     return CallerEntry(name, hashes, names, permissions, expiry.at_s, expiry.text)
 
 
-def _require_match(pattern: re.Pattern[str], text: str) -> str:
+def _require_pattern_match(pattern: re.Pattern[str], text: str) -> str:
     """Returns `text` if it fully matches the pattern. Raises ValueError otherwise."""
     if not pattern.fullmatch(text):
         raise ValueError
     return text
 
 
-def _parse_expiry(item: ConfigSection) -> _Expiry:
+def _parse_expiry(item: ConfigSection) -> _PermissionExpiry:
     """Parses the `until` key, which sets when a caller's permissions expire. A date expires at the end of that day in
     UTC, and a time without a time zone is UTC."""
     expected = "a date (2027-06-30) or a timestamp (2027-06-30T12:00:00Z)"
     text = item.get_string("until", expected)
     if text is None:
-        return _Expiry()
+        return _PermissionExpiry()
     try:
         expires_at = datetime.fromisoformat(text)
     except ValueError:
         item.report_error("until", f"expected {expected}, got {quote_value(text)}")
-        return _Expiry()
+        return _PermissionExpiry()
     if expires_at.tzinfo is None:
         expires_at = expires_at.replace(tzinfo=UTC)
     if _DATE.fullmatch(text):
         expires_at += timedelta(days=1)
-    return _Expiry(text, expires_at.timestamp())
+    return _PermissionExpiry(text, expires_at.timestamp())
 
 
 # --- checks
 
 
-def check_access(path: Path, config: ClusterConfig) -> list[str]:
+def check_access_config(path: Path, config: ClusterConfig) -> list[str]:
     """Validates the files in the `auth` section and returns warnings, including one if the nodes require no
     credentials. Raises ConfigError if a node would fail to start on this host."""
     auth = config.auth
     warnings = check_token_file(path, config)
     if auth.access_file != NO_FILE:
-        warnings += check_referenced_file(path, config, "accessFile", auth.access_file, read_callers)
+        warnings += check_referenced_file(path, config, "accessFile", auth.access_file, read_caller_entries)
     if warnings:
         return warnings  # a file that is unreadable on this host cannot be checked further
     return [*_check_open_access(path, config), *_check_peer_credentials(path, config)]
@@ -192,7 +196,7 @@ def _check_peer_credentials(path: Path, config: ClusterConfig) -> list[str]:
     auth = config.auth
     if auth.access_file == NO_FILE or auth.token_file != NO_FILE or len(config.controllers) == 1:
         return []
-    for caller in read_callers(auth.access_file):
+    for caller in read_caller_entries(auth.access_file):
         is_peer = any(
             permission.kind in (PermissionKind.PEER, PermissionKind.ADMIN) for permission in caller.permissions
         )

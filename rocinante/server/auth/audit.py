@@ -67,11 +67,11 @@ class AuditLog:
         self._to_log = to_log
         self.is_enabled = to_log or file != _NO_FILE
         if self.is_enabled and self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="audit", daemon=True)
+            self._thread = threading.Thread(target=self._run_writer_loop, name="audit", daemon=True)
             self._thread.start()
 
     @contextmanager
-    def recording(self, build_record: Callable[[], AuditRecord | None]) -> Iterator[None]:
+    def record_change(self, build_record: Callable[[], AuditRecord | None]) -> Iterator[None]:
         """Records the change made in the `with` block, even if its outcome is unknown: a change can still take effect
         after the client disconnects or times out. `build_record` is called at the end of the block, and returns None if
         nothing was changed."""
@@ -104,14 +104,14 @@ class AuditLog:
             self._thread = None
         self._handler.close()
 
-    def _run(self) -> None:
+    def _run_writer_loop(self) -> None:
         while (item := self._queue.get()) is not None:
             if self._dropped:
                 lost, self._dropped = self._dropped, 0
                 logger.warning("dropped %d audit records because the audit log could not be written fast enough", lost)
-            self._write(_format_record(*item))
+            self._write_line(_format_record(*item))
 
-    def _write(self, line: str) -> None:
+    def _write_line(self, line: str) -> None:
         record = logger.makeRecord(logger.name, logging.INFO, __file__, 0, line, (), None)
         if self._file != _NO_FILE:
             self._handler.emit(record)

@@ -56,13 +56,15 @@ class BrowserSessionManager:
         if len(raw) != _PAYLOAD.size + _SIGNATURE_BYTES:
             return None
         payload, signature = raw[: _PAYLOAD.size], raw[_PAYLOAD.size :]
-        if not any(hmac.compare_digest(signature, _sign(key, payload)) for key in self._signing_keys(policy)):
+        if not any(
+            hmac.compare_digest(signature, _sign_cookie_payload(key, payload)) for key in self._signing_keys(policy)
+        ):
             return None
         issued_at_s, session_id, token_hash = _PAYLOAD.unpack(payload)
         age_s = time.time() - issued_at_s
         if age_s > bounds.SESSION_TIMEOUT_S or session_id in self._revoked:
             return None
-        principal = policy.authenticate_hash(token_hash.hex())
+        principal = policy.authenticate_token_hash(token_hash.hex())
         return None if principal is None else BrowserSession(principal, age_s > bounds.SESSION_RENEW_AFTER_S)
 
     def revoke_session(self, policy: AccessPolicy, cookie: str) -> None:
@@ -78,7 +80,11 @@ class BrowserSessionManager:
 
     def _create_cookie(self, policy: AccessPolicy, session_id: bytes, token_hash: bytes) -> str:
         payload = _PAYLOAD.pack(int(time.time()), session_id, token_hash)
-        return base64.urlsafe_b64encode(payload + _sign(self._signing_keys(policy)[0], payload)).decode().rstrip("=")
+        return (
+            base64.urlsafe_b64encode(payload + _sign_cookie_payload(self._signing_keys(policy)[0], payload))
+            .decode()
+            .rstrip("=")
+        )
 
     def _signing_keys(self, policy: AccessPolicy) -> list[bytes]:
         """Returns the keys for cookie signatures. The first one signs, and all are accepted for verification."""
@@ -93,7 +99,7 @@ class BrowserSessionManager:
         return [self._keys_by_token[token] for token in tokens]
 
 
-def _sign(key: bytes, payload: bytes) -> bytes:
+def _sign_cookie_payload(key: bytes, payload: bytes) -> bytes:
     return hmac.digest(key, payload, "sha256")
 
 

@@ -147,7 +147,7 @@ class RequiredPermission:
         )
 
 
-def _require(
+def _build_requirement(
     permission: GrantedPermission, *, allows_scoped: bool = False, is_write: bool = False
 ) -> RequiredPermission:
     return RequiredPermission(str(permission), permission, allows_scoped, is_write)
@@ -158,22 +158,26 @@ PUBLIC: Final = RequiredPermission("")
 ANY_PERMISSION: Final = RequiredPermission("any")
 """The requirement that any permission satisfies. It guards the cluster status and the node addresses."""
 ANY_WRITE_PERMISSION: Final = RequiredPermission("flows: write, keys: write or sticks: write")
-ADMIN: Final = _require(GrantedPermission(PermissionKind.ADMIN), is_write=True)
-ADMIN_READ_ONLY: Final = _require(GrantedPermission(PermissionKind.ADMIN))
+ADMIN: Final = _build_requirement(GrantedPermission(PermissionKind.ADMIN), is_write=True)
+ADMIN_READ_ONLY: Final = _build_requirement(GrantedPermission(PermissionKind.ADMIN))
 """The requirement for read-only methods that only administrators may call."""
-PEER: Final = _require(GrantedPermission(PermissionKind.PEER))
+PEER: Final = _build_requirement(GrantedPermission(PermissionKind.PEER))
 LINK: Final = RequiredPermission("link: DATACENTER", GrantedPermission(PermissionKind.LINK), allows_scoped=True)
-METRICS: Final = _require(GrantedPermission(PermissionKind.METRICS))
-READ_FLOWS: Final = _require(GrantedPermission(PermissionKind.FLOWS), allows_scoped=True)
-WRITE_FLOWS: Final = _require(GrantedPermission(PermissionKind.FLOWS, write=True), allows_scoped=True, is_write=True)
-READ_KEYS: Final = _require(GrantedPermission(PermissionKind.KEYS), allows_scoped=True)
-WRITE_KEYS: Final = _require(GrantedPermission(PermissionKind.KEYS, write=True), allows_scoped=True, is_write=True)
-TRANSACT: Final = _require(GrantedPermission(PermissionKind.KEYS), allows_scoped=True, is_write=True)
+METRICS: Final = _build_requirement(GrantedPermission(PermissionKind.METRICS))
+READ_FLOWS: Final = _build_requirement(GrantedPermission(PermissionKind.FLOWS), allows_scoped=True)
+WRITE_FLOWS: Final = _build_requirement(
+    GrantedPermission(PermissionKind.FLOWS, write=True), allows_scoped=True, is_write=True
+)
+READ_KEYS: Final = _build_requirement(GrantedPermission(PermissionKind.KEYS), allows_scoped=True)
+WRITE_KEYS: Final = _build_requirement(
+    GrantedPermission(PermissionKind.KEYS, write=True), allows_scoped=True, is_write=True
+)
+TRANSACT: Final = _build_requirement(GrantedPermission(PermissionKind.KEYS), allows_scoped=True, is_write=True)
 """The requirement for transactions. The handler determines which keys a transaction reads and writes."""
-READ_ALL_KEYS: Final = _require(GrantedPermission(PermissionKind.KEYS))
-WRITE_ALL_KEYS: Final = _require(GrantedPermission(PermissionKind.KEYS, write=True), is_write=True)
-READ_STICKS: Final = _require(GrantedPermission(PermissionKind.STICKS))
-WRITE_STICKS: Final = _require(GrantedPermission(PermissionKind.STICKS, write=True), is_write=True)
+READ_ALL_KEYS: Final = _build_requirement(GrantedPermission(PermissionKind.KEYS))
+WRITE_ALL_KEYS: Final = _build_requirement(GrantedPermission(PermissionKind.KEYS, write=True), is_write=True)
+READ_STICKS: Final = _build_requirement(GrantedPermission(PermissionKind.STICKS))
+WRITE_STICKS: Final = _build_requirement(GrantedPermission(PermissionKind.STICKS, write=True), is_write=True)
 
 REQUIRED_PERMISSIONS: Final = tuple(
     value for value in list(globals().values()) if isinstance(value, RequiredPermission)

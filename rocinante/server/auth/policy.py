@@ -119,7 +119,7 @@ class AccessPolicy:
         permissions = self._anonymous_permissions
         if self.tokens.anonymous:
             permissions += ANONYMOUS_PERMISSIONS if is_etcd_auth_enabled else (GrantedPermission(PermissionKind.ADMIN),)
-        self.users = EtcdUsers(accounts, permissions) if accounts is not None and is_etcd_auth_enabled else None
+        self.users = EtcdUserResolver(accounts, permissions) if accounts is not None and is_etcd_auth_enabled else None
         """The etcd users, or None if etcd authentication is disabled."""
         self.is_open = self.tokens.anonymous and not self._callers and not is_etcd_auth_enabled
         """Whether every caller has all permissions, so that no credentials are looked up."""
@@ -147,7 +147,7 @@ class AccessPolicy:
 
     def _look_up_principal(self, token: str, cert_names: Iterable[str]) -> Principal:
         if token and (self._by_hash or self.users):
-            principal = self._look_up_hash(hash_token(token))
+            principal = self._look_up_token_hash(hash_token(token))
             if principal is not None:
                 self._token_cache[token] = principal
                 return principal
@@ -159,12 +159,12 @@ class AccessPolicy:
                 return user
         return self._unknown_token_principal if token else self._anonymous
 
-    def _look_up_hash(self, token_hash: str) -> Principal | None:
+    def _look_up_token_hash(self, token_hash: str) -> Principal | None:
         principal = self._by_hash.get(token_hash)
-        return self.users.find_by_hash(token_hash, BY_TOKEN) if principal is None and self.users else principal
+        return self.users.find_by_token_hash(token_hash, BY_TOKEN) if principal is None and self.users else principal
 
-    def authenticate_hash(self, token_hash: str) -> Principal | None:
-        principal = self._look_up_hash(token_hash)
+    def authenticate_token_hash(self, token_hash: str) -> Principal | None:
+        principal = self._look_up_token_hash(token_hash)
         return principal if principal is None or principal.remaining_s(time.time()) else None
 
     def revokes_access_from(self, previous: AccessPolicy) -> bool:
@@ -200,7 +200,7 @@ class AccessPolicy:
         return self.tokens.summary + (f"; {len(self._callers)} callers in the access file" if self._callers else "")
 
 
-class EtcdUsers:
+class EtcdUserResolver:
     """Resolves etcd users to principals with the permissions of their roles, once etcd authentication is enabled.
 
     Users are cluster state (`state/auth_store.py`), whereas the callers in the access file are local to a host. An
@@ -216,7 +216,7 @@ class EtcdUsers:
         permissions = tuple(permission for permission in base_permissions if permission.kind is not PermissionKind.KEYS)
         self._get_principal = cache(partial(_build_user_principal, accounts, permissions))
 
-    def find_by_hash(self, token_hash: str, auth_method: str) -> Principal | None:
+    def find_by_token_hash(self, token_hash: str, auth_method: str) -> Principal | None:
         return (
             self._get_principal(self._names_by_hash[token_hash], auth_method)
             if token_hash in self._names_by_hash

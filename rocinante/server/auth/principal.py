@@ -92,7 +92,7 @@ class EtcdUserPermissions(NamedTuple):
     write: KeyRanges
 
     @property
-    def satisfied(self) -> frozenset[RequiredPermission]:
+    def satisfied_requirements(self) -> frozenset[RequiredPermission]:
         """The required permissions that this user satisfies. The requirements of key-value methods are always included,
         so that the handler checks the keys itself and can name them in its rejection."""
         satisfied = {PUBLIC, ANY_PERMISSION, READ_KEYS, WRITE_KEYS, TRANSACT}
@@ -131,7 +131,7 @@ class Principal:
         satisfied = frozenset(
             required for required in REQUIRED_PERMISSIONS if required.is_satisfied_by(self.permissions)
         )
-        object.__setattr__(self, "satisfied", satisfied | self.user.satisfied if self.user else satisfied)
+        object.__setattr__(self, "satisfied", satisfied | self.user.satisfied_requirements if self.user else satisfied)
         object.__setattr__(
             self, "is_admin", any(permission.kind is PermissionKind.ADMIN for permission in self.permissions)
         )
@@ -199,13 +199,13 @@ class Principal:
     def check_zone(self, zone: int | None, *, write: bool = False) -> None:
         """Checks that the caller may access the flows in `zone`, or in all zones if it is None. Raises the same errors
         as `check`."""
-        if not self.is_admin and not self._has_zone(zone, write):
+        if not self.is_admin and not self._has_zone_permission(zone, write):
             raise self.permission_error(str(GrantedPermission(PermissionKind.FLOWS, write, zone=zone)))
 
     def check_zones(self, zones: Callable[[], Iterable[int]], *, write: bool = False) -> None:
         """Checks that the caller may access the flows in several zones. `zones` is called only if the caller's
         permissions are limited by zone. Raises the same errors as `check`."""
-        if self.is_admin or self._has_zone(None, write):
+        if self.is_admin or self._has_zone_permission(None, write):
             return
         for zone in zones():
             self.check_zone(zone, write=write)
@@ -216,7 +216,7 @@ class Principal:
         if not any(granted.covers(permission) for granted in self.permissions):
             raise self.permission_error(f"{PermissionKind.LINK}: {datacenter[: bounds.QUOTED_CHARACTERS_MAX]}")
 
-    def _has_zone(self, zone: int | None, write: bool) -> bool:
+    def _has_zone_permission(self, zone: int | None, write: bool) -> bool:
         return any(
             permission.kind is PermissionKind.FLOWS and permission.write >= write and permission.zone in (None, zone)
             for permission in self.permissions

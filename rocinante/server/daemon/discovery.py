@@ -41,7 +41,7 @@ from rocinante.storage import DirectoryUnavailableError
 logger = logging.getLogger(__name__)
 
 
-def claim_with_retry(
+def claim_node_with_retry(
     config: ClusterConfig, name: str | None, listen: tuple[str, ...] = (), tls: TlsManager | None = None
 ) -> NodeClaim:
     """Claims a configured node for this process like `claim`, retrying on transient errors. Raises `ClaimError` only

@@ -51,16 +51,16 @@ from rocinante.net.protocol_detect import AcceptPolicy
 from rocinante.net.tls import TlsManager
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
-from rocinante.server.auth.access_file import read_access
+from rocinante.server.auth.access_file import read_access_config
 from rocinante.server.auth.policy_store import PolicyStore
-from rocinante.server.daemon.discovery import HostnameWatcher, claim_with_retry, discover_lineage
+from rocinante.server.daemon.discovery import HostnameWatcher, claim_node_with_retry, discover_lineage
 from rocinante.server.daemon.reload import ConfigReloader
 from rocinante.server.daemon.startup_probe import StartupProbeServer
 from rocinante.server.daemon.systemd import JournalFields, JournalHandler, SystemdNotifier, create_journal_handler
 from rocinante.server.node import bounds, fatal
 from rocinante.server.node.backup_metrics import collect_backup_metrics
-from rocinante.server.node.bootstrap import StartupState, open_node
-from rocinante.server.node.health import ActivityScope, MonitoredActivity, format_stall_alarm
+from rocinante.server.node.bootstrap import StartupState, load_node_storage
+from rocinante.server.node.health import MonitoredActivity, ProgressDependency, format_stall_alarm
 from rocinante.server.node.node import Node
 from rocinante.server.node.persistence.data_directory import resolve_data_directory
 from rocinante.storage import DirectoryUnavailableError, classify_startup_error, read_identity
@@ -106,7 +106,7 @@ def run(
     `listen` overrides the listen addresses in the configuration file."""
     try:
         config, warnings = load_config(config_path)
-        policy_store = PolicyStore(*read_access(config.auth))
+        policy_store = PolicyStore(*read_access_config(config.auth))
         policy_store.audit.configure(to_log=config.auth.audit is AuditTarget.LOG, file=config.auth.audit_file)
         tls = _load_tls(config.tls)
     except ConfigError as error:
@@ -121,7 +121,7 @@ def run(
         return EXIT_TEMPORARY
     try:
         with (
-            claim_with_retry(config, name, listen, tls) as node_claim,
+            claim_node_with_retry(config, name, listen, tls) as node_claim,
             StartupProbeServer(node_claim.node.rest, tls, "the node is starting", node_claim.listen) as probe_server,
         ):
             probe_server.open()
@@ -218,7 +218,7 @@ class NodeDaemon:
         try:
             node = Node(self.config, self._node_config, startup_state, policy_store=self.policy_store, tls=self.tls)
         except (OSError, StorageError) as error:
-            startup_state.engine.abandon()
+            startup_state.engine.abort_startup()
             raise classify_startup_error(self._directory or Path(), error) from error
         startup_state.loaded.entries.clear()  # the node holds its own references and frees the entries when it can
         return node
@@ -228,7 +228,9 @@ class NodeDaemon:
         if the disk fails."""
         config, node_config = self.config, self._node_config
         if config.storage.engine is StorageEngine.MEMORY:
-            return open_node(config, node_config, Path(), join=self.join, progress=self._report_progress, lineage="")
+            return load_node_storage(
+                config, node_config, Path(), join=self.join, progress=self._report_startup_progress, lineage=""
+            )
         start_background_thread()
         data_directory = resolve_data_directory(config, node_config, self.data_dir)
         identity = read_identity(data_directory.path)
@@ -236,11 +238,11 @@ class NodeDaemon:
         if identity is None:
             lineage = discover_lineage(config, node_config, self.policy_store.tokens.presented, self.tls)
         join = self.join or bool(lineage)  # a restored cluster does not start empty
-        startup_state = open_node(
-            config, node_config, data_directory.path, join=join, progress=self._report_progress, lineage=lineage
+        startup_state = load_node_storage(
+            config, node_config, data_directory.path, join=join, progress=self._report_startup_progress, lineage=lineage
         )
         try:
-            data_directory.record_name()
+            data_directory.record_directory_name()
         except OSError as error:
             logger.warning("cannot write to %s: %s", data_directory.path, error.strerror)
         self._directory = data_directory.path
@@ -256,11 +258,11 @@ class NodeDaemon:
             "DATACENTER": self.config.datacenter,
         }
 
-        def fields() -> JournalFields:
+        def build_journal_fields() -> JournalFields:
             if node is None:
                 return static_fields
             status = node.replica.driver.published.status
-            leader = node.replica.membership.get_name(status.leader) if status.leader else ""
+            leader = node.replica.membership.get_member_name(status.leader) if status.leader else ""
             raft_fields: JournalFields = {
                 "ROLE": status.role.public_name,
                 "TERM": status.term,
@@ -269,7 +271,7 @@ class NodeDaemon:
             }
             return {**static_fields, **raft_fields}
 
-        self.journal.fields = fields
+        self.journal.fields = build_journal_fields
 
     def _on_signal(self, signum: int, _frame: FrameType | None) -> None:
         """Records a signal for the main thread to act on. A second stop signal terminates the process immediately."""
@@ -281,7 +283,7 @@ class NodeDaemon:
         else:
             self._stop_signaled = True
 
-    def _report_progress(self, phase: str, done: int, total: int) -> None:
+    def _report_startup_progress(self, phase: str, done: int, total: int) -> None:
         now = time.monotonic()
         if now - self._timeout_extended_at < bounds.STARTUP_TIMEOUT_EXTENSION_S / 10 and done < total:
             return
@@ -325,7 +327,7 @@ class NodeDaemon:
         except OSError as error:
             print(f"rocinante: {error.strerror or error}", file=sys.stderr)
             server.stop(0)
-            node.engine.abandon()
+            node.engine.abort_startup()
             return EXIT_FAILED
         if self._directory is not None:
             node.monitor.attach_directory(self._directory / "monitoring")
@@ -342,22 +344,27 @@ class NodeDaemon:
     def _start_health_checks(self, node: Node, rest: RestServer) -> None:
         """Starts the health monitor and the systemd watchdog that depends on it."""
         rest_activities = (
-            MonitoredActivity(format_stall_alarm("the REST event loop"), ActivityScope.PROCESS, rest.loop_check_count),
             MonitoredActivity(
-                format_stall_alarm("the REST workers"), ActivityScope.CLIENTS, rest.requests_finished, rest.is_saturated
+                format_stall_alarm("the REST event loop"), ProgressDependency.PROCESS, rest.loop_check_count
+            ),
+            MonitoredActivity(
+                format_stall_alarm("the REST workers"),
+                ProgressDependency.CLIENTS,
+                rest.requests_finished,
+                rest.is_saturated,
             ),
         )
         node.health.register_activities(str(self._directory or "memory"), rest_activities)
         node.health.start()
         self._notifier.start(
             lambda: node.replica.driver.iteration,
-            lambda: self._format_status(node),
+            lambda: self._format_systemd_status(node),
             lambda: not node.health.verdict.local_stall,
         )
 
     def _wait_until_ready(self, node: Node, server: GrpcServer) -> None:
         while not node.replica.admission.replayed.wait(bounds.READY_POLL_S):
-            self._report_progress(
+            self._report_startup_progress(
                 "applying the log", node.replica.apply_worker.applied, node.replica.driver.published.status.commit
             )
             if self._is_stop_requested(node):
@@ -366,7 +373,7 @@ class NodeDaemon:
             server.set_serving(True)
         scheme = "https" if self.tls else "http"
         logger.info("ready: the page is at %s://%s/", scheme, self._node_config.rest_endpoint)
-        self._notifier.set_status(self._format_status(node))
+        self._notifier.set_status(self._format_systemd_status(node))
         self._notifier.notify_ready()
 
     def _is_stop_requested(self, node: Node) -> bool:
@@ -380,7 +387,7 @@ class NodeDaemon:
         hostname_watcher = HostnameWatcher(self.node_claim, server.add_listen_address, rest.add_listen_address)
         while not self._is_stop_requested(node):
             hostname_watcher.poll()
-            sys.setswitchinterval(switch_interval_s(threading.active_count()))
+            sys.setswitchinterval(gil_switch_interval_s(threading.active_count()))
             if select.select([self._wakeup_reader], [], [], bounds.SIGNAL_POLL_S)[0]:
                 self._wakeup_reader.recv(limits.KIB)
             if self._reload_signaled:
@@ -399,7 +406,7 @@ class NodeDaemon:
         self._notifier.notify_stopping()
         node.drain(bounds.DRAIN_TIMEOUT_S)
         server.set_serving(False, "the node is stopping")
-        node.replica.snapshotter.take_final(bounds.FINAL_SNAPSHOT_TIMEOUT_S)
+        node.replica.snapshotter.take_shutdown_snapshot(bounds.FINAL_SNAPSHOT_TIMEOUT_S)
         node.leave()
         rest.stop()  # stop REST first, because some of its connections arrived through the gRPC port
         server.stop(bounds.GRPC_STOP_GRACE_S)
@@ -408,15 +415,15 @@ class NodeDaemon:
         self.policy_store.audit.close()
         logger.info("stopped")
 
-    def _format_status(self, node: Node) -> str:
+    def _format_systemd_status(self, node: Node) -> str:
         status = node.replica.driver.published.status
         reason = node.replica.admission.rejection_reason or node.health.verdict.stall
-        leader = node.replica.membership.get_name(status.leader) if status.leader else "none"
+        leader = node.replica.membership.get_member_name(status.leader) if status.leader else "none"
         line = f"{status.role.public_name}, term {status.term}, leader {leader}, commit {status.commit}"
         return f"not ready: {reason}; {line}" if reason else line
 
 
-def switch_interval_s(threads: int) -> float:
+def gil_switch_interval_s(threads: int) -> float:
     """Returns the interpreter's switch interval for a process with the given number of threads.
 
     A thread that waits for the GIL wakes up once per interval. With hundreds of REST streams and a short interval,

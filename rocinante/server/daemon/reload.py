@@ -16,13 +16,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from rocinante.config import AuditTarget, ClusterConfig, load_config
-from rocinante.config.parsers import OPTION_METADATA_KEY, OptionSpec
+from rocinante.config.parsers import OPTION_METADATA_KEY, ConfigOptionSpec
 from rocinante.errors import ConfigError
 from rocinante.protocol_texts import Alarm
 from rocinante.raft.options import RaftOptions
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
-from rocinante.server.auth.access_file import read_access
+from rocinante.server.auth.access_file import read_access_config
 from rocinante.server.node.consensus.ticker import build_raft_options
 from rocinante.server.node.node import Node
 
@@ -82,12 +82,12 @@ class ConfigReloader:
             for warning in warnings:
                 logger.warning("%s", warning)
             plan = plan_reload(self._config, config)
-            self._apply_plan(plan)
+            self._apply_reload_plan(plan)
             self._config = plan.running
             changed, restart_required = list(plan.changed), plan.needs_restart
             self._clear_file_alarm(_CONFIGURATION)
-        changed += self._try_reload(_AUDIT, self._reload_audit_log)
-        changed += self._try_reload(_ACCESS, self._reload_access_files)
+        changed += self._try_reload_file(_AUDIT, self._reload_audit_log)
+        changed += self._try_reload_file(_ACCESS, self._reload_access_files)
         if self._node.tls is not None:
             self._node.tls.allow_plaintext = self._config.tls.plain
             if self.reload_certificates():
@@ -100,13 +100,13 @@ class ConfigReloader:
         if restart_required:
             logger.warning("these changes require a restart: %s", "; ".join(restart_required))
 
-    def _apply_plan(self, plan: ReloadPlan) -> None:
+    def _apply_reload_plan(self, plan: ReloadPlan) -> None:
         config = plan.running
         logging.getLogger().setLevel(config.log.level.upper())
         self._node.apply_config(config, plan.raft_options)
         self._rest.set_allowed_hosts(config.rest.allowed_hosts)
 
-    def _try_reload(self, file_kind: str, load: Callable[[], list[str]]) -> list[str]:
+    def _try_reload_file(self, file_kind: str, load: Callable[[], list[str]]) -> list[str]:
         """Reloads one kind of file and returns descriptions of the changes. Raises an alarm if the file is invalid."""
         try:
             changed = load()
@@ -143,7 +143,7 @@ class ConfigReloader:
         authorized reopen them."""
         policy_store = self._node.policy_store
         previous_policy = policy_store.policy
-        policy_store.replace_policy(*read_access(self._config.auth))
+        policy_store.replace_policy(*read_access_config(self._config.auth))
         if policy_store.policy.revokes_access_from(previous_policy):
             self._server.close_streams("the access tokens have changed")
             self._rest.close_streams()
@@ -196,12 +196,12 @@ def plan_reload(running: ClusterConfig, requested: ClusterConfig) -> ReloadPlan:
         old, new = getattr(running, field.name), getattr(requested, field.name)
         key = _TOP_LEVEL_KEYS.get(field.name, field.name)
         if field.name in _TOP_LEVEL_KEYS or not is_dataclass(old):
-            effective, changes = _diff_value(key, old, new)
+            effective, changes = _diff_config_value(key, old, new)
         else:
-            effective, changes = _diff_section(key, old, new)
+            effective, changes = _diff_config_section(key, old, new)
         differences |= changes
         result = replace(result, **{field.name: effective})
-    raft_options, timers_rejected = _raft_options(running, result)
+    raft_options, timers_rejected = _plan_raft_options(running, result)
     if timers_rejected:
         result = replace(result, timers=running.timers, rotation=running.rotation)
     restart_required = {
@@ -217,7 +217,7 @@ def plan_reload(running: ClusterConfig, requested: ClusterConfig) -> ReloadPlan:
     )
 
 
-def _raft_options(running: ClusterConfig, requested: ClusterConfig) -> tuple[RaftOptions, bool]:
+def _plan_raft_options(running: ClusterConfig, requested: ClusterConfig) -> tuple[RaftOptions, bool]:
     """Returns the Raft options and whether the new timer values were rejected. They are rejected if they are not a
     whole number of ticks, because the tick length cannot change at runtime."""
     try:
@@ -226,20 +226,22 @@ def _raft_options(running: ClusterConfig, requested: ClusterConfig) -> tuple[Raf
         return build_raft_options(running), True
 
 
-def _diff_section(name: str, old: Any, new: Any) -> tuple[Any, dict[str, str]]:
+def _diff_config_section(name: str, old: Any, new: Any) -> tuple[Any, dict[str, str]]:
     """Returns one configuration section as it will be after the reload, and its differences by key."""
     result = old
     differences: dict[str, str] = {}
     for field in fields(old):
         option = field.metadata[OPTION_METADATA_KEY]
-        assert isinstance(option, OptionSpec)
-        effective, changes = _diff_value(f"{name}.{option.key}", getattr(old, field.name), getattr(new, field.name))
+        assert isinstance(option, ConfigOptionSpec)
+        effective, changes = _diff_config_value(
+            f"{name}.{option.key}", getattr(old, field.name), getattr(new, field.name)
+        )
         result = replace(result, **{field.name: effective})
         differences |= changes
     return result, differences
 
 
-def _diff_value(key: str, old: Any, new: Any) -> tuple[Any, dict[str, str]]:
+def _diff_config_value(key: str, old: Any, new: Any) -> tuple[Any, dict[str, str]]:
     if old == new:
         return old, {}
     change = f"{old} -> {new}"

@@ -113,7 +113,7 @@ class JournalHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         text = f"{record.levelname:7} {record.name}: {self.format(record)}"
-        log_queue.submit(partial(self._send, self._build_fields(record), text), 2 * len(text))
+        log_queue.submit_log_line(partial(self._send, self._build_fields(record), text), 2 * len(text))
 
     def _send(self, pairs: JournalFields, text: str) -> None:
         try:

@@ -17,7 +17,7 @@ from rocinante.flows import FlowFilter
 from rocinante.formats.links import KeyConflict, KeyConflicts, KeyWrite, LinkAction, LinkDone
 from rocinante.server.interfaces import NodePort, ProposalOutcome
 from rocinante.state.command import CommandKind
-from rocinante.state.links.commands import LinkSetAction, encode_link_keys, encode_link_set, encode_takeover
+from rocinante.state.links.commands import LinkSetAction, encode_link_keys, encode_link_set, encode_link_takeover
 from rocinante.state.replicated_keys.keys import DELETED_SIZE, ConflictSide
 from rocinante.tables.flow_commands import RowRange, encode_delete_where
 
@@ -38,7 +38,9 @@ async def execute_link_action(node: NodePort, local_datacenter: str, datacenter:
     Raises RocinanteError. Some flows may already have been taken over or deleted by then, and the action can be
     retried."""
     if action in _LINK_SET_ACTIONS:
-        outcome = await propose(node, CommandKind.LINK_SET, encode_link_set(datacenter, _LINK_SET_ACTIONS[action]))
+        outcome = await propose_command(
+            node, CommandKind.LINK_SET, encode_link_set(datacenter, _LINK_SET_ACTIONS[action])
+        )
         return LinkDone(outcome.index, 0)
     deadline_s = asyncio.get_running_loop().time() + ACTION_STEP_S
     if action is LinkAction.TAKEOVER:
@@ -47,12 +49,12 @@ async def execute_link_action(node: NodePort, local_datacenter: str, datacenter:
             node, datacenter, local_datacenter, origin_clock_offset_ms(node, datacenter), deadline_s
         )
     else:
-        await propose(node, CommandKind.LINK_SET, encode_link_set(datacenter, LinkSetAction.PAUSE))
+        await propose_command(node, CommandKind.LINK_SET, encode_link_set(datacenter, LinkSetAction.PAUSE))
         # Reset the link before deleting flows, so that a later `resume` does a full sync even if this action is
         # interrupted.
         reset_action = LinkSetAction.DISCARD if node.state.cluster_version.causal_links else LinkSetAction.RESYNC
-        await propose(node, CommandKind.LINK_SET, encode_link_set(datacenter, reset_action))
-        flow_count, is_finished = await _propose_for_ranges(
+        await propose_command(node, CommandKind.LINK_SET, encode_link_set(datacenter, reset_action))
+        flow_count, is_finished = await _propose_per_row_range(
             node,
             datacenter,
             lambda rows: (CommandKind.FLOW_DELETE_WHERE, encode_delete_where(rows, FlowFilter())),
@@ -67,7 +69,7 @@ async def execute_link_action(node: NodePort, local_datacenter: str, datacenter:
         )
     if action is LinkAction.FORGET and datacenter not in {view.datacenter for view in node.links.views()}:
         # The datacenter is no longer in the configuration, so delete its link state too.
-        await propose(node, CommandKind.LINK_SET, encode_link_set(datacenter, LinkSetAction.FORGET))
+        await propose_command(node, CommandKind.LINK_SET, encode_link_set(datacenter, LinkSetAction.FORGET))
     return LinkDone(node.state.position.index, flow_count)
 
 
@@ -76,10 +78,10 @@ async def take_over_flows(
 ) -> tuple[int, bool]:
     """Makes the local datacenter the owner of the flows of `origin`. Returns the number of flows taken over, and
     whether the takeover finished before the deadline."""
-    return await _propose_for_ranges(
+    return await _propose_per_row_range(
         node,
         origin,
-        lambda rows: (CommandKind.LINK_TAKE, encode_takeover(rows, local_datacenter, clock_offset_ms)),
+        lambda rows: (CommandKind.LINK_TAKE, encode_link_takeover(rows, local_datacenter, clock_offset_ms)),
         deadline_s,
     )
 
@@ -90,7 +92,7 @@ def origin_clock_offset_ms(node: NodePort, origin: str) -> int:
     return max(0, now_ms - node.state.origin_now_ms(origin, now_ms))
 
 
-async def _propose_for_ranges(
+async def _propose_per_row_range(
     node: NodePort,
     origin: str,
     build_command: Callable[[RowRange], tuple[CommandKind, bytes]],
@@ -105,7 +107,7 @@ async def _propose_for_ranges(
         page = node.state.scan_matching_flows(FlowFilter(origin=origin), cursor)
         cursor = page.cursor
         if page.rows is not None and page.flow_count:
-            outcome = await propose(node, *build_command(page.rows))
+            outcome = await propose_command(node, *build_command(page.rows))
             flow_count += outcome.result if isinstance(outcome.result, int) else 0
             if cursor and flow_count and asyncio.get_running_loop().time() >= deadline_s:
                 return flow_count, False
@@ -113,7 +115,7 @@ async def _propose_for_ranges(
             return flow_count, True
 
 
-async def propose(node: NodePort, kind: CommandKind, body: bytes) -> ProposalOutcome:
+async def propose_command(node: NodePort, kind: CommandKind, body: bytes) -> ProposalOutcome:
     """Proposes a command to Raft and waits for its outcome."""
     return await asyncio.wrap_future(node.propose(kind, body))
 
@@ -148,11 +150,16 @@ def merge_prefixes(prefixes: Collection[bytes]) -> tuple[bytes, ...]:
 
 def list_key_conflicts(node: NodePort) -> KeyConflicts:
     conflicts = tuple(
-        KeyConflict(conflict.key, conflict.seen_ms, _to_key_write(conflict.won), _to_key_write(conflict.lost))
+        KeyConflict(
+            conflict.key,
+            conflict.seen_ms,
+            _conflict_side_to_key_write(conflict.won),
+            _conflict_side_to_key_write(conflict.lost),
+        )
         for conflict in node.state.key_conflicts()
     )
     return KeyConflicts(conflicts, sum(node.state.key_conflict_counts.values()))
 
 
-def _to_key_write(side: ConflictSide) -> KeyWrite:
+def _conflict_side_to_key_write(side: ConflictSide) -> KeyWrite:
     return KeyWrite(side.datacenter, side.ms, side.value, max(0, side.size), side.size == DELETED_SIZE)

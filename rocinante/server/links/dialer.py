@@ -15,12 +15,12 @@ from rocinante.errors import ResourceExhausted, Unavailable
 from rocinante.formats.links import LinkState, LinkView
 from rocinante.net.client import CallFailed, GrpcClientProtocol
 from rocinante.net.codes import GrpcStatus
-from rocinante.net.dial import DialFunction, describe_dial_error, dial, dial_error_clause
+from rocinante.net.dial import DialFunction, describe_dial_error, dial, format_dial_error_clause
 from rocinante.net.keepalive import KeepaliveOptions
 from rocinante.net.tokens import TokenStore, bearer_metadata
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
-from rocinante.server.interfaces import LinkPoint, NodePort, ReadPoint
+from rocinante.server.interfaces import NodePort, ReadPoint, RemoteLogPosition
 
 REACHED_METHOD: Final = "/rocinante.v1.Link/Reached"
 _WAITERS_MAX: Final = 10_000
@@ -82,12 +82,14 @@ class ReplicationWaiter:
         if self._waiter_count >= _WAITERS_MAX:
             raise ResourceExhausted(f"too many requests are waiting for other datacenters (limit: {_WAITERS_MAX})")
         wait_s = min(timeout_s or limits.REQUEST_TIMEOUT_S, limits.REQUEST_TIMEOUT_S_MAX)
-        return asyncio.run_coroutine_threadsafe(self._wait_for_read_point(view.datacenter, index, wait_s), self.loop)
+        return asyncio.run_coroutine_threadsafe(self._wait_until_replicated(view.datacenter, index, wait_s), self.loop)
 
-    def wait_handed_on(self, hub: str, origin: str, point: LinkPoint, timeout_s: float) -> Future[LinkPoint]:
-        return asyncio.run_coroutine_threadsafe(self._request_confirmation(hub, origin, point, timeout_s), self.loop)
+    def wait_relayed_by_hub(
+        self, hub: str, origin: str, point: RemoteLogPosition, timeout_s: float
+    ) -> Future[RemoteLogPosition]:
+        return asyncio.run_coroutine_threadsafe(self._request_replication_ack(hub, origin, point, timeout_s), self.loop)
 
-    async def _wait_for_read_point(self, datacenter: str, index: int, timeout_s: float) -> ReadPoint:
+    async def _wait_until_replicated(self, datacenter: str, index: int, timeout_s: float) -> ReadPoint:
         local_datacenter, state, start_s = self._config.datacenter, self._node.state, self.loop.time()
         try:
             async with asyncio.timeout(timeout_s):
@@ -101,14 +103,16 @@ class ReplicationWaiter:
                 "or a node runs an older version"
             ) from None
         remaining_s = max(0.001, timeout_s - (self.loop.time() - start_s))
-        point = LinkPoint(
+        point = RemoteLogPosition(
             state.incarnation, state.required_import_index(local_datacenter, index), state.links.history.current
         )
-        return ReadPoint((await self._request_confirmation(datacenter, local_datacenter, point, remaining_s)).index, 0)
+        return ReadPoint(
+            (await self._request_replication_ack(datacenter, local_datacenter, point, remaining_s)).index, 0
+        )
 
-    async def _request_confirmation(
-        self, datacenter: str, origin: str, point: LinkPoint, timeout_s: float
-    ) -> LinkPoint:
+    async def _request_replication_ack(
+        self, datacenter: str, origin: str, point: RemoteLogPosition, timeout_s: float
+    ) -> RemoteLogPosition:
         remote = next((candidate for candidate in self._config.datacenters if candidate.name == datacenter), None)
         if remote is None:
             raise Unavailable(f"datacenter {datacenter} is not in this cluster's configuration")
@@ -120,13 +124,13 @@ class ReplicationWaiter:
         )
         self._waiter_count += 1
         try:
-            return await self._send_hedged(remote, request, timeout_s)
+            return await self._send_hedged_requests(remote, request, timeout_s)
         finally:
             self._waiter_count -= 1
 
-    async def _send_hedged(
+    async def _send_hedged_requests(
         self, datacenter: DatacenterConfig, request: pb.ReachedRequest, timeout_s: float
-    ) -> LinkPoint:
+    ) -> RemoteLogPosition:
         """Sends hedged requests to the nodes of a datacenter and returns the first confirmation. Any node can confirm,
         because each one knows what its cluster has applied.
 
@@ -136,7 +140,7 @@ class ReplicationWaiter:
         preferred_endpoint = self._preferred_endpoints.get(datacenter.name)
         untried = sorted(datacenter.endpoints, key=lambda endpoint: endpoint != preferred_endpoint)
         hedge_s = min(_HEDGE_DELAY_S, timeout_s / max(1, len(untried)))
-        attempts: dict[asyncio.Task[LinkPoint | CallFailed], str] = {}
+        attempts: dict[asyncio.Task[RemoteLogPosition | CallFailed], str] = {}
         problem = ""
         try:
             while untried or attempts:
@@ -160,7 +164,7 @@ class ReplicationWaiter:
 
     async def _send_request(
         self, endpoint: str, request: pb.ReachedRequest, timeout_s: float
-    ) -> LinkPoint | CallFailed:
+    ) -> RemoteLogPosition | CallFailed:
         """Sends a `Reached` request to one node. Returns the confirmed position, or the error if the call failed."""
         try:
             channel = await self._get_channel(endpoint)
@@ -172,16 +176,16 @@ class ReplicationWaiter:
         except CallFailed as failure:
             return failure
         response = pb.ReachedResponse.FromString(payload)
-        return LinkPoint(response.incarnation, response.index, response.epoch, response.own_index)
+        return RemoteLogPosition(response.incarnation, response.index, response.epoch, response.own_index)
 
     async def _get_channel(self, endpoint: str) -> GrpcClientProtocol:
         """Returns the shared connection to a node, reconnecting if it has been closed. Raises Unavailable."""
         connect_task = self._channels.get(endpoint)
-        if connect_task is None or (connect_task.done() and not _is_usable(connect_task)):
+        if connect_task is None or (connect_task.done() and not _is_connection_usable(connect_task)):
             connect_task = self._channels[endpoint] = asyncio.create_task(self._dialer.open(endpoint))
             # Retrieve the exception of a connection attempt that outlives its requests. Otherwise asyncio logs it as
             # unhandled.
-            connect_task.add_done_callback(_is_usable)
+            connect_task.add_done_callback(_is_connection_usable)
         return await asyncio.shield(connect_task)
 
     def stop(self) -> None:
@@ -191,12 +195,12 @@ class ReplicationWaiter:
     def _close_channels(self, endpoints: list[str]) -> None:
         for endpoint in endpoints:
             connect_task = self._channels.pop(endpoint)
-            if _is_usable(connect_task):
+            if _is_connection_usable(connect_task):
                 connect_task.result().close()
             connect_task.cancel()
 
 
-def _is_usable(connect_task: asyncio.Task[GrpcClientProtocol]) -> bool:
+def _is_connection_usable(connect_task: asyncio.Task[GrpcClientProtocol]) -> bool:
     return (
         connect_task.done()
         and not connect_task.cancelled()
@@ -235,4 +239,4 @@ class LinkDialer:
             async with asyncio.timeout(min(max(1, failures) * _CONNECT_TIMEOUT_S, _CONNECT_TIMEOUT_S_MAX)):
                 return await self._dial(endpoint, message_bytes_max=MESSAGE_BYTES_MAX, keepalive=_KEEPALIVE)
         except OSError as error:  # includes TimeoutError
-            raise Unavailable(dial_error_clause(error, describe_dial_error(error, endpoint))) from None
+            raise Unavailable(format_dial_error_clause(error, describe_dial_error(error, endpoint))) from None

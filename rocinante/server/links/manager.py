@@ -21,8 +21,13 @@ from rocinante.errors import NotFound, RocinanteError
 from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass
 from rocinante.formats.links import KeyConflicts, LinkAction, LinkDone, LinkState, LinkView
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.server.interfaces import LinkPoint, NodePort, NodeStatus, ReadPoint
-from rocinante.server.links.admin import execute_link_action, list_key_conflicts, propose, sync_replicated_prefixes
+from rocinante.server.interfaces import NodePort, NodeStatus, ReadPoint, RemoteLogPosition
+from rocinante.server.links.admin import (
+    execute_link_action,
+    list_key_conflicts,
+    propose_command,
+    sync_replicated_prefixes,
+)
 from rocinante.server.links.dialer import LinkDialer, ReplicationWaiter
 from rocinante.server.links.progress import InboundLinkMetrics, stored_replica_age_ms
 from rocinante.server.links.puller import LINK_CLUSTER_VERSION_MIN, LinkPuller
@@ -34,7 +39,7 @@ from rocinante.server.links.subscribers import (
     SubscriberRegistry,
 )
 from rocinante.state.command import CommandKind
-from rocinante.state.links.commands import encode_incarnation, encode_sweep
+from rocinante.state.links.commands import encode_incarnation, encode_link_sweep
 
 logger = logging.getLogger(__name__)
 
@@ -62,7 +67,7 @@ class LinkManager:
         self._dialer = dialer
         self._monotonic = dialer.env.monotonic
         self._peer_reports = peer_reports
-        self._subscribers = SubscriberRegistry(self._update_views, dialer.env)
+        self._subscribers = SubscriberRegistry(self._refresh_link_views, dialer.env)
         self._index_times = LogIndexTimeline()
         self._replication_waiter = ReplicationWaiter(node, config, dialer)
         self._metrics: dict[str, InboundLinkMetrics] = {}
@@ -83,14 +88,16 @@ class LinkManager:
         if not self._is_leader and peer_reports:
             by_datacenter |= {
                 view.datacenter: _merge_outbound_status(view, by_datacenter.get(view.datacenter))
-                for view in _decode_views(peer_reports[0])
+                for view in _decode_link_views(peer_reports[0])
             }
         for message in peer_reports:
-            for view in _decode_views(message):
+            for view in _decode_link_views(message):
                 existing = by_datacenter.get(view.datacenter)
                 if existing is not None:
                     by_datacenter[view.datacenter] = _merge_outbound_status(existing, view)
-        views = (by_datacenter.get(remote.name) or self._default_view(remote) for remote in self._config.datacenters)
+        views = (
+            by_datacenter.get(remote.name) or self._default_link_view(remote) for remote in self._config.datacenters
+        )
         return tuple(
             self._apply_paused_state(replace(view, arrived=view.datacenter in self._initial_sync.synced_datacenters))
             for view in views
@@ -103,8 +110,8 @@ class LinkManager:
             return view
         return replace(view, state=LinkState.PAUSED, problem="", since_ms=0)
 
-    def _default_view(self, datacenter: DatacenterConfig) -> LinkView:
-        return LinkView(datacenter.name, self._get_source(datacenter).name)
+    def _default_link_view(self, datacenter: DatacenterConfig) -> LinkView:
+        return LinkView(datacenter.name, self._get_source_datacenter(datacenter).name)
 
     def encode_status(self) -> bytes:
         """Encodes the status of the links for sending to this node's peers."""
@@ -125,13 +132,15 @@ class LinkManager:
             execute_link_action(self._node, self._config.datacenter, datacenter, action), loop
         )
 
-    def wait_reached(self, datacenter: str, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:
+    def wait_remote_applied(self, datacenter: str, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:
         self._check_datacenter(datacenter)
         view = next((view for view in self.views() if view.datacenter == datacenter), LinkView(datacenter, datacenter))
         return self._replication_waiter.wait(view, index, timeout_s)
 
-    def wait_relayed(self, hub: str, origin: str, point: LinkPoint, *, timeout_s: float) -> Future[LinkPoint]:
-        return self._replication_waiter.wait_handed_on(hub, origin, point, timeout_s)
+    def wait_relayed_by_hub(
+        self, hub: str, origin: str, point: RemoteLogPosition, *, timeout_s: float
+    ) -> Future[RemoteLogPosition]:
+        return self._replication_waiter.wait_relayed_by_hub(hub, origin, point, timeout_s)
 
     def first_write_after_ms(self, index: int) -> int:
         return self._index_times.first_time_after(index)
@@ -200,7 +209,7 @@ class LinkManager:
         """Ensures that one puller runs for each configured datacenter. A running puller is kept if its source has not
         changed."""
         config = self._config
-        sources = {remote.name: self._get_source(remote) for remote in config.datacenters}
+        sources = {remote.name: self._get_source_datacenter(remote) for remote in config.datacenters}
         for name, running in list(self._running_pullers.items()):
             if sources.get(name) != running.puller.source:
                 self._stop_puller(name)
@@ -208,7 +217,7 @@ class LinkManager:
                 running.puller.config = config
         for name, source in sources.items():
             if name not in self._running_pullers:
-                metrics = self._metrics[name] = InboundLinkMetrics(self._update_views, self._dialer.env)
+                metrics = self._metrics[name] = InboundLinkMetrics(self._refresh_link_views, self._dialer.env)
                 puller = LinkPuller(self._node, config, name, source, self._dialer, metrics)
                 task = asyncio.get_running_loop().create_task(puller.run(), name=f"link-{name}")
                 self._running_pullers[name] = _RunningPuller(puller, task)
@@ -218,7 +227,7 @@ class LinkManager:
         self._metrics.pop(name, None)
         self._rates.pop(name, None)
 
-    def _get_source(self, datacenter: DatacenterConfig) -> DatacenterConfig:
+    def _get_source_datacenter(self, datacenter: DatacenterConfig) -> DatacenterConfig:
         via = self._config.links.via
         return next((remote for remote in self._config.datacenters if remote.name == via), datacenter)
 
@@ -226,18 +235,18 @@ class LinkManager:
         while True:
             for metrics in list(self._metrics.values()):
                 metrics.check_liveness()
-            self._update_views()
+            self._refresh_link_views()
             await asyncio.sleep(_POLL_INTERVAL_S)
 
-    def _update_views(self) -> None:
+    def _refresh_link_views(self) -> None:
         """Refreshes the cached link statuses. Runs periodically and on every link state change, so that callers never
         see a stale state."""
         try:
-            self._rebuild_views()
+            self._rebuild_link_views()
         except Exception:  # must not break the caller; the next update may succeed
             logger.exception("failed to update the link status")
 
-    def _rebuild_views(self) -> None:
+    def _rebuild_link_views(self) -> None:
         state, now_ms = self._node.state, self._node.now_ms()
         last_index = state.position.index
         self._index_times.record_sample(last_index, now_ms)
@@ -246,7 +255,7 @@ class LinkManager:
         counts = state.count_flows_by_origin()
         views = []
         for remote in self._config.datacenters:
-            view = self._default_view(remote)
+            view = self._default_link_view(remote)
             metrics = self._metrics.get(remote.name)
             if metrics is not None:
                 view = self._add_inbound_metrics(view, metrics, now_ms)
@@ -257,7 +266,7 @@ class LinkManager:
                 view = self._add_outbound_state(view, metrics)
             views.append(replace(view, arrived=view.datacenter in self._initial_sync.synced_datacenters))
         self._views = tuple(views)
-        self._update_initial_sync()
+        self._update_initial_sync_status()
 
     def _add_outbound_state(self, view: LinkView, metrics: InboundLinkMetrics) -> LinkView:
         """Adds the outbound link state that the remote datacenter reports, which is available even if it does not
@@ -267,24 +276,24 @@ class LinkManager:
             view = replace(view, out_state=LinkState(metrics.reverse_state))
         return replace(view, out_ahead=view.out_ahead or not self._node.state.covers_replica(metrics.remote_replica))
 
-    def _iter_peer_views(self, status: NodeStatus) -> Iterator[LinkView]:
+    def _iter_peer_link_views(self, status: NodeStatus) -> Iterator[LinkView]:
         """Yields the link statuses reported by connected peers."""
         peer_reports = self._peer_reports()
         for peer in status.peers:
             if peer.connected:
-                yield from _decode_views(peer_reports.get(peer.member.id, b""))
+                yield from _decode_link_views(peer_reports.get(peer.member.id, b""))
 
     def _forget_moved_subscribers(self) -> None:
-        for view in self._iter_peer_views(self._node.status()):
+        for view in self._iter_peer_link_views(self._node.status()):
             if view.out_state is LinkState.LIVE:
-                self._subscribers.forget(view.datacenter)
+                self._subscribers.forget_subscriber(view.datacenter)
 
-    def _update_initial_sync(self) -> None:
+    def _update_initial_sync_status(self) -> None:
         status = self._node.status()
         leader = next((peer for peer in status.peers if peer.member.id == status.leader), None)
         is_current = status.leader != 0 and (leader is None or leader.applied <= status.applied)
         all_synced = all(view.arrived for view in self._views)
-        views, peer_views = ((), ()) if all_synced else (self.views(), self._iter_peer_views(status))
+        views, peer_views = ((), ()) if all_synced else (self.views(), self._iter_peer_link_views(status))
         self._initial_sync.update(
             self._monotonic(),
             self._config.links.hold_seconds,
@@ -347,7 +356,7 @@ class LinkManager:
         while True:
             try:
                 if state.cluster_version.causal_links and (needs_epoch or not state.links.history.current):
-                    await propose(self._node, CommandKind.LINK_EPOCH, self._generate_random_id())
+                    await propose_command(self._node, CommandKind.LINK_EPOCH, self._generate_random_id())
                     needs_epoch = False
                 if state.cluster_version.number >= LINK_CLUSTER_VERSION_MIN:
                     await sync_replicated_prefixes(self._node, config, self._monotonic() - start_s)
@@ -379,7 +388,7 @@ class LinkManager:
             try:
                 replicas = await recovery.attempt_recovery(self._config, sources)
                 if replicas and not state.incarnation:
-                    await propose(self._node, CommandKind.LINK_INCARNATION, self._generate_random_id())
+                    await propose_command(self._node, CommandKind.LINK_INCARNATION, self._generate_random_id())
             except RocinanteError as error:
                 logger.debug("recovery of local flows failed, will retry: %s", error)
                 continue
@@ -398,7 +407,7 @@ class LinkManager:
     def _recovery_sources(self) -> list[DatacenterConfig]:
         names = {view.datacenter for view in self.views() if view.out_ahead}
         if not self._node.state.incarnation:
-            names |= {self._get_source(remote).name for remote in self._config.datacenters}
+            names |= {self._get_source_datacenter(remote).name for remote in self._config.datacenters}
         return [remote for remote in self._config.datacenters if remote.name in names]
 
     async def _sweep_stale_flows(self, origin: str) -> None:
@@ -406,7 +415,7 @@ class LinkManager:
         while True:
             page = self._node.state.next_marked_rows(origin, cursor)
             if page.rows is not None:
-                await propose(self._node, CommandKind.LINK_SWEEP, encode_sweep(page.rows))
+                await propose_command(self._node, CommandKind.LINK_SWEEP, encode_link_sweep(page.rows))
             cursor = page.cursor
             if not cursor:
                 return
@@ -434,7 +443,7 @@ class _ThroughputMeter:
         return self._last_rates
 
 
-def _decode_views(message: bytes) -> list[LinkView]:
+def _decode_link_views(message: bytes) -> list[LinkView]:
     try:
         return [message_to_dataclass(LinkView, remote) for remote in pb.ListLinksResponse.FromString(message).links]
     except DecodeError:

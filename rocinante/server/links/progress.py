@@ -9,7 +9,7 @@ from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.tables.link_history import ReplicaInfo
-from rocinante.tables.links import ImportState
+from rocinante.tables.links import LinkImportState
 
 IDLE_LAG_THRESHOLD_S: Final = 1.5
 """Idle time after which a lack of messages counts as lag. A source normally sends a message every half second, and the
@@ -118,7 +118,7 @@ def source_watermark_ms(response: pb.PullResponse) -> int:
     return min(response.now_ms, response.since_ms - _WRITE_DETECTION_MS) if response.since_ms else response.now_ms
 
 
-def stored_replica_age_ms(import_state: ImportState | None, now_ms: int) -> int:
+def stored_replica_age_ms(import_state: LinkImportState | None, now_ms: int) -> int:
     """Returns the age of the local replica for use before the leader has received a message, or 0 if there is no
     replica."""
     if not import_state or not import_state.local_ms:

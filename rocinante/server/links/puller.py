@@ -33,17 +33,17 @@ from rocinante.server.links.verification import ReplicaVerifier
 from rocinante.state.command import CommandKind
 from rocinante.state.links.commands import (
     SOURCE_TIME_LAG_MS_MAX,
-    ImportFlags,
+    LinkImportFlags,
     LinkSetAction,
-    SourceState,
-    encode_import,
+    LinkSourceState,
+    encode_link_import,
     encode_link_set,
     has_key_puts,
     sanitize_changes,
 )
 from rocinante.state.links.history_messages import positions_from_messages, replica_from_message, replica_to_message
 from rocinante.tables.link_history import ReplicaInfo
-from rocinante.tables.links import FULL_SYNC_PART_MAX, ImportState, LinkPosition
+from rocinante.tables.links import FULL_SYNC_PART_MAX, LinkImportState, LinkPosition
 
 logger = logging.getLogger(__name__)
 
@@ -82,7 +82,7 @@ REJECTION_STATUSES: Final = (
 )
 
 
-class _RestartStream(Exception):
+class _StreamRestartNeeded(Exception):
     """Restarts the stream, typically because the link position in the state machine is not the one that a command
     expected."""
 
@@ -98,7 +98,7 @@ class _InFlightImport(NamedTuple):
     """Whether this command completes a full sync."""
 
 
-class PullResult(NamedTuple):
+class PullStreamResult(NamedTuple):
     """The reason why a pull stream ended."""
 
     problem: str = ""
@@ -109,14 +109,14 @@ class PullResult(NamedTuple):
     """Whether the connection broke."""
 
 
-class FailureCounter:
+class StreamFailureCounter:
     """Counts consecutive stream failures. A single broken connection does not mark a link as down; the next attempt
     decides."""
 
     def __init__(self) -> None:
         self._failures = self._disconnects = 0
 
-    def record(self, result: PullResult, active_s: float) -> int:
+    def record(self, result: PullStreamResult, active_s: float) -> int:
         """Records the end of a stream and returns the number of consecutive failures. `active_s` is how long the
         connection delivered messages."""
         if active_s >= _STABLE_CONNECTION_S:
@@ -132,8 +132,8 @@ class FailureCounter:
 class LinkPuller:
     """Replicates the flows of one origin from a source datacenter into this cluster's log.
 
-    `run` replicates continuously until it is canceled because this node has lost leadership. `pull_once` performs a
-    single full sync and stores the flows under `temporary_origin`."""
+    `run` replicates continuously until it is canceled because this node has lost leadership. `run_full_sync_once`
+    performs a single full sync and stores the flows under `temporary_origin`."""
 
     def __init__(
         self,
@@ -175,12 +175,12 @@ class LinkPuller:
         self._with_keys, self._is_causal = not temporary_origin, False
         self._skew_estimator = ClockSkewEstimator(metrics, 0)
         self._verifier = ReplicaVerifier(node, self._origin, metrics, self._monotonic)
-        self._source_state: SourceState | None = None
+        self._source_state: LinkSourceState | None = None
         """The source state sent with the last command proposed on this stream."""
         self.metrics = metrics
 
     async def run(self) -> None:
-        failure_counter, failures = FailureCounter(), 0
+        failure_counter, failures = StreamFailureCounter(), 0
         while True:
             needs_upgrade = self._node.state.cluster_version.number < LINK_CLUSTER_VERSION_MIN
             if self._is_paused() or needs_upgrade:
@@ -217,7 +217,7 @@ class LinkPuller:
             logger.warning("link from %s is %s (%s): %s", self._origin, state, endpoint, problem)
         self.metrics.set_state(state, problem)
 
-    async def pull_once(self, *, with_keys: bool = False) -> bool:
+    async def run_full_sync_once(self, *, with_keys: bool = False) -> bool:
         """Performs a single full sync of the origin's flows. Returns whether the source datacenter responded at all,
         even if it sent no flow table or rejected the request."""
         self._with_keys = with_keys
@@ -237,37 +237,37 @@ class LinkPuller:
         import_state = self._node.state.imports.get(self._origin)
         return import_state is not None and import_state.paused
 
-    async def _run_stream(self, endpoint: str, failures: int = 0) -> PullResult:
+    async def _run_stream(self, endpoint: str, failures: int = 0) -> PullStreamResult:
         """Runs one pull stream until it ends and returns the reason. `failures` is the number of consecutive failures
         so far."""
         try:
             with closing(await self._dialer.open(endpoint, failures)) as channel:
                 self.metrics.endpoint = endpoint
                 await self._receive_stream(channel)
-        except _RestartStream:
-            return PullResult()
+        except _StreamRestartNeeded:
+            return PullStreamResult()
         except CallFailed as failure:
             if failure.status is GrpcStatus.UNIMPLEMENTED:
-                return PullResult(
+                return PullStreamResult(
                     "the remote node runs a version that does not support links: upgrade it", rejected=True
                 )
-            return PullResult(
+            return PullStreamResult(
                 failure.text or failure.status.name, rejected=failure.status in REJECTION_STATUSES, disconnected=True
             )
         except ResourceExhausted as error:
             await asyncio.sleep(_CAPACITY_RETRY_DELAY_S)
-            return PullResult(f"out of capacity: {error.message}")
+            return PullStreamResult(f"out of capacity: {error.message}")
         except RocinanteError as error:
-            return PullResult(error.message)
+            return PullStreamResult(error.message)
         except Exception as error:  # an unexpected message must not stop the link permanently
             logger.exception("unexpected error on the link from %s", self._origin)
-            return PullResult(f"unexpected error: {error!r:.200}")
+            return PullStreamResult(f"unexpected error: {error!r:.200}")
         finally:
             self._verifier.cancel()
             for command in self._in_flight:
                 command.future.cancel()  # the next stream reads its effect from the state machine
             self._in_flight.clear()
-        return PullResult("" if self._is_paused() or self._is_one_shot else "the remote node closed the stream")
+        return PullStreamResult("" if self._is_paused() or self._is_one_shot else "the remote node closed the stream")
 
     async def _receive_stream(self, channel: GrpcClientProtocol) -> None:
         await asyncio.wrap_future(self._node.read(linearizable=True))  # ensures that the stored position is current
@@ -285,7 +285,7 @@ class LinkPuller:
         call = channel.call(PULL_METHOD, self._dialer.auth_metadata() or ())
         self.metrics.partial_bytes = lambda: call.partial_message_bytes
         try:
-            await call.write(self._build_first_request(import_state or ImportState()))
+            await call.write(self._build_first_request(import_state or LinkImportState()))
             async for response in self._read_responses(call):
                 await self._handle_response(response)
                 is_finished = self._is_one_shot and response.mode == pb.PullResponse.WHOLE
@@ -305,8 +305,9 @@ class LinkPuller:
     def _now_ms(self) -> int:
         return int(self._monotonic() * 1000) + 1
 
-    def _build_first_request(self, import_state: ImportState) -> bytes:
-        # `pull_once` always requests a full sync, even if a previous leader received the table but did not use it.
+    def _build_first_request(self, import_state: LinkImportState) -> bytes:
+        # `run_full_sync_once` always requests a full sync, even if a previous leader received the table but did not use
+        # it.
         state, position, position_message = self._node.state, self._position, pb.LinkPlace()
         if not (self._is_one_shot or position.is_full_sync):
             epoch = import_state.position.epoch
@@ -342,7 +343,7 @@ class LinkPuller:
                 raise Unavailable(f"the remote node has sent no data for {_STALL_TIMEOUT_S:g} s") from None
             partial_bytes = 0
             if payload is None and self.metrics.state is LinkState.SYNCING and self.metrics.bytes > initial_bytes:
-                raise _RestartStream  # the source has recovered its flows and will now send a full sync
+                raise _StreamRestartNeeded  # the source has recovered its flows and will now send a full sync
             if payload is None:
                 raise Unavailable("the remote node closed the stream")
             await self._limit_rate(len(payload))
@@ -365,7 +366,7 @@ class LinkPuller:
             self._prefixes_changed_index,
             self._incarnation,
         ):
-            raise _RestartStream
+            raise _StreamRestartNeeded
         metrics = self.metrics
         metrics.last_message_s = self._monotonic()
         self._skew_estimator.observe(response, self._now_ms(), self._node.now_ms())
@@ -386,11 +387,11 @@ class LinkPuller:
             )
         if response.mode == pb.PullResponse.WHOLE:
             next_position = LinkPosition(response.place.incarnation, response.place.index)
-            await self._propose_import(next_position, response, ImportFlags.FULL_SYNC_DONE)
+            await self._propose_import(next_position, response, LinkImportFlags.FULL_SYNC_DONE)
         elif response.changes:
             is_full_sync = response.mode == pb.PullResponse.TABLE or self._position.is_full_sync
             part = self._rng.randint(1, FULL_SYNC_PART_MAX - 1) + (0 if is_full_sync else FULL_SYNC_PART_MAX)
-            await self._propose_import(self._position._replace(part=part), response, ImportFlags(0))
+            await self._propose_import(self._position._replace(part=part), response, LinkImportFlags(0))
         elif response.mode == pb.PullResponse.CHANGED:
             if not (was_syncing or response.HasField("step")):  # otherwise the message is only a keepalive
                 text = "starting incremental sync of %s after index %d from %s"
@@ -398,7 +399,7 @@ class LinkPuller:
         else:
             logger.info("starting full sync of %s from %s", self._origin, metrics.endpoint)
             next_position = LinkPosition(self._prefixes_changed_index, self._rng.getrandbits(63) + 1, 1)
-            await self._propose_import(next_position, response, ImportFlags.FULL_SYNC_START)
+            await self._propose_import(next_position, response, LinkImportFlags.FULL_SYNC_START)
 
     def _is_source_recovering(self, response: pb.PullResponse) -> bool:
         return self._is_causal and response.HasField("step") and not response.step.incarnation
@@ -414,7 +415,7 @@ class LinkPuller:
         if response.leads and not self._avoided_endpoint and len(self._endpoints) > 1:
             self._avoided_endpoint = metrics.endpoint
             self._endpoints.append(self._endpoints.pop(0))
-            raise _RestartStream
+            raise _StreamRestartNeeded
         replica = (
             replica_from_message(response.copy, self.source.name)
             if state.cluster_version.causal_links
@@ -431,7 +432,7 @@ class LinkPuller:
             # the lost sequence numbers.
             metrics.set_state(LinkState.SYNCING)
             await asyncio.sleep(_POLL_INTERVAL_S)
-            raise _RestartStream
+            raise _StreamRestartNeeded
 
     async def _handle_live_response(self, response: pb.PullResponse) -> None:
         metrics, previous_state = self.metrics, self._source_state
@@ -451,7 +452,7 @@ class LinkPuller:
             previous_state is not None and abs(previous_state.skew_ms - self._skew_estimator.skew_ms) > SKEW_MS_MIN
         )
         if not is_idle or has_skew or self._monotonic() - self._last_persist_s >= _IDLE_PERSIST_INTERVAL_S:
-            await self._propose_import(next_position, response, ImportFlags(0))
+            await self._propose_import(next_position, response, LinkImportFlags(0))
         elif not self._in_flight:
             metrics.index = next_position.index
         if response.checkpoint_ms or metrics.state is not LinkState.LIVE:
@@ -465,9 +466,9 @@ class LinkPuller:
     async def _update_live_state(self, response: pb.PullResponse) -> None:
         """Updates the state of a link that is receiving live changes. If flows were skipped for lack of capacity,
         requests them again once there is enough."""
-        metrics, import_state = self.metrics, self._node.state.imports.get(self._origin, ImportState())
+        metrics, import_state = self.metrics, self._node.state.imports.get(self._origin, LinkImportState())
         if import_state.skipped:
-            count, flows_max = self._node.state.get_flow_usage()[0], self._flows_max
+            count, flows_max = self._node.state.get_flow_usage()[0], self._imported_flows_max
             is_due = (
                 metrics.state is LinkState.DOWN and self._monotonic() - metrics.state_since_s >= _SKIPPED_RESYNC_DELAY_S
             )
@@ -496,13 +497,15 @@ class LinkPuller:
             self._node.propose(CommandKind.LINK_SET, encode_link_set(self._origin, LinkSetAction.RESYNC))
         )
         self.metrics.set_state(LinkState.SYNCING)
-        raise _RestartStream
+        raise _StreamRestartNeeded
 
     @property
-    def _flows_max(self) -> int:
+    def _imported_flows_max(self) -> int:
         return max(1, int(self.config.flows.max_records * _IMPORT_CAPACITY_FRACTION))
 
-    async def _propose_import(self, next_position: LinkPosition, response: pb.PullResponse, flags: ImportFlags) -> None:
+    async def _propose_import(
+        self, next_position: LinkPosition, response: pb.PullResponse, flags: LinkImportFlags
+    ) -> None:
         node = self._node
         local_ms = node.now_ms()  # the lifetimes of stick table entries are relative to this time
         source_ms = source_watermark_ms(response) if self.source.name == self._requested_origin else response.now_ms
@@ -513,16 +516,16 @@ class LinkPuller:
             stored_ms = node.state.imports[self._origin].source_ms
             source_ms = source_ms if 0 < source_ms < stored_ms - SOURCE_TIME_LAG_MS_MAX else stored_ms
         if self._is_one_shot:
-            self._source_state = SourceState(
+            self._source_state = LinkSourceState(
                 is_causal=self._is_causal, replica=replica_from_message(response.copy, self.source.name)
             )
         else:
             history = ReplicaInfo(positions_from_messages(response.history))
-            source_fields = response.place.epoch, self._skew_estimator.skew_ms, self._flows_max
-            self._source_state = SourceState(
+            source_fields = response.place.epoch, self._skew_estimator.skew_ms, self._imported_flows_max
+            self._source_state = LinkSourceState(
                 *source_fields, self._is_causal, self._is_source_recovering(response), history
             )
-        body = encode_import(
+        body = encode_link_import(
             self._origin,
             self.source.name,
             self._position,
@@ -535,7 +538,9 @@ class LinkPuller:
         )
         future = asyncio.wrap_future(node.propose(CommandKind.LINK_IMPORT, body))
         index = 0 if next_position.part else next_position.index
-        self._in_flight.append(_InFlightImport(future, index, response.records, flags == ImportFlags.FULL_SYNC_DONE))
+        self._in_flight.append(
+            _InFlightImport(future, index, response.records, flags == LinkImportFlags.FULL_SYNC_DONE)
+        )
         self._position, self._last_persist_s = next_position, self._monotonic()
         if response.HasField("step"):
             self._sync_progress[next_position] = response.step
@@ -554,7 +559,7 @@ class LinkPuller:
         if (
             not state.cluster_version.causal_links
             and response.records
-            and (count := state.get_flow_usage()[0]) >= self._flows_max
+            and (count := state.get_flow_usage()[0]) >= self._imported_flows_max
         ):
             usage = f"the cluster holds {count} of {flow_limit} flows (flows.max)"
         elif (size := state.key_bytes) >= int(key_bytes_limit * _IMPORT_CAPACITY_FRACTION) and has_key_puts(
@@ -566,13 +571,14 @@ class LinkPuller:
         raise ResourceExhausted(f"{usage}, and the last 10 % is reserved for local writers")
 
     async def _drain_in_flight(self, in_flight_max: int) -> None:
-        """Waits until at most `in_flight_max` commands are in flight. Raises `_RestartStream` or RocinanteError."""
+        """Waits until at most `in_flight_max` commands are in flight. Raises `_StreamRestartNeeded` or
+        RocinanteError."""
         while self._in_flight and (len(self._in_flight) > in_flight_max or self._in_flight[0].future.done()):
             oldest = self._in_flight[0]
             outcome = await oldest.future
             self._in_flight.popleft()
             if outcome.result != 1:
-                raise _RestartStream
+                raise _StreamRestartNeeded
             self.metrics.records += oldest.records
             self.metrics.full_syncs += oldest.completes_full_sync
             self.metrics.index = oldest.source_index or self.metrics.index

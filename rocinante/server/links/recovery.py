@@ -19,24 +19,24 @@ from rocinante.flows import FlowFilter
 from rocinante.net.client import CallFailed
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.interfaces import NodePort
-from rocinante.server.links.admin import origin_clock_offset_ms, propose, take_over_flows
+from rocinante.server.links.admin import origin_clock_offset_ms, propose_command, take_over_flows
 from rocinante.server.links.dialer import LinkDialer
 from rocinante.server.links.progress import InboundLinkMetrics
 from rocinante.server.links.puller import LINK_PROTOCOL_VERSION, PULL_METHOD, REJECTION_STATUSES, LinkPuller
 from rocinante.state.command import CommandKind
 from rocinante.state.links.commands import LinkSetAction, encode_link_set
 from rocinante.state.links.history_messages import replica_from_message
-from rocinante.state.links.recovery import RecoveryStep, encode_recover, encode_rewind
+from rocinante.state.links.recovery import FlowRecoveryStep, encode_link_recover, encode_link_rewind
 from rocinante.tables.flow_commands import encode_delete_where
 from rocinante.tables.link_history import ReplicaInfo
-from rocinante.tables.links import ImportState, format_recovery_origin
+from rocinante.tables.links import LinkImportState, format_recovery_origin
 
 logger = logging.getLogger(__name__)
 
 _PROBE_TIMEOUT_S: Final = 15.0
 
 
-class _ProbeResult(NamedTuple):
+class _ReplicaProbeResult(NamedTuple):
     """A datacenter's response to a probe for its replica of the local flows."""
 
     source: DatacenterConfig
@@ -62,7 +62,9 @@ class FlowRecovery:
         positions = [
             response.replica.history[-1] for response in responses if response.replica and response.replica.history
         ]
-        responses.sort(key=lambda response: -sum(map(response.replica.covers, positions)) if response.replica else 0)
+        responses.sort(
+            key=lambda response: -sum(map(response.replica.covers_position, positions)) if response.replica else 0
+        )
         await asyncio.wrap_future(self._node.read(linearizable=True))  # a replica may be ahead of the applied index
         state, recovered = self._node.state, dict[str, ReplicaInfo]()
         for source, replica in responses:
@@ -76,7 +78,7 @@ class FlowRecovery:
             await self._remove_temporary_origins(config.datacenter, recovered.values())
         return recovered
 
-    async def _probe_replica(self, config: ClusterConfig, source: DatacenterConfig) -> _ProbeResult | None:
+    async def _probe_replica(self, config: ClusterConfig, source: DatacenterConfig) -> _ReplicaProbeResult | None:
         """Queries a datacenter for the position of its replica by reading only the first message of a pull stream.
         Returns None if the datacenter is unreachable."""
         local_datacenter = config.datacenter
@@ -98,11 +100,11 @@ class FlowRecovery:
                         call.cancel()
             except (CallFailed, Unavailable, TimeoutError) as error:
                 if isinstance(error, CallFailed) and error.status in REJECTION_STATUSES:
-                    return _ProbeResult(source, ReplicaInfo())
+                    return _ReplicaProbeResult(source, ReplicaInfo())
                 logger.debug("failed to probe the replica of local flows in %s (%s): %r", source.name, endpoint, error)
                 continue
             has_position = first_response.HasField("copy") and self._node.state.cluster_version.causal_links
-            return _ProbeResult(
+            return _ReplicaProbeResult(
                 source, replica_from_message(first_response.copy, source.name) if has_position else None
             )
         return None
@@ -122,9 +124,13 @@ class FlowRecovery:
                 self._node, config, config.datacenter, source, self._dialer, metrics, temporary_origin=temporary_origin
             )
             self._pullers[source.name] = puller
-        if self._node.state.imports.get(temporary_origin, ImportState()).paused:  # a previous leader was deleting it
-            await propose(self._node, CommandKind.LINK_SET, encode_link_set(temporary_origin, LinkSetAction.RESUME))
-        if not await puller.pull_once(with_keys=with_keys):
+        if self._node.state.imports.get(
+            temporary_origin, LinkImportState()
+        ).paused:  # a previous leader was deleting it
+            await propose_command(
+                self._node, CommandKind.LINK_SET, encode_link_set(temporary_origin, LinkSetAction.RESUME)
+            )
+        if not await puller.run_full_sync_once(with_keys=with_keys):
             return None
         del self._pullers[source.name]
         return puller.metrics
@@ -134,7 +140,7 @@ class FlowRecovery:
     ) -> bool:
         node, local_datacenter = self._node, config.datacenter
         incarnation = self._dialer.env.rng.getrandbits(63) + 1
-        if (await propose(node, CommandKind.LINK_REWIND, encode_rewind(incarnation, replica))).result:
+        if (await propose_command(node, CommandKind.LINK_REWIND, encode_link_rewind(incarnation, replica))).result:
             logger.warning("%s has changes that this cluster has lost because its disks were rolled back", source.name)
         metrics = await self._pull_replica(
             config, source, with_keys=node.state.links.history.find_fork_point(replica) is not None
@@ -143,17 +149,19 @@ class FlowRecovery:
             return False
         temporary_origin, counts = format_recovery_origin(local_datacenter, source.name), list[int]()
         clock_offset_ms = origin_clock_offset_ms(node, temporary_origin)
-        for step, origin in ((RecoveryStep.SWEEP, local_datacenter), (RecoveryStep.MERGE, temporary_origin)):
+        for step, origin in ((FlowRecoveryStep.SWEEP, local_datacenter), (FlowRecoveryStep.MERGE, temporary_origin)):
             counts.append(0)
             for rows in node.state.flow_row_ranges(origin):
-                outcome = await propose(
+                outcome = await propose_command(
                     node,
                     CommandKind.LINK_RECOVER,
-                    encode_recover(step, local_datacenter, temporary_origin, clock_offset_ms, rows),
+                    encode_link_recover(step, local_datacenter, temporary_origin, clock_offset_ms, rows),
                 )
                 counts[-1] += outcome.result if isinstance(outcome.result, int) else 0
-        await propose(
-            node, CommandKind.LINK_RECOVER, encode_recover(RecoveryStep.FINISH, local_datacenter, temporary_origin)
+        await propose_command(
+            node,
+            CommandKind.LINK_RECOVER,
+            encode_link_recover(FlowRecoveryStep.FINISH, local_datacenter, temporary_origin),
         )
         logger.info("recovered %d local flows from %s and deleted %d that had ended", counts[1], source.name, counts[0])
         return True
@@ -168,7 +176,9 @@ class FlowRecovery:
                 continue
             if not import_state.replica_info.history:
                 clock_offset_ms = origin_clock_offset_ms(node, temporary_origin)
-                await propose(node, CommandKind.LINK_SET, encode_link_set(temporary_origin, LinkSetAction.FORGET))
+                await propose_command(
+                    node, CommandKind.LINK_SET, encode_link_set(temporary_origin, LinkSetAction.FORGET)
+                )
                 taken_count, _ = await take_over_flows(node, temporary_origin, local_datacenter, clock_offset_ms)
                 logger.info(
                     "recovered %d local flows from %s",
@@ -178,7 +188,11 @@ class FlowRecovery:
             elif has_recovered and node.state.covers_replica(
                 import_state.replica_info._replace(datacenter=import_state.source)
             ):
-                await propose(node, CommandKind.LINK_SET, encode_link_set(temporary_origin, LinkSetAction.PAUSE))
+                await propose_command(
+                    node, CommandKind.LINK_SET, encode_link_set(temporary_origin, LinkSetAction.PAUSE)
+                )
                 for rows in node.state.flow_row_ranges(temporary_origin):
-                    await propose(node, CommandKind.FLOW_DELETE_WHERE, encode_delete_where(rows, FlowFilter()))
-                await propose(node, CommandKind.LINK_SET, encode_link_set(temporary_origin, LinkSetAction.FORGET))
+                    await propose_command(node, CommandKind.FLOW_DELETE_WHERE, encode_delete_where(rows, FlowFilter()))
+                await propose_command(
+                    node, CommandKind.LINK_SET, encode_link_set(temporary_origin, LinkSetAction.FORGET)
+                )

@@ -101,7 +101,7 @@ class SubscriberRegistry:
         """The datacenters that no longer replicate from this node."""
         return tuple(self._disconnected)
 
-    def forget(self, datacenter: str) -> None:
+    def forget_subscriber(self, datacenter: str) -> None:
         """Discards the record of a datacenter that now replicates from another node. This node's metrics for it are
         stale, and must not be reported if it later disconnects from that node."""
         self._disconnected.pop(datacenter, None)

@@ -98,7 +98,7 @@ class EventLog:
             oldest = min((events for events in self._events.values() if events), key=lambda events: events[0].at_ms)
             del oldest[0]
 
-    def drop_after(self, at_ms: int) -> None:
+    def drop_events_after(self, at_ms: int) -> None:
         """Drops the events that are later than `at_ms`. After the cluster time has been set back, they would force all
         new events to be ordered and timestamped after them."""
         with self._lock:
@@ -143,13 +143,13 @@ class EventLog:
             ]
         return max((event for event in candidates if event is not None), key=lambda event: event.at_ms, default=None)
 
-    def latest_of_node(self, node: int) -> ClusterEvent | None:
+    def latest_event_of_node(self, node: int) -> ClusterEvent | None:
         with self._lock:
             events = self._events.get(node)
             return events[-1] if events else None
 
     @property
-    def has_unwritten(self) -> bool:
+    def has_unwritten_events(self) -> bool:
         return self._file is not None and bool(self._unwritten)
 
     def write(self) -> None:
@@ -249,7 +249,7 @@ def _parse_event_line(line: bytes) -> ClusterEvent | None:
     return event if 0 < event.at_ms < _TIME_MS_MAX and 0 <= event.node < 1 << 64 else None
 
 
-class _EarlyEvent(NamedTuple):
+class _BufferedEarlyEvent(NamedTuple):
     event: ClusterEvent
     wall_ms: int
     """When the event occurred, on this host's wall clock."""
@@ -267,7 +267,7 @@ class EarlyEventBuffer:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._events: list[_EarlyEvent] = []
+        self._events: list[_BufferedEarlyEvent] = []
         self._file: Path | None = None
         self.has_unwritten = False
 
@@ -275,14 +275,14 @@ class EarlyEventBuffer:
         """Loads the events that previous runs left in `file`, and saves new events there."""
         events, _ = read_events(file)
         with self._lock:
-            self._events = [_EarlyEvent(event, event.at_ms) for event in events]
+            self._events = [_BufferedEarlyEvent(event, event.at_ms) for event in events]
             self._file = file
 
     def add(self, event: ClusterEvent, at_s: float, wall_ms: int) -> None:
         """Buffers an event with the current monotonic and wall clock times. The oldest events are dropped when the
         buffer is full."""
         with self._lock:
-            self._events.append(_EarlyEvent(event, wall_ms, at_s))
+            self._events.append(_BufferedEarlyEvent(event, wall_ms, at_s))
             del self._events[: -bounds.EARLY_EVENTS_MAX]
             self.has_unwritten = self._file is not None
 

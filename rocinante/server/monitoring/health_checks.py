@@ -118,7 +118,7 @@ def check_node(
         alerts.append(create_alert(NO_LEADER, name, f"{name} has no leader"))
     elif status.awaits_first_read and not status.stall:
         alerts.append(create_alert(STARTING, name, f"{name} has not served a read since it started"))
-    alerts += _check_load(name, load)
+    alerts += _check_node_load(name, load)
     unreachable_peers = [
         peer for peer in status.peers if not (peer.connected or _is_awaiting_first_contact(status, peer))
     ]
@@ -135,13 +135,13 @@ def check_surges(surges: Iterable[BackendSurge]) -> list[Alert]:
             BACKEND_GROWN,
             surge.backend,
             f"{surge.backend} has {surge.growth_factor:.0f} times as many flows as in the previous hour (about "
-            f"{surge.flows:,})" + _format_contributors(surge.contributors),
+            f"{surge.flows:,})" + _format_surge_contributors(surge.contributors),
         )
         for surge in surges
     ]
 
 
-def _format_contributors(contributors: Sequence[GrowthContributor]) -> str:
+def _format_surge_contributors(contributors: Sequence[GrowthContributor]) -> str:
     share = sum(contributor.share for contributor in contributors)
     return (
         f"; {_join_names(contributor.name for contributor in contributors)} caused {100 * share:.0f} % of the increase"
@@ -173,7 +173,7 @@ def _is_awaiting_first_contact(status: NodeStatus, peer: PeerView) -> bool:
     return not peer.connected and peer.heard_ms < 0 and status.uptime_ms < bounds.STARTUP_GRACE_MS
 
 
-def _check_load(name: str, load: SustainedLoad) -> list[Alert]:
+def _check_node_load(name: str, load: SustainedLoad) -> list[Alert]:
     alerts = []
     if load.sync_ms > bounds.SYNC_MS_MAX:
         text = f"{name} has a slow disk: a synced write takes {load.sync_ms:.0f} ms"
@@ -277,13 +277,13 @@ def check_agents(agents: Iterable[AgentView], reporting_elsewhere: Iterable[int]
         elif agent.lag_ms > bounds.AGENT_LAG_MS_MAX:
             text = f"the cluster is accepting writes from agent {name} too slowly or not at all"
             alerts.append(create_alert("agent-behind", name, text))
-        elif _has_low_coverage(agent):
+        elif _has_low_failover_coverage(agent):
             text = f"only {(agent.coverage or 0) * 100:.1f} % of the flows of {agent.host} would survive a failover"
             alerts.append(create_alert("agent-coverage", name, text))
     return alerts
 
 
-def _has_low_coverage(agent: AgentView) -> bool:
+def _has_low_failover_coverage(agent: AgentView) -> bool:
     if agent.coverage is None or agent.up_ms < bounds.COVERAGE_WARMUP_MS:
         return False
     return agent.coverage < bounds.COVERAGE_MIN

@@ -53,9 +53,9 @@ class IncidentTimeline:
         self._reporters: dict[tuple[str, str, str], int] = {}
         """The node that last reported the start of each alert."""
         for event in events:
-            self._add(event)
+            self._add_event(event)
 
-    def _add(self, event: ClusterEvent) -> None:
+    def _add_event(self, event: ClusterEvent) -> None:
         key = alert_key(event)
         if event.level is HealthLevel.GOOD:
             if key in self._open:

@@ -175,7 +175,7 @@ class ClusterMonitor:
 
         `fingerprint` covers the node's role, leader, peers and alarms."""
         now_s = self._env.monotonic()
-        is_active = self._is_watched or self._is_peer_watched or self._queued_events or self._early_events
+        is_active = self._was_recently_queried or self._is_peer_watched or self._queued_events or self._early_events
         if (
             fingerprint != self._fingerprint
             or is_active
@@ -185,7 +185,7 @@ class ClusterMonitor:
             self.run_checks()
 
     @property
-    def _is_watched(self) -> bool:
+    def _was_recently_queried(self) -> bool:
         return self._env.monotonic() - self._last_query_s < bounds.ACTIVE_AFTER_QUERY_S
 
     def run_checks(self) -> None:
@@ -208,13 +208,13 @@ class ClusterMonitor:
         self._is_peer_watched = any(report.watched for report in peer_reports.values() if report is not None)
         self._store_reports(peer_reports)
         if self._node.state.time_corrections and self._cluster_ms():
-            self._events.drop_after(now_ms + bounds.EVENT_AHEAD_MS_MAX)
+            self._events.drop_events_after(now_ms + bounds.EVENT_AHEAD_MS_MAX)
         self._record_queued_events()
         self._record_status_changes(status, counts)
         own_alerts = self._evaluate_own_alerts(status, now_ms)
         self._track_alerts(status, own_alerts, now_ms)
         self._traffic.evict_idle_samples()
-        busiest = self._anomalies.check_if_due(status.flows, self._last_busiest)
+        busiest = self._anomalies.check_if_due(status.flows, self._last_busiest_backend)
         if busiest and status.leader == status.id:
             name, text = busiest
             self._record_event(BUSIEST_BACKEND, HealthLevel.INFO, text, name)
@@ -365,7 +365,7 @@ class ClusterMonitor:
         transitions = self._own_tracker.update(
             (alert for alert in own_alerts if is_recordable(alert, status.uptime_ms)), now_ms
         )
-        external_alerts = self._evaluate_external_alerts(status, now_ms) + check_surges(self._anomalies.surges)
+        external_alerts = self._evaluate_link_agent_alerts(status, now_ms) + check_surges(self._anomalies.surges)
         external_transitions = self._external_tracker.update(external_alerts, now_ms)
         if status.leader == status.id:
             transitions += external_transitions
@@ -378,16 +378,16 @@ class ClusterMonitor:
         directory = str(self._directory.parent) if self._directory else ""
         alerts = check_node(status, self._load_window.current, now_ms, failure_messages, directory)
         return alerts + [
-            self._external_tracker.with_start_time(alert) for alert in check_surges(self._get_surges(status))
+            self._external_tracker.with_start_time(alert) for alert in check_surges(self._get_backend_surges(status))
         ]
 
-    def _get_surges(self, status: NodeStatus) -> Sequence[BackendSurge]:
+    def _get_backend_surges(self, status: NodeStatus) -> Sequence[BackendSurge]:
         """Returns the backends whose flow count has surged. Empty on followers, because only the leader reports
         surges."""
         return self._anomalies.surges if status.leader == status.id else ()
 
-    def _evaluate_external_alerts(self, status: NodeStatus, now_ms: int) -> list[Alert]:
-        agents = self._node.agents.views()
+    def _evaluate_link_agent_alerts(self, status: NodeStatus, now_ms: int) -> list[Alert]:
+        agents = self._node.agents.list_reports()
         silent = {agent.instance: agent.heard_ms for agent in agents if agent.state is AgentState.SILENT}
         reporting_elsewhere = self._find_agents_reporting_elsewhere(status, silent) if silent else ()
         link_alerts = check_links(self._node.links.views(), now_ms, status.datacenter)
@@ -425,7 +425,7 @@ class ClusterMonitor:
         self.report = encode_report(replace(decode_report(self.report) or HealthReport(), alerts=alerts))
 
     def _build_report(self, alerts: Sequence[Alert], peer_reports: Mapping[int, HealthReport | None]) -> None:
-        silent = [view.instance for view in self._node.agents.views() if view.state is AgentState.SILENT]
+        silent = [view.instance for view in self._node.agents.list_reports() if view.state is AgentState.SILENT]
         self.report = encode_report(
             HealthReport(
                 self._alerts_to_report(alerts),
@@ -436,7 +436,7 @@ class ClusterMonitor:
                 self._events.latest_timestamps(),
                 frozenset(silent),
                 self._cluster_ms(),
-                self._is_watched,
+                self._was_recently_queried,
             )
         )
 
@@ -446,7 +446,9 @@ class ClusterMonitor:
         if self._directory is None:
             return
         is_due = self._env.monotonic() - self._saved_at >= bounds.HISTORY_SAVE_S
-        if (is_due or self._events.has_unwritten or self._early_events.has_unwritten) and not self._save_lock.locked():
+        if (
+            is_due or self._events.has_unwritten_events or self._early_events.has_unwritten
+        ) and not self._save_lock.locked():
             if is_due:
                 self._saved_at = self._env.monotonic()
             with suppress(RuntimeError):  # thread limit reached; a later save will include this data
@@ -466,7 +468,7 @@ class ClusterMonitor:
             except OSError as error:
                 logger.warning("failed to write events and metrics history: %s", error)
 
-    def _last_busiest(self) -> str:
+    def _last_busiest_backend(self) -> str:
         event = self._events.latest_of_kind(BUSIEST_BACKEND)
         return event.subject if event is not None else ""
 
@@ -475,7 +477,9 @@ class ClusterMonitor:
     def health_summary(self, *, with_flows: bool = True) -> HealthSummary:
         self._last_query_s = self._env.monotonic()
         status, now_ms = self._node.status(), self._node.now_ms()
-        final_events = [self._events.latest_of_node(peer.member.id) for peer in status.peers if not peer.connected]
+        final_events = [
+            self._events.latest_event_of_node(peer.member.id) for peer in status.peers if not peer.connected
+        ]
         failure_messages = {
             event.node: event.text for event in final_events if event is not None and event.kind == DISK_FAILED
         }
@@ -484,7 +488,7 @@ class ClusterMonitor:
             for alert in self._evaluate_own_alerts(status, now_ms, failure_messages)
         ]
         external_alerts = [
-            self._external_tracker.with_start_time(alert) for alert in self._evaluate_external_alerts(status, now_ms)
+            self._external_tracker.with_start_time(alert) for alert in self._evaluate_link_agent_alerts(status, now_ms)
         ]
         external_alerts += self._external_tracker.held_alerts(external_alerts)
         all_alerts = merge_alerts(status, own_alerts, external_alerts, self._get_peer_reports(status), now_ms)
@@ -493,7 +497,7 @@ class ClusterMonitor:
         )
 
     def max_backend_growth(self) -> float:
-        return max((surge.growth_factor for surge in self._get_surges(self._node.status())), default=0.0)
+        return max((surge.growth_factor for surge in self._get_backend_surges(self._node.status())), default=0.0)
 
     def node_metrics(self) -> Mapping[int, Mapping[str, float | None]]:
         peer_metrics = {
@@ -552,11 +556,11 @@ class ClusterMonitor:
         )
 
     def traffic(self, by: str) -> TrafficView:
-        return self._traffic.view(by)
+        return self._traffic.get_top_talkers(by)
 
-    def changes(self) -> AnomaliesView:
+    def traffic_anomalies(self) -> AnomaliesView:
         return self._anomalies.view
 
-    def busiest_since(self, backend: str) -> int:
+    def busiest_backend_since(self, backend: str) -> int:
         event = self._events.latest_of_kind(BUSIEST_BACKEND)
         return event.at_ms if event is not None and event.subject == backend else 0

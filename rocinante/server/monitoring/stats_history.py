@@ -206,10 +206,10 @@ class NodeMetricRings:
         """Records a sample of metric values taken at `now_ms`."""
         step = now_ms // FINE.step_ms
         if step != self._step:
-            self._finish_step(step)
+            self._flush_pending_samples(step)
         self._pending_samples.append(values)
 
-    def _finish_step(self, next_step: int) -> None:
+    def _flush_pending_samples(self, next_step: int) -> None:
         fine, coarse = self.rings
         last_step = self._step if self._pending_samples else int(fine.steps.max())
         if self._pending_samples:

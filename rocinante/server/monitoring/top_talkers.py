@@ -50,7 +50,7 @@ U64 = NDArray[np.uint64]
 F64 = NDArray[np.float64]
 
 
-class _ColumnarSample:
+class _ColumnarFlowSample:
     """A sample of flows in columnar form. Backends, services and clients are represented by numeric IDs, and their
     names are read from one of their flows when needed."""
 
@@ -66,7 +66,7 @@ class _ColumnarSample:
             table_ids.setdefault((chunk.origin, chunk.keys.dtype.itemsize), len(table_ids)) for chunk in chunks
         ]
         parts = [
-            _extract_columns(chunk) | {"place": _compute_positions(chunk, table)}
+            _extract_columns(chunk) | {"place": _compute_row_positions(chunk, table)}
             for chunk, table in zip(chunks, chunk_table_ids, strict=True)
         ]
         names = ("place", "flow", "carried", "state", "backend", "service", "client")
@@ -78,7 +78,7 @@ class _ColumnarSample:
         """For each flow, whether its client may have enough sampled flows to be listed. Only filters samples of large
         tables."""
         if stratum_rows > 1:
-            bucket = (_hash_pair(columns["client"], np.uint64(0)) >> np.uint64(64 - _BUCKET_BITS)).astype(np.int64)
+            bucket = (_combine_hashes(columns["client"], np.uint64(0)) >> np.uint64(64 - _BUCKET_BITS)).astype(np.int64)
             self.is_client_candidate = np.bincount(bucket, minlength=1 << _BUCKET_BITS)[bucket] >= _CLIENT_SAMPLES_MIN
 
     def __len__(self) -> int:
@@ -92,7 +92,7 @@ class _ColumnarSample:
         return unpack_record(chunk.keys[offset].tobytes(), chunk.slots[offset].tobytes() if value is None else value)
 
 
-def _compute_positions(chunk: FlowSample, table: int) -> U64:
+def _compute_row_positions(chunk: FlowSample, table: int) -> U64:
     return chunk.rows.astype(np.uint64) | np.uint64(table << _ROW_BITS)
 
 
@@ -113,8 +113,8 @@ def _extract_columns(chunk: FlowSample) -> dict[str, U64]:
         columns["backend"][wide_indexes] ^= name_hashes
         is_reversed[wide_indexes] = (wide["flags"] & _REVERSED) != 0
     return columns | {
-        "flow": _hash_pair(_hash_pair(address_a, address_b), _hash_pair(ports[0], ports[1])),
-        "service": _hash_pair(
+        "flow": _combine_hashes(_combine_hashes(address_a, address_b), _combine_hashes(ports[0], ports[1])),
+        "service": _combine_hashes(
             np.where(is_reversed, address_a, address_b), np.where(is_reversed, *ports) << np.uint64(8) | protocol
         ),
         "client": np.where(is_reversed, address_b, address_a),
@@ -126,7 +126,7 @@ def _extract_value_columns(values: Any) -> dict[str, U64]:
     address = _address_column(values, "backend")
     if "backend_low" in values.dtype.names:  # give an IPv4 backend the same ID when it appears in an IPv6 flow
         address = np.where((flags & _BACKEND_V4) != 0, values["backend"].astype(np.uint64) >> np.uint64(32), address)
-    backend = _hash_pair(address, values["backend_port"].astype(np.uint64))
+    backend = _combine_hashes(address, values["backend_port"].astype(np.uint64))
     backend[(flags & _HAS_BACKEND) == 0] = 0
     total_bytes = values["bytes_original"].astype(np.uint64) + values["bytes_reply"]
     return {"backend": backend, "carried": total_bytes, "state": values["tcp_state"].astype(np.uint64)}
@@ -141,15 +141,15 @@ def _address_column(fields: Any, name: str) -> U64:
     """Converts a column of addresses to numbers. IPv4 addresses are used as they are, and IPv6 addresses are hashed."""
     high: U64 = fields[name].astype(np.uint64)
     low = f"{name}_low"
-    return _hash_pair(high, fields[low].astype(np.uint64)) if low in fields.dtype.names else high
+    return _combine_hashes(high, fields[low].astype(np.uint64)) if low in fields.dtype.names else high
 
 
-def _hash_pair(left: U64, right: U64 | np.uint64) -> U64:
+def _combine_hashes(left: U64, right: U64 | np.uint64) -> U64:
     mixed: U64 = (left ^ (left >> np.uint64(29))) * _HASH_MULTIPLIER + right
     return (mixed ^ (mixed >> np.uint64(32))) * _HASH_MULTIPLIER
 
 
-def _byte_deltas(current: _ColumnarSample, previous: _ColumnarSample | None) -> F64 | None:
+def _byte_deltas(current: _ColumnarFlowSample, previous: _ColumnarFlowSample | None) -> F64 | None:
     """Returns the byte rate of each flow since the previous sample, or None if there is no comparable sample. All bytes
     of a new flow count toward its rate."""
     if previous is None or previous.stratum_rows != current.stratum_rows or current.at_s <= previous.at_s:
@@ -191,7 +191,7 @@ _DESCRIBERS: Final[dict[str, Callable[[FlowRecord], dict[str, Any]]]] = {
 class SampledFlowCounter:
     """Estimates the number of flows per backend, service and client from a small sample."""
 
-    def __init__(self, sample: _ColumnarSample, flows: int, name_cache: dict[str, dict[int, str]]) -> None:
+    def __init__(self, sample: _ColumnarFlowSample, flows: int, name_cache: dict[str, dict[int, str]]) -> None:
         """Creates a counter for `sample`. `name_cache` holds the names from the previous count by ID and is updated in
         place. Most names stay the same, and reading them from flows is the most expensive step."""
         self._sample, self._name_cache = sample, name_cache
@@ -214,7 +214,7 @@ class SampledFlowCounter:
     def count_breakdown(self, by: str, name: str, breakdown_by: str) -> Counter[str]:
         """Returns the flow counts of one backend, service or client that `count` has found, broken down by another
         column."""
-        members = self._find_members(by, name)
+        members = self._find_group_flow_indexes(by, name)
         flow_counts: Counter[str] = Counter()
         for part, _, flows in self._iter_top_groups(breakdown_by, self._sample.columns[breakdown_by][members], members):
             flow_counts[part] += flows
@@ -223,10 +223,10 @@ class SampledFlowCounter:
     def unanswered_fraction(self, by: str, name: str) -> float:
         """Returns the fraction of the flows of one backend, service or client that are TCP connections in state
         SYN_SENT."""
-        members = self._find_members(by, name)
+        members = self._find_group_flow_indexes(by, name)
         return float((self._sample.state[members] == TcpState.SYN_SENT).mean()) if len(members) else 0.0
 
-    def _find_members(self, by: str, name: str) -> NDArray[np.int64]:
+    def _find_group_flow_indexes(self, by: str, name: str) -> NDArray[np.int64]:
         return np.flatnonzero(
             np.isin(self._sample.columns[by], np.array(self._ids_by_name.get((by, name), []), np.uint64))
         )
@@ -255,14 +255,14 @@ class TrafficSampler:
     def __init__(self, state: StateMachine, now_ms: Callable[[], int], monotonic: Callable[[], float]) -> None:
         self._state, self._now_ms, self._monotonic = state, now_ms, monotonic
         self._lock = threading.Lock()
-        self._samples: list[_ColumnarSample] = []
+        self._samples: list[_ColumnarFlowSample] = []
         """The latest sample, and one or two older ones for computing rates."""
         self._views: dict[str, TrafficView] = {}
         self._table_ids: dict[tuple[str, int], int] = {}
         self._name_cache: dict[str, dict[int, str]] = {}
         """The names from the last flow count, by column and ID."""
 
-    def view(self, by: str) -> TrafficView:
+    def get_top_talkers(self, by: str) -> TrafficView:
         """Returns the busiest backends or services. `by` is "backend" or "service"."""
         with self._lock:
             now_s = self._monotonic()
@@ -291,12 +291,14 @@ class TrafficSampler:
         flows."""
         return SampledFlowCounter(self._take_sample(size_max), self._state.count_flow_records(), self._name_cache)
 
-    def _take_sample(self, size_max: int) -> _ColumnarSample:
+    def _take_sample(self, size_max: int) -> _ColumnarFlowSample:
         at_s = self._monotonic()
-        return _ColumnarSample(at_s, *self._state.sample_flows(size_max, self._now_ms()), self._table_ids)
+        return _ColumnarFlowSample(at_s, *self._state.sample_flows(size_max, self._now_ms()), self._table_ids)
 
 
-def _build_traffic_view(current: _ColumnarSample, previous: _ColumnarSample | None, by: str, flows: int) -> TrafficView:
+def _build_traffic_view(
+    current: _ColumnarFlowSample, previous: _ColumnarFlowSample | None, by: str, flows: int
+) -> TrafficView:
     flow_rates = _byte_deltas(current, previous)
     group_ids, first, groups, counts = np.unique(
         current.columns[by], return_index=True, return_inverse=True, return_counts=True
@@ -333,7 +335,7 @@ def _build_traffic_view(current: _ColumnarSample, previous: _ColumnarSample | No
 
 
 def _find_top_clients(
-    current: _ColumnarSample, members: NDArray[np.int64], flow_rates: F64 | None, scale: float
+    current: _ColumnarFlowSample, members: NDArray[np.int64], flow_rates: F64 | None, scale: float
 ) -> tuple[ClientTraffic, ...]:
     """Returns the busiest clients of one backend or service, ranked by byte rate, or by flow count if rates are
     unknown."""

@@ -28,7 +28,7 @@ from rocinante.server.node.consensus.ticker import build_raft_options
 from rocinante.server.node.fatal import abort_process
 from rocinante.server.node.maintenance.housekeeping import Housekeeping
 from rocinante.server.node.persistence.apply import ApplyWorker
-from rocinante.server.node.persistence.key_writer import DiskKeySource, KeyWriter
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory, KeyStoreWriter
 from rocinante.server.node.persistence.snapshot_stream import encode_snapshot_header, find_snapshot_file, split_snapshot
 from rocinante.server.node.persistence.snapshotter import Snapshotter
 from rocinante.server.node.persistence.wal_writer import WalWriter
@@ -43,8 +43,8 @@ from rocinante.storage import (
     NodeIdentity,
     NodeStorage,
     classify_startup_error,
-    open_disk,
-    open_memory,
+    open_disk_engine,
+    open_memory_engine,
     read_identity,
 )
 from rocinante.storage.directory import CORRUPTION_ADVICE
@@ -67,10 +67,10 @@ class NodeDependencies:
 
     env: RuntimeEnv = SYSTEM_ENV
     raft_options: Callable[[ClusterConfig], RaftOptions] = build_raft_options
-    open_storage: StorageOpener = open_disk
+    open_storage: StorageOpener = open_disk_engine
     create_marker: Callable[[Path], CatchUpMarker] = CatchUpMarker
     create_state: Callable[[BackendFactory], StateMachine] = StateMachine
-    key_writer: type[KeyWriter] = KeyWriter
+    key_writer: type[KeyStoreWriter] = KeyStoreWriter
     transport: type[PeerTransport] = PeerTransport
     wal_writer: type[WalWriter] = WalWriter
     apply_worker: type[ApplyWorker] = ApplyWorker
@@ -96,7 +96,7 @@ class StartupState:
     marker: CatchUpMarker
     recovering: bool
     """Whether the node starts without data, or did so earlier and has not caught up yet. See consensus/recovery.py."""
-    key_source: DiskKeySource | None = None
+    key_source: DiskKeyStoreFactory | None = None
     """Provider of the on-disk key stores, or None if keys are kept only in memory."""
     bootstrap_position: tuple[int, int] = (BOOTSTRAP_INDEX, BOOTSTRAP_INDEX)
     """Log index and term at which this cluster was bootstrapped."""
@@ -113,11 +113,11 @@ def member_from_config(node_config: NodeConfig) -> ClusterMember:
     return ClusterMember(node_config.id, node_config.name, node_config.address, node_config.port, node_config.rest)
 
 
-def build_identity(config: ClusterConfig, node_config: NodeConfig, lineage: str) -> NodeIdentity:
+def build_node_identity(config: ClusterConfig, node_config: NodeConfig, lineage: str) -> NodeIdentity:
     return NodeIdentity(config.cluster_id(lineage), node_config.id, config.datacenter, config.name, lineage)
 
 
-def open_node(
+def load_node_storage(
     config: ClusterConfig,
     node_config: NodeConfig,
     directory: Path,
@@ -137,10 +137,10 @@ def open_node(
     if lineage is None:
         stored_identity = None if in_memory else read_identity(directory)
         lineage = stored_identity.lineage if stored_identity else ""
-    identity = build_identity(config, node_config, lineage)
+    identity = build_node_identity(config, node_config, lineage)
     engine: NodeStorage
     if in_memory:
-        engine = open_memory()
+        engine = open_memory_engine()
         marker = CatchUpMarker(None)
     else:
         engine = deps.open_storage(directory, identity, cleanup_on_failure=config.cleanup_on_failure)
@@ -149,7 +149,7 @@ def open_node(
         startup_state = _load_startup_state(config, engine, identity, marker, deps, join=join, progress=progress)
         return replace(startup_state, directory=None if in_memory else directory)
     except BaseException as error:
-        engine.abandon()
+        engine.abort_startup()
         if isinstance(error, (OSError, StorageError)) and not isinstance(error, DiskFailedError):
             raise classify_startup_error(directory, error) from error
         raise
@@ -183,7 +183,7 @@ def _load_startup_state(
     )
     if must_migrate_keys:
         engine.enable_key_store()
-    source = _create_key_source(engine, config)
+    source = _create_key_store_factory(engine, config)
     if must_migrate_keys and source is not None:
         logger.info("migrating keys from snapshots to separate key stores")
     state = deps.create_state(source or IN_MEMORY)
@@ -213,11 +213,11 @@ def _load_startup_state(
     )
 
 
-def _create_key_source(engine: NodeStorage, config: ClusterConfig) -> DiskKeySource | None:
+def _create_key_store_factory(engine: NodeStorage, config: ClusterConfig) -> DiskKeyStoreFactory | None:
     if engine.keys is None:
         return None
     engine.keys.cache_bytes = config.storage.cache_bytes // 3
-    return DiskKeySource(engine.keys, cache_bytes_max=config.storage.cache_bytes // 3)
+    return DiskKeyStoreFactory(engine.keys, cache_bytes_max=config.storage.cache_bytes // 3)
 
 
 def _apply_configured_names(config: ClusterConfig, members: dict[int, ClusterMember]) -> dict[int, ClusterMember]:

@@ -63,17 +63,17 @@ def abort_process(error: Exception) -> None:
             "FATAL: the data directory can no longer be written or trusted: %s. The node is stopping. "
             "Do not restart it until %s",
             error,
-            _describe_remedy(error),
+            _describe_disk_error_remedy(error),
         )
     try:
         run_failure_callbacks(error)
         logging.shutdown()
     finally:  # exit even if notification fails, for example at the thread limit
-        log_queue.drain()
+        log_queue.drain_log_queues()
         os._exit(EXIT_TEMPORARY if is_restartable else EXIT_STORAGE)
 
 
-def _describe_remedy(error: Exception) -> str:
+def _describe_disk_error_remedy(error: Exception) -> str:
     if is_transient_error(error):
         return f"{'space is freed' if is_disk_full(error) else 'the cause is fixed'}; no acknowledged writes were lost."
     return "the disk is repaired; if data was lost, wipe the directory and let the node rejoin the cluster."
@@ -85,7 +85,7 @@ def abort_on_error(
     """Wraps a thread's target so that an unhandled exception terminates the node. Use it for threads whose failure
     would otherwise go unnoticed."""
 
-    def run() -> None:
+    def run_guarded_target() -> None:
         try:
             target()
         except (StorageError, LostEntries) as error:
@@ -95,4 +95,4 @@ def abort_on_error(
             logger.exception("%s failed", description)
             on_error(error)
 
-    return run
+    return run_guarded_target

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-class ActivityScope(Enum):
+class ProgressDependency(Enum):
     """What a monitored activity needs in order to make progress: only this process, also its clients, or also a leader
     and a quorum."""
 
@@ -53,7 +53,7 @@ class MonitoredActivity:
 
     alarm: str
     """Alarm text for a stall of this activity, without the duration."""
-    scope: ActivityScope
+    scope: ProgressDependency
     completed: Callable[[], int]
     """Returns a counter that changes whenever work completes."""
     is_pending: Callable[[], bool] = lambda: True
@@ -160,7 +160,7 @@ class HealthMonitor:
         self._write_detector = StallDetector(
             MonitoredActivity(
                 f"{Alarm.NOT_SERVING}: no write has completed",
-                ActivityScope.CLUSTER,
+                ProgressDependency.CLUSTER,
                 lambda: replica.proposer.resolved_count + self._write_canary.succeeded,
                 lambda: replica.proposer.pending_count > 0 or self._write_canary.is_pending,
             )
@@ -168,7 +168,7 @@ class HealthMonitor:
         self._read_detector = StallDetector(
             MonitoredActivity(
                 f"{Alarm.NOT_SERVING}: no linearizable read has completed",
-                ActivityScope.CLUSTER,
+                ProgressDependency.CLUSTER,
                 lambda: self._read_canary.succeeded,
                 lambda: self._read_canary.is_pending,
             )
@@ -184,7 +184,7 @@ class HealthMonitor:
         self._last_resolved_count = self._last_unknown_count = self._last_sync_count = 0
         self._checked_at = self._synced_at = self._monotonic()
         self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="health", daemon=True)
+        self._thread = threading.Thread(target=self._run_health_checks, name="health", daemon=True)
 
     @property
     def verdict(self) -> HealthVerdict:
@@ -197,7 +197,7 @@ class HealthMonitor:
             return self._leaderless_verdict
         if self._has_joined and self._was_paused(self._monotonic()):  # the health thread has not run since the pause
             return self._verdict._replace(
-                stall=self._verdict.stall or self._format_alarm(self._read_detector, self._stall_timeout_s)
+                stall=self._verdict.stall or self._format_stall_alarm(self._read_detector, self._stall_timeout_s)
             )
         return self._verdict
 
@@ -222,21 +222,23 @@ class HealthMonitor:
         local = [
             MonitoredActivity(
                 f"{Alarm.DISK_STALLED}: a sync of the log in {directory} has been pending",
-                ActivityScope.PROCESS,
+                ProgressDependency.PROCESS,
                 lambda: wal_writer.batches_written + wal_writer.tasks_completed,
                 lambda: wal_writer.pending_sync_s > 0 or wal_writer.queue_length > 0,
             ),
-            MonitoredActivity(format_stall_alarm("the event loop"), ActivityScope.PROCESS, lambda: driver.iteration),
+            MonitoredActivity(
+                format_stall_alarm("the event loop"), ProgressDependency.PROCESS, lambda: driver.iteration
+            ),
             # Loading a large snapshot is one long step under the state lock, and a restart would only repeat it.
             MonitoredActivity(
                 format_stall_alarm("the apply thread"),
-                ActivityScope.PROCESS,
+                ProgressDependency.PROCESS,
                 lambda: apply_worker.applied,
                 lambda: apply_worker.queue_length > 0 and not apply_worker.is_restoring,
             ),
             MonitoredActivity(
                 format_stall_alarm("the housekeeping thread"),
-                ActivityScope.PROCESS,
+                ProgressDependency.PROCESS,
                 lambda: self._housekeeping.steps,
                 lambda: not apply_worker.is_restoring,
             ),
@@ -251,7 +253,7 @@ class HealthMonitor:
         if self._thread.is_alive():
             self._thread.join(timeout_s)
 
-    def _run(self) -> None:
+    def _run_health_checks(self) -> None:
         while not self._stopped.wait(self._poll_interval_s()):
             try:
                 self._try_first_read()
@@ -292,7 +294,7 @@ class HealthMonitor:
             self._read_canary.send()
         self._has_joined = is_admitted and (self._has_joined or has_leader)
         for detector in self._detectors:
-            if self._has_joined or detector.activity.scope is not ActivityScope.CLUSTER:
+            if self._has_joined or detector.activity.scope is not ProgressDependency.CLUSTER:
                 detector.sample(elapsed_s, self._stall_timeout_s)
             else:
                 detector.reset()
@@ -302,7 +304,7 @@ class HealthMonitor:
         self._verdict, self._checked_at = self._build_verdict(stalled), now
         alarms = (self._read_detector.activity.alarm, self._write_detector.activity.alarm)
         if not (has_leader or self._reported_verdict.stall.startswith(alarms)):
-            stalled = [detector for detector in stalled if detector.activity.scope is not ActivityScope.CLUSTER]
+            stalled = [detector for detector in stalled if detector.activity.scope is not ProgressDependency.CLUSTER]
         self._leaderless_verdict = self._build_verdict(stalled)
         self._report_verdict(self._leaderless_verdict)
         if has_leader and self._write_detector.waited_s >= bounds.CANARY_WRITE_AFTER_S:
@@ -339,15 +341,15 @@ class HealthMonitor:
         local = (
             detector
             for detector in stalled
-            if detector.activity.scope is ActivityScope.PROCESS and detector.waited_s >= liveness_timeout_s
+            if detector.activity.scope is ProgressDependency.PROCESS and detector.waited_s >= liveness_timeout_s
         )
         return HealthVerdict(
-            next((self._format_alarm(detector, stall_timeout_s) for detector in stalled), ""),
-            next((self._format_alarm(detector, liveness_timeout_s) for detector in local), ""),
+            next((self._format_stall_alarm(detector, stall_timeout_s) for detector in stalled), ""),
+            next((self._format_stall_alarm(detector, liveness_timeout_s) for detector in local), ""),
         )
 
     @staticmethod
-    def _format_alarm(detector: StallDetector, duration_s: float) -> str:
+    def _format_stall_alarm(detector: StallDetector, duration_s: float) -> str:
         return f"{detector.activity.alarm} for {duration_s:g} s or more"
 
     def _report_verdict(self, verdict: HealthVerdict) -> None:

@@ -1,8 +1,8 @@
 """A cluster node: a log replica and its supporting components, exposed to the API services as
 `rocinante.server.interfaces.NodePort`.
 
-`Node` is constructed from the result of `open_node`. `start` starts its threads. To shut it down, call `drain`, `leave`
-and `close`, in that order."""
+`Node` is constructed from the result of `load_node_storage`. `start` starts its threads. To shut it down, call `drain`,
+`leave` and `close`, in that order."""
 
 from __future__ import annotations
 
@@ -49,11 +49,11 @@ from rocinante.server.node.requests.admission import AdmissionControl, Promise
 from rocinante.server.node.requests.quotas import QuotaManager
 from rocinante.server.node.status import (
     AgentRegistry,
-    access_metrics,
+    auth_and_tls_metrics,
+    build_peer_views,
     collect_monitor_counters,
-    peer_views,
     replica_metrics,
-    state_metrics,
+    state_machine_metrics,
     storage_metrics,
 )
 from rocinante.state.command import CommandKind
@@ -111,7 +111,7 @@ class Node:
             deps=deps,
             dial=dial,
         )
-        self.links = self.replica.links = LinkManager(self, config, dialer, self.replica.peer_link_states)
+        self.links = self.replica.links = LinkManager(self, config, dialer, self.replica.peer_replication_link_states)
         counts = partial(collect_monitor_counters, self.replica, self._state)
         self.monitor = self.replica.monitor = ClusterMonitor(
             self, node_config.id, counts, env, self.clock.synchronized_time_ms
@@ -137,10 +137,10 @@ class Node:
 
     def _run_periodic_checks(self) -> None:
         """Checks the quotas and updates the monitor. Runs on the `housekeeping` thread about once per second."""
-        self._quotas.refresh()
-        self.monitor.run_checks_if_due(self._monitor_fingerprint())
+        self._quotas.refresh_usage()
+        self.monitor.run_checks_if_due(self._monitored_state_fingerprint())
 
-    def _monitor_fingerprint(self) -> object:
+    def _monitored_state_fingerprint(self) -> object:
         """Returns the values whose change should trigger an early monitor check. The length of each peer's report is
         included because it grows when the peer reports an event or a problem."""
         status, transport = self.replica.driver.published.status, self.replica.transport
@@ -223,7 +223,7 @@ class Node:
         return self.clock.now_ms()
 
     def time_correction(self) -> TimeCorrection:
-        return self.clock.correction()
+        return self.clock.wall_clock_correction()
 
     def prepare_flows(self, batch: Buffer) -> Buffer:
         batch_limits = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
@@ -256,7 +256,7 @@ class Node:
         return self.replica.change_members(partial(self.replica.membership.propose_add, member=member, voter=voter))
 
     def promote_member(self, member_id: int) -> Future[int]:
-        return self.replica.change_members(partial(self.replica.membership.propose_promote, node_id=member_id))
+        return self.replica.change_members(partial(self.replica.membership.propose_promote_learner, node_id=member_id))
 
     def remove_member(self, member_id: int) -> Future[int]:
         return self.replica.change_members(partial(self.replica.membership.propose_remove, node_id=member_id))
@@ -273,10 +273,10 @@ class Node:
     # --- NodePort: snapshots and reports
 
     def snapshot(self) -> Future[SnapshotInfo]:
-        return self.replica.snapshotter.take()
+        return self.replica.snapshotter.take_snapshot()
 
     def save(self) -> tuple[SnapshotInfo, Iterator[bytes]]:
-        file = self.replica.snapshotter.take_file().result(limits.SNAPSHOT_TRANSFER_TIMEOUT_S)
+        file = self.replica.snapshotter.take_snapshot_file().result(limits.SNAPSHOT_TRANSFER_TIMEOUT_S)
         full_snapshots = FullSnapshotReader(self.engine.snapshots, self._state, self.admission.stopping.is_set)
         try:
             file = full_snapshots.ensure_digest(file)
@@ -327,7 +327,7 @@ class Node:
             uptime_ms=int((self._monotonic() - self._started_at) * 1000),
             grpc_enabled=self.admission.enabled,
             not_ready_reason=self.admission.rejection_reason,
-            peers=peer_views(node_config.id, self.members()[0], replica.transport, status),
+            peers=build_peer_views(node_config.id, self.members()[0], replica.transport, status),
             alarms=tuple(filter(None, self._collect_alarms())),
             log_bytes=self._quotas.log_bytes,
             snapshot_index=status.snapshot_index,
@@ -352,8 +352,8 @@ class Node:
         return {
             **replica_metrics(self.replica),
             **storage_metrics(self.replica.wal_writer, self.engine, self.replica.snapshotter),
-            **state_metrics(self._state, self.clock, self._quotas, self._housekeeping, self.config),
-            **access_metrics(self.policy_store, self.tls),
+            **state_machine_metrics(self._state, self.clock, self._quotas, self._housekeeping, self.config),
+            **auth_and_tls_metrics(self.policy_store, self.tls),
             "stalled": bool(self.health.verdict.stall),
             "log_lines_dropped_total": log_queue.dropped_lines(),
         }

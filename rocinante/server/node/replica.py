@@ -1,9 +1,9 @@
 """One replica of the cluster's log: the Raft core and its driver, the WAL writer, the peer connections, and the state
 machine that applies the log.
 
-`Replica` builds these components from the result of `open_node`, in dependency order. A component that reports to one
-created later does so through an `on_*` callback attribute. The replica is *not ready* until it has applied all entries
-that were committed before it started."""
+`Replica` builds these components from the result of `load_node_storage`, in dependency order. A component that reports
+to one created later does so through an `on_*` callback attribute. The replica is *not ready* until it has applied all
+entries that were committed before it started."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ from rocinante.server.node.persistence.watch import WatchHub
 from rocinante.server.node.requests.admission import AdmissionControl, IngressQueue, Promise, fail_future
 from rocinante.server.node.requests.proposer import Proposer
 from rocinante.server.node.requests.quotas import QuotaManager
-from rocinante.server.node.requests.read_index import AppliedIndex, PendingRead, ReadCoordinator
-from rocinante.state.command import CommandKind, encode_framed
+from rocinante.server.node.requests.read_index import AppliedIndexTracker, PendingRead, ReadCoordinator
+from rocinante.state.command import CommandKind, encode_framed_command
 from rocinante.state.links.commands import encode_link_time
 from rocinante.state.versions import LATEST_CLUSTER_VERSION
 from rocinante.version import PROTOCOL_VERSION, __version__
@@ -88,7 +88,7 @@ class Replica:
         self.transport.election_ms = lambda: admission.config.timers.election_ms
         send, wake = self.transport.send_frame, self.ingress.wake
 
-        self.applied = AppliedIndex(self._state.position.index)
+        self.applied = AppliedIndexTracker(self._state.position.index)
         self.proposer = Proposer(core, admission, quotas, send, wake, self._encode_link_time_command, env)
         self.reader = ReadCoordinator(core, admission, self.applied, send, wake, env)
         self.apply_worker = deps.apply_worker(
@@ -221,7 +221,7 @@ class Replica:
 
         self.admission.stopping.set()
         self.driver.run_on_loop(stop_on_loop, limits.THREAD_JOIN_TIMEOUT_S)
-        self.watch_hub.end()
+        self.watch_hub.terminate_watches()
 
     def close(self) -> None:
         """Stops the replica's threads. Call it after `leave`."""
@@ -265,7 +265,9 @@ class Replica:
         startup, because afterward the driver polls the applied index."""
         replayed = self.admission.replayed.is_set()
         from_leader = replayed and clock_term == self.driver.core.term
-        self._clock.observe(self._state.now_ms, from_leader=from_leader, corrections=self._state.time_corrections)
+        self._clock.observe_replicated_time(
+            self._state.now_ms, from_leader=from_leader, corrections=self._state.time_corrections
+        )
         if not replayed and index >= self._replay_target_index:
             self.ingress.wake()
 
@@ -278,7 +280,7 @@ class Replica:
         other datacenters. The timestamp decides which datacenter wrote a key last. Runs on the driver thread."""
         if not self._state.replicated_prefixes:
             return b""
-        return encode_framed(
+        return encode_framed_command(
             CommandKind.LINK_TIME, 0, 0, 0, encode_link_time(self._clock.now_ms() + self._state.links.max_skew_ms)
         )
 
@@ -320,9 +322,9 @@ class Replica:
             self.transport.send_frame(peer, frame, urgent=True)
         self._version_upgrade.maybe_upgrade(core)
 
-    def peer_link_states(self) -> dict[int, bytes]:
-        """Returns the datacenter link state that each peer last reported, the leader's first. The state is empty for a peer that
-        has been unresponsive for `PEER_REPORT_TTL_MS`."""
+    def peer_replication_link_states(self) -> dict[int, bytes]:
+        """Returns the datacenter link state that each peer last reported, the leader's first. The state is empty for a
+        peer that has been unresponsive for `PEER_REPORT_TTL_MS`."""
         leader = self.driver.published.status.leader
         peers = sorted(self.transport.list_peer_ids(), key=lambda peer: peer != leader)
         return {
@@ -359,7 +361,7 @@ class Replica:
         self.admission.admit()
         result: Future[int] = Promise()
 
-        def on_applied(index: int, term: int, point: Future[ReadPoint]) -> None:
+        def on_change_applied(index: int, term: int, point: Future[ReadPoint]) -> None:
             applied_term = 0 if point.exception() else self.driver.core.log.term(index)
             if applied_term == term:
                 result.set_result(index)
@@ -376,7 +378,7 @@ class Replica:
                     ),
                 )
 
-        def run() -> None:
+        def propose_on_driver() -> None:
             try:
                 index, term = propose(self.driver.core)
             except RocinanteError as error:
@@ -384,9 +386,9 @@ class Replica:
                 return
             read = PendingRead(inf)
             read.future.add_done_callback(
-                lambda point: self.ingress.put_callback(partial(on_applied, index, term, point))
+                lambda point: self.ingress.put_callback(partial(on_change_applied, index, term, point))
             )
             self.applied.resolve_at(index, [read])
 
-        self.ingress.put_callback(run)
+        self.ingress.put_callback(propose_on_driver)
         return result

@@ -3,8 +3,9 @@ saved snapshot or from the disk of a stopped node. No node may run on any of the
 
 A restored cluster must never reuse a revision or log index. The old cluster continued after the snapshot, and its
 clients have seen later values. The new cluster therefore skips a range of revisions and log indexes
-(`StateMachine.skip_ahead`) and gets its own ID (`lineage`). Its nodes withhold their votes like those of any new
-cluster (consensus/recovery.py), so it is safe to restore one of them again after the others have made progress."""
+(`StateMachine.advance_index_and_revision`) and gets its own ID (`lineage`). Its nodes withhold their votes like those
+of any new cluster (consensus/recovery.py), so it is safe to restore one of them again after the others have made
+progress."""
 
 from __future__ import annotations
 
@@ -22,13 +23,13 @@ from rocinante.raft.types import EntryKind
 from rocinante.server.node.bootstrap import (
     DEFAULT_DEPENDENCIES,
     NodeDependencies,
-    build_identity,
+    build_node_identity,
     configured_members,
     write_bootstrap_snapshot,
 )
 from rocinante.server.node.consensus.recovery import CATCH_UP_MARKER_NAME
 from rocinante.server.node.persistence.data_directory import write_directory_name
-from rocinante.server.node.persistence.key_writer import DiskKeySource
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.server.node.persistence.snapshot_stream import encode_snapshot_header, find_snapshot_file, split_snapshot
 from rocinante.state.kv.backend import IN_MEMORY, BackendFactory, DiskReference, KeyBackend
 from rocinante.state.machine import StateMachine
@@ -39,7 +40,7 @@ from rocinante.storage import (
     classify_startup_error,
     is_disk_full,
     load_payloads,
-    open_disk,
+    open_disk_engine,
     read_identity,
 )
 from rocinante.storage.directory import RESTORE_KEYS_DIR, list_contents
@@ -66,7 +67,7 @@ def load_snapshot_state(chunks: Iterable[bytes], source_name: str, keys: Backend
 
 
 @contextmanager
-def temporary_key_source(directory: Path) -> Iterator[BackendFactory]:
+def temporary_key_store_factory(directory: Path) -> Iterator[BackendFactory]:
     """Yields a factory for temporary key stores on the file system that will hold `directory`. Their files are deleted
     when the `with` block exits."""
     work_dir = next(path for path in directory.parents if path.exists()) / f".{directory.name}{RESTORE_KEYS_DIR}"
@@ -75,13 +76,13 @@ def temporary_key_source(directory: Path) -> Iterator[BackendFactory]:
     shutil.rmtree(work_dir, ignore_errors=True)  # left over from a killed restore; nothing else uses this name
     stores = KeyStoreManager(work_dir)
     try:
-        yield _InlineKeySource(stores, stores.cache_bytes)
+        yield _InlineKeyStoreFactory(stores, stores.cache_bytes)
     finally:
         stores.close()
         shutil.rmtree(work_dir, ignore_errors=True)
 
 
-class _InlineKeySource(DiskKeySource):
+class _InlineKeyStoreFactory(DiskKeyStoreFactory):
     """A key store factory that accepts only keys contained in the snapshot itself, not references to an existing
     store."""
 
@@ -126,7 +127,7 @@ def open_stopped_node(
         work_dir = scratch_path.absolute().with_name(f".{scratch_path.name}.reading")
         try:
             stack.enter_context(shadow_directory(directory, work_dir))
-            engine = open_disk(work_dir, identity)
+            engine = open_disk_engine(work_dir, identity)
             stack.callback(engine.close)
             node_data = _load_node_data(engine, identity, directory, progress)
         except (DataDirectoryError, StorageError, OSError) as error:
@@ -154,7 +155,9 @@ def _load_node_data(
     file = find_snapshot_file(engine.snapshots, meta.index)
     if file is None:
         raise DataDirectoryError(f"{directory} contains no data: its node was never contacted by a leader")
-    state = StateMachine(None if engine.keys is None else _ReadOnlyKeySource(engine.keys, engine.keys.cache_bytes))
+    state = StateMachine(
+        None if engine.keys is None else _ReadOnlyKeyStoreFactory(engine.keys, engine.keys.cache_bytes)
+    )
     members, content = split_snapshot(engine.snapshots.read(file, limits.SNAPSHOT_CHUNK_BYTES))
     state.restore(content)
     for entry in load_payloads(engine.log, loaded.entries):
@@ -172,7 +175,7 @@ def _load_node_data(
     )
 
 
-class _ReadOnlyKeySource(DiskKeySource):
+class _ReadOnlyKeyStoreFactory(DiskKeyStoreFactory):
     """A factory for a stopped node's key stores that never writes to disk. Entries after the snapshot may be
     uncommitted, so their changes stay in memory."""
 
@@ -209,7 +212,7 @@ def initialize_directory(
     deps: NodeDependencies = DEFAULT_DEPENDENCIES,
 ) -> None:
     """Initializes a new data directory with a bootstrap snapshot of `state`."""
-    identity = build_identity(config, node_config, lineage)
+    identity = build_node_identity(config, node_config, lineage)
     engine = deps.open_storage(directory, identity, cleanup_on_failure=False)
     try:
         engine.log.load()

@@ -133,7 +133,7 @@ def storage_metrics(wal_writer: WalWriter, engine: NodeStorage, snapshotter: Sna
     return values
 
 
-def state_metrics(
+def state_machine_metrics(
     state: StateMachine, clock: ClusterClock, quotas: QuotaManager, housekeeping: Housekeeping, config: ClusterConfig
 ) -> MetricValues:
     return {
@@ -153,7 +153,7 @@ def state_metrics(
     }
 
 
-def access_metrics(policy_store: PolicyStore, tls: TlsManager | None) -> MetricValues:
+def auth_and_tls_metrics(policy_store: PolicyStore, tls: TlsManager | None) -> MetricValues:
     values: MetricValues = {
         "requests_unauthenticated_total": policy_store.rejected_count,
         "requests_denied_total": policy_store.denied,
@@ -165,7 +165,7 @@ def access_metrics(policy_store: PolicyStore, tls: TlsManager | None) -> MetricV
     return values
 
 
-def peer_views(
+def build_peer_views(
     own_id: int, members: Iterable[ClusterMember], transport: PeerTransport, status: RaftStatus
 ) -> tuple[PeerView, ...]:
     """Returns the status of every member except `own_id`. Takes no lock and never blocks."""
@@ -195,7 +195,7 @@ def _build_peer_view(transport: PeerTransport, status: RaftStatus, member: Clust
         version=info.version if info else "",
         report=info.report if info else b"",
         problem=transport.get_connect_error(member.id),
-        is_report_overdue=transport.is_info_overdue(member.id),
+        is_report_overdue=transport.is_node_info_overdue(member.id),
     )
 
 
@@ -232,7 +232,7 @@ class AgentRegistry:
         with self._lock:
             self._reports.pop(instance, None)
 
-    def views(self) -> tuple[AgentView, ...]:
+    def list_reports(self) -> tuple[AgentView, ...]:
         """Returns the latest report of each agent process, with the report's age."""
         now_s = self._clock()
         with self._lock:

@@ -17,7 +17,14 @@ from typing import Final
 from rocinante.identity import is_ip
 from rocinante.net.client import CallFailed, GrpcClientProtocol, OutgoingCall
 from rocinante.net.codes import GrpcStatus
-from rocinante.net.dial import UNREACHABLE, DialFunction, describe_dial_error, dial, dial_error_clause, peer_address
+from rocinante.net.dial import (
+    UNREACHABLE,
+    DialFunction,
+    describe_dial_error,
+    dial,
+    format_dial_error_clause,
+    peer_address,
+)
 from rocinante.net.keepalive import KeepaliveOptions
 from rocinante.net.resolver import RESOLVER
 from rocinante.net.scheduler import get_scheduler
@@ -107,7 +114,7 @@ class PeerChannel:
         """Starts the connection task. Must be called on the event loop's thread."""
         loop = asyncio.get_running_loop()
         self._call_soon = get_scheduler(loop).call_soon
-        self._task = loop.create_task(self._run(), name=f"{self.kind}-{self.peer.name}")
+        self._task = loop.create_task(self._run_reconnect_loop(), name=f"{self.kind}-{self.peer.name}")
 
     def stop(self) -> asyncio.Task[None] | None:
         """Closes the outbox, cancels the connection task and returns it. Must be called on the event loop's thread."""
@@ -116,7 +123,7 @@ class PeerChannel:
             self._task.cancel()
         return self._task
 
-    async def _run(self) -> None:
+    async def _run_reconnect_loop(self) -> None:
         while True:
             try:
                 connect_error = await self._connect_once()
@@ -151,7 +158,7 @@ class PeerChannel:
                 channel = await self._dial(self.peer.endpoint, keepalive=KEEPALIVE)
         except OSError as error:  # includes TimeoutError
             reason = describe_dial_error(error, self.peer.endpoint)
-            self.connect_error = "" if reason == UNREACHABLE else dial_error_clause(error, reason)
+            self.connect_error = "" if reason == UNREACHABLE else format_dial_error_clause(error, reason)
             return reason
         self.connect_error = ""
         self._peer_ip, self._connection = peer_address(channel), channel
@@ -172,9 +179,9 @@ class PeerChannel:
         The peer may have restarted at a new address while its old host stopped responding without closing the
         connection. This avoids waiting for the keepalive timeout."""
         if self._connection is not None and self._peer_ip and not is_ip(self.peer.address):
-            self._address_check = asyncio.ensure_future(self._disconnect_if_moved(self._connection, self._peer_ip))
+            self._address_check = asyncio.ensure_future(self._disconnect_if_ip_changed(self._connection, self._peer_ip))
 
-    async def _disconnect_if_moved(self, connection: GrpcClientProtocol, peer_ip: str) -> None:
+    async def _disconnect_if_ip_changed(self, connection: GrpcClientProtocol, peer_ip: str) -> None:
         try:
             addresses = await RESOLVER.resolve(self.peer.address)
         except OSError:
@@ -271,9 +278,9 @@ class PeerChannel:
         if self._call is None or len(message.parts) > 1:
             return None
         send = self._call.prepare_direct_write(message.parts[0])
-        return None if send is None else partial(self._send_prepared, send, message.size)
+        return None if send is None else partial(self._send_prepared_message, send, message.size)
 
-    def _send_prepared(self, send: Callable[[], bool], size: int) -> bool:
+    def _send_prepared_message(self, send: Callable[[], bool], size: int) -> bool:
         if not send():
             return False
         self._prepared_batches += 1

@@ -35,7 +35,7 @@ INSTALL_SNAPSHOT_METHOD: Final = "/rocinante.v1.Peer/InstallSnapshot"
 _APPEND_CHANNEL_TYPES: Final = frozenset({MessageType.APPEND, MessageType.APPEND_RESPONSE})
 
 
-class ReportTimer:
+class PeerReportTimer:
     """Tracks whether a peer's last status report is too old to be trusted.
 
     Peers send a report every second. With packet loss or a stalled thread, other messages may arrive while reports do
@@ -60,12 +60,12 @@ class ReportTimer:
 
 
 @dataclass(slots=True)
-class _PeerLink:
+class _PeerConnection:
     member: ClusterMember
     append: PeerChannel
     heartbeat: PeerChannel
     last_contact_at: float = 0.0
-    report_timer: ReportTimer = field(default_factory=ReportTimer)
+    report_timer: PeerReportTimer = field(default_factory=PeerReportTimer)
     """Detects stale status reports. `last_contact_at` is the monotonic time of the last batch from the peer, or 0 if
     there was none."""
     info: pb.NodeInfo | None = None
@@ -107,7 +107,7 @@ class PeerTransport:
         self._monotonic = env.monotonic
         self._protocol_version = PROTOCOL_VERSION
         self._lock = threading.Lock()
-        self._list_channels: dict[int, _PeerLink] = {}
+        self._list_channels: dict[int, _PeerConnection] = {}
         self._paused = False
         self.dropped_messages = 0
 
@@ -117,7 +117,7 @@ class PeerTransport:
             existing = self._list_channels.get(member.id)
             if member.id == self._node_id or (existing and existing.member.endpoint == member.endpoint):
                 return
-            link = self._create_link(member)
+            link = self._create_peer_connection(member)
             self._list_channels[member.id] = link
             if not self._paused:
                 link.append.start()
@@ -127,14 +127,14 @@ class PeerTransport:
         with self._lock:
             link = self._list_channels.pop(peer_id, None)
         if link:
-            self._stop_link(link)
+            self._stop_peer_connection(link)
 
-    def _create_link(self, member: ClusterMember) -> _PeerLink:
+    def _create_peer_connection(self, member: ClusterMember) -> _PeerConnection:
         def create_channel(kind: str, messages_max: int) -> PeerChannel:
             outbox = PeerOutbox(messages_max=messages_max, bytes_max=bounds.PEER_QUEUE_BYTES_MAX)
             on_peer_exit = self.on_disconnect if kind == "heartbeat" else None
             on_not_member = partial(self.on_not_member, member.id)
-            hello = self._build_hello(member.id, kind)
+            hello = self._build_hello_message(member.id, kind)
             return PeerChannel(
                 kind, member, hello, outbox, self.on_change, on_peer_exit, on_not_member, self._policy_store, self._dial
             )
@@ -142,12 +142,12 @@ class PeerTransport:
         append = create_channel("append", bounds.PEER_QUEUE_MESSAGES_MAX)
         heartbeat = create_channel("heartbeat", bounds.PEER_HEARTBEAT_QUEUE_MESSAGES_MAX)
         append.dial_timeout_s = heartbeat.dial_timeout_s = self._get_dial_timeout_s
-        return _PeerLink(member, append, heartbeat, channels=(append, heartbeat))
+        return _PeerConnection(member, append, heartbeat, channels=(append, heartbeat))
 
     def _get_dial_timeout_s(self) -> float:
         return max(bounds.PEER_DIAL_TIMEOUT_S, self.election_ms() / 1000)
 
-    def _build_hello(self, to: int, channel: str) -> pb.Hello:
+    def _build_hello_message(self, to: int, channel: str) -> pb.Hello:
         return pb.Hello(
             cluster_id=self._cluster_id,
             sender=self._node_id,
@@ -171,7 +171,7 @@ class PeerTransport:
                     channel.hello.protocol_version = protocol_version
 
     @staticmethod
-    def _stop_link(link: _PeerLink) -> None:
+    def _stop_peer_connection(link: _PeerConnection) -> None:
         for channel in link.channels:
             channel.stop()
         if link.transfer:
@@ -222,7 +222,7 @@ class PeerTransport:
             link = self._list_channels.get(to)
             if link is None or link.transfer is not None:
                 return False
-            hello, token = self._build_hello(to, "snapshot"), self._policy_store.tokens.presented
+            hello, token = self._build_hello_message(to, "snapshot"), self._policy_store.tokens.presented
             transfer = SnapshotTransfer(link.member, hello, term, snapshot, store, on_transfer_done, token, self._dial)
             transfer.dial_timeout_s = self._get_dial_timeout_s()
             link.transfer = transfer
@@ -282,7 +282,7 @@ class PeerTransport:
         link = self._list_channels.get(peer_id)
         return link.info if link else None
 
-    def is_info_overdue(self, peer_id: int) -> bool:
+    def is_node_info_overdue(self, peer_id: int) -> bool:
         link = self._list_channels.get(peer_id)
         return link is not None and link.report_timer.is_overdue(self._monotonic())
 
@@ -301,7 +301,7 @@ class PeerTransport:
             self._paused = True
             list_channels = list(self._list_channels.values())
         for link in list_channels:
-            self._stop_link(link)
+            self._stop_peer_connection(link)
 
     def resume(self) -> None:
         with self._lock:
@@ -367,7 +367,7 @@ class SnapshotTransfer:
         try:
             self._snapshot = self._store.ensure_digest(self._snapshot)
             logger.info("sending snapshot %d (%d bytes) to %s", index, self._snapshot.size_bytes, self.peer.name)
-            response = asyncio.run(self._send())
+            response = asyncio.run(self._stream_snapshot())
             ok, reason = response.accepted, response.reason
         except TimeoutError:
             reason = "timed out"
@@ -383,7 +383,7 @@ class SnapshotTransfer:
                 logger.warning("failed to send snapshot %d to %s: %s", index, self.peer.name, reason)
             self._on_done(ok)
 
-    async def _send(self) -> pb.SnapshotInstalled:
+    async def _stream_snapshot(self) -> pb.SnapshotInstalled:
         """Streams the snapshot and returns the peer's response. The timeout applies to each chunk, not to the whole
         transfer."""
         async with asyncio.timeout(self.dial_timeout_s):
@@ -394,7 +394,7 @@ class SnapshotTransfer:
                 async with asyncio.timeout(limits.SNAPSHOT_TRANSFER_TIMEOUT_S):
                     await call.write(chunk.SerializeToString())
                 self.sent_bytes += len(chunk.data)
-            call.end()
+            call.half_close()
             async with asyncio.timeout(limits.SNAPSHOT_TRANSFER_TIMEOUT_S):
                 return pb.SnapshotInstalled.FromString(await call.read() or b"")
         finally:

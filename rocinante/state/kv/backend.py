@@ -16,12 +16,12 @@ from numpy.typing import NDArray
 
 from rocinante.native.ordered_store import BulkScanner
 from rocinante.state import bounds
-from rocinante.state.kv.index import BlockCounts, BlockKeyCounter, KeyIndex
+from rocinante.state.kv.index import BlockKeyCounter, BlockKeyCounts, KeyIndex
 from rocinante.state.kv.overlay import KeyOverlay
 from rocinante.state.kv.records import get_common_scan_end
 from rocinante.state.kv.revision_scan import (
     RevisionOrderedVersions,
-    SortedPositions,
+    SortedVersionPositions,
     VersionPositions,
     argsort_by_revision,
 )
@@ -34,7 +34,7 @@ from rocinante.state.kv.versions import (
     Version,
     VersionChange,
     VersionPair,
-    merge_layers,
+    merge_storage_layers,
     retained_versions,
     version_at,
     versions_between,
@@ -42,7 +42,8 @@ from rocinante.state.kv.versions import (
 
 
 class EmptyBaseStore:
-    """Empty stand-in for the on-disk store, used below an in-memory overlay that holds all keys. Has the read interface of `CachedRecordStore`."""
+    """Empty stand-in for the on-disk store, used below an in-memory overlay that holds all keys. Has the read interface
+    of `CachedRecordStore`."""
 
     may_block = False
 
@@ -169,7 +170,7 @@ class KeyBackend:
         older, is_complete = below.scan_versions(span, min(revision, flushed_revision), keys_max)
         if not is_complete:
             last_key = min(last_key or older[-1][0], older[-1][0])
-        pairs = merge_layers(older, recent, last_key)
+        pairs = merge_storage_layers(older, recent, last_key)
         if older and not skip_values:
             value_bytes, loaded_pairs = 0, self.iter_with_values(pairs)
             pairs = []
@@ -220,7 +221,7 @@ class KeyBackend:
         instead."""
         order = argsort_by_revision(positions, mask)
         return RevisionOrderedVersions(
-            SortedPositions(positions, order), lambda: (positions.pairs[index] for index in order)
+            SortedVersionPositions(positions, order), lambda: (positions.pairs[index] for index in order)
         )
 
     def count(self, span: KeySpan, revision: int, lock: StateLock) -> int | None:
@@ -228,7 +229,9 @@ class KeyBackend:
         them."""
         with lock:
             total, blocks, outside = self._key_counter.count_blocks(span)
-            net_created = None if revision < self._base_revision else self.overlay.net_created_since(blocks, revision)
+            net_created = (
+                None if revision < self._base_revision else self.overlay.count_net_created_since(blocks, revision)
+            )
         if net_created is None:
             return None
         # Count at `revision`, not in the current state: the revision of a deferred deletion gains changes while the
@@ -243,7 +246,7 @@ class KeyBackend:
             count += len(pairs)
         return count
 
-    def max_count(self, span: KeySpan) -> int:
+    def count_upper_bound(self, span: KeySpan) -> int:
         """Returns a close upper bound on the current number of keys in a range, without reading any of them."""
         return self._key_counter.count_blocks(span)[0]
 
@@ -307,7 +310,7 @@ class DiskReference(NamedTuple):
     name: str
     """The name of the on-disk ordered store."""
     size_bytes: int
-    counts: BlockCounts
+    counts: BlockKeyCounts
 
 
 class BackendFactory(Protocol):

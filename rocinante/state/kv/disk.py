@@ -3,7 +3,7 @@
 Each change is applied in memory first and flushed to disk later by the write-behind queue (`write_behind.py`). While
 all keys fit in memory, reads never access the disk. Once they no longer fit, memory holds only the unflushed and the
 most recent changes. Other keys are read from disk, and `version_cache.py` caches their positions. When all keys fit
-again, including after a restart, `reload_step` loads them back.
+again, including after a restart, `run_key_reload_step` loads them back.
 
 Threading: the apply thread modifies the backend while holding the state machine lock. One other thread at a time
 performs disk I/O without the lock."""
@@ -18,19 +18,19 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.limits import MIB
-from rocinante.native.ordered_store import BulkScanner, KeyStore
+from rocinante.native.ordered_store import BulkScanner, OrderedKeyValueStore
 from rocinante.state import bounds
 from rocinante.state.kv.backend import EMPTY_BASE, DiskReference, KeyBackend
-from rocinante.state.kv.index import BlockKeyCounter, RecentIndex
+from rocinante.state.kv.index import BlockKeyCounter, RecentKeyIndex
 from rocinante.state.kv.overlay import KeyOverlay
 from rocinante.state.kv.records import DISK_OVERHEAD_BYTES, size_on_disk
 from rocinante.state.kv.revision_scan import (
     RevisionOrderedVersions,
-    SortedPositions,
+    SortedVersionPositions,
     VersionPositions,
     argsort_by_revision,
 )
-from rocinante.state.kv.version_cache import CachedRecordStore, CacheWarmer, KeyReloader, WarmupBatch
+from rocinante.state.kv.version_cache import CachedRecordStore, CacheWarmupBatch, KeyReloader, VersionCacheWarmer
 from rocinante.state.kv.versions import StateLock, Version, VersionChange, VersionPair, read_all_versions, version_at
 from rocinante.state.kv.write_behind import DiskCompactor, FlushQueue
 
@@ -43,7 +43,9 @@ _FAST_LOAD_BYTES: Final = 16 * MIB
 class DiskBackend(KeyBackend):
     """Key backend that persists versions in an on-disk ordered store, behind an in-memory overlay."""
 
-    def __init__(self, store: KeyStore, overlay_bytes_max: int, wake: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self, store: OrderedKeyValueStore, overlay_bytes_max: int, wake: Callable[[], None] = lambda: None
+    ) -> None:
         """Initializes the backend with a memory budget.
 
         All keys stay in memory while they need at most `overlay_bytes_max`. Beyond that, the most recent keys may use
@@ -53,7 +55,7 @@ class DiskBackend(KeyBackend):
         self.flush_queue = FlushQueue(self._disk_records, wake)
         self.compactor = DiskCompactor(self._disk_records, wake)
         self._overlay_bytes_max = overlay_bytes_max
-        self._cache_warmer: CacheWarmer | None = None
+        self._cache_warmer: VersionCacheWarmer | None = None
         self._retired_overlay: KeyOverlay | None = None
         """The overlay that `overlay` replaced. Its memory is freed incrementally."""
         self._block_counter = BlockKeyCounter()
@@ -104,7 +106,7 @@ class DiskBackend(KeyBackend):
         return self._disk_records.store.bulk_scanner if revision <= self.flush_queue.flushed_revision else None
 
     def sort_by_revision(self, positions: VersionPositions, mask: NDArray[np.bool_] | None) -> RevisionOrderedVersions:
-        sorted_positions = SortedPositions(positions, argsort_by_revision(positions, mask))
+        sorted_positions = SortedVersionPositions(positions, argsort_by_revision(positions, mask))
         scanners = self.get_scanners(sorted_positions.revision_range[1])
         return RevisionOrderedVersions(
             sorted_positions,
@@ -189,7 +191,7 @@ class DiskBackend(KeyBackend):
 
     def _switch_to_disk(self, last_revision: int) -> None:
         """Replaces the full in-memory overlay with one that holds only recent changes."""
-        self.overlay = KeyOverlay(RecentIndex())
+        self.overlay = KeyOverlay(RecentKeyIndex())
         self.overlay.last_revision = last_revision
         self._base, self._key_counter = self._disk_records, self._block_counter
 
@@ -217,7 +219,7 @@ class DiskBackend(KeyBackend):
 
     # --- reloading all keys into memory
 
-    def reload_step(self) -> bool:
+    def run_key_reload_step(self) -> bool:
         """Loads a batch of keys from disk back into memory if all keys fit there. Returns whether there was any
         work."""
         if self._reloader is None:
@@ -233,13 +235,13 @@ class DiskBackend(KeyBackend):
             self._retired_overlay, self._reloader, self.is_reload_ready = self._reloader.overlay, None, False
         return True
 
-    def finish_reload(self) -> None:
+    def finish_key_reload(self) -> None:
         """Switches to the reloaded overlay that holds all keys, unless changes were flushed since the last
-        `reload_step`. Must be called between log entries, with the state machine lock held."""
+        `run_key_reload_step`. Must be called between log entries, with the state machine lock held."""
         self.is_reload_ready = False
         if self._uncommitted_bytes:  # a deferred deletion is in progress
             return
-        if self._reloader is not None and self._reloader.finish(
+        if self._reloader is not None and self._reloader.finish_key_reload(
             self.flush_queue.copy_queue(), self.flush_queue.flushed_revision
         ):
             overlay, self._reloader, self._cache_warmer = self._reloader.overlay, None, None
@@ -252,14 +254,14 @@ class DiskBackend(KeyBackend):
             self._retired_overlay, self.overlay, self._base_revision = self.overlay, overlay, overlay.removed_before - 1
             self._base, self._key_counter = EMPTY_BASE, overlay.index
 
-    def read_warmup_batch(self) -> WarmupBatch | None:
+    def read_warmup_batch(self) -> CacheWarmupBatch | None:
         """Reads the latest versions of the next batch of keys to warm the version cache after a restart. Returns None
         if there is nothing to read. Pass the result to `apply_warmup_batch`."""
         if self._cache_warmer is None or self._reloader is not None:
             return None
         return self._cache_warmer.read_batch(self.flush_queue.flushed_revision)
 
-    def apply_warmup_batch(self, batch: WarmupBatch) -> None:
+    def apply_warmup_batch(self, batch: CacheWarmupBatch) -> None:
         """Adds a batch from `read_warmup_batch` to the version cache. Must be called between log entries, with the
         state machine lock held."""
         if self._cache_warmer is not None:
@@ -272,7 +274,7 @@ class DiskBackend(KeyBackend):
     def load_key(self, key: bytes, versions: list[Version], compacted: int) -> None:
         changes = [VersionChange(key, version, version_at(versions, version.main - 1)) for version in versions]
         self._disk_records.update_cache(changes[-1:])
-        self.flush_queue.load_changes(
+        self.flush_queue.load_snapshot_changes(
             changes, sum([size_on_disk(key, len(version.value or b"")) for version in versions])
         )
         if versions[-1].value is not None:
@@ -284,7 +286,7 @@ class DiskBackend(KeyBackend):
                 self._switch_to_disk(0)
 
     def finish_load(self, revision: int, compacted: int) -> None:
-        self.flush_queue.flush_loaded()
+        self.flush_queue.flush_snapshot_changes()
         self.is_in_snapshot = self.size_bytes < _FAST_LOAD_BYTES
         self._reset_state(revision, compacted, self.size_bytes)
 
@@ -303,7 +305,7 @@ class DiskBackend(KeyBackend):
     def recover(self, reference: DiskReference, revision: int, compacted: int) -> None:
         """Restores the backend from the existing on-disk store as of `revision`. Raises ValueError if the store does
         not match the snapshot."""
-        if (end := self._disk_records.end()) < revision:
+        if (end := self._disk_records.read_synced_revision()) < revision:
             raise ValueError(
                 f"the key store keys/{reference.name} ends at revision {end}, but the snapshot "
                 f"requires revision {revision}"
@@ -311,7 +313,7 @@ class DiskBackend(KeyBackend):
         if self._disk_records.read_compacted_revision() > max(0, compacted):
             raise ValueError(f"key versions required by the snapshot have been compacted in keys/{reference.name}")
         self._disk_records.reset_cache(is_empty=False)
-        self._cache_warmer = CacheWarmer(self._disk_records)
+        self._cache_warmer = VersionCacheWarmer(self._disk_records)
         self._block_counter = BlockKeyCounter(reference.counts)
         if reference.size_bytes > self._disk_records.read_freed_bytes():
             self._switch_to_disk(revision)

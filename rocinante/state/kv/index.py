@@ -24,7 +24,7 @@ _MERGE_BATCH_KEYS: Final = 128
 """Number of keys taken from each sorted run per merge step."""
 
 
-class BlockCounts(NamedTuple):
+class BlockKeyCounts(NamedTuple):
     """Number of live keys in each block of the keyspace. A block extends from its start key up to, but not including,
     the next block's start key."""
 
@@ -32,11 +32,11 @@ class BlockCounts(NamedTuple):
     key_counts: list[int]
 
 
-def split_into_blocks(keys: Sequence[bytes]) -> BlockCounts:
+def split_into_blocks(keys: Sequence[bytes]) -> BlockKeyCounts:
     """Splits sorted live keys into blocks. Accesses only one key per block."""
     step = bounds.KV_BLOCK_KEYS // 2
     starts = range(0, len(keys), step)
-    return BlockCounts([keys[index] for index in starts], [min(step, len(keys) - index) for index in starts])
+    return BlockKeyCounts([keys[index] for index in starts], [min(step, len(keys) - index) for index in starts])
 
 
 class KeyIndex:
@@ -116,7 +116,7 @@ class KeyIndex:
             return None
         return version_at(versions, revision)
 
-    def get_block_counts(self) -> BlockCounts:
+    def get_block_counts(self) -> BlockKeyCounts:
         """Returns the number of live keys per block. Accesses only one key per block."""
         return split_into_blocks(self.live)
 
@@ -134,11 +134,13 @@ class KeyIndex:
 
     def iter_live_keys(self, key: bytes, range_end: bytes, inclusive: bool = True) -> Iterator[bytes]:
         """Iterates over the live keys of a range in order. If `inclusive` is False, `key` itself is excluded."""
-        return _irange(self.live, key, range_end, inclusive)
+        return _iter_key_range(self.live, key, range_end, inclusive)
 
     def iter_all_keys(self, key: bytes, range_end: bytes, inclusive: bool = True) -> Iterator[bytes]:
         """Iterates over the keys of a range in order, including deleted keys."""
-        return merge(_irange(self.live, key, range_end, inclusive), _irange(self.dead, key, range_end, inclusive))
+        return merge(
+            _iter_key_range(self.live, key, range_end, inclusive), _iter_key_range(self.dead, key, range_end, inclusive)
+        )
 
     def load_key(self, key: bytes, versions: list[Version]) -> None:
         """Adds a key and its versions from a snapshot. `finish_load` sorts the keys afterward."""
@@ -171,7 +173,7 @@ class KeyIndex:
         return removed
 
 
-def _irange(keys: SortedList[bytes], key: bytes, range_end: bytes, inclusive: bool) -> Iterator[bytes]:
+def _iter_key_range(keys: SortedList[bytes], key: bytes, range_end: bytes, inclusive: bool) -> Iterator[bytes]:
     if range_end == FROM_KEY:
         return keys.irange(minimum=key, inclusive=(inclusive, False))
     if range_end <= key:
@@ -179,7 +181,7 @@ def _irange(keys: SortedList[bytes], key: bytes, range_end: bytes, inclusive: bo
     return keys.irange(minimum=key, maximum=range_end, inclusive=(inclusive, False))
 
 
-class RecentIndex(KeyIndex):
+class RecentKeyIndex(KeyIndex):
     """Index of the recently changed keys of a larger store.
 
     Almost every put adds or evicts a key, so keys are not kept fully sorted: only range reads need that. `live` and
@@ -273,7 +275,7 @@ class BlockKeyCounter:
 
     __slots__ = ("_key_counts", "_oversized", "_start_keys", "_total")
 
-    def __init__(self, get_block_counts: BlockCounts | None = None) -> None:
+    def __init__(self, get_block_counts: BlockKeyCounts | None = None) -> None:
         start_keys, key_counts = get_block_counts or ([], [])
         self._start_keys, self._key_counts = list(start_keys), list(key_counts)
         if not self._start_keys:
@@ -286,8 +288,8 @@ class BlockKeyCounter:
     def __len__(self) -> int:
         return self._total
 
-    def get_block_counts(self) -> BlockCounts:
-        return BlockCounts(self._start_keys.copy(), self._key_counts.copy())
+    def get_block_counts(self) -> BlockKeyCounts:
+        return BlockKeyCounts(self._start_keys.copy(), self._key_counts.copy())
 
     def count_changes(self, changes: Sequence[VersionChange], sign: int = 1) -> None:
         """Updates the counts for the keys that `changes` created or deleted. A `sign` of -1 reverts the update."""

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple, Protocol
 
 from rocinante.state import bounds
 from rocinante.state.kv.backend import KeyBackend
-from rocinante.state.kv.index import RecentIndex
+from rocinante.state.kv.index import RecentKeyIndex
 from rocinante.state.kv.overlay import KeyOverlay
 from rocinante.state.kv.versions import (
     FROM_KEY,
@@ -31,7 +31,7 @@ from rocinante.state.kv.versions import (
     VersionPair,
     build_deletions,
     count_net_created,
-    merge_layers,
+    merge_storage_layers,
     read_all_versions,
     version_at,
 )
@@ -156,7 +156,7 @@ class DeferredDeletion:
         self._hidden: tuple[PendingDeletion, ...] = ()
         """The deleted keys that still exist in `base`."""
         self._hidden_count = 0
-        self._overlay = KeyOverlay(RecentIndex())
+        self._overlay = KeyOverlay(RecentKeyIndex())
         """Changes of later revisions, plus the changes of this revision that are not in `_hidden`."""
         self._overlay.last_revision = revision
         self._applied_revision = revision
@@ -232,7 +232,7 @@ class DeferredDeletion:
         for deletion in hidden:
             if deletion.count_hidden(span):
                 older = [pair for pair in older if not deletion.contains(pair[0])]
-        return merge_layers(older, recent, last_key), None if last_key is None else KeySpan(
+        return merge_storage_layers(older, recent, last_key), None if last_key is None else KeySpan(
             last_key, span.end, includes_start=False
         )
 
@@ -241,8 +241,8 @@ class DeferredDeletion:
             return self.base.count(span, revision, lock)
         with lock:
             unapplied_created, later_created = (
-                self._overlay.net_created_since(span, self._applied_revision),
-                self._overlay.net_created_since(span, revision),
+                self._overlay.count_net_created_since(span, self._applied_revision),
+                self._overlay.count_net_created_since(span, revision),
             )
             counts = [self.base.count(part, self._overlay.last_revision, NO_LOCK) for part in self._visible_spans(span)]
             hidden = self._count_hidden(span)
@@ -256,8 +256,8 @@ class DeferredDeletion:
             else None
         )
 
-    def max_count(self, span: KeySpan) -> int:
-        upper_bound = sum([self.base.max_count(part) for part in self._visible_spans(span)])
+    def count_upper_bound(self, span: KeySpan) -> int:
+        upper_bound = sum([self.base.count_upper_bound(part) for part in self._visible_spans(span)])
         return upper_bound - self._count_hidden(span) + len(self._overlay.index)
 
     def get_deleted_version(self, key: bytes) -> Version | None:
@@ -312,11 +312,11 @@ class DeferredDeletion:
         self._add_hidden([PendingKeyDeletion(keys)], len(keys))
 
     def _add_hidden(self, hidden: Sequence[PendingDeletion], count: int) -> None:
-        self._set_parts((*self._parts, *hidden))
+        self._set_revision_parts((*self._parts, *hidden))
         self._hidden_count += count
         self.changes_count += count
 
-    def _set_parts(self, parts: tuple[RevisionPart, ...]) -> None:
+    def _set_revision_parts(self, parts: tuple[RevisionPart, ...]) -> None:
         self._parts = parts
         self._hidden = tuple([part for part in parts if not isinstance(part, list)])
 
@@ -389,7 +389,7 @@ class DeferredDeletion:
         """Records that `changes` from the first pending part were applied, and that `rest` of it is still pending."""
         self.changes += changes
         later_parts = self._parts[1:]
-        self._set_parts((rest, *later_parts) if rest else later_parts)
+        self._set_revision_parts((rest, *later_parts) if rest else later_parts)
         if not self._parts:
             base.commit(self.revision, self.changes)
 

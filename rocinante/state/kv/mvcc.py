@@ -15,7 +15,7 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from rocinante.state import bounds
-from rocinante.state.events import BuiltEvents, KvChangeRun, KvChanges
+from rocinante.state.events import KvChangeRun, KvChanges, RevisionEvents
 from rocinante.state.kv import errors
 from rocinante.state.kv.backend import KeyBackend
 from rocinante.state.kv.lazy_delete import DeferredDeletion
@@ -103,7 +103,7 @@ class KvStore:
         return self.revision + 1 if self._changes or self._deferred_deletions is not None else self.revision
 
     @property
-    def _next_sub(self) -> int:
+    def _next_sub_revision(self) -> int:
         """Returns the sub-revision for the next change of the current write."""
         return len(self._changes) if self._deferred_deletions is None else self._deferred_deletions.changes_count
 
@@ -135,7 +135,7 @@ class KvStore:
 
     def put_many(self, puts: Sequence[PutItem]) -> None:
         """Adds puts of distinct keys to the current write."""
-        main, sub = self.revision + 1, self._next_sub
+        main, sub = self.revision + 1, self._next_sub_revision
         latest = self.keys.get_latest_many([key for key, _, _ in puts], skip_values=True)
         versions = [
             next_version(previous, main, sub + number, value, lease)
@@ -162,10 +162,10 @@ class KvStore:
         if not range_end:
             return self.delete_if_present([key])
         span = KeySpan(key, range_end)
-        if self.keys.max_count(span) > bounds.KV_SYNC_DELETE_KEYS_MAX and self._can_defer(span):
+        if self.keys.count_upper_bound(span) > bounds.KV_SYNC_DELETE_KEYS_MAX and self._can_defer(span):
             count = self.keys.count(span, self.read_revision, NO_LOCK)
             if count is not None and count > bounds.KV_SYNC_DELETE_KEYS_MAX:
-                self._begin_deferred(count).hide_range(span, count)
+                self._begin_deferred_deletion(count).hide_range(span, count)
                 return count
         with unlocked or NO_LOCK:
             prepared = self._prepare_deletion(*read_all_versions(self.keys, span, self.read_revision))
@@ -173,9 +173,9 @@ class KvStore:
 
     def delete_if_present(self, keys: Sequence[bytes]) -> int:
         """Deletes the given distinct keys and returns how many of them existed."""
-        return self._apply_deletion(self._prepare_existing(keys))
+        return self._apply_deletion(self._prepare_delete_if_present(keys))
 
-    def _prepare_existing(self, keys: Sequence[bytes]) -> _PreparedDeletion:
+    def _prepare_delete_if_present(self, keys: Sequence[bytes]) -> _PreparedDeletion:
         """Prepares the deletion of those `keys` that exist."""
         pairs = zip(keys, self.keys.get_latest_many(keys, skip_values=True), strict=True)
         existing = [(key, previous) for key, previous in pairs if previous is not None]
@@ -190,7 +190,7 @@ class KvStore:
             return False
         return not any(map(span.contains, self._previous_versions))
 
-    def _begin_deferred(self, count: int) -> DeferredDeletion:
+    def _begin_deferred_deletion(self, count: int) -> DeferredDeletion:
         """Prepares the current write to defer the deletion of `count` keys, and returns its deferred deletion."""
         self._changed_bytes += count * (2 * VERSION_OVERHEAD_BYTES + self.keys.size_bytes // len(self.keys))
         if self._deferred_deletions is None:
@@ -207,15 +207,15 @@ class KvStore:
     def delete_existing(self, keys: list[bytes], unlocked: AbstractContextManager[object] = NO_LOCK) -> int:
         """Deletes `keys`, which must exist and be sorted. The current write must not change anything else."""
         if len(keys) > bounds.KV_SYNC_DELETE_KEYS_MAX:
-            self._begin_deferred(len(keys)).hide_keys(keys)
+            self._begin_deferred_deletion(len(keys)).hide_keys(keys)
             return len(keys)
         with unlocked:
-            prepared = self._prepare_existing(keys)
+            prepared = self._prepare_delete_if_present(keys)
         return self._apply_deletion(prepared)
 
     def _prepare_deletion(self, keys: list[bytes], latest: list[Version]) -> _PreparedDeletion:
         previous_versions = map(self._previous_versions.setdefault, keys, latest)
-        changes = build_deletions(keys, previous_versions, self.revision + 1, self._next_sub)
+        changes = build_deletions(keys, previous_versions, self.revision + 1, self._next_sub_revision)
         size = 2 * (sum(map(len, keys)) + VERSION_OVERHEAD_BYTES * len(keys))
         size += sum([len(version.value or b"") for version in latest])
         lease_changes = [
@@ -240,7 +240,7 @@ class KvStore:
         changed, self._changes, self._previous_versions = self._changes, [], {}
         if self._deferred_deletions is not None:
             deletion, self._deferred_deletions = self._deferred_deletions, None
-            return self._commit_deferred(deletion)
+            return self._commit_deferred_deletion(deletion)
         self.keys.commit(self.revision, changed)
         self._record_commit(changed)
         return KvChanges(self.revision, partial(build_events, changed, self.base_backend), len(changed))
@@ -251,18 +251,18 @@ class KvStore:
             lease_changes, self._lease_changes = self._lease_changes, []
             self.on_lease_changes(lease_changes)
 
-    def _commit_deferred(self, deletion: DeferredDeletion) -> KvChanges:
+    def _commit_deferred_deletion(self, deletion: DeferredDeletion) -> KvChanges:
         changes, count = deletion.changes, deletion.changes_count
         self._record_commit(changes)
         build = partial(build_events, changes, self.base_backend)
 
-        def finish_and_build() -> BuiltEvents:
+        def finish_deletion_and_build() -> RevisionEvents:
             while len(changes) < count and self.run_deletion_step():
                 pass
             return build()
 
         self.on_deferred()
-        return KvChanges(self.revision, finish_and_build, count)
+        return KvChanges(self.revision, finish_deletion_and_build, count)
 
     @property
     def committed_deletion(self) -> DeferredDeletion | None:
@@ -417,14 +417,14 @@ class KvStore:
             pin = self.safe_compact_revision
             self.pins.append(pin)
 
-        def release() -> None:
+        def release_pin() -> None:
             nonlocal is_held
             with lock:
                 if is_held:
                     self.pins.remove(pin)
                 is_held = False
 
-        return release
+        return release_pin
 
     def skip_revisions(self, revisions: int) -> None:
         """Advances the revision by `revisions` and compacts all earlier history.
@@ -446,7 +446,7 @@ def _split_into_revisions(changes: list[VersionChange], backend: KeyBackend) -> 
     return [KvChanges(change.version.main, partial(build_events, [change], backend), 1) for change in changes]
 
 
-def build_events(changes: list[VersionChange], backend: KeyBackend, with_previous: bool = True) -> BuiltEvents:
+def build_events(changes: list[VersionChange], backend: KeyBackend, with_previous: bool = True) -> RevisionEvents:
     """Builds the watch events for `changes`, loading previous values from disk if needed."""
     events, read_bytes = [], 0
     for key, version, old_version in changes:
@@ -455,7 +455,7 @@ def build_events(changes: list[VersionChange], backend: KeyBackend, with_previou
             (previous,) = backend.load_values([(key, previous)])
             read_bytes += 0 if previous is None else len(previous.value or b"")
         events.append(VersionChange(key, version, previous).to_event())
-    return BuiltEvents(tuple(events), read_bytes)
+    return RevisionEvents(tuple(events), read_bytes)
 
 
 def next_version(previous: Version | None, main: int, sub: int, value: bytes, lease: int) -> Version:

@@ -9,7 +9,7 @@ from itertools import islice, repeat
 from typing import Final
 
 from rocinante import native
-from rocinante.state.kv.index import KeyIndex, RecentIndex
+from rocinante.state.kv.index import KeyIndex, RecentKeyIndex
 from rocinante.state.kv.versions import (
     VERSION_OVERHEAD_BYTES,
     KeySpan,
@@ -145,7 +145,7 @@ class KeyOverlay:
             return {key: versions[key][-1] for key in keys}, last_key
         return {key: version_at(versions[key], revision) for key in keys if versions[key][0].main <= revision}, last_key
 
-    def net_created_since(self, span: KeySpan, revision: int) -> int | None:
+    def count_net_created_since(self, span: KeySpan, revision: int) -> int | None:
         """Returns the net number of keys created in a range since `revision`, or None if there are too many changes to
         scan."""
         if revision >= self.last_revision:
@@ -190,7 +190,7 @@ class KeyOverlay:
         evicted = history.get_slice(
             history.first_position, min(history.first_position + changes_max, history.find_first_after(until))
         )
-        assert isinstance(self.index, RecentIndex)
+        assert isinstance(self.index, RecentKeyIndex)
         self.index.evict(evicted)
         self.size_bytes -= sum([size_in_memory(key, version) for key, version, _ in evicted])
         history.drop_before(history.first_position + len(evicted))

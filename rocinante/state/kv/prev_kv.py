@@ -19,9 +19,9 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
 from rocinante.state.kv.mvcc import KvStore
 from rocinante.state.kv.validation import DELETE, PUT, RANGE, TxnOperation, iter_operations
-from rocinante.state.kv.versions import KeySpan, Version, VersionPair, add_key_values, merge_layers
-from rocinante.state.kv.view import KvView, PinnedView, read_changed_keys, read_range
-from rocinante.state.kv.writer import flatten_branch, select_branch
+from rocinante.state.kv.versions import KeySpan, Version, VersionPair, add_key_values, merge_storage_layers
+from rocinante.state.kv.view import KvView, PinnedKvView, read_changed_keys, read_range
+from rocinante.state.kv.writer import flatten_txn_branch, select_txn_branch
 
 DeletingRequest = rpc_pb2.DeleteRangeRequest | rpc_pb2.TxnRequest
 DeletingResponse = rpc_pb2.DeleteRangeResponse | rpc_pb2.TxnResponse
@@ -46,7 +46,7 @@ def should_defer_prev_kv(store: KvStore, request: DeletingRequest) -> bool:
             span = _get_span(operation)
             if any(map(span.contains, puts)):
                 return False
-            count += store.keys.max_count(span)
+            count += store.keys.count_upper_bound(span)
     return count > bounds.KV_SYNC_PREV_KV_KEYS_MAX
 
 
@@ -82,7 +82,7 @@ class PrevKvReader:
 
     def __init__(self, store: KvStore, lock: AbstractContextManager[object], request: DeletingRequest) -> None:
         self._store, self._lock, self._request = store, lock, request
-        self._view = PinnedView(store, lock)
+        self._view = PinnedKvView(store, lock)
         self._deletions: list[rpc_pb2.DeleteRangeRequest] = []
         self._prev_pairs: list[list[VersionPair]] = []
         """The keys and values before the write, for each request in `_deletions`."""
@@ -98,7 +98,7 @@ class PrevKvReader:
         view, request = self._view, self._request
         chosen: list[TxnOperation] = [(DELETE, request)]
         if isinstance(request, rpc_pb2.TxnRequest):
-            chosen = list(flatten_branch(select_branch(view, request)))
+            chosen = list(flatten_txn_branch(select_txn_branch(view, request)))
         deleted_spans: list[KeySpan] = []
         for deletion in [operation for kind, operation in chosen if kind == DELETE]:
             self._prev_pairs.append(
@@ -206,7 +206,11 @@ def _merge_recent_changes(
         for key, version in recent.items()
         if span.contains(key) and not any(deleted_span.contains(key) for deleted_span in deleted_spans)
     }
-    return list(view.iter_for_response(merge_layers(pairs, dict(sorted(changed.items())), None))) if changed else pairs
+    return (
+        list(view.iter_for_response(merge_storage_layers(pairs, dict(sorted(changed.items())), None)))
+        if changed
+        else pairs
+    )
 
 
 def _encode_pairs(pairs: list[VersionPair]) -> Iterator[bytes]:

@@ -27,16 +27,16 @@ from itertools import islice, pairwise
 from typing import Any, Final
 
 from rocinante import native
-from rocinante.native.ordered_store import Item, KeyStore
+from rocinante.native.ordered_store import Item, OrderedKeyValueStore
 from rocinante.native.records import (
     INDEX_RECORD,
     POSITION,
     REPLACED_RECORD_HEADER,
     VALUE_RECORD_HEADER,
-    decode_key_prefix,
+    decode_index_key_prefix,
     decode_version_fields,
     encode_descending_position,
-    encode_key_prefix,
+    encode_index_key_prefix,
 )
 from rocinante.state import bounds
 from rocinante.state.kv.versions import (
@@ -97,7 +97,7 @@ def _get_scan_bounds(span: KeySpan) -> tuple[bytes, bytes]:
     start = (
         b"k" + span.start.replace(b"\0", b"\0\xff")
         if span.includes_start
-        else _next_key_prefix(encode_key_prefix(span.start))
+        else _next_key_prefix(encode_index_key_prefix(span.start))
     )
     return start, b"l" if span.end == FROM_KEY else b"k" + span.end.replace(b"\0", b"\0\xff")
 
@@ -116,7 +116,7 @@ def decode_latest_versions(items: list[Item], limit: bytes, last: bytes, keys_ma
 class RecordStore:
     """Reads and writes key versions as records in an on-disk ordered store."""
 
-    def __init__(self, store: KeyStore) -> None:
+    def __init__(self, store: OrderedKeyValueStore) -> None:
         self.store = store
         self.compacted = 0
         """Versions visible only to reads before this revision may be missing. Set by `write_behind.py`."""
@@ -126,7 +126,7 @@ class RecordStore:
     def get_versions_at(self, keys: Sequence[bytes], revision: int) -> list[Version | None]:
         """Returns the version of each key at `revision`, without its value, or None if the key did not exist or was
         deleted."""
-        names, limit = list(map(encode_key_prefix, keys)), encode_descending_position(revision)
+        names, limit = list(map(encode_index_key_prefix, keys)), encode_descending_position(revision)
         items = self.store.seek_all([name + limit for name in names], list(map(_next_key_prefix, names)))
         versions = dict(decode_latest_versions([item for item in items if item is not None], limit, b"", len(keys)))
         return [None if (version := versions.get(key)) is None or version.value is None else version for key in keys]
@@ -139,7 +139,9 @@ class RecordStore:
         records = self.store.get_all([b"r" + POSITION.pack(*version[:2]) for version in versions])
         try:
             return [
-                _loaded(key, version, record) if record is not None or self._is_still_visible(key, version) else None
+                _version_with_value(key, version, record)
+                if record is not None or self._is_still_visible(key, version)
+                else None
                 for key, version, record in zip(keys, versions, records, strict=True)
             ]
         except ValueError as error:
@@ -182,7 +184,7 @@ class RecordStore:
             items, is_complete = self.store.scan(start, stop, keys_max - len(pairs) + _SCAN_LOOKAHEAD_RECORDS)
             if batch := decode_latest_versions(items, limit, last, keys_max - len(pairs)):
                 pairs += batch
-                last = encode_key_prefix(batch[-1][0])
+                last = encode_index_key_prefix(batch[-1][0])
             if len(pairs) == keys_max:
                 return pairs, False
             if is_complete:
@@ -204,7 +206,8 @@ class RecordStore:
         if len(batch) == len(items) and (is_complete or len(batch) > 1):
             # Common case: every record belongs to a different key. The last key may have more records.
             return [
-                (key, _retain_single(version, compacted)) for key, version in (batch if is_complete else batch[:-1])
+                (key, _retain_single_version(version, compacted))
+                for key, version in (batch if is_complete else batch[:-1])
             ], is_complete
         histories: list[tuple[bytes, list[Version]]] = []
         name, versions, is_done = b"", list[Version](), False
@@ -213,7 +216,7 @@ class RecordStore:
                 if entry[: -POSITION.size] != name:
                     if versions:
                         histories.append(
-                            (decode_key_prefix(name), retained_versions(versions[::-1], compacted, revision))
+                            (decode_index_key_prefix(name), retained_versions(versions[::-1], compacted, revision))
                         )
                         if len(histories) == keys_max:
                             return histories, False
@@ -228,7 +231,7 @@ class RecordStore:
                 break
             items, is_complete = self.store.scan(start, stop, keys_max)
         if versions:
-            histories.append((decode_key_prefix(name), retained_versions(versions[::-1], compacted, revision)))
+            histories.append((decode_index_key_prefix(name), retained_versions(versions[::-1], compacted, revision)))
         return histories, True
 
     # --- by revision
@@ -288,7 +291,7 @@ class RecordStore:
             removed.append(entry)
             if is_deletion:
                 obsolete.append((key, main, sub))
-        names = [encode_key_prefix(key) + encode_descending_position(main, sub) for key, main, sub in obsolete]
+        names = [encode_index_key_prefix(key) + encode_descending_position(main, sub) for key, main, sub in obsolete]
         freed = 0
         for (key, *position), name, head in zip(obsolete, names, self.store.get_all(names), strict=True):
             # Remove the value even without its "k" record: if a crash undid only this removal, a reload would treat the
@@ -312,7 +315,7 @@ class RecordStore:
         """Frees disk space after a large compaction, in steps of at most a few seconds. `boundary_keys` are sorted keys
         that lie a few thousand keys apart."""
         steps = [(b"g", b"g" + POSITION.pack(compacted, 0))]
-        stops = [encode_key_prefix(name) for name in boundary_keys]
+        stops = [encode_index_key_prefix(name) for name in boundary_keys]
         steps += zip([b"k", *stops], [*stops, b"l"], strict=True)
         batch_size = max(_RECLAIM_STEP_REVISIONS, compacted // _RECLAIM_STEPS_MAX)
         revisions = [*range(0, compacted, batch_size), compacted]
@@ -333,7 +336,7 @@ class RecordStore:
         """Returns the revision of the last compaction that removed something."""
         return max(map(self._read_metadata, _COMPACTED_KEYS))
 
-    def end(self) -> int:
+    def read_synced_revision(self) -> int:
         """Returns the revision up to which both the index records and the values are known to be on disk."""
         index_revision, values_revision = self._read_metadata(_INDEX_SYNC_MARK), self._read_metadata(_VALUES_SYNC_MARK)
         return (
@@ -352,13 +355,13 @@ class RecordStore:
         return 0 if value is None else int(_U64.unpack(value)[0])
 
 
-def _retain_single(version: Version, compacted: int) -> list[Version]:
+def _retain_single_version(version: Version, compacted: int) -> list[Version]:
     """Returns `[version]`, or an empty list for a tombstone before `compacted`. Fast path of `retained_versions` for a
     key with one version."""
     return [version] if version.value is not None or version.main >= compacted else []
 
 
-def _loaded(key: bytes, version: Version, record: bytes | None) -> Version:
+def _version_with_value(key: bytes, version: Version, record: bytes | None) -> Version:
     main, sub, create, number, _, lease = version
     if record is None:
         raise ValueError(f"the value of the change {main}.{sub} is missing")

@@ -51,7 +51,7 @@ def collect_positions(histories: Iterable[tuple[bytes, list[Version]]], *, keep_
             flags.append((_IS_DELETION if version.value is None else 0) | (_IS_NEWEST if index == latest_index else 0))
             if keep_versions:
                 pairs.append((key, version))
-    return _from_buffers((mains, subs, flags), pairs)
+    return _positions_from_buffers((mains, subs, flags), pairs)
 
 
 def join_positions(parts: Iterable[tuple[bytes, bytes, bytes]]) -> VersionPositions:
@@ -60,17 +60,19 @@ def join_positions(parts: Iterable[tuple[bytes, bytes, bytes]]) -> VersionPositi
     for part in parts:
         for buffer, chunk in zip(buffers, part, strict=True):
             buffer.extend(chunk)
-    return _from_buffers(buffers, [])
+    return _positions_from_buffers(buffers, [])
 
 
-def _from_buffers(buffers: tuple[bytearray | array[int], ...], pairs: list[tuple[bytes, Version]]) -> VersionPositions:
+def _positions_from_buffers(
+    buffers: tuple[bytearray | array[int], ...], pairs: list[tuple[bytes, Version]]
+) -> VersionPositions:
     mains, subs, flags = buffers
     return VersionPositions(
         np.frombuffer(mains, np.int64), np.frombuffer(subs, np.uint32), np.frombuffer(flags, np.uint8), pairs
     )
 
 
-class SortedPositions:
+class SortedVersionPositions:
     """Positions of selected key versions, sorted by revision. Uses 13 bytes per version."""
 
     __slots__ = ("is_deletion", "mains", "subs")
@@ -111,7 +113,7 @@ class SortedPositions:
 class RevisionOrderedVersions(NamedTuple):
     """A set of key versions that can be read repeatedly in revision order."""
 
-    positions: SortedPositions
+    positions: SortedVersionPositions
     read: Callable[[], Iterator[tuple[bytes, Version]]]
     """Iterates over the versions with their keys and values. May be called repeatedly and from any thread."""
     encoded: Callable[[int], Iterator[tuple[bytes, bytes]]] | None = None

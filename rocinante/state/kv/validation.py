@@ -36,13 +36,13 @@ def check_key(key: bytes, range_end: bytes = b"") -> None:
         raise InvalidArgument("range_end", f"{len(range_end)} bytes; at most {limits.KEY_BYTES_MAX}")
 
 
-def check_range(request: rpc_pb2.RangeRequest) -> None:
+def check_range_request(request: rpc_pb2.RangeRequest) -> None:
     check_key(request.key, request.range_end)
     if request.sort_order not in _SORT_ORDERS or request.sort_target not in _SORT_TARGETS:
         raise errors.invalid_sort_option()
 
 
-def check_put(request: rpc_pb2.PutRequest, cluster_version: ClusterVersion) -> None:
+def check_put_request(request: rpc_pb2.PutRequest, cluster_version: ClusterVersion) -> None:
     check_key(request.key)
     value = request.value
     if len(value) > cluster_version.value_bytes_max:
@@ -53,18 +53,18 @@ def check_put(request: rpc_pb2.PutRequest, cluster_version: ClusterVersion) -> N
         raise errors.lease_provided()
 
 
-def check_delete(request: rpc_pb2.DeleteRangeRequest) -> None:
+def check_delete_request(request: rpc_pb2.DeleteRangeRequest) -> None:
     check_key(request.key, request.range_end)
 
 
-def check_compact(request: rpc_pb2.CompactionRequest) -> None:
+def check_compact_request(request: rpc_pb2.CompactionRequest) -> None:
     """Accepts any compaction request. Exists so that every request type has a validator."""
 
 
-def check_txn(request: rpc_pb2.TxnRequest, cluster_version: ClusterVersion) -> None:
+def check_txn_request(request: rpc_pb2.TxnRequest, cluster_version: ClusterVersion) -> None:
     """Validates a transaction's keys, sizes, operation count and nesting depth, and checks that no key is written
     twice."""
-    for branch in _check_operations(request, cluster_version, limits.TXN_OPERATIONS_MAX, bounds.TXN_DEPTH_MAX):
+    for branch in _check_txn_operations(request, cluster_version, limits.TXN_OPERATIONS_MAX, bounds.TXN_DEPTH_MAX):
         _check_duplicate_keys(branch)
 
 
@@ -92,7 +92,7 @@ class _BranchWrites(NamedTuple):
     nested: list[tuple[_BranchWrites, _BranchWrites]]
 
 
-def _check_operations(
+def _check_txn_operations(
     request: rpc_pb2.TxnRequest, cluster_version: ClusterVersion, operations_max: int, depth_max: int
 ) -> tuple[_BranchWrites, _BranchWrites]:
     """Validates the operations of a transaction like etcd's checkTxnRequest, and returns the writes of both branches.
@@ -104,12 +104,12 @@ def _check_operations(
         check_key(compare.key, compare.range_end)
     remaining = operations_max - operation_count
     return (
-        _check_branch(request.success, cluster_version, remaining, depth_max),
-        _check_branch(request.failure, cluster_version, remaining, depth_max),
+        _check_txn_branch(request.success, cluster_version, remaining, depth_max),
+        _check_txn_branch(request.failure, cluster_version, remaining, depth_max),
     )
 
 
-def _check_branch(
+def _check_txn_branch(
     operations: Iterable[rpc_pb2.RequestOp], cluster_version: ClusterVersion, operations_max: int, depth_max: int
 ) -> _BranchWrites:
     branch = _BranchWrites([], [], [])
@@ -117,19 +117,19 @@ def _check_branch(
         match operation.WhichOneof("request"):
             case "request_put":
                 put = operation.request_put
-                check_put(put, cluster_version)
+                check_put_request(put, cluster_version)
                 branch.puts.append(put.key)
             case "request_range":
-                check_range(operation.request_range)
+                check_range_request(operation.request_range)
             case "request_delete_range":
                 delete = operation.request_delete_range
-                check_delete(delete)
+                check_delete_request(delete)
                 branch.deletes.append((delete.key, delete.range_end))
             case "request_txn":
                 if depth_max <= 1:
                     raise InvalidArgument("request_txn", f"nested more than {bounds.TXN_DEPTH_MAX} deep")
                 branch.nested.append(
-                    _check_operations(operation.request_txn, cluster_version, operations_max, depth_max - 1)
+                    _check_txn_operations(operation.request_txn, cluster_version, operations_max, depth_max - 1)
                 )
             case _:
                 raise errors.key_not_found()

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from rocinante import native
-from rocinante.native.ordered_store import KeyStore
+from rocinante.native.ordered_store import OrderedKeyValueStore
 from rocinante.state import bounds
 from rocinante.state.kv.overlay import KeyOverlay
 from rocinante.state.kv.records import RecordStore
@@ -23,11 +23,11 @@ class CachedRecordStore(RecordStore):
     A put needs the key's previous version, and a read needs the position of the value. Looking these up in LevelDB
     accounts for a large share of the time it takes to apply a put, so the C extension caches them at 28 bytes per key.
     When the cache is full, the oldest entries are evicted and lookups fall back to LevelDB. After a restart, the cache
-    is empty until `CacheWarmer` has filled it. Without the C extension, every lookup goes to LevelDB.
+    is empty until `VersionCacheWarmer` has filled it. Without the C extension, every lookup goes to LevelDB.
 
     The owner calls `update_cache` for every change, so a cached version is never stale."""
 
-    def __init__(self, store: KeyStore, bytes_max: int) -> None:
+    def __init__(self, store: OrderedKeyValueStore, bytes_max: int) -> None:
         """Initializes an empty store whose cache may use up to `bytes_max` of memory."""
         super().__init__(store)
         self._bytes_max = bytes_max
@@ -73,7 +73,7 @@ class CachedRecordStore(RecordStore):
         return versions
 
 
-class WarmupBatch(NamedTuple):
+class CacheWarmupBatch(NamedTuple):
     """The latest versions of a batch of keys as of `revision`, read to warm the version cache."""
 
     revision: int
@@ -82,7 +82,7 @@ class WarmupBatch(NamedTuple):
     """The range that remains to be read."""
 
 
-class CacheWarmer:
+class VersionCacheWarmer:
     """Fills the version cache from disk after a restart, while the node serves requests. Until it finishes, each write
     has to look up the key's latest version on disk."""
 
@@ -94,15 +94,15 @@ class CacheWarmer:
     def is_done(self) -> bool:
         return self._rest is None
 
-    def read_batch(self, flushed_revision: int) -> WarmupBatch:
+    def read_batch(self, flushed_revision: int) -> CacheWarmupBatch:
         """Reads the latest versions of the next batch of keys. `flushed_revision` is the last revision on disk."""
         assert self._rest is not None
         pairs, is_complete = self._records.scan_versions(self._rest, flushed_revision, bounds.KV_CACHE_WARMUP_KEYS)
-        return WarmupBatch(
+        return CacheWarmupBatch(
             flushed_revision, pairs, None if is_complete else KeySpan(pairs[-1][0], FROM_KEY, includes_start=False)
         )
 
-    def apply_batch(self, batch: WarmupBatch, base_revision: int, changed_keys: Container[bytes]) -> None:
+    def apply_batch(self, batch: CacheWarmupBatch, base_revision: int, changed_keys: Container[bytes]) -> None:
         """Adds a batch to the version cache. Keys must not be modified concurrently.
 
         `changed_keys` contains at least every key changed since `base_revision`. The cache already has those
@@ -142,7 +142,9 @@ class KeyReloader:
             self._versions = self._records.iter_versions(self._loaded_revision + 1, flushed_revision)
         return self._loaded_revision < flushed_revision
 
-    def finish(self, unflushed: Iterable[tuple[int, list[VersionChange], int]], flushed_revision: int) -> bool:
+    def finish_key_reload(
+        self, unflushed: Iterable[tuple[int, list[VersionChange], int]], flushed_revision: int
+    ) -> bool:
         """Completes the reload by adding the unflushed changes. Returns False if changes were flushed since the last
         batch, in which case more batches are needed.
 

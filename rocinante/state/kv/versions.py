@@ -144,7 +144,7 @@ def size_in_memory(key: bytes, version: Version) -> int:
     return VERSION_OVERHEAD_BYTES + len(key) + len(version.value or b"")
 
 
-class ChunkReader(Protocol):
+class KeyChunkReader(Protocol):
     """A store whose key ranges can be read in chunks."""
 
     def get_chunk(
@@ -153,7 +153,7 @@ class ChunkReader(Protocol):
         """Returns the first keys of a range at `revision` and the remaining range, like `KeyBackend.get_chunk`."""
 
 
-def read_all_versions(reader: ChunkReader, span: KeySpan, revision: int) -> tuple[list[bytes], list[Version]]:
+def read_all_versions(reader: KeyChunkReader, span: KeySpan, revision: int) -> tuple[list[bytes], list[Version]]:
     """Returns all keys in a range at `revision` and their versions. Values may be `UNREAD`. The caller must hold the
     state machine lock."""
     keys: list[bytes] = []
@@ -166,7 +166,7 @@ def read_all_versions(reader: ChunkReader, span: KeySpan, revision: int) -> tupl
     return keys, versions
 
 
-def merge_layers(
+def merge_storage_layers(
     older: list[VersionPair], recent: dict[bytes, Version | None], last_key: bytes | None
 ) -> list[VersionPair]:
     """Merges the sorted keys of two storage layers up to `last_key` (None for all), omitting deleted keys. Versions in

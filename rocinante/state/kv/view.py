@@ -1,6 +1,6 @@
 """Reads keys at a fixed revision in chunks, so that the state machine lock is never held for long.
 
-`apply` already holds the lock and uses a `KvView` without one. The state machine's read methods use a `PinnedView`,
+`apply` already holds the lock and uses a `KvView` without one. The state machine's read methods use a `PinnedKvView`,
 which acquires the lock for each chunk and prevents compaction from removing versions until it is closed.
 
 `read_events_since` and `read_changed_keys` read the history, for resuming watches and for readers that need to bring an
@@ -128,7 +128,7 @@ class KvView:
             yield key, version
 
 
-class PinnedView(KvView):
+class PinnedKvView(KvView):
     """Read view fixed at the revision at which it was created. Usable from any thread. Must be closed."""
 
     def __init__(self, store: KvStore, lock: AbstractContextManager[object]) -> None:
@@ -278,7 +278,7 @@ class LargeRangeReader:
     reader is closed."""
 
     def __init__(self, store: KvStore, lock: AbstractContextManager[object], request: rpc_pb2.RangeRequest) -> None:
-        self._view = PinnedView(store, lock)
+        self._view = PinnedKvView(store, lock)
         self._request = request
         self._selected_pairs: list[VersionPair] | None = None
         """The selected keys, if sorting or filtering requires all of them up front."""

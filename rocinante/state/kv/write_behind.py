@@ -144,14 +144,14 @@ class FlushQueue:
 
     # --- loading a snapshot
 
-    def load_changes(self, changes: list[VersionChange], size_bytes: int) -> None:
+    def load_snapshot_changes(self, changes: list[VersionChange], size_bytes: int) -> None:
         """Buffers changes loaded from a snapshot and writes them in batches. They may belong to any revisions."""
         self._loading += changes
         self.added_bytes += size_bytes
         if self.size_bytes >= bounds.KV_WRITE_BATCH_BYTES or len(self._loading) >= bounds.KV_WRITE_CHANGES:
-            self.flush_loaded()
+            self.flush_snapshot_changes()
 
-    def flush_loaded(self) -> None:
+    def flush_snapshot_changes(self) -> None:
         """Writes the remaining changes buffered by `load_changes`."""
         self._write_changes(self._loading)
         self._loading, self._flushed_bytes = [], self.added_bytes

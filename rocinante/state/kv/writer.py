@@ -46,7 +46,7 @@ class TxnBranch(NamedTuple):
     """A nested transaction is replaced by its own selected `TxnBranch`."""
 
 
-def select_branch(view: KvView, request: rpc_pb2.TxnRequest) -> TxnBranch:
+def select_txn_branch(view: KvView, request: rpc_pb2.TxnRequest) -> TxnBranch:
     """Evaluates a transaction's comparisons and returns the selected branch, with nested transactions resolved
     recursively."""
     succeeded = all(_evaluate_compare(view, compare) for compare in request.compare)
@@ -56,7 +56,7 @@ def select_branch(view: KvView, request: rpc_pb2.TxnRequest) -> TxnBranch:
         if kind is None:
             raise errors.key_not_found()
         inner = getattr(operation, kind)
-        operations.append((kind, select_branch(view, inner) if kind == TXN else inner))
+        operations.append((kind, select_txn_branch(view, inner) if kind == TXN else inner))
     return TxnBranch(succeeded, operations)
 
 
@@ -65,13 +65,13 @@ def reject_lease(_identifier: int) -> None:
     raise errors.lease_not_found()
 
 
-def check_branch(view: KvView, branch: TxnBranch, check_lease: Callable[[int], None] = reject_lease) -> None:
+def check_txn_branch(view: KvView, branch: TxnBranch, check_lease: Callable[[int], None] = reject_lease) -> None:
     """Validates the operations of a branch against the current state before anything is changed. Checks all puts first,
     then all ranges, and raises the first error."""
     revisions: list[int] = []
-    for kind, request in flatten_branch(branch):
+    for kind, request in flatten_txn_branch(branch):
         if kind == PUT:
-            check_put_state(view, request, check_lease)
+            check_put_preconditions(view, request, check_lease)
         elif kind == RANGE:
             revisions.append(request.revision)
     for revision in filter(None, revisions):
@@ -83,10 +83,10 @@ def check_branch(view: KvView, branch: TxnBranch, check_lease: Callable[[int], N
 
 def is_single_write(branch: TxnBranch) -> bool:
     """Returns whether exactly one operation in a transaction branch is a write."""
-    return sum([kind != RANGE for kind, _ in flatten_branch(branch)]) == 1
+    return sum([kind != RANGE for kind, _ in flatten_txn_branch(branch)]) == 1
 
 
-def check_put_state(view: KvView, request: rpc_pb2.PutRequest, check_lease: Callable[[int], None]) -> None:
+def check_put_preconditions(view: KvView, request: rpc_pb2.PutRequest, check_lease: Callable[[int], None]) -> None:
     """Raises an error if a put keeps the value or lease of a missing key, or refers to a lease that does not exist."""
     if (request.ignore_value or request.ignore_lease) and not view.count(request.key, b"", view.revision):
         raise errors.key_not_found()
@@ -94,11 +94,11 @@ def check_put_state(view: KvView, request: rpc_pb2.PutRequest, check_lease: Call
         check_lease(request.lease)
 
 
-def flatten_branch(branch: TxnBranch) -> Iterator[TxnOperation]:
+def flatten_txn_branch(branch: TxnBranch) -> Iterator[TxnOperation]:
     """Yields the operations of a branch in order, expanding nested transactions in place."""
     for operation in branch.operations:
         if operation[0] == TXN:
-            yield from flatten_branch(operation[1])
+            yield from flatten_txn_branch(operation[1])
         else:
             yield operation
 
@@ -108,7 +108,7 @@ PutHandler = Callable[[Sequence[rpc_pb2.PutRequest], Sequence[rpc_pb2.PutRespons
 DeleteHandler = Callable[[rpc_pb2.DeleteRangeRequest], rpc_pb2.DeleteRangeResponse]
 
 
-def execute_branch(
+def execute_txn_branch(
     view: KvView, branch: TxnBranch, put_many: PutHandler | None, delete: DeleteHandler | None
 ) -> rpc_pb2.TxnResponse:
     """Executes the operations of a transaction branch in order, batching consecutive puts. `put_many` and `delete` may
@@ -122,7 +122,7 @@ def execute_branch(
             continue
         for request in requests:
             if kind == TXN:
-                add().response_txn.CopyFrom(execute_branch(view, request, put_many, delete))
+                add().response_txn.CopyFrom(execute_txn_branch(view, request, put_many, delete))
             elif kind == RANGE:
                 add().response_range.CopyFrom(read_range(view, request))
             elif kind == DELETE and delete is not None:
@@ -182,7 +182,7 @@ class KvWriter:
     def put(self, request: rpc_pb2.PutRequest) -> tuple[rpc_pb2.PutResponse, KvChanges | None]:
         """Applies a Put request. Raises InvalidArgument if it is invalid or needs a previous version that does not
         exist, and NotFound for an unknown lease."""
-        validation.check_put(request, self.cluster_version)
+        validation.check_put_request(request, self.cluster_version)
         if request.lease:
             self._check_lease(request.lease)
         response = rpc_pb2.PutResponse()
@@ -192,20 +192,20 @@ class KvWriter:
     def delete(self, request: rpc_pb2.DeleteRangeRequest) -> tuple[rpc_pb2.DeleteRangeResponse, KvChanges | None]:
         """Applies a DeleteRange request. Raises InvalidArgument if it is invalid, and ResourceExhausted if the previous
         values are too large for a response."""
-        validation.check_delete(request)
+        validation.check_delete_request(request)
         response = self._delete_range(KvView(self._store), request, is_only_write=True)
         return response, self._store.commit()
 
     def txn(self, request: rpc_pb2.TxnRequest) -> tuple[rpc_pb2.TxnResponse, KvChanges | None]:
         """Applies a Txn request atomically. Raises InvalidArgument, NotFound (unknown lease), OutOfRange or
         ResourceExhausted."""
-        validation.check_txn(request, self.cluster_version)
+        validation.check_txn_request(request, self.cluster_version)
         view = KvView(self._store)
-        branch = select_branch(view, request)
-        check_branch(view, branch, self._check_lease)
+        branch = select_txn_branch(view, request)
+        check_txn_branch(view, branch, self._check_lease)
         is_only_write, done = is_single_write(branch), False
         try:
-            response = execute_branch(
+            response = execute_txn_branch(
                 view, branch, self._put_many, lambda inner: self._delete_range(view, inner, is_only_write=is_only_write)
             )
             done = True
@@ -218,7 +218,7 @@ class KvWriter:
 
     def compact(self, request: rpc_pb2.CompactionRequest) -> rpc_pb2.CompactionResponse:
         """Applies a Compaction request. Raises OutOfRange if the revision is already compacted or in the future."""
-        validation.check_compact(request)
+        validation.check_compact_request(request)
         self._store.compact(request.revision)
         return rpc_pb2.CompactionResponse(header=rpc_pb2.ResponseHeader(revision=self._store.revision))
 

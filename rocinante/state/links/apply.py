@@ -28,15 +28,15 @@ from rocinante.state.links.commands import (
     SOURCE_TIME_LAG_MS_MAX,
     STICKS_KIND,
     UPDATED_BYTES,
-    ImportCommand,
-    ImportFlags,
+    LinkImportCommand,
+    LinkImportFlags,
     LinkSetAction,
-    decode_import,
+    decode_link_import,
     decode_link_set,
-    decode_takeover,
+    decode_link_takeover,
     iter_changes,
 )
-from rocinante.state.replicated_keys.writes import KeyFrame, decode_frame
+from rocinante.state.replicated_keys.writes import ReplicatedKeyFrame, decode_key_frame
 from rocinante.state.state import ReplicatedState
 from rocinante.state.sticks import link_codec
 from rocinante.state.sticks.commands import StickTableChange
@@ -44,7 +44,7 @@ from rocinante.tables import bounds
 from rocinante.tables.events import FlowChangeKind, FlowChanges
 from rocinante.tables.flow_commands import KEY_LENGTHS, decode_final_row_range
 from rocinante.tables.flow_rows import (
-    ParsedBatch,
+    ParsedFlowBatch,
     add_saturating,
     contains_keys,
     find_live_rows,
@@ -54,7 +54,7 @@ from rocinante.tables.flow_rows import (
 )
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.link_history import EpochPosition
-from rocinante.tables.links import ImportState, LinkPosition, is_recovery_origin
+from rocinante.tables.links import LinkImportState, LinkPosition, is_recovery_origin
 from rocinante.tables.mmap_array import I64, U64
 from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RawArray, RowStore
 
@@ -71,10 +71,10 @@ class _ImportedDeletions(NamedTuple):
     """Whether the flow ended in another origin (an OVER change), in which case this origin may have a newer record."""
 
 
-_ImportedChange = ParsedBatch | _ImportedDeletions | KeyFrame | StickTableChange
+_ImportedChange = ParsedFlowBatch | _ImportedDeletions | ReplicatedKeyFrame | StickTableChange
 
 
-class ImportResult(NamedTuple):
+class LinkImportResult(NamedTuple):
     """The result of a LINK_IMPORT command. If the link was not at the expected position, nothing changed and
     `is_applied` is False."""
 
@@ -86,22 +86,22 @@ class ImportResult(NamedTuple):
     sticks: Sequence[StickTableChange] = ()
 
 
-def apply_link_import(state: ReplicatedState, body: memoryview) -> ImportResult:
+def apply_link_import(state: ReplicatedState, body: memoryview) -> LinkImportResult:
     """Applies a LINK_IMPORT command, which carries changes from a linked origin. Raises InvalidArgument or
     ResourceExhausted."""
-    command = decode_import(body, causal_links=state.cluster_version.causal_links)
+    command = decode_link_import(body, causal_links=state.cluster_version.causal_links)
     tables, links, origin = state.tables, state.tables.links, command.origin
-    old_link = links.imports.get(origin, ImportState())
+    old_link = links.imports.get(origin, LinkImportState())
     # A full sync that was requested before the replicated prefixes last changed would be missing keys.
-    starts_full_sync = command.flags & ImportFlags.FULL_SYNC_START and command.next_position.part
+    starts_full_sync = command.flags & LinkImportFlags.FULL_SYNC_START and command.next_position.part
     is_stale_sync = (
         bool(starts_full_sync) and command.next_position.incarnation != state.replicated_keys.prefixes_changed_index
     )
     if old_link.paused or old_link.link_position != command.expected_position or is_stale_sync:
-        return ImportResult()
+        return LinkImportResult()
     _check_link_limit(tables, origin)
     valid_changes, rejected = _decode_changes(command.changes, origin)
-    batches = [change for change in valid_changes if isinstance(change, ParsedBatch)]
+    batches = [change for change in valid_changes if isinstance(change, ParsedFlowBatch)]
     tables.check_capacity(origin, batches)
     sticks = [
         change._replace(from_full_sync=command.next_position.part != 0, incarnation=command.next_position.incarnation)
@@ -111,12 +111,12 @@ def apply_link_import(state: ReplicatedState, body: memoryview) -> ImportResult:
     if sticks:
         link_codec.check_capacity(state.sticks, sticks)  # must come first, because it can raise
     rejected_sticks, sticks = link_codec.merge_changes(state.sticks, sticks, command.local_ms)
-    if command.flags & ImportFlags.FULL_SYNC_START:
-        tables.mark_origin(origin)
+    if command.flags & LinkImportFlags.FULL_SYNC_START:
+        tables.mark_origin_for_sweep(origin)
     changes: list[FlowChanges] = []
     records, skipped = _import_flows(tables, command, valid_changes, changes)
     rejected_keys, keys = _import_keys(
-        state, command, [change for change in valid_changes if isinstance(change, KeyFrame)]
+        state, command, [change for change in valid_changes if isinstance(change, ReplicatedKeyFrame)]
     )
     source_ms, here_ms = command.source_ms, command.local_ms
     is_clock_set_back = (
@@ -135,25 +135,25 @@ def apply_link_import(state: ReplicatedState, body: memoryview) -> ImportResult:
         link_position=command.next_position,
         source_ms=source_ms,
         local_ms=here_ms,
-        sweeping=bool(command.flags & ImportFlags.FULL_SYNC_DONE)
-        or (old_link.sweeping and not command.flags & ImportFlags.FULL_SYNC_START),
+        sweeping=bool(command.flags & LinkImportFlags.FULL_SYNC_DONE)
+        or (old_link.sweeping and not command.flags & LinkImportFlags.FULL_SYNC_START),
         rejected=old_link.rejected + rejected + rejected_sticks + rejected_keys,
     )
     links.set(
         origin, _with_source_state(new_link, command, skipped) if state.cluster_version.causal_links else new_link
     )
-    return ImportResult(True, records, changes, keys, sticks)
+    return LinkImportResult(True, records, changes, keys, sticks)
 
 
 def _import_flows(
-    tables: FlowTables, command: ImportCommand, valid_changes: Sequence[_ImportedChange], changes: list[FlowChanges]
+    tables: FlowTables, command: LinkImportCommand, valid_changes: Sequence[_ImportedChange], changes: list[FlowChanges]
 ) -> tuple[int, int]:
     """Applies imported flow writes and deletions. Returns the numbers of written and skipped records."""
     written = skipped = 0
     for change in valid_changes:
         if isinstance(change, _ImportedDeletions):
             _apply_deletions(tables, command.origin, change, changes, is_causal=command.source_state.is_causal)
-        elif isinstance(change, ParsedBatch):
+        elif isinstance(change, ParsedFlowBatch):
             is_full = 0 < command.source_state.flows_max <= tables.count_distinct()
             batch = _without_new_flows(tables, command.origin, change) if is_full else change
             skipped += change.info.count - (0 if batch is None else batch.info.count)
@@ -166,24 +166,24 @@ def _import_flows(
 
 
 def _import_keys(
-    state: ReplicatedState, command: ImportCommand, frames: Sequence[KeyFrame]
+    state: ReplicatedState, command: LinkImportCommand, frames: Sequence[ReplicatedKeyFrame]
 ) -> tuple[int, list[KvChanges]]:
     now_ms = max(state.now_ms, state.replicated_keys.now_ms)
     if not (state.cluster_version.causal_links and is_recovery_origin(command.origin)):
         return state.replicated_keys.import_frames(frames, state.store, state.cluster_version, now_ms)
     links = state.tables.links
-    fork = links.history.find_fork_point(links.imports.get(command.origin, ImportState()).replica_info)
+    fork = links.history.find_fork_point(links.imports.get(command.origin, LinkImportState()).replica_info)
     return 0, [] if fork is None else state.replicated_keys.recover_lost_writes(
         frames, state.cluster_version, fork.writer, fork.key_writes, now_ms
     )
 
 
-def _with_source_state(imported: ImportState, command: ImportCommand, skipped: int) -> ImportState:
+def _with_source_state(imported: LinkImportState, command: LinkImportCommand, skipped: int) -> LinkImportState:
     """Returns the link state updated with the replica's position, the clock skew and the number of skipped flows."""
     epoch, skew_ms, *_, copy = command.source_state
     epochs, position = imported.epochs, imported.position
-    skipped += 0 if command.flags & ImportFlags.FULL_SYNC_START else imported.skipped
-    incomplete = imported.incomplete and not command.flags & ImportFlags.FULL_SYNC_DONE
+    skipped += 0 if command.flags & LinkImportFlags.FULL_SYNC_START else imported.skipped
+    incomplete = imported.incomplete and not command.flags & LinkImportFlags.FULL_SYNC_DONE
     # Only now does the position advance past the skipped flows.
     incomplete |= skipped > 0 and not command.next_position.part
     if is_recovery_origin(command.origin):
@@ -191,37 +191,37 @@ def _with_source_state(imported: ImportState, command: ImportCommand, skipped: i
         epochs, incomplete = (tuple(earlier), copy.incomplete) if copy.history else (epochs, imported.incomplete)
     elif not command.next_position.part:
         position = EpochPosition(epoch or command.next_position.incarnation, command.next_position.index)
-        epochs = copy.history if copy.history or command.flags & ImportFlags.FULL_SYNC_DONE else epochs
+        epochs = copy.history if copy.history or command.flags & LinkImportFlags.FULL_SYNC_DONE else epochs
     return imported._replace(epochs=epochs, position=position, skew_ms=skew_ms, skipped=skipped, incomplete=incomplete)
 
 
-def _without_new_flows(tables: FlowTables, origin: str, batch: ParsedBatch) -> ParsedBatch | None:
+def _without_new_flows(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> ParsedFlowBatch | None:
     """Filters a batch down to the flows that already exist and need no extra capacity. Returns None if there are
     none."""
 
-    def are_known(keys: RawArray, _updated_ms: RawArray) -> RawArray:
+    def mask_known_flows(keys: RawArray, _updated_ms: RawArray) -> RawArray:
         store = tables.get_store(origin, keys.dtype.itemsize)
         known = contains_keys(tables.get_stores(), keys)
         return known if store is None else known | (store.find(keys) >= 0)
 
-    return _filter_batch(batch, are_known)
+    return _filter_batch(batch, mask_known_flows)
 
 
-def _without_older_records(tables: FlowTables, origin: str, batch: ParsedBatch) -> ParsedBatch | None:
+def _without_older_records(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> ParsedFlowBatch | None:
     """Filters out the records of a recovering source that are older than the records in this replica, which the source
     has not seen yet."""
 
-    def are_current(keys: RawArray, updated_ms: RawArray) -> RawArray:
+    def mask_current_records(keys: RawArray, updated_ms: RawArray) -> RawArray:
         store, current = tables.get_store(origin, keys.dtype.itemsize), np.ones(len(keys), np.bool_)
         if store is not None:
             key_indexes, rows = find_live_rows(store, keys)
             current[key_indexes] = updated_ms[key_indexes] >= store.get_updated_ms(rows)
         return current
 
-    return _filter_batch(batch, are_current)
+    return _filter_batch(batch, mask_current_records)
 
 
-def _filter_batch(batch: ParsedBatch, select: Callable[[RawArray, RawArray], RawArray]) -> ParsedBatch | None:
+def _filter_batch(batch: ParsedFlowBatch, select: Callable[[RawArray, RawArray], RawArray]) -> ParsedFlowBatch | None:
     """Returns a batch of the records that `select` chooses by key and timestamp, or None if it chooses none."""
     if batch.pairs is not None:
         pairs: list[tuple[bytes, bytes]] = []
@@ -235,8 +235,8 @@ def _filter_batch(batch: ParsedBatch, select: Callable[[RawArray, RawArray], Raw
 
 
 def apply_link_sweep(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChanges]]:
-    """Applies a LINK_SWEEP command, which deletes the stale (still marked) flow rows in a range after a full sync. Returns (number of
-    deleted records, changes)."""
+    """Applies a LINK_SWEEP command, which deletes the stale (still marked) flow rows in a range after a full sync.
+    Returns (number of deleted records, changes)."""
     rows = decode_final_row_range(body)
     imported, changes = tables.links.imports.get(rows.origin), list[FlowChanges]()
     store = tables.get_store(rows.origin, rows.key_bytes)
@@ -250,8 +250,8 @@ def apply_link_sweep(tables: FlowTables, body: bytes | memoryview) -> tuple[int,
 
 
 def finish_completed_sweeps(tables: FlowTables) -> None:
-    """Clears the `sweeping` flag of each datacenter link that has no marked rows left. Runs after every log entry, because any
-    command can remove the last mark."""
+    """Clears the `sweeping` flag of each datacenter link that has no marked rows left. Runs after every log entry,
+    because any command can remove the last mark."""
     links = tables.links
     for origin, imported in links.imports.items():
         if imported.sweeping and not tables.has_marked_rows(origin):
@@ -269,7 +269,7 @@ def apply_link_set(tables: FlowTables, body: memoryview) -> int:
     match action:
         case LinkSetAction.PAUSE:
             _check_link_limit(tables, origin)
-            new_link = (old_link or ImportState())._replace(paused=True)
+            new_link = (old_link or LinkImportState())._replace(paused=True)
         case LinkSetAction.RESUME if old_link is not None:
             new_link = old_link._replace(paused=False)
         case LinkSetAction.RESYNC if old_link is not None:
@@ -287,10 +287,10 @@ def apply_link_set(tables: FlowTables, body: memoryview) -> int:
     return 1
 
 
-def apply_link_take(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChanges]]:
+def apply_link_takeover(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChanges]]:
     """Applies a LINK_TAKE command, which moves another origin's flows in a row range to the local origin. A flow is
     skipped if its local record is at least as recent. Returns (number of moved records, changes)."""
-    rows, local_origin, deadline_shift_ms = decode_takeover(body)
+    rows, local_origin, deadline_shift_ms = decode_link_takeover(body)
     tables.check_origin_writable(local_origin)
     store, changes = tables.get_store(rows.origin, rows.key_bytes), list[FlowChanges]()
     if store is None:
@@ -341,7 +341,7 @@ def _decode_changes(changes: memoryview, origin: str) -> tuple[list[_ImportedCha
 def _decode_change(kind: int, content: memoryview, origin: str) -> _ImportedChange | None:
     if kind in (KEYS_KIND, STICKS_KIND):
         try:
-            return decode_frame(content) if kind == KEYS_KIND else link_codec.decode_change(content, origin)
+            return decode_key_frame(content) if kind == KEYS_KIND else link_codec.decode_change(content, origin)
         except InvalidArgument:
             return None
     if kind == FlowChangeKind.PUT:
@@ -384,7 +384,7 @@ def _apply_deletions(
     )
 
 
-def _write_imported_batch(tables: FlowTables, origin: str, batch: ParsedBatch, changes: list[FlowChanges]) -> None:
+def _write_imported_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatch, changes: list[FlowChanges]) -> None:
     """Writes an imported batch unchanged. If a record is older than the time at which its flow was marked `OVER`, the
     row is marked `OVER` again afterward."""
     ended_rows: list[tuple[RowStore, I64, U64]] = []
@@ -420,7 +420,7 @@ def _has_current_local_record(tables: FlowTables, local_origin: str, keys: RawAr
 
 def build_shifted_batches(
     store: RowStore, rows: I64, timestamp_shift_ms: int, deadline_shift_ms: int
-) -> list[ParsedBatch]:
+) -> list[ParsedFlowBatch]:
     """Encodes rows as batches to write to the local origin. Timestamps are advanced by `timestamp_shift_ms`. Deadlines
     are advanced by `deadline_shift_ms`, the difference between the cluster time and the origin's time."""
     parts = (rows[start : start + _TAKEOVER_BATCH_RECORDS] for start in range(0, len(rows), _TAKEOVER_BATCH_RECORDS))

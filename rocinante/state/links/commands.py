@@ -30,7 +30,7 @@ from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, check_records, validate_batch
 from rocinante.flows.batch import HEADER
 from rocinante.flows.columnar import parse_packed
-from rocinante.state.replicated_keys.writes import STAMP_MS_MAX, KeyFrame, decode_frame, encode_frame
+from rocinante.state.replicated_keys.writes import STAMP_MS_MAX, ReplicatedKeyFrame, decode_key_frame, encode_key_frame
 from rocinante.state.sticks.commands import StickTableChange
 from rocinante.state.sticks.link_codec import encode_change
 from rocinante.tables.events import FlowChangeKind, FlowChanges
@@ -39,8 +39,8 @@ from rocinante.tables.flow_commands import (
     decode_origin,
     decode_row_range,
     encode_origin,
+    encode_prefixed_bytes,
     encode_row_range,
-    encode_text,
 )
 from rocinante.tables.link_history import ReplicaInfo, decode_positions, encode_positions
 from rocinante.tables.links import LinkPosition
@@ -67,7 +67,7 @@ DEADLINE_SHIFT_MS_MAX: Final = 10 * 365 * 86_400_000
 """Maximum amount by which a flow's deadline is shifted in a takeover (ten years)."""
 
 
-class SourceState(NamedTuple):
+class LinkSourceState(NamedTuple):
     """Information about the source datacenter that a LINK_IMPORT command carries from cluster version 5."""
 
     epoch: int = 0
@@ -83,7 +83,7 @@ class SourceState(NamedTuple):
     """The source's earlier epochs, if they have changed. During a recovery, the replica that is being imported."""
 
 
-class ImportFlags(IntFlag):
+class LinkImportFlags(IntFlag):
     """Flags of a LINK_IMPORT command that mark the start and end of a full sync."""
 
     NONE = 0
@@ -107,7 +107,7 @@ class LinkSetAction(IntEnum):
     version 5."""
 
 
-class ExportChunk(NamedTuple):
+class FlowExportChunk(NamedTuple):
     """One chunk of an origin's flow table, exported to another datacenter. An empty `cursor` marks the last chunk."""
 
     index: int  # type: ignore[assignment]  # shadows tuple.index, which is not used
@@ -119,7 +119,7 @@ class ExportChunk(NamedTuple):
     cursor: bytes
 
 
-class ImportCommand(NamedTuple):
+class LinkImportCommand(NamedTuple):
     """The decoded body of a LINK_IMPORT command."""
 
     origin: str
@@ -128,15 +128,15 @@ class ImportCommand(NamedTuple):
     next_position: LinkPosition
     source_ms: int
     local_ms: int
-    flags: ImportFlags
+    flags: LinkImportFlags
     changes: memoryview
-    source_state: SourceState = SourceState()
+    source_state: LinkSourceState = LinkSourceState()
 
 
 # --- Encoding
 
 
-def encode_changes(changes: Iterable[FlowChanges]) -> tuple[bytes, int]:
+def encode_link_flow_changes(changes: Iterable[FlowChanges]) -> tuple[bytes, int]:
     """Encodes flow writes and deletions for a link. Returns (data, number of records). Expirations are omitted, because
     each datacenter expires flows independently."""
     parts: list[bytes | memoryview] = []
@@ -176,7 +176,7 @@ def has_key_puts(changes: bytes) -> bool:
     for kind, content in iter_changes(memoryview(changes)):
         if kind == KEYS_KIND and content:
             try:
-                entries = decode_frame(content).entries
+                entries = decode_key_frame(content).entries
             except InvalidArgument:
                 continue  # an invalid frame has no effect
             if any(entry.value is not None for entry in entries):
@@ -201,14 +201,14 @@ def _is_valid_batch(batch: memoryview) -> bool:
     return True
 
 
-def encode_over_change(key_bytes: int, keys: bytes, updated_ms: bytes) -> bytes:
+def encode_ended_flows_change(key_bytes: int, keys: bytes, updated_ms: bytes) -> bytes:
     """Encodes an OVER change, which ends the older records of these flows in all origins."""
     return _encode_deletions(OVER_KIND, key_bytes, keys, updated_ms)
 
 
-def encode_key_changes(frames: Iterable[KeyFrame]) -> bytes:
+def encode_key_changes(frames: Iterable[ReplicatedKeyFrame]) -> bytes:
     """Encodes writes to replicated keys as KEYS changes."""
-    contents = map(encode_frame, frames)
+    contents = map(encode_key_frame, frames)
     return b"".join([_CHANGE_HEADER.pack(KEYS_KIND, len(content)) + content for content in contents])
 
 
@@ -223,7 +223,7 @@ def _encode_deletions(kind: int, key_bytes: int, keys: bytes, updated_ms: bytes)
     return b"".join((_CHANGE_HEADER.pack(kind, size), bytes((key_bytes,)), keys, updated_ms))
 
 
-def encode_import(
+def encode_link_import(
     origin: str,
     source: str,
     expected_position: LinkPosition,
@@ -231,9 +231,9 @@ def encode_import(
     *,
     source_ms: int,
     local_ms: int,
-    flags: ImportFlags,
+    flags: LinkImportFlags,
     changes: bytes,
-    source_state: SourceState | None = None,
+    source_state: LinkSourceState | None = None,
 ) -> bytes:
     """Encodes the body of a LINK_IMPORT command. The command returns 1, or 0 if the link was not at the expected
     position."""
@@ -260,7 +260,7 @@ def encode_link_set(origin: str, action: LinkSetAction) -> bytes:
 def encode_link_keys(local_datacenter: str, prefixes: Iterable[bytes]) -> bytes:
     """Encodes the body of a LINK_KEYS command: `u8 length | local datacenter | (u16 length | prefix)…`. The prefixes
     must be sorted, and none may start with another."""
-    return encode_origin(local_datacenter) + b"".join(map(encode_text, prefixes))
+    return encode_origin(local_datacenter) + b"".join(map(encode_prefixed_bytes, prefixes))
 
 
 def encode_link_time(now_ms: int) -> bytes:
@@ -268,12 +268,12 @@ def encode_link_time(now_ms: int) -> bytes:
     return _U64.pack(now_ms)
 
 
-def encode_sweep(rows: RowRange) -> bytes:
+def encode_link_sweep(rows: RowRange) -> bytes:
     """Encodes the body of a LINK_SWEEP command, which is a row range."""
     return encode_row_range(rows)
 
 
-def encode_takeover(rows: RowRange, local_origin: str, deadline_shift_ms: int = 0) -> bytes:
+def encode_link_takeover(rows: RowRange, local_origin: str, deadline_shift_ms: int = 0) -> bytes:
     """Encodes the body of a LINK_TAKE command: `row range | u8 length | local origin | u64 deadline shift (ms)`.
 
     `deadline_shift_ms` is how far the cluster time is ahead of the origin's `Links.get_origin_time_ms`. Deadlines are
@@ -284,7 +284,7 @@ def encode_takeover(rows: RowRange, local_origin: str, deadline_shift_ms: int = 
 # --- Decoding. Each function raises InvalidArgument for a malformed body.
 
 
-def decode_import(body: memoryview, *, causal_links: bool = True) -> ImportCommand:
+def decode_link_import(body: memoryview, *, causal_links: bool = True) -> LinkImportCommand:
     origin, offset = decode_origin(body, 0)
     source, offset = decode_origin(body, offset)
     if not origin or not source:
@@ -297,23 +297,31 @@ def decode_import(body: memoryview, *, causal_links: bool = True) -> ImportComma
         LinkPosition(*numbers[3:6]),
         numbers[6:],
     )
-    offset, source_state = offset + _IMPORT_LAYOUT.size, SourceState()
+    offset, source_state = offset + _IMPORT_LAYOUT.size, LinkSourceState()
     if causal_links and flags & _HAS_SOURCE_STATE:
         history, end = decode_positions(body, offset + _SOURCE_STATE_LAYOUT.size)
         *numbers_and_flags, incomplete = _SOURCE_STATE_LAYOUT.unpack_from(body, offset)
-        source_state = SourceState._make((*numbers_and_flags, ReplicaInfo(history, incomplete)))
+        source_state = LinkSourceState._make((*numbers_and_flags, ReplicaInfo(history, incomplete)))
         offset, flags = end, flags - _HAS_SOURCE_STATE
-    if flags > ImportFlags.FULL_SYNC_START | ImportFlags.FULL_SYNC_DONE:
+    if flags > LinkImportFlags.FULL_SYNC_START | LinkImportFlags.FULL_SYNC_DONE:
         raise InvalidArgument("flags", f"{flags} are not known")
     changes = body[offset:]
     if (
         next_position == expected_position
         and (changes or flags)
-        and flags != ImportFlags.FULL_SYNC_START | ImportFlags.FULL_SYNC_DONE
+        and flags != LinkImportFlags.FULL_SYNC_START | LinkImportFlags.FULL_SYNC_DONE
     ):
         raise InvalidArgument("following", "is the place that is expected: it would be applied twice")
-    return ImportCommand(
-        origin, source, expected_position, next_position, source_ms, local_ms, ImportFlags(flags), changes, source_state
+    return LinkImportCommand(
+        origin,
+        source,
+        expected_position,
+        next_position,
+        source_ms,
+        local_ms,
+        LinkImportFlags(flags),
+        changes,
+        source_state,
     )
 
 
@@ -368,7 +376,7 @@ def decode_link_time(body: memoryview) -> int:
     return now_ms
 
 
-def decode_takeover(body: bytes | memoryview) -> tuple[RowRange, str, int]:
+def decode_link_takeover(body: bytes | memoryview) -> tuple[RowRange, str, int]:
     rows, offset = decode_row_range(body)
     local_origin, end = decode_origin(body, offset)
     if not local_origin or local_origin == rows.origin or end + _U64.size != len(body):

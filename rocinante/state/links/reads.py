@@ -23,10 +23,10 @@ from rocinante.flows.columnar import is_packed
 from rocinante.native.fallback.layout import FIXED_KINDS, PACKED_KINDS
 from rocinante.state.links.commands import (
     UPDATED_BYTES,
-    ExportChunk,
-    encode_changes,
+    FlowExportChunk,
+    encode_ended_flows_change,
     encode_key_changes,
-    encode_over_change,
+    encode_link_flow_changes,
     encode_stick_changes,
 )
 from rocinante.state.replicated_keys.export import KeySyncChunk, PrefixSyncReader, WriterProgress, build_progress_frames
@@ -36,7 +36,7 @@ from rocinante.state.sticks.commands import StickTableChange
 from rocinante.state.sticks.link_codec import (
     SYNC_CHUNK_ROWS,
     find_last_writes,
-    is_late,
+    is_delayed_change,
     read_sync_chunk,
     refresh_entries,
 )
@@ -46,7 +46,7 @@ from rocinante.tables.flow_reads import RemovalScanPage
 from rocinante.tables.flow_rows import contains_keys
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.link_history import ReplicaInfo
-from rocinante.tables.links import ImportState, LinkPosition, LinkRegistry
+from rocinante.tables.links import LinkImportState, LinkPosition, LinkRegistry
 from rocinante.tables.mmap_array import I64, changed_since
 from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RawArray, RowStore, find_last_occurrences
 
@@ -73,7 +73,7 @@ EXPORT_OVERFLOW_BYTES: Final = 1024 * 1024
 number of records."""
 
 
-class LinkReads:
+class LinkExportReads:
     """Mixin that provides the `StateMachine` queries for replicating flows, keys and stick tables to other
     datacenters."""
 
@@ -87,7 +87,7 @@ class LinkReads:
         return self._state.tables.links.incarnation
 
     @property
-    def imports(self) -> Mapping[str, ImportState]:
+    def imports(self) -> Mapping[str, LinkImportState]:
         """The current state of each linked origin, as an immutable mapping. Does not take the lock."""
         return self._state.tables.links.imports
 
@@ -100,7 +100,7 @@ class LinkReads:
         """Returns this cluster's applied log index, and the position up to which a linked origin's changes have been
         imported."""
         with self.lock:
-            return self._state.index, self.imports.get(origin, ImportState()).link_position
+            return self._state.index, self.imports.get(origin, LinkImportState()).link_position
 
     def describe_replica(self, origin: str) -> ReplicaInfo:
         """Describes this cluster's replica of an origin. A replica received through a hub has no position in the
@@ -114,7 +114,7 @@ class LinkReads:
             links, index = self._state.tables.links, self._state.index
             positions = (*replica.history[-1:], *replica.recovered_positions[-1:])
             return not positions or any(
-                links.history.covers(position, links.incarnation, index) for position in positions
+                links.history.covers_position(position, links.incarnation, index) for position in positions
             )
 
     # --- Replicated keys
@@ -188,7 +188,7 @@ class LinkReads:
 
     def has_origin_time(self, origin: str) -> bool:
         """Returns whether a linked origin has reported its time, which `origin_now_ms` then uses."""
-        return self.imports.get(origin, ImportState()).source_ms != 0
+        return self.imports.get(origin, LinkImportState()).source_ms != 0
 
     def required_import_index(self, origin: str, index: int) -> int:
         """Returns the log index that a link must have imported to contain an origin's changes as of `index`.
@@ -203,8 +203,9 @@ class LinkReads:
         return min(index, changed) if is_applied and changed else index
 
     def next_marked_rows(self, origin: str, cursor: bytes = b"") -> RemovalScanPage:
-        """Returns the next row range with stale (marked) flows for a LINK_SWEEP command, while `ImportState.sweeping` is set.
-        The range is None if no marked rows remain. Raises InvalidArgument for an invalid cursor."""
+        """Returns the next row range with stale (marked) flows for a LINK_SWEEP command, while
+        `LinkImportState.sweeping` is set. The range is None if no marked rows remain. Raises InvalidArgument for an
+        invalid cursor."""
         with self.lock:
             tables = self._state.tables
             if origin not in tables.links.imports or not tables.links.imports[origin].sweeping:
@@ -218,7 +219,7 @@ class LinkReads:
             state = self._state
             return since <= state.index and state.tables.tombstones.is_complete_since(origin, since, state.index)
 
-    def export_flow_chunk(self, origin: str, cursor: bytes = b"", now_ms: int = 0, since: int = 0) -> ExportChunk:
+    def export_flow_chunk(self, origin: str, cursor: bytes = b"", now_ms: int = 0, since: int = 0) -> FlowExportChunk:
         """Exports the next chunk of an origin's flows as encoded changes, with at most `FLOW_BATCH_ROWS` records and
         about 1 MiB.
 
@@ -238,9 +239,11 @@ class LinkReads:
             final_cursor = _OVER_CURSOR if tables.count_superseded() else b""
             if cursor.startswith(_TOMBSTONE_CURSOR):
                 changes, records, cursor = _export_tombstone_chunk(tables, origin, since, index, cursor)
-                return ExportChunk(index, now_ms, changes, records, cursor or final_cursor)
+                return FlowExportChunk(index, now_ms, changes, records, cursor or final_cursor)
             if cursor.startswith(_OVER_CURSOR):
-                return ExportChunk(index, now_ms, *_export_over_chunk(tables, origin, cursor[1:], since, index))
+                return FlowExportChunk(
+                    index, now_ms, *_export_ended_flows_chunk(tables, origin, cursor[1:], since, index)
+                )
             # A full sync also includes tombstones, because a record that is merely missing does not end older records.
             has_tombstones = since or (
                 self._state.cluster_version.causal_links and tables.tombstones.has_origin(origin)
@@ -257,24 +260,29 @@ class LinkReads:
                 batches = store.encode_batches(rows)
                 cursor = tables.get_next_cursor(row_range._replace(stop=stop), origin)
         puts = (FlowChanges(FlowChangeKind.PUT, origin, packed(batch)) for batch in batches)
-        return ExportChunk(
-            index, now_ms, *encode_changes(puts), cursor or (_TOMBSTONE_CURSOR if has_tombstones else final_cursor)
+        return FlowExportChunk(
+            index,
+            now_ms,
+            *encode_link_flow_changes(puts),
+            cursor or (_TOMBSTONE_CURSOR if has_tombstones else final_cursor),
         )
 
     def encode_ended_flows(self, origin: str, change: FlowChanges) -> tuple[bytes, int]:
         """Encodes the flows of a change that have ended in all datacenters. Returns (data, number of records)."""
         keys = np.frombuffer(change.keys.packed, f"V{change.keys.key_bytes}")
         with self.lock:
-            return _encode_over_flows(self._state.tables, origin, keys, np.frombuffer(change.superseded_times, ">u8"))
+            return _encode_ended_flow_change(
+                self._state.tables, origin, keys, np.frombuffer(change.superseded_times, ">u8")
+            )
 
-    def export_new_flows_chunk(self, origin: str, cursor: bytes, since: int) -> ExportChunk:
+    def export_new_flows_chunk(self, origin: str, cursor: bytes, since: int) -> FlowExportChunk:
         """Exports the next chunk of local flows that were written after the log index `since` (0 for all). Flows
         restored from a backup or replica are omitted, as are deletions."""
         with self.lock:
             tables, index = self._state.tables, self._state.index
             row_range = tables.get_next_range(cursor, origin, limits.FLOW_BATCH_ROWS)
             if row_range is None:
-                return ExportChunk(index, self._state.now_ms, b"", 0, b"")
+                return FlowExportChunk(index, self._state.now_ms, b"", 0, b"")
             store = tables.tables[origin].stores[row_range.key_bytes]
             rows = store.find_live(row_range.first, row_range.stop)
             rows = rows[~store.are_marked(rows)]
@@ -283,7 +291,7 @@ class LinkReads:
             rows, stop = _truncate_to_chunk(store, rows, row_range.stop)
             batches, cursor = store.encode_batches(rows), tables.get_next_cursor(row_range._replace(stop=stop), origin)
         puts = (FlowChanges(FlowChangeKind.PUT, origin, packed(batch)) for batch in batches)
-        return ExportChunk(index, self._state.now_ms, *encode_changes(puts), cursor)
+        return FlowExportChunk(index, self._state.now_ms, *encode_link_flow_changes(puts), cursor)
 
     def flow_row_ranges(self, origin: str) -> list[RowRange]:
         """Splits an origin's rows into ranges that are small enough for one command each."""
@@ -306,7 +314,7 @@ class LinkReads:
         current, newer = list[StickTableChange](), list[StickTableChange]()
         late: dict[tuple[bytes, str], list[StickTableChange]] = {}
         for change in changes:
-            if is_late(change, now_ms + self.links.max_skew_ms):
+            if is_delayed_change(change, now_ms + self.links.max_skew_ms):
                 late.setdefault((change.definition, change.source), []).append(change)
             else:
                 current.append(change)
@@ -321,19 +329,19 @@ class LinkReads:
         return encode_stick_changes([*current, *newer])
 
 
-def _encode_over_flows(tables: FlowTables, origin: str, keys: RawArray, ended_ms: RawArray) -> tuple[bytes, int]:
+def _encode_ended_flow_change(tables: FlowTables, origin: str, keys: RawArray, ended_ms: RawArray) -> tuple[bytes, int]:
     """Encodes an OVER change for an origin's stream. Flows that are still live in another origin are left to that
     origin's stream, so that no subscriber ends a record before it has the replacement."""
     others = [store for table in tables.select_tables("") if table.origin != origin for store in table.stores.values()]
     is_ended = ~contains_keys(others, keys)
     if not is_ended.any():
         return b"", 0
-    return encode_over_change(keys.dtype.itemsize, keys[is_ended].tobytes(), ended_ms[is_ended].tobytes()), int(
+    return encode_ended_flows_change(keys.dtype.itemsize, keys[is_ended].tobytes(), ended_ms[is_ended].tobytes()), int(
         is_ended.sum()
     )
 
 
-def _export_over_chunk(
+def _export_ended_flows_chunk(
     tables: FlowTables, origin: str, cursor: bytes, since: int, index: int
 ) -> tuple[bytes, int, bytes]:
     """Exports the next chunk of `OVER` rows (ended flows) of all origins, from at most `FLOW_BATCH_ROWS` rows. Returns
@@ -349,7 +357,7 @@ def _export_over_chunk(
             row_range if store.superseded_count else row_range._replace(stop=store.used), ""
         )
         if rows.size:
-            return *_encode_over_flows(
+            return *_encode_ended_flow_change(
                 tables, origin, store.keys[rows], store.get_updated_ms(rows)
             ), _OVER_CURSOR + cursor if cursor else b""
         if not cursor:
@@ -380,7 +388,7 @@ def _export_tombstone_chunk(
                 if next_position[0] < len(KEY_LENGTHS)
                 else b""
             )
-            return *encode_changes(_build_delete_changes(origin, key_bytes, keys, updated_ms)), cursor
+            return *encode_link_flow_changes(_build_delete_changes(origin, key_bytes, keys, updated_ms)), cursor
     return b"", 0, b""
 
 
@@ -419,7 +427,7 @@ SPARSE_CHANGE_DIVISOR: Final = 4
 """If at most 1/N of an origin's flows have changed, few of them are assumed to have changed twice. This is N."""
 
 
-def coalesce_changes(changes: Sequence[FlowChanges], flows: int = 0) -> Sequence[FlowChanges]:
+def coalesce_flow_changes(changes: Sequence[FlowChanges], flows: int = 0) -> Sequence[FlowChanges]:
     """Coalesces flow changes into fewer changes with the same effect.
 
     `changes` must belong to one origin and be in the order applied. `flows` is the origin's approximate flow count.

@@ -42,7 +42,7 @@ from rocinante.tables.rows import RawArray, RowStore
 _NUMBER_BYTES: Final = 8
 
 
-class RecoveryStep(IntEnum):
+class FlowRecoveryStep(IntEnum):
     """The steps of merging a replica into the local flow table with LINK_RECOVER commands."""
 
     SWEEP = 1
@@ -53,12 +53,16 @@ class RecoveryStep(IntEnum):
     """Merges the replica's history into the local history, and removes the temporary origin."""
 
 
-def encode_rewind(incarnation: int, replica: ReplicaInfo) -> bytes:
+def encode_link_rewind(incarnation: int, replica: ReplicaInfo) -> bytes:
     return incarnation.to_bytes(_NUMBER_BYTES) + encode_positions(replica.history)
 
 
-def encode_recover(
-    step: RecoveryStep, local_origin: str, temp_origin: str, deadline_shift_ms: int = 0, rows: RowRange | None = None
+def encode_link_recover(
+    step: FlowRecoveryStep,
+    local_origin: str,
+    temp_origin: str,
+    deadline_shift_ms: int = 0,
+    rows: RowRange | None = None,
 ) -> bytes:
     header = (
         bytes((step,))
@@ -74,13 +78,13 @@ def init_link_history(state: ReplicatedState, index: int) -> None:
     each replica's position is converted to an epoch position."""
     links = state.tables.links
     links.history = links.history._replace(current=links.incarnation)
-    end_epoch(state, index)
+    end_log_epoch(state, index)
     for origin, imported in links.imports.items():
         if not imported.link_position.is_full_sync and not is_recovery_origin(origin):
             links.set(origin, imported._replace(position=EpochPosition(*imported.link_position[:2])))
 
 
-def start_epoch(state: ReplicatedState, body: memoryview) -> int:
+def start_log_epoch(state: ReplicatedState, body: memoryview) -> int:
     """Applies a LINK_EPOCH command, which starts a log epoch unless the current term already has one. Returns 1 if it
     started one, otherwise 0."""
     epoch_id, links = decode_incarnation(body), state.tables.links
@@ -90,7 +94,7 @@ def start_epoch(state: ReplicatedState, body: memoryview) -> int:
     return 1
 
 
-def end_epoch(state: ReplicatedState, last_index: int) -> None:
+def end_log_epoch(state: ReplicatedState, last_index: int) -> None:
     """Closes the current log epoch at `last_index`."""
     links = state.tables.links
     if links.history.current:
@@ -109,12 +113,12 @@ def apply_link_rewind(state: ReplicatedState, body: memoryview) -> int:
     incarnation = decode_incarnation(body[:_NUMBER_BYTES])
     replica, links = ReplicaInfo(decode_positions(body, _NUMBER_BYTES)[0]), state.tables.links
     if any(position.epoch == links.history.current for position in replica.history):
-        end_epoch(state, state.index)
+        end_log_epoch(state, state.index)
     fork = links.history.find_fork_point(replica)
     if fork is None or not links.incarnation or fork.writer != links.incarnation:
         return 0
     state.store.finish_deletions()
-    state.replicated_keys.rewind(incarnation, fork.key_writes)
+    state.replicated_keys.switch_writer_after_rewind(incarnation, fork.key_writes)
     links.history = links.history.with_epochs([Epoch(links.incarnation, fork.last)])
     links.incarnation, links.last_key_change_index = incarnation, state.entry.index
     for origin, imported in links.imports.items():  # a full sync restores the lost keys and stick entries
@@ -123,13 +127,13 @@ def apply_link_rewind(state: ReplicatedState, body: memoryview) -> int:
 
 
 def apply_link_recover(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChanges]]:
-    """Applies a LINK_RECOVER command, which is one step of recovering local flows from a remote replica. Returns (number of local records deleted or
-    written, changes)."""
+    """Applies a LINK_RECOVER command, which is one step of recovering local flows from a remote replica. Returns
+    (number of local records deleted or written, changes)."""
     local_origin, offset = decode_origin(body, 1)
     temp_origin, offset = decode_origin(body, offset)
     deadline_shift_ms = int.from_bytes(body[offset : offset + _NUMBER_BYTES])
     if (
-        body[0] not in RecoveryStep.__members__.values()
+        body[0] not in FlowRecoveryStep.__members__.values()
         or not local_origin
         or deadline_shift_ms > DEADLINE_SHIFT_MS_MAX
     ):
@@ -139,13 +143,13 @@ def apply_link_recover(tables: FlowTables, body: bytes) -> tuple[int, list[FlowC
     imported = links.imports.get(temp_origin)
     if imported is None or imported.link_position.part:
         raise FailedPrecondition(f"the copy {temp_origin} has not arrived completely")
-    if body[0] == RecoveryStep.FINISH:
+    if body[0] == FlowRecoveryStep.FINISH:
         links.history = links.history.merge_replica(imported.replica_info._replace(datacenter=imported.source))
         tables.clear_marks(temp_origin)
         links.set(temp_origin, None)
         return 0, []
     rows, changes = decode_final_row_range(body, offset + _NUMBER_BYTES), list[FlowChanges]()
-    if body[0] == RecoveryStep.SWEEP:
+    if body[0] == FlowRecoveryStep.SWEEP:
         count = _sweep_outdated_rows(tables, local_origin, temp_origin, rows, changes)
     else:
         count = _merge_replica_rows(tables, local_origin, temp_origin, rows, deadline_shift_ms, changes)
@@ -251,7 +255,7 @@ def _is_outdated(tables: FlowTables, temp_origin: str, store: RowStore, rows: I6
     outdated = np.zeros(len(rows), np.bool_)
     if replica.incomplete or not replica.history:
         return outdated
-    if all(map(replica.covers, history.inherited)):
+    if all(map(replica.covers_position, history.inherited)):
         outdated |= store.are_marked(rows)
     if (fork := history.find_fork_point(replica)) is not None:
         outdated |= ~changed_since(store.change_indexes[rows], fork.last, tables.entry.index)

@@ -13,10 +13,10 @@ from rocinante.state.kv.versions import NO_LOCK, KeySpan, StateLock
 from rocinante.state.replicated_keys.keys import ReplicatedKeys
 from rocinante.state.replicated_keys.writes import (
     ENTRY_OVERHEAD_BYTES,
-    KeyEntry,
-    KeyFrame,
-    KeyFrameKind,
-    KeyWrites,
+    ReplicatedKeyEntry,
+    ReplicatedKeyFrame,
+    ReplicatedKeyFrameKind,
+    ReplicatedKeyWrites,
     WriteStamp,
     unpack_stamp,
 )
@@ -32,7 +32,7 @@ class KeySyncChunk(NamedTuple):
 
     index: int  # type: ignore[assignment]  # shadows the unused tuple.index
     """The applied log index at which the chunk was read."""
-    frame: KeyFrame
+    frame: ReplicatedKeyFrame
 
 
 class DeletionBacklog:
@@ -42,16 +42,16 @@ class DeletionBacklog:
     applies each message in one step."""
 
     def __init__(self) -> None:
-        self._pending: deque[Iterator[KeyFrame]] = deque()
+        self._pending: deque[Iterator[ReplicatedKeyFrame]] = deque()
 
     def __bool__(self) -> bool:
         """Returns whether any deletions may still be queued."""
         return bool(self._pending)
 
-    def add(self, frames: Iterator[KeyFrame]) -> None:
+    def add(self, frames: Iterator[ReplicatedKeyFrame]) -> None:
         self._pending.append(frames)
 
-    def pop_frame(self) -> KeyFrame | None:
+    def pop_frame(self) -> ReplicatedKeyFrame | None:
         """Returns the next frame of deletions, or None if the backlog is empty. Raises OutOfRange if they are no longer
         available on this node."""
         while self._pending:
@@ -62,52 +62,52 @@ class DeletionBacklog:
 
 
 def build_write_frames(
-    writes: Iterable[KeyWrites],
+    writes: Iterable[ReplicatedKeyWrites],
     prefixes: Collection[bytes],
     seen: WriterProgress,
     writers: Mapping[int, str],
     backlog: DeletionBacklog,
-) -> list[KeyFrame]:
+) -> list[ReplicatedKeyFrame]:
     """Builds the frames for the writes under `prefixes`. `writers` maps each writer to its datacenter.
 
     Large deletions are added to `backlog` instead. The progress implied by the writes is merged into `seen`, and must
     not be sent until all earlier writes and the backlog have been sent."""
-    frames: list[KeyFrame] = []
+    frames: list[ReplicatedKeyFrame] = []
     for _, prefix, entries, sequences, floor, deferred in writes:
         if prefix not in prefixes:
             continue
-        frame = KeyFrame(KeyFrameKind.WRITES, prefix, entries, writers, floor=floor)
+        frame = ReplicatedKeyFrame(ReplicatedKeyFrameKind.WRITES, prefix, entries, writers, floor=floor)
         if len(entries) > bounds.LINK_DELETE_BATCH_KEYS and all(entry.value is None for entry in entries):
             backlog.add(map(partial(_frame_with_entries, frame), _split_entries(entries)))
         elif entries:
             frames.append(_frame_with_entries(frame, entries))
         if deferred is not None:
             backlog.add(map(partial(_frame_with_entries, frame), deferred.iter_batches(bounds.LINK_DELETE_BATCH_KEYS)))
-        merge_progress(seen, {prefix: sequences})
+        merge_writer_progress(seen, {prefix: sequences})
     return frames
 
 
-def _split_entries(entries: Sequence[KeyEntry]) -> Iterator[Sequence[KeyEntry]]:
+def _split_entries(entries: Sequence[ReplicatedKeyEntry]) -> Iterator[Sequence[ReplicatedKeyEntry]]:
     for start in range(0, len(entries), bounds.LINK_DELETE_BATCH_KEYS):
         yield entries[start : start + bounds.LINK_DELETE_BATCH_KEYS]
 
 
-def _frame_with_entries(frame: KeyFrame, entries: Sequence[KeyEntry]) -> KeyFrame:
+def _frame_with_entries(frame: ReplicatedKeyFrame, entries: Sequence[ReplicatedKeyEntry]) -> ReplicatedKeyFrame:
     """Returns a copy of `frame` with the given entries and only their writers' datacenter names."""
     names = {entry.stamp.writer: frame.names[entry.stamp.writer] for entry in entries}
     return frame._replace(entries=entries, names=names)
 
 
-def merge_progress(seen: WriterProgress, update: Mapping[bytes, Mapping[int, int]]) -> None:
+def merge_writer_progress(seen: WriterProgress, update: Mapping[bytes, Mapping[int, int]]) -> None:
     for prefix, sequences in update.items():
         merged = seen.setdefault(prefix, {})
         for writer, sequence in sequences.items():
             merged[writer] = max(sequence, merged.get(writer, 0))
 
 
-def build_progress_frames(seen: WriterProgress, keys: ReplicatedKeys) -> list[KeyFrame]:
+def build_progress_frames(seen: WriterProgress, keys: ReplicatedKeys) -> list[ReplicatedKeyFrame]:
     return [
-        KeyFrame(KeyFrameKind.SEEN, prefix, names=keys.get_datacenters(sequences), seen=sequences)
+        ReplicatedKeyFrame(ReplicatedKeyFrameKind.SEEN, prefix, names=keys.get_datacenters(sequences), seen=sequences)
         for prefix, sequences in seen.items()
         if sequences
     ]
@@ -153,14 +153,17 @@ class PrefixSyncReader:
         prefix_state = self._prefix_state
         if self._tombstones:
             batch, self._tombstones = self._tombstones[: bounds.KV_CHUNK_KEYS], self._tombstones[bounds.KV_CHUNK_KEYS :]
-            deletions = [KeyEntry(key, unpack_stamp(packed), None) for key, packed in batch]
+            deletions = [ReplicatedKeyEntry(key, unpack_stamp(packed), None) for key, packed in batch]
             names = self._keys.get_datacenters(entry.stamp.writer for entry in deletions)
             return KeySyncChunk(
-                index, KeyFrame(KeyFrameKind.WRITES, prefix_state.prefix, deletions, names, floor=prefix_state.floor)
+                index,
+                ReplicatedKeyFrame(
+                    ReplicatedKeyFrameKind.WRITES, prefix_state.prefix, deletions, names, floor=prefix_state.floor
+                ),
             )
         if self._next_key is None:
             return None
-        start_key, size, entries = self._next_key, 0, list[KeyEntry]()
+        start_key, size, entries = self._next_key, 0, list[ReplicatedKeyEntry]()
         store = self._store
         pairs, rest = store.keys.get_chunk(
             KeySpan(start_key, prefix_state.stop), store.revision, NO_LOCK, skip_values=True
@@ -170,7 +173,7 @@ class PrefixSyncReader:
             stamp = prefix_state.get_stamp(key, is_live=True) or WriteStamp(
                 0, prefix_state.writer, prefix_state.initial_sequence
             )
-            entries.append(KeyEntry(key, stamp, version.value))
+            entries.append(ReplicatedKeyEntry(key, stamp, version.value))
             size += ENTRY_OVERHEAD_BYTES + len(key) + len(version.value or b"")
             if size >= SYNC_CHUNK_BYTES:
                 break
@@ -182,7 +185,14 @@ class PrefixSyncReader:
         self._next_key = None if stop == prefix_state.stop else stop
         seen = self._get_progress()
         names = self._keys.get_datacenters((*seen, *(entry.stamp.writer for entry in entries)))
-        frame = KeyFrame(
-            KeyFrameKind.LISTING, prefix_state.prefix, entries, names, seen, prefix_state.floor, start_key, stop
+        frame = ReplicatedKeyFrame(
+            ReplicatedKeyFrameKind.LISTING,
+            prefix_state.prefix,
+            entries,
+            names,
+            seen,
+            prefix_state.floor,
+            start_key,
+            stop,
         )
         return KeySyncChunk(index, frame)

@@ -20,14 +20,14 @@ from rocinante.state.events import KvChanges
 from rocinante.state.kv.lazy_delete import DeferredDeletion
 from rocinante.state.kv.mvcc import KvStore
 from rocinante.state.kv.versions import KeySpan, VersionChange, read_all_versions
-from rocinante.state.replicated_keys.prefix import BulkDeletion, BulkDeletionPart, PrefixState
+from rocinante.state.replicated_keys.prefix import BulkDeletion, BulkDeletionPart, ReplicatedPrefixState
 from rocinante.state.replicated_keys.writes import (
     ENTRY_OVERHEAD_BYTES,
     DeferredTombstones,
-    KeyEntry,
-    KeyFrame,
-    KeyFrameKind,
-    KeyWrites,
+    ReplicatedKeyEntry,
+    ReplicatedKeyFrame,
+    ReplicatedKeyFrameKind,
+    ReplicatedKeyWrites,
     WriteStamp,
     make_overwrite_stamp,
     make_reissue_stamp,
@@ -85,13 +85,13 @@ class ReplicatedKeys:
         """Log index of the last change to the prefixes. A transfer cannot resume from an earlier position."""
         self.writer_datacenters: dict[int, str] = {}
         """The datacenter of each writer."""
-        self.prefix_states: dict[bytes, PrefixState] = {}
+        self.prefix_states: dict[bytes, ReplicatedPrefixState] = {}
         self.prefixes: tuple[bytes, ...] = ()
         """The replicated prefixes, sorted. None of them is a prefix of another."""
         self.conflicts: deque[WriteConflict] = deque(maxlen=bounds.LINK_CONFLICTS_MAX)
         self.conflict_counts: dict[str, int] = {}
         """Total number of conflicts, by the datacenter of the incoming write."""
-        self._outbox: list[KeyWrites] = []
+        self._outbox: list[ReplicatedKeyWrites] = []
         self._imports_since_freeze = 0
         """Number of writes imported from other datacenters since the last `gc.freeze`."""
         self._pending_deletes: dict[bytes, None] = {}
@@ -102,7 +102,7 @@ class ReplicatedKeys:
         """Returns the key range of each replicated prefix."""
         return [KeySpan(prefix_state.prefix, prefix_state.stop) for prefix_state in self.prefix_states.values()]
 
-    def drain_outbox(self) -> tuple[KeyWrites, ...]:
+    def drain_outbox(self) -> tuple[ReplicatedKeyWrites, ...]:
         """Returns and clears the writes queued for other datacenters since the last call."""
         writes, self._outbox = tuple(self._outbox), []
         return writes
@@ -118,7 +118,7 @@ class ReplicatedKeys:
     def get_datacenters(self, writers: Iterable[int]) -> dict[int, str]:
         return {writer: self.writer_datacenters[writer] for writer in writers}
 
-    def init_latest_ms(self) -> None:
+    def init_latest_stamp_ms(self) -> None:
         """Computes `latest_ms` from the stored stamps on upgrade to the cluster version that replicates it."""
         self.latest_ms = max([prefix_state.max_stamp_ms() for prefix_state in self.prefix_states.values()], default=0)
 
@@ -132,22 +132,22 @@ class ReplicatedKeys:
         old_states, self.prefix_states = self.prefix_states, {}
         for prefix in prefixes:
             existing = old_states.pop(prefix) if prefix in old_states else None
-            self.prefix_states[prefix] = existing or PrefixState(prefix, self.writer, self.write_sequence)
+            self.prefix_states[prefix] = existing or ReplicatedPrefixState(prefix, self.writer, self.write_sequence)
         self.local_datacenter, self.prefixes, self.prefixes_changed_index = local_datacenter, prefixes, index
         self.writer_datacenters[self.writer] = local_datacenter
         for prefix_state in old_states.values():  # keys keep their stamps if a prefix is lengthened or shortened
             self._migrate_stamps(prefix_state)
         return True
 
-    def _migrate_stamps(self, old_state: PrefixState) -> None:
+    def _migrate_stamps(self, old_state: ReplicatedPrefixState) -> None:
         for key, packed in old_state.live_stamps.items():
             if key.startswith(self.prefixes):
                 self._find_prefix_state(key).live_stamps.set(key, packed)
 
-    def _find_prefix_state(self, key: bytes) -> PrefixState:
+    def _find_prefix_state(self, key: bytes) -> ReplicatedPrefixState:
         return next(prefix_state for prefix_state in self.prefix_states.values() if key.startswith(prefix_state.prefix))
 
-    def set_writer(self, writer: int) -> None:
+    def set_writer_id(self, writer: int) -> None:
         """Sets the cluster's incarnation as its writer ID, and reassigns its earlier writes to that ID."""
         self.writer_datacenters.pop(self.writer, None)
         for prefix_state in self.prefix_states.values():
@@ -156,7 +156,7 @@ class ReplicatedKeys:
         if self.local_datacenter:
             self.writer_datacenters[writer] = self.local_datacenter
 
-    def retire_writer(self) -> None:
+    def retire_writer_id(self) -> None:
         """Retires this cluster's writer ID so that a new cluster can start from this state.
 
         If this cluster has no incarnation yet, no other datacenter has read its writes, so they become writes of the
@@ -169,14 +169,14 @@ class ReplicatedKeys:
         if self.local_datacenter:
             self.writer_datacenters[0] = self.local_datacenter
 
-    def rewind(self, writer: int, shared_writes: int) -> None:
+    def switch_writer_after_rewind(self, writer: int, shared_writes: int) -> None:
         """Switches to a new writer ID after the log was rewound.
 
         The lost part of the log also used the sequence numbers after `shared_writes`, so local writes with those
         numbers are reassigned to the new writer."""
         old_writer = self.writer
-        self.retire_writer()
-        self.set_writer(writer)
+        self.retire_writer_id()
+        self.set_writer_id(writer)
         self.write_sequence += 1
         self.latest_ms += 1
 
@@ -188,10 +188,15 @@ class ReplicatedKeys:
             prefix_state.transform_stamps(reassign_stamp)
 
     def recover_lost_writes(
-        self, frames: Sequence[KeyFrame], cluster_version: ClusterVersion, writer: int, shared_writes: int, now_ms: int
+        self,
+        frames: Sequence[ReplicatedKeyFrame],
+        cluster_version: ClusterVersion,
+        writer: int,
+        shared_writes: int,
+        now_ms: int,
     ) -> list[KvChanges]:
-        """Reissues the writes from the lost part of the log, using another datacenter's full key listing, unless the key has a
-        later local write. Returns the events.
+        """Reissues the writes from the lost part of the log, using another datacenter's full key listing, unless the
+        key has a later local write. Returns the events.
 
         The other listed writes are imported as usual, because they may have replaced lost ones. Without them, this
         cluster's listings would report those keys as deleted."""
@@ -200,7 +205,7 @@ class ReplicatedKeys:
             prefix_state = self.prefix_states.get(frame.prefix)
             if prefix_state is None or not self._register_writers(frame.names):
                 continue
-            accepted: list[KeyEntry] = []
+            accepted: list[ReplicatedKeyEntry] = []
             for entry in frame.entries:
                 if not _is_valid_entry(entry, prefix_state, cluster_version):
                     continue
@@ -211,10 +216,10 @@ class ReplicatedKeys:
                 self._flush_deletes(store)
             if (changes := store.commit()) is not None:
                 events.append(changes)
-            self._publish_accepted(prefix_state, accepted, frame.floor)
+            self._forward_accepted_writes(prefix_state, accepted, frame.floor)
         return events
 
-    def _reissue_lost_write(self, prefix_state: PrefixState, entry: KeyEntry) -> None:
+    def _reissue_lost_write(self, prefix_state: ReplicatedPrefixState, entry: ReplicatedKeyEntry) -> None:
         (current,) = self._store.keys.get_latest_many([entry.key])
         local_stamp = self._get_stamp(prefix_state, entry.key, is_live=current is not None)
         if local_stamp is None or stamp_sort_key(entry.stamp, self.writer_datacenters) > stamp_sort_key(
@@ -255,7 +260,7 @@ class ReplicatedKeys:
             deferred_count = 0 if deletion is None else deletion.count_deleted(KeySpan(prefix, prefix_state.stop))
             if count := delete_counts[prefix] + deferred_count:
                 self.latest_ms = max(now_ms, self.latest_ms + 1, prefix_state.floor + 1)
-                bulk = prefix_state.begin_bulk(count, self.latest_ms, self._tombstones_max)
+                bulk = prefix_state.begin_bulk_deletion(count, self.latest_ms, self._tombstones_max)
                 exported = DeferredTombstones(
                     deferred_count * (ENTRY_OVERHEAD_BYTES + len(prefix)), self._store.run_deletion_step
                 )
@@ -280,7 +285,7 @@ class ReplicatedKeys:
                 bulk.mark_complete()
                 del self._bulk_deletions[revision]
 
-    def _get_stamp(self, prefix_state: PrefixState, key: bytes, *, is_live: bool) -> WriteStamp | None:
+    def _get_stamp(self, prefix_state: ReplicatedPrefixState, key: bytes, *, is_live: bool) -> WriteStamp | None:
         """Returns the stamp of the last write to `key`, which may be a deferred deletion that has not reached the key
         yet."""
         if not is_live and self._bulk_deletions:
@@ -295,10 +300,10 @@ class ReplicatedKeys:
 
     def _stamp_changes(
         self, last_changes: Iterable[VersionChange], now_ms: int, parts: Mapping[bytes, BulkDeletionPart]
-    ) -> list[KeyWrites]:
+    ) -> list[ReplicatedKeyWrites]:
         """Assigns a stamp to the last change of each key in a write, and returns the writes to export. For a large
         deletion, `parts` specifies where to store the tombstones of each prefix."""
-        entries_by_prefix: dict[bytes, list[KeyEntry]] = {prefix: [] for prefix in parts}
+        entries_by_prefix: dict[bytes, list[ReplicatedKeyEntry]] = {prefix: [] for prefix in parts}
         for key, version, previous in last_changes:
             prefix_state = self._find_prefix_state(key)
             previous_stamp = self._get_stamp(prefix_state, key, is_live=previous is not None)
@@ -310,15 +315,17 @@ class ReplicatedKeys:
                 prefix_state.add_bulk_tombstone(parts[prefix_state.prefix].bulk, key, stamp)
             else:
                 self._record_stamp(prefix_state, key, stamp, is_live=version.value is not None)
-            entries_by_prefix.setdefault(prefix_state.prefix, []).append(KeyEntry(key, stamp, version.value))
+            entries_by_prefix.setdefault(prefix_state.prefix, []).append(ReplicatedKeyEntry(key, stamp, version.value))
         seen = {self.writer: self.write_sequence}
         deferred = {prefix: part.exported for prefix, part in parts.items()}
         return [
-            KeyWrites(self.local_datacenter, prefix, entries, seen, deferred=deferred.get(prefix))
+            ReplicatedKeyWrites(self.local_datacenter, prefix, entries, seen, deferred=deferred.get(prefix))
             for prefix, entries in entries_by_prefix.items()
         ]
 
-    def _record_stamp(self, prefix_state: PrefixState, key: bytes, stamp: WriteStamp, *, is_live: bool) -> None:
+    def _record_stamp(
+        self, prefix_state: ReplicatedPrefixState, key: bytes, stamp: WriteStamp, *, is_live: bool
+    ) -> None:
         self.latest_ms = max(self.latest_ms, stamp.ms)
         if is_live:
             prefix_state.put(key, stamp)
@@ -326,7 +333,7 @@ class ReplicatedKeys:
             prefix_state.add_tombstone(key, stamp, self._tombstones_max)
 
     def _reissue_write(
-        self, prefix_state: PrefixState, entry: KeyEntry, superseded: WriteStamp | None, ms: int
+        self, prefix_state: ReplicatedPrefixState, entry: ReplicatedKeyEntry, superseded: WriteStamp | None, ms: int
     ) -> None:
         """Reissues a write with a later stamp and queues it for all datacenters. With its current stamp, a write that
         lost here would win elsewhere."""
@@ -335,13 +342,15 @@ class ReplicatedKeys:
         self._record_stamp(prefix_state, entry.key, stamp, is_live=entry.value is not None)
         reissued = entry._replace(stamp=stamp)
         self._outbox.append(
-            KeyWrites(self.local_datacenter, prefix_state.prefix, (reissued,), {self.writer: self.write_sequence})
+            ReplicatedKeyWrites(
+                self.local_datacenter, prefix_state.prefix, (reissued,), {self.writer: self.write_sequence}
+            )
         )
 
     # --- remote writes
 
     def import_frames(
-        self, frames: Sequence[KeyFrame], store: KvStore, cluster_version: ClusterVersion, now_ms: int
+        self, frames: Sequence[ReplicatedKeyFrame], store: KvStore, cluster_version: ClusterVersion, now_ms: int
     ) -> tuple[int, list[KvChanges]]:
         """Merges writes from other datacenters according to the conflict resolution rules. Returns the number of
         rejected (invalid or oversized) writes, and the events of each frame that changed something."""
@@ -351,14 +360,14 @@ class ReplicatedKeys:
             prefix_state = self.prefix_states.get(frame.prefix)
             if prefix_state is None:
                 continue
-            is_listing = frame.kind is KeyFrameKind.LISTING
+            is_listing = frame.kind is ReplicatedKeyFrameKind.LISTING
             if not self._register_writers(frame.names) or (
                 is_listing and not prefix_state.contains_range(frame.first, frame.stop)
             ):
                 rejected += 1
                 continue
             prefix_state.floor = max(prefix_state.floor, frame.floor)
-            accepted: list[KeyEntry] = []
+            accepted: list[ReplicatedKeyEntry] = []
             for entry in frame.entries:
                 if not _is_valid_entry(entry, prefix_state, cluster_version):
                     rejected += 1
@@ -366,19 +375,19 @@ class ReplicatedKeys:
                     accepted.append(entry)
             self._flush_deletes(store)
             if is_listing:
-                self._delete_unlisted(prefix_state, frame, store)
+                self._delete_keys_missing_in_sync(prefix_state, frame, store)
                 self._flush_deletes(store)
             changes = store.commit()
             if changes is not None:
                 events.append(changes)
-            self._publish_accepted(prefix_state, accepted, frame.floor)
+            self._forward_accepted_writes(prefix_state, accepted, frame.floor)
             self._imports_since_freeze += len(frame.entries)
         if self._imports_since_freeze >= _GC_FREEZE_ENTRIES:
             self._imports_since_freeze = 0
             gc.freeze()
         for frame in frames:
-            if frame.kind is KeyFrameKind.SEEN and frame.prefix in self.prefix_states:
-                self._merge_progress(self.prefix_states[frame.prefix], frame)
+            if frame.kind is ReplicatedKeyFrameKind.SEEN and frame.prefix in self.prefix_states:
+                self._merge_writer_progress(self.prefix_states[frame.prefix], frame)
         return rejected, events
 
     def _register_writers(self, names: Mapping[int, str]) -> bool:
@@ -389,7 +398,9 @@ class ReplicatedKeys:
         self.writer_datacenters |= new
         return True
 
-    def _merge_entry(self, prefix_state: PrefixState, entry: KeyEntry, store: KvStore, now_ms: int) -> bool:
+    def _merge_entry(
+        self, prefix_state: ReplicatedPrefixState, entry: ReplicatedKeyEntry, store: KvStore, now_ms: int
+    ) -> bool:
         """Resolves a remote write against the key's current write. Returns whether the remote write won and was
         applied."""
         key, stamp, value = entry
@@ -418,14 +429,16 @@ class ReplicatedKeys:
                     self._record_conflict(
                         WriteConflict(key, now_ms, *(sides if wins else sides[::-1])), sides[0].datacenter
                     )
-                stamp, local_stamp = stamp.with_concurrent(local_stamp), local_stamp.with_concurrent(stamp)
+                stamp, local_stamp = stamp.with_concurrent_write(local_stamp), local_stamp.with_concurrent_write(stamp)
             if not wins:
                 prefix_state.update_stamp(key, local_stamp, is_live=current is not None)
                 if is_later:
-                    self._reissue_write(prefix_state, KeyEntry(key, local_stamp, local_value), stamp, stamp.ms)
+                    self._reissue_write(
+                        prefix_state, ReplicatedKeyEntry(key, local_stamp, local_value), stamp, stamp.ms
+                    )
                 return False
             superseded = None if is_later else local_stamp
-        entry = KeyEntry(key, stamp, value)
+        entry = ReplicatedKeyEntry(key, stamp, value)
         self._apply_entry(
             prefix_state,
             entry,
@@ -440,7 +453,12 @@ class ReplicatedKeys:
         return True
 
     def _apply_entry(
-        self, prefix_state: PrefixState, entry: KeyEntry, store: KvStore, *, only_stamp: bool = False
+        self,
+        prefix_state: ReplicatedPrefixState,
+        entry: ReplicatedKeyEntry,
+        store: KvStore,
+        *,
+        only_stamp: bool = False,
     ) -> None:
         key, stamp, value = entry
         if value is None:
@@ -468,31 +486,33 @@ class ReplicatedKeys:
             size,
         )
 
-    def _delete_unlisted(self, prefix_state: PrefixState, frame: KeyFrame, store: KvStore) -> None:
+    def _delete_keys_missing_in_sync(
+        self, prefix_state: ReplicatedPrefixState, frame: ReplicatedKeyFrame, store: KvStore
+    ) -> None:
         """Deletes the keys that are missing from a full key listing even though the sending datacenter had seen them.
 
         The deletions are exported as changes of this datacenter, not of each key's writer. Otherwise, a writer that
         uses this datacenter as a hub would never receive them."""
         listed = {entry.key for entry in frame.entries}
-        deleted: list[KeyEntry] = []
+        deleted: list[ReplicatedKeyEntry] = []
         for key in read_all_versions(store.keys, KeySpan(frame.first, frame.stop), store.read_revision)[0]:
             local_stamp = None if key in listed else prefix_state.get_stamp(key, is_live=True)
             if local_stamp is None:
                 continue
             if frame.seen.get(local_stamp.writer, 0) >= local_stamp.sequence:
-                deleted.append(KeyEntry(key, local_stamp.as_inferred_deletion(frame.seen), None))
+                deleted.append(ReplicatedKeyEntry(key, local_stamp.as_inferred_deletion(frame.seen), None))
                 self._apply_entry(prefix_state, deleted[-1], store)
             elif local_stamp.ms <= frame.floor:
                 (current,) = store.keys.get_latest_many([key])
                 self._reissue_write(
-                    prefix_state, KeyEntry(key, local_stamp, current and current.value), None, frame.floor
+                    prefix_state, ReplicatedKeyEntry(key, local_stamp, current and current.value), None, frame.floor
                 )
         if deleted:
             self._outbox.append(
-                KeyWrites(self.local_datacenter, prefix_state.prefix, deleted, floor=prefix_state.floor)
+                ReplicatedKeyWrites(self.local_datacenter, prefix_state.prefix, deleted, floor=prefix_state.floor)
             )
 
-    def _merge_progress(self, prefix_state: PrefixState, frame: KeyFrame) -> None:
+    def _merge_writer_progress(self, prefix_state: ReplicatedPrefixState, frame: ReplicatedKeyFrame) -> None:
         advanced = {
             writer: sequence
             for writer, sequence in frame.seen.items()
@@ -502,23 +522,27 @@ class ReplicatedKeys:
         }
         prefix_state.seen |= advanced
         self._outbox += [
-            KeyWrites(self.writer_datacenters[writer], prefix_state.prefix, (), {writer: advanced[writer]})
+            ReplicatedKeyWrites(self.writer_datacenters[writer], prefix_state.prefix, (), {writer: advanced[writer]})
             for writer in advanced
         ]
 
-    def _publish_accepted(self, prefix_state: PrefixState, accepted: list[KeyEntry], floor: int) -> None:
+    def _forward_accepted_writes(
+        self, prefix_state: ReplicatedPrefixState, accepted: list[ReplicatedKeyEntry], floor: int
+    ) -> None:
         """Queues accepted remote writes for export under their originating datacenters, so that a datacenter that uses
         this one as a hub receives them in their original form."""
-        by_datacenter: dict[str, list[KeyEntry]] = {}
+        by_datacenter: dict[str, list[ReplicatedKeyEntry]] = {}
         for entry in accepted:
             by_datacenter.setdefault(self.writer_datacenters[entry.stamp.writer], []).append(entry)
         self._outbox += [
-            KeyWrites(datacenter, prefix_state.prefix, entries, floor=floor)
+            ReplicatedKeyWrites(datacenter, prefix_state.prefix, entries, floor=floor)
             for datacenter, entries in by_datacenter.items()
         ]
 
 
-def _is_valid_entry(entry: KeyEntry, prefix_state: PrefixState, cluster_version: ClusterVersion) -> bool:
+def _is_valid_entry(
+    entry: ReplicatedKeyEntry, prefix_state: ReplicatedPrefixState, cluster_version: ClusterVersion
+) -> bool:
     key, _, value = entry
     is_valid_key = 0 < len(key) <= limits.KEY_BYTES_MAX and key.startswith(prefix_state.prefix)
     return is_valid_key and len(value or b"") <= cluster_version.value_bytes_max

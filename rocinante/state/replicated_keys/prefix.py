@@ -89,7 +89,7 @@ class BulkTombstones:
         self.tombstones: dict[bytes, bytes] = {}
 
 
-class PrefixState:
+class ReplicatedPrefixState:
     """Stamps, tombstones and per-writer progress of one replicated prefix.
 
     Every live key has a stamp. A key with no stored stamp existed before its prefix was replicated, and is older than
@@ -167,7 +167,7 @@ class PrefixState:
             else:
                 self.floor = max(self.floor, oldest_stamp.ms)
 
-    def begin_bulk(self, count: int, latest_ms: int, tombstones_max: int) -> BulkTombstones:
+    def begin_bulk_deletion(self, count: int, latest_ms: int, tombstones_max: int) -> BulkTombstones:
         """Creates the tombstone group for a large deletion. The oldest group is discarded, regardless of its size, once
         the later groups total `tombstones_max` keys."""
         bulk = BulkTombstones(count, latest_ms)
@@ -211,7 +211,7 @@ class PrefixState:
         stamps = chain(self.live_stamps.items(), self.tombstones.items())
         return max([_STAMP_TIME.unpack_from(packed)[0] for _, packed in stamps], default=0)
 
-    def freeze(self) -> PrefixState:
+    def freeze(self) -> ReplicatedPrefixState:
         """Returns an immutable copy that any thread may read."""
         frozen = copy(self)
         frozen.seen, frozen.live_stamps, frozen.tombstones = (
@@ -239,7 +239,7 @@ def prefix_range_end(prefix: bytes) -> bytes:
 class BulkDeletionPart(NamedTuple):
     """The part of a large deletion that falls under one replicated prefix."""
 
-    prefix_state: PrefixState
+    prefix_state: ReplicatedPrefixState
     bulk: BulkTombstones
     exported: DeferredTombstones
 

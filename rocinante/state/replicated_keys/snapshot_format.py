@@ -9,11 +9,11 @@ from typing import Final
 
 from rocinante.state import bounds
 from rocinante.state.replicated_keys.keys import ConflictSide, ReplicatedKeys, WriteConflict
-from rocinante.state.replicated_keys.prefix import BulkTombstones, PrefixState
+from rocinante.state.replicated_keys.prefix import BulkTombstones, ReplicatedPrefixState
 from rocinante.state.replicated_keys.writes import unpack_stamp
 from rocinante.state.snapshot.format import Tag
 from rocinante.state.versions import ClusterVersion
-from rocinante.tables.flow_commands import decode_origin, decode_text, encode_origin, encode_text
+from rocinante.tables.flow_commands import decode_origin, decode_prefixed_bytes, encode_origin, encode_prefixed_bytes
 
 _HEADER: Final = struct.Struct(">QQQ")
 _U64_PAIR: Final = struct.Struct(">QQ")
@@ -34,7 +34,7 @@ def encode_key_sections(frozen: ReplicatedKeys, cluster_version: ClusterVersion)
         seen = [_U64_PAIR.pack(*pair) for pair in sorted(prefix_state.seen.items())]
         yield (
             Tag.REGION,
-            encode_text(prefix_state.prefix)
+            encode_prefixed_bytes(prefix_state.prefix)
             + _HEADER.pack(prefix_state.writer, prefix_state.initial_sequence, prefix_state.floor)
             + b"".join(seen),
         )
@@ -44,8 +44,8 @@ def encode_key_sections(frozen: ReplicatedKeys, cluster_version: ClusterVersion)
             yield Tag.BULK, _U64_PAIR.pack(bulk.count, bulk.latest_ms)
             yield from _encode_stamp_sections(Tag.BULK_DELETIONS, sorted(bulk.tombstones.items()))
     for conflict in frozen.conflicts:
-        sides = _encode_side(conflict.won) + _encode_side(conflict.lost)
-        yield Tag.CONFLICT, encode_text(conflict.key) + _U64.pack(conflict.seen_ms) + sides
+        sides = _encode_conflict_side(conflict.won) + _encode_conflict_side(conflict.lost)
+        yield Tag.CONFLICT, encode_prefixed_bytes(conflict.key) + _U64.pack(conflict.seen_ms) + sides
     if frozen.conflict_counts:
         counts = sorted(frozen.conflict_counts.items())
         yield Tag.COUNTS, b"".join([_U64.pack(count) + encode_origin(name) for name, count in counts])
@@ -54,7 +54,7 @@ def encode_key_sections(frozen: ReplicatedKeys, cluster_version: ClusterVersion)
 def _encode_stamp_sections(tag: int, records: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[int, bytes]]:
     parts: list[bytes] = []
     for key, stamp in records:
-        parts.append(encode_text(key) + bytes((len(stamp),)) + stamp)
+        parts.append(encode_prefixed_bytes(key) + bytes((len(stamp),)) + stamp)
         if len(parts) == _SECTION_RECORDS:
             yield tag, b"".join(parts)
             parts = []
@@ -62,7 +62,7 @@ def _encode_stamp_sections(tag: int, records: Iterable[tuple[bytes, bytes]]) -> 
         yield tag, b"".join(parts)
 
 
-def _encode_side(side: ConflictSide) -> bytes:
+def _encode_conflict_side(side: ConflictSide) -> bytes:
     return encode_origin(side.datacenter) + _CONFLICT_SIDE.pack(side.ms, side.size, len(side.value)) + side.value
 
 
@@ -72,7 +72,7 @@ class ReplicatedKeysLoader:
 
     def __init__(self, keys: ReplicatedKeys) -> None:
         self._keys = keys
-        self._prefix_state: PrefixState | None = None
+        self._prefix_state: ReplicatedPrefixState | None = None
 
     def load_linked_keys(self, payload: bytes) -> None:
         keys = self._keys
@@ -84,9 +84,9 @@ class ReplicatedKeysLoader:
         keys.writer_datacenters.update(_read_names(payload, offset))
 
     def load_region(self, payload: bytes) -> None:
-        prefix, offset = decode_text(payload, 0)
+        prefix, offset = decode_prefixed_bytes(payload, 0)
         writer, since, floor = _HEADER.unpack_from(payload, offset)
-        self._prefix_state = prefix_state = PrefixState(prefix, writer, since)
+        self._prefix_state = prefix_state = ReplicatedPrefixState(prefix, writer, since)
         prefix_state.floor = floor
         prefix_state.seen = dict(_U64_PAIR.iter_unpack(payload[offset + _HEADER.size :]))
         keys = self._keys
@@ -95,7 +95,7 @@ class ReplicatedKeysLoader:
         keys.prefix_states[prefix] = prefix_state
         keys.prefixes = tuple(keys.prefix_states)
 
-    def _require_prefix_state(self) -> PrefixState:
+    def _require_prefix_state(self) -> ReplicatedPrefixState:
         if self._prefix_state is None:
             raise ValueError("section is not preceded by a replicated prefix")
         return self._prefix_state
@@ -120,10 +120,10 @@ class ReplicatedKeysLoader:
         bulks[-1].tombstones.update(_read_stamps(payload))
 
     def load_conflict(self, payload: bytes) -> None:
-        key, offset = decode_text(payload, 0)
+        key, offset = decode_prefixed_bytes(payload, 0)
         (seen_ms,) = _U64.unpack_from(payload, offset)
-        won, offset = _read_side(payload, offset + _U64.size)
-        lost, offset = _read_side(payload, offset)
+        won, offset = _read_conflict_side(payload, offset + _U64.size)
+        lost, offset = _read_conflict_side(payload, offset)
         if offset != len(payload) or len(self._keys.conflicts) == bounds.LINK_CONFLICTS_MAX:
             raise ValueError("conflict record has an invalid length, or there are too many conflicts")
         self._keys.conflicts.append(WriteConflict(key, seen_ms, won, lost))
@@ -142,7 +142,7 @@ def _read_names(payload: bytes, offset: int) -> Iterator[tuple[int, str]]:
 def _read_stamps(payload: bytes) -> Iterator[tuple[bytes, bytes]]:
     offset = 0
     while offset < len(payload):
-        key, offset = decode_text(payload, offset)
+        key, offset = decode_prefixed_bytes(payload, offset)
         end = offset + 1 + payload[offset]
         stamp = payload[offset + 1 : end]
         if unpack_stamp(stamp).pack() != stamp:
@@ -151,7 +151,7 @@ def _read_stamps(payload: bytes) -> Iterator[tuple[bytes, bytes]]:
         offset = end
 
 
-def _read_side(payload: bytes, offset: int) -> tuple[ConflictSide, int]:
+def _read_conflict_side(payload: bytes, offset: int) -> tuple[ConflictSide, int]:
     name, offset = decode_origin(payload, offset)
     ms, size, length = _CONFLICT_SIDE.unpack_from(payload, offset)
     offset += _CONFLICT_SIDE.size + length

@@ -20,7 +20,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from rocinante.errors import InvalidArgument, OutOfRange
-from rocinante.tables.flow_commands import decode_origin, decode_text, encode_origin, encode_text
+from rocinante.tables.flow_commands import decode_origin, decode_prefixed_bytes, encode_origin, encode_prefixed_bytes
 
 _STAMP: Final = struct.Struct(">QQQ?")
 _WRITE_ID: Final = struct.Struct(">QQ")
@@ -70,7 +70,7 @@ class WriteStamp(NamedTuple):
             writer == other_writer and sequence <= last_seen for other_writer, last_seen in self.seen_writes
         )
 
-    def with_concurrent(self, other: WriteStamp) -> WriteStamp:
+    def with_concurrent_write(self, other: WriteStamp) -> WriteStamp:
         """Returns this stamp with the concurrent write `other` added to its history, so that a later write that
         replaces it has seen both."""
         return self._replace(
@@ -167,7 +167,7 @@ def stamp_sort_key(stamp: WriteStamp, names: Mapping[int, str]) -> tuple[int, st
     return stamp.ms, names.get(stamp.writer, ""), stamp.writer, stamp.sequence
 
 
-class KeyFrameKind(IntEnum):
+class ReplicatedKeyFrameKind(IntEnum):
     """The type of a frame of replicated keys."""
 
     WRITES = 0
@@ -180,7 +180,7 @@ class KeyFrameKind(IntEnum):
     is still current."""
 
 
-class KeyEntry(NamedTuple):
+class ReplicatedKeyEntry(NamedTuple):
     key: bytes
     stamp: WriteStamp
     value: bytes | None
@@ -198,7 +198,7 @@ class DeferredTombstones:
         """The (key, packed stamp) pairs generated so far."""
         self._run_deletion_step = run_deletion_step
 
-    def iter_batches(self, batch_size: int) -> Iterator[list[KeyEntry]]:
+    def iter_batches(self, batch_size: int) -> Iterator[list[ReplicatedKeyEntry]]:
         """Yields all tombstones in batches of up to `batch_size`, generating missing stamps as needed.
 
         Raises OutOfRange if that is no longer possible because a snapshot from the leader has replaced this node's
@@ -208,7 +208,7 @@ class DeferredTombstones:
             is_complete = self.is_complete  # read first: stamps may be added concurrently
             batch = self.stamps[offset : offset + batch_size]
             if len(batch) == batch_size or (batch and is_complete):
-                yield [KeyEntry(key, unpack_stamp(packed), None) for key, packed in batch]
+                yield [ReplicatedKeyEntry(key, unpack_stamp(packed), None) for key, packed in batch]
                 offset += len(batch)
             elif is_complete:
                 return
@@ -216,13 +216,13 @@ class DeferredTombstones:
                 raise OutOfRange("cannot export the deletion: this node's state was replaced by a snapshot")
 
 
-class KeyWrites(NamedTuple):
+class ReplicatedKeyWrites(NamedTuple):
     """The writes that one log entry applied for one datacenter and prefix, or the replication progress that it
     recorded."""
 
     origin: str
     prefix: bytes
-    entries: Sequence[KeyEntry] = ()
+    entries: Sequence[ReplicatedKeyEntry] = ()
     seen: Mapping[int, int] = _NO_PROGRESS
     """For each writer, the sequence number up to which all of its writes are known."""
     floor: int = 0
@@ -235,12 +235,12 @@ class KeyWrites(NamedTuple):
         return deferred + sum(ENTRY_OVERHEAD_BYTES + len(entry.key) + len(entry.value or b"") for entry in self.entries)
 
 
-class KeyFrame(NamedTuple):
+class ReplicatedKeyFrame(NamedTuple):
     """A message between datacenters with writes, a key listing or replication progress for one prefix."""
 
-    kind: KeyFrameKind
+    kind: ReplicatedKeyFrameKind
     prefix: bytes
-    entries: Sequence[KeyEntry] = ()
+    entries: Sequence[ReplicatedKeyEntry] = ()
     names: Mapping[int, str] = {}
     """The datacenter of each writer in `entries` and `seen`."""
     seen: Mapping[int, int] = _NO_PROGRESS
@@ -250,9 +250,9 @@ class KeyFrame(NamedTuple):
     stop: bytes = b""
 
 
-def encode_frame(frame: KeyFrame) -> bytes:
+def encode_key_frame(frame: ReplicatedKeyFrame) -> bytes:
     parts = [bytes((frame.kind,))]
-    parts += map(encode_text, (frame.prefix, frame.first, frame.stop))
+    parts += map(encode_prefixed_bytes, (frame.prefix, frame.first, frame.stop))
     parts.append(_FRAME_HEADER.pack(frame.floor, len(frame.names)))
     for writer, name in frame.names.items():
         parts += (_WRITER.pack(writer, frame.seen.get(writer, 0)), encode_origin(name))
@@ -262,19 +262,19 @@ def encode_frame(frame: KeyFrame) -> bytes:
     return b"".join(parts)
 
 
-def decode_frame(data: memoryview) -> KeyFrame:
+def decode_key_frame(data: memoryview) -> ReplicatedKeyFrame:
     """Decodes a frame of replicated keys. Raises InvalidArgument if it is malformed in any way."""
     try:
-        return _decode_frame(data)
+        return _decode_key_frame(data)
     except (struct.error, ValueError, IndexError, InvalidArgument) as error:
         raise InvalidArgument("keys", "are damaged") from error
 
 
-def _decode_frame(data: memoryview) -> KeyFrame:
-    kind, offset = KeyFrameKind(data[0]), 1
+def _decode_key_frame(data: memoryview) -> ReplicatedKeyFrame:
+    kind, offset = ReplicatedKeyFrameKind(data[0]), 1
     key_fields: list[bytes] = []
     for _ in range(3):
-        key_field, offset = decode_text(data, offset)
+        key_field, offset = decode_prefixed_bytes(data, offset)
         key_fields.append(key_field)
     floor, count = _FRAME_HEADER.unpack_from(data, offset)
     offset += _FRAME_HEADER.size
@@ -288,7 +288,7 @@ def _decode_frame(data: memoryview) -> KeyFrame:
         names[writer] = name
         if sequence:
             seen[writer] = sequence
-    entries: list[KeyEntry] = []
+    entries: list[ReplicatedKeyEntry] = []
     while offset < len(data):
         is_deletion, key_bytes, stamp_bytes, value_bytes = _ENTRY_HEADER.unpack_from(data, offset)
         offset += _ENTRY_HEADER.size
@@ -298,10 +298,10 @@ def _decode_frame(data: memoryview) -> KeyFrame:
         offset += value_bytes
         if stamp.writer not in names or stamp.ms > STAMP_MS_MAX or is_deletion > bool(not value):
             raise ValueError("entry has an unknown writer, an out-of-range time or an invalid deletion flag")
-        entries.append(KeyEntry(key, stamp, None if is_deletion else value))
+        entries.append(ReplicatedKeyEntry(key, stamp, None if is_deletion else value))
     if floor > STAMP_MS_MAX:
         raise ValueError("tombstone floor is out of range")
-    return KeyFrame(kind, key_fields[0], entries, names, seen, floor, key_fields[1], key_fields[2])
+    return ReplicatedKeyFrame(kind, key_fields[0], entries, names, seen, floor, key_fields[1], key_fields[2])
 
 
 def _read_bytes(data: memoryview, offset: int, length: int) -> bytes:

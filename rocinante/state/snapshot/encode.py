@@ -44,9 +44,9 @@ from rocinante.state.snapshot.format import (
 from rocinante.state.state import ReplicatedState
 from rocinante.state.sticks.tables import freeze_tables
 from rocinante.state.versions import FIRST_CLUSTER_VERSION, decode_cluster_version, encode_cluster_version
-from rocinante.tables.flow_commands import KEY_LENGTHS, decode_origin, encode_origin, encode_text
+from rocinante.tables.flow_commands import KEY_LENGTHS, decode_origin, encode_origin, encode_prefixed_bytes
 from rocinante.tables.link_history import EpochHistory, encode_history, encode_positions
-from rocinante.tables.links import ImportState
+from rocinante.tables.links import LinkImportState
 from rocinante.tables.rows import FrozenRowView, RowChunk
 from rocinante.tables.tombstones import FrozenTombstoneLog
 
@@ -81,7 +81,7 @@ _Section = tuple[int, bytes]
 T = TypeVar("T")
 
 
-class ScanWrapper(Protocol):
+class KeyScanWrapper(Protocol):
     """A function that wraps the iterator of a key scan, for example to throttle or cancel it."""
 
     def __call__(self, items: Iterable[T], /) -> Iterator[T]: ...
@@ -113,7 +113,9 @@ class FrozenState:
         self.compacted = state.store.compacted
         self._sessions, self._outcomes = state.sessions.export()
         self._tables = [
-            _FrozenTable(table.origin, [table.stores[width].freeze() for width in KEY_LENGTHS if width in table.stores])
+            _FrozenFlowTable(
+                table.origin, [table.stores[width].freeze() for width in KEY_LENGTHS if width in table.stores]
+            )
             for table in state.tables.select_tables("")
         ]
         self._sticks = freeze_tables(state.sticks)
@@ -223,11 +225,11 @@ class FrozenState:
             yield Tag.STORED, encode_origin(name) + NUMBER_LAYOUT.pack(size_bytes)
             blocks = zip(*counts, strict=True)
             yield from pack_into_sections(
-                Tag.BLOCKS, (encode_text(first) + LIVE_COUNT_LAYOUT.pack(live) for first, live in blocks)
+                Tag.BLOCKS, (encode_prefixed_bytes(first) + LIVE_COUNT_LAYOUT.pack(live) for first, live in blocks)
             )
             leased = self._leases.iter_pinned_keys(self._lock)
             yield from pack_into_sections(
-                Tag.LEASED, (LEASED_LAYOUT.pack(lease) + encode_text(key) for lease, key in leased)
+                Tag.LEASED, (LEASED_LAYOUT.pack(lease) + encode_prefixed_bytes(key) for lease, key in leased)
             )
         else:
             for section, count in encode_key_versions(
@@ -251,7 +253,7 @@ class FrozenState:
             yield from self._encode_row_sections(rows)
         yield Tag.END, END_LAYOUT.pack(versions, len(sessions), len(outcomes), len(tables))
 
-    def locate_versions(self, revision: int, wrap_scan: ScanWrapper) -> VersionPositions:
+    def locate_versions(self, revision: int, wrap_scan: KeyScanWrapper) -> VersionPositions:
         """Scans the store and returns the locations of all key versions that are needed at `revision`. `wrap_scan`
         wraps the scan's iterator, and can throttle or cancel it."""
         keys = self._store.base_backend
@@ -308,7 +310,7 @@ def read_cluster_version(chunks: Iterable[bytes]) -> int:
     return versions[0] if versions else FIRST_CLUSTER_VERSION.number
 
 
-class _FrozenTable(NamedTuple):
+class _FrozenFlowTable(NamedTuple):
     """The flows of one origin at the time the state was frozen."""
 
     origin: str
@@ -344,7 +346,7 @@ def _pack_versions(versions: Iterable[VersionPair]) -> Iterator[tuple[_Section, 
         yield (Tag.VERSIONS, b"".join(parts)), count
 
 
-def _encode_links(incarnation: int, imports: Mapping[str, ImportState]) -> bytes:
+def _encode_links(incarnation: int, imports: Mapping[str, LinkImportState]) -> bytes:
     parts = [NUMBER_LAYOUT.pack(incarnation)]
     for origin, link in sorted(imports.items()):
         flags = link.paused | link.sweeping << 1
@@ -353,7 +355,7 @@ def _encode_links(incarnation: int, imports: Mapping[str, ImportState]) -> bytes
     return b"".join(parts)
 
 
-def _encode_replica_sections(imports: Mapping[str, ImportState]) -> Iterator[_Section]:
+def _encode_replica_sections(imports: Mapping[str, LinkImportState]) -> Iterator[_Section]:
     for origin, link in sorted(imports.items()):
         fixed = REPLICA_LAYOUT.pack(*link.position, link.skew_ms, link.skipped, link.incomplete)
         yield Tag.COPY, encode_origin(origin) + fixed + encode_positions(link.epochs)

@@ -178,13 +178,13 @@ def rechunk(parts: Iterable[bytes], chunk_bytes: int) -> Iterator[bytes]:
 
 def parse_sections(chunks: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
     """Yields (tag, payload) for each snapshot section after verifying its checksum. Raises `SnapshotError`."""
-    parser = SectionParser()
+    parser = SnapshotSectionParser()
     for chunk in chunks:
         yield from parser.feed(chunk)
     parser.finish()
 
 
-class SectionParser:
+class SnapshotSectionParser:
     """An incremental parser that splits snapshot content into sections and verifies their checksums. `feed` and
     `finish` raise `SnapshotError`."""
 

@@ -17,9 +17,9 @@ from rocinante.state.auth_store import decode_auth_header, decode_auth_records
 from rocinante.state.command import decode_outcome
 from rocinante.state.etcd_alarms import ALARM_LAYOUT
 from rocinante.state.kv.backend import IN_MEMORY, BackendFactory, DiskReference, KeyBackend
-from rocinante.state.kv.index import BlockCounts
+from rocinante.state.kv.index import BlockKeyCounts
 from rocinante.state.kv.versions import Version
-from rocinante.state.leases import LEASE_LAYOUT, RENEWED_LAYOUT, UPTIME_LAYOUT, Lease, load_outages
+from rocinante.state.leases import LEASE_LAYOUT, RENEWED_LAYOUT, UPTIME_LAYOUT, Lease, load_leader_outages
 from rocinante.state.replicated_keys.snapshot_format import ReplicatedKeysLoader
 from rocinante.state.sessions import SavedOutcome, SavedSession, SessionTable
 from rocinante.state.snapshot import encode
@@ -28,11 +28,11 @@ from rocinante.state.state import ReplicatedState
 from rocinante.state.sticks.tables import decode_section_header
 from rocinante.state.versions import decode_cluster_version, get_cluster_version
 from rocinante.tables import bounds as table_bounds
-from rocinante.tables.duplicates import DuplicateCounter
-from rocinante.tables.flow_commands import KEY_LENGTHS, decode_origin, decode_text
+from rocinante.tables.duplicates import DuplicateFlowCounter
+from rocinante.tables.flow_commands import KEY_LENGTHS, decode_origin, decode_prefixed_bytes
 from rocinante.tables.flow_rows import ROWS_MAX, FlowTable
 from rocinante.tables.link_history import EpochPosition, decode_history, decode_positions
-from rocinante.tables.links import ImportState, LinkPosition
+from rocinante.tables.links import LinkImportState, LinkPosition
 from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RowChunk, RowStore
 
 _TAGS_AFTER_META: Final = frozenset(tag for tag in Tag if tag > Tag.END) - {Tag.MARKS, Tag.STICK}
@@ -121,7 +121,7 @@ class _StateBuilder:
         self._disk_store_name = ""
         """Name of the on-disk key store that the snapshot refers to. Empty if the snapshot contains the keys."""
         self._disk_store_bytes = 0
-        self._block_counts = BlockCounts([], [])
+        self._block_counts = BlockKeyCounts([], [])
         self._revision = 0
         self._compacted = 0
         self._sessions: list[SavedSession] = []
@@ -179,7 +179,7 @@ class _StateBuilder:
             self._state.leases.load(keys.leased)
         except ValueError as error:
             raise SnapshotError(f"snapshot: {error}") from error
-        self._state.tables.duplicates = DuplicateCounter(self._state.tables.get_stores())
+        self._state.tables.duplicates = DuplicateFlowCounter(self._state.tables.get_stores())
         self._state.replicated_keys.writer = self._state.tables.links.incarnation
         self._state.tables.links.last_key_change_index = self._state.index
         if self._state.tables.links.incarnation and not self._has_changes:
@@ -209,7 +209,8 @@ class _StateBuilder:
                 raise SnapshotError(f"snapshot: the link for origin {origin!r} is invalid or out of order")
             paused, sweeping = bool(flags & 1), bool(flags & 2)
             links.set(
-                origin, ImportState(source, LinkPosition(*position), source_ms, local_ms, paused, sweeping, rejected)
+                origin,
+                LinkImportState(source, LinkPosition(*position), source_ms, local_ms, paused, sweeping, rejected),
             )
 
     def load_history(self, payload: bytes) -> None:
@@ -252,7 +253,7 @@ class _StateBuilder:
             leases[lease_id] = Lease(ttl_s, expires_ms)
 
     def load_pauses(self, payload: bytes) -> None:
-        load_outages(self._state.leases, payload)
+        load_leader_outages(self._state.leases, payload)
 
     def load_uptime(self, payload: bytes) -> None:
         (self._state.uptime_ms,) = UPTIME_LAYOUT.unpack(payload)
@@ -287,7 +288,7 @@ class _StateBuilder:
         first_keys, live = self._block_counts
         offset = 0
         while offset < len(payload):
-            first_key, offset = decode_text(payload, offset)
+            first_key, offset = decode_prefixed_bytes(payload, offset)
             (live_count,) = encode.LIVE_COUNT_LAYOUT.unpack_from(payload, offset)
             offset += encode.LIVE_COUNT_LAYOUT.size
             if first_keys and first_key <= first_keys[-1]:
@@ -299,7 +300,7 @@ class _StateBuilder:
         offset = 0
         while offset < len(payload):
             (lease,) = encode.LEASED_LAYOUT.unpack_from(payload, offset)
-            key, offset = decode_text(payload, offset + encode.LEASED_LAYOUT.size)
+            key, offset = decode_prefixed_bytes(payload, offset + encode.LEASED_LAYOUT.size)
             self._keys.leased.append((lease, key))
 
     def abort(self) -> None:
@@ -321,7 +322,7 @@ class _StateBuilder:
             raise SnapshotError("snapshot: the last cached command outcome in a section is truncated")
 
     def load_table(self, payload: bytes) -> None:
-        self._finish_store()
+        self._finish_row_store()
         origin_end = 1 + payload[0]
         origin = payload[1:origin_end].decode()
         if len(payload) != origin_end + 1 or not 1 <= payload[-1] <= len(KEY_LENGTHS):
@@ -335,7 +336,7 @@ class _StateBuilder:
         self._table = self._state.tables.add_table(origin)
 
     def load_store(self, payload: bytes) -> None:
-        self._finish_store()
+        self._finish_row_store()
         table = self._table
         key_bytes, slot_bytes, used, live, free = encode.STORE_LAYOUT.unpack(payload)
         if table is None or not self._stores_remaining or key_bytes in table.stores:
@@ -362,7 +363,7 @@ class _StateBuilder:
             self._expected_row_counts = (used, live, used - live)
 
     def load_rows(self, payload: bytes) -> None:
-        store = self._require_store()
+        store = self._require_row_store()
         first, count = encode.ROWS_LAYOUT.unpack_from(payload)
         offset = encode.ROWS_LAYOUT.size
         states = np.frombuffer(payload, np.uint8, count, offset)
@@ -389,19 +390,19 @@ class _StateBuilder:
         store.load(RowChunk(first, states, keys, slots, outside, changed))
 
     def load_free_rows(self, payload: bytes) -> None:
-        self._require_store().load_free_list(np.frombuffer(payload, ">u4").astype(np.uint32))
+        self._require_row_store().load_free_list(np.frombuffer(payload, ">u4").astype(np.uint32))
 
     def load_marks(self, payload: bytes) -> None:
         (first,) = encode.NUMBER_LAYOUT.unpack_from(payload)
         marks = np.unpackbits(np.frombuffer(payload, np.uint8, offset=encode.NUMBER_LAYOUT.size))
-        self._require_store().load_marks(first, marks.astype(np.bool_))
+        self._require_row_store().load_marks(first, marks.astype(np.bool_))
 
-    def _require_store(self) -> RowStore:
+    def _require_row_store(self) -> RowStore:
         if self._store is None:
             raise SnapshotError("snapshot: a row section appears before its store header")
         return self._store
 
-    def _finish_store(self) -> None:
+    def _finish_row_store(self) -> None:
         store, self._store = self._store, None
         if store is None:
             return
@@ -413,7 +414,7 @@ class _StateBuilder:
         store.check_loaded()
 
     def _finish_table(self) -> None:
-        self._finish_store()
+        self._finish_row_store()
         if self._stores_remaining:
             raise SnapshotError(f"snapshot: {self._stores_remaining} row stores of origin {self._origin!r} are missing")
         self._table = None

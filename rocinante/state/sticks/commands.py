@@ -22,7 +22,7 @@ from rocinante.sticks import StickError, StickTable, read_table, table_bytes
 from rocinante.sticks import bounds as stick_bounds
 from rocinante.sticks.batch import Buffer
 from rocinante.tables import bounds as table_bounds
-from rocinante.tables.flow_commands import decode_text, encode_text
+from rocinante.tables.flow_commands import decode_prefixed_bytes, encode_prefixed_bytes
 
 _U64: Final = struct.Struct(">Q")
 _EXPIRE_HEADER: Final = struct.Struct(">QII")
@@ -30,7 +30,7 @@ _HAS_SEEN_FLAG: Final = 1 << 63
 """Flag in the time field of a put that indicates that `seen` follows."""
 
 
-class StickPut(NamedTuple):
+class StickTablePut(NamedTuple):
     now_ms: int
     definition: bytes
     source: str
@@ -41,7 +41,7 @@ class StickPut(NamedTuple):
     timestamp. 0 means that it overrides any clear."""
 
 
-class StickClear(NamedTuple):
+class StickTableClear(NamedTuple):
     now_ms: int
     name: str
     source: str | None
@@ -53,7 +53,7 @@ class StickClear(NamedTuple):
     keys are cleared."""
 
 
-class StickExpire(NamedTuple):
+class StickTableExpire(NamedTuple):
     now_ms: int
     definition: bytes
     source: str
@@ -61,7 +61,7 @@ class StickExpire(NamedTuple):
     stop: int
 
 
-def decode_definition(definition: Buffer) -> StickTable:
+def decode_table_definition(definition: Buffer) -> StickTable:
     """Decodes a stick table definition. Raises InvalidArgument if it is invalid or not in the canonical encoding
     produced by `table_bytes`."""
     try:
@@ -90,31 +90,31 @@ def check_name(name: str, field: str) -> bytes:
     return data
 
 
-def encode_put(now_ms: int, definition: bytes, source: str, writer: str, batch: Buffer, seen: int = 0) -> bytes:
-    """Encodes the body of a stick table put command. `StickPut` describes `seen`."""
+def encode_stick_put(now_ms: int, definition: bytes, source: str, writer: str, batch: Buffer, seen: int = 0) -> bytes:
+    """Encodes the body of a stick table put command. `StickTablePut` describes `seen`."""
     names = (
-        encode_text(definition),
-        encode_text(check_name(source, "source")),
-        encode_text(check_name(writer, "writer")),
+        encode_prefixed_bytes(definition),
+        encode_prefixed_bytes(check_name(source, "source")),
+        encode_prefixed_bytes(check_name(writer, "writer")),
     )
     head = _U64.pack(now_ms | _HAS_SEEN_FLAG) + _U64.pack(seen) if seen else _U64.pack(now_ms)
     return b"".join((head, *names, batch))
 
 
-def decode_put(body: memoryview, *, allow_seen: bool = True) -> StickPut:
+def decode_stick_put(body: memoryview, *, allow_seen: bool = True) -> StickTablePut:
     (time_field,) = _unpack(_U64, body, 0)
     has_seen, offset = allow_seen and time_field >= _HAS_SEEN_FLAG, _U64.size
-    now_ms, seen = _check_now(time_field - _HAS_SEEN_FLAG if has_seen else time_field), 0
+    now_ms, seen = _check_timestamp(time_field - _HAS_SEEN_FLAG if has_seen else time_field), 0
     if has_seen:
         (seen,) = _unpack(_U64, body, offset)
         offset += _U64.size
-    definition, offset = decode_text(body, offset)
+    definition, offset = decode_prefixed_bytes(body, offset)
     source, offset = read_name(body, offset, "source")
     writer, offset = read_name(body, offset, "writer")
-    return StickPut(now_ms, definition, source, writer, body[offset:], seen)
+    return StickTablePut(now_ms, definition, source, writer, body[offset:], seen)
 
 
-def encode_clear(command: StickClear) -> bytes:
+def encode_stick_clear(command: StickTableClear) -> bytes:
     if len(command.keys) > bounds.CLEAR_KEYS_MAX:
         raise InvalidArgument(
             "key", f"has {len(command.keys)} keys; at most {bounds.CLEAR_KEYS_MAX} can be cleared in one request"
@@ -122,18 +122,18 @@ def encode_clear(command: StickClear) -> bytes:
     source = check_name(command.source or "", "source")
     parts = [
         _U64.pack(command.now_ms),
-        encode_text(check_name(command.name, "table")),
+        encode_prefixed_bytes(check_name(command.name, "table")),
         bytes((command.source is not None,)),
     ]
-    parts += (encode_text(source), bytes((len(command.keys),)))
-    parts += [bytes((kind,)) + encode_text(key) for kind, key in command.keys]
+    parts += (encode_prefixed_bytes(source), bytes((len(command.keys),)))
+    parts += [bytes((kind,)) + encode_prefixed_bytes(key) for kind, key in command.keys]
     parts += [_U64.pack(stamp) for stamp in command.stamps]
     return b"".join(parts)
 
 
-def decode_clear(body: memoryview, *, allow_stamps: bool = True) -> StickClear:
+def decode_stick_clear(body: memoryview, *, allow_stamps: bool = True) -> StickTableClear:
     """Decodes the body of a stick table clear command. `allow_stamps` specifies whether it may contain timestamps."""
-    now_ms = _check_now(_unpack(_U64, body, 0)[0])
+    now_ms = _check_timestamp(_unpack(_U64, body, 0)[0])
     name, offset = read_name(body, _U64.size, "table")
     is_single_source = _read_byte(body, offset)
     source, offset = read_name(body, offset + 1, "source")
@@ -143,7 +143,7 @@ def decode_clear(body: memoryview, *, allow_stamps: bool = True) -> StickClear:
         stamps, offset = struct.unpack_from(f">{len(keys)}Q", body, offset), len(body)
     if offset != len(body):
         raise InvalidArgument("body", f"has {len(body)} bytes, {offset} are expected")
-    return StickClear(now_ms, name, source if is_single_source else None, keys, stamps)
+    return StickTableClear(now_ms, name, source if is_single_source else None, keys, stamps)
 
 
 def _read_keys(body: bytes, offset: int, count: int) -> tuple[list[tuple[int, bytes]], int]:
@@ -151,24 +151,24 @@ def _read_keys(body: bytes, offset: int, count: int) -> tuple[list[tuple[int, by
     because a drained server may have many keys."""
     keys: list[tuple[int, bytes]] = []
     for _ in range(count):
-        key, end = decode_text(body, offset + 1)
+        key, end = decode_prefixed_bytes(body, offset + 1)
         keys.append((body[offset], key))
         offset = end
     return keys, offset
 
 
-def encode_expire(command: StickExpire) -> bytes:
+def encode_stick_expire(command: StickTableExpire) -> bytes:
     rows = _EXPIRE_HEADER.pack(command.now_ms, command.first, command.stop)
-    return rows + encode_text(command.definition) + encode_text(command.source.encode())
+    return rows + encode_prefixed_bytes(command.definition) + encode_prefixed_bytes(command.source.encode())
 
 
-def decode_expire(body: memoryview) -> StickExpire:
+def decode_stick_expire(body: memoryview) -> StickTableExpire:
     now_ms, first, stop = _unpack(_EXPIRE_HEADER, body, 0)
-    definition, offset = decode_text(body, _EXPIRE_HEADER.size)
+    definition, offset = decode_prefixed_bytes(body, _EXPIRE_HEADER.size)
     source, offset = read_name(body, offset, "source")
     if offset != len(body) or not 0 <= stop - first <= table_bounds.FLOW_EXPIRE_ROWS_MAX:
         raise InvalidArgument("rows", f"{first} to {stop} cannot be")
-    return StickExpire(now_ms, definition, source, first, stop)
+    return StickTableExpire(now_ms, definition, source, first, stop)
 
 
 def _unpack(layout: struct.Struct, body: memoryview, offset: int) -> tuple[int, ...]:
@@ -177,7 +177,7 @@ def _unpack(layout: struct.Struct, body: memoryview, offset: int) -> tuple[int, 
     return layout.unpack_from(body, offset)
 
 
-def _check_now(now_ms: int) -> int:
+def _check_timestamp(now_ms: int) -> int:
     if now_ms > bounds.NOW_MS_MAX:
         raise InvalidArgument("now", f"{now_ms} ms is no time")
     return now_ms
@@ -190,7 +190,7 @@ def _read_byte(body: memoryview, offset: int) -> int:
 
 
 def read_name(body: memoryview, offset: int, field: str) -> tuple[str, int]:
-    data, offset = decode_text(body, offset)
+    data, offset = decode_prefixed_bytes(body, offset)
     if len(data) > stick_bounds.SOURCE_BYTES_MAX:
         raise InvalidArgument(field, f"has {len(data)} bytes; at most {stick_bounds.SOURCE_BYTES_MAX}")
     try:

@@ -19,11 +19,11 @@ import numpy as np
 
 from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError
 from rocinante.state.sticks import bounds
-from rocinante.state.sticks.commands import StickTableChange, decode_definition, read_name
+from rocinante.state.sticks.commands import StickTableChange, decode_table_definition, read_name
 from rocinante.state.sticks.rows import pad_keys
-from rocinante.state.sticks.tables import StickStore, StickTables, concat_entries, decode_stamped_entries
+from rocinante.state.sticks.tables import StickTables, StickTableStore, concat_entries, decode_stamped_entries
 from rocinante.sticks.batch import get_batch_entry_count
-from rocinante.tables.flow_commands import decode_text, encode_text
+from rocinante.tables.flow_commands import decode_prefixed_bytes, encode_prefixed_bytes
 from rocinante.tables.mmap_array import I64, U64, changed_since
 from rocinante.tables.rows import RawArray, find_last_occurrences
 
@@ -38,7 +38,9 @@ them."""
 
 
 def encode_change(change: StickTableChange) -> bytes:
-    names = [encode_text(name) for name in (change.definition, change.source.encode(), change.writer.encode())]
+    names = [
+        encode_prefixed_bytes(name) for name in (change.definition, change.source.encode(), change.writer.encode())
+    ]
     return b"".join((_STAMP.pack(change.stamp), *names, change.batch))
 
 
@@ -46,13 +48,15 @@ def decode_change(content: memoryview, origin: str) -> StickTableChange:
     """Decodes a stick table change without decoding its batch. Raises InvalidArgument if it is malformed."""
     if len(content) < _STAMP.size:
         raise InvalidArgument("stamp", "is cut off")
-    definition, offset = decode_text(content, _STAMP.size)
+    definition, offset = decode_prefixed_bytes(content, _STAMP.size)
     source, offset = read_name(content, offset, "source")
     writer, offset = read_name(content, offset, "writer")
     (stamp,) = _STAMP.unpack_from(content)
     if stamp > bounds.STAMP_MAX:
         raise InvalidArgument("stamp", f"{stamp} is of no time")
-    return StickTableChange(decode_definition(definition), definition, source, content[offset:], stamp, writer, origin)
+    return StickTableChange(
+        decode_table_definition(definition), definition, source, content[offset:], stamp, writer, origin
+    )
 
 
 def check_capacity(tables: StickTables, changes: Iterable[StickTableChange]) -> None:
@@ -104,7 +108,7 @@ def read_sync_chunk(
     return [], None
 
 
-def is_late(change: StickTableChange, now_ms: int) -> bool:
+def is_delayed_change(change: StickTableChange, now_ms: int) -> bool:
     """Returns whether a change is old enough that its entries may have noticeably less time to live than it states.
 
     After a recent clear, the timestamp does not reflect the time of the write (`rows.py`), so such a change also counts
@@ -113,8 +117,9 @@ def is_late(change: StickTableChange, now_ms: int) -> bool:
     return bool(change.batch) and abs(now_ms - stamp // 1000) > _LATE_MS
 
 
-class LastWrites(NamedTuple):
-    """The distinct keys written by the changes to one stick table that are sent to another datacenter after a delay, with the last write of each."""
+class LastStickWrites(NamedTuple):
+    """The distinct keys written by the changes to one stick table that are sent to another datacenter after a delay,
+    with the last write of each."""
 
     keys: RawArray
     """The keys, padded as in the table's rows."""
@@ -122,13 +127,13 @@ class LastWrites(NamedTuple):
     change_indexes: I64
     """For each key, the index of the change that last wrote it."""
 
-    def get_chunk(self, first: int) -> LastWrites:
+    def get_chunk(self, first: int) -> LastStickWrites:
         """Returns up to `SYNC_CHUNK_ROWS` keys, starting at index `first`."""
         chunk = slice(first, first + SYNC_CHUNK_ROWS)
-        return LastWrites(self.keys[chunk], self.stamps[chunk], self.change_indexes[chunk])
+        return LastStickWrites(self.keys[chunk], self.stamps[chunk], self.change_indexes[chunk])
 
 
-def find_last_writes(changes: Sequence[StickTableChange]) -> LastWrites:
+def find_last_writes(changes: Sequence[StickTableChange]) -> LastStickWrites:
     """Returns the distinct keys in `changes` with the last write of each. All changes must belong to the same table."""
     parts = [decode_stamped_entries(change) for change in changes]
     entries = concat_entries(parts)
@@ -136,10 +141,10 @@ def find_last_writes(changes: Sequence[StickTableChange]) -> LastWrites:
     keys = pad_keys(changes[0].table, entries)
     last = find_last_occurrences(keys)
     change_indexes = np.repeat(np.arange(len(parts)), [part.size for part in parts])
-    return LastWrites(keys[last], entries.stamps[last], change_indexes[last])
+    return LastStickWrites(keys[last], entries.stamps[last], change_indexes[last])
 
 
-class RefreshedEntries(NamedTuple):
+class RefreshedStickEntries(NamedTuple):
     """The current stick table entries that replace delayed changes, whose times to live are out of date."""
 
     unchanged: list[StickTableChange]
@@ -149,15 +154,15 @@ class RefreshedEntries(NamedTuple):
 
 
 def refresh_entries(
-    tables: StickTables, changes: Sequence[StickTableChange], last_writes: LastWrites, now_ms: int
-) -> RefreshedEntries:
+    tables: StickTables, changes: Sequence[StickTableChange], last_writes: LastStickWrites, now_ms: int
+) -> RefreshedStickEntries:
     """Returns the current stick table entries to send in place of delayed changes, whose times to live are out of date.
 
     Omits entries that have since expired, because the receiver may no longer know that they were cleared or
     rewritten."""
     store = tables.stores.get((changes[0].definition, changes[0].source))
     if store is None:
-        return RefreshedEntries([], [])
+        return RefreshedStickEntries([], [])
     rows = store.rows.find(last_writes.keys)
     present = np.flatnonzero(rows >= 0)
     present = present[np.isin(rows[present], store.rows.filter_exportable(rows[present], now_ms))]
@@ -172,10 +177,10 @@ def refresh_entries(
         for writer, writer_rows in by_writer.items()
         for change in store.export_entries(np.array(writer_rows, np.int64), now_ms)
     ]
-    return RefreshedEntries(unchanged, store.export_entries(rows[present[~is_same]], now_ms))
+    return RefreshedStickEntries(unchanged, store.export_entries(rows[present[~is_same]], now_ms))
 
 
-def _export_rows(store: StickStore, first: int, now_ms: int, since: int, index: int) -> list[StickTableChange]:
+def _export_rows(store: StickTableStore, first: int, now_ms: int, since: int, index: int) -> list[StickTableChange]:
     rows = store.rows.exportable_in_range(first, first + SYNC_CHUNK_ROWS, now_ms)
     if since:
         rows = rows[changed_since(store.rows.change_indexes[rows], since, index)]

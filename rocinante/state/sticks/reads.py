@@ -20,12 +20,12 @@ from rocinante.state.sticks import bounds
 from rocinante.state.sticks.commands import StickTableChange
 from rocinante.state.sticks.rows import (
     SLOT_HEADER_BYTES,
-    StickRows,
+    StickTableRows,
     future_stamp_threshold,
     round_to_clear_stamps,
     tombstone_retention_ms,
 )
-from rocinante.state.sticks.tables import StickExpiryRange, StickStore
+from rocinante.state.sticks.tables import StickExpiryRange, StickTableStore
 from rocinante.sticks import StickError, StickTable
 from rocinante.sticks.batch import encode_stick_columns
 from rocinante.sticks.values import StickEntryFilter, parse_server
@@ -58,7 +58,7 @@ class StickEntryPage(NamedTuple):
     cursor: bytes
 
 
-class StickReads:
+class StickTableReads:
     """Mixin that provides the stick table read methods of `StateMachine`."""
 
     lock: AbstractContextManager[object]
@@ -173,7 +173,7 @@ class StickReads:
             scanned += stop - first
         return StickEntryPage(changes, cursor)
 
-    def find_expired_sticks(self, now_ms: int, rows_max: int) -> Sequence[StickExpiryRange]:
+    def find_expired_stick_ranges(self, now_ms: int, rows_max: int) -> Sequence[StickExpiryRange]:
         """Returns the expired stick table rows to remove with `STICK_EXPIRE` commands, in ranges of `rows_max` rows."""
         expired: list[StickExpiryRange] = []
         for store in list(self._state.sticks.stores.values()):
@@ -187,7 +187,9 @@ class StickReads:
         return expired
 
 
-def _build_clear_changes(store: StickStore, rows: StickRows, row_ids: I64, now_ms: int) -> list[StickTableChange]:
+def _build_clear_changes(
+    store: StickTableStore, rows: StickTableRows, row_ids: I64, now_ms: int
+) -> list[StickTableChange]:
     """Returns changes with the clears of those given rows that were recently cleared and then rewritten."""
     stamps = rows.get_updated_ms(row_ids).astype(np.uint64)
     rewritten = row_ids[(stamps > np.uint64(future_stamp_threshold(now_ms))) & (rows.states[row_ids] != SUPERSEDED)]
@@ -198,7 +200,9 @@ def _build_clear_changes(store: StickStore, rows: StickRows, row_ids: I64, now_m
     return [store.make_change(encode_stick_columns(tombstones._replace(stamps=round_to_clear_stamps(stamps))))]
 
 
-def _resolve_cursor(stores: Sequence[StickStore], cursor: bytes) -> tuple[StickStore, StickRows, int] | None:
+def _resolve_cursor(
+    stores: Sequence[StickTableStore], cursor: bytes
+) -> tuple[StickTableStore, StickTableRows, int] | None:
     """Returns the next table to scan, its rows and the row to start from, or None at the end. Skips a table that has
     been removed since the previous page."""
     resume_at, row = (b"", ""), 0
@@ -223,7 +227,7 @@ _VARINT_CONTINUATION: Final = 0x80
 """A multi-byte varint ends with the first byte below this value."""
 
 
-def filter_rows_by_server(rows: StickRows, row_ids: I64, server_name: str) -> I64:
+def filter_rows_by_server(rows: StickTableRows, row_ids: I64, server_name: str) -> I64:
     """Returns the given rows that stick to the server `server_name`. Every row must hold an entry. Raises StickError if
     the name is invalid."""
     server, names = parse_server(server_name), [column.type.name for column in rows.table.columns]

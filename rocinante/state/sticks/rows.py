@@ -10,7 +10,7 @@ clear that its writer had not seen, because it was queued in an agent, was retri
 clear had not reached. A clear is therefore timestamped `CLEAR_AHEAD_MS` in the future, with these effects:
 
 - A write whose writer had not seen the clear is treated as older in every datacenter.
-- A write whose writer had seen the clear (`StickPut.seen`) gets the next higher timestamp and takes effect.
+- A write whose writer had seen the clear (`StickTablePut.seen`) gets the next higher timestamp and takes effect.
 
 The timestamps of clears are multiples of `CLEAR_STAMP_STEP_US`. The timestamp of an entry written after a clear
 therefore identifies that clear, which later writers must have seen."""
@@ -28,7 +28,7 @@ from rocinante.state.sticks import bounds
 from rocinante.sticks import KeyType, Shape, StickTable
 from rocinante.sticks import bounds as stick_bounds
 from rocinante.sticks.batch import DELETED_LENGTH, USE_TABLE_TTL, StickColumns
-from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentEntry
+from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
 from rocinante.tables.rows import INLINE, NEVER, OVERFLOW, SUPERSEDED, RawArray, RowStore, find_last_occurrences
 
 ROWS_MAX: Final = bounds.ENTRIES_MAX + stick_bounds.BATCH_ENTRIES_MAX
@@ -58,12 +58,12 @@ def _slot_dtype(slot_bytes: int) -> np.dtype[Any]:
     return np.dtype({"names": names, "formats": [">u8", ">u8", ">u2"], "offsets": [0, 8, 16], "itemsize": slot_bytes})
 
 
-class StickRows(RowStore):
+class StickTableRows(RowStore):
     """Stores the entries of one stick table in fixed-width rows."""
 
     __slots__ = ("table",)
 
-    def __init__(self, table: StickTable, entry: CurrentEntry = NO_ENTRY) -> None:
+    def __init__(self, table: StickTable, entry: CurrentLogEntry = NO_ENTRY) -> None:
         super().__init__(key_width(table), slot_width(table), ROWS_MAX, entry=entry)
         self.table = table
 
@@ -239,7 +239,8 @@ class StickRows(RowStore):
 
 
 def tombstone_retention_ms(table: StickTable) -> int:
-    """Returns how long a stick table clear is remembered, which is as long as an older entry may still arrive from elsewhere."""
+    """Returns how long a stick table clear is remembered, which is as long as an older entry may still arrive from
+    elsewhere."""
     return table.expire_ms + bounds.TOMBSTONE_GRACE_MS if table.expire_ms else bounds.TOMBSTONE_RETENTION_MS
 
 
@@ -328,7 +329,7 @@ def round_to_clear_stamps(stamps: U64) -> U64:
     return stamps - stamps % np.uint64(CLEAR_STAMP_STEP_US)
 
 
-def max_stamps_per_key(rows: StickRows, clear_stamp: int, entries: StickColumns) -> U64:
+def max_stamps_per_key(rows: StickTableRows, clear_stamp: int, entries: StickColumns) -> U64:
     """Returns the greatest timestamp that each entry's key has had. `clear_stamp` is the timestamp of the last clear of
     the whole table."""
     newest = np.full(entries.size, clear_stamp, np.uint64)
@@ -338,13 +339,13 @@ def max_stamps_per_key(rows: StickRows, clear_stamp: int, entries: StickColumns)
     return newest
 
 
-def max_stamp_in_table(rows: StickRows, clear_stamp: int) -> int:
+def max_stamp_in_table(rows: StickTableRows, clear_stamp: int) -> int:
     """Returns the greatest timestamp in a table, including that of its last clear."""
     row_ids = np.flatnonzero(rows.states[: rows.used])
     return max(clear_stamp, int(rows.get_updated_ms(row_ids).astype(np.uint64).max(initial=0)))
 
 
-class WritePartition(NamedTuple):
+class StickWritePartition(NamedTuple):
     """The entries of a write, split into those that take effect and those superseded by a clear."""
 
     stamps: U64
@@ -353,7 +354,7 @@ class WritePartition(NamedTuple):
     stale: I64
 
 
-def partition_write(newest: U64, stamp: int, seen: int) -> WritePartition | None:
+def partition_stick_write(newest: U64, stamp: int, seen: int) -> StickWritePartition | None:
     """Determines which entries of a write take effect, and with which timestamps.
 
     `newest` comes from `max_stamps_per_key`. `stamp` is the timestamp for entries that were not cleared recently.
@@ -364,4 +365,4 @@ def partition_write(newest: U64, stamp: int, seen: int) -> WritePartition | None
         return None
     is_stale = is_behind & (round_to_clear_stamps(newest) > np.uint64(seen or bounds.STAMP_MAX))
     stamps = np.where(is_behind, newest + np.uint64(1), base)
-    return WritePartition(stamps, np.flatnonzero(~is_stale), np.flatnonzero(is_stale))
+    return StickWritePartition(stamps, np.flatnonzero(~is_stale), np.flatnonzero(is_stale))

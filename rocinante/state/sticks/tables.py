@@ -14,25 +14,25 @@ import numpy as np
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.state.sticks import bounds
 from rocinante.state.sticks.commands import (
-    StickPut,
     StickTableChange,
-    decode_clear,
-    decode_definition,
-    decode_expire,
-    decode_put,
+    StickTablePut,
+    decode_stick_clear,
+    decode_stick_expire,
+    decode_stick_put,
+    decode_table_definition,
 )
 from rocinante.state.sticks.rows import (
     ROWS_MAX,
     SLOT_HEADER_BYTES,
     US_PER_MS,
-    StickRows,
+    StickTableRows,
     check_entry_keys,
     future_stamp_threshold,
     max_stamp_in_table,
     max_stamps_per_key,
     next_clear_stamp,
     pad_keys,
-    partition_write,
+    partition_stick_write,
     tombstone_retention_ms,
 )
 from rocinante.state.versions import LATEST_CLUSTER_VERSION, ClusterVersion
@@ -45,21 +45,21 @@ from rocinante.sticks.batch import (
     decode_stick_columns,
     encode_stick_columns,
 )
-from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentEntry
+from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
 from rocinante.tables.rows import SUPERSEDED, FrozenRowView, RawArray, RowStore
 
 StickTableId = tuple[bytes, str]
 """Identifies a stick table by its definition and source."""
 
 
-class StickStore:
+class StickTableStore:
     """The entries and timestamps of one source's stick table."""
 
     __slots__ = ("clear_stamp", "definition", "rows", "source", "stamp", "stamp_upper_bound", "table", "written_ms")
 
-    def __init__(self, table: StickTable, definition: bytes, source: str, entry: CurrentEntry) -> None:
+    def __init__(self, table: StickTable, definition: bytes, source: str, entry: CurrentLogEntry) -> None:
         self.table, self.definition, self.source = table, definition, source
-        self.rows = StickRows(table, entry)
+        self.rows = StickTableRows(table, entry)
         """Replaced with an empty store when the last entry is removed, so that its memory can be released."""
         self.stamp = 0
         """The greatest timestamp so far, excluding clears with future timestamps and the writes that follow them."""
@@ -105,14 +105,14 @@ class StickTables:
 
     def __init__(
         self,
-        entry: CurrentEntry = NO_ENTRY,
+        entry: CurrentLogEntry = NO_ENTRY,
         cluster_version: Callable[[], ClusterVersion] = lambda: LATEST_CLUSTER_VERSION,
         ahead_ms: Callable[[], int] = lambda: 0,
     ) -> None:
         """Initializes an empty set of tables. `ahead_ms()` returns how far timestamps are ahead of cluster time
         (`Links.max_skew_ms`)."""
         self.entry, self.cluster_version, self._ahead_ms = entry, cluster_version, ahead_ms
-        self.stores: dict[StickTableId, StickStore] = {}
+        self.stores: dict[StickTableId, StickTableStore] = {}
         self.retired_rows: list[RowStore] = []
         """Emptied row stores whose memory has not been released yet."""
         self.entries_written = 0
@@ -133,7 +133,7 @@ class StickTables:
         """Returns all row stores, so that the state that replaces this one can release their memory."""
         return [*self.retired_rows, *(store.rows for store in self.stores.values())]
 
-    def find_by_name(self, name: str, source: str | None = None) -> list[StickStore]:
+    def find_by_name(self, name: str, source: str | None = None) -> list[StickTableStore]:
         """Returns the tables named `name` (empty for all) of `source` (None for all), in a deterministic order."""
         return [
             store
@@ -147,7 +147,7 @@ class StickTables:
         """Applies a put command. Returns the number of entries written and the changes for watchers. Raises
         InvalidArgument or ResourceExhausted."""
         clears_stay = self.cluster_version().future_stamped_clears
-        command = decode_put(body, allow_seen=clears_stay)
+        command = decode_stick_put(body, allow_seen=clears_stay)
         store = self._get_or_create(command.definition, command.source)
         entries = decode_batch(command.batch)
         if entries.stamps is not None:
@@ -164,13 +164,15 @@ class StickTables:
         return entries.size, [store.make_change(command.batch, stamp, command.writer)]
 
     def _put_after_clear(
-        self, store: StickStore, entries: StickColumns, command: StickPut, stamp: int
+        self, store: StickTableStore, entries: StickColumns, command: StickTablePut, stamp: int
     ) -> tuple[int, list[StickTableChange]] | None:
         """Writes a batch in which some keys were cleared recently (`rows.py`). If none were, writes nothing and returns
         None."""
         if store.stamp_upper_bound == bounds.STAMP_MAX:
             store.stamp_upper_bound = max_stamp_in_table(store.rows, store.clear_stamp)
-        partition = partition_write(max_stamps_per_key(store.rows, store.clear_stamp, entries), stamp, command.seen)
+        partition = partition_stick_write(
+            max_stamps_per_key(store.rows, store.clear_stamp, entries), stamp, command.seen
+        )
         if partition is None:
             return None
         changes: list[StickTableChange] = []
@@ -185,14 +187,14 @@ class StickTables:
         return int(partition.accepted.size), changes
 
     @staticmethod
-    def _build_correction(store: StickStore, entries: StickColumns, now_ms: int) -> StickTableChange:
+    def _build_correction(store: StickTableStore, entries: StickColumns, now_ms: int) -> StickTableChange:
         """Returns a change with the current entries for the given keys. It corrects watchers that have already seen a
         write that did not take effect."""
         rows = store.rows.find(pad_keys(store.table, entries))
         row_ids, entries = np.unique(rows[rows >= 0]), select_entries(entries, np.flatnonzero(rows < 0))
         parts = [store.rows.to_columns(row_ids, now_ms)] if row_ids.size else []
         if entries.size:
-            parts.append(_tombstones(entries.pairs()[0], store.clear_stamp))
+            parts.append(_build_tombstone_columns(entries.pairs()[0], store.clear_stamp))
         return store.make_change(encode_stick_columns(concat_entries(parts)))
 
     def merge(self, change: StickTableChange, now_ms: int) -> StickTableChange | None:
@@ -227,7 +229,7 @@ class StickTables:
         self._write_entries(store, entries, now_ms, stamps)
         return change
 
-    def _observe_stamps(self, store: StickStore, stamps: U64, now_ms: int) -> None:
+    def _observe_stamps(self, store: StickTableStore, stamps: U64, now_ms: int) -> None:
         """Advances the table's timestamps to cover entries from another datacenter."""
         max_stamp, threshold = int(stamps.max()), future_stamp_threshold(now_ms + self._ahead_ms())
         if self.cluster_version().future_stamped_clears and max_stamp > threshold:
@@ -235,7 +237,7 @@ class StickTables:
             max_stamp = int(stamps[stamps <= np.uint64(threshold)].max(initial=0))
         store.stamp = max(store.stamp, max_stamp)
 
-    def _allocate_clear_stamp(self, store: StickStore, now_ms: int, tombstones: StickColumns | None) -> int:
+    def _allocate_clear_stamp(self, store: StickTableStore, now_ms: int, tombstones: StickColumns | None) -> int:
         """Allocates and records the timestamp for a clear of `tombstones`, or of the whole table if it is None."""
         if not self.cluster_version().future_stamped_clears:
             store.stamp = max(now_ms * US_PER_MS, store.stamp + 1)
@@ -251,7 +253,7 @@ class StickTables:
     def clear(self, body: memoryview) -> tuple[int, list[StickTableChange]]:
         """Applies a clear command to whole tables or to individual keys. Returns the number of removed entries and the
         resulting changes."""
-        command = decode_clear(body, allow_stamps=self.cluster_version().conditional_stick_clears)
+        command = decode_stick_clear(body, allow_stamps=self.cluster_version().conditional_stick_clears)
         count, changes = 0, []
         for store in self.find_by_name(command.name, command.source) if command.name else ():
             if not command.keys:
@@ -263,7 +265,7 @@ class StickTables:
             keys = [key for kind, key in command.keys if kind == store.table.key_type]
             if not keys:
                 continue
-            tombstones = _tombstones(keys, 0)
+            tombstones = _build_tombstone_columns(keys, 0)
             try:
                 check_entry_keys(store.table, tombstones)
             except InvalidArgument:
@@ -272,18 +274,18 @@ class StickTables:
                 keys = self._filter_unchanged_keys(store, pad_keys(store.table, tombstones), keys, command.stamps)
                 if not keys:
                     continue
-                tombstones = _tombstones(keys, 0)
+                tombstones = _build_tombstone_columns(keys, 0)
             row_ids = store.rows.find(pad_keys(store.table, tombstones))
             count += int(np.count_nonzero(store.rows.states[row_ids[row_ids >= 0]] != SUPERSEDED))
             stamp = self._allocate_clear_stamp(store, command.now_ms, tombstones)
-            tombstones = _tombstones(keys, stamp)
+            tombstones = _build_tombstone_columns(keys, stamp)
             self._write_entries(store, tombstones, command.now_ms, np.full(len(keys), stamp, np.uint64))
             changes.append(store.make_change(encode_stick_columns(tombstones)))
         return count, changes
 
     @staticmethod
     def _filter_unchanged_keys(
-        store: StickStore, padded: RawArray, keys: list[bytes], stamps: Sequence[int]
+        store: StickTableStore, padded: RawArray, keys: list[bytes], stamps: Sequence[int]
     ) -> list[bytes]:
         """Returns the keys whose entries still have the given timestamps."""
         if len(keys) != len(stamps):
@@ -299,7 +301,7 @@ class StickTables:
     def expire(self, body: memoryview) -> int:
         """Applies an expire command: removes the rows in its range that had expired at its time, then the table if it
         is idle. Returns the number of removed entries."""
-        command = decode_expire(body)
+        command = decode_stick_expire(body)
         store = self.stores.get((command.definition, command.source))
         if store is None:
             return 0
@@ -311,7 +313,9 @@ class StickTables:
         return expired_count
 
     @staticmethod
-    def find_expired(store: StickStore, first: int, now_ms: int, rows_max: int) -> tuple[list[StickExpiryRange], int]:
+    def find_expired(
+        store: StickTableStore, first: int, now_ms: int, rows_max: int
+    ) -> tuple[list[StickExpiryRange], int]:
         """Scans the next `EXPIRY_SCAN_ROWS` rows of a table for expired entries. Returns the ranges to pass to
         `expire`, of `rows_max` rows each, and the row to continue from (0 at the end)."""
         rows, expired = store.rows, list[StickExpiryRange]()
@@ -325,19 +329,19 @@ class StickTables:
 
     # --- helpers
 
-    def _get_or_create(self, definition: bytes, source: str) -> StickStore:
+    def _get_or_create(self, definition: bytes, source: str) -> StickTableStore:
         """Returns the table with this definition and source, or creates one. A new table is not registered yet."""
         store = self.stores.get((definition, source))
         if store is not None:
             return store
         if len(self.stores) >= bounds.TABLES_MAX:
             raise ResourceExhausted(f"table: there are {bounds.TABLES_MAX} stick tables already")
-        return StickStore(decode_definition(definition), definition, source, self.entry)
+        return StickTableStore(decode_table_definition(definition), definition, source, self.entry)
 
-    def _register_table(self, store: StickStore) -> None:
+    def _register_table(self, store: StickTableStore) -> None:
         self.stores[store.definition, store.source] = store
 
-    def _reserve_capacity(self, store: StickStore, entries: StickColumns) -> None:
+    def _reserve_capacity(self, store: StickTableStore, entries: StickColumns) -> None:
         """Validates entries and counts them against the entry and size limits. Raises an error if they cannot be
         written."""
         check_entry_keys(store.table, entries)
@@ -355,13 +359,13 @@ class StickTables:
         self._entries += new_entries
         self._data_bytes += new_bytes
 
-    def _write_entries(self, store: StickStore, entries: StickColumns, now_ms: int, stamps: U64) -> None:
+    def _write_entries(self, store: StickTableStore, entries: StickColumns, now_ms: int, stamps: U64) -> None:
         store.rows.write(entries, now_ms, stamps)
         store.written_ms = max(store.written_ms, now_ms)
         self.entries_written += entries.size
         self._register_table(store)
 
-    def _clear_table(self, store: StickStore, stamp: int) -> list[bytes] | None:
+    def _clear_table(self, store: StickTableStore, stamp: int) -> list[bytes] | None:
         """Removes all entries that are not newer than `stamp`. Returns batches of the removed entries, or None if all
         entries were removed."""
         store.clear_stamp = stamp
@@ -381,13 +385,13 @@ class StickTables:
         self._delete_rows(store, old)
         return removed_batches
 
-    def _delete_rows(self, store: StickStore, rows: I64) -> None:
+    def _delete_rows(self, store: StickTableStore, rows: I64) -> None:
         if not rows.size:
             return
         store.rows.delete(rows)
         if not store.rows.live:
             self.retired_rows.append(store.rows)
-            store.rows = StickRows(store.table, self.entry)
+            store.rows = StickTableRows(store.table, self.entry)
 
 
 def decode_batch(batch: bytes | memoryview) -> StickColumns:
@@ -434,7 +438,7 @@ def concat_entries(parts: Sequence[StickColumns]) -> StickColumns:
     return StickColumns(stamps, left_ms, key_bytes, data_bytes, keys, data)
 
 
-def _tombstones(keys: list[bytes], stamp: int) -> StickColumns:
+def _build_tombstone_columns(keys: list[bytes], stamp: int) -> StickColumns:
     """Returns columns that mark `keys` as cleared at `stamp`."""
     count = len(keys)
     lengths = np.array(list(map(len, keys)), np.uint16)
@@ -472,20 +476,20 @@ def freeze_tables(tables: StickTables) -> list[FrozenStickTable]:
 
 
 class StickSectionHeader(NamedTuple):
-    store: StickStore
+    store: StickTableStore
     """The table without its rows."""
     used: int
     live: int
     remaining_tables: int
 
 
-def decode_section_header(payload: bytes, entry: CurrentEntry) -> StickSectionHeader:
+def decode_section_header(payload: bytes, entry: CurrentLogEntry) -> StickSectionHeader:
     """Decodes the header of a STICK snapshot section. Raises ValueError, struct.error or InvalidArgument if it is
     invalid."""
     remaining_tables, stamp, clear_stamp, written_ms, used, live, length = _SECTION_HEADER.unpack_from(payload)
     definition = payload[_SECTION_HEADER.size : _SECTION_HEADER.size + length]
-    store = StickStore(
-        decode_definition(definition), definition, payload[_SECTION_HEADER.size + length :].decode(), entry
+    store = StickTableStore(
+        decode_table_definition(definition), definition, payload[_SECTION_HEADER.size + length :].decode(), entry
     )
     store.stamp, store.clear_stamp, store.written_ms = stamp, clear_stamp, written_ms
     if remaining_tables >= bounds.TABLES_MAX or used > ROWS_MAX or not 0 <= live <= used or (used and not live):

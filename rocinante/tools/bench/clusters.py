@@ -25,7 +25,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from rocinante.agents.control_client import send_request
+from rocinante.agents.control_client import send_control_request
 from rocinante.agents.errors import AgentError
 from rocinante.client import Client
 from rocinante.errors import Unavailable
@@ -37,8 +37,8 @@ from rocinante.tools.bench.bounds import (
     BENCH_STOP_TIMEOUT_S,
     BENCH_TABLE_MAX,
 )
-from rocinante.tools.bench.stats import RestReader
-from rocinante.tools.bench.worker_pool import ProcessOwner, wait_until
+from rocinante.tools.bench.stats import NodeRestClient
+from rocinante.tools.bench.worker_pool import ChildProcessOwner, wait_until
 from rocinante.tools.dev.layout import ADDRESS, NodeLayout, next_free_port, write_config
 from rocinante.tools.dev.process import ChildProcess
 
@@ -56,7 +56,7 @@ def allocate_port() -> int:
     return next_free_port(random.Random().choice(_PORT_RANGE), _allocated_ports)
 
 
-class LocalCluster(ProcessOwner):
+class LocalCluster(ChildProcessOwner):
     """A cluster of child processes on this host, used as a context manager.
 
     Starting it raises `Unavailable`, with the last line of the node's log, if a node fails to start."""
@@ -69,7 +69,7 @@ class LocalCluster(ProcessOwner):
         }
         self._children = {name: node.create_process() for name, node in self.nodes.items()}
         self.configure_links(())
-        self._rest = RestReader()
+        self._rest = NodeRestClient()
         self.client = Client(self.endpoints, timeout_s=BENCH_STOP_TIMEOUT_S)
 
     def configure_links(self, others: Iterable[LocalCluster]) -> None:
@@ -120,7 +120,7 @@ class LocalCluster(ProcessOwner):
             name, lambda: self._rest.get(self.nodes[name].rest_endpoint, "/readyz") is not None, "ready"
         )
 
-    def wait_applied(self, name: str, index: int) -> None:
+    def wait_for_applied_index(self, name: str, index: int) -> None:
         self._wait_for_node(name, lambda: self.applied_index(name) >= index, f"at log index {index}")
 
     def _wait_for_node(self, name: str, condition: Callable[[], bool], description: str) -> None:
@@ -141,7 +141,7 @@ class LocalCluster(ProcessOwner):
         """Returns the node's applied log index, or -1 if the node does not respond."""
         return int(self.status(name).get("applied", -1))
 
-    def wait_leader(self) -> str:
+    def wait_for_leader(self) -> str:
         """Waits until a node reports that it is the leader, and returns its name."""
         leaders: list[str] = []
 
@@ -152,7 +152,7 @@ class LocalCluster(ProcessOwner):
         wait_until(has_leader, "a leader is elected")
         return leaders[0]
 
-    def wait_linked(self, datacenter: str) -> None:
+    def wait_for_live_link(self, datacenter: str) -> None:
         """Waits until this cluster's replication link to `datacenter` is live."""
         links: list[LinkView] = []
 
@@ -164,7 +164,7 @@ class LocalCluster(ProcessOwner):
         wait_until(is_link_live, lambda: f"{description}: {links}", timeout_s=BENCH_FILL_TIMEOUT_S)
 
 
-class ServiceProcess(ProcessOwner):
+class ServiceProcess(ChildProcessOwner):
     """A child process that is ready some time after it starts: by default, when its port accepts connections.
 
     `command` holds the arguments for `program`, which defaults to the current Python interpreter."""
@@ -212,7 +212,7 @@ class AgentProcess(ServiceProcess):
 
     def _query_control_socket(self, path: str) -> tuple[int, Any]:
         try:
-            return send_request(self._control, "GET", path, BENCH_READY_TIMEOUT_S)
+            return send_control_request(self._control, "GET", path, BENCH_READY_TIMEOUT_S)
         except AgentError:
             return HTTPStatus.SERVICE_UNAVAILABLE, ""
 

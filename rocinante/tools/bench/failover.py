@@ -35,13 +35,13 @@ from rocinante.tools.bench.bounds import (
     BENCH_WRITE_TIMEOUT_S,
 )
 from rocinante.tools.bench.clusters import LocalCluster
-from rocinante.tools.bench.flows import FlowPlan, with_current_times
+from rocinante.tools.bench.flows import FlowLoadPlan, with_current_times
 from rocinante.tools.bench.harness import BenchContext
 from rocinante.tools.bench.options import BenchOption, duration_option
 from rocinante.tools.bench.payloads import BatchGenerator, FlowKind
 from rocinante.tools.bench.stats import BenchReport, longest_gap_s, select_fields, summarize_latency
 from rocinante.tools.bench.watch import close_when_caught_up
-from rocinante.tools.bench.worker_pool import JobControl, WorkerPool, wait_until
+from rocinante.tools.bench.worker_pool import WorkerJobControl, WorkerPool, wait_until
 
 _VERIFY_BATCH_KEYS: Final = 8_192
 _WATCH_RETRY_TIMEOUT_S: Final = 5.0
@@ -51,7 +51,7 @@ _ROUND_PAUSE_S: Final = 1.0
 
 
 @dataclass(slots=True)
-class WriterResult:
+class FailoverWriterResult:
     """The writes that were acknowledged or failed during the failover benchmark."""
 
     acknowledged: NDArray[np.int64]
@@ -64,16 +64,16 @@ class WriterResult:
     retries: int = 0
 
 
-def run_writer(endpoints: tuple[str, ...], plan: FlowPlan, control: JobControl) -> WriterResult:
+def run_writer(endpoints: tuple[str, ...], plan: FlowLoadPlan, control: WorkerJobControl) -> FailoverWriterResult:
     """Writes flows with `client.flows.writer()` at a fixed rate (open loop). Runs as a worker job."""
     supply, writer_result, lock = (
-        plan.create_supply(request=False),
-        WriterResult(np.zeros(plan.table, np.int64)),
+        plan.create_batch_supply(request=False),
+        FailoverWriterResult(np.zeros(plan.table, np.int64)),
         threading.Lock(),
     )
     supply.prepare(itertools.count())
 
-    def record_result(flows: slice, stamp: int, due_s: float, future: Future[PutFlowsResult]) -> None:
+    def record_write_result(flows: slice, stamp: int, due_s: float, future: Future[PutFlowsResult]) -> None:
         error, now_s = future.exception(), time.monotonic()
         with lock:
             if error is not None:
@@ -92,7 +92,7 @@ def run_writer(endpoints: tuple[str, ...], plan: FlowPlan, control: JobControl) 
         with client.flows.writer(timeout_s=BENCH_WRITE_TIMEOUT_S, when_unavailable="fail") as writer:
             control.wait_for_start()
             due_s = time.monotonic()
-            for batch_number in control.until_stopped(itertools.count()):
+            for batch_number in control.iter_until_stopped(itertools.count()):
                 control.stopping.wait(max(0.0, due_s - time.monotonic()))
                 first, stamp = (
                     batch_number % plan.batches_per_round * plan.batch,
@@ -100,7 +100,7 @@ def run_writer(endpoints: tuple[str, ...], plan: FlowPlan, control: JobControl) 
                 )
                 flows = slice(first, first + plan.batch)
                 writer.submit(supply.take_batch(batch_number, stamp)).add_done_callback(
-                    partial(record_result, flows, stamp, due_s)
+                    partial(record_write_result, flows, stamp, due_s)
                 )
                 due_s += plan.batch / plan.rate
                 control.report_progress(batch_number + 1, unit_size=plan.batch)
@@ -113,7 +113,7 @@ def run_writer(endpoints: tuple[str, ...], plan: FlowPlan, control: JobControl) 
 
 
 @dataclass(slots=True)
-class CheckerResult:
+class FailoverWatchResult:
     """Counts of the received, duplicate and missed changes that the failover benchmark's watcher observed."""
 
     changes: int = 0
@@ -125,10 +125,16 @@ class CheckerResult:
     """Number of times that a watch on another node was rejected temporarily, without any loss of changes."""
 
 
-def run_checker(endpoints: tuple[str, ...], plan: FlowPlan, control: JobControl) -> CheckerResult:
+def run_duplicate_checker(
+    endpoints: tuple[str, ...], plan: FlowLoadPlan, control: WorkerJobControl
+) -> FailoverWatchResult:
     """Watches all flow changes and counts duplicates. Runs as a worker job until it reaches the log index in the
     parent's stop message."""
-    result, generator, last_stamps = CheckerResult(), plan.create_generator(), np.zeros(plan.table, np.int64)
+    result, generator, last_stamps = (
+        FailoverWatchResult(),
+        plan.create_batch_generator(),
+        np.zeros(plan.table, np.int64),
+    )
     rejected_index, rejected_since_s = -1, 0.0
     with Client(endpoints, timeout_s=BENCH_WRITE_TIMEOUT_S) as client:
         result.reached_index = client.cluster.status().applied
@@ -156,10 +162,13 @@ def run_checker(endpoints: tuple[str, ...], plan: FlowPlan, control: JobControl)
 
 
 def count_changes(
-    changes: Iterable[FlowChange], generator: BatchGenerator, last_stamps: NDArray[np.int64], result: CheckerResult
+    changes: Iterable[FlowChange],
+    generator: BatchGenerator,
+    last_stamps: NDArray[np.int64],
+    result: FailoverWatchResult,
 ) -> None:
-    """Adds the changes and duplicates in a watch stream to `result`. `last_stamps` holds the latest write marker (stamp) of each flow
-    and is updated in place."""
+    """Adds the changes and duplicates in a watch stream to `result`. `last_stamps` holds the latest write marker
+    (stamp) of each flow and is updated in place."""
     for change in changes:
         if change.kind is EventKind.PUT and change.batch:
             numbers, stamps = generator.parse_batch(change.batch)
@@ -209,10 +218,10 @@ def failover(
         rocinante bench failover --rounds 20 --rate 200000 -o json
     """
     table = table // batch * batch or table
-    plan = with_current_times(FlowPlan(kind=kind, batch=batch, rate=rate, updates=True, table=table))
+    plan = with_current_times(FlowLoadPlan(kind=kind, batch=batch, rate=rate, updates=True, table=table))
     with (
         run.start_local_cluster() as (bench, cluster),
-        WorkerPool("checker", [partial(run_checker, cluster.endpoints, plan)]) as checker,
+        WorkerPool("checker", [partial(run_duplicate_checker, cluster.endpoints, plan)]) as checker,
         WorkerPool("writer", [partial(run_writer, cluster.endpoints, plan)]) as load,
     ):
         checker.start_jobs()
@@ -222,14 +231,14 @@ def failover(
         kills = []
         for number in range(rounds):
             run.progress(f"round {number + 1} of {rounds}", number, rounds)
-            kills.append(_run_round(cluster, load, down))
+            kills.append(_run_failover_round(cluster, load, down))
         load.stop()
         ended_s = time.monotonic()
-        writer_result: WriterResult = load.results(timeout_s=BENCH_WRITE_TIMEOUT_S + BENCH_READY_TIMEOUT_S)[0]
+        writer_result: FailoverWriterResult = load.results(timeout_s=BENCH_WRITE_TIMEOUT_S + BENCH_READY_TIMEOUT_S)[0]
         checker.stop(writer_result.last_index)
         run.progress("verifying the writes", rounds, rounds)
-        checker_result: CheckerResult = checker.results(timeout_s=2 * BENCH_WATCH_DRAIN_TIMEOUT_S)[0]
-        lost = _count_lost_flows(cluster, bench.client, plan.create_generator(), writer_result)
+        checker_result: FailoverWatchResult = checker.results(timeout_s=2 * BENCH_WATCH_DRAIN_TIMEOUT_S)[0]
+        lost = _count_lost_flows(cluster, bench.client, plan.create_batch_generator(), writer_result)
     round_results = [kill.to_json(writer_result.ended_s) for kill in kills]
     return _build_report(
         plan,
@@ -241,30 +250,31 @@ def failover(
     )
 
 
-def _run_round(cluster: LocalCluster, load: WorkerPool, down_s: float) -> _FailoverRound:
+def _run_failover_round(cluster: LocalCluster, load: WorkerPool, down_s: float) -> _FailoverRound:
     """Kills the leader, restarts it after `down_s` seconds, and waits until it has caught up."""
-    name = cluster.wait_leader()
+    name = cluster.wait_for_leader()
     killed_s = time.monotonic()
     cluster.kill(name)
     load.run_for(down_s)
-    leader = cluster.wait_leader()
+    leader = cluster.wait_for_leader()
     restarted_s = time.monotonic()
     cluster.start(name)
     cluster.wait_ready(name)
-    cluster.wait_applied(name, cluster.applied_index(leader))
+    cluster.wait_for_applied_index(name, cluster.applied_index(leader))
     rejoined_s = time.monotonic()
     load.run_for(_ROUND_PAUSE_S)
     return _FailoverRound(name, killed_s, restarted_s, rejoined_s)
 
 
 def _count_lost_flows(
-    cluster: LocalCluster, client: Client, generator: BatchGenerator, writer_result: WriterResult
+    cluster: LocalCluster, client: Client, generator: BatchGenerator, writer_result: FailoverWriterResult
 ) -> int:
-    """Returns the number of flows for which any node has an older write marker (stamp) than the last acknowledged one."""
+    """Returns the number of flows for which any node has an older write marker (stamp) than the last acknowledged
+    one."""
     lost = np.zeros(len(writer_result.acknowledged), bool)
     index = max(cluster.applied_index(name) for name in cluster.nodes)
     for name, node in cluster.nodes.items():
-        cluster.wait_applied(name, index)
+        cluster.wait_for_applied_index(name, index)
         for first in range(0, len(lost), _VERIFY_BATCH_KEYS):
             numbers = np.arange(first, min(first + _VERIFY_BATCH_KEYS, len(lost)))
             response = client.flows.get_many(generator.pack_keys(numbers), stale=True, endpoint=node.endpoint)
@@ -277,10 +287,10 @@ def _count_lost_flows(
 
 
 def _build_report(
-    plan: FlowPlan,
+    plan: FlowLoadPlan,
     rounds: list[dict[str, Any]],
-    writer_result: WriterResult,
-    checker_result: CheckerResult,
+    writer_result: FailoverWriterResult,
+    checker_result: FailoverWatchResult,
     lost: int,
     per_second: float,
 ) -> BenchReport:

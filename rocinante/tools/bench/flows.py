@@ -26,13 +26,13 @@ from rocinante.tools.bench.load import CallFailed, CallStats, LoadChannel, open_
 from rocinante.tools.bench.payloads import (
     BatchEncoding,
     BatchGenerator,
-    BatchSupply,
     BatchTemplate,
     FlowKind,
+    PrebuiltBatchSupply,
     time_to_stamp,
 )
 from rocinante.tools.bench.stats import LatencySummary, MeasuredInterval, select_fields, summarize_latency
-from rocinante.tools.bench.worker_pool import JobControl, WorkerPool
+from rocinante.tools.bench.worker_pool import WorkerJobControl, WorkerPool
 
 PUT_METHOD: Final = "/rocinante.v1.Flow/Put"
 UPDATE_ROUNDS: Final = 4
@@ -40,7 +40,7 @@ UPDATE_ROUNDS: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
-class FlowPlan:
+class FlowLoadPlan:
     """The parameters of one stage of flow writes. Construction raises `InvalidArgument` for an invalid option."""
 
     endpoints: tuple[str, ...] = ()
@@ -84,9 +84,9 @@ class FlowPlan:
             raise InvalidArgument(
                 "table", f"must have at least one batch of flows to update ({self.batch}), got {self.table}"
             )
-        self.create_generator()
+        self.create_batch_generator()
 
-    def create_generator(self) -> BatchGenerator:
+    def create_batch_generator(self) -> BatchGenerator:
         times = {"deadline_ms": self.deadline_ms, "updated_ms": self.updated_ms}
         return BatchGenerator(self.kind, self.batch, encoding=self.encoding, **times)
 
@@ -94,12 +94,12 @@ class FlowPlan:
     def batches_per_round(self) -> int:
         return -(-self.table // self.batch)
 
-    def create_supply(self, *, request: bool = True) -> BatchSupply:
-        """Returns a `BatchSupply` that produces this plan's batches by sequence number.
+    def create_batch_supply(self, *, request: bool = True) -> PrebuiltBatchSupply:
+        """Returns a `PrebuiltBatchSupply` that produces this plan's batches by sequence number.
 
         For updates, the last batch of a round wraps around to the first flows, and the batches repeat after
         `UPDATE_ROUNDS` rounds."""
-        generator = self.create_generator()
+        generator = self.create_batch_generator()
         period = UPDATE_ROUNDS * self.batches_per_round if self.updates else None
 
         def build_batch(number: int) -> BatchTemplate:
@@ -110,9 +110,9 @@ class FlowPlan:
                 round_number * self.table + position * self.batch, self.table, request=request
             )
 
-        return BatchSupply(build_batch, period)
+        return PrebuiltBatchSupply(build_batch, period)
 
-    def create_pool(self, seconds: float = 0.0) -> WorkerPool:
+    def create_worker_pool(self, seconds: float = 0.0) -> WorkerPool:
         """Returns a worker pool that executes this plan. Its processes prepare enough requests for `seconds` of
         load."""
         rate = self.rate or min(bounds.BENCH_PREPARED_RECORDS_PER_S, bounds.BENCH_PREPARED_BATCHES_PER_S * self.batch)
@@ -124,7 +124,7 @@ class FlowPlan:
         return f"{load} of {self.batch:,}"
 
 
-def with_current_times(plan: FlowPlan) -> FlowPlan:
+def with_current_times(plan: FlowLoadPlan) -> FlowLoadPlan:
     """Returns a copy of the plan whose records have the current time as their update time and expire in one hour."""
     now_ms = time.time_ns() // 1_000_000
     return replace(plan, updated_ms=now_ms, deadline_ms=now_ms + bounds.BENCH_FLOW_TTL_MS)
@@ -148,14 +148,14 @@ class FlowCallStats(CallStats):
         return max(self.indexes, default=0)
 
 
-async def send_batches(plan: FlowPlan, number: int, control: JobControl) -> FlowCallStats:
+async def send_batches(plan: FlowLoadPlan, number: int, control: WorkerJobControl) -> FlowCallStats:
     """Sends one worker process's share of the plan's batches. Together, the processes send every batch once."""
-    calls, supply = FlowCallStats(), plan.create_supply()
+    calls, supply = FlowCallStats(), plan.create_batch_supply()
     writers = range(number, plan.writers, plan.processes)
     channels = await open_channels([plan.endpoints[writer % len(plan.endpoints)] for writer in writers], plan.timeout)
     supply.prepare(range(number, -(-plan.prepare // plan.batch), plan.processes))
 
-    async def put(channel: LoadChannel, number: int, due_s: float) -> bool:
+    async def put_batch(channel: LoadChannel, number: int, due_s: float) -> bool:
         request = supply.take_batch(number, time_to_stamp(due_s))
         calls.begun = max(calls.begun, number + 1)
         calls.sent_bytes += len(request)
@@ -168,23 +168,25 @@ async def send_batches(plan: FlowPlan, number: int, control: JobControl) -> Flow
     async def put_with_retry(channel: LoadChannel, number: int, due_s: float) -> bool:
         while not control.stopping.is_set():
             with suppress(CallFailed):
-                if await put(channel, number, due_s):
+                if await put_batch(channel, number, due_s):
                     return True
             await asyncio.sleep(bounds.BENCH_ERROR_PAUSE_S)
         return False
 
     batch_count = bounds.BENCH_FLOWS_MAX if plan.records is None else -(-plan.records // plan.batch)
     numbers, report_progress = (
-        control.until_stopped(range(number, batch_count, plan.processes)),
+        control.iter_until_stopped(range(number, batch_count, plan.processes)),
         partial(control.report_progress, unit_size=plan.batch),
     )
     control.wait_for_start()
     if plan.rate is None:
-        send_call = put if plan.records is None else put_with_retry
+        send_call = put_batch if plan.records is None else put_with_retry
         await run_closed_loop(calls, send_call, numbers, channels, len(writers) * plan.in_flight, report_progress)
     else:
         step_s = plan.batch / plan.rate
-        await run_open_loop(calls, put, numbers, channels, step_s * plan.processes, report_progress, step_s * number)
+        await run_open_loop(
+            calls, put_batch, numbers, channels, step_s * plan.processes, report_progress, step_s * number
+        )
     for channel in channels:
         channel.close()
     calls.made_late = supply.unprepared_batches
@@ -192,13 +194,13 @@ async def send_batches(plan: FlowPlan, number: int, control: JobControl) -> Flow
 
 
 @dataclass(frozen=True, slots=True)
-class StageResult:
+class FlowStageResult:
     """The result of one timed stage of flow writes.
 
     Throughput counts the batches that were acknowledged in the measured interval. Latency counts the batches that were
     scheduled in it."""
 
-    plan: FlowPlan
+    plan: FlowLoadPlan
     written: FlowCallStats
     interval: MeasuredInterval
     leader: str
@@ -227,7 +229,7 @@ class StageResult:
         acknowledged = max(1, len(written.ended_s) * plan.batch)
         sent = max(1, (len(written.ended_s) + written.errors.total()) * plan.batch)
         sizes = {
-            encoding: len(replace(plan, encoding=encoding).create_generator().build_template(0, request=False))
+            encoding: len(replace(plan, encoding=encoding).create_batch_generator().build_template(0, request=False))
             for encoding in BatchEncoding
         }
         return {

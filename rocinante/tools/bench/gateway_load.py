@@ -68,7 +68,7 @@ def handshake_messages(number: int) -> Iterator[bytes]:
         yield encode_create(updated, 0) if state is TcpState.SYN_SENT else encode_update(updated, 0)
 
 
-def connection_number(entry: ConntrackEntry) -> int:
+def connection_sequence_number(entry: ConntrackEntry) -> int:
     return (entry.source[3] - 2) * _PORTS_PER_ADDRESS + entry.source_port - _FIRST_PORT
 
 
@@ -97,7 +97,7 @@ def watch_connections(count: int) -> None:
 
     def print_new_connection(entry: ConntrackEntry) -> None:
         nonlocal last_arrival_s
-        if entry.destination == _SERVER_ADDRESS and (number := connection_number(entry)) not in seen:
+        if entry.destination == _SERVER_ADDRESS and (number := connection_sequence_number(entry)) not in seen:
             seen.add(number)
             last_arrival_s = time.monotonic()
             print(number, time.monotonic_ns(), flush=True)

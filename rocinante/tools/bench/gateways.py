@@ -18,7 +18,7 @@ from typing import Annotated, Final
 
 import psutil
 
-from rocinante.agents.control_client import send_request
+from rocinante.agents.control_client import send_control_request
 from rocinante.tools.bench.bounds import BENCH_FILL_TIMEOUT_S, BENCH_POLL_S, check_range
 from rocinante.tools.bench.gateway_load import ARRIVAL_TIMEOUT_S
 from rocinante.tools.bench.harness import BenchContext
@@ -73,7 +73,7 @@ General {{
 """
 
 
-class AgentReplication:
+class AgentGatewayPair:
     """Runs and controls a pair of gateways that replicate connections with Rocinante's conntrack agent."""
 
     def __init__(self, lab: GatewayLab) -> None:
@@ -91,16 +91,16 @@ class AgentReplication:
 
     def count_replicated(self, gateway: LabGateway) -> int:
         """Returns how many of the other gateway's connections are cached on `gateway`."""
-        return int(send_request(gateway.control_socket, "GET", "/status", BENCH_FILL_TIMEOUT_S)[1]["others"])
+        return int(send_control_request(gateway.control_socket, "GET", "/status", BENCH_FILL_TIMEOUT_S)[1]["others"])
 
     def take_over(self, gateway: LabGateway) -> None:
         """Installs the other gateway's connections in the kernel of `gateway`."""
-        send_request(gateway.control_socket, "POST", "/takeover", BENCH_FILL_TIMEOUT_S)
+        send_control_request(gateway.control_socket, "POST", "/takeover", BENCH_FILL_TIMEOUT_S)
 
 
-class ConntrackdReplication:
+class ConntrackdGatewayPair:
     """Runs and controls a pair of gateways that replicate connections with Debian's conntrackd. Has the same interface
-    as `AgentReplication`."""
+    as `AgentGatewayPair`."""
 
     def __init__(self, lab: GatewayLab) -> None:
         self._lab = lab
@@ -166,9 +166,9 @@ def conntrack(
     results = {}
     with GatewayLab(run.directory) as lab:
         lab.add_datacenters(_DATACENTER)
-        systems: dict[str, AgentReplication | ConntrackdReplication] = {"agent": AgentReplication(lab)}
+        systems: dict[str, AgentGatewayPair | ConntrackdGatewayPair] = {"agent": AgentGatewayPair(lab)}
         if shutil.which("conntrackd"):
-            systems["conntrackd"] = ConntrackdReplication(lab)
+            systems["conntrackd"] = ConntrackdGatewayPair(lab)
         for name, system in systems.items():
             run.progress(f"{name}: latency of single connections")
             delays = _measure_latency(system.start(direct=True), pulses)
@@ -187,10 +187,10 @@ def conntrack(
 
 def _measure_latency(gateways: list[LabGateway], pulses: int) -> LatencySummary:
     source, target = gateways
-    watcher = _start_load(target, "watch", pulses)
+    watcher = _start_load_process(target, "watch", pulses)
     assert watcher.stdout is not None
     watcher.stdout.readline()
-    sender = _start_load(source, "pulse", pulses, _PAUSE_S)
+    sender = _start_load_process(source, "pulse", pulses, _PAUSE_S)
     sender_output, _ = sender.communicate()
     watcher_output, _ = watcher.communicate()
     sent_ns, arrived_ns = _parse_timestamps(sender_output), _parse_timestamps(watcher_output)
@@ -203,11 +203,11 @@ def _parse_timestamps(text: bytes) -> dict[int, int]:
     return {int(number): int(time_ns) for number, time_ns in map(bytes.split, text.splitlines())}
 
 
-def _measure_burst(system: AgentReplication | ConntrackdReplication, flows: int) -> tuple[float, float]:
+def _measure_burst(system: AgentGatewayPair | ConntrackdGatewayPair, flows: int) -> tuple[float, float]:
     """Creates a burst of `flows` connections. Returns the publisher's CPU time and the duration of the other gateway's
     takeover, in seconds."""
     source, target = system.start(direct=False)
-    load = _start_load(source, "flood", flows)
+    load = _start_load_process(source, "flood", flows)
     assert load.stdout is not None
     assert load.stdin is not None
     load.stdout.readline()
@@ -228,7 +228,7 @@ def _measure_burst(system: AgentReplication | ConntrackdReplication, flows: int)
     return cpu_s, time.monotonic() - started_s
 
 
-def _start_load(gateway: LabGateway, *arguments: object) -> subprocess.Popen[bytes]:
+def _start_load_process(gateway: LabGateway, *arguments: object) -> subprocess.Popen[bytes]:
     return gateway.host.start_python(
         "-m", _LOAD_MODULE, *map(str, arguments), log=gateway.directory / "load.log", pipe=True
     )

@@ -22,7 +22,7 @@ from rocinante.client import Client, FlowSelection
 from rocinante.errors import FailedPrecondition, InvalidArgument, RocinanteError, Unavailable
 from rocinante.tools.bench import bounds
 from rocinante.tools.bench.clusters import LocalCluster
-from rocinante.tools.bench.flows import FlowCallStats, FlowPlan, StageResult
+from rocinante.tools.bench.flows import FlowCallStats, FlowLoadPlan, FlowStageResult
 from rocinante.tools.bench.payloads import FlowKind
 from rocinante.tools.bench.stats import MeasuredInterval, MetricsScraper, diff_metrics
 from rocinante.tools.bench.worker_pool import WorkerPool, wait_until
@@ -146,11 +146,11 @@ class MeasuredCluster:
         if existing >= flows:
             return
         batch = min(bounds.BENCH_FILL_BATCH_RECORDS, flows - existing)
-        plan = FlowPlan(
+        plan = FlowLoadPlan(
             kind=kind, batch=batch, in_flight=bounds.BENCH_FILL_IN_FLIGHT, first=existing, records=flows - existing
         )
         activity = f"{flows:,} flows"
-        written = self.write_all(plan, activity)
+        written = self.write_all_records(plan, activity)
         self.flow_counts[kind] = existing + written.begun * batch
         for member in self.client.cluster.members().members:
             wait_until(partial(self._has_applied, member.endpoint, written.last_index), f"{member.name} has caught up")
@@ -164,11 +164,11 @@ class MeasuredCluster:
         except RocinanteError:
             return True
 
-    def write_all(self, plan: FlowPlan, activity: str) -> FlowCallStats:
+    def write_all_records(self, plan: FlowLoadPlan, activity: str) -> FlowCallStats:
         """Sends all records of a plan to the leader at full speed."""
         with replace(
             plan, endpoints=(self.leader_endpoint,), timeout=limits.REQUEST_TIMEOUT_S_MAX
-        ).create_pool() as pool:
+        ).create_worker_pool() as pool:
             pool.start_jobs()
             stats: FlowCallStats = pool.merged_result(
                 progress_reporter(self.progress, activity, count=plan.records), bounds.BENCH_FILL_TIMEOUT_S
@@ -187,16 +187,16 @@ class MeasuredCluster:
                 return
             before = after
 
-    def run_stage(self, plan: FlowPlan, seconds: float, warm_up: float) -> StageResult:
+    def run_stage(self, plan: FlowLoadPlan, seconds: float, warm_up: float) -> FlowStageResult:
         """Runs the plan's load for `seconds` after the warm-up and returns the results. May raise `Unavailable`."""
         plan = replace(plan, first=max(plan.first, self.flow_counts.get(plan.kind, 0)))
         interval, written = self.run_load(
-            plan.create_pool(warm_up + seconds), str(plan), seconds, warm_up, plan.timeout
+            plan.create_worker_pool(warm_up + seconds), str(plan), seconds, warm_up, plan.timeout
         )
         if not plan.updates:
             self.flow_counts[plan.kind] = plan.first + written.begun * plan.batch
         leader = self.client.cluster.leader()
-        return StageResult(plan, written, interval, leader.name if leader is not None else "")
+        return FlowStageResult(plan, written, interval, leader.name if leader is not None else "")
 
     def run_load(
         self, pool: WorkerPool, activity: str, seconds: float, warm_up: float, timeout_s: float
@@ -208,12 +208,12 @@ class MeasuredCluster:
             return self.measure(pool, activity, seconds, warm_up), pool.finish(timeout_s)
 
     def run_with_readers(
-        self, pool: WorkerPool, plan: FlowPlan, activity: str, seconds: float, warm_up: float
+        self, pool: WorkerPool, plan: FlowLoadPlan, activity: str, seconds: float, warm_up: float
     ) -> tuple[MeasuredInterval, FlowCallStats, list[Any]]:
         """Runs the plan's write load while the workers of `pool` read the changes, until they have seen the last write.
 
         Returns the measured interval, the statistics of the write load and the results of the readers."""
-        load = replace(plan, endpoints=(self.leader_endpoint,)).create_pool(warm_up + seconds)
+        load = replace(plan, endpoints=(self.leader_endpoint,)).create_worker_pool(warm_up + seconds)
         with pool:
             pool.start_jobs()
             interval, written = self.run_load(load, activity, seconds, warm_up, plan.timeout)

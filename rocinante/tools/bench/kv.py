@@ -18,10 +18,10 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.tools.bench import bounds
 from rocinante.tools.bench.bounds import check_range
 from rocinante.tools.bench.harness import BenchContext, ProgressCallback, progress_reporter
-from rocinante.tools.bench.load import CallStats, LoadChannel, call_numbers, open_channels, run_closed_loop
+from rocinante.tools.bench.load import CallStats, LoadChannel, iter_call_numbers, open_channels, run_closed_loop
 from rocinante.tools.bench.options import DEFAULT_DURATION_S, BenchOption, IntList, duration_option
 from rocinante.tools.bench.stats import BenchReport, format_errors, select_fields
-from rocinante.tools.bench.worker_pool import JobControl, WorkerPool, split_evenly
+from rocinante.tools.bench.worker_pool import WorkerJobControl, WorkerPool, split_evenly
 
 PUT_METHOD: Final = "/etcdserverpb.KV/Put"
 RANGE_METHOD: Final = "/etcdserverpb.KV/Range"
@@ -36,7 +36,7 @@ class KvOperation(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class KvPlan:
+class KvLoadPlan:
     """The parameters of one key-value stage, in which each of `clients` has one call in flight.
 
     The stage ends after `seconds` or after `count` calls, whichever is set. Construction raises `InvalidArgument` for
@@ -90,14 +90,14 @@ class KvPlan:
         return self.prefix + str(number).zfill(self.key_bytes - len(self.prefix)).encode()
 
 
-async def run_clients(plan: KvPlan, number: int, control: JobControl) -> CallStats:
+async def run_clients(plan: KvLoadPlan, number: int, control: WorkerJobControl) -> CallStats:
     """Runs one worker process's share of the plan's calls and returns their statistics."""
     calls, clients = CallStats(), split_evenly(plan.clients, number, plan.processes)
     rng = random.Random(number)
     random_index, values = rng.randrange, [os.urandom(plan.value_bytes) for _ in range(VALUE_COUNT)]
     channels = await open_channels(plan.endpoints, plan.timeout)
 
-    async def put(channel: LoadChannel, _number: int, _due_s: float) -> bool:
+    async def send_put(channel: LoadChannel, _number: int, _due_s: float) -> bool:
         request = rpc_pb2.PutRequest(
             key=plan.make_key(random_index(plan.keys)), value=values[random_index(VALUE_COUNT)]
         )
@@ -106,21 +106,21 @@ async def run_clients(plan: KvPlan, number: int, control: JobControl) -> CallSta
             await channel.unary_call(PUT_METHOD, request.SerializeToString(), parse, plan.timeout)
         ).header.revision > 0
 
-    async def get(channel: LoadChannel, _number: int, _due_s: float) -> bool:
+    async def send_get(channel: LoadChannel, _number: int, _due_s: float) -> bool:
         request = rpc_pb2.RangeRequest(key=plan.make_key(random_index(plan.keys)), serializable=plan.serializable)
         parse = rpc_pb2.RangeResponse.FromString
         return len((await channel.unary_call(RANGE_METHOD, request.SerializeToString(), parse, plan.timeout)).kvs) == 1
 
     async def get_or_put(channel: LoadChannel, number: int, due_s: float) -> bool:
-        send_call = get if rng.random() < plan.get_percent / 100 else put
+        send_call = send_get if rng.random() < plan.get_percent / 100 else send_put
         return await send_call(channel, number, due_s)
 
-    send_call = {KvOperation.PUT: put, KvOperation.GET: get, KvOperation.MIXED: get_or_put}[plan.operation]
+    send_call = {KvOperation.PUT: send_put, KvOperation.GET: send_get, KvOperation.MIXED: get_or_put}[plan.operation]
     control.wait_for_start()
-    await run_closed_loop(CallStats(), send_call, call_numbers(plan.warm_up), channels, clients)
+    await run_closed_loop(CallStats(), send_call, iter_call_numbers(plan.warm_up), channels, clients)
     max_calls = split_evenly(plan.count or bounds.BENCH_CALLS_MAX, number, plan.processes)
     await run_closed_loop(
-        calls, send_call, call_numbers(plan.max_duration_s, max_calls), channels, clients, control.report_progress
+        calls, send_call, iter_call_numbers(plan.max_duration_s, max_calls), channels, clients, control.report_progress
     )
     for channel in channels:
         channel.close()
@@ -133,7 +133,7 @@ def kv(
     clients: Annotated[
         IntList, BenchOption("Number of concurrent clients. A list such as 1,10,100 runs one stage per value.")
     ] = (1, 10, 100),
-    plan: KvPlan,
+    plan: KvLoadPlan,
     target_leader: Annotated[bool, BenchOption("Send all calls to the leader.")] = False,
     keep: Annotated[bool, BenchOption("Do not delete the keys after the benchmark.")] = False,
 ) -> BenchReport:
@@ -177,7 +177,7 @@ def kv(
     )
 
 
-def _run_stage(plan: KvPlan, progress: ProgressCallback) -> CallStats:
+def _run_stage(plan: KvLoadPlan, progress: ProgressCallback) -> CallStats:
     """Runs one stage and returns its call statistics. Raises `Unavailable` if the cluster is unreachable or a load
     process dies."""
     activity = f"{plan.operation}, {plan.clients} client(s)"
@@ -189,7 +189,7 @@ def _run_stage(plan: KvPlan, progress: ProgressCallback) -> CallStats:
     return calls
 
 
-def _preload_keys(client: Client, plan: KvPlan) -> None:
+def _preload_keys(client: Client, plan: KvLoadPlan) -> None:
     """Puts every key once so that no get misses. Propagates errors from `rocinante.client`."""
     value = os.urandom(plan.value_bytes)
     puts_per_request = limits.REQUEST_BYTES_MAX // 2 // (plan.key_bytes + plan.value_bytes)
@@ -199,7 +199,7 @@ def _preload_keys(client: Client, plan: KvPlan) -> None:
         client.kv.txn().then(*(txn.put(plan.make_key(number), value) for number in numbers)).commit()
 
 
-def _stage_to_json(plan: KvPlan, calls: CallStats) -> dict[str, Any]:
+def _stage_to_json(plan: KvLoadPlan, calls: CallStats) -> dict[str, Any]:
     latency = calls.latency
     return {
         "clients": plan.clients,

@@ -19,7 +19,7 @@ from rocinante.errors import NotApplied, Unavailable
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.tools.bench import bounds
 from rocinante.tools.bench.clusters import LocalCluster, create_datacenters
-from rocinante.tools.bench.flows import FlowPlan
+from rocinante.tools.bench.flows import FlowLoadPlan
 from rocinante.tools.bench.harness import BenchContext, MeasuredCluster
 from rocinante.tools.bench.options import DEFAULT_DURATION_S, BenchOption, duration_option
 from rocinante.tools.bench.stats import BenchReport, LatencySummary, MeasuredInterval, summarize_latency
@@ -45,7 +45,7 @@ TransferResult = dict[str, float]
 """JSON result of a transfer to the remote datacenter: number of flows, duration and rate."""
 
 
-def _transfer_result(flows: int, seconds: float) -> TransferResult:
+def _build_transfer_result(flows: int, seconds: float) -> TransferResult:
     return {"flows": flows, "seconds": round(seconds, 3), "per_second": round(flows / seconds, 1)}
 
 
@@ -74,13 +74,13 @@ class _LinkBenchmark:
             lambda: f"{REMOTE_DC} has applied all records ({last_error[0]})",
             timeout_s=bounds.BENCH_FILL_TIMEOUT_S,
         )
-        return self._remote.applied_index(self._remote.wait_leader())
+        return self._remote.applied_index(self._remote.wait_for_leader())
 
     def check_flow_counts(self) -> None:
         """Raises `Unavailable` if the two datacenters have different flow counts, which means that records were
         lost."""
         source_flows, remote_flows = (
-            int(cluster.status(cluster.wait_leader())["flows"]) for cluster in (self._source, self._remote)
+            int(cluster.status(cluster.wait_for_leader())["flows"]) for cluster in (self._source, self._remote)
         )
         if source_flows != remote_flows:
             raise Unavailable(
@@ -88,20 +88,21 @@ class _LinkBenchmark:
             )
 
     def _next_marker_record(self) -> FlowRecord:
-        """Returns a record without a write marker (stamp) for one of a small set of marker flows outside the benchmark zone."""
+        """Returns a record without a write marker (stamp) for one of a small set of marker flows outside the benchmark
+        zone."""
         self._marker_count += 1
         flow = FlowTuple.from_text("udp", f"198.51.100.{self._marker_count % 250}:1", "192.0.2.1:53")
         now_ms = time.time_ns() // 1_000_000
         return FlowRecord(flow, updated_ms=now_ms, deadline_ms=now_ms + bounds.BENCH_FLOW_TTL_MS)
 
-    def measure_throughput(self, plan: FlowPlan) -> TransferResult:
+    def measure_throughput(self, plan: FlowLoadPlan) -> TransferResult:
         """Writes all records of a plan at full speed and measures the time until the remote datacenter has them."""
-        written = self._bench.write_all(replace(plan, prepare=plan.records or 0), "link throughput")
+        written = self._bench.write_all_records(replace(plan, prepare=plan.records or 0), "link throughput")
         self.wait_replicated()
         elapsed_s, records = time.monotonic() - min(written.due_s), written.begun * plan.batch
         self.check_flow_counts()
         self._bench.flow_counts[plan.kind] = max(records, self._bench.flow_counts.get(plan.kind, 0))
-        return _transfer_result(records, elapsed_s)
+        return _build_transfer_result(records, elapsed_s)
 
     def measure_write_latency(self, until: str) -> LatencySummary:
         """Measures the latency of sequential single-record writes with the given `until` condition."""
@@ -113,10 +114,10 @@ class _LinkBenchmark:
             latencies_s.append(time.monotonic() - started_s)
         return summarize_latency(latencies_s[LATENCY_WARM_UP_WRITES:])
 
-    def measure_lag(self, plan: FlowPlan, seconds: float) -> tuple[float, LatencySummary]:
+    def measure_lag(self, plan: FlowLoadPlan, seconds: float) -> tuple[float, LatencySummary]:
         """Writes to dc1 while a watcher reads in dc2. Returns the write rate in records per second and the replication
         lag of the batches."""
-        reader = partial(run_watcher, self._remote.nodes[self._remote.wait_leader()].endpoint)
+        reader = partial(run_watcher, self._remote.nodes[self._remote.wait_for_leader()].endpoint)
         with WorkerPool("watcher", [reader]) as watcher:
             watcher.start_jobs()
             stage = self._bench.run_stage(replace(plan, endpoints=(self._bench.leader_endpoint,)), seconds, WARM_UP_S)
@@ -128,16 +129,17 @@ class _LinkBenchmark:
             np.array(watcher_result.lag_s)[interval.contains(watcher_result.read_s)]
         )
 
-    def measure_catch_up(self, plan: FlowPlan) -> TransferResult:
+    def measure_catch_up(self, plan: FlowLoadPlan) -> TransferResult:
         """Updates flows while the link is paused, then measures how long the remote datacenter takes to catch up."""
         activity = f"updating flows while the link to {REMOTE_DC} is paused"
         self._remote.client.control_link(SOURCE_DC, "pause")
-        self._bench.write_all(plan, activity)
+        self._bench.write_all_records(plan, activity)
         self._bench.wait_until_idle(activity)
-        return _transfer_result(plan.table, self.time_link_action("resume", f"{REMOTE_DC} is catching up"))
+        return _build_transfer_result(plan.table, self.time_link_action("resume", f"{REMOTE_DC} is catching up"))
 
     def time_link_action(self, action: str, activity: str) -> float:
-        """Applies `action`, a link control command, to the replication link and returns the seconds until the remote datacenter has all records."""
+        """Applies `action`, a link control command, to the replication link and returns the seconds until the remote
+        datacenter has all records."""
         started_s = time.monotonic()
         self._remote.client.control_link(SOURCE_DC, action)
         self._bench.progress(activity)
@@ -167,7 +169,7 @@ def link(
             cluster.spawn_nodes()
         for cluster in (source, remote):
             cluster.start_processes()
-        remote.wait_linked(SOURCE_DC)
+        remote.wait_for_live_link(SOURCE_DC)
         bench = stack.enter_context(run.connect(source.endpoints, source))
         return _run_measurements(bench, _LinkBenchmark(bench, source, remote), flows, rate, seconds)
 
@@ -177,7 +179,9 @@ def _run_measurements(
 ) -> BenchReport:
     """Runs all link measurements and returns the report. May raise `Unavailable`."""
     batch = min(THROUGHPUT_BATCH, flows)
-    throughput_plan = FlowPlan(batch=batch, in_flight=THROUGHPUT_IN_FLIGHT, records=min(flows, THROUGHPUT_RECORDS_MAX))
+    throughput_plan = FlowLoadPlan(
+        batch=batch, in_flight=THROUGHPUT_IN_FLIGHT, records=min(flows, THROUGHPUT_RECORDS_MAX)
+    )
     throughput = link.measure_throughput(throughput_plan)
     bench.wait_until_idle("link throughput")
     bench.preload_flows(throughput_plan.kind, flows)
@@ -187,11 +191,11 @@ def _run_measurements(
         link.measure_write_latency("committed"),
     )
     table = min(flows, LAG_TABLE_MAX)
-    lag_plan = FlowPlan(batch=min(LAG_BATCH, table), rate=rate, updates=True, table=table)
+    lag_plan = FlowLoadPlan(batch=min(LAG_BATCH, table), rate=rate, updates=True, table=table)
     per_second, lag = link.measure_lag(lag_plan, seconds)
     catch_up = link.measure_catch_up(replace(throughput_plan, records=flows, updates=True, table=flows))
     link.check_flow_counts()
-    full_sync = _transfer_result(flows, link.time_link_action("resync", f"full sync of {flows:,} flows"))
+    full_sync = _build_transfer_result(flows, link.time_link_action("resync", f"full sync of {flows:,} flows"))
     link.check_flow_counts()
     results = {
         "flows": flows,
@@ -213,4 +217,4 @@ def _run_measurements(
         f'write latency with until="applied:{REMOTE_DC}" (p50)': f"{applied_latency['p50_ms']:.1f} ms (committed: "
         f"{committed_latency['p50_ms']:.1f} ms)",
     }
-    return BenchReport.from_lines(results, lines)
+    return BenchReport.from_measurements(results, lines)

@@ -27,7 +27,7 @@ from rocinante.net.client import CallFailed as CallFailed  # re-exported for cal
 from rocinante.net.client import GrpcClientProtocol
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.dial import dial
-from rocinante.net.tls import TlsManager, client_tls_files
+from rocinante.net.tls import TlsManager, resolve_client_tls_files
 from rocinante.net.tokens import env_token_metadata
 from rocinante.tools.bench.bounds import BENCH_CALLS_MAX, BENCH_ERROR_PAUSE_S, BENCH_OPEN_LOOP_IN_FLIGHT_MAX
 from rocinante.tools.bench.stats import LatencySummary, MeasuredInterval, summarize_latency
@@ -57,7 +57,7 @@ async def open_channels(endpoints: Sequence[str], timeout_s: float) -> list[Load
     """Opens one connection to each endpoint, with TLS if the environment specifies a CA.
 
     Raises `Unavailable`, `ConfigError` or `InvalidArgument`."""
-    files = client_tls_files()
+    files = resolve_client_tls_files()
     tls = TlsManager(files) if files else None
     try:
         async with asyncio.timeout(timeout_s):
@@ -125,7 +125,7 @@ class CallStats:
         return len(self.ended_s) / self.seconds if self.seconds else 0.0
 
 
-def call_numbers(seconds: float, max_calls: int = BENCH_CALLS_MAX) -> Iterator[int]:
+def iter_call_numbers(seconds: float, max_calls: int = BENCH_CALLS_MAX) -> Iterator[int]:
     """Returns an iterator of call sequence numbers that ends after `seconds` from now, or after `max_calls`."""
     deadline_s = time.monotonic() + seconds
     return takewhile(lambda _: time.monotonic() < deadline_s, range(max_calls))
@@ -181,7 +181,7 @@ async def run_open_loop(
             on_progress(len(calls.ended_s))
             due_s += interval_s
         while due_s < (now_s := time.monotonic()):
-            _record_abandoned(calls, due_s, now_s)
+            _record_abandoned_call(calls, due_s, now_s)
             due_s += interval_s
         await asyncio.gather(*in_flight)
 
@@ -201,7 +201,7 @@ async def _record_call(calls: CallStats, call: Coroutine[Any, Any, bool], due_s:
     except CallFailed as failure:
         error = failure.status.name
         if failure.status is GrpcStatus.DEADLINE_EXCEEDED:
-            _record_abandoned(calls, due_s, time.monotonic())
+            _record_abandoned_call(calls, due_s, time.monotonic())
     if error:
         calls.errors[error] += 1
         return False
@@ -210,6 +210,6 @@ async def _record_call(calls: CallStats, call: Coroutine[Any, Any, bool], due_s:
     return True
 
 
-def _record_abandoned(calls: CallStats, due_s: float, now_s: float) -> None:
+def _record_abandoned_call(calls: CallStats, due_s: float, now_s: float) -> None:
     calls.given_up_s.append(due_s)
     calls.waited_s.append(now_s - due_s)

@@ -22,7 +22,7 @@ from rocinante.tools.bench.load import CallStats, LoadChannel, open_channels, ru
 from rocinante.tools.bench.options import DEFAULT_DURATION_S, BenchOption
 from rocinante.tools.bench.payloads import BatchGenerator, FlowKind
 from rocinante.tools.bench.stats import BenchReport, format_errors, select_fields
-from rocinante.tools.bench.worker_pool import JobControl, WorkerPool
+from rocinante.tools.bench.worker_pool import WorkerJobControl, WorkerPool
 
 GET_METHOD: Final = "/rocinante.v1.Flow/Get"
 _PREPARED_REQUESTS: Final = 64
@@ -38,7 +38,7 @@ class LookupTarget(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class LookupPlan:
+class LookupLoadPlan:
     """The parameters of the lookup benchmark: table size, batch size, concurrency and consistency."""
 
     batch: Annotated[int, BenchOption("Number of keys per lookup.", 1, limits.FLOW_LOOKUP_KEYS_MAX)] = 1_000
@@ -67,7 +67,7 @@ class LookupPlan:
         return "linearizable" if self.linearizable else "stale"
 
 
-async def run_lookups(plan: LookupPlan, number: int, control: JobControl) -> CallStats:
+async def run_lookups(plan: LookupLoadPlan, number: int, control: WorkerJobControl) -> CallStats:
     """Sends lookups until the parent process stops the load. Runs as a worker job."""
     calls, requests = CallStats(), _prepare_requests(plan, number)
     channels = await open_channels([plan.endpoints[number % len(plan.endpoints)]], plan.timeout)
@@ -80,12 +80,12 @@ async def run_lookups(plan: LookupPlan, number: int, control: JobControl) -> Cal
 
     control.wait_for_start()
     on_progress = partial(control.report_progress, unit_size=plan.batch)
-    await run_closed_loop(calls, send_lookup, control.until_stopped(count()), channels, plan.clients, on_progress)
+    await run_closed_loop(calls, send_lookup, control.iter_until_stopped(count()), channels, plan.clients, on_progress)
     channels[0].close()
     return calls
 
 
-def _prepare_requests(plan: LookupPlan, seed: int) -> list[tuple[bytes, int]]:
+def _prepare_requests(plan: LookupLoadPlan, seed: int) -> list[tuple[bytes, int]]:
     """Returns random lookup requests as pairs of the encoded request and the number of its keys that exist."""
     rng, generator, requests = np.random.default_rng(seed), BatchGenerator(plan.kind, 1), []
     consistency = flow_pb2.LINEARIZABLE if plan.linearizable else flow_pb2.STALE
@@ -100,7 +100,7 @@ def _prepare_requests(plan: LookupPlan, seed: int) -> list[tuple[bytes, int]]:
 
 def lookup(
     run: BenchContext,
-    plan: LookupPlan,
+    plan: LookupLoadPlan,
     whom: Annotated[
         LookupTarget, BenchOption("Node to query: a follower, the leader, or all nodes round-robin.", names="--ask")
     ] = LookupTarget.FOLLOWER,

@@ -25,12 +25,12 @@ from rocinante.flows import unpack_key
 from rocinante.limits import REQUEST_TIMEOUT_S_MAX
 from rocinante.tools.bench import bounds, options
 from rocinante.tools.bench.clusters import RedisServer
-from rocinante.tools.bench.flows import FlowCallStats, FlowPlan
+from rocinante.tools.bench.flows import FlowCallStats, FlowLoadPlan
 from rocinante.tools.bench.harness import BenchContext, MeasuredCluster
 from rocinante.tools.bench.options import BenchOption, duration_option
 from rocinante.tools.bench.payloads import HEADER_BYTES, BatchGenerator, FlowKind
 from rocinante.tools.bench.stats import BenchReport, MeasuredInterval, select_fields, summarize_latency
-from rocinante.tools.bench.worker_pool import JobControl, WorkerPool
+from rocinante.tools.bench.worker_pool import WorkerJobControl, WorkerPool
 from rocinante.tools.dev.layout import ADDRESS
 
 T = TypeVar("T")
@@ -39,7 +39,7 @@ _REDIS_BATCH: Final = 1_000
 """Number of records per Redis write."""
 
 
-def time_lookups(endpoints: tuple[str, ...], table: int, seconds: float, control: JobControl) -> dict[str, float]:
+def time_lookups(endpoints: tuple[str, ...], table: int, seconds: float, control: WorkerJobControl) -> dict[str, float]:
     """Loads a mirror and times random lookups in it, first without updates and then under write load. Runs as a worker
     job."""
     keys, flows = random_keys(table)
@@ -111,7 +111,7 @@ class MirrorTimeline:
     cpu_s: float = 0.0
 
 
-def run_mirror(endpoints: tuple[str, ...], shared: bool, control: JobControl) -> MirrorTimeline:
+def run_mirror(endpoints: tuple[str, ...], shared: bool, control: WorkerJobControl) -> MirrorTimeline:
     """Maintains a flow mirror, private or `shared` with other processes, and records when it advances. Runs as a worker
     job until it reaches the log index in the parent's stop message."""
     timeline = MirrorTimeline()
@@ -148,7 +148,7 @@ def propagation_delays_s(
 
 
 def _measure_propagation(
-    bench: MeasuredCluster, plan: FlowPlan, processes: int, seconds: float, *, shared: bool
+    bench: MeasuredCluster, plan: FlowLoadPlan, processes: int, seconds: float, *, shared: bool
 ) -> dict[str, Any]:
     """Measures how quickly writes reach many processes that have a private mirror each or share one."""
     bench.preload_flows(plan.kind, plan.table)
@@ -170,9 +170,9 @@ def _measure_propagation(
     }
 
 
-def _measure_lookups(bench: MeasuredCluster, plan: FlowPlan, seconds: float) -> dict[str, float]:
+def _measure_lookups(bench: MeasuredCluster, plan: FlowLoadPlan, seconds: float) -> dict[str, float]:
     bench.preload_flows(plan.kind, plan.table)
-    load = replace(plan, endpoints=(bench.leader_endpoint,)).create_pool(2 * seconds)
+    load = replace(plan, endpoints=(bench.leader_endpoint,)).create_worker_pool(2 * seconds)
     job = partial(time_lookups, bench.endpoints, plan.table, seconds)
     with WorkerPool("lookup process", [job]) as pool, load:
         load.start_jobs()
@@ -205,7 +205,7 @@ def mirror(
         rocinante bench mirror --flows 100000 --processes 4 -o json
     """
     timeout = run.timeout_s or REQUEST_TIMEOUT_S_MAX
-    plan = FlowPlan(
+    plan = FlowLoadPlan(
         batch=batch, rate=rate, updates=True, table=min(flows, bounds.BENCH_MIRRORED_FLOWS), timeout=timeout
     )
     with run.open_cluster(force_local=own_cluster, keep=keep) as bench:
@@ -213,7 +213,7 @@ def mirror(
             _measure_propagation(bench, plan, processes, seconds, shared=shared) for shared in (False, True)
         )
         lookups = _measure_lookups(bench, replace(plan, table=flows), seconds)
-    redis_us = _redis_get_us(run.directory, flows, seconds) if RedisServer.is_installed() else None
+    redis_us = _measure_redis_get_us(run.directory, flows, seconds) if RedisServer.is_installed() else None
     missed = private["missed"] + shared["missed"]
     results = {
         "flows": flows,
@@ -235,14 +235,16 @@ def mirror(
         "write propagation, private mirrors (p99)": _format_delay(private),
         "Redis GET": "not installed" if redis_us is None else f"{redis_us:.1f} µs",
     }
-    return BenchReport.from_lines(results, lines, failure=f"the mirrors missed {missed} batches" if missed else "")
+    return BenchReport.from_measurements(
+        results, lines, failure=f"the mirrors missed {missed} batches" if missed else ""
+    )
 
 
 def _format_delay(result: dict[str, Any]) -> str:
     return f"{result['delay']['p99_ms']:.1f} ms at {result['written_per_second']:,.0f}/s"
 
 
-def _redis_get_us(directory: Path, flows: int, seconds: float) -> float:
+def _measure_redis_get_us(directory: Path, flows: int, seconds: float) -> float:
     """Returns the latency in microseconds of a GET on a Redis server that holds `flows` flows, encoded as a node stores
     them."""
     import redis

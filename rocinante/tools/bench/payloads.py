@@ -58,7 +58,8 @@ class BatchEncoding(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class BatchTemplate:
-    """A pre-encoded request or batch. Only the stamp, which identifies the write, remains to be filled in when it is sent."""
+    """A pre-encoded request or batch. Only the stamp, which identifies the write, remains to be filled in when it is
+    sent."""
 
     content: bytearray
     offset: int
@@ -72,13 +73,13 @@ class BatchTemplate:
     def with_stamp(self, stamp: int) -> bytes:
         mark = stamp.to_bytes(_MARK_BYTES, "big")
         if self.stride:
-            _view_marks(self.content, self.offset, self.stride)[:] = np.frombuffer(mark, np.uint8)
+            _view_mark_fields(self.content, self.offset, self.stride)[:] = np.frombuffer(mark, np.uint8)
         else:
             self.content[self.offset : self.offset + _MARK_BYTES] = mark
         return bytes(self.content)
 
 
-def _view_marks(content: bytearray, offset: int, stride: int) -> ByteArray:
+def _view_mark_fields(content: bytearray, offset: int, stride: int) -> ByteArray:
     """Returns a writable view of the `mark` fields in `content`, one row per record."""
     count = 1 + (len(content) - offset - _MARK_BYTES) // stride
     marks: ByteArray = np.ndarray((count, _MARK_BYTES), np.uint8, content, offset, (stride, 1))
@@ -110,8 +111,8 @@ class BatchGenerator:
         self._header = b"RFB1" + bytes((1, kind_code, 0, 0)) + records.to_bytes(4, "big")
 
     def build_batch(self, first: int, stamp: int, wrap_at: int = BENCH_FLOWS_MAX) -> bytes:
-        """Returns an unpacked (plain) batch of consecutive flows that starts at number `first`. Flow numbers wrap around to 0 at
-        `wrap_at`."""
+        """Returns an unpacked (plain) batch of consecutive flows that starts at number `first`. Flow numbers wrap
+        around to 0 at `wrap_at`."""
         return self._build_plain_template(first, wrap_at).with_stamp(stamp)
 
     def build_request(self, first: int, stamp: int, wrap_at: int = BENCH_FLOWS_MAX) -> bytes:
@@ -138,7 +139,8 @@ class BatchGenerator:
         return self._traffic.flow_keys(np.asarray(numbers, np.int64), self._zone).tobytes()
 
     def parse_batch(self, batch: bytes) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """Returns the flow numbers and the stamps (write markers) of the records in a plain batch that this generator built."""
+        """Returns the flow numbers and the stamps (write markers) of the records in a plain batch that this generator
+        built."""
         records = np.frombuffer(batch, self._traffic.records.dtype, offset=HEADER_BYTES)
         return self._traffic.flow_numbers(records["key"]), records["mark"].astype(np.int64)
 
@@ -156,7 +158,7 @@ class BatchGenerator:
         )
 
 
-class BatchSupply:
+class PrebuiltBatchSupply:
     """Supplies the requests of one load process. They are built before the measurement, as far as memory allows, so
     that building them is not measured.
 
@@ -200,8 +202,8 @@ def _get_traffic_model(kind: FlowKind) -> TrafficModel:
 
 
 def read_stamp(batch: bytes, zone: int = BENCH_ZONE) -> tuple[int, int] | None:
-    """Returns the stamp (write marker) of the first record and the record count of a batch of any kind, or None if the batch is not in
-    the benchmark zone."""
+    """Returns the stamp (write marker) of the first record and the record count of a batch of any kind, or None if the
+    batch is not in the benchmark zone."""
     offset = HEADER_BYTES
     key_bytes = _KEY_BYTES.get(batch[5], 0)
     if not key_bytes:

@@ -191,14 +191,14 @@ def limit(
         run.progress("decisions")
         benchmark.measure_decisions("agent", envoys)
         run.progress("killing the leader")
-        benchmark.run_scenario("leader", envoys, lambda: local.kill(local.wait_leader()))
+        benchmark.run_scenario("leader", envoys, lambda: local.kill(local.wait_for_leader()))
         local.start_processes()
         run.progress("killing an agent")
         benchmark.run_scenario("agent", envoys, lambda: _restart_agent(envoys[0]))
         run.progress("adding a second datacenter")
         stack.enter_context(remote)
-        local.wait_linked(REMOTE_DC)
-        remote.wait_linked(LOCAL_DC)
+        local.wait_for_live_link(REMOTE_DC)
+        remote.wait_for_live_link(LOCAL_DC)
         envoys[-1].close()
         envoys[-1] = stack.enter_context(benchmark.create_agent_front_end(remote, front_ends))
         benchmark.run_scenario("linked", envoys)
@@ -222,7 +222,7 @@ def limit(
         "decisions_per_core_s": benchmark.decisions_per_cpu_s,
     }
     rejected_early = any(scenario["excess"] < 0 for scenario in benchmark.scenarios.values())
-    return BenchReport.from_lines(
+    return BenchReport.from_measurements(
         results,
         benchmark.format_results(),
         "a request was rejected before the limit was reached" if rejected_early else "",

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from rocinante.tools.bench.clusters import ServiceProcess, allocate_port
-from rocinante.tools.bench.stats import RestReader
+from rocinante.tools.bench.stats import NodeRestClient
 from rocinante.tools.bench.worker_pool import wait_until
 from rocinante.tools.dev.layout import ADDRESS
 
@@ -86,7 +86,7 @@ class EnvoyProcess(ServiceProcess):
     down. The request header `x-user` becomes the descriptor key `user` in the domain `shop`."""
 
     def __init__(self, directory: Path, name: str, service_ports: Sequence[int], service: ServiceProcess) -> None:
-        port, self._admin_port, self._rest = allocate_port(), allocate_port(), RestReader()
+        port, self._admin_port, self._rest = allocate_port(), allocate_port(), NodeRestClient()
         self.service_port, self.service = service_ports[0], service
         services = ",".join(
             _SERVICE_ENDPOINT % (priority, ADDRESS, port) for priority, port in enumerate(service_ports)
@@ -120,12 +120,12 @@ class EnvoyProcess(ServiceProcess):
         histograms every 5 s."""
         matches: list[str] = []
 
-        def has_latency() -> bool:
+        def has_latency_histogram() -> bool:
             stats = self._query_admin("/stats?filter=cluster.limits.upstream_rq_time")
             matches[:] = re.findall(r"\bP99\([^,]*,([0-9.]+)\)", stats)
             return bool(matches)
 
-        wait_until(has_latency, "Envoy reports its rate limit latency", _STATS_POLL_S)
+        wait_until(has_latency_histogram, "Envoy reports its rate limit latency", _STATS_POLL_S)
         return float(matches[0])
 
     def _query_admin(self, path: str) -> str:

@@ -12,8 +12,8 @@ from typing import Final
 from rocinante.agents.ratelimit.server import RATE_LIMIT_METHOD
 from rocinante.limits import KIB
 from rocinante.pb.envoy import ratelimit_pb2 as pb
-from rocinante.tools.bench.load import CallStats, LoadChannel, call_numbers, open_channels, run_closed_loop
-from rocinante.tools.bench.worker_pool import JobControl, merge_results
+from rocinante.tools.bench.load import CallStats, LoadChannel, iter_call_numbers, open_channels, run_closed_loop
+from rocinante.tools.bench.worker_pool import WorkerJobControl, merge_results
 from rocinante.tools.dev.layout import ADDRESS
 
 _RESPONSE_TIMEOUT_S: Final = 30.0
@@ -22,7 +22,7 @@ _IN_FLIGHT: Final = 32
 _CONNECTIONS: Final = 8
 
 
-def send_http_load(port: int, user: str, rate: float, seconds: float, control: JobControl) -> CallStats:
+def send_http_load(port: int, user: str, rate: float, seconds: float, control: WorkerJobControl) -> CallStats:
     """Sends HTTP requests for one user to one port at a fixed rate, over several connections. Runs as a worker job.
 
     Requests that were not allowed are counted as errors by HTTP status, or as "failed" if the connection broke."""
@@ -74,7 +74,7 @@ def _send_request(connection: socket.socket, request: bytes) -> str:
     raise ConnectionError("connection closed before the response was complete")
 
 
-async def send_decision_load(port: int, seconds: float, control: JobControl) -> CallStats:
+async def send_decision_load(port: int, seconds: float, control: WorkerJobControl) -> CallStats:
     """Requests decisions from a rate limit service as fast as it responds, without reaching any limit. Runs as a worker
     job."""
     calls, requests = CallStats(), []
@@ -88,6 +88,6 @@ async def send_decision_load(port: int, seconds: float, control: JobControl) -> 
         return bool(await channel.unary_call(RATE_LIMIT_METHOD, requests[number % _USERS], bytes, _RESPONSE_TIMEOUT_S))
 
     control.wait_for_start()
-    await run_closed_loop(calls, request_decision, call_numbers(seconds), channels, _IN_FLIGHT)
+    await run_closed_loop(calls, request_decision, iter_call_numbers(seconds), channels, _IN_FLIGHT)
     channels[0].close()
     return calls

@@ -22,7 +22,7 @@ import numpy as np
 from rocinante.errors import Unavailable
 from rocinante.tools.bench import bounds, options
 from rocinante.tools.bench.clusters import LocalCluster
-from rocinante.tools.bench.flows import FlowCallStats, FlowPlan
+from rocinante.tools.bench.flows import FlowCallStats, FlowLoadPlan
 from rocinante.tools.bench.harness import BenchContext, MeasuredCluster
 from rocinante.tools.bench.options import BenchOption
 from rocinante.tools.bench.payloads import BatchEncoding, FlowKind
@@ -79,13 +79,13 @@ def restart(
         "shutdown s": "{stop_s:.2f}",
         "ready after s": "{ready_s:.2f}",
         "caught up after s": "{caught_up_s:.2f}",
-        "memory MB": _megabytes_column("memory_bytes"),
+        "memory MB": _make_megabytes_formatter("memory_bytes"),
         "bytes/flow": "{memory_bytes_per_flow:.0f}",
     }
     return BenchReport(results, columns, round_results, text_columns=("node",))
 
 
-def _megabytes_column(name: str) -> Callable[[dict[str, Any]], str]:
+def _make_megabytes_formatter(name: str) -> Callable[[dict[str, Any]], str]:
     return lambda row: f"{row[name] / 1e6:.0f}"
 
 
@@ -96,7 +96,7 @@ def _restart_follower(
 
     `stop_s` is 0 if the node was killed. `caught_up_s` is the time until it has applied everything that was committed
     when it started."""
-    leader = cluster.wait_leader()
+    leader = cluster.wait_for_leader()
     name = next(name for name in cluster.nodes if name != leader)
     stop_s = 0.0
     if kill:
@@ -107,7 +107,7 @@ def _restart_follower(
     cluster.start(name)
     cluster.wait_ready(name)
     ready_s = time.monotonic() - started_s
-    cluster.wait_applied(name, target_index)
+    cluster.wait_for_applied_index(name, target_index)
     caught_up_s = time.monotonic() - started_s
     flow_count, memory = int(cluster.status(name)["flows"]), _read_memory_bytes(bench, cluster, name)
     if flow_count < flows:
@@ -149,14 +149,16 @@ def snapshot(
         rocinante bench snapshot
         rocinante bench snapshot --flows 5000000 --rounds 1
     """
-    plan = FlowPlan(kind=kind, batch=batch, rate=rate, updates=True, table=flows, encoding=encoding)
+    plan = FlowLoadPlan(kind=kind, batch=batch, rate=rate, updates=True, table=flows, encoding=encoding)
     round_results = []
     with run.start_local_cluster() as (bench, cluster):
         bench.preload_flows(kind, flows)
         for number in range(rounds):
             run.progress(f"snapshot {number + 1} of {rounds}", number, rounds)
-            leader = cluster.wait_leader()
-            load = replace(plan, endpoints=(cluster.nodes[leader].endpoint,)).create_pool(bounds.BENCH_READY_TIMEOUT_S)
+            leader = cluster.wait_for_leader()
+            load = replace(plan, endpoints=(cluster.nodes[leader].endpoint,)).create_worker_pool(
+                bounds.BENCH_READY_TIMEOUT_S
+            )
             with load as pool:
                 pool.start_jobs()
                 pool.run_for(_LOAD_BEFORE_S)
@@ -185,7 +187,7 @@ def snapshot(
     columns: Columns = {
         "node": "{node}",
         "flows": "{flows:,}",
-        "MB": _megabytes_column("bytes"),
+        "MB": _make_megabytes_formatter("bytes"),
         "duration s": "{snapshot_s:.2f}",
         "max gap ms": lambda row: f"{1000 * row['gap_s']:.1f}",
         "max gap before ms": lambda row: f"{1000 * row['gap_before_s']:.1f}",

@@ -24,7 +24,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from rocinante.client import Client
 from rocinante.errors import HTTP_STATUS, Code, PermissionDenied, Unavailable
 from rocinante.identity import format_endpoint
-from rocinante.net.tls import client_context, client_tls_files
+from rocinante.net.tls import create_client_context, resolve_client_tls_files
 from rocinante.net.tokens import bearer_header, resolve_client_token
 
 QUANTILES: Final = {"p50_ms": 0.5, "p90_ms": 0.9, "p99_ms": 0.99, "p99_9_ms": 0.999, "max_ms": 1.0}
@@ -95,13 +95,13 @@ class NodeMetricsSample:
         return {name: round(1e6 * self.values[name] / records, 3) for name in _COST_METRICS if name in self.values}
 
 
-class RestReader:
+class NodeRestClient:
     """An HTTP client for the REST API of nodes that uses the access token and TLS files from the environment."""
 
     def __init__(self) -> None:
-        files = client_tls_files()
+        files = resolve_client_tls_files()
         self._scheme = "https" if files else "http"
-        tls_handlers = [HTTPSHandler(context=client_context(files))] if files else []
+        tls_handlers = [HTTPSHandler(context=create_client_context(files))] if files else []
         self._opener = build_opener(ProxyHandler({}), *tls_handlers)
         self._opener.addheaders = [*bearer_header(resolve_client_token(None)).items()]
 
@@ -129,7 +129,7 @@ class MetricsScraper:
     """Scrapes the metrics of all members of a cluster."""
 
     def __init__(self, client: Client) -> None:
-        self._client, self._rest = client, RestReader()
+        self._client, self._rest = client, NodeRestClient()
 
     def scrape_all(self) -> dict[str, NodeMetricsSample]:
         """Returns the metrics of every responding node by name. Raises `Unavailable` if no node responds."""
@@ -244,7 +244,7 @@ class BenchReport:
     """Reason for exiting with status 1, or "" if the benchmark passed."""
 
     @classmethod
-    def from_lines(cls, results: dict[str, Any], lines: Mapping[str, str], failure: str = "") -> Self:
+    def from_measurements(cls, results: dict[str, Any], lines: Mapping[str, str], failure: str = "") -> Self:
         """Creates a report with one row per measurement."""
         return cls._from_rows(
             results, [{"measurement": name, "result": value} for name, value in lines.items()], failure

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.tools.bench import bounds, options
-from rocinante.tools.bench.flows import FlowPlan
+from rocinante.tools.bench.flows import FlowLoadPlan
 from rocinante.tools.bench.harness import BenchContext
 from rocinante.tools.bench.options import DEFAULT_DURATION_S, BenchOption, FloatList, IntList, duration_option
 from rocinante.tools.bench.payloads import BatchEncoding, FlowKind
@@ -61,7 +61,7 @@ def flows(
         check_plot_path(plot)
     timeout = run.timeout_s or limits.REQUEST_TIMEOUT_S_MAX
     plans = [
-        FlowPlan(
+        FlowLoadPlan(
             (),
             kind,
             batch_size,
@@ -97,16 +97,16 @@ def _build_report(stages: Sequence[dict[str, Any]]) -> BenchReport:
             "kind": "{kind}",
             "table": lambda stage: f"{stage['table']:,}" + (" updated" if stage["updates"] else ""),
             "batch": "{batch:,}",
-            "load": _format_load,
+            "load": _format_offered_load,
             "flows/s": "{per_second:,.0f}",
             "p50 ms": "{latency[p50_ms]:.1f}",
             "p99 ms": "{latency[p99_ms]:.1f}",
             "max ms": "{latency[max_ms]:.1f}",
             "errors": lambda stage: format_errors(stage["errors"]),
             "B/record": lambda stage: f"{stage['client']['sent_bytes_per_million'] / 1e6:.1f}",
-            "CPU s/M": _cost_column("cpu_s", 1.0, 2),
-            "disk MB/M": _cost_column("disk_bytes"),
-            "wire MB/M": _cost_column("sent_bytes"),
+            "CPU s/M": _make_cost_formatter("cpu_s", 1.0, 2),
+            "disk MB/M": _make_cost_formatter("disk_bytes"),
+            "wire MB/M": _make_cost_formatter("sent_bytes"),
             "MB": lambda stage: " ".join(
                 f"{node.get('memory_bytes', 0) / 1e6:.0f}" for node in _nodes_leader_first(stage)
             ),
@@ -119,7 +119,7 @@ def _build_report(stages: Sequence[dict[str, Any]]) -> BenchReport:
     )
 
 
-def _format_load(stage: dict[str, Any]) -> str:
+def _format_offered_load(stage: dict[str, Any]) -> str:
     return f"{stage['rate']:,.0f}/s" if stage["rate"] else f"{stage['writers']}×{stage['in_flight']}"
 
 
@@ -128,7 +128,7 @@ def _nodes_leader_first(stage: dict[str, Any]) -> list[dict[str, Any]]:
     return sorted(stage["nodes"], key=lambda node: bool(node["name"] != stage["leader"]))
 
 
-def _cost_column(name: str, unit: float = 1e6, digits: int = 0) -> Callable[[dict[str, Any]], str]:
+def _make_cost_formatter(name: str, unit: float = 1e6, digits: int = 0) -> Callable[[dict[str, Any]], str]:
     """Returns a column formatter that lists each node's cost per million records for the metric `name`."""
 
     def format_costs(stage: dict[str, Any]) -> str:
@@ -165,7 +165,7 @@ def plot_stages(path: Path, stages: Sequence[dict[str, Any]]) -> None:
         axes.plot(rates, [stage["latency"][name] for stage in plotted], marker="o", label=legend)
     for stage in plotted:
         point = (stage["per_second"], stage["latency"]["p50_ms"])
-        label = f"{_format_load(stage)}, {stage['batch']:,}"
+        label = f"{_format_offered_load(stage)}, {stage['batch']:,}"
         axes.annotate(label, point, xytext=(4, -12), textcoords="offset points", fontsize=7)
     axes.set_yscale("log")
     axes.set_xlim(left=0)

@@ -102,8 +102,8 @@ class TrafficModel:
         return records
 
     def sample_rows(self, numbers: Array, write_numbers: Array) -> Array:
-        """Returns the index of the template (sample) flow for each record. Each further write of a flow uses a different sample of the same
-        service."""
+        """Returns the index of the template (sample) flow for each record. Each further write of a flow uses a
+        different sample of the same service."""
         rows: Array = numbers & SERVICE_SLOTS - 1 | write_numbers & SAMPLE_COUNT - SERVICE_SLOTS
         return rows
 

@@ -19,12 +19,12 @@ from rocinante.client import Client, EventKind, FlowWatch
 from rocinante.limits import REQUEST_TIMEOUT_S_MAX
 from rocinante.tools.bench import bounds, options
 from rocinante.tools.bench.bounds import BENCH_POLL_S, BENCH_WATCH_DRAIN_TIMEOUT_S
-from rocinante.tools.bench.flows import FlowPlan
+from rocinante.tools.bench.flows import FlowLoadPlan
 from rocinante.tools.bench.harness import BenchContext
 from rocinante.tools.bench.options import DEFAULT_DURATION_S, BenchOption
 from rocinante.tools.bench.payloads import BatchEncoding, FlowKind, read_stamp, seconds_since_stamp
 from rocinante.tools.bench.stats import BenchReport, MeasuredInterval, select_fields, summarize_latency
-from rocinante.tools.bench.worker_pool import JobControl, WorkerPool
+from rocinante.tools.bench.worker_pool import WorkerJobControl, WorkerPool
 
 
 @dataclass(slots=True)
@@ -57,7 +57,7 @@ class WatcherResult:
         }
 
 
-def run_watcher(endpoint: str, control: JobControl) -> WatcherResult:
+def run_watcher(endpoint: str, control: WorkerJobControl) -> WatcherResult:
     """Watches all flows, starting with a snapshot of the table, and records the lag of each batch. Runs as a worker job
     until it reaches the log index in the parent's stop message."""
     result, in_snapshot, is_synced = WatcherResult(endpoint, array("d"), array("d"), array("q")), True, False
@@ -84,7 +84,7 @@ def run_watcher(endpoint: str, control: JobControl) -> WatcherResult:
     return result
 
 
-def close_when_caught_up(control: JobControl, changes: FlowWatch) -> None:
+def close_when_caught_up(control: WorkerJobControl, changes: FlowWatch) -> None:
     """Starts a thread that closes the watch once it reaches the log index in the parent's stop message, or
     `BENCH_WATCH_DRAIN_TIMEOUT_S` after that message."""
 
@@ -129,7 +129,9 @@ def watch(
         rocinante bench watch --watchers 8 --rate 300000 --seconds 30
     """
     timeout = run.timeout_s or REQUEST_TIMEOUT_S_MAX
-    plan = FlowPlan(kind=kind, batch=batch, rate=rate, updates=True, table=table, encoding=encoding, timeout=timeout)
+    plan = FlowLoadPlan(
+        kind=kind, batch=batch, rate=rate, updates=True, table=table, encoding=encoding, timeout=timeout
+    )
     with run.open_cluster(force_local=own_cluster, keep=keep) as bench:
         bench.preload_flows(kind, table)
         pool = WorkerPool(

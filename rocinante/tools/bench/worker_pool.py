@@ -1,9 +1,9 @@
 """Runs benchmark jobs, such as load generators and watchers, in worker processes.
 
 `WorkerPool` uses separate processes so that the load, the progress bar and the cluster under test do not block each
-other. A job is a `partial` of a function, optionally async, whose last argument is a `JobControl`. It connects, calls
-`control.wait_for_start()`, which returns when all jobs are ready, works until it is finished or `control.stopping` is
-set, and returns its statistics.
+other. A job is a `partial` of a function, optionally async, whose last argument is a `WorkerJobControl`. It connects,
+calls `control.wait_for_start()`, which returns when all jobs are ready, works until it is finished or
+`control.stopping` is set, and returns its statistics.
 
 Times come from `time.monotonic()`, which all processes on a host share, so the parent can select the measured interval
 afterward. Workers are spawned because gRPC must not be forked after its first use. Large pools are forked from a fork
@@ -34,7 +34,7 @@ PROGRESS_INTERVAL_S: Final = 0.1
 _FORKSERVER_JOBS_MIN: Final = 16
 
 
-class ProcessOwner(ABC):
+class ChildProcessOwner(ABC):
     """Base class for context managers that start child processes on entry and stop them on exit.
 
     `close` must stop all processes that have started so far. It is always called, even if startup fails partway."""
@@ -81,7 +81,7 @@ class ParentExited(Exception):
     """Raised in a worker process if the parent has exited or no longer needs the load."""
 
 
-class JobControl:
+class WorkerJobControl:
     """A worker job's channel to the parent process, for the start signal, progress reports and the stop message."""
 
     def __init__(self, pipe: Connection) -> None:
@@ -105,7 +105,7 @@ class JobControl:
         self.started_s = time.monotonic()
         threading.Thread(target=self._wait_for_stop, name="bench-control", daemon=True).start()
 
-    def until_stopped(self, numbers: Iterable[int]) -> Iterator[int]:
+    def iter_until_stopped(self, numbers: Iterable[int]) -> Iterator[int]:
         """Returns an iterator over `numbers` that ends when the parent asks the job to stop."""
         return itertools.takewhile(lambda _: not self.stopping.is_set(), numbers)
 
@@ -127,7 +127,7 @@ class JobControl:
 
 
 Job = partial[Any]
-"""The work of one worker process: a function that takes a `JobControl` as its last argument."""
+"""The work of one worker process: a function that takes a `WorkerJobControl` as its last argument."""
 ProgressListener = Callable[[int], None]
 """A callback that receives the amount of completed work several times per second."""
 
@@ -142,7 +142,7 @@ class _WorkerProcess:
     result: Any = None
 
 
-class WorkerPool(ProcessOwner):
+class WorkerPool(ChildProcessOwner):
     """Runs benchmark jobs in one process each. Entering the context starts the processes and waits until all are ready.
     Leaving it terminates them.
 
@@ -247,7 +247,7 @@ def _run_job(pipe: Connection, job: Job) -> None:
     terminating the worker."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
-        result = job(JobControl(pipe))
+        result = job(WorkerJobControl(pipe))
         pipe.send(("result", uvloop.run(result) if isinstance(result, Coroutine) else result))
     except ParentExited:
         return

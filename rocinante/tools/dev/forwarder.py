@@ -38,7 +38,7 @@ class ForwardedPort:
     """The gRPC port of the target node."""
 
 
-class LinkForwarder:
+class DatacenterLinkProxy:
     """Relays TCP connections between development datacenters, and partitions them on request.
 
     `start`, `set_partitioned` and `close` must be called from the same thread."""
@@ -84,12 +84,12 @@ class LinkForwarder:
 
     async def _apply_partition(self, datacenters: frozenset[str]) -> None:
         self._partitioned = datacenters
-        await _cancel_all([task for task, route in self._connections.items() if self._is_partitioned(route)])
+        await _cancel_tasks([task for task, route in self._connections.items() if self._is_partitioned(route)])
 
     async def _shut_down(self) -> None:
         for server in self._servers:
             server.close()
-        await _cancel_all(list(self._connections))
+        await _cancel_tasks(list(self._connections))
 
     def _is_partitioned(self, route: ForwardedPort) -> bool:
         return route.source_datacenter in self._partitioned or route.target_datacenter in self._partitioned
@@ -127,7 +127,7 @@ async def _copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWrite
     writer.write_eof()
 
 
-async def _cancel_all(tasks: Sequence[asyncio.Task[None]]) -> None:
+async def _cancel_tasks(tasks: Sequence[asyncio.Task[None]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)

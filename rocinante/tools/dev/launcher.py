@@ -25,11 +25,11 @@ from rocinante.config.node_lock import default_interface
 from rocinante.errors import EXIT_OK, RocinanteError
 from rocinante.identity import server_id
 from rocinante.tools.dev import layout
-from rocinante.tools.dev.forwarder import ForwardedPort, LinkForwarder
+from rocinante.tools.dev.forwarder import DatacenterLinkProxy, ForwardedPort
 from rocinante.tools.dev.layout import DevError, NodeLayout
 from rocinante.tools.dev.line_editor import CommandInput
 from rocinante.tools.dev.process import ChildProcess, ProcessState
-from rocinante.tools.dev.status_poller import StatusPoller
+from rocinante.tools.dev.status_poller import NodeStatusPoller
 from rocinante.tools.dev.view import (
     DETAILED_HELP,
     DETAILED_HELP_MULTI_DC,
@@ -79,7 +79,7 @@ class _DevNode:
 
     layout: NodeLayout
     child: ChildProcess
-    poller: StatusPoller
+    poller: NodeStatusPoller
 
 
 class DevLauncher:
@@ -90,7 +90,7 @@ class DevLauncher:
         self._view = view
         self._nodes: list[_DevNode] = []
         self._datacenters: tuple[str, ...] = ()
-        self._forwarder: LinkForwarder | None = None
+        self._forwarder: DatacenterLinkProxy | None = None
         self._partitioned: list[str] = []
         self._sniffer: ChildProcess | None = None
         self._quit_requests = 0
@@ -148,7 +148,7 @@ class DevLauncher:
                 _DevNode(
                     node_layout,
                     child,
-                    StatusPoller(node_layout.name, node_layout.url, linked=bool(node_layout.datacenter)),
+                    NodeStatusPoller(node_layout.name, node_layout.url, linked=bool(node_layout.datacenter)),
                 )
             )
         self._view.show_message(f"data, logs and cluster.yaml are in {self._options.directory}")
@@ -173,7 +173,7 @@ class DevLauncher:
     def _start_sniffer(self, layouts: Sequence[NodeLayout]) -> None:
         names = capture_interfaces()
         endpoints = ",".join(node_layout.endpoint for node_layout in layouts)
-        if not can_capture():
+        if not can_capture_packets():
             interface_flags = " ".join(f"-i {name}" for name in names)
             self._view.show_message(
                 "the sniffer requires root and was not started. To capture this host's connections, "
@@ -202,7 +202,7 @@ class DevLauncher:
                 self._execute_command(line)
 
     def _report_dead_children(self) -> None:
-        for child in self._children():
+        for child in self._child_processes():
             if child.poll():
                 self._view.show_message(f"{child.name} died: {child.describe_exit()}: {child.last_log_line()}")
 
@@ -229,8 +229,8 @@ class DevLauncher:
         return rows
 
     def _build_link_rows(self) -> list[LinkRow]:
-        """Returns a table row for each replication link, as reported by its datacenter's leader, or by another node if the leader
-        does not respond."""
+        """Returns a table row for each replication link, as reported by its datacenter's leader, or by another node if
+        the leader does not respond."""
         rows = []
         for datacenter in self._datacenters:
             leader, members = self._find_leader(datacenter), self._nodes_in(datacenter)
@@ -250,7 +250,7 @@ class DevLauncher:
                 self._view.show_message(help_line)
         elif command == _PARTITION_COMMAND and self._forwarder is not None and len(arguments) == 1:
             self._toggle_partition(self._forwarder, arguments[0])
-        elif command not in self._commands or not 1 <= len(arguments) <= self._max_arguments(arguments):
+        elif command not in self._commands or not 1 <= len(arguments) <= self._max_node_arguments(arguments):
             self._view.show_message(f"unknown command {line!r}: {self._options.help}")
         else:
             try:
@@ -261,7 +261,7 @@ class DevLauncher:
                 for node in nodes:
                     self._run_node_command(command, node)
 
-    def _max_arguments(self, arguments: Sequence[str]) -> int:
+    def _max_node_arguments(self, arguments: Sequence[str]) -> int:
         """Returns the maximum number of arguments that select a node. With several datacenters, `leader` also takes a
         datacenter name."""
         return 2 if self._forwarder is not None and arguments[:1] == [_LEADER] else 1
@@ -275,7 +275,7 @@ class DevLauncher:
             if command in "kpc":
                 self._view.show_message(f"{node.layout.name} {node.child.state}")
 
-    def _toggle_partition(self, forwarder: LinkForwarder, datacenter: str) -> None:
+    def _toggle_partition(self, forwarder: DatacenterLinkProxy, datacenter: str) -> None:
         if datacenter not in self._datacenters:
             self._view.show_message(
                 f"'x {datacenter}': unknown datacenter; the datacenters are {self._format_datacenters()}"
@@ -352,7 +352,7 @@ class DevLauncher:
         endpoints = [other.layout.endpoint for other in self._nodes_in(node.layout.datacenter) if other.child.alive]
         target = server_id(layout.ADDRESS, node.layout.port)
 
-        def transfer() -> None:
+        def request_leader_transfer() -> None:
             try:
                 with Client(endpoints) as client:
                     client.cluster.transfer(target, timeout_s=TRANSFER_TIMEOUT_S)
@@ -361,10 +361,10 @@ class DevLauncher:
             else:
                 self._messages.put(f"{node.layout.name} is now the leader")
 
-        self._transfer = threading.Thread(target=transfer, name="transfer", daemon=True)
+        self._transfer = threading.Thread(target=request_leader_transfer, name="transfer", daemon=True)
         self._transfer.start()
 
-    def _children(self) -> list[ChildProcess]:
+    def _child_processes(self) -> list[ChildProcess]:
         nodes = [node.child for node in self._nodes]
         return nodes if self._sniffer is None else [*nodes, self._sniffer]
 
@@ -373,7 +373,7 @@ class DevLauncher:
         immediately."""
         for node in self._nodes:
             node.poller.close()
-        self._try_show_message(f"stopping {len([child for child in self._children() if child.alive])} processes")
+        self._try_show_message(f"stopping {len([child for child in self._child_processes() if child.alive])} processes")
         self._stop_children([self._sniffer] if self._sniffer else [], SNIFFER_STOP_TIMEOUT_S)
         self._stop_children([node.child for node in self._nodes], STOP_TIMEOUT_S)
         for node in self._nodes:
@@ -430,9 +430,9 @@ class DevLauncher:
                 signal.signal(number, handler)
 
 
-def _start_forwarder(routes: Sequence[ForwardedPort]) -> LinkForwarder:
+def _start_forwarder(routes: Sequence[ForwardedPort]) -> DatacenterLinkProxy:
     """Starts a forwarder for `routes` and returns it. Raises `DevError` if a port is in use."""
-    forwarder = LinkForwarder(routes)
+    forwarder = DatacenterLinkProxy(routes)
     try:
         forwarder.start()
     except OSError as error:
@@ -482,7 +482,7 @@ CAP_NET_RAW: Final = 13
 """Capability number from linux/capability.h."""
 
 
-def can_capture(status: str | None = None) -> bool:
+def can_capture_packets(status: str | None = None) -> bool:
     """Returns whether this process has the effective capability CAP_NET_RAW. `status` overrides the contents of
     /proc/self/status."""
     text = Path("/proc/self/status").read_text() if status is None else status

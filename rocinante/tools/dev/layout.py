@@ -209,13 +209,18 @@ def load_existing_nodes(directory: Path, datacenter: str = "", first: int = 1) -
         raise DevError(f"{path}: {error.problems[0]}; fix it or use --fresh", EXIT_USAGE) from error
     return [
         NodeLayout(
-            number, controller.port, controller.rest, directory, _custom_name(number, controller.name), datacenter
+            number,
+            controller.port,
+            controller.rest,
+            directory,
+            _non_default_node_name(number, controller.name),
+            datacenter,
         )
         for number, controller in enumerate(config.controllers, first)
     ]
 
 
-def _custom_name(number: int, name: str) -> str:
+def _non_default_node_name(number: int, name: str) -> str:
     return "" if name == f"node{number}" else name
 
 
@@ -305,7 +310,7 @@ def plan_layout(
             check_existing_nodes(directory / name, existing, nodes, storage, base_port)
             layouts[name] = existing
             others = [other for other in names if other != name]
-            routes[name] = _load_existing_routes(directory / name, others, nodes) if others else {}
+            routes[name] = _load_forwarded_ports(directory / name, others, nodes) if others else {}
     taken = {port for existing in layouts.values() for node in existing for port in (node.port, node.rest_port)}
     taken |= {port for others in routes.values() for ports in others.values() for port in ports}
     new_datacenters = {name: 1 + index * nodes for index, name in enumerate(names) if name not in layouts}
@@ -332,7 +337,7 @@ def plan_layout(
     ]
 
 
-def _load_existing_routes(directory: Path, others: list[str], nodes: int) -> _ForwardedPorts:
+def _load_forwarded_ports(directory: Path, others: list[str], nodes: int) -> _ForwardedPorts:
     """Returns the forwarded ports from a datacenter's existing YAML. Raises `DevError` if its linked datacenters or
     node counts differ from the requested ones."""
     config, _ = load_config(config_path(directory))

@@ -64,14 +64,14 @@ class CommandInput:
         if not data:
             self._input_fd = None
             return [QUIT] if self._interactive else self._split_lines(b"\n")
-        return self._handle_keys(data.decode(errors="ignore")) if self._interactive else self._split_lines(data)
+        return self._handle_keystrokes(data.decode(errors="ignore")) if self._interactive else self._split_lines(data)
 
     def _split_lines(self, data: bytes) -> list[str]:
         *lines, self._pending = (self._pending + data).split(b"\n")
         self._pending = self._pending[-LINE_BYTES_MAX:]
         return [text for line in lines if (text := line.decode(errors="replace").strip())]
 
-    def _handle_keys(self, keys: str) -> list[str]:
+    def _handle_keystrokes(self, keys: str) -> list[str]:
         commands = []
         if keys.startswith(_ESCAPE):  # ignore arrow keys and other escape sequences
             return []

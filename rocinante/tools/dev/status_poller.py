@@ -19,7 +19,7 @@ _JOIN_TIMEOUT_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class PolledStatus:
+class PolledNodeStatus:
     """The fields of a node's latest status that the `rocinante dev` table displays."""
 
     role: str
@@ -34,21 +34,21 @@ class PolledStatus:
     links: tuple[LinkView, ...] = ()
 
 
-class StatusPoller:
+class NodeStatusPoller:
     """Polls the status of one node and of its datacenter links in a background thread until `close` is called."""
 
     def __init__(self, name: str, url: str, *, linked: bool = False) -> None:
         self._url = f"{url}v1/status"
         self._links_url = f"{url}v1/links" if linked else ""
         self._stop = threading.Event()
-        self._latest: PolledStatus | None = None
+        self._latest: PolledNodeStatus | None = None
         self._generation = 0
         self._previous_sample: tuple[float, int] | None = None
-        self._thread = threading.Thread(target=self._run, name=f"status-{name}", daemon=True)
+        self._thread = threading.Thread(target=self._run_poll_loop, name=f"status-{name}", daemon=True)
         self._thread.start()
 
     @property
-    def latest(self) -> PolledStatus | None:
+    def latest(self) -> PolledNodeStatus | None:
         """The most recent status, or None if the node does not respond."""
         return self._latest
 
@@ -63,7 +63,7 @@ class StatusPoller:
     def join(self) -> None:
         self._thread.join(_JOIN_TIMEOUT_S)
 
-    def _run(self) -> None:
+    def _run_poll_loop(self) -> None:
         # If the node is not listening yet, the kernel may connect this socket to itself on the node's port.
         # SO_REUSEADDR lets the node bind the port anyway.
         transport = httpx.HTTPTransport(socket_options=[(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)], trust_env=False)
@@ -74,7 +74,7 @@ class StatusPoller:
                     self._latest = status
                 self._stop.wait(STATUS_INTERVAL_S)
 
-    def _fetch_status(self, client: httpx.Client) -> PolledStatus | None:
+    def _fetch_status(self, client: httpx.Client) -> PolledNodeStatus | None:
         try:
             response = client.get(self._url)
             response.raise_for_status()
@@ -91,13 +91,13 @@ class StatusPoller:
             return ()
         return tuple(map(link_from_json, response.json()["links"]))
 
-    def _parse_status(self, status: dict[str, Any], links: tuple[LinkView, ...]) -> PolledStatus:
+    def _parse_status(self, status: dict[str, Any], links: tuple[LinkView, ...]) -> PolledNodeStatus:
         now, applied = time.monotonic(), int(status["applied"])
         rate = 0.0
         if self._previous_sample is not None and applied >= self._previous_sample[1]:
             rate = (applied - self._previous_sample[1]) / max(now - self._previous_sample[0], 1e-3)
         self._previous_sample = (now, applied)
-        return PolledStatus(
+        return PolledNodeStatus(
             role=str(status["role"]),
             term=int(status["term"]),
             commit=int(status["commit"]),

@@ -10,7 +10,7 @@ from typing import Protocol
 
 from rocinante.formats.links import LinkView
 from rocinante.tools.dev.process import ProcessState
-from rocinante.tools.dev.status_poller import PolledStatus
+from rocinante.tools.dev.status_poller import PolledNodeStatus
 
 HELP = "k N kill -9   s N start   t N make leader   p N pause   c N continue   q quit   ? help   (N: number or leader)"
 HELP_MULTI_DC = (
@@ -34,7 +34,7 @@ class NodeRow:
     name: str
     pid: int
     process_state: ProcessState
-    status: PolledStatus | None
+    status: PolledNodeStatus | None
     url: str
     note: str = ""
     datacenter: str = ""

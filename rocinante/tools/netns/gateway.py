@@ -90,7 +90,7 @@ vrrp_script has_the_flows {{
 """
 
 
-def add_user_host(network: NamespaceNetwork) -> NamespaceHost:
+def add_client_host(network: NamespaceNetwork) -> NamespaceHost:
     """Adds the client host on the LAN, whose connections must survive a failover."""
     host = network.add_host("user", eth0=("lan", "10.1.0.2/24", "fd00:1::2/64"))
     _disable_arp_locktime(host)

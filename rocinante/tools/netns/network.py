@@ -106,7 +106,7 @@ class NamespaceNetwork:
 
     def __enter__(self) -> Self:
         check_requirements()
-        remove_leftovers()
+        remove_leftover_namespaces()
         try:
             self._switch = self.add_host("switch")
         except BaseException:
@@ -170,7 +170,7 @@ def check_requirements() -> None:
         )
 
 
-def remove_leftovers() -> None:
+def remove_leftover_namespaces() -> None:
     """Removes the namespaces and processes that killed runs left behind."""
     for path in sorted(NETNS_DIR.iterdir()) if NETNS_DIR.is_dir() else []:
         pid = path.name.removeprefix(NAMESPACE_PREFIX).partition("-")[0]

@@ -12,9 +12,9 @@ from typing import Final, Self
 
 import yaml
 
-from rocinante.agents.control_client import send_request
+from rocinante.agents.control_client import send_control_request
 from rocinante.agents.errors import AgentError
-from rocinante.tools.netns.gateway import LabGateway, add_server_host, add_user_host
+from rocinante.tools.netns.gateway import LabGateway, add_client_host, add_server_host
 from rocinante.tools.netns.network import NamespaceHost, NamespaceNetwork, NetnsError
 
 _READY_TIMEOUT_S: Final = 60.0
@@ -39,7 +39,7 @@ class GatewayLab:
         self._network.__enter__()
         try:
             self._network.add_bridges("lan", "wan", "admin")
-            self._user, self._server = add_user_host(self._network), add_server_host(self._network)
+            self._user, self._server = add_client_host(self._network), add_server_host(self._network)
         except BaseException:
             self._network.close()
             raise
@@ -123,6 +123,6 @@ class GatewayLab:
 
 def is_agent_ready(gateway: LabGateway) -> bool:
     try:
-        return send_request(gateway.control_socket, "GET", "/ready", _REQUEST_TIMEOUT_S)[0] == 200
+        return send_control_request(gateway.control_socket, "GET", "/ready", _REQUEST_TIMEOUT_S)[0] == 200
     except AgentError:
         return False

@@ -57,7 +57,7 @@ class StepExecutor:
 
     def end(self) -> None:
         self._blocking_calls.end()
-        self._watches.end()
+        self._watches.half_close()
 
 
 @dataclass(frozen=True)

@@ -159,7 +159,7 @@ class WatchStreams:
             for number, watch_id in watches
         }
 
-    def end(self) -> None:
+    def half_close(self) -> None:
         for stream in self._streams.values():
             stream.end()
 

@@ -8,7 +8,7 @@ from typing import Final
 import yaml
 
 from rocinante.config import ClusterConfig, NodeConfig
-from rocinante.server.node.bootstrap import open_node
+from rocinante.server.node.bootstrap import load_node_storage
 from rocinante.server.node.persistence.data_directory import resolve_data_directory
 
 ADDRESSES: Final = {"a": "127.0.0.1", "b": "fd00::2", "c": "c.example.net"}
@@ -26,6 +26,6 @@ def create_data_directory(root: Path, name: str, cluster: str = "shop") -> Path:
     node = NodeConfig(name, ADDRESSES[name], 7400, 7401)
     config = ClusterConfig(cluster, (node,), datacenter="dc1")
     data_dir = resolve_data_directory(config, node, root / "data" / name)
-    open_node(config, node, data_dir.path, join=False, progress=lambda *_: None).engine.close()
-    data_dir.record_name()
+    load_node_storage(config, node, data_dir.path, join=False, progress=lambda *_: None).engine.close()
+    data_dir.record_directory_name()
     return data_dir.path

@@ -13,7 +13,7 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from rocinante.net.tls import TlsFiles, client_context
+from rocinante.net.tls import TlsFiles, create_client_context
 from rocinante.server.auth.policy import hash_token
 from tests.e2e.ansible.commands import BIN, INTERPRETER_OPTION, run_ansible
 from tests.support.ca import CertificateAuthority
@@ -111,7 +111,10 @@ def test_prometheus_scrapes_node_with_tls_and_token(tmp_path: Path) -> None:
         datacenters=[{"name": "dc2", "controllers": [{"address": "127.0.0.1", "port": unused_port}]}],
     ) as cluster:
         node = cluster.nodes[1]
-        node.tls, node.headers = client_context(TlsFiles(files.authority)), {"Authorization": f"Bearer {ADMIN_TOKEN}"}
+        node.tls, node.headers = (
+            create_client_context(TlsFiles(files.authority)),
+            {"Authorization": f"Bearer {ADMIN_TOKEN}"},
+        )
         cluster.start()
         host = {"rocinante_address": node.address, "rocinante_rest_port": node.rest, "rocinante_datacenter": "dc1"}
         groups = {"rocinante": {"hosts": {"node1": host | {"rocinante_tls": True}}}}

@@ -59,7 +59,7 @@ def _run_scenario(
     Without `datacenters`, the balancers get the address of a nonexistent cluster and fall back to their local
     choice."""
     for datacenter in datacenters:
-        datacenter.wait_linked()
+        datacenter.wait_for_live_link()
     clusters = [datacenter.endpoints for datacenter in datacenters] or [f"{HOST}:{free_port()}"] * 2
     with ExitStack() as stack:
         lb1, lb2 = (

@@ -158,7 +158,7 @@ class Datacenter:
         self._nodes = [stack.enter_context(running_process(layout.create_process())) for layout in layouts]
         self.client = stack.enter_context(closing(Client([layout.endpoint for layout in layouts])))
 
-    def wait_linked(self) -> None:
+    def wait_for_live_link(self) -> None:
         wait_until("the link is live", lambda: [link.state for link in self.client.links()] == ["live"])
 
     def kill(self) -> None:

@@ -46,8 +46,8 @@ def main() -> None:
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rocinante-screenshot-")))
         dc1, dc2 = start_datacenters(stack, directory)
-        dc1.wait_linked()
-        dc2.wait_linked()
+        dc1.wait_for_live_link()
+        dc2.wait_for_live_link()
         options = webdriver.ChromeOptions()
         options.binary_location = str(CHROMIUM)
         for option in (*CHROMIUM_OPTIONS, "--hide-scrollbars", f"--user-data-dir={directory / 'chromium'}"):

@@ -16,7 +16,7 @@ from pathlib import Path
 from random import Random
 from typing import Final, Self
 
-from rocinante.agents.control_client import send_request
+from rocinante.agents.control_client import send_control_request
 from rocinante.agents.errors import AgentError
 from rocinante.client import Client
 from rocinante.state.versions import LATEST_CLUSTER_VERSION
@@ -98,7 +98,7 @@ class _AgentProcess:
         if self._process is None or self._process.poll() is not None:
             return f"{self.name} is not running"
         try:
-            _, status = send_request(self.control, "GET", "/status", 5.0)
+            _, status = send_control_request(self.control, "GET", "/status", 5.0)
         except AgentError as error:
             return str(error)
         if not status["ready"] or status["waiting"] or status["load_balancers"] != 1:
@@ -110,7 +110,7 @@ class _AgentProcess:
 
     def _not_ready_reason(self) -> str:
         with suppress(AgentError):
-            if send_request(self.control, "GET", "/ready", 5.0)[0] == 200:
+            if send_control_request(self.control, "GET", "/ready", 5.0)[0] == 200:
                 return ""
         return f"{self.name} is not ready"
 

@@ -25,7 +25,7 @@ from rocinante.flows.batch import payload, split_payload
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.raft.types import EntryKind, MessageType, RaftEntry
 from rocinante.server.peers.codec import _NATIVE_DECODER_TYPES
-from rocinante.state.command import CommandKind, encode_framed
+from rocinante.state.command import CommandKind, encode_framed_command
 from rocinante.state.kv.versions import UNREAD, Version, VersionChange
 from rocinante.storage.leveldb import _resolve_symbol
 from rocinante.storage.wal_format import WalState
@@ -110,7 +110,7 @@ def call_log_functions() -> None:
     for kind, request in requests.items():
         record_call(EXTENSION, "parse_write", kind, request.SerializeToString())
         for name in ("parse_writes", "count_writes"):
-            record_call(EXTENSION, name, encode_framed(kind, 1, 1, 0, request.SerializeToString()))
+            record_call(EXTENSION, name, encode_framed_command(kind, 1, 1, 0, request.SerializeToString()))
     record_call(EXTENSION, "encode_headers", 7, 2)
 
 

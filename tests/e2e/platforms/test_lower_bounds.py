@@ -42,14 +42,14 @@ TESTS_BY_LIBRARY: Final = {
 }
 """pytest arguments, keyed by the libraries that the selected tests exercise."""
 EXTRAS_TEST: Final = """
-from rocinante.tools.bench.mirror import _redis_get_us
+from rocinante.tools.bench.mirror import _measure_redis_get_us
 
 def test_plugin(rocinante_client):
     rocinante_client.kv.put("a", "1")
     assert rocinante_client.kv.get("a").value == b"1"
 
 def test_redis(tmp_path):
-    assert _redis_get_us(tmp_path, 1000, 0.1) > 0
+    assert _measure_redis_get_us(tmp_path, 1000, 0.1) > 0
 """
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1200)]

@@ -47,24 +47,24 @@ class PhaseResult:
 
 def kill_leaders(system: BenchmarkCluster, times: int) -> None:
     for _ in range(times):
-        leader = system.wait_leader()
+        leader = system.wait_for_leader()
         time.sleep(PAUSE_S)
         system.kill(leader)
         time.sleep(PAUSE_S)
         system.start(leader)
-    system.wait_leader()
+    system.wait_for_leader()
 
 
 def restart_all(system: BenchmarkCluster, times: int) -> None:
     """Restarts every node `times` times, starting each round with the leader."""
     for _ in range(times):
-        leader = system.wait_leader()
+        leader = system.wait_for_leader()
         for node in range(leader, leader + len(system.endpoints())):
-            system.wait_leader()
+            system.wait_for_leader()
             time.sleep(PAUSE_S)
             system.stop_node(node % len(system.endpoints()))
             system.start(node % len(system.endpoints()))
-    system.wait_leader()
+    system.wait_for_leader()
 
 
 def count_lost_writes(endpoint: str, outcomes: WriteOutcomes) -> int:
@@ -81,7 +81,7 @@ def run_phase(
 ) -> PhaseResult:
     """Runs `disturb` on a system under the writers that `start_writers` creates for its endpoints, and returns the
     results."""
-    system.wait_leader()
+    system.wait_for_leader()
     writers = start_writers(system.endpoints())
     try:
         time.sleep(PAUSE_S)

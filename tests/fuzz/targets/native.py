@@ -11,7 +11,7 @@ from rocinante import native
 from rocinante.flows import FlowError, check_records, validate_batch
 from rocinante.flows.columnar import parse_packed
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.state.command import CommandKind, encode_framed
+from rocinante.state.command import CommandKind, encode_framed_command
 from tests.fuzz.samples import packed_batches, sample_batches
 from tests.fuzz.targets import FuzzTarget
 from tests.support.index_model import IndexModel
@@ -67,7 +67,7 @@ def fuzz_write(data: bytes) -> None:
     """Checks that the C extension parses a write as protobuf does. The first byte selects the command kind."""
     if native.fallback_reason or not data:
         return
-    entry = encode_framed(CommandKind(data[0] % 3 + 1), 7, 1, 0, data[1:])
+    entry = encode_framed_command(CommandKind(data[0] % 3 + 1), 7, 1, 0, data[1:])
     runs, offset = native.compiled.parse_writes(entry)
     if runs:
         assert offset == len(entry)

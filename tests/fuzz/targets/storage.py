@@ -43,9 +43,9 @@ JOINT: Final = MembershipConfig(frozenset({1, 2}), frozenset({2, 3}), frozenset(
 Codec = tuple[Callable[[bytes], Any], Callable[[Any], bytes]]
 CODECS: Final[list[Codec]] = [
     (leveldb_log_format.decode_entry, encode_entry),
-    (leveldb_log_format.decode_format, encode_format),
+    (leveldb_log_format.decode_format_version, encode_format),
     (leveldb_log_format.decode_identity, leveldb_log_format.encode_identity),
-    (leveldb_log_format.decode_bounds, encode_numbers),
+    (leveldb_log_format.decode_log_bounds, encode_numbers),
     (leveldb_log_format.decode_hard_state, encode_numbers),
     (
         lambda value: leveldb_log_format.decode_snapshot_meta(leveldb_log_format.verify_checksum(value)),

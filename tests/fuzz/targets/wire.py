@@ -59,7 +59,7 @@ def _reject_call(server: ServerConnection, stream: int) -> None:
 def feed_client(parts: list[bytes]) -> None:
     """Feeds the chunks to a client with one open call, which must end exactly once."""
     client = ClientConnection(0, "x")
-    client.send(client.call("/a.B/C"), b"x", last=True)
+    client.send(client.start_call("/a.B/C"), b"x", last=True)
     client.data_to_send()
     try:
         for part in parts:
@@ -82,11 +82,11 @@ def fuzz_server_bytes(data: bytes) -> None:
 def record_exchange() -> tuple[bytes, bytes]:
     """Returns the bytes that a client (without the preface) and a server send for two calls."""
     client, server = ClientConnection(0, "x"), ServerConnection(0)
-    first, second = client.call("/a.B/C", (("a-bin", b"1"),), timeout_s=1), client.call("/a.B/D")
+    first, second = client.start_call("/a.B/C", (("a-bin", b"1"),), timeout_s=1), client.start_call("/a.B/D")
     client.send(first, b"question", last=True)
     client.send(second, b"one")
     client.send(second, b"two")
-    client.end(second)
+    client.half_close(second)
     client_bytes = client.data_to_send()
     server.receive(client_bytes, 0)
     server.respond(first, b"answer", (("rocinante-leader", "x:1"),))

@@ -10,7 +10,7 @@ import pytest
 import uvloop
 from typer.testing import CliRunner
 
-from rocinante.agents.control_client import send_request
+from rocinante.agents.control_client import send_control_request
 from rocinante.agents.control_server import ControlServer, listen_unix, parse_address_option
 from rocinante.agents.errors import AgentError
 from rocinante.cli.agent.commands import app
@@ -25,8 +25,11 @@ def test_large_response_arrives_complete(tmp_path: Path) -> None:
     control = ControlServer(listen_unix(path), {"GET /metrics": lambda: HttpReply(200, LARGE_BODY)})
 
     def client() -> None:
-        assert send_request(path, "GET", "/metrics", 10.0) == (200, LARGE_BODY)
-        assert send_request(path, "GET", "/else", 10.0) == (404, "not found; available endpoints: GET /metrics\n")
+        assert send_control_request(path, "GET", "/metrics", 10.0) == (200, LARGE_BODY)
+        assert send_control_request(path, "GET", "/else", 10.0) == (
+            404,
+            "not found; available endpoints: GET /metrics\n",
+        )
         with socket.socket(socket.AF_UNIX) as raw_socket:
             raw_socket.connect(str(path))
             raw_socket.sendall(b"hello\r\n\r\n")

@@ -29,15 +29,17 @@ def test_reporter_sends_changes_immediately_and_deregisters(cluster: InProcessCl
     reporter = HealthReporter("conntrack", "", lambda: Client(cluster.endpoints, timeout_s=WAIT_TIMEOUT_S))
     agents = cluster.node.agents
     reporter.report(HEALTHY)
-    wait_until(lambda: len(agents.views()) == 1, "the first report arrives")
-    (view,) = agents.views()
+    wait_until(lambda: len(agents.list_reports()) == 1, "the first report arrives")
+    (view,) = agents.list_reports()
     assert (view.kind, view.about, view.lag_ms, view.coverage) == ("conntrack", "3 flows", 12, 0.5)
     reporter.report(HEALTHY._replace(summary="4 flows"))
     reporter.reset_client()
     reporter.report(HEALTHY._replace(ready=False, problem="no\x1b[2J", summary="5 flows"))
-    wait_until(lambda: agents.views()[0].state is AgentState.NOT_READY, "the readiness change is reported immediately")
+    wait_until(
+        lambda: agents.list_reports()[0].state is AgentState.NOT_READY, "the readiness change is reported immediately"
+    )
     reporter.close()
-    assert agents.views() == ()
+    assert agents.list_reports() == ()
 
 
 def test_agent_list_shows_reported_agents(cluster: InProcessCluster, cli: RunCli) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.server.auth.access_file import read_callers
+from rocinante.server.auth.access_file import read_caller_entries
 from rocinante.server.auth.policy import hash_token
 from tests.integration.cli.runner import RunCli
 from tests.support.policy_stores import OLD_TOKEN
@@ -31,7 +31,7 @@ def test_token_prints_valid_access_file_entry(cli: RunCli, tmp_path: Path) -> No
     assert secret not in result.text
     file = tmp_path / "access.yaml"
     file.write_text(f"callers:\n{result.text}")
-    (caller,) = read_callers(file)
+    (caller,) = read_caller_entries(file)
     assert (caller.name, caller.hashes) == ("balancer", (hash_token(secret),))
     assert [str(permission) for permission in caller.permissions] == ["flows: write", "keys: read /a b/"]
     assert "balancer token flows: write, keys: read /a b/" in " ".join(cli("access", "check", str(file)).text.split())

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from rocinante.cli.output import format_amount
+from rocinante.cli.output import format_scaled_number
 from rocinante.client import Client
 from rocinante.flows import FlowRecord, FlowTuple
 from tests.integration.cli.runner import RunCli
@@ -107,4 +107,4 @@ def test_live_top_exits_3_when_cluster_stops(cluster: InProcessCluster) -> None:
     [(0, "0"), (7.46, "7.46"), (999.4, "999"), (999.6, "1 k"), (1254, "1.25 k"), (43e6, "43 M"), (2e19, "2e+04 P")],
 )
 def test_amount_has_three_significant_digits(number: float, text: str) -> None:
-    assert format_amount(number) == text
+    assert format_scaled_number(number) == text

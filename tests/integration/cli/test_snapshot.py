@@ -24,7 +24,7 @@ from rocinante.identity import cluster_id, format_id
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.raft.types import MembershipConfig
 from rocinante.server.interfaces import SnapshotInfo
-from rocinante.server.node.bootstrap import open_node
+from rocinante.server.node.bootstrap import load_node_storage
 from rocinante.server.node.persistence.snapshot_stream import encode_snapshot_header
 from rocinante.sticks import KeyType, StickEntry, StickTable
 from rocinante.storage import read_identity
@@ -95,7 +95,7 @@ def test_saved_state_is_restored_on_every_node(
         cluster_config, _ = load_config(config)
         controller = cluster_config.find_node(name)
         assert controller is not None
-        opened = open_node(cluster_config, controller, directory, join=False, progress=lambda *_: None)
+        opened = load_node_storage(cluster_config, controller, directory, join=False, progress=lambda *_: None)
         try:
             assert sorted(member.name for member in opened.members.values()) == ["node1", "node2"]
             assert len(opened.loaded.snapshot.config.voters) == 2

@@ -12,7 +12,7 @@ from typing import Any
 
 from rocinante.client import Client
 from rocinante.client.aio import Client as AsyncClient
-from rocinante.client.aio.client import AsyncOpener
+from rocinante.client.aio.client import AsyncResourceOpener
 from tests.integration.client.servers import WAIT_TIMEOUT_S
 
 
@@ -26,7 +26,7 @@ class BlockingProxy:
         """Converts the result of an asyncio method to what the blocking client would return."""
         if inspect.iscoroutine(result):
             return self._to_blocking(asyncio.run_coroutine_threadsafe(result, self._loop).result(2 * WAIT_TIMEOUT_S))
-        if isinstance(result, AsyncOpener):
+        if isinstance(result, AsyncResourceOpener):
             return self._to_blocking(_await_result(result))
         if isinstance(result, asyncio.Future):
             return asyncio.run_coroutine_threadsafe(_await_result(result), self._loop)

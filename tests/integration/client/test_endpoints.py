@@ -25,22 +25,22 @@ def make_selector(*seeds: str, discover: bool = True) -> tuple[EndpointSelector,
 def test_selector_prefers_leader_until_it_fails() -> None:
     selector, _ = make_selector("a:1", "b:1", "c:1")
     selector.record_leader("b:1")
-    assert [selector.pick() for _ in range(5)] == ["b:1"] * 5
+    assert [selector.pick_endpoint() for _ in range(5)] == ["b:1"] * 5
     selector.record_failure("b:1")
     assert selector.leader == ""
-    assert {selector.pick() for _ in range(50)} == {"a:1", "c:1"}
+    assert {selector.pick_endpoint() for _ in range(50)} == {"a:1", "c:1"}
 
 
 def test_selector_uses_failed_node_as_last_resort() -> None:
     selector, clock = make_selector("a:1", "b:1")
     selector.record_failure("a:1")
-    assert {selector.pick() for _ in range(20)} == {"b:1"}
+    assert {selector.pick_endpoint() for _ in range(20)} == {"b:1"}
     selector.record_failure("b:1")
-    assert selector.pick() in ("a:1", "b:1")
-    assert selector.pick({"a:1"}) == "b:1"
-    assert selector.pick({"a:1", "b:1"}) is None
+    assert selector.pick_endpoint() in ("a:1", "b:1")
+    assert selector.pick_endpoint({"a:1"}) == "b:1"
+    assert selector.pick_endpoint({"a:1", "b:1"}) is None
     clock.now_s = 10
-    assert {selector.pick() for _ in range(50)} == {"a:1", "b:1"}
+    assert {selector.pick_endpoint() for _ in range(50)} == {"a:1", "b:1"}
     selector.record_success("a:1")
 
 
@@ -48,10 +48,10 @@ def test_discovery_updates_members_and_keeps_seeds() -> None:
     selector, clock = make_selector("a:1")
     assert selector.claim_discovery()
     assert not selector.claim_discovery(), "only one caller runs discovery"
-    selector.set_discovered(["a:1", "b:1", "c:1"])
+    selector.set_discovered_endpoints(["a:1", "b:1", "c:1"])
     assert selector.endpoints == ("a:1", "b:1", "c:1")
     selector.record_leader("c:1")
-    selector.set_discovered(["b:1"])
+    selector.set_discovered_endpoints(["b:1"])
     assert (selector.endpoints, selector.leader) == (("a:1", "b:1"), "")
     clock.now_s = 31
     assert selector.claim_discovery()

@@ -73,7 +73,7 @@ class RecordBufferModel(RuleBasedStateMachine):
     def acknowledge(self, position: int) -> None:
         if position < len(self.in_flight):
             outgoing, _ = self.in_flight.pop(position)
-            self.pending.release_flows(outgoing.keys, len(outgoing.batch))
+            self.pending.unblock_flows(outgoing.keys, len(outgoing.batch))
 
     @invariant()
     def counters_match_model(self) -> None:

@@ -208,7 +208,7 @@ def test_lock_is_mutually_exclusive(client: Client, single_node: InProcessCluste
         assert not lock.is_held
     assert other.fence > lock.fence
     other.release()
-    assert not single_node.node.state.leases()
+    assert not single_node.node.state.list_leases()
 
 
 def test_lock_holder_is_notified_of_loss(client: Client) -> None:

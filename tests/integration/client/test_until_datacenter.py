@@ -29,8 +29,8 @@ class SlowLinks(LocalLinks):
         self.wait_started = threading.Event()
         self.reached: Future[ReadPoint] = Future()
 
-    def wait_reached(self, datacenter: str, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:
-        super().wait_reached(datacenter, index, timeout_s=timeout_s)
+    def wait_remote_applied(self, datacenter: str, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:
+        super().wait_remote_applied(datacenter, index, timeout_s=timeout_s)
         if len(self.wait_calls) > 1:  # the first call only checks that the datacenter exists
             self.wait_started.set()
         return self.reached

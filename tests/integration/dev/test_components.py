@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterator, Sequence
 
 import pytest
 
-from rocinante.cli.dev import LiveView, PlainView
+from rocinante.cli.dev import LiveDevView, PlainDevView
 from rocinante.formats.links import LinkState, LinkView
-from rocinante.tools.dev.launcher import can_capture
+from rocinante.tools.dev.launcher import can_capture_packets
 from rocinante.tools.dev.line_editor import CommandInput
 from rocinante.tools.dev.process import ProcessState
-from rocinante.tools.dev.status_poller import PolledStatus
+from rocinante.tools.dev.status_poller import PolledNodeStatus
 from rocinante.tools.dev.view import LinkRow, NodeRow
 
 
@@ -24,7 +24,7 @@ from rocinante.tools.dev.view import LinkRow, NodeRow
     [("000001ffffffffff", True), ("0000000000002000", True), ("0000000000001000", False), ("0000000000000000", False)],
 )
 def test_cap_net_raw_is_detected(capabilities: str, expected: bool) -> None:
-    assert can_capture(f"Name:\tx\nCapPrm:\t000001ffffffffff\nCapEff:\t{capabilities}\n") is expected
+    assert can_capture_packets(f"Name:\tx\nCapPrm:\t000001ffffffffff\nCapEff:\t{capabilities}\n") is expected
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def test_end_of_piped_input_does_not_quit(wakeup_pipe: tuple[int, int]) -> None:
     os.close(read_fd)
 
 
-LEADER_STATUS = PolledStatus("leader", 3, 1_234, 1_230, 56.7, 8, 9, "")
+LEADER_STATUS = PolledNodeStatus("leader", 3, 1_234, 1_230, 56.7, 8, 9, "")
 ROWS = [
     NodeRow("node1", 4_711, ProcessState.RUNNING, LEADER_STATUS, "http://127.0.0.1:8001/"),
     NodeRow("node2", 0, ProcessState.DIED, None, "http://127.0.0.1:8002/", "exit status 74: the disk failed"),
@@ -98,7 +98,7 @@ def render_view(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPa
     def draw(width: int, rows: Sequence[NodeRow] = ROWS, links: Sequence[LinkRow] = (), height: int = 30) -> list[str]:
         monkeypatch.setenv("COLUMNS", str(width))
         monkeypatch.setenv("LINES", str(height))
-        view = LiveView()
+        view = LiveDevView()
         for message in ("node1 started", "node2 died"):
             view.show_message(message)
         view.show_status(rows, "s 2", links)
@@ -171,13 +171,13 @@ def test_very_narrow_terminal_truncates_last_column(render_view: RenderView) -> 
 
 
 def test_plain_view_prints_changes_and_summaries(capsys: pytest.CaptureFixture[str]) -> None:
-    view = PlainView(interval_s=1_000)
+    view = PlainDevView(interval_s=1_000)
     view.show_status(ROWS, "")
     view.show_status(ROWS, "")
     assert capsys.readouterr().out.splitlines() == ["node1: leader in term 3", "node2: died", "node3: starting"]
     view.show_status(LINKED_ROWS, "", LINK_ROWS[:1])
     assert capsys.readouterr().out.splitlines() == ["node2: leader in term 3", "dc2 → dc1: live"]
-    PlainView(interval_s=0).show_status(ROWS, "", LINK_ROWS[:1])
+    PlainDevView(interval_s=0).show_status(ROWS, "", LINK_ROWS[:1])
     assert (
         "node1 leader applied 1230 57/s flows 8 keys 9 | node2 died | node3 starting | dc2 → dc1 live, 1250 ms behind"
         in capsys.readouterr().out

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from rocinante.tools.dev.forwarder import ADDRESS, BUFFER_BYTES, ForwardedPort, LinkForwarder
+from rocinante.tools.dev.forwarder import ADDRESS, BUFFER_BYTES, DatacenterLinkProxy, ForwardedPort
 from tests.support.ports import free_ports
 
 TIMEOUT_S = 30.0
@@ -24,11 +24,11 @@ def node_socket() -> Iterator[socket.socket]:
 
 
 @pytest.fixture
-def start_forwarder() -> Iterator[Callable[..., LinkForwarder]]:
-    forwarders: list[LinkForwarder] = []
+def start_forwarder() -> Iterator[Callable[..., DatacenterLinkProxy]]:
+    forwarders: list[DatacenterLinkProxy] = []
 
-    def start(*routes: ForwardedPort) -> LinkForwarder:
-        forwarders.append(LinkForwarder(routes))
+    def start(*routes: ForwardedPort) -> DatacenterLinkProxy:
+        forwarders.append(DatacenterLinkProxy(routes))
         forwarders[-1].start()
         return forwarders[-1]
 
@@ -63,7 +63,7 @@ def send_until_blocked(connection: socket.socket) -> int:
 
 
 def test_partition_affects_only_routes_of_datacenter(
-    node_socket: socket.socket, start_forwarder: Callable[..., LinkForwarder]
+    node_socket: socket.socket, start_forwarder: Callable[..., DatacenterLinkProxy]
 ) -> None:
     port = node_socket.getsockname()[1]
     pairs = [("dc1", "dc2"), ("dc2", "dc1"), ("dc2", "dc3")]
@@ -101,7 +101,7 @@ def test_partition_affects_only_routes_of_datacenter(
 
 
 def test_connection_refusal_and_half_close_propagate(
-    node_socket: socket.socket, start_forwarder: Callable[..., LinkForwarder]
+    node_socket: socket.socket, start_forwarder: Callable[..., DatacenterLinkProxy]
 ) -> None:
     closed_port, to_closed_port, to_node = free_ports(3)
     start_forwarder(
@@ -122,7 +122,7 @@ def test_connection_refusal_and_half_close_propagate(
 
 
 def test_slow_reader_causes_backpressure(
-    node_socket: socket.socket, start_forwarder: Callable[..., LinkForwarder]
+    node_socket: socket.socket, start_forwarder: Callable[..., DatacenterLinkProxy]
 ) -> None:
     (port,) = free_ports(1)
     start_forwarder(ForwardedPort("dc1", "dc2", port, node_socket.getsockname()[1]))
@@ -140,7 +140,7 @@ def test_slow_reader_causes_backpressure(
 
 def test_port_conflict_leaves_no_listener(node_socket: socket.socket) -> None:
     free_port, used_port = free_ports(1)[0], node_socket.getsockname()[1]
-    forwarder = LinkForwarder(
+    forwarder = DatacenterLinkProxy(
         [ForwardedPort("dc1", "dc2", free_port, used_port), ForwardedPort("dc2", "dc1", used_port, free_port)]
     )
     with pytest.raises(OSError, match=str(used_port)) as raised:

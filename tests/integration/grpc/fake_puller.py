@@ -9,7 +9,7 @@ from typing import Any
 
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.futures import FutureBridge
-from rocinante.server.api.grpc.link import LINK_PROTOCOL_VERSION, LinkService
+from rocinante.server.api.grpc.link import LINK_PROTOCOL_VERSION, DatacenterLinkService
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.server.interfaces import ReadPoint
 from tests.support.local_node import LocalNode
@@ -67,7 +67,10 @@ async def pull_responses(
     leader, bridge = SimpleNamespace(status=lambda: status), FutureBridge(asyncio.get_running_loop())
     shared: Any = SimpleNamespace(node=node, leader=leader, bridge=bridge, offload=offload, read_keys=offload)
     call: Any = SimpleNamespace(principal=UNRESTRICTED_PRINCIPAL, read=read, write=sent.put)
-    pull, responses = asyncio.create_task(LinkService(shared).pull(call, generate_requests())), list[pb.PullResponse]()
+    pull, responses = (
+        asyncio.create_task(DatacenterLinkService(shared).pull(call, generate_requests())),
+        list[pb.PullResponse](),
+    )
     try:
         while not (responses and is_last(responses[-1])):
             next_response = asyncio.create_task(sent.get())

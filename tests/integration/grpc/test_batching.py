@@ -108,7 +108,7 @@ class FakePutCall(SimpleNamespace):
     def __init__(self, key: bytes) -> None:
         if not native.in_use:
             pytest.skip("writes are not batched without the C extension")
-        super().__init__(metadata=(), names=(), deadline_s=None, path=PUT, on_disconnect=None)
+        super().__init__(metadata=(), certificate_names=(), deadline_s=None, path=PUT, on_disconnect=None)
         self.request = pb.PutRequest(key=key, value=b"v").SerializeToString()
         self.results: SimpleQueue[int | str] = SimpleQueue()
 
@@ -127,7 +127,7 @@ def test_header_encoding_matches_protobuf(revision: int, number: int) -> None:
     for term in (0, 7):
         expected = pb.ResponseHeader(cluster_id=number, member_id=number, revision=revision, raft_term=term or number)
         (header,) = native.compiled.encode_headers(revision, 1)
-        assert headers.get_completer(term)(header) == pb.PutResponse(header=expected).SerializeToString()
+        assert headers.get_header_completer(term)(header) == pb.PutResponse(header=expected).SerializeToString()
 
 
 def submit_put_batch(
@@ -138,7 +138,7 @@ def submit_put_batch(
 
     async def submit() -> None:
         puts: Any = KeyWriteBatcher(server.running.shared, CommandKind.KV_PUT)
-        assert all(puts.take(caller, caller.request) for caller in calls)
+        assert all(puts.try_accept(caller, caller.request) for caller in calls)
         if disconnected is not None:
             disconnected.on_disconnect = None
 
@@ -256,10 +256,10 @@ def test_later_put_never_overtakes_delayed_half(
     async def submit() -> None:
         puts: Any = KeyWriteBatcher(server.running.shared, CommandKind.KV_PUT)
         for caller in calls:
-            assert puts.take(caller, caller.request)
+            assert puts.try_accept(caller, caller.request)
         await asyncio.sleep(0)  # the loop iteration in which the batch is proposed
         await asyncio.sleep(0)
-        assert puts.take(later, later.request)
+        assert puts.try_accept(later, later.request)
 
     asyncio.run_coroutine_threadsafe(submit(), server.loop).result(WAIT_S)
     assert [len(manual_proposer.complete_next_batch()) for _ in range(2)] == [15, 15]
@@ -294,13 +294,17 @@ def test_batched_gets_share_one_read_index(
     monkeypatch.setattr(node, "read", counting_read)
     responses: SimpleQueue[bytes] = SimpleQueue()
     call = partial(
-        SimpleNamespace, metadata=(), names=(), deadline_s=None, respond=lambda raw, _metadata: responses.put(raw)
+        SimpleNamespace,
+        metadata=(),
+        certificate_names=(),
+        deadline_s=None,
+        respond=lambda raw, _metadata: responses.put(raw),
     )
     request = pb.RangeRequest(key=b"k").SerializeToString()
 
     async def submit() -> None:
         gets: Any = KeyGetBatcher(server.running.shared)
-        assert all(gets.take(call(), request) for _ in range(GET_COUNT))
+        assert all(gets.try_accept(call(), request) for _ in range(GET_COUNT))
 
     asyncio.run_coroutine_threadsafe(submit(), server.loop).result(WAIT_S)
     assert {responses.get(timeout=WAIT_S) for _ in range(GET_COUNT)} == {get(grpc_client, b"k").SerializeToString()}

@@ -14,7 +14,7 @@ import pytest
 
 from rocinante import native
 from rocinante.server.api.grpc.etcd.snapshot_db import EtcdSnapshotStream, compute_keys_hash
-from rocinante.server.node.persistence.key_writer import DiskKeySource
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.machine import StateMachine
 from rocinante.storage.leveldb import KeyStoreManager
@@ -22,7 +22,7 @@ from tests.unit.state.harness import Driver, snapshot_chunks
 
 
 def make_disk_driver(directory: Path, cache_bytes_max: int) -> Driver:
-    machine = StateMachine(DiskKeySource(KeyStoreManager(directory), cache_bytes_max))
+    machine = StateMachine(DiskKeyStoreFactory(KeyStoreManager(directory), cache_bytes_max))
     machine.restore(snapshot_chunks(StateMachine()))
     return Driver(machine)
 

@@ -13,7 +13,7 @@ from rocinante.flows import FlowRecord, FlowTuple, encode_batch, packed
 from rocinante.formats import flow_messages
 from rocinante.pb.v1 import cluster_pb2
 from rocinante.pb.v1 import flow_pb2 as pb
-from rocinante.server.api.grpc.call import SharedResources
+from rocinante.server.api.grpc.call import GrpcSharedResources
 from rocinante.server.api.handlers.flows import INLINE_RECORDS_MAX
 from rocinante.state.command import CommandKind
 from rocinante.tables import bounds
@@ -122,13 +122,13 @@ def test_only_cheap_validation_runs_on_event_loop(
     runs_on_loop: bool,
 ) -> None:
     offloaded: list[object] = []
-    offload = SharedResources.offload
+    offload = GrpcSharedResources.offload
 
-    async def recording_offload(self: SharedResources, function: Callable[..., Any], *arguments: Any) -> Any:
+    async def recording_offload(self: GrpcSharedResources, function: Callable[..., Any], *arguments: Any) -> Any:
         offloaded.append(function)
         return await offload(self, function, *arguments)
 
-    monkeypatch.setattr(SharedResources, "offload", recording_offload)
+    monkeypatch.setattr(GrpcSharedResources, "offload", recording_offload)
     (batch,) = encode_batch(_make_records(count, **fields))
     request = pb.PutFlowsRequest(batch=bytes(packed(batch)) if pack else batch)
     assert grpc_client.call(PUT, request, pb.PutFlowsResponse).records == count

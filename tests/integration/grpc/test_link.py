@@ -17,26 +17,26 @@ from rocinante.flows.batch import decode_batch
 from rocinante.flows.columnar import unpacked
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.server.api.grpc.link import LinkService
+from rocinante.server.api.grpc.link import DatacenterLinkService
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.state import bounds
 from rocinante.state.command import CommandKind
 from rocinante.state.links.commands import (
     KEYS_KIND,
     STICKS_KIND,
-    ImportFlags,
+    LinkImportFlags,
     LinkSetAction,
-    encode_changes,
-    encode_import,
     encode_incarnation,
+    encode_link_flow_changes,
+    encode_link_import,
     encode_link_keys,
     encode_link_set,
     encode_stick_changes,
     iter_changes,
 )
-from rocinante.state.replicated_keys.writes import KeyFrameKind, decode_frame
+from rocinante.state.replicated_keys.writes import ReplicatedKeyFrameKind, decode_key_frame
 from rocinante.state.sticks.commands import StickTableChange
-from rocinante.state.sticks.commands import encode_put as encode_stick_put
+from rocinante.state.sticks.commands import encode_stick_put as encode_stick_put
 from rocinante.state.sticks.link_codec import decode_change
 from rocinante.sticks import KeyType, StickTable, table_bytes
 from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
@@ -152,7 +152,7 @@ def test_large_delete_is_chunked_without_delaying_flows(monkeypatch: pytest.Monk
     )
     frames = [
         [
-            decode_frame(content)
+            decode_key_frame(content)
             for kind, content in iter_changes(memoryview(response.changes))
             if kind == KEYS_KIND and content
         ]
@@ -161,9 +161,9 @@ def test_large_delete_is_chunked_without_delaying_flows(monkeypatch: pytest.Monk
     deleted = [entry.key for response_frames in frames for frame in response_frames for entry in frame.entries]
     assert sorted(deleted) == [b"k%02d" % number for number in range(KEY_COUNT)]
     assert max(len(frame.entries) for response_frames in frames for frame in response_frames) == 4
-    assert [any(frame.kind is KeyFrameKind.SEEN for frame in response_frames) for response_frames in frames] == [
-        False
-    ] * (len(responses) - 1) + [True]
+    assert [
+        any(frame.kind is ReplicatedKeyFrameKind.SEEN for frame in response_frames) for response_frames in frames
+    ] == [False] * (len(responses) - 1) + [True]
 
 
 WEB = StickTable("web", KeyType.IPV4, 4, 1_800_000, ())
@@ -199,9 +199,9 @@ def test_restored_datacenter_receives_own_earlier_entries() -> None:
             stamp = node.now_ms() * 1_000 + incarnation
             change = StickTableChange(WEB, table_bytes(WEB), "", encode_entries([entry]), stamp, "lb1", "dc2")
             next_position = LinkPosition(incarnation, 5)
-            body = encode_import(
+            body = encode_link_import(
                 "dc2", "dc2", before, next_position, source_ms=node.now_ms(), local_ms=node.now_ms(),
-                flags=ImportFlags.NONE, changes=encode_stick_changes([change]),
+                flags=LinkImportFlags.NONE, changes=encode_stick_changes([change]),
             )  # fmt: skip
             assert node.propose(CommandKind.LINK_IMPORT, body).result(30).result == 1
             before = next_position
@@ -231,9 +231,11 @@ def test_hub_rejects_pull_for_never_synced_origin() -> None:
 def test_reached_returns_import_index_despite_later_writes() -> None:
     """Subscribers of the hub acknowledge immediately after a change, but otherwise only every few seconds."""
     (batch,) = encode_batch([FlowRecord(FlowTuple.from_text("tcp", "10.0.0.1:1", "10.0.0.2:443"))])
-    changes, _ = encode_changes([FlowChanges(FlowChangeKind.PUT, "dc2", batch)])
+    changes, _ = encode_link_flow_changes([FlowChanges(FlowChangeKind.PUT, "dc2", batch)])
     positions = LinkPosition(), LinkPosition(7, 9)
-    body = encode_import("dc2", "dc2", *positions, source_ms=1, local_ms=1, flags=ImportFlags.NONE, changes=changes)
+    body = encode_link_import(
+        "dc2", "dc2", *positions, source_ms=1, local_ms=1, flags=LinkImportFlags.NONE, changes=changes
+    )
     with LocalNode() as node:
         import_index = node.propose(CommandKind.LINK_IMPORT, body).result(30).index
         for name in (b"a", b"b"):
@@ -243,7 +245,7 @@ def test_reached_returns_import_index_despite_later_writes() -> None:
         call: Any = SimpleNamespace(principal=UNRESTRICTED_PRINCIPAL, timeout_s=lambda: 30.0)
         position = pb.LinkPlace(incarnation=7, index=9)
         request = pb.ReachedRequest(cluster=status.cluster, datacenter="dc2", place=position)
-        response = asyncio.run(LinkService(shared).reached(call, request))
+        response = asyncio.run(DatacenterLinkService(shared).reached(call, request))
         assert response.index == import_index < node.state.position.index
 
 
@@ -260,15 +262,15 @@ def count_synced_flows(node: LocalNode, subscriber: str, position: LinkPosition 
         if not node.state.imports:
             flow = FlowRecord(FlowTuple.from_text("tcp", "10.0.0.1:1", "10.0.0.2:443"))
             puts = [FlowChanges(FlowChangeKind.PUT, "dc2", batch) for batch in encode_batch([flow])]
-            body = encode_import(
+            body = encode_link_import(
                 "dc2",
                 "dc2",
                 LinkPosition(),
                 LinkPosition(7, 9),
                 source_ms=1,
                 local_ms=1,
-                flags=ImportFlags.NONE,
-                changes=encode_changes(puts)[0],
+                flags=LinkImportFlags.NONE,
+                changes=encode_link_flow_changes(puts)[0],
             )
             await asyncio.wrap_future(node.propose(CommandKind.LINK_IMPORT, body))
 

@@ -10,7 +10,7 @@ import pytest
 
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.pb.v1 import cluster_pb2
-from rocinante.server.node.persistence.key_writer import DiskKeySource
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state import bounds
 from rocinante.state.command import AppliedEntry
 from rocinante.state.kv.prev_kv import PrevKvReader
@@ -59,7 +59,7 @@ def populated_state(request: pytest.FixtureRequest, grpc_client: RawGrpcClient, 
     for key in KEYS:
         put(grpc_client, key, b"value of " + key)
     if request.param == "disk":
-        node.state_machine._key_source = DiskKeySource(MemoryKeyStoreManager(), 0)
+        node.state_machine._key_source = DiskKeyStoreFactory(MemoryKeyStoreManager(), 0)
         restart(node.state_machine)
     return node.state_machine
 

@@ -12,7 +12,7 @@ import pytest
 from rocinante.pb.etcd import election_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.grpc.server import GrpcServer
-from rocinante.server.node.persistence.key_writer import DiskKeySource
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from tests.integration.grpc.kv_calls import TXN, get, put, range_op
 from tests.integration.grpc.raw_client import WAIT_S, RawGrpcClient
 from tests.integration.grpc.watch_client import WatchClient
@@ -77,7 +77,7 @@ def disk(grpc_client: RawGrpcClient, node: LocalNode) -> MemoryKeyStore:
     for key in KEYS:
         put(grpc_client, key, b"old", lease=LEASE if key == KEYS[0] else 0)
     stores, machine = MemoryKeyStoreManager(), node.state_machine
-    machine._key_source = DiskKeySource(stores, 0)
+    machine._key_source = DiskKeyStoreFactory(stores, 0)
     with machine.freeze() as frozen:
         machine.restore(frozen.chunks())
     (store,) = stores.stores.values()

@@ -15,8 +15,8 @@ from rocinante.pb.v1 import flow_pb2, stick_pb2
 from rocinante.ratelimit import COUNTS_TABLE
 from rocinante.server.api import grpc
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.log_watch import UncommittedPublisher
-from rocinante.server.api.grpc.stick import _StickWatchStream
+from rocinante.server.api.grpc.log_watch import UncommittedChangePublisher
+from rocinante.server.api.grpc.stick import _StickTableWatchStream
 from rocinante.state.events import AppliedEvents
 from rocinante.state.sticks.commands import StickTableChange
 from tests.integration.grpc.flow_calls import PUT, make_record, put_batch
@@ -44,9 +44,9 @@ class FakeWatchCall:
         return self.is_writable
 
 
-def make_stick_watch(reader: Any, name: str = "") -> _StickWatchStream:
+def make_stick_watch(reader: Any, name: str = "") -> _StickTableWatchStream:
     shared: Any = SimpleNamespace(node=SimpleNamespace(state=None))
-    return _StickWatchStream(shared, reader, COUNTS_TABLE.name, name, cleared=False)
+    return _StickTableWatchStream(shared, reader, COUNTS_TABLE.name, name, cleared=False)
 
 
 def make_uncommitted_batch(batch: bytes, index: int) -> stick_pb2.StickBatch:
@@ -61,7 +61,7 @@ def test_uncommitted_change_is_ordered_among_committed_events() -> None:
     """This is the common case, because writers start their next write as soon as the previous one is committed."""
 
     async def main() -> None:
-        reader, publisher = FakeWatchCall(), UncommittedPublisher[stick_pb2.StickBatch]()
+        reader, publisher = FakeWatchCall(), UncommittedChangePublisher[stick_pb2.StickBatch]()
         stream = make_stick_watch(reader)
         with (
             publisher.subscribe(stream.uncommitted),
@@ -83,7 +83,7 @@ def test_uncommitted_change_is_ordered_among_committed_events() -> None:
 
 def test_uncommitted_change_is_not_sent_after_completion() -> None:
     async def main() -> None:
-        reader, publisher = FakeWatchCall(), UncommittedPublisher[stick_pb2.StickBatch]()
+        reader, publisher = FakeWatchCall(), UncommittedChangePublisher[stick_pb2.StickBatch]()
         stream = make_stick_watch(reader)
         with publisher.subscribe(stream.uncommitted):
             with publisher.publish(COUNTS_TABLE.name, make_uncommitted_batch(b"done", 4)):
@@ -102,7 +102,7 @@ def test_idle_watch_sends_immediately_unless_backpressured(
     monkeypatch.setattr(grpc.log_watch, "yield_cpu", lambda: yields.append(True))
 
     async def main() -> None:
-        reader, publisher = FakeWatchCall(), UncommittedPublisher[stick_pb2.StickBatch]()
+        reader, publisher = FakeWatchCall(), UncommittedChangePublisher[stick_pb2.StickBatch]()
         stream = make_stick_watch(reader)
         stream._idle_index = 4
         with publisher.subscribe(stream.uncommitted):
@@ -120,7 +120,7 @@ def test_idle_watch_sends_immediately_unless_backpressured(
 
 def test_writer_does_not_receive_own_uncommitted_entries() -> None:
     async def main() -> None:
-        own, others, publisher = FakeWatchCall(), FakeWatchCall(), UncommittedPublisher[stick_pb2.StickBatch]()
+        own, others, publisher = FakeWatchCall(), FakeWatchCall(), UncommittedChangePublisher[stick_pb2.StickBatch]()
         streams = [make_stick_watch(own, "me"), make_stick_watch(others, "you"), make_stick_watch(others)]
         with ExitStack() as stack:
             for stream in streams:

@@ -12,7 +12,7 @@ from rocinante.formats.links import LinkAction, LinkState, LinkView
 from rocinante.server.links import admin
 from rocinante.server.links.admin import execute_link_action
 from rocinante.state.command import CommandKind
-from rocinante.state.links.commands import ImportFlags, encode_changes, encode_import
+from rocinante.state.links.commands import LinkImportFlags, encode_link_flow_changes, encode_link_import
 from rocinante.tables import bounds
 from rocinante.tables.events import FlowChangeKind, FlowChanges
 from rocinante.tables.links import LinkPosition
@@ -30,15 +30,15 @@ def node() -> Iterator[LocalNode]:
         for origin in ("dc2", "dc3"):
             batches = [FlowChanges(FlowChangeKind.PUT, origin, batch) for batch in encode_batch(records)]
             position, now_ms = LinkPosition(7, 9), node.now_ms()
-            body = encode_import(
+            body = encode_link_import(
                 origin,
                 origin,
                 LinkPosition(),
                 position,
                 source_ms=now_ms,
                 local_ms=now_ms,
-                flags=ImportFlags(0),
-                changes=encode_changes(batches)[0],
+                flags=LinkImportFlags(0),
+                changes=encode_link_flow_changes(batches)[0],
             )
             assert node.propose(CommandKind.LINK_IMPORT, body).result(30).result == 1
         yield node

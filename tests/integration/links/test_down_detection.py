@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
-from rocinante.server.links.puller import FailureCounter, PullResult
+from rocinante.server.links.puller import PullStreamResult, StreamFailureCounter
 
-DISCONNECTED = PullResult("Stream removed", disconnected=True)
+DISCONNECTED = PullStreamResult("Stream removed", disconnected=True)
 
 
 def test_single_disconnect_restarts_failure_count() -> None:
-    counter = FailureCounter()
+    counter = StreamFailureCounter()
     assert [counter.record(DISCONNECTED, active_s) for active_s in (60.0, 0.5, 60.0)] == [1, 1, 1]
-    assert [counter.record(PullResult("unreachable"), -1.0) for _ in range(3)] == [2, 3, 4]
-    assert counter.record(PullResult("out of capacity"), 60.0) == 1, "a long period of received data resets the count"
+    assert [counter.record(PullStreamResult("unreachable"), -1.0) for _ in range(3)] == [2, 3, 4]
+    assert counter.record(PullStreamResult("out of capacity"), 60.0) == 1, (
+        "a long period of received data resets the count"
+    )
 
 
 def test_repeated_disconnects_count_as_failures() -> None:
-    counter = FailureCounter()
+    counter = StreamFailureCounter()
     counts = [counter.record(DISCONNECTED, 0.1) for _ in range(12)]
     assert counts[:8] == [1] * 8
     assert counts[-1] > 3
 
 
 def test_connection_without_data_counts_as_failure() -> None:
-    counter = FailureCounter()
+    counter = StreamFailureCounter()
     assert [counter.record(DISCONNECTED, -1.0) for _ in range(2)] == [1, 2]

@@ -11,7 +11,7 @@ from rocinante.client import Client, EventKind
 from rocinante.errors import NotApplied
 from rocinante.flows import FlowRecord
 from rocinante.flows.columnar import is_packed
-from rocinante.tools.bench.flows import FlowPlan, with_current_times
+from rocinante.tools.bench.flows import FlowLoadPlan, with_current_times
 from tests.integration.links.traffic import APPLIED_IN_DC2, flow_id, read_events
 from tests.support.datacenters import Datacenters, list_origin_flows
 from tests.support.link_data import make_flow
@@ -86,7 +86,7 @@ def test_last_write_wins_in_both_datacenters(dc1_client: Client, dc2_client: Cli
 
 def test_large_batches_arrive_after_partition(datacenters: Datacenters, dc1_client: Client, dc2_client: Client) -> None:
     """The batches are packed, as the flow writer sends them. If a flow is in several batches, its last record wins."""
-    generator = with_current_times(FlowPlan(batch=3_000)).create_generator()
+    generator = with_current_times(FlowLoadPlan(batch=3_000)).create_batch_generator()
     datacenters.partition("dc1", "dc2")
     for iteration in range(3):
         batch = generator.build_template(iteration * 2_000, request=False).with_stamp(iteration)

@@ -14,7 +14,7 @@ from rocinante.server.links.progress import (
     source_watermark_ms,
     stored_replica_age_ms,
 )
-from rocinante.tables.links import ImportState, LinkPosition
+from rocinante.tables.links import LinkImportState, LinkPosition
 
 
 @pytest.mark.parametrize(
@@ -46,12 +46,12 @@ def test_live_link_goes_down_after_liveness_timeout() -> None:
 
 def test_new_leader_measures_lag_from_last_import() -> None:
     """A link can be paused before it has received any data, in which case its lag is zero."""
-    assert stored_replica_age_ms(ImportState(local_ms=7_000), 10_000) == 3_000
-    assert stored_replica_age_ms(ImportState(paused=True), 10_000) == stored_replica_age_ms(None, 10_000) == 0
+    assert stored_replica_age_ms(LinkImportState(local_ms=7_000), 10_000) == 3_000
+    assert stored_replica_age_ms(LinkImportState(paused=True), 10_000) == stored_replica_age_ms(None, 10_000) == 0
 
 
 def test_new_leader_knows_replica_age_during_sync() -> None:
-    import_state = ImportState(link_position=LinkPosition(5, 9, 3), source_ms=4_000, local_ms=9_990)
+    import_state = LinkImportState(link_position=LinkPosition(5, 9, 3), source_ms=4_000, local_ms=9_990)
     assert stored_replica_age_ms(import_state, 10_000) == 6_000
     assert stored_replica_age_ms(import_state._replace(link_position=LinkPosition(5, 9)), 10_000) == 10
 

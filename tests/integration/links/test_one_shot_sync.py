@@ -20,11 +20,11 @@ from rocinante.server.links.progress import InboundLinkMetrics
 from rocinante.server.links.puller import PULL_METHOD, LinkPuller
 from rocinante.state.command import CommandKind
 from rocinante.state.links.commands import (
-    ImportFlags,
+    LinkImportFlags,
     LinkSetAction,
-    decode_import,
-    encode_changes,
-    encode_import,
+    decode_link_import,
+    encode_link_flow_changes,
+    encode_link_import,
     encode_link_set,
     encode_stick_changes,
 )
@@ -68,7 +68,7 @@ class RecordingNode(LocalNode):
 
     def propose(self, kind: CommandKind, body: bytes, **options: Any) -> Future[ProposalOutcome]:
         if kind is CommandKind.LINK_IMPORT:
-            self.source_times_ms.append(decode_import(memoryview(body)).source_ms)
+            self.source_times_ms.append(decode_link_import(memoryview(body)).source_ms)
         return super().propose(kind, body, **options)
 
 
@@ -77,7 +77,7 @@ async def serve_full_sync(_requests: AsyncIterator[bytes], _context: Any) -> Asy
     puts = [FlowChanges(FlowChangeKind.PUT, "dc1", batch) for batch in encode_batch([flow])]
     for response in (
         pb.PullResponse(mode=pb.PullResponse.TABLE, now_ms=1),
-        pb.PullResponse(mode=pb.PullResponse.TABLE, now_ms=1, changes=encode_changes(puts)[0], records=1),
+        pb.PullResponse(mode=pb.PullResponse.TABLE, now_ms=1, changes=encode_link_flow_changes(puts)[0], records=1),
         pb.PullResponse(mode=pb.PullResponse.WHOLE, now_ms=1, place=pb.LinkPlace(incarnation=7, index=9)),
     ):
         yield response.SerializeToString()
@@ -98,7 +98,7 @@ async def run_one_shot_sync(node: LocalNode, serve: Any = serve_full_sync) -> tu
         metrics = InboundLinkMetrics()
         puller = LinkPuller(node, CONFIG, "dc1", source, LinkDialer(), metrics, temporary_origin="dc1@dc2")
         async with asyncio.timeout(30):
-            return await puller.pull_once(), metrics
+            return await puller.run_full_sync_once(), metrics
     finally:
         await server.stop(None)
 
@@ -152,8 +152,14 @@ def test_sync_after_outage_keeps_sticks_and_flow_clock() -> None:
         node.state.links.hold_ms = 7_200_000
         positions = LinkPosition(), LinkPosition(7, 5)
         local_ms = node.now_ms() - 3_600_000
-        body = encode_import(
-            "dc1@dc2", "dc2", *positions, source_ms=5_000_000, local_ms=local_ms, flags=ImportFlags.NONE, changes=b""
+        body = encode_link_import(
+            "dc1@dc2",
+            "dc2",
+            *positions,
+            source_ms=5_000_000,
+            local_ms=local_ms,
+            flags=LinkImportFlags.NONE,
+            changes=b"",
         )
         assert node.propose(CommandKind.LINK_IMPORT, body).result(30).result == 1
         assert asyncio.run(run_one_shot_sync(node, serve_stick_entries))[0]

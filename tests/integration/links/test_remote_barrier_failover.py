@@ -12,11 +12,11 @@ from rocinante.errors import Unavailable
 from rocinante.net.client import CallFailed
 from rocinante.net.codes import GrpcStatus
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.server.interfaces import LinkPoint, NodePort
+from rocinante.server.interfaces import NodePort, RemoteLogPosition
 from rocinante.server.links.dialer import LEADER_METADATA_KEY, LinkDialer, ReplicationWaiter
 
 ENDPOINTS: Final = ("192.0.2.1:35001", "192.0.2.2:35001", "192.0.2.3:35001")
-POINT: Final = LinkPoint(7, 5)
+POINT: Final = RemoteLogPosition(7, 5)
 
 
 class FakeRemoteNode:
@@ -59,10 +59,10 @@ class LocalSite:
         await host.responds.wait()
         return host
 
-    async def confirm(self, timeout_s: float = 600) -> LinkPoint:
+    async def confirm(self, timeout_s: float = 600) -> RemoteLogPosition:
         self.waiter.start(asyncio.get_running_loop())
         async with asyncio.timeout(30):
-            return await asyncio.wrap_future(self.waiter.wait_handed_on("dc2", "dc1", POINT, timeout_s))
+            return await asyncio.wrap_future(self.waiter.wait_relayed_by_hub("dc2", "dc1", POINT, timeout_s))
 
 
 @pytest.mark.parametrize("was_in_use", [False, True])

@@ -63,7 +63,7 @@ def test_forgotten_subscriber_is_not_reported_as_down() -> None:
     subscriber.record_applied(7)
     subscriber.close()
     assert registry.disconnected_datacenters == ("dc2",)
-    registry.forget("dc2")
+    registry.forget_subscriber("dc2")
     view = LinkView("dc2", "dc2")
     assert registry.add_outbound_status(view, LogIndexTimeline(), 9, 1_000_000) == view, (
         "the outbound state must be unknown"

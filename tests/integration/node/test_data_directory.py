@@ -11,7 +11,7 @@ import pytest
 from rocinante.config import StorageOptions
 from rocinante.errors import DataDirectoryError
 from rocinante.identity import format_id
-from rocinante.server.node.bootstrap import open_node
+from rocinante.server.node.bootstrap import load_node_storage
 from rocinante.server.node.persistence import data_directory
 from rocinante.server.node.persistence.data_directory import resolve_data_directory
 from tests.support.cluster import Cluster
@@ -132,7 +132,9 @@ def test_precreated_directory_is_used(tmp_path: Path) -> None:
 def test_failed_start_keeps_existing_data(base: Path) -> None:
     renamed = make_cluster_config(base, {"alpha": 1, "node2": 2, "node3": 3})
     resolved = resolve_data_directory(renamed, renamed.controllers[0])
-    open_node(renamed, renamed.controllers[0], resolved.path, join=False, progress=lambda *_: None).engine.abandon()
+    load_node_storage(
+        renamed, renamed.controllers[0], resolved.path, join=False, progress=lambda *_: None
+    ).engine.abort_startup()
     assert open_data_directory(renamed, "alpha") == (base / "test-alpha", False)
 
 

@@ -21,15 +21,15 @@ from rocinante.limits import MIB
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.raft.types import MembershipConfig, SnapshotMeta
 from rocinante.runtime_env import RuntimeEnv
-from rocinante.server.node.bootstrap import DEFAULT_DEPENDENCIES, open_node
+from rocinante.server.node.bootstrap import DEFAULT_DEPENDENCIES, load_node_storage
 from rocinante.server.node.persistence import key_writer
-from rocinante.server.node.persistence.key_writer import DiskKeySource, KeyWriter
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory, KeyStoreWriter
 from rocinante.server.node.persistence.snapshot_stream import FullSnapshotReader, encode_snapshot_header
 from rocinante.server.node.restore import create_data_directories, load_snapshot_state, open_stopped_node
 from rocinante.state.kv.backend import BackendFactory
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
-from rocinante.storage import NodeIdentity, open_disk
+from rocinante.storage import NodeIdentity, open_disk_engine
 from rocinante.storage import bounds as storage_bounds
 from rocinante.storage.directory import KEYS_FORMAT, SEGMENTS_FORMAT
 from tests.compatibility.released import extract_release
@@ -158,7 +158,7 @@ def test_key_migration_loads_state_once(tmp_path: Path) -> None:
         return created[-1]
 
     deps = replace(DEFAULT_DEPENDENCIES, create_state=create_tracked_state)
-    opened = open_node(config, node, tmp_path / "node1", join=False, progress=lambda *_: None, deps=deps)
+    opened = load_node_storage(config, node, tmp_path / "node1", join=False, progress=lambda *_: None, deps=deps)
     assert created == [opened.state]
     assert opened.state.disk_keys is not None
     assert opened.state.keys_count() == 1
@@ -169,10 +169,10 @@ def test_key_migration_loads_state_once(tmp_path: Path) -> None:
 def test_superseded_snapshot_can_still_be_sent(tmp_path: Path) -> None:
     """Otherwise a wiped follower could never receive a large table while the leader accepts writes. Reading the
     snapshot can take minutes, so a stopping node does not wait for it."""
-    engine = open_disk(tmp_path, NodeIdentity(1, 1, "here"))
+    engine = open_disk_engine(tmp_path, NodeIdentity(1, 1, "here"))
     engine.log.load()
     assert engine.keys is not None
-    machine = StateMachine(DiskKeySource(engine.keys, MIB))
+    machine = StateMachine(DiskKeyStoreFactory(engine.keys, MIB))
     machine.restore(snapshot_chunks(StateMachine()))
     driver = Driver(machine)
     for number in range(100):
@@ -217,11 +217,11 @@ def test_key_compaction_is_throttled_unless_backlogged(
         is_flush_due=not compacts,
         compact_step=lambda: True,
         compactor=SimpleNamespace(is_backlogged=is_behind),
-        reload_step=lambda: False,
+        run_key_reload_step=lambda: False,
         is_reload_ready=False,
     )
     state: Any = SimpleNamespace(disk_keys=keys, run_deletion_step=lambda: False, pending_deletions=0)
-    writer, pauses = KeyWriter(state, None), list[float]()
+    writer, pauses = KeyStoreWriter(state, None), list[float]()
     monkeypatch.setattr(key_writer, "SYSTEM_ENV", RuntimeEnv(monotonic=lambda: WORK_S))
     monkeypatch.setattr(writer._stopped, "wait", pauses.append)
     assert writer.run_once()

@@ -14,11 +14,11 @@ import pytest
 from rocinante.errors import DataDirectoryError, DirectoryUnavailableError
 from rocinante.limits import MIB
 from rocinante.raft.types import EntryKind, HardState, MembershipConfig, RaftEntry, SnapshotMeta
-from rocinante.server.node.persistence.key_writer import DiskKeySource
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.server.node.persistence.snapshot_stream import encode_snapshot_header
 from rocinante.server.node.restore import open_stopped_node
 from rocinante.state.machine import StateMachine
-from rocinante.storage import LogWrite, NodeIdentity, open_disk
+from rocinante.storage import LogWrite, NodeIdentity, open_disk_engine
 from tests.unit.state.harness import Driver, snapshot_chunks
 
 IDENTITY = NodeIdentity(1, 1, "here")
@@ -30,10 +30,10 @@ def data_dir(tmp_path: Path) -> Path:
     """Returns the data directory of a stopped node. Half of its keys are covered by a snapshot, and half are only in
     the log."""
     path = tmp_path / "node1"
-    engine = open_disk(path, IDENTITY)
+    engine = open_disk_engine(path, IDENTITY)
     engine.log.load()
     assert engine.keys is not None
-    machine = StateMachine(DiskKeySource(engine.keys, MIB))
+    machine = StateMachine(DiskKeyStoreFactory(engine.keys, MIB))
     machine.restore(snapshot_chunks(StateMachine()))
     driver, config = Driver(machine), MembershipConfig(voters=frozenset((1,)))
     for number in range(KEYS // 2):
@@ -102,7 +102,7 @@ def test_offline_read_does_not_modify_directory(data_dir: Path, umask: int, tmp_
         with open_stopped_node(data_dir, lambda _done, _total: None):
             assert count_keys(data_dir) == KEYS
             with pytest.raises(DirectoryUnavailableError, match="is in use by another process"):
-                open_disk(data_dir, IDENTITY)
+                open_disk_engine(data_dir, IDENTITY)
     finally:
         os.umask(old_umask)
     assert describe_tree(data_dir) == before
@@ -116,7 +116,7 @@ def test_offline_read_works_on_read_only_mount(data_dir: Path, tmp_path: Path) -
     with mounted("--bind", data_dir, read_only):
         subprocess.run(["mount", "-o", "remount,ro,bind", read_only], check=True)
         with pytest.raises(DirectoryUnavailableError, match="Read-only file system"):
-            open_disk(read_only, IDENTITY)
+            open_disk_engine(read_only, IDENTITY)
         assert count_keys(read_only, tmp_path / "x.snap") == KEYS
 
 
@@ -140,7 +140,7 @@ def test_corruption_error_names_original_directory(data_dir: Path) -> None:
 
 
 def test_offline_read_rejects_directory_in_use(data_dir: Path) -> None:
-    engine = open_disk(data_dir, IDENTITY)
+    engine = open_disk_engine(data_dir, IDENTITY)
     with pytest.raises(DirectoryUnavailableError, match=f"{data_dir} is in use by another process .pid {os.getpid()}"):
         count_keys(data_dir)
     engine.close()

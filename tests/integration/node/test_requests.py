@@ -14,7 +14,7 @@ import pytest
 from rocinante.errors import ResourceExhausted, Unavailable
 from rocinante.server.node import bounds
 from rocinante.server.node.requests.admission import Promise
-from rocinante.server.node.requests.read_index import AppliedIndex
+from rocinante.server.node.requests.read_index import AppliedIndexTracker
 from tests.integration.node.helpers import FAST_TIMERS, get_metrics, other_nodes, send_rest, wait_drained
 from tests.support.cluster import Cluster
 
@@ -68,7 +68,7 @@ NO_DEADLINE_S = 1e12
 
 
 def test_applied_index_resolves_waiters_in_order() -> None:
-    applied = AppliedIndex()
+    applied = AppliedIndexTracker()
     futures = [applied.wait(index, NO_DEADLINE_S) for index in (3, 1, 2)]
     done_states = []
     for index in range(4):
@@ -80,7 +80,7 @@ def test_applied_index_resolves_waiters_in_order() -> None:
 
 
 def test_applied_index_fails_and_removes_expired_waiters() -> None:
-    applied = AppliedIndex()
+    applied = AppliedIndexTracker()
     early, late = applied.wait(9, 10.0), applied.wait(9, 20.0)
     applied.fail_expired(15.0)
     assert isinstance(early.exception(0), Unavailable)
@@ -91,7 +91,7 @@ def test_applied_index_fails_and_removes_expired_waiters() -> None:
 
 
 def test_applied_index_limits_number_of_waiters() -> None:
-    applied = AppliedIndex()
+    applied = AppliedIndexTracker()
     for _ in range(bounds.APPLIED_WAITS_MAX):
         applied.wait(1, NO_DEADLINE_S)
     with pytest.raises(ResourceExhausted, match="too many requests are waiting for a log index"):

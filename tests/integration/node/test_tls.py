@@ -13,7 +13,7 @@ import pytest
 from rocinante.client import Client
 from rocinante.client.rest import RestClient
 from rocinante.errors import RocinanteError, Unauthenticated, Unavailable
-from rocinante.net.tls import client_context
+from rocinante.net.tls import create_client_context
 from tests.integration.node.helpers import FAST_TIMERS, are_connected, reload_config
 from tests.support.ca import CertificateAuthority
 from tests.support.cluster import Cluster
@@ -59,7 +59,7 @@ def configure_tls(cluster: Cluster, number: int, authority: CertificateAuthority
 
 def test_rolling_tls_migration_fails_no_writes(tmp_path: Path) -> None:
     ca = CertificateAuthority(tmp_path)
-    context = client_context(ca.files("me", addresses=()))
+    context = create_client_context(ca.files("me", addresses=()))
     with Cluster(tmp_path / "cluster", nodes=3, timers=FAST_TIMERS) as cluster:
         cluster.start()
         cluster.wait_leader()

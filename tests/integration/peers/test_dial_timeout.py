@@ -30,5 +30,5 @@ def test_dial_timeout_follows_election_timeout(
     )
     transport = PeerTransport(cluster_id=1, local_member=local, max_cluster_version=1, dial=slow_dial)
     transport.election_ms = lambda: election_ms
-    asyncio.run(transport._create_link(peer).append._connect_once())
+    asyncio.run(transport._create_peer_connection(peer).append._connect_once())
     assert bool(completed) is completes

@@ -17,7 +17,7 @@ import psutil
 import pytest
 
 from rocinante import limits
-from rocinante.net.listen import DescriptorBudget
+from rocinante.net.listen import FileDescriptorBudget
 from rocinante.server.api.rest import RestServer, bounds
 from tests.integration.rest.harness import NO_TLS, RestHarness, serve_rest
 from tests.support.local_node import LocalNode
@@ -215,7 +215,7 @@ def test_requests_share_pool_connections_without_free_descriptors(
     rest: RestHarness, exit_stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert rest.http.get("/v1/kv").status_code == 200
-    monkeypatch.setattr(DescriptorBudget, "next_free_fd", 2**30)
+    monkeypatch.setattr(FileDescriptorBudget, "next_free_fd", 2**30)
     monkeypatch.setattr(bounds, "REST_SLOT_WAIT_S", 30)
     connections = open_connections(rest, exit_stack, 10, SLOW_BODY + b"67890")
     assert {connection.recv(12) for connection in connections} == {b"HTTP/1.1 200"}

@@ -20,7 +20,7 @@ import pytest
 from rocinante.client import Client
 from rocinante.limits import VALUE_BYTES_MAX
 from rocinante.net import bounds
-from rocinante.net.tls import TlsManager, client_context
+from rocinante.net.tls import TlsManager, create_client_context
 from rocinante.net.tokens import TokenSet
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
@@ -116,14 +116,14 @@ def test_grpc_port_authenticates_https_callers(authority: CertificateAuthority) 
     tls = authority.tls()
     servers = ServerPair(tls, PolicyStore(TokenSet(TOKEN, (TOKEN,), anonymous=False), callers))
     try:
-        with servers.client(client_context(authority.files("other", addresses=())), TOKEN) as admin:
+        with servers.client(create_client_context(authority.files("other", addresses=())), TOKEN) as admin:
             value = bytes(range(256)) * (VALUE_BYTES_MAX // 256)
             assert admin.put("/v1/kv/large", content=value).status_code == 200
             assert admin.get("/v1/kv/large?raw").content == value
             assert admin.put("/v1/kv/k", content=b"v").status_code == 200
-        with servers.client(client_context(authority.files("other", addresses=()))) as unknown_caller:
+        with servers.client(create_client_context(authority.files("other", addresses=()))) as unknown_caller:
             assert unknown_caller.get("/v1/kv/k?raw").status_code == 401
-        with servers.client(client_context(authority.files("reader", addresses=()))) as reader:
+        with servers.client(create_client_context(authority.files("reader", addresses=()))) as reader:
             assert reader.get("/v1/kv/k?raw").content == b"v"
             assert reader.put("/v1/kv/k", content=b"").status_code == 403
         with servers.client() as plaintext_client:

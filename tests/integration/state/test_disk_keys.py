@@ -10,14 +10,14 @@ from typing import Final
 EXIT_PROGRAM: Final = """
 import sys
 from pathlib import Path
-from rocinante.server.node.persistence.key_writer import DiskKeySource
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.server.node.persistence.key_writer import KeyWriter
 from rocinante.storage.leveldb import KeyStoreManager
 from tests.unit.state.harness import Driver, snapshot_chunks
 from tests.unit.state.two_stores import new_disk_machine
 
 stores = KeyStoreManager(Path(sys.argv[1]))
-source = DiskKeySource(stores, 0)
+source = DiskKeyStoreFactory(stores, 0)
 driver = Driver(new_disk_machine(source))
 driver.put(b"key", b"value")
 reader = driver.machine.freeze()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.storage import DirectoryUnavailableError, open_disk
+from rocinante.storage import DirectoryUnavailableError, open_disk_engine
 from tests.unit.storage.fixtures import populated_dir
 from tests.unit.storage.helpers import NODE_IDENTITY, index_range, reload_log
 
@@ -16,9 +16,9 @@ __all__ = ["populated_dir"]
 
 LOCK_HOLDER_PROGRAM = """
 import sys
-from rocinante.storage import open_disk
+from rocinante.storage import open_disk_engine
 from tests.unit.storage.helpers import NODE_IDENTITY
-engine = open_disk(sys.argv[1], NODE_IDENTITY)
+engine = open_disk_engine(sys.argv[1], NODE_IDENTITY)
 print("held", flush=True)
 sys.stdin.read()
 engine.close()
@@ -35,6 +35,6 @@ def test_directory_lock_excludes_second_process(populated_dir: Path) -> None:
     assert holder.stdout is not None
     assert holder.stdout.readline() == "held\n"
     with pytest.raises(DirectoryUnavailableError, match=rf"in use by another process \(pid {holder.pid}\)$"):
-        open_disk(populated_dir, NODE_IDENTITY, cleanup_on_failure=True)
+        open_disk_engine(populated_dir, NODE_IDENTITY, cleanup_on_failure=True)
     holder.communicate()
     assert index_range(reload_log(populated_dir).entries) == (1, 10)

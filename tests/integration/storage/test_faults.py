@@ -131,12 +131,12 @@ def test_full_disk_keeps_acknowledged_entries(small_disk: Path, tmp_path: Path) 
 
 @pytest.mark.root
 def test_first_start_on_full_disk_leaves_nothing(small_disk: Path) -> None:
-    from rocinante.storage import open_disk
+    from rocinante.storage import open_disk_engine
 
     with (small_disk / "filler").open("wb", buffering=0) as file, contextlib.suppress(OSError):
         while True:
             file.write(bytes(4096))
     assert os.statvfs(small_disk).f_bavail == 0
     with pytest.raises(DirectoryUnavailableError, match="No space left on device"):
-        open_disk(small_disk / "data", NODE_IDENTITY, cleanup_on_failure=True)
+        open_disk_engine(small_disk / "data", NODE_IDENTITY, cleanup_on_failure=True)
     assert [child.name for child in small_disk.iterdir()] == ["filler"]

@@ -9,7 +9,7 @@ import pytest
 from rocinante.cli.common import error_hint
 from rocinante.errors import InvalidArgument, Unauthenticated
 from rocinante.net.server import TLS_REQUIRED_MESSAGE
-from rocinante.net.tls import CA_CERT_ENV_VAR, CERT_ENV_VAR, KEY_ENV_VAR, TlsFiles, client_tls_files
+from rocinante.net.tls import CA_CERT_ENV_VAR, CERT_ENV_VAR, KEY_ENV_VAR, TlsFiles, resolve_client_tls_files
 
 CASES = {
     "nothing": ((None, None, None), ("a", "c", "k")),
@@ -25,9 +25,9 @@ def test_omitted_files_default_to_environment(
 ) -> None:
     for name, value in zip((CA_CERT_ENV_VAR, CERT_ENV_VAR, KEY_ENV_VAR), "ack", strict=True):
         monkeypatch.setenv(name, value)
-    assert client_tls_files(*arguments) == TlsFiles(*map(Path, expected))
+    assert resolve_client_tls_files(*arguments) == TlsFiles(*map(Path, expected))
     with pytest.raises(InvalidArgument, match="must be specified together"):
-        client_tls_files(None, "C", None)
+        resolve_client_tls_files(None, "C", None)
 
 
 def test_plaintext_rejection_has_no_token_hint() -> None:

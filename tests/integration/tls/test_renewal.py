@@ -82,7 +82,10 @@ def test_agent_reloads_tls_files_on_sighup(
     authority = CertificateAuthority(tmp_path)
     monkeypatch.setenv(CA_CERT_ENV_VAR, str(authority.path))
     settings = CliSettings(cluster="127.0.0.1:1")
-    with AgentRunner(settings, lambda client, _: client, "test", report_interval_s=1, quiet=True) as link, link.open():
+    with (
+        AgentRunner(settings, lambda client, _: client, "test", report_interval_s=1, quiet=True) as link,
+        link.open_cluster_connection(),
+    ):
         signal.raise_signal(signal.SIGHUP)
         assert link.reload_cluster() is None, "the files have not changed"
         os.utime(authority.path, (1, 1))

@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from rocinante.limits import MIB, VALUE_BYTES_MAX
-from rocinante.net.tls import TlsManager, client_context
+from rocinante.net.tls import TlsManager, create_client_context
 from rocinante.net.tokens import TokenSet
 from rocinante.server.api.rest import RestServer, bounds
 from rocinante.server.auth.permissions import GrantedPermission, PermissionKind
@@ -56,24 +56,24 @@ def https_client(port: int, context: ssl.SSLContext, token: str = "") -> httpx.C
 
 def test_large_bodies_and_certificate_authorization(port: int, authority: CertificateAuthority) -> None:
     value = bytes(range(256)) * (VALUE_BYTES_MAX // 256)
-    with https_client(port, client_context(authority.files("other", addresses=())), ADMIN_TOKEN) as admin:
+    with https_client(port, create_client_context(authority.files("other", addresses=())), ADMIN_TOKEN) as admin:
         assert admin.put("/v1/kv/large", content=value).status_code == 200
         assert admin.get("/v1/kv/large?raw").content == value
-    with https_client(port, client_context(authority.files("reader", addresses=()))) as reader:
+    with https_client(port, create_client_context(authority.files("reader", addresses=()))) as reader:
         assert reader.get("/v1/kv/large?raw").content == value
         denied = reader.put("/v1/kv/large", content=b"")
         assert (denied.status_code, denied.json()["error"]["code"]) == (403, "PERMISSION_DENIED")
-    with https_client(port, client_context(authority.files("other", addresses=()))) as unknown_caller:
+    with https_client(port, create_client_context(authority.files("other", addresses=()))) as unknown_caller:
         assert unknown_caller.get("/v1/kv/large?raw").status_code == 401
 
 
 def test_oversized_body_gets_readable_413(port: int, authority: CertificateAuthority) -> None:
-    with https_client(port, client_context(authority.files("other", addresses=())), ADMIN_TOKEN) as admin:
+    with https_client(port, create_client_context(authority.files("other", addresses=())), ADMIN_TOKEN) as admin:
         assert admin.put("/v1/kv/larger", content=bytes(8 * MIB)).status_code == 413
 
 
 def test_large_response_completes_before_close(port: int, authority: CertificateAuthority) -> None:
-    with https_client(port, client_context(authority.files("other", addresses=())), ADMIN_TOKEN) as admin:
+    with https_client(port, create_client_context(authority.files("other", addresses=())), ADMIN_TOKEN) as admin:
         for number in range(8):
             assert admin.put(f"/v1/kv/{number}", content=bytes(MIB)).status_code == 200
         response = admin.get("/v1/kv", headers={"Connection": "close"})
@@ -81,7 +81,7 @@ def test_large_response_completes_before_close(port: int, authority: Certificate
 
 
 def test_events_are_streamed_immediately(port: int, authority: CertificateAuthority) -> None:
-    context = client_context(authority.files("other", addresses=()))
+    context = create_client_context(authority.files("other", addresses=()))
     with https_client(port, context, ADMIN_TOKEN) as admin, admin.stream("GET", "/v1/events") as response:
         lines = response.iter_lines()
         assert response.status_code == 200
@@ -99,7 +99,7 @@ def test_plaintext_is_rejected_except_during_migration(port: int, tls: TlsManage
 
 
 def test_server_survives_aborted_requests(port: int, authority: CertificateAuthority) -> None:
-    context = client_context(authority.files("other", addresses=()))
+    context = create_client_context(authority.files("other", addresses=()))
     for _ in range(20):
         with (
             socket.create_connection(("127.0.0.1", port)) as tcp_socket,
@@ -125,7 +125,7 @@ def test_server_closes_finished_and_stalled_connections(
     monkeypatch.setattr(bounds, "REST_LINGER_S", 0)
     monkeypatch.setattr(bounds, "REST_REQUEST_TIMEOUT_S", 0)
     monkeypatch.setattr(bounds, "REST_IDLE_TIMEOUT_S", 1000 if sent else 1)
-    context = client_context(authority.files("other", addresses=()))
+    context = create_client_context(authority.files("other", addresses=()))
     with (
         socket.create_connection(("127.0.0.1", server.port), timeout=30) as tcp_socket,
         context.wrap_socket(tcp_socket, server_hostname="127.0.0.1") as tls_socket,

@@ -56,7 +56,7 @@ class BarrierChecker:
         # The request is rejected if the link is down.
         host.submit_request(
             "until",
-            lambda: host.node.links.wait_reached(name, index, timeout_s=BARRIER_TIMEOUT_S).add_done_callback(
+            lambda: host.node.links.wait_remote_applied(name, index, timeout_s=BARRIER_TIMEOUT_S).add_done_callback(
                 on_reached
             ),
         )

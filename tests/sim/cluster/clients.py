@@ -13,7 +13,7 @@ from rocinante.errors import RocinanteError
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.raft.types import NONE
 from rocinante.server.api.grpc.etcd import watch as service
-from rocinante.server.api.grpc.etcd.idle_watches import IdleStreamParker
+from rocinante.server.api.grpc.etcd.idle_watches import IdleWatchStreamParker
 from rocinante.server.api.grpc.streams import CAN_FAIL_OVER, LeaderLossMonitor
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
@@ -190,7 +190,7 @@ class _ServerWatchStream:
         call: Any = SimpleNamespace(
             write_bytes=self._write, current_principal=lambda: UNRESTRICTED_PRINCIPAL, metadata=(CAN_FAIL_OVER,)
         )
-        stream = service._EtcdWatchStream(calls, call, IdleStreamParker(host.node))
+        stream = service._EtcdWatchStream(calls, call, IdleWatchStreamParker(host.node))
         create = rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=self._start_revision)
         stream._requests.put_nowait(rpc_pb2.WatchRequest(create_request=create))
         try:

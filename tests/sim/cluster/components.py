@@ -16,9 +16,9 @@ from rocinante.server.node.bootstrap import NodeDependencies
 from rocinante.server.node.consensus.ticker import build_raft_options
 from rocinante.server.node.maintenance.housekeeping import Housekeeping
 from rocinante.server.node.persistence.apply import ApplyCallback, ApplyWorker, CommittedEntries, RestoreRequest
-from rocinante.server.node.persistence.key_writer import DiskKeySource, KeyWriter
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory, KeyStoreWriter
 from rocinante.server.node.persistence.snapshotter import Snapshotter
-from rocinante.state.command import AppliedEntry, CommandError, LogCommand, decode_if_encoded, unpack_commands
+from rocinante.state.command import AppliedEntry, CommandError, LogCommand, decode_outcome_if_encoded, unpack_commands
 from rocinante.state.kv.backend import BackendFactory
 from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.machine import StateMachine
@@ -60,7 +60,7 @@ class CheckedStateMachine(StateMachine):
 
         def execute_and_record(kind: int, body: memoryview) -> Any:
             raw_result = execute_command(kind, body)
-            if not isinstance(decoded_result := decode_if_encoded(raw_result), RocinanteError):
+            if not isinstance(decoded_result := decode_outcome_if_encoded(raw_result), RocinanteError):
                 self._executed.append((*self._request_id, kind, bytes(body), decoded_result))
             return raw_result
 
@@ -68,7 +68,7 @@ class CheckedStateMachine(StateMachine):
             """Records the single-key writes at the start of an entry, which are executed as one batch."""
             for number, outcome in enumerate(outcomes, seq):
                 kind, body = self._bodies[session, number]
-                if not isinstance(decoded_result := decode_if_encoded(outcome), RocinanteError):
+                if not isinstance(decoded_result := decode_outcome_if_encoded(outcome), RocinanteError):
                     self._executed.append((session, number, kind, body, decoded_result))
             cache_outcomes(session, seq, ack, now_ms, outcomes)
 
@@ -126,16 +126,16 @@ class SimApply(ApplyWorker):
         item = self._queue.get_nowait()
         assert item is not None
         with self._apply_lock:
-            self._process_item(item)
+            self._process_queue_item(item)
         with self._lock:
             self._queue_length -= 1
 
 
-class SimKeyWriter(KeyWriter):
+class SimKeyWriter(KeyStoreWriter):
     """Simulates the `keys` thread. Each iteration is an event that runs after a random delay, so a crash may come
     first."""
 
-    def __init__(self, state: StateMachine, source: DiskKeySource | None) -> None:
+    def __init__(self, state: StateMachine, source: DiskKeyStoreFactory | None) -> None:
         super().__init__(state, source)
         self._is_scheduled = False
         self._host: Host = current_host()
@@ -147,7 +147,7 @@ class SimKeyWriter(KeyWriter):
         return
 
     def _start_reclaim_thread(self, keys: DiskBackend) -> None:
-        self._reclaim_space(keys)
+        self._reclaim_disk_space(keys)
 
     def _pause_after_work(self, started_at: float, factor: int = 1) -> float:
         return started_at

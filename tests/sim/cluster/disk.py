@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING, Final
 from rocinante.errors import StorageError
 from rocinante.raft.types import HardState, RaftEntry, Ready, SnapshotMeta
 from rocinante.runtime_env import RuntimeEnv
-from rocinante.server.node.persistence.wal_writer import WalWriter, WriteHandoff
+from rocinante.server.node.persistence.wal_writer import WalWriteHandoff, WalWriter
 from rocinante.storage import wal_format
 from rocinante.storage.directory import classify_startup_error
 from rocinante.storage.engine import LogStore, MemorySnapshotStore, NodeStorage, SnapshotStore
 from rocinante.storage.leveldb import KeyStoreManager
 from rocinante.storage.leveldb_log_format import CorruptionError
 from rocinante.storage.types import LogWrite, NodeIdentity
-from rocinante.storage.wal import PreparedWrite, SegmentLog
+from rocinante.storage.wal import PreparedWalWrite, SegmentLog
 from rocinante.storage.wal_format import HEADER_BYTES, WalState
-from rocinante.storage.wal_replay import ReplayResult, replay_wal
+from rocinante.storage.wal_replay import WalReplayResult, replay_wal
 from tests.sim.scheduler import ScheduledHost, Scheduler, current_host
 from tests.support.memory_store import MemoryKeyStoreManager
 from tests.unit.storage.crash_fs import MemoryDirectory, MemoryHighWaterMark, PowerLoss
@@ -71,7 +71,7 @@ class WalFiles(MemoryDirectory):
             raise OSError(errno.EIO, "simulated: Input/output error")
         return super().read(name, bytes_max, offset)
 
-    def replay_files(self) -> ReplayResult:
+    def replay_files(self) -> WalReplayResult:
         return replay_wal(self, lambda *_: None, lambda *_: None)
 
     def crash(self) -> None:
@@ -145,7 +145,7 @@ class SimWal(SegmentLog):
         super()._append_frame(state, entries)
         self._report_durable(entries)
 
-    def prepare_write(self, write: LogWrite) -> PreparedWrite | None:
+    def prepare_write(self, write: LogWrite) -> PreparedWalWrite | None:
         self._prepared_entries = write.entries
         return super().prepare_write(write)
 
@@ -272,17 +272,17 @@ class SimStorage(NodeStorage):
     def close(self) -> None:
         return
 
-    def abandon(self) -> None:
+    def abort_startup(self) -> None:
         return
 
 
-class SimWriteHandoff(WriteHandoff):
+class SimWriteHandoff(WalWriteHandoff):
     """A simulated write handoff. The driver prepares a write whenever nothing else is queued, and the disk executes it
     one event later."""
 
     def __init__(self, log: LogStore) -> None:
         self._log = log
-        self.write: PreparedWrite | None = None
+        self.write: PreparedWalWrite | None = None
 
     def wake(self) -> None:
         return
@@ -293,7 +293,7 @@ class SimWriteHandoff(WriteHandoff):
     def release(self) -> None:
         return
 
-    def submit(self, write: PreparedWrite) -> None:
+    def submit(self, write: PreparedWalWrite) -> None:
         self.write = write
 
     def wait(self) -> float | None:

@@ -405,7 +405,7 @@ class ProcessFaults(FaultGroup):
             driver.core.set_not_ready()
             driver.stop()
             host.node.replica.transport.stop()
-            host.node.replica.watch_hub.end()
+            host.node.replica.watch_hub.terminate_watches()
 
         def exit_process() -> None:
             if host.generation == generation and host.up:

@@ -16,7 +16,7 @@ from rocinante.flows.field_mask import FieldMask
 from rocinante.flows.filter import BackendMatch
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.state.command import CommandKind
-from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_update
+from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_flow_update
 from rocinante.state.machine import StateMachine
 from rocinante.tables.flow_commands import encode_delete, encode_put
 from rocinante.tables.flow_rows import StoredFlow
@@ -153,7 +153,7 @@ class FlowClient(TableClient):
         def build_body(host: Host) -> bytes:
             links = host.node.state.links
             times = {"now_ms": host.node.now_ms(), "hold_ms": links.hold_ms, "node_start_ms": links.started_ms}
-            return encode_update(update._replace(**times), put)  # type: ignore[arg-type]
+            return encode_flow_update(update._replace(**times), put)  # type: ignore[arg-type]
 
         def on_result(outcome: ProposalOutcome) -> None:
             self._check_response_index(outcome.index, min_index, "a conditional write")

@@ -14,7 +14,7 @@ from typing import Any, Final
 from rocinante.flows.value import widen_value
 from rocinante.server.api.handlers.flow_updates import iter_live_entries
 from rocinante.state.command import CommandKind
-from rocinante.state.flow_update import ExistenceCondition, decode_update
+from rocinante.state.flow_update import ExistenceCondition, decode_flow_update
 
 _TIMESTAMPS: Final = struct.Struct(">QQ")
 _IPV4_RECORD: Final = struct.Struct("16s74s")
@@ -63,7 +63,7 @@ class FlowModel:
     def _apply_update(self, index: int, body: bytes, response: Any) -> str:
         """Applies a claim, compare-and-set or renewal. Returns a description of an error in its response, or an empty
         string."""
-        update, put = decode_update(body)
+        update, put = decode_flow_update(body)
         (origin, batch), now_ms = _split_origin(bytes(put)), max(self._now_ms, update.now_ms)
         records, applied = list(_IPV4_RECORD.iter_unpack(batch[_HEADER_BYTES:])), list[bool]()
         for key, requested in records:

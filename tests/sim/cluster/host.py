@@ -11,7 +11,7 @@ from rocinante.config import ClusterConfig, NodeConfig
 from rocinante.errors import DataDirectoryError, RocinanteError, StorageError
 from rocinante.raft.core import Raft
 from rocinante.raft.types import MembershipConfig, RaftRole
-from rocinante.server.node.bootstrap import open_node
+from rocinante.server.node.bootstrap import load_node_storage
 from rocinante.server.node.node import Node
 from rocinante.server.peers import bounds as peers_bounds
 from rocinante.storage import load_payloads
@@ -124,7 +124,7 @@ class Host:
         transport = peer.node.replica.transport if peer.up else None
         if transport is None or peer.generation != generation:
             return False
-        if self.node.replica.receiver.validate_hello(transport._build_hello(self.id, "append")):
+        if self.node.replica.receiver.validate_hello(transport._build_hello_message(self.id, "append")):
             return False
         self.accepted_peers[sender] = generation
         return self._check_membership(peer)
@@ -173,7 +173,7 @@ class Host:
         self.redial_at: dict[int, float] = {}
         """Peer ID → time at which it redials."""
         try:
-            opened = open_node(
+            opened = load_node_storage(
                 self.config,
                 self.node_config,
                 Path("/simulated"),

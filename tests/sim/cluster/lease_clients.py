@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from rocinante.errors import FailedPrecondition, NotFound
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.state.command import CommandKind
-from rocinante.state.leases import encode_grant, encode_lease_ids
+from rocinante.state.leases import encode_lease_grant, encode_lease_ids
 from tests.sim.cluster.base_client import BaseClient, CallStats
 from tests.sim.cluster.lease_model import LEASE_KEY_PREFIX, LeaseModel
 from tests.sim.scheduler import Scheduler
@@ -63,7 +63,7 @@ class LeaseClient(BaseClient):
         """Returns a function that builds the command body from the cluster time on the receiving node."""
         if kind is CommandKind.LEASE_GRANT:
             request = pb.LeaseGrantRequest(ID=lease, TTL=self.scheduler.random.choice(TTLS_S)).SerializeToString()
-            return lambda now_ms: encode_grant(now_ms, request)
+            return lambda now_ms: encode_lease_grant(now_ms, request)
         if kind is CommandKind.LEASE_KEEP:
             return lambda now_ms: encode_lease_ids(now_ms, [lease])
         if kind is CommandKind.KV_PUT:

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.state.command import CommandKind
-from rocinante.state.leases import decode_grant, decode_lease_ids, decode_uptime
+from rocinante.state.leases import decode_lease_grant, decode_lease_ids, decode_uptime
 from rocinante.state.machine import StateMachine
 
 LEASE_KEY_PREFIX: Final = b"lease/"
@@ -73,7 +73,7 @@ class LeaseModel:
             self._leader_periods.append((now_s, now_s))
         for _, _, kind, body, result in executed:
             if kind == CommandKind.LEASE_GRANT:
-                _, request = decode_grant(memoryview(body))
+                _, request = decode_lease_grant(memoryview(body))
                 self._leases[request.ID] = _Lease(request.TTL, self._request_times[body], now_s, self._excluded_s)
             elif kind == CommandKind.LEASE_KEEP:
                 for lease_id in decode_lease_ids(memoryview(body))[1]:

@@ -14,17 +14,17 @@ from rocinante.flows import iter_pairs, times_ms, unpacked, validate_batch
 from rocinante.state.command import CommandKind
 from rocinante.state.events import AppliedEvents
 from rocinante.state.links.commands import (
-    ImportCommand,
-    ImportFlags,
+    LinkImportCommand,
+    LinkImportFlags,
     LinkSetAction,
-    decode_import,
+    decode_link_import,
     decode_link_set,
     iter_changes,
 )
 from rocinante.state.machine import StateMachine
 from rocinante.tables.events import FlowChangeKind
 from rocinante.tables.flow_commands import decode_expire
-from rocinante.tables.links import ImportState, LinkPosition
+from rocinante.tables.links import LinkImportState, LinkPosition
 from tests.sim.cluster.key_invariants import KeyInvariants, VersionGraph
 from tests.sim.scheduler import Scheduler, SimulationFailure
 
@@ -175,7 +175,7 @@ class LinkInvariants:
         tables, superseded = dump_flows(state)
         for _, _, kind, body, result in executed:
             if kind == CommandKind.LINK_IMPORT and result == 1:
-                self._check_import(host, decode_import(memoryview(body)))
+                self._check_import(host, decode_link_import(memoryview(body)))
             elif kind == CommandKind.LINK_IMPORT:
                 self._scheduler.count("stale link commands ignored")
             elif kind == CommandKind.LINK_SWEEP and result:
@@ -236,7 +236,7 @@ class LinkInvariants:
 
     # --- link positions
 
-    def _check_import(self, host: Host, command: ImportCommand) -> None:
+    def _check_import(self, host: Host, command: LinkImportCommand) -> None:
         origin, expected, next_position = command.origin, command.expected_position, command.next_position
         position = self._positions.get(origin, LinkPosition())
         if position != expected:
@@ -250,7 +250,7 @@ class LinkInvariants:
         )
         if origin not in self.registry.current:
             return  # the datacenter is recovering its own flows under an origin that no other datacenter sees
-        if command.flags & ImportFlags.FULL_SYNC_START:
+        if command.flags & LinkImportFlags.FULL_SYNC_START:
             self._scheduler.count("full syncs started")
             if expected.part:
                 self._scheduler.count("full syncs restarted")
@@ -264,7 +264,7 @@ class LinkInvariants:
         if not next_position.part:
             self._check_final_position(command)
 
-    def _check_final_position(self, command: ImportCommand) -> None:
+    def _check_final_position(self, command: LinkImportCommand) -> None:
         """Checks that a sync ends at a valid position in the source's log."""
         origin, expected, (incarnation, index, _) = command.origin, command.expected_position, command.next_position
         source = self.registry.histories.get(incarnation)
@@ -272,7 +272,7 @@ class LinkInvariants:
             self._fail(
                 f"the replica of {origin} reached {command.next_position}, which never existed in {command.source}"
             )
-        if not command.flags & ImportFlags.FULL_SYNC_DONE:
+        if not command.flags & LinkImportFlags.FULL_SYNC_DONE:
             if expected.incarnation != incarnation or expected.is_full_sync:
                 self._fail(
                     f"the replica of {origin} continued from {expected} in a different history: {command.next_position}"
@@ -283,7 +283,7 @@ class LinkInvariants:
                 self._scheduler.count("incremental syncs completed")
         else:
             self._scheduler.count("full syncs completed")
-        if (command.flags & ImportFlags.FULL_SYNC_DONE or expected.part) and not source.was_complete(index, origin):
+        if (command.flags & LinkImportFlags.FULL_SYNC_DONE or expected.part) and not source.was_complete(index, origin):
             self._fail(
                 f"the replica of {origin} is considered complete, but {command.source} did not have all its flows at "
                 f"index {index}"
@@ -295,7 +295,7 @@ class LinkInvariants:
             )
         self._highest_imported[origin, incarnation] = index
 
-    def _check_order(self, command: ImportCommand, source: LinkInvariants) -> None:
+    def _check_order(self, command: LinkImportCommand, source: LinkInvariants) -> None:
         """Checks that each imported record was written after the previous position and no later than the new one. A
         record relayed by a hub may arrive again after the hub has repeated a full sync."""
         for key, value in _iter_puts(command.changes):
@@ -311,7 +311,7 @@ class LinkInvariants:
     # --- table contents
 
     def _check_replica(
-        self, host: Host, origin: str, imported: ImportState, local: FlowTable, superseded: set[bytes]
+        self, host: Host, origin: str, imported: LinkImportState, local: FlowTable, superseded: set[bytes]
     ) -> None:
         """Compares the replica of an origin with the source's flows at the replica's position. Skips flows that are
         superseded locally: they ended in another datacenter, and the source may not know that yet."""

@@ -219,8 +219,8 @@ class SimTransport(PeerTransport):
         self.host: Host = current_host()
         self._transfers: set[int] = set()
 
-    def _create_link(self, member: ClusterMember) -> Any:
-        link = super()._create_link(member)
+    def _create_peer_connection(self, member: ClusterMember) -> Any:
+        link = super()._create_peer_connection(member)
         append: Any = SimChannel(self.host, member, "append", link.append.hello)
         heartbeat: Any = SimChannel(self.host, member, "heartbeat", link.heartbeat.hello)
         link.append, link.heartbeat, link.channels = append, heartbeat, (append, heartbeat)

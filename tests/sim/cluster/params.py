@@ -15,7 +15,7 @@ from rocinante.config import (
     StorageOptions,
     TimerOptions,
 )
-from rocinante.raft.options import RaftRotationMode
+from rocinante.raft.options import LeaderRotationPolicy
 from tests.sim.cluster.replicated_key_clients import REPLICATED_KEYS, REPLICATED_PREFIX
 
 CLUSTER_SIZES: Final = (1, 2, 3, 3, 3, 3, 4, 5, 5, 6, 7)
@@ -123,7 +123,7 @@ def _generate_raft_options(random: Random) -> dict[str, Any]:
         "max_pending_reads": choice((1, 1 << 16)),
         "lazy_commit": random.random() < 0.7,
         "frugal_reads": random.random() < 0.7,
-        "rotation": choice((RaftRotationMode.OFF, RaftRotationMode.OFF, *RaftRotationMode)),
+        "rotation": choice((LeaderRotationPolicy.OFF, LeaderRotationPolicy.OFF, *LeaderRotationPolicy)),
         "max_late_bytes": choice((1, 200, 1 << 16)),
         "rotation_min_ticks": 30,
         "rotation_max_ticks": 150,

@@ -26,7 +26,7 @@ def restore_cluster(cluster: LinkedCluster, backup: bytes, lineage: str) -> None
     """Initializes the disks of the cluster's hosts from a backup and starts the hosts."""
     state = StateMachine()
     state.restore([backup])
-    state.skip_ahead(RESTORE_SKIP, RESTORE_SKIP)
+    state.advance_index_and_revision(RESTORE_SKIP, RESTORE_SKIP)
     cluster.bootstrap_index = state.position.index
     cluster.oracle.states.revision = state.revision
     cluster.invariants.on_restore(state)

@@ -11,7 +11,7 @@ from typing import Final
 
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
-from rocinante.state.sticks.commands import StickClear, encode_clear, encode_put
+from rocinante.state.sticks.commands import StickTableClear, encode_stick_clear, encode_stick_put
 from rocinante.sticks import TYPES, Column, KeyType, StickEntry, StickTable, table_bytes
 from rocinante.sticks.batch import decode_stick_columns, encode_entries
 from tests.sim.cluster.flow_clients import TableClient
@@ -63,13 +63,13 @@ class StickClient(TableClient):
             for _ in range(random.randint(1, 4))
         ]
         batch, source, definition = encode_entries(entries), random.choice(SOURCES), table_bytes(table)
-        return lambda now_ms: encode_put(now_ms, definition, source, "", batch)
+        return lambda now_ms: encode_stick_put(now_ms, definition, source, "", batch)
 
     def _make_clear_encoder(self, table: StickTable) -> Callable[[int], bytes]:
         random = self.scheduler.random
         source = random.choice((None, *SOURCES))
         keys = [(int(KeyType.INT), random.choice(KEYS))] if random.random() < 0.7 else []
-        return lambda now_ms: encode_clear(StickClear(now_ms, table.name, source, keys))
+        return lambda now_ms: encode_stick_clear(StickTableClear(now_ms, table.name, source, keys))
 
     def _on_write(self, _index: int) -> None:
         self.scheduler.count("stick table writes")

@@ -7,7 +7,12 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from rocinante.state.command import CommandKind
-from rocinante.state.sticks.commands import decode_clear, decode_definition, decode_expire, decode_put
+from rocinante.state.sticks.commands import (
+    decode_stick_clear,
+    decode_stick_expire,
+    decode_stick_put,
+    decode_table_definition,
+)
 from rocinante.sticks.batch import decode_stick_columns
 
 _NEVER: Final = 1 << 62
@@ -34,8 +39,8 @@ class StickModel:
         """Applies the executed commands of the entry at `index` in order."""
         for kind, body in commands:
             if kind == CommandKind.STICK_PUT:
-                command = decode_put(memoryview(body))
-                table = decode_definition(command.definition)
+                command = decode_stick_put(memoryview(body))
+                table = decode_table_definition(command.definition)
                 for entry in decode_stick_columns(command.batch).entries():
                     ttl_ms = table.expire_ms or _NEVER if entry.left_ms is None else entry.left_ms
                     ttl_ms = min(ttl_ms, table.expire_ms or _NEVER)
@@ -44,11 +49,11 @@ class StickModel:
             elif kind == CommandKind.STICK_CLEAR:
                 self._apply_clear(index, body)
             elif kind == CommandKind.STICK_EXPIRE:
-                now_ms = decode_expire(memoryview(body)).now_ms
+                now_ms = decode_stick_expire(memoryview(body)).now_ms
                 self._expiries.append((index, max(now_ms, self._expiries[-1][1] if self._expiries else 0)))
 
     def _apply_clear(self, index: int, body: bytes) -> None:
-        command = decode_clear(memoryview(body))
+        command = decode_stick_clear(memoryview(body))
         keys = [key for _, key in command.keys]
         for (name, source, key), history in self._history.items():
             if name == command.name and command.source in (None, source) and (not keys or key in keys):

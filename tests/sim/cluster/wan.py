@@ -20,7 +20,7 @@ from rocinante.net import codes
 from rocinante.net.dial import CallFailed
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.futures import FutureBridge
-from rocinante.server.api.grpc.link import LinkService
+from rocinante.server.api.grpc.link import DatacenterLinkService
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.server.interfaces import ReadPoint
 from tests.sim.scheduler import Scheduler, current_host
@@ -307,7 +307,7 @@ class LinkServer:
             offload=self._offload,
             read_keys=self._offload,
         )
-        self._service = LinkService(calls)
+        self._service = DatacenterLinkService(calls)
 
     async def _offload(self, work: Callable[..., Any], *arguments: Any, **_: bool) -> Any:
         """Runs `work` as a worker thread would, so that other events can occur before it starts and before its result

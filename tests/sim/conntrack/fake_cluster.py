@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 from rocinante.client import EventKind, FlowChange
 from rocinante.flows import BatchInfo, BatchKind, iter_pairs, validate_batch
-from rocinante.flows.batch import build_batch, frame_pair
+from rocinante.flows.batch import build_batch, frame_key_value
 from rocinante.flows.value import NARROW_BYTES, WIDE_BYTES
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX
 from tests.sim.scheduler import EPOCH_NS, Scheduler
@@ -159,7 +159,7 @@ def encode_batches(table: FlowTable) -> dict[BatchKind, bytes]:
     parts: dict[BatchKind, list[bytes]] = {}
     for key, value in table.items():
         kind = _BATCH_KIND_BY_SIZE.get(len(value), BatchKind.VARIABLE)
-        parts.setdefault(kind, []).append(frame_pair(key, value) if kind is BatchKind.VARIABLE else key + value)
+        parts.setdefault(kind, []).append(frame_key_value(key, value) if kind is BatchKind.VARIABLE else key + value)
     return {kind: build_batch(kind, len(records), records) for kind, records in parts.items()}
 
 

@@ -8,7 +8,7 @@ from errno import errorcode
 from typing import Final, Protocol
 
 from rocinante.agents.clock import HostClock
-from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackStatus, timeout_index
+from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackStatus, default_timeout_index
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.conntrack.roles import InstallMode
@@ -40,8 +40,10 @@ def get_default_timeouts(settings: KernelSettings) -> Sequence[int]:
     """Returns the simulated kernel's default timeouts, in the format that `sysctl.read_default_timeouts` uses for a
     real one."""
     timeouts = list(UNKNOWN_TIMEOUTS)
-    timeouts[timeout_index(TCP, 0)] = timeouts[timeout_index(TCP, ConntrackStatus.ASSURED)] = TIMEOUTS_S[ESTABLISHED]
-    timeouts[timeout_index(UDP, 0)], timeouts[timeout_index(UDP, ConntrackStatus.ASSURED)] = (
+    timeouts[default_timeout_index(TCP, 0)] = timeouts[default_timeout_index(TCP, ConntrackStatus.ASSURED)] = (
+        TIMEOUTS_S[ESTABLISHED]
+    )
+    timeouts[default_timeout_index(UDP, 0)], timeouts[default_timeout_index(UDP, ConntrackStatus.ASSURED)] = (
         settings.udp_timeout_s,
         settings.udp_stream_timeout_s,
     )
@@ -180,7 +182,7 @@ class AgentProcess:
         }
         self._sources = [
             (sources_by_fd.get(source.fileno()) or sockets[source.fileno()], read)
-            for source, read in self.gateway.get_sources()
+            for source, read in self.gateway.get_poll_sources()
         ]
         self.gateway.start()
         self._next_iteration_at = scheduler.now

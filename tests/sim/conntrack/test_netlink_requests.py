@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient, TableDumper
+from rocinante.agents.conntrack.ctnetlink import ConntrackTableDumper, CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
 from tests.sim.conntrack.gateway import get_default_timeouts as default_timeouts
 from tests.sim.conntrack.kernel.packet import SYN, TCP, UDP, Packet
@@ -25,7 +25,7 @@ def create_kernel(settings: KernelSettings) -> NetlinkSubsystem:
 
 
 def dump_table(netlink: NetlinkSubsystem) -> list[ConntrackEntry]:
-    dump, entries = TableDumper(netlink.open), list[ConntrackEntry]()
+    dump, entries = ConntrackTableDumper(netlink.open), list[ConntrackEntry]()
     dump.start()
     while dump.running:
         dump.read(entries.append)
@@ -91,7 +91,7 @@ def test_offloaded_tcp_entry_counts_as_established() -> None:
     for each in netlink.kernel.entries.values():
         each.offloaded_until_s = 30.0
     default_timeouts_s = [432_000] * 512
-    dump, entries = TableDumper(netlink.open, default_timeouts_s), list[ConntrackEntry]()
+    dump, entries = ConntrackTableDumper(netlink.open, default_timeouts_s), list[ConntrackEntry]()
     dump.start()
     dump.read(entries.append)
     assert [(each.timeout_s, each.tcp_state) for each in entries] == [(432_000, ENTRY.tcp_state)]
@@ -108,7 +108,7 @@ def test_offloaded_udp_timeout_depends_on_seen_reply(status: int, timeout_s: int
     )
     for each in netlink.kernel.entries.values():
         each.offloaded_until_s = 30.0
-    dump, entries = TableDumper(netlink.open, default_timeouts(KernelSettings())), list[ConntrackEntry]()
+    dump, entries = ConntrackTableDumper(netlink.open, default_timeouts(KernelSettings())), list[ConntrackEntry]()
     dump.start()
     dump.read(entries.append)
     assert [(each.timeout_s, bool(each.status & ConntrackStatus.ASSURED), each.extras) for each in entries] == [

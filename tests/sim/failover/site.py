@@ -147,7 +147,7 @@ class Site:
         if disk is Disk.BACKUP:
             state, lineage = StateMachine(), "restored"
             state.restore([self._backup])
-            state.skip_ahead(RESTORE_SKIP, RESTORE_SKIP)
+            state.advance_index_and_revision(RESTORE_SKIP, RESTORE_SKIP)
             host.lineage, host.join = lineage, True
             self._scheduler.run_now(
                 host,
@@ -208,7 +208,7 @@ class Site:
                 on_confirmed()
 
         def wait() -> None:
-            future = self._host.node.links.wait_reached(other, index, timeout_s=CONFIRM_TIMEOUT_S)
+            future = self._host.node.links.wait_remote_applied(other, index, timeout_s=CONFIRM_TIMEOUT_S)
             future.add_done_callback(on_done)
 
         self._host.submit_request(f"until applied:{other}", wait)

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from rocinante.agents.haproxy.bounds import FALLBACK_TTL_MS, WATCH_RETRY_DELAY_S
-from rocinante.agents.haproxy.cluster import ChangeListener, StickWriteBatch, TableChange
+from rocinante.agents.haproxy.cluster import ChangeListener, StickWriteBatch, WatchedTableChange
 from rocinante.client import EventKind
 from rocinante.errors import Unavailable
 from rocinante.state.sticks.rows import CLEAR_STAMP_STEP_US, future_stamp_threshold, next_clear_stamp
@@ -76,7 +76,7 @@ class HistoryEntry:
 class UncommittedWrite:
     """A write that has reached the leader but is not committed yet."""
 
-    change: TableChange
+    change: WatchedTableChange
     proposed_position: int
     """Length of the history when the leader received the write."""
     committed_position: int | None = None
@@ -240,7 +240,7 @@ class FakeStickBackend:
         self._listener: ChangeListener | None = None
         self._position: int | None = None
         """The agent's position in the history, or None if it needs a full sync."""
-        self._queued_changes: list[TableChange] = []
+        self._queued_changes: list[WatchedTableChange] = []
         self._delivery_scheduled = self._was_disconnected = self._is_closed = False
         self._uncommitted: list[UncommittedWrite] = []
         """Uncommitted writes that have not been delivered to this agent yet."""
@@ -261,7 +261,7 @@ class FakeStickBackend:
         future, seen_stamp, started_s = Future[None](), max(batch.seen_stamp, 1), self._scheduler.now
         keys, data, ttls_ms = list(batch.keys), list(batch.data), batch.ttls_ms or ()
         ttl_by_key = {key: ttl_ms for key, ttl_ms in zip(keys, ttls_ms, strict=False) if ttl_ms is not None}
-        change = TableChange(
+        change = WatchedTableChange(
             EventKind.PUT, batch.table, batch.source, keys, data, writer=batch.writer, stamp=seen_stamp
         )
         change.is_uncommitted = True
@@ -284,7 +284,7 @@ class FakeStickBackend:
         future: Future[None],
         write: Callable[[UncommittedWrite | None], None],
         since_s: float,
-        change: TableChange | None,
+        change: WatchedTableChange | None,
     ) -> None:
         """Receives a write at the leader, forwards it to the subscribers and starts to commit it."""
         uncommitted = None
@@ -362,9 +362,9 @@ class FakeStickBackend:
         if self._position is None:
             self._position = len(self._site.log)
             self._queued_changes = [
-                TableChange(EventKind.RESET),
+                WatchedTableChange(EventKind.RESET),
                 *self._build_full_sync(),
-                TableChange(EventKind.SYNCED),
+                WatchedTableChange(EventKind.SYNCED),
             ]
         if not self._queued_changes and self._position < len(self._site.log):
             self._queued_changes = self._convert_to_changes(self._site.log[self._position])
@@ -389,7 +389,7 @@ class FakeStickBackend:
                 return each
         return None
 
-    def _record_clear(self, change: TableChange) -> None:
+    def _record_clear(self, change: WatchedTableChange) -> None:
         if change.kind is not EventKind.DELETE or change.table is None:
             return
         delivered = self._site.delivered_clears
@@ -403,20 +403,20 @@ class FakeStickBackend:
             self._position = None
             self._queued_changes.clear()
             self._uncommitted.clear()
-            self._listener(TableChange(None, problem="no node responded"))
+            self._listener(WatchedTableChange(None, problem="no node responded"))
 
-    def _build_full_sync(self) -> list[TableChange]:
+    def _build_full_sync(self) -> list[WatchedTableChange]:
         """Returns the changes of a full sync: all entries, and the clears of entries that HAProxy may still have."""
         site = self._site
         changes = [
-            TableChange(EventKind.DELETE, *table_source, stamp=stamp)
+            WatchedTableChange(EventKind.DELETE, *table_source, stamp=stamp)
             for table_source, stamp in site.table_clear_stamps.items()
         ]
         for table_source, rows in site.tables.items():
             stored = {key: row for key, row in rows.items() if row.expires_s > self._scheduler.now}
             future_threshold = future_stamp_threshold(site.now_ms)
             changes += [
-                TableChange(EventKind.DELETE, *table_source, [key], stamp=row.clear_stamp)
+                WatchedTableChange(EventKind.DELETE, *table_source, [key], stamp=row.clear_stamp)
                 for key, row in stored.items()
                 if row.data is None or row.stamp > future_threshold
             ]
@@ -424,11 +424,11 @@ class FakeStickBackend:
                 changes.append(self._build_put(table_source, live_rows, ""))
         return changes
 
-    def _convert_to_changes(self, history_entry: HistoryEntry) -> list[TableChange]:
+    def _convert_to_changes(self, history_entry: HistoryEntry) -> list[WatchedTableChange]:
         """Converts a history entry to changes. As in the real client, clears and writes are separate changes."""
         if history_entry.cleared_stamp:
             is_partial = history_entry.removed_keys is not None
-            change = TableChange(
+            change = WatchedTableChange(
                 EventKind.DELETE,
                 *history_entry.table_source,
                 history_entry.removed_keys or [],
@@ -440,16 +440,18 @@ class FakeStickBackend:
         changes = []
         if tombstones:
             stamp = max(row.stamp for row in tombstones.values())
-            changes.append(TableChange(EventKind.DELETE, *history_entry.table_source, list(tombstones), stamp=stamp))
+            changes.append(
+                WatchedTableChange(EventKind.DELETE, *history_entry.table_source, list(tombstones), stamp=stamp)
+            )
         if live_rows:
             changes.append(
                 self._build_put(history_entry.table_source, live_rows, next(iter(live_rows.values())).writer)
             )
         return changes
 
-    def _build_put(self, table_source: TableSource, rows: dict[bytes, StickRow], writer: str) -> TableChange:
+    def _build_put(self, table_source: TableSource, rows: dict[bytes, StickRow], writer: str) -> WatchedTableChange:
         table, source = table_source
-        change = TableChange(
+        change = WatchedTableChange(
             EventKind.PUT, table, source, list(rows), [row.data or b"" for row in rows.values()], writer=writer
         )
         change.stamp = max(row.stamp for row in rows.values())

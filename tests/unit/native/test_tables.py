@@ -13,7 +13,7 @@ import pytest
 from rocinante.flows.batch import SLOT_BYTES, build_fixed_batch, payload, split_payload
 from rocinante.flows.columnar import packed, parse_packed
 from rocinante.tables.flow_rows import FlowRowStore
-from rocinante.tables.mmap_array import CurrentEntry
+from rocinante.tables.mmap_array import CurrentLogEntry
 from rocinante.tables.rows import FrozenRowView
 from tests.support.native_backends import BACKENDS, use_backend
 
@@ -26,7 +26,7 @@ class TablePair:
     def __init__(self, key_bytes: int, rng: random.Random) -> None:
         self.rng = rng
         self.key_bytes, self.slot_bytes = key_bytes, SLOT_BYTES[key_bytes]
-        self.entries = [CurrentEntry(), CurrentEntry()]
+        self.entries = [CurrentLogEntry(), CurrentLogEntry()]
         self.stores: list[FlowRowStore] = []
         for name, entry in zip(BACKENDS, self.entries, strict=True):
             with use_backend(name):

@@ -11,8 +11,8 @@ from threading import Thread
 import pytest
 
 from rocinante.errors import StorageError
-from rocinante.server.node.persistence.wal_writer import WriteHandoff
-from rocinante.storage.wal import PreparedWrite
+from rocinante.server.node.persistence.wal_writer import WalWriteHandoff
+from rocinante.storage.wal import PreparedWalWrite
 from rocinante.storage.wal_files import HighWaterMark, SegmentFile
 from tests.support.polling import wait_until
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("compiled")
 class WriterThread:
     """A thread that waits for handed-off writes in a loop until it is stopped, and queues each result."""
 
-    def __init__(self, handoff: WriteHandoff) -> None:
+    def __init__(self, handoff: WalWriteHandoff) -> None:
         self.handoff = handoff
         self.results: SimpleQueue[float | OSError | None] = SimpleQueue()
         self.stopping = False
@@ -47,15 +47,15 @@ class WriterThread:
 
 @pytest.fixture
 def writer() -> Iterator[WriterThread]:
-    thread = WriterThread(WriteHandoff())
+    thread = WriterThread(WalWriteHandoff())
     yield thread
     thread.stop()
 
 
 @pytest.fixture
-def prepare_write(tmp_path: Path) -> Iterator[Callable[..., PreparedWrite]]:
+def prepare_write(tmp_path: Path) -> Iterator[Callable[..., PreparedWalWrite]]:
     file, mark = SegmentFile(tmp_path / "log", create=True), HighWaterMark(tmp_path / "mark", create=True)
-    yield lambda offset, frame, sequence: PreparedWrite(
+    yield lambda offset, frame, sequence: PreparedWalWrite(
         file, offset, [frame], mark, sequence, lambda error: StorageError(str(error))
     )
     file.close()
@@ -63,7 +63,7 @@ def prepare_write(tmp_path: Path) -> Iterator[Callable[..., PreparedWrite]]:
 
 
 def test_write_updates_file_and_high_water_mark(
-    writer: WriterThread, prepare_write: Callable[..., PreparedWrite]
+    writer: WriterThread, prepare_write: Callable[..., PreparedWalWrite]
 ) -> None:
     for sequence, offset in ((1, 0), (2, 5), (3, 9_000)):
         writer.claim()
@@ -77,7 +77,7 @@ def test_write_updates_file_and_high_water_mark(
 
 
 def test_failed_write_leaves_high_water_mark_unchanged(
-    writer: WriterThread, prepare_write: Callable[..., PreparedWrite]
+    writer: WriterThread, prepare_write: Callable[..., PreparedWalWrite]
 ) -> None:
     write = prepare_write(0, b"frame", 7)
     read_only_fd = os.open(f"/proc/self/fd/{write.file.descriptor}", os.O_RDONLY)
@@ -93,7 +93,7 @@ class _FakeFile:
         self.descriptor = descriptor
 
 
-def test_claimed_thread_ignores_wakeup(writer: WriterThread, prepare_write: Callable[..., PreparedWrite]) -> None:
+def test_claimed_thread_ignores_wakeup(writer: WriterThread, prepare_write: Callable[..., PreparedWalWrite]) -> None:
     writer.claim()
     assert writer.handoff.claim() is None
     writer.handoff.wake()
@@ -104,8 +104,8 @@ def test_claimed_thread_ignores_wakeup(writer: WriterThread, prepare_write: Call
     assert writer.results.get() is None
 
 
-def test_submit_requires_claimed_thread(prepare_write: Callable[..., PreparedWrite]) -> None:
-    handoff = WriteHandoff()
+def test_submit_requires_claimed_thread(prepare_write: Callable[..., PreparedWalWrite]) -> None:
+    handoff = WalWriteHandoff()
     assert handoff.claim() is None
     with pytest.raises(RuntimeError, match="not claimed"):
         handoff.submit(prepare_write(0, b"frame", 1))

@@ -33,7 +33,7 @@ class GrpcioCall:
         except _CALL_FINISHED_ERRORS:
             raise _to_call_failed(await self._call.code(), await self._call.details()) from None
 
-    def end(self) -> None:
+    def half_close(self) -> None:
         self._half_close_task = asyncio.get_running_loop().create_task(self._call.done_writing())
 
     async def read(self) -> bytes | None:

@@ -31,7 +31,7 @@ def start_calls(authority: str, chunk_bytes: int, calls: int = 1) -> list[CallSt
     started: list[CallStarted] = []
     for number in range(calls):
         # Unique headers in each call periodically evict the authority from the client's HPACK table.
-        client.call("/a.B/C", (("number", str(number)), ("long", f"{number}" * 100)), timeout_s=5 + number)
+        client.start_call("/a.B/C", (("number", str(number)), ("long", f"{number}" * 100)), timeout_s=5 + number)
         data = b""
         while pending := client.data_to_send():
             data += pending
@@ -59,7 +59,7 @@ def test_later_calls_keep_correct_headers(authority: str) -> None:
 def test_corrupt_headers_raise_only_connection_errors() -> None:
     """The HTTP/2 library must get to reject them, whichever bytes replace the `:authority` value."""
     client = ClientConnection(0, INVALID_AUTHORITIES[0])
-    client.call("/a.B/C")
+    client.start_call("/a.B/C")
     data = client.data_to_send()
     rng = random.Random(7)
     for _ in range(3000):

@@ -21,9 +21,9 @@ from rocinante.net.connection import (
     CallStarted,
     ClientHalfClosed,
     ConnectionDraining,
+    GrpcStreamState,
     MessageReceived,
     ResponseStarted,
-    StreamState,
 )
 from rocinante.net.http2 import FatalConnectionError, StreamClosed
 from rocinante.net.messages import frame_message
@@ -42,7 +42,7 @@ HEADERS = (
 
 def send_request(pair: ConnectionPair, message: bytes = b"question", **options: Any) -> int:
     """Starts a call with one request message, delivers it to the server and returns the stream ID."""
-    stream = pair.client.call(PATH, **options)
+    stream = pair.client.start_call(PATH, **options)
     pair.client.send(stream, message, last=True)
     pair.pump()
     return stream
@@ -67,7 +67,7 @@ def final_status(pair: ConnectionPair) -> tuple[GrpcStatus, str]:
 
 def test_unary_call_round_trip() -> None:
     pair = ConnectionPair()
-    stream = pair.client.call(PATH, (("a", "1"), ("b-bin", b"\0")), timeout_s=5)
+    stream = pair.client.start_call(PATH, (("a", "1"), ("b-bin", b"\0")), timeout_s=5)
     pair.client.send(stream, b"question", last=True)
     _, server_events = pair.pump()
     assert isinstance(server_events[0], CallStarted)
@@ -87,14 +87,14 @@ def test_unary_call_round_trip() -> None:
 
 def test_bidirectional_stream_directions_close_independently() -> None:
     pair = ConnectionPair()
-    stream = pair.client.call(PATH)
+    stream = pair.client.start_call(PATH)
     assert [type(event) for event in pair.pump()[1]] == [CallStarted]
     pair.server_options.send_initial_metadata(stream, (("first", "1"),))
     assert pair.pump()[0] == [ResponseStarted(stream, (("first", "1"),))]
     pair.client.send(stream, b"1")
     pair.client.send(stream, b"")
     assert [event.message for event in pair.pump()[1] if isinstance(event, MessageReceived)] == [b"1", b""]
-    pair.client.end(stream)
+    pair.client.half_close(stream)
     assert pair.pump()[1] == [ClientHalfClosed(stream)]
     pair.server_options.send(stream, b"2")
     assert pair.pump()[0] == [MessageReceived(stream, b"2", 6, False)]
@@ -123,7 +123,7 @@ def test_status_arrives_with_oversized_message(letter: str) -> None:
 
 def test_early_response_closes_request_stream() -> None:
     pair = ConnectionPair()
-    stream = pair.client.call(PATH)
+    stream = pair.client.start_call(PATH)
     pair.pump()
     pair.server_options.send(stream, b"enough")
     pair.server_options.finish(stream, GrpcStatus.OK)
@@ -141,10 +141,10 @@ def test_early_response_closes_request_stream() -> None:
 )
 def test_calls_survive_arbitrary_chunking(requests: list[bytes], responses: list[bytes], size: int) -> None:
     pair = ConnectionPair(lambda data: [data[offset : offset + size] for offset in range(0, len(data), size)])
-    stream = pair.client.call(PATH)
+    stream = pair.client.start_call(PATH)
     for message in requests:
         pair.client.send(stream, message)
-    pair.client.end(stream)
+    pair.client.half_close(stream)
     _, server_events = pair.pump()
     assert [event.message for event in server_events if isinstance(event, MessageReceived)] == requests
     for message in responses:
@@ -160,7 +160,7 @@ def test_calls_survive_arbitrary_chunking(requests: list[bytes], responses: list
 
 def test_stalled_server_applies_backpressure() -> None:
     pair = ConnectionPair()
-    stream = pair.client.call(PATH)
+    stream = pair.client.start_call(PATH)
     message = bytes(1024 * 1024)
     received: list[MessageReceived] = []
     for _ in range(8):
@@ -179,7 +179,7 @@ def test_stalled_server_applies_backpressure() -> None:
 def test_message_larger_than_window_is_delivered() -> None:
     pair = ConnectionPair()
     message = bytes(range(256)) * (bounds.CONNECTION_WINDOW_BYTES // 256 + 10)
-    stream = pair.client.call(PATH)
+    stream = pair.client.start_call(PATH)
     pair.client.send(stream, message, last=True)
     (event,) = [event for event in pair.pump()[1] if isinstance(event, MessageReceived)]
     assert event.message == message
@@ -191,7 +191,7 @@ def test_aborted_uploads_do_not_exhaust_window() -> None:
     Without the workaround, 2,000 aborted uploads block all later calls on the connection."""
     pair = ConnectionPair()
     for _ in range(2_000):
-        stream = pair.client.call(PATH)
+        stream = pair.client.start_call(PATH)
         pair.client.send(stream, bytes(16_000))
         data = pair.client.data_to_send()
         pair.server_options.receive(data[:-5], 0)
@@ -201,7 +201,7 @@ def test_aborted_uploads_do_not_exhaust_window() -> None:
         pair.server_options.receive(data[-5:], 0)
         pair.pump()
     message = bytes(12 * 1024 * 1024)
-    stream = pair.client.call(PATH)
+    stream = pair.client.start_call(PATH)
     pair.client.send(stream, message, last=True)
     assert [event.message for event in pair.pump()[1] if isinstance(event, MessageReceived)] == [message]
 
@@ -221,7 +221,7 @@ def test_cancellation_is_reported_once() -> None:
 
 def test_call_and_cancellation_in_one_read() -> None:
     pair = ConnectionPair()
-    stream = pair.client.call(PATH)
+    stream = pair.client.start_call(PATH)
     pair.client.send(stream, b"x", last=True)
     data = pair.client.data_to_send()
     pair.client.cancel(stream)
@@ -244,13 +244,13 @@ def test_disconnect_terminates_open_calls() -> None:
 def test_draining_server_finishes_open_calls() -> None:
     pair = ConnectionPair()
     first = send_request(pair)
-    late = pair.client.call(PATH)
+    late = pair.client.start_call(PATH)
     pair.server_options.drain()
     pair.client.receive(pair.server_options.data_to_send(), 0)
     draining, *ended_now = pair.client.pop_events()
     assert isinstance(draining, ConnectionDraining)
     with pytest.raises(StreamClosed):
-        pair.client.call(PATH)
+        pair.client.start_call(PATH)
     ended_later, server_events = pair.pump()
     (ended,) = ended_now + ended_later
     assert isinstance(ended, CallEnded)
@@ -282,7 +282,7 @@ def test_malformed_call_fails_without_closing_connection(
 ) -> None:
     pair = ConnectionPair()
     stream = send_raw_request(pair, (*HEADERS, extra_header), data)
-    stream_state = pair.client._streams[stream] = StreamState()
+    stream_state = pair.client._streams[stream] = GrpcStreamState()
     stream_state.is_active = stream_state.local_closed = True
     code, message = final_status(pair)
     assert (code, text in message) == (expected, True), message
@@ -431,7 +431,7 @@ def test_server_may_ping_after_each_request() -> None:
         pair.server_options.receive(pair.client.data_to_send(), 0)
 
     for _ in range(3 * bounds.OVERHEAD_FRAMES_BURST):
-        stream = pair.client.call(PATH)
+        stream = pair.client.start_call(PATH)
         pair.client.send(stream, b"", last=True)
         pair.server_options.receive(pair.client.data_to_send(), 0)
         ping_client()
@@ -457,7 +457,7 @@ def test_settings_and_empty_frame_floods_close_connection() -> None:
 
     assert flood_until_error(send_settings, 2_000) == "too many settings"
     pair = ConnectionPair()
-    stream = pair.client.call(PATH)
+    stream = pair.client.start_call(PATH)
     pair.pump()
     empty = b"\0\0\0\0\0" + stream.to_bytes(4, "big")
     assert flood_until_error(lambda: pair.server_options.receive(empty, 0), 2_000) == "too many empty frames"
@@ -469,7 +469,7 @@ def test_rapid_reset_flood_closes_connection(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(bounds, "RESETS_PER_S", 1)
     pair = ConnectionPair()
     for _ in range(1_000):
-        stream = pair.client.call(PATH)
+        stream = pair.client.start_call(PATH)
         data = pair.client.data_to_send()
         pair.client.cancel(stream)
         try:
@@ -485,7 +485,7 @@ def test_rapid_reset_flood_closes_connection(monkeypatch: pytest.MonkeyPatch) ->
 def test_fragmented_message_does_not_disable_fast_path() -> None:
     """The fast path for unfragmented messages applies again as soon as no partial message is buffered."""
     pair = ConnectionPair(lambda data: [data[:-3], data[-3:]] if b"parts" in data else [data] if data else [])
-    stream = pair.client.call(PATH)
+    stream = pair.client.start_call(PATH)
     for message in (b"parts", b"whole"):
         pair.client.send(stream, message)
         assert [event.message for event in pair.pump()[1] if isinstance(event, MessageReceived)] == [message]
@@ -495,7 +495,7 @@ def test_fragmented_message_does_not_disable_fast_path() -> None:
 def test_closed_connection_is_freed_without_gc() -> None:
     """A node that deletes many keys calls `gc.freeze`, after which existing reference cycles are never collected."""
     client, server = ClientConnection(0, "x"), ServerConnection(0)
-    client.call("/a.B/C")
+    client.start_call("/a.B/C")
     server.receive(client.data_to_send(), 0)
     gc.disable()
     try:
@@ -512,7 +512,7 @@ def test_status_follows_response_of_any_size() -> None:
     """The client has not half-closed, so the server resets the stream. The reset must follow the status."""
     for size in range(bounds.SOCKET_HIGH_WATER_BYTES - 1_200, bounds.SOCKET_HIGH_WATER_BYTES + 100, 25):
         pair = ConnectionPair()
-        stream = pair.client.call(PATH)
+        stream = pair.client.start_call(PATH)
         pair.client.send(stream, b"question")
         pair.pump()
         pair.server_options.send(stream, bytes(size))

@@ -107,7 +107,7 @@ def test_timeout_and_cancellation_reach_server() -> None:
                 await channel.unary_call("/sleep", b"", timeout_s=0.05)
             call = channel.call("/sleep")
             await call.write(b"")
-            call.end()
+            call.half_close()
             await eventually(lambda: (server.open_call_count, echo.canceled) == (1, 1))
             call.cancel()
             await eventually(lambda: (server.open_call_count, echo.canceled) == (0, 2))
@@ -122,7 +122,7 @@ def test_slow_reader_applies_backpressure() -> None:
         async with running_echo_server() as (_, echo, port), connected_channel(port) as channel:
             call = channel.call("/flood")
             await call.write(bytes(1_000))
-            call.end()
+            call.half_close()
             previous_bytes = -1
             while previous_bytes != echo.sent_bytes or not previous_bytes:
                 previous_bytes = echo.sent_bytes

@@ -26,7 +26,7 @@ from rocinante.net.direct_frames import (
     FRAME_TYPE,
     LARGE_MESSAGE_BYTES_MAX,
     MESSAGE_BYTES_MAX,
-    FrameSplitter,
+    Http2FrameSplitter,
     decode_frame,
     encode_frame,
     parse_client_settings,
@@ -45,7 +45,7 @@ PING = b"\0\0\x08\x06\0\0\0\0\0" + b"12345678"
 
 def split_frames(parts: list[bytes]) -> tuple[list[tuple[int, bytes]], bytes]:
     """Returns the decoded direct frames and the remaining bytes, which go to the HTTP/2 library."""
-    splitter, direct, library_bytes = FrameSplitter(FRAME_TYPE), [], b""
+    splitter, direct, library_bytes = Http2FrameSplitter(FRAME_TYPE), [], b""
     for part in parts:
         for is_direct, data in splitter.split(memoryview(part)):
             if is_direct:
@@ -195,7 +195,7 @@ def test_small_and_large_messages_stay_ordered(is_tls: bool, tmp_path: Path) -> 
             assert direct > 100
             await wait_until(lambda: len(service.received) == len(sent))
             assert service.received == sent
-            call.end()
+            call.half_close()
             assert await call.read() == b"all"
 
     run_async(scenario)

@@ -29,7 +29,7 @@ class FastPathPair:
 
 def test_complete_request_is_served_without_event() -> None:
     pair = FastPathPair()
-    stream = pair.client.call(METHOD)
+    stream = pair.client.start_call(METHOD)
     pair.client.send(stream, b"ann", last=True)
     pair.pump()
     assert pair.server.pop_events() == []
@@ -40,7 +40,7 @@ def test_complete_request_is_served_without_event() -> None:
 
 def test_ineligible_calls_use_regular_path() -> None:
     pair = FastPathPair()
-    declined, late, other = (pair.client.call(path) for path in (METHOD, METHOD, "/shop.Limits/Other"))
+    declined, late, other = (pair.client.start_call(path) for path in (METHOD, METHOD, "/shop.Limits/Other"))
     pair.client.send(declined, b"7", last=True)
     pair.client.send(late, b"ann")
     pair.client.send(other, b"ann", last=True)
@@ -57,7 +57,7 @@ def test_ineligible_calls_use_regular_path() -> None:
 
 def test_cancel_before_request_leaks_nothing() -> None:
     pair = FastPathPair()
-    stream = pair.client.call(METHOD)
+    stream = pair.client.start_call(METHOD)
     pair.pump()
     assert pair.server.pop_events() == []
     pair.client.cancel(stream)
@@ -69,7 +69,7 @@ def test_cancel_before_request_leaks_nothing() -> None:
 def test_immediate_cancel_does_not_affect_other_calls() -> None:
     """A briefly busy server receives the request and its cancellation in the same read."""
     pair = FastPathPair()
-    canceled, remaining = (pair.client.call(METHOD) for _ in range(2))
+    canceled, remaining = (pair.client.start_call(METHOD) for _ in range(2))
     pair.client.send(canceled, b"ann", last=True)
     pair.client.send(remaining, b"bob", last=True)
     to_server = pair.client.data_to_send()
@@ -84,7 +84,7 @@ def test_immediate_cancel_does_not_affect_other_calls() -> None:
 def test_draining_server_finishes_open_calls() -> None:
     """One response is blocked by the client's flow-control window, and one request has not arrived yet."""
     pair = FastPathPair()
-    large, late = (pair.client.call(METHOD) for _ in range(2))
+    large, late = (pair.client.start_call(METHOD) for _ in range(2))
     large_response = b"a" * (4 * STREAM_WINDOW_BYTES)
     pair.server = FastPathConnection(
         0.0, {METHOD: lambda request: large_response if request == b"large" else handle_request(request)}

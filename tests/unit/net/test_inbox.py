@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from rocinante.net.connection import MessageReceived
-from rocinante.net.transport import MessageInbox
+from rocinante.net.transport import ReceivedMessageQueue
 
 
 def message_event(text: bytes, *, held: int = 1, last: bool = False) -> MessageReceived:
@@ -24,7 +24,7 @@ def test_delivery_is_immediate_and_releases_window() -> None:
     async def scenario() -> None:
         released: list[bytes] = []
         delivered: list[bytes] = []
-        inbox = MessageInbox(lambda event: released.append(event.message))
+        inbox = ReceivedMessageQueue(lambda event: released.append(event.message))
         inbox.put(message_event(b"before"))
         task = asyncio.create_task(inbox.for_each(delivered.append))
         await run_ready_tasks()
@@ -40,7 +40,7 @@ def test_delivery_is_immediate_and_releases_window() -> None:
 def test_callback_error_stops_delivery_and_propagates() -> None:
     async def scenario() -> None:
         delivered: list[int] = []
-        inbox = MessageInbox(lambda _event: None)
+        inbox = ReceivedMessageQueue(lambda _event: None)
         task = asyncio.create_task(inbox.for_each(lambda raw: delivered.append(int(raw))))
         await run_ready_tasks()
         for text in (b"1", b"no number", b"3"):
@@ -55,7 +55,7 @@ def test_callback_error_stops_delivery_and_propagates() -> None:
 def test_canceled_consumer_receives_no_more_messages() -> None:
     async def scenario() -> None:
         delivered: list[bytes] = []
-        inbox = MessageInbox(lambda _event: None)
+        inbox = ReceivedMessageQueue(lambda _event: None)
         task = asyncio.create_task(inbox.for_each(delivered.append))
         await run_ready_tasks()
         task.cancel()

@@ -92,7 +92,7 @@ async def client_streaming(channel: Channel, _: TestService) -> None:
     call = channel.call(method_path("StreamingInputCall"))
     for size in REQUEST_SIZES:
         await call.write(encode_message("StreamingInputCallRequest", payload={"body": bytes(size)}))
-    call.end()
+    call.half_close()
     raw = await call.read()
     assert MESSAGES["StreamingInputCallResponse"].FromString(raw).aggregated_payload_size == 74_922
     assert await call.read() is None
@@ -101,7 +101,7 @@ async def client_streaming(channel: Channel, _: TestService) -> None:
 async def server_streaming(channel: Channel, _: TestService) -> None:
     call = channel.call(method_path("StreamingOutputCall"))
     await call.write(streaming_output_request(*RESPONSE_SIZES))
-    call.end()
+    call.half_close()
     assert [await read_payload_size(call) for _ in RESPONSE_SIZES] == list(RESPONSE_SIZES)
     assert await call.read() is None
 
@@ -111,13 +111,13 @@ async def ping_pong(channel: Channel, _: TestService) -> None:
     for size, payload in zip(RESPONSE_SIZES, REQUEST_SIZES, strict=True):
         await call.write(streaming_output_request(size, payload=payload))
         assert await read_payload_size(call) == size
-    call.end()
+    call.half_close()
     assert await call.read() is None
 
 
 async def empty_stream(channel: Channel, _: TestService) -> None:
     call = channel.call(method_path("FullDuplexCall"))
-    call.end()
+    call.half_close()
     assert await call.read() is None
 
 
@@ -152,7 +152,7 @@ async def custom_metadata(channel: Channel, _: TestService) -> None:
     sent = ((ECHO_INITIAL, "test_initial_metadata_value"), (ECHO_TRAILING, b"\xab\xab\xab"))
     call = channel.call(method_path("FullDuplexCall"), sent)
     await call.write(streaming_output_request(1))
-    call.end()
+    call.half_close()
     assert await read_payload_size(call) == 1
     assert await call.read() is None
     if isinstance(call, GrpcioCall):

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rocinante.net.codes import GrpcStatus
-from rocinante.net.messages import CallFault, MessageReader, frame_message
+from rocinante.net.messages import GrpcCallError, MessageReader, frame_message
 
 MESSAGES = st.lists(st.one_of(st.binary(max_size=3), st.binary(min_size=4, max_size=300)), max_size=8)
 
@@ -81,6 +81,6 @@ def test_compressed_messages_are_decompressed(encoding: str, compress: object) -
     ],
 )
 def test_invalid_message_is_rejected(encoding: str, data: bytes, status: GrpcStatus, text: str) -> None:
-    with pytest.raises(CallFault, match=text) as exc_info:
+    with pytest.raises(GrpcCallError, match=text) as exc_info:
         MessageReader(100, encoding).feed(data)
     assert exc_info.value.status is status

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rocinante.net.codes import GrpcStatus, parse_grpc_status, status_from_http2_error, status_from_http_code
-from rocinante.net.messages import CallFault
+from rocinante.net.messages import GrpcCallError
 from rocinante.net.metadata import (
     decode_metadata,
     decode_status_message,
@@ -43,7 +43,7 @@ def test_binary_metadata_accepts_base64_variants() -> None:
         ("b-bin", b"\0\1"),
         ("c-bin", b"\0\1,\0\1"),
     )
-    with pytest.raises(CallFault, match="metadata: a-bin: invalid base64 value"):
+    with pytest.raises(GrpcCallError, match="metadata: a-bin: invalid base64 value"):
         decode_metadata([(b"a-bin", b"%%%")])
 
 
@@ -65,7 +65,7 @@ def test_encoded_timeout_never_rounds_down(seconds: float) -> None:
 
 @pytest.mark.parametrize("timeout", [b"", b"S", b"5", b"5s", b"-1S", b"123456789S", b"1.5S", "٣S".encode()])
 def test_invalid_timeout_is_rejected(timeout: bytes) -> None:
-    with pytest.raises(CallFault, match="grpc-timeout: expected"):
+    with pytest.raises(GrpcCallError, match="grpc-timeout: expected"):
         parse_timeout(timeout)
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from rocinante.net import dial as dialing
-from rocinante.net.dial import AddressRace, describe_dial_error, dial, peer_address
+from rocinante.net.dial import HappyEyeballsConnector, describe_dial_error, dial, peer_address
 from rocinante.net.resolver import HostResolver, IpAddresses
 from tests.support.ca import CertificateAuthority
 from tests.support.fake_resolver import FakeDns
@@ -40,9 +40,9 @@ class FakeNetwork:
 
     async def race(self, names: Callable[[str], IpAddresses]) -> str:
         async with asyncio.timeout(WAIT_S):
-            return await AddressRace(
+            return await HappyEyeballsConnector(
                 "node1", HostResolver(names, cache_ttl_s=0.0), self.connect, self.closed.append
-            ).run()
+            ).connect_first()
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,9 @@ def test_losing_connection_attempt_is_closed(monkeypatch: pytest.MonkeyPatch) ->
 
     async def scenario() -> str:
         names = FakeDns(node1="10.0.0.1 10.0.0.2")
-        winner = await AddressRace("node1", HostResolver(names), connect, network.closed.append).run()
+        winner = await HappyEyeballsConnector(
+            "node1", HostResolver(names), connect, network.closed.append
+        ).connect_first()
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         return winner

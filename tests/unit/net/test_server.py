@@ -59,7 +59,7 @@ def test_stalled_client_applies_backpressure() -> None:
     async def scenario() -> None:
         async with running_echo_server() as (server, echo, port):
             client = await ManualClient.dial(port)
-            stream = client.connection.call("/flood")
+            stream = client.connection.start_call("/flood")
             client.connection.send(stream, bytes(100), last=True)
             client.flush()
             previous_bytes = -1
@@ -67,7 +67,7 @@ def test_stalled_client_applies_backpressure() -> None:
                 previous_bytes = echo.sent_bytes
                 await asyncio.sleep(0.1)
             assert echo.sent_bytes < bounds.STREAM_WINDOW_BYTES + 30 * limits.MIB
-            other = client.connection.call("/echo")
+            other = client.connection.start_call("/echo")
             client.connection.send(other, b"x", last=True)
             assert await client.wait_for_status(other) is GrpcStatus.OK
             assert echo.sent_bytes > previous_bytes
@@ -84,10 +84,10 @@ def test_pending_requests_do_not_exhaust_connection_window() -> None:
         async with running_echo_server() as (_, _, port):
             client = await ManualClient.dial(port)
             for _ in range(2 * bounds.CONNECTION_WINDOW_BYTES // bounds.STREAM_WINDOW_BYTES):
-                sleeping = client.connection.call("/sleep")
+                sleeping = client.connection.start_call("/sleep")
                 client.connection.send(sleeping, bytes(bounds.STREAM_WINDOW_BYTES - 100))
-                client.connection.end(sleeping)
-            other = client.connection.call("/echo")
+                client.connection.half_close(sleeping)
+            other = client.connection.start_call("/echo")
             client.connection.send(other, b"x", last=True)
             assert await client.wait_for_status(other) is GrpcStatus.OK
             client.writer.close()
@@ -105,14 +105,14 @@ def test_calls_are_rejected_while_responses_are_unread(monkeypatch: pytest.Monke
                 patch.setattr(bounds, "STREAM_WINDOW_BYTES", 0)
                 client.connection = ClientConnection(0, "x")
             for _ in range(3):
-                client.connection.send(client.connection.call("/echo"), bytes(limits.MIB), last=True)
+                client.connection.send(client.connection.start_call("/echo"), bytes(limits.MIB), last=True)
             expected_unsent_bytes = 3 * (limits.MIB + 5)
             await client.read_until(
                 lambda _: (
                     [protocol.connection.unsent_bytes for protocol in server.connections] == [expected_unsent_bytes]
                 )
             )
-            rejected = client.connection.call("/echo")
+            rejected = client.connection.start_call("/echo")
             client.connection.send(rejected, b"x", last=True)
             assert await client.wait_for_status(rejected) is GrpcStatus.RESOURCE_EXHAUSTED
             client.writer.close()
@@ -147,7 +147,7 @@ def test_abrupt_disconnects_leak_nothing() -> None:
                         client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
                     elif number % 3 == 1:
                         connection = ClientConnection(0, "x")
-                        connection.send(connection.call("/sleep"), b"x", last=True)
+                        connection.send(connection.start_call("/sleep"), b"x", last=True)
                         client.sendall(connection.data_to_send())
                         started_calls += 1
                         await eventually(lambda: server.open_call_count == 1)
@@ -162,7 +162,7 @@ def test_server_enforces_call_deadline() -> None:
     async def scenario() -> None:
         async with running_echo_server() as (_, echo, port):
             client = await ManualClient.dial(port)
-            stream = client.connection.call("/sleep", timeout_s=0.01)
+            stream = client.connection.start_call("/sleep", timeout_s=0.01)
             client.connection.send(stream, b"", last=True)
             assert await client.wait_for_status(stream) is GrpcStatus.DEADLINE_EXCEEDED
             assert echo.canceled == 1
@@ -175,7 +175,7 @@ def test_stop_gives_open_calls_grace_period() -> None:
     async def scenario() -> None:
         async with running_echo_server() as (server, echo, port):
             client = await ManualClient.dial(port)
-            counting, sleeping = client.connection.call("/count"), client.connection.call("/sleep")
+            counting, sleeping = client.connection.start_call("/count"), client.connection.start_call("/sleep")
             client.flush()
             await eventually(lambda: server.open_call_count == 2)
             stop_task = asyncio.create_task(server.stop(0.5))
@@ -214,10 +214,10 @@ def test_unary_call_requires_exactly_one_request() -> None:
         async with running_echo_server() as (_, _, port):
             client = await ManualClient.dial(port)
             for messages in ([], [b"a", b"b"]):
-                stream = client.connection.call("/echo")
+                stream = client.connection.start_call("/echo")
                 for message in messages:
                     client.connection.send(stream, message)
-                client.connection.end(stream)
+                client.connection.half_close(stream)
                 assert await client.wait_for_status(stream) is GrpcStatus.UNIMPLEMENTED
             client.writer.close()
 

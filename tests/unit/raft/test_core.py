@@ -10,7 +10,7 @@ import pytest
 
 from rocinante.raft.core import Raft
 from rocinante.raft.leader import LeaderState
-from rocinante.raft.options import RaftOptions, RaftRotationMode
+from rocinante.raft.options import LeaderRotationPolicy, RaftOptions
 from rocinante.raft.types import (
     ChangeKind,
     ConfigChange,
@@ -340,7 +340,7 @@ def get_rotation_ticks(raft: Raft) -> int:
 
 
 def test_rotation_intervals_cover_full_range() -> None:
-    options = RaftOptions(rotation=RaftRotationMode.TRANSFER, rotation_min_ticks=5, rotation_max_ticks=9)
+    options = RaftOptions(rotation=LeaderRotationPolicy.TRANSFER, rotation_min_ticks=5, rotation_max_ticks=9)
     seen = set()
     for seed in range(60):
         cluster = InMemoryCluster([1], options=options, seed=seed)
@@ -358,7 +358,7 @@ def test_options_are_updated_at_runtime() -> None:
     timeout = follower.election_timeout_ticks
     follower.update_options(slower)
     assert follower.election_timeout_ticks == timeout, "unchanged options must keep the randomized timeout"
-    rotating = RaftOptions(rotation=RaftRotationMode.TRANSFER, rotation_min_ticks=5, rotation_max_ticks=9)
+    rotating = RaftOptions(rotation=LeaderRotationPolicy.TRANSFER, rotation_min_ticks=5, rotation_max_ticks=9)
     leader.update_options(rotating)
     remaining = get_rotation_ticks(leader)
     assert 5 <= remaining <= 9
@@ -370,9 +370,9 @@ def test_options_are_updated_at_runtime() -> None:
     assert leader.role is RaftRole.LEADER
 
 
-@pytest.mark.parametrize("mode", [RaftRotationMode.DELAY_HEARTBEATS, RaftRotationMode.TRANSFER])
+@pytest.mark.parametrize("mode", [LeaderRotationPolicy.DELAY_HEARTBEATS, LeaderRotationPolicy.TRANSFER])
 @pytest.mark.parametrize("size", [2, 3, 5])
-def test_rotation_makes_every_node_leader(mode: RaftRotationMode, size: int) -> None:
+def test_rotation_makes_every_node_leader(mode: LeaderRotationPolicy, size: int) -> None:
     options = RaftOptions(rotation=mode, rotation_min_ticks=20, rotation_max_ticks=40, rotation_margin_ticks=3)
     cluster = InMemoryCluster(range(1, size + 1), options=options, seed=3)
     accepted = 0
@@ -391,7 +391,7 @@ def test_rotation_makes_every_node_leader(mode: RaftRotationMode, size: int) -> 
 
 
 def test_single_node_does_not_rotate() -> None:
-    options = RaftOptions(rotation=RaftRotationMode.DELAY_HEARTBEATS, rotation_min_ticks=5, rotation_max_ticks=5)
+    options = RaftOptions(rotation=LeaderRotationPolicy.DELAY_HEARTBEATS, rotation_min_ticks=5, rotation_max_ticks=5)
     cluster = InMemoryCluster([1], options=options)
     leader = cluster.elect(1).raft
     for _ in range(100):

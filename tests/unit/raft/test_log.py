@@ -144,7 +144,7 @@ def test_restore_discards_log_and_pending_writes() -> None:
     raft_log.mark_persisted(1)
     assert (raft_log.persisted, raft_log.pending_snapshot) == (0, 5), "a write from before the restore must be ignored"
     assert raft_log.take_unsubmitted(2) == (SnapshotMeta(5, 3), ())
-    assert not raft_log.has_committed
+    assert not raft_log.has_entries_to_apply
     raft_log.mark_persisted(2)
     assert (raft_log.persisted, raft_log.applied, raft_log.pending_snapshot) == (5, 5, 0)
     with pytest.raises(FatalInconsistency, match="not ahead of commit index"):

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rocinante.raft.options import RaftOptions, RaftRotationMode
+from rocinante.raft.options import LeaderRotationPolicy, RaftOptions
 
 INTEGER_OPTIONS = [field.name for field in fields(RaftOptions) if field.type == "int"]
 
@@ -16,7 +16,7 @@ def test_defaults_are_valid() -> None:
     options = RaftOptions()
     assert options.pre_vote
     assert options.check_quorum
-    assert options.rotation is RaftRotationMode.OFF
+    assert options.rotation is LeaderRotationPolicy.OFF
 
 
 @pytest.mark.parametrize("name", INTEGER_OPTIONS)
@@ -48,4 +48,4 @@ def test_inconsistent_options_are_rejected(values: dict[str, Any], pattern: str)
 
 def test_rotation_mode_accepts_string() -> None:
     values: dict[str, Any] = {"rotation": "transfer"}
-    assert RaftOptions(**values).rotation is RaftRotationMode.TRANSFER
+    assert RaftOptions(**values).rotation is LeaderRotationPolicy.TRANSFER

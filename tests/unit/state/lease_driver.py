@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.state.command import CommandKind
-from rocinante.state.leases import UptimeProposal, encode_grant, encode_lease_ids, encode_uptime
+from rocinante.state.leases import UptimeProposal, encode_lease_grant, encode_lease_ids, encode_uptime
 from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from tests.unit.state.harness import Driver
 
@@ -25,7 +25,7 @@ class LeaseDriver(Driver):
 
     def grant(self, lease: int, ttl_s: int, now_ms: int = WALL_MS) -> None:
         request = pb.LeaseGrantRequest(ID=lease, TTL=ttl_s)
-        self.do(CommandKind.LEASE_GRANT, encode_grant(now_ms, request.SerializeToString()))
+        self.do(CommandKind.LEASE_GRANT, encode_lease_grant(now_ms, request.SerializeToString()))
         self.put(b"%d" % lease, lease=lease)
 
     def renew(self, *leases: int, now_ms: int = WALL_MS) -> None:

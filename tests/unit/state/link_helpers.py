@@ -10,19 +10,19 @@ from rocinante.state.command import AppliedEntry, CommandKind
 from rocinante.state.delete_by_filter import FilteredFlowDeletion
 from rocinante.state.events import AppliedEvents
 from rocinante.state.links.commands import (
-    ExportChunk,
-    ImportFlags,
-    encode_changes,
-    encode_import,
+    FlowExportChunk,
+    LinkImportFlags,
     encode_incarnation,
-    encode_sweep,
+    encode_link_flow_changes,
+    encode_link_import,
+    encode_link_sweep,
 )
-from rocinante.state.links.reads import coalesce_changes
+from rocinante.state.links.reads import coalesce_flow_changes
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
 from rocinante.tables.flow_commands import encode_delete, encode_put
-from rocinante.tables.links import FULL_SYNC_PART_MAX, ImportState, LinkPosition
+from rocinante.tables.links import FULL_SYNC_PART_MAX, LinkImportState, LinkPosition
 from tests.unit.state.harness import Driver
 
 
@@ -45,9 +45,9 @@ class Cluster(Driver):
 
     def encode_changes_between(self, index: int, until: int, origin: str) -> bytes:
         """Encodes the changes after log index `index` and up to `until`, as another datacenter would receive them."""
-        return encode_changes(coalesce_changes(self.changes_since(index, origin, until)))[0]
+        return encode_link_flow_changes(coalesce_flow_changes(self.changes_since(index, origin, until)))[0]
 
-    def export_chunks(self, origin: str, since: int = 0) -> Iterator[tuple[bytes, ExportChunk]]:
+    def export_chunks(self, origin: str, since: int = 0) -> Iterator[tuple[bytes, FlowExportChunk]]:
         """Yields the export chunks of the full table, or of the changes since a log index.
 
         Each chunk is preceded by the changes up to the index at which it was read."""
@@ -124,7 +124,7 @@ def delete_changes(*flows: FlowRecord, origin: str = "dc1") -> list[FlowChanges]
 
 
 def link_position(target: Driver, origin: str = "dc1") -> LinkPosition:
-    return target.machine.imports.get(origin, ImportState()).link_position
+    return target.machine.imports.get(origin, LinkImportState()).link_position
 
 
 def import_changes(
@@ -134,7 +134,7 @@ def import_changes(
     *,
     origin: str = "dc1",
     source: str = "",
-    flags: ImportFlags = ImportFlags.NONE,
+    flags: LinkImportFlags = LinkImportFlags.NONE,
     source_ms: int = 0,
     local_ms: int = 0,
 ) -> object:
@@ -143,8 +143,8 @@ def import_changes(
     `source` is the datacenter that sends the changes, if it is not their origin."""
     expected = link_position(target, origin)
     next_position = next_position or LinkPosition(7, expected.index + 1)
-    encoded = changes if isinstance(changes, bytes) else encode_changes(changes)[0]
-    body = encode_import(
+    encoded = changes if isinstance(changes, bytes) else encode_link_flow_changes(changes)[0]
+    body = encode_link_import(
         origin,
         source or origin,
         expected,
@@ -183,17 +183,22 @@ class FlowLink:
                 LinkPosition(self.incarnation, head),
             )
 
-    def _import(self, changes: bytes, next_position: LinkPosition, flags: ImportFlags = ImportFlags.NONE) -> None:
+    def _import(
+        self, changes: bytes, next_position: LinkPosition, flags: LinkImportFlags = LinkImportFlags.NONE
+    ) -> None:
         assert import_changes(self.replica, changes, next_position, origin=self.origin, flags=flags) == 1
 
     def full_sync(self) -> Iterator[None]:
         """Imports the full table, yielding after each part."""
         self.syncs += 1
         for part, (changes, chunk) in enumerate(self.source.export_chunks(self.origin), 1):
-            flags = ImportFlags.FULL_SYNC_START if part == 1 else ImportFlags.NONE
+            flags = LinkImportFlags.FULL_SYNC_START if part == 1 else LinkImportFlags.NONE
             next_position = LinkPosition(self.replica.machine.prefixes_changed_index, 1 << 60 | self.syncs, part)
             if not chunk.cursor:
-                flags, next_position = flags | ImportFlags.FULL_SYNC_DONE, LinkPosition(self.incarnation, chunk.index)
+                flags, next_position = (
+                    flags | LinkImportFlags.FULL_SYNC_DONE,
+                    LinkPosition(self.incarnation, chunk.index),
+                )
             self._import(changes, next_position, flags)
             yield
 
@@ -216,5 +221,5 @@ class FlowLink:
             page = self.replica.machine.next_marked_rows(self.origin)
             assert page.rows is not None
             assert page.flow_count > 0
-            self.replica.do(CommandKind.LINK_SWEEP, encode_sweep(page.rows))
+            self.replica.do(CommandKind.LINK_SWEEP, encode_link_sweep(page.rows))
         assert self.replica.machine.next_marked_rows(self.origin).rows is None

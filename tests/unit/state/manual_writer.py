@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from rocinante.server.node.persistence.key_writer import KeyWriter
+from rocinante.server.node.persistence.key_writer import KeyStoreWriter
 from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.machine import StateMachine
 
 
-class ManualKeyWriter(KeyWriter):
+class ManualKeyWriter(KeyStoreWriter):
     """Key writer that works only when the test calls it, without a background thread."""
 
     def _start_reclaim_thread(self, keys: DiskBackend) -> None:
-        self._reclaim_space(keys)
+        self._reclaim_disk_space(keys)
 
     def _pause_after_work(self, started_at: float) -> float:
         return started_at

@@ -10,16 +10,21 @@ from random import Random
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state.command import CommandKind
 from rocinante.state.links.commands import (
-    ImportFlags,
-    encode_import,
+    LinkImportFlags,
     encode_incarnation,
     encode_key_changes,
+    encode_link_import,
     encode_link_keys,
     encode_link_time,
 )
 from rocinante.state.machine import StateMachine
-from rocinante.state.replicated_keys.export import DeletionBacklog, WriterProgress, build_write_frames, merge_progress
-from rocinante.state.replicated_keys.writes import KeyFrame, KeyWrites
+from rocinante.state.replicated_keys.export import (
+    DeletionBacklog,
+    WriterProgress,
+    build_write_frames,
+    merge_writer_progress,
+)
+from rocinante.state.replicated_keys.writes import ReplicatedKeyFrame, ReplicatedKeyWrites
 from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.tables.links import LinkPosition
 from tests.unit.state.harness import snapshot_chunks
@@ -51,7 +56,7 @@ class Datacenter(Cluster):
     def restore(self, backup: list[bytes]) -> None:
         machine = StateMachine()
         machine.restore(backup)
-        machine.skip_ahead(1000, 1000)
+        machine.advance_index_and_revision(1000, 1000)
         self._bootstrap(machine)
 
     def replicate_prefixes(self, *prefixes: bytes) -> None:
@@ -140,7 +145,7 @@ class KeyLink:
         """Runs a full sync step by step. The last value yielded is the index at which the table is complete."""
         machine = self.remote.machine
         start = LinkPosition(self.local.machine.prefixes_changed_index, next(_numbers), 1)
-        if not self._import(start, b"", ImportFlags.FULL_SYNC_START):
+        if not self._import(start, b"", LinkImportFlags.FULL_SYNC_START):
             yield 0
             return
         index = machine.position.index
@@ -148,7 +153,7 @@ class KeyLink:
         prefixes = set(self.local.machine.replicated_prefixes) & set(machine.replicated_prefixes)
         for prefix in sorted(prefixes):
             table = machine.start_key_export(prefix)
-            merge_progress(sent_progress, {prefix: table.seen})
+            merge_writer_progress(sent_progress, {prefix: table.seen})
             while (chunk := machine.next_key_chunk(table)) is not None:
                 if index < self.remote.history_floor:
                     yield 0  # the sync fell behind the history that the source retains
@@ -162,7 +167,7 @@ class KeyLink:
         position = LinkPosition(machine.incarnation, index)
         yield (
             index
-            if self._import(position, machine.encode_key_progress(sent_progress), ImportFlags.FULL_SYNC_DONE)
+            if self._import(position, machine.encode_key_progress(sent_progress), LinkImportFlags.FULL_SYNC_DONE)
             else 0
         )
 
@@ -181,8 +186,10 @@ class KeyLink:
         write_frames = build_write_frames(writes, self.local.machine.replicated_prefixes, seen, writers, backlog)
         return encode_key_changes([*write_frames, *iter(backlog.pop_frame, None)])
 
-    def _import(self, next_position: LinkPosition, changes: bytes, flags: ImportFlags = ImportFlags.NONE) -> bool:
-        body = encode_import(
+    def _import(
+        self, next_position: LinkPosition, changes: bytes, flags: LinkImportFlags = LinkImportFlags.NONE
+    ) -> bool:
+        body = encode_link_import(
             self.origin,
             self.remote.name,
             self._position,
@@ -261,11 +268,11 @@ def run_random_scenario(datacenters: Sequence[Datacenter], links: list[KeyLink],
     assert all(keys == key_sets[0] for keys in key_sets)
 
 
-def encode_frames(*key_frames: KeyFrame) -> bytes:
+def encode_frames(*key_frames: ReplicatedKeyFrame) -> bytes:
     return encode_key_changes(key_frames)
 
 
-def normalize_writes(writes: Iterable[KeyWrites]) -> list[object]:
+def normalize_writes(writes: Iterable[ReplicatedKeyWrites]) -> list[object]:
     """Returns the writes in a form that is independent of their order and of how they were produced."""
     normalized: list[object] = []
     for origin, prefix, entries, seen, floor, late in writes:

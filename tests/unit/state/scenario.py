@@ -15,21 +15,21 @@ from rocinante.pb.etcd import auth_pb2, rpc_pb2
 from rocinante.state import command
 from rocinante.state.auth_store import encode_auth_request
 from rocinante.state.command import CommandKind, wrap_with_auth_revision
-from rocinante.state.leases import UptimeProposal, encode_grant, encode_lease_ids, encode_uptime
+from rocinante.state.leases import UptimeProposal, encode_lease_grant, encode_lease_ids, encode_uptime
 from rocinante.state.links.commands import (
-    ImportFlags,
+    LinkImportFlags,
     LinkSetAction,
-    encode_changes,
-    encode_import,
     encode_incarnation,
+    encode_link_flow_changes,
+    encode_link_import,
     encode_link_set,
-    encode_sweep,
-    encode_takeover,
+    encode_link_sweep,
+    encode_link_takeover,
 )
 from rocinante.state.machine import StateMachine
 from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
 from rocinante.tables.flow_commands import RowRange, encode_delete, encode_delete_where, encode_expire, encode_put
-from rocinante.tables.links import ImportState, LinkPosition
+from rocinante.tables.links import LinkImportState, LinkPosition
 from tests.unit.state.requests import RequestGenerator
 
 
@@ -44,7 +44,7 @@ class EntryGenerator:
         self._requests = RequestGenerator(random.Random(seed))
         self._seqs = dict.fromkeys(range(1, 7), 0)
         self._now_ms = 1_000
-        self._imports: Mapping[str, ImportState] = {}
+        self._imports: Mapping[str, LinkImportState] = {}
         self._auth_revision = 1
         self._index = 0
 
@@ -101,7 +101,7 @@ class EntryGenerator:
                 return put.SerializeToString()
             case CommandKind.LEASE_GRANT:
                 request = rpc_pb2.LeaseGrantRequest(ID=rng.randint(1, 5), TTL=rng.choice([0, 1, 20]))
-                return encode_grant(self._now_ms, request.SerializeToString())
+                return encode_lease_grant(self._now_ms, request.SerializeToString())
             case CommandKind.LEASE_REVOKE:
                 return rpc_pb2.LeaseRevokeRequest(ID=rng.randint(1, 5)).SerializeToString()
             case CommandKind.LEASE_KEEP | CommandKind.LEASE_EXPIRE:
@@ -136,14 +136,14 @@ class EntryGenerator:
             case CommandKind.LINK_IMPORT:
                 return self._import_body(rng.choice(["dc3", "dc3", "dc4"]))
             case CommandKind.LINK_SWEEP:
-                return encode_sweep(
+                return encode_link_sweep(
                     RowRange(rng.choice(["dc3", "dc4"]), rng.choice((16, 40)), 0, 1 + rng.randrange(300))
                 )
             case CommandKind.LINK_SET:
                 return encode_link_set(rng.choice(["dc3", "dc4"]), rng.choice([*LinkSetAction, LinkSetAction.RESUME]))
             case CommandKind.LINK_TAKE:
                 first = rng.randrange(300)
-                return encode_takeover(
+                return encode_link_takeover(
                     RowRange(rng.choice(["dc3", "dc1"]), 16, first, first + 20), "dc2", rng.randrange(9)
                 )
             case CommandKind.AUTH:
@@ -175,7 +175,7 @@ class EntryGenerator:
 
     def _import_body(self, origin: str) -> bytes:
         rng = self._random
-        position = self._imports.get(origin, ImportState()).link_position
+        position = self._imports.get(origin, LinkImportState()).link_position
         changes: list[FlowChanges] = []
         for _ in range(rng.randrange(4)):
             flows = [self._flow() for _ in range(rng.randint(1, 60))]
@@ -187,15 +187,15 @@ class EntryGenerator:
                     FlowChanges(FlowChangeKind.DELETE, origin, keys=deleted_keys, removal_times=updated * len(keys))
                 )
         rng.shuffle(changes)
-        return encode_import(
+        return encode_link_import(
             origin,
             "hub",
             position if rng.random() < 0.95 else LinkPosition(),
             position._replace(index=position.index + 1),
             source_ms=self._now_ms,
             local_ms=self._now_ms,
-            flags=ImportFlags(rng.choice([0, 0, 0, 1, 2, 3])),
-            changes=encode_changes(changes)[0],
+            flags=LinkImportFlags(rng.choice([0, 0, 0, 1, 2, 3])),
+            changes=encode_link_flow_changes(changes)[0],
         )
 
     def _flow(self) -> FlowRecord:

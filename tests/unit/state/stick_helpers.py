@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
-from rocinante.state.sticks.commands import StickClear, StickExpire, encode_clear, encode_expire, encode_put
+from rocinante.state.sticks.commands import (
+    StickTableClear,
+    StickTableExpire,
+    encode_stick_clear,
+    encode_stick_expire,
+    encode_stick_put,
+)
 from rocinante.state.versions import encode_cluster_version
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, table_bytes
 from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
@@ -46,20 +52,20 @@ def put(
     expected_count: int | None = None,
 ) -> None:
     """Puts the entries and checks that the command reports `expected_count` of them (by default, all)."""
-    body = encode_put(now_ms, table_bytes(table), source, writer, encode_entries(entries), seen)
+    body = encode_stick_put(now_ms, table_bytes(table), source, writer, encode_entries(entries), seen)
     assert target.do(CommandKind.STICK_PUT, body) == (len(entries) if expected_count is None else expected_count)
 
 
 def clear(target: Driver, name: str, *keys: tuple[int, bytes], source: str | None = None, now_ms: int = NOW_MS) -> int:
-    count = target.do(CommandKind.STICK_CLEAR, encode_clear(StickClear(now_ms, name, source, keys)))
+    count = target.do(CommandKind.STICK_CLEAR, encode_stick_clear(StickTableClear(now_ms, name, source, keys)))
     assert isinstance(count, int)
     return count
 
 
 def expire(target: Driver, now_ms: int, rows_max: int = 16) -> int:
     dropped = 0
-    for due in target.machine.find_expired_sticks(now_ms, rows_max):
-        count = target.do(CommandKind.STICK_EXPIRE, encode_expire(StickExpire(now_ms, *due)))
+    for due in target.machine.find_expired_stick_ranges(now_ms, rows_max):
+        count = target.do(CommandKind.STICK_EXPIRE, encode_stick_expire(StickTableExpire(now_ms, *due)))
         assert isinstance(count, int)
         dropped += count
     return dropped

@@ -50,7 +50,7 @@ def test_snapshot_includes_users_and_roles() -> None:
     )
     apply_auth_requests(driver, pb.AuthDisableRequest())
     assert state_digest(other) != state_digest(driver.machine)
-    other.skip_ahead(1000, 1000)
+    other.advance_index_and_revision(1000, 1000)
     assert other.auth_store.enabled, "a restored cluster keeps its auth state"
 
 

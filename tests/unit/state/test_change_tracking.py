@@ -74,7 +74,7 @@ def test_tracking_requires_links_and_resets_on_restore() -> None:
     for target in (unlinked, cluster):
         apply_random_changes(target, random.Random(4), 9)
     assert len(b"".join(snapshot_chunks(unlinked.machine))) < len(b"".join(snapshot_chunks(cluster.machine)))
-    cluster.machine.skip_ahead(1000, 1000)
+    cluster.machine.advance_index_and_revision(1000, 1000)
     assert state_digest(copy_machine(cluster.machine)) == state_digest(cluster.machine)
     for store in cluster.machine._state.tables.get_all_stores():
         assert not store.change_indexes[: store.used].any()

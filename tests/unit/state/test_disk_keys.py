@@ -16,7 +16,7 @@ import pytest
 from rocinante import native
 from rocinante.native.records import encode_descending_position
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.server.node.persistence.key_writer import DiskKeySource, KeyWriter
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory, KeyStoreWriter
 from rocinante.state import bounds
 from rocinante.state.command import CommandKind
 from rocinante.state.kv import index, records
@@ -24,8 +24,8 @@ from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.kv.index import BlockKeyCounter, split_into_blocks
 from rocinante.state.kv.records import RecordStore
 from rocinante.state.kv.versions import NO_LOCK, KeySpan, Version, VersionChange, versions_between
-from rocinante.state.kv.view import PinnedView
-from rocinante.state.leases import encode_grant
+from rocinante.state.kv.view import PinnedKvView
+from rocinante.state.leases import encode_lease_grant
 from rocinante.state.links.commands import encode_link_keys
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import inline_key_versions
@@ -121,7 +121,7 @@ def test_log_replay_restores_state_after_power_loss(
         pair.compare_events()
         log, position = pair.disk.log[log_length:], machine.position
         stores.power_cut(random)
-        restarted = StateMachine(DiskKeySource(stores, cache_bytes))
+        restarted = StateMachine(DiskKeyStoreFactory(stores, cache_bytes))
         index = restarted.restore([local_snapshot]).index
         for data in log:
             index += 1
@@ -147,7 +147,7 @@ def run_background_work(pair: MachinePair) -> None:
         or machine.run_deletion_step()
         or machine.verify_lease_keys()
         or keys.compact_step()
-        or keys.reload_step()
+        or keys.run_key_reload_step()
         or run_warmup_step(pair)
     ):
         if keys.is_reload_ready:
@@ -178,7 +178,7 @@ def test_writes_skip_disk_lookups_after_cache_warmup(monkeypatch: pytest.MonkeyP
     pair.call_both("delete", b"key/05", b"key/06")
     with take_local_snapshot(pair.disk.machine) as local_snapshot:
         pair.keys.sync_to_disk(pair.disk.machine.revision)
-    restarted = StateMachine(DiskKeySource(stores, 0))
+    restarted = StateMachine(DiskKeyStoreFactory(stores, 0))
     restarted.restore([local_snapshot])
     assert restarted.disk_keys is not None
     looked_up: list[bytes] = []
@@ -211,13 +211,13 @@ def test_table_that_grows_during_reload_stays_on_disk() -> None:
     pair.disk.machine = StateMachine(pair.source)
     pair.disk.machine.restore([local_snapshot])
     assert not pair.keys.is_fully_in_memory
-    assert pair.keys.reload_step()
+    assert pair.keys.run_key_reload_step()
     peak_bytes = 0
     for number in range(200):
         pair.call_both("put", b"%d" % number, bytes(100))
         while pair.keys.flush_queue.flush_step():
             pass
-        pair.keys.reload_step()
+        pair.keys.run_key_reload_step()
         peak_bytes = max(peak_bytes, pair.keys._reloader.overlay.size_bytes if pair.keys._reloader else 0)
     assert cache_bytes / 2 < peak_bytes <= cache_bytes
     assert pair.keys._reloader is None
@@ -270,18 +270,18 @@ def test_local_snapshot_expands_to_self_contained_snapshot(stores: Any) -> None:
 def test_keys_of_small_leases_are_verified_in_batches() -> None:
     """Otherwise, a node that starts with a million leases would spend an hour on them."""
     stores = MemoryKeyStoreManager()
-    driver = Driver(new_disk_machine(DiskKeySource(stores, 0)))
+    driver = Driver(new_disk_machine(DiskKeyStoreFactory(stores, 0)))
     driver.machine.upgrade_cluster_version(1, 1, encode_cluster_version(3))
     driver = Driver(driver.machine)
     for number in range(1, 51):
         grant = rpc_pb2.LeaseGrantRequest(ID=number, TTL=60)
-        driver.do(CommandKind.LEASE_GRANT, encode_grant(0, grant.SerializeToString()))
+        driver.do(CommandKind.LEASE_GRANT, encode_lease_grant(0, grant.SerializeToString()))
         driver.put(b"k%d" % number, lease=number)
     with take_local_snapshot(driver.machine) as local_snapshot:
         keys = driver.machine._state.store.keys
         assert isinstance(keys, DiskBackend)
         keys.sync_to_disk(driver.machine.revision)
-    restarted = Driver(StateMachine(DiskKeySource(stores, 0)))
+    restarted = Driver(StateMachine(DiskKeyStoreFactory(stores, 0)))
     restarted.machine.restore([local_snapshot])
     assert not restarted.machine.verify_lease_keys()
     assert restarted.machine._state.leases.attached_keys(50) == [b"k50"]
@@ -291,7 +291,7 @@ def test_keys_of_small_leases_are_verified_in_batches() -> None:
 def test_history_eviction_keeps_pace_with_writes(monkeypatch: pytest.MonkeyPatch, on_disk: bool) -> None:
     """This also holds if each entry has more changes than one step removes."""
     monkeypatch.setattr(bounds, "KV_COMPACT_STEP_CHANGES", 4)
-    driver = Driver(new_disk_machine(DiskKeySource(MemoryKeyStoreManager(), 0)) if on_disk else None)
+    driver = Driver(new_disk_machine(DiskKeyStoreFactory(MemoryKeyStoreManager(), 0)) if on_disk else None)
     request = rpc_pb2.TxnRequest()
     for number in range(20):
         request.success.add().request_put.key = b"k%d" % number
@@ -309,15 +309,15 @@ def test_history_eviction_keeps_pace_with_writes(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.parametrize("on_disk", [False, True])
 def test_overlapping_readers_do_not_block_compaction(on_disk: bool) -> None:
     """A busy node always has at least one active reader."""
-    driver = Driver(new_disk_machine(DiskKeySource(MemoryKeyStoreManager(), 0)) if on_disk else None)
+    driver = Driver(new_disk_machine(DiskKeyStoreFactory(MemoryKeyStoreManager(), 0)) if on_disk else None)
     machine, store = driver.machine, driver.machine._state.store
-    readers = [PinnedView(store, machine.lock)]
+    readers = [PinnedKvView(store, machine.lock)]
     for number in range(200):
         driver.put(b"key", bytes(1000))
         if number == 100:
             driver.compact(machine.revision)
             store.snapshot_compacted = store.compacted
-        readers.append(PinnedView(store, machine.lock))
+        readers.append(PinnedKvView(store, machine.lock))
         readers.pop(0).close()
         if (keys := machine.disk_keys) is not None:
             while keys.flush_queue.flush_step() or keys.compact_step():
@@ -367,7 +367,7 @@ def test_sparse_blocks_are_merged_only_once(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_pending_deletion_preserves_counts_at_older_revisions() -> None:
-    driver = Driver(new_disk_machine(DiskKeySource(MemoryKeyStoreManager(), 0)))
+    driver = Driver(new_disk_machine(DiskKeyStoreFactory(MemoryKeyStoreManager(), 0)))
     machine = driver.machine
     for number in range(60):
         driver.put(b"k%02d" % number)
@@ -417,9 +417,9 @@ def test_flushing_large_deletion_causes_no_backpressure(monkeypatch: pytest.Monk
     """The deletion is a single revision, so it reaches the disk entirely or not at all."""
     monkeypatch.setattr(bounds, "KV_UNWRITTEN_BYTES_MAX", 4_000)
     stores = MemoryKeyStoreManager()
-    source = DiskKeySource(stores, 0)
+    source = DiskKeyStoreFactory(stores, 0)
     driver = Driver(new_disk_machine(source))
-    writer, keys = KeyWriter(driver.machine, source), driver.machine.disk_keys
+    writer, keys = KeyStoreWriter(driver.machine, source), driver.machine.disk_keys
     assert keys is not None
     for number in range(100):
         driver.put(b"k%03d" % number)
@@ -466,7 +466,7 @@ def test_old_key_versions_are_evicted_in_bulk() -> None:
             super().__delitem__(position)
 
     changes = [VersionChange(b"counter", Version(main, 0, 2, main - 1, b"", 0), None) for main in range(2, 1002)]
-    recent = index.RecentIndex()
+    recent = index.RecentKeyIndex()
     recent.versions[b"counter"] = RecordingVersions()
     recent.extend(changes)
     recent.evict(changes[:400])

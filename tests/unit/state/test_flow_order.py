@@ -13,7 +13,7 @@ from rocinante.state.links.commands import encode_incarnation
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import encode_cluster_version
 from rocinante.tables.events import FlowChanges
-from rocinante.tables.flow_commands import encode_end, encode_put
+from rocinante.tables.flow_commands import encode_flow_end, encode_put
 from tests.unit.state.harness import snapshot_chunks, state_digest
 from tests.unit.state.link_helpers import (
     Cluster,
@@ -80,7 +80,7 @@ def test_deletion_suppresses_late_record():
     local = linked_cluster()
     import_changes(local)
     put(local, "dc2", flow(1, 10), flow(2, 10))
-    assert local.do(CommandKind.FLOW_END, encode_end(50, "", [flow(n).key for n in (1, 2, 3)])) == 2
+    assert local.do(CommandKind.FLOW_END, encode_flow_end(50, "", [flow(n).key for n in (1, 2, 3)])) == 2
     restarted = Cluster(restore_copy(local))
     for cluster in (local, restarted):
         import_changes(cluster, put_changes(flow(1, 49), flow(2, 51)))
@@ -93,7 +93,7 @@ def test_put_keeps_timestamp_after_earlier_local_deadline():
     local = linked_cluster()
     import_changes(local)
     put(local, "dc2", flow(1, 10, 900), flow(2, 10))
-    local.do(CommandKind.FLOW_END, encode_end(50, "", [flow(2).key]))
+    local.do(CommandKind.FLOW_END, encode_flow_end(50, "", [flow(2).key]))
     put(local, "dc2", flow(1, 500, 800))
     restarted = Cluster(restore_copy(local))
     for cluster in (local, restarted):
@@ -107,7 +107,7 @@ def test_required_import_index_includes_imported_flow_deletion():
     local = linked_cluster()
     import_changes(local, put_changes(flow(1, 10)))
     put(local, "dc2", flow(2, 10))
-    assert local.do(CommandKind.FLOW_END, encode_end(50, "", [flow(1).key])) == 1
+    assert local.do(CommandKind.FLOW_END, encode_flow_end(50, "", [flow(1).key])) == 1
     index = local.machine.position.index
     assert local.machine.required_import_index("dc2", index) == index
 
@@ -134,7 +134,7 @@ def test_capacity_counts_each_flow_once():
             case 5:
                 delete(local, "dc2", *records)
             case _:
-                local.do(CommandKind.FLOW_END, encode_end(step, "", [records[0].key]))
+                local.do(CommandKind.FLOW_END, encode_flow_end(step, "", [records[0].key]))
         distinct = {key for name in ("dc1", "dc2", "dc3") for key in dump_flows(local.machine, name)}
         assert local.machine.get_flow_usage()[0] == len(distinct)
         if step % 30 == 0:
@@ -159,7 +159,7 @@ def count_differences(copied: list[FlowChanges], *ended):
     put(source, "dc1", flow(60, 6), flow(400))
     import_changes(local, copied)
     if ended:
-        local.do(CommandKind.FLOW_END, encode_end(6, "", [record.key for record in ended]))
+        local.do(CommandKind.FLOW_END, encode_flow_end(6, "", [record.key for record in ended]))
     return finish_digest(local.machine.flows_digest("dc1", 1000)).count_differing_buckets(finish_digest(frozen).buckets)
 
 

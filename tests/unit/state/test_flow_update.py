@@ -16,7 +16,7 @@ from rocinante.flows.ipv4_mapped import to_mapped_keys, widen_values
 from rocinante.server.api.handlers.flow_updates import iter_live_entries
 from rocinante.state import flow_update
 from rocinante.state.command import CommandKind
-from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_update
+from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_flow_update
 from rocinante.state.versions import encode_cluster_version
 from rocinante.tables.flow_commands import encode_put
 from tests.unit.state.harness import state_digest
@@ -31,7 +31,7 @@ A, B = "10.0.0.1:80", "10.0.0.2:80"
 def apply_update(cluster, options, records, origin="dc2"):
     """Applies a flow update and returns (applied, origin, record) for each record."""
     batch = records if isinstance(records, bytes) else encode_single_batch(records)
-    response = cluster.do(CommandKind.FLOW_UPDATE, encode_update(options, encode_put(origin, batch)))
+    response = cluster.do(CommandKind.FLOW_UPDATE, encode_flow_update(options, encode_put(origin, batch)))
     return [
         (bool(applied), entry and entry.origin, entry and unpack_record(entry.key, entry.value))
         for applied, entry in zip(response.applied, iter_live_entries(response), strict=True)
@@ -137,7 +137,7 @@ def test_update_of_linked_origin_is_rejected():
 def test_truncated_command_changes_nothing():
     cluster = new_cluster()
     options = FlowUpdateOptions(ANY, BackendMatch.parse(A), parse_fields(["mark"]))
-    body = encode_update(options, encode_put("dc2", encode_single_batch([flow(1), flow(7, backend_name="web")])))
+    body = encode_flow_update(options, encode_put("dc2", encode_single_batch([flow(1), flow(7, backend_name="web")])))
     for length in range(len(body)):
         with pytest.raises(InvalidArgument):
             cluster.do(CommandKind.FLOW_UPDATE, body[:length])

@@ -13,25 +13,30 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import command
 from rocinante.state.command import CommandKind, decode_outcome, encode_outcome
 from rocinante.state.links.commands import (
-    ImportFlags,
+    LinkImportFlags,
     LinkSetAction,
-    encode_changes,
-    encode_import,
+    encode_ended_flows_change,
     encode_incarnation,
     encode_key_changes,
+    encode_link_flow_changes,
+    encode_link_import,
     encode_link_keys,
     encode_link_set,
+    encode_link_sweep,
+    encode_link_takeover,
     encode_link_time,
-    encode_over_change,
     encode_stick_changes,
-    encode_sweep,
-    encode_takeover,
 )
 from rocinante.state.machine import StateMachine
-from rocinante.state.replicated_keys.writes import KeyEntry, KeyFrame, KeyFrameKind, WriteStamp
-from rocinante.state.sticks.commands import StickClear, StickExpire, StickTableChange, encode_clear
-from rocinante.state.sticks.commands import encode_expire as encode_stick_expire
-from rocinante.state.sticks.commands import encode_put as encode_stick_put
+from rocinante.state.replicated_keys.writes import (
+    ReplicatedKeyEntry,
+    ReplicatedKeyFrame,
+    ReplicatedKeyFrameKind,
+    WriteStamp,
+)
+from rocinante.state.sticks.commands import StickTableChange, StickTableClear, StickTableExpire, encode_stick_clear
+from rocinante.state.sticks.commands import encode_stick_expire as encode_stick_expire
+from rocinante.state.sticks.commands import encode_stick_put as encode_stick_put
 from rocinante.sticks import table_bytes
 from rocinante.sticks.batch import StickEntry, encode_entries
 from rocinante.tables.flow_commands import RowRange, encode_delete, encode_expire, encode_put
@@ -58,9 +63,9 @@ def _build_initial_state() -> tuple[list[bytes], LinkPosition]:
     for name in (b"a", b"b", b"c"):
         driver.put(name, b"1")
     put(driver, "dc1", *(flow(number, deadline_ms=500) for number in range(10)))
-    single_part_sync = ImportFlags.FULL_SYNC_START | ImportFlags.FULL_SYNC_DONE
+    single_part_sync = LinkImportFlags.FULL_SYNC_START | LinkImportFlags.FULL_SYNC_DONE
     for origin, next_position, flags in (
-        ("dc3", position, ImportFlags.FULL_SYNC_START),
+        ("dc3", position, LinkImportFlags.FULL_SYNC_START),
         ("dc5", LinkPosition(5, 7), single_part_sync),
     ):
         import_changes(
@@ -96,31 +101,40 @@ BODIES = {
     CommandKind.SESSION_CLOSE: b"",
     CommandKind.CLOCK: (77).to_bytes(8),
     CommandKind.LINK_INCARNATION: encode_incarnation(3),
-    CommandKind.LINK_IMPORT: encode_import(
+    CommandKind.LINK_IMPORT: encode_link_import(
         "dc3",
         "dc4",
         LINK_POSITION,
         LinkPosition(5, 7),
         source_ms=9,
         local_ms=8,
-        flags=ImportFlags.FULL_SYNC_DONE,
-        changes=encode_changes(CHANGES)[0]
-        + encode_over_change(16, flow(4).key, (9).to_bytes(8))
+        flags=LinkImportFlags.FULL_SYNC_DONE,
+        changes=encode_link_flow_changes(CHANGES)[0]
+        + encode_ended_flows_change(16, flow(4).key, (9).to_bytes(8))
         + encode_stick_changes(
             [StickTableChange(TABLES[0], table_bytes(TABLES[0]), "", encode_entries(STICKS[:2]), 10**6)]
         )
         + encode_key_changes(
-            [KeyFrame(KeyFrameKind.WRITES, b"b", [KeyEntry(b"bad", WriteStamp(9, 5, 1), b"2")], {5: "dc4"})]
+            [
+                ReplicatedKeyFrame(
+                    ReplicatedKeyFrameKind.WRITES,
+                    b"b",
+                    [ReplicatedKeyEntry(b"bad", WriteStamp(9, 5, 1), b"2")],
+                    {5: "dc4"},
+                )
+            ]
         ),
     ),
-    CommandKind.LINK_SWEEP: encode_sweep(RowRange("dc5", 16, 0, 9)),
+    CommandKind.LINK_SWEEP: encode_link_sweep(RowRange("dc5", 16, 0, 9)),
     CommandKind.LINK_SET: encode_link_set("dc3", LinkSetAction.RESYNC),
-    CommandKind.LINK_TAKE: encode_takeover(RowRange("dc3", 16, 0, 9), "dc1", 5),
+    CommandKind.LINK_TAKE: encode_link_takeover(RowRange("dc3", 16, 0, 9), "dc1", 5),
     CommandKind.LINK_KEYS: encode_link_keys("dc1", (b"b",)),
     CommandKind.LINK_TIME: encode_link_time(9),
     CommandKind.STICK_PUT: encode_stick_put(700, table_bytes(TABLES[0]), "lb1", "lb", encode_entries(STICKS)),
-    CommandKind.STICK_CLEAR: encode_clear(StickClear(700, "web", None, [(int(TABLES[0].key_type), STICKS[1].key)])),
-    CommandKind.STICK_EXPIRE: encode_stick_expire(StickExpire(10**9, table_bytes(TABLES[0]), "", 0, 9)),
+    CommandKind.STICK_CLEAR: encode_stick_clear(
+        StickTableClear(700, "web", None, [(int(TABLES[0].key_type), STICKS[1].key)])
+    ),
+    CommandKind.STICK_EXPIRE: encode_stick_expire(StickTableExpire(10**9, table_bytes(TABLES[0]), "", 0, 9)),
 }
 
 
@@ -143,7 +157,7 @@ def apply_and_check(machine: StateMachine, data: bytes) -> None:
     machine.kv_range(rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0"))
     machine.list_flows(FlowFilter.parse(backend="x", address=["::/0"]), 100, b"", 0)
     machine.list_stick_entries("", None, 100, b"", 0)
-    list(machine.find_expired_sticks(10**9, 16))
+    list(machine.find_expired_stick_ranges(10**9, 16))
     machine.export_stick_chunk(None, 1)
     state_digest(machine)
 

@@ -14,7 +14,7 @@ from rocinante.errors import InvalidArgument, OutOfRange, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
 from rocinante.state.kv.overlay import ChangeLog
-from rocinante.state.kv.validation import check_put, check_range, check_txn, txn_is_readonly
+from rocinante.state.kv.validation import check_put_request, check_range_request, check_txn_request, txn_is_readonly
 from rocinante.state.kv.versions import Version, VersionChange, add_key_values
 from rocinante.state.versions import LATEST_CLUSTER_VERSION
 from tests.support.native_backends import compare_backends, require_c_extension
@@ -37,17 +37,19 @@ def nested_txn(depth: int) -> rpc_pb2.TxnRequest:
 
 def test_size_and_depth_errors_name_field() -> None:
     key, value = bytes(limits.KEY_BYTES_MAX), bytes(limits.VALUE_BYTES_MAX)
-    check_put(rpc_pb2.PutRequest(key=key, value=value), LATEST_CLUSTER_VERSION)
-    check_range(rpc_pb2.RangeRequest(key=key, range_end=key))
-    check_txn(nested_txn(bounds.TXN_DEPTH_MAX), LATEST_CLUSTER_VERSION)
+    check_put_request(rpc_pb2.PutRequest(key=key, value=value), LATEST_CLUSTER_VERSION)
+    check_range_request(rpc_pb2.RangeRequest(key=key, range_end=key))
+    check_txn_request(nested_txn(bounds.TXN_DEPTH_MAX), LATEST_CLUSTER_VERSION)
     checks: list[tuple[Callable[[], None], str]] = [
-        (lambda: check_put(rpc_pb2.PutRequest(key=key + b"x"), LATEST_CLUSTER_VERSION), "key"),
-        (lambda: check_put(rpc_pb2.PutRequest(key=b"a", value=value + b"x"), LATEST_CLUSTER_VERSION), "value"),
-        (lambda: check_range(rpc_pb2.RangeRequest(key=b"a", range_end=key + b"x")), "range_end"),
-        (lambda: check_range(rpc_pb2.RangeRequest(key=b"a", sort_order=7)), ""),  # type: ignore[arg-type]
-        (lambda: check_txn(nested_txn(bounds.TXN_DEPTH_MAX + 1), LATEST_CLUSTER_VERSION), "request_txn"),
+        (lambda: check_put_request(rpc_pb2.PutRequest(key=key + b"x"), LATEST_CLUSTER_VERSION), "key"),
+        (lambda: check_put_request(rpc_pb2.PutRequest(key=b"a", value=value + b"x"), LATEST_CLUSTER_VERSION), "value"),
+        (lambda: check_range_request(rpc_pb2.RangeRequest(key=b"a", range_end=key + b"x")), "range_end"),
+        (lambda: check_range_request(rpc_pb2.RangeRequest(key=b"a", sort_order=7)), ""),  # type: ignore[arg-type]
+        (lambda: check_txn_request(nested_txn(bounds.TXN_DEPTH_MAX + 1), LATEST_CLUSTER_VERSION), "request_txn"),
         (
-            lambda: check_txn(rpc_pb2.TxnRequest(compare=[rpc_pb2.Compare(key=key + b"x")]), LATEST_CLUSTER_VERSION),
+            lambda: check_txn_request(
+                rpc_pb2.TxnRequest(compare=[rpc_pb2.Compare(key=key + b"x")]), LATEST_CLUSTER_VERSION
+            ),
             "key",
         ),
     ]
@@ -270,7 +272,7 @@ def driver_with_history() -> Driver:
 def test_skip_keeps_keys_and_drops_history(skip: int) -> None:
     machine = driver_with_history().machine
     index, revision = machine.position.index, machine.revision
-    assert machine.skip_ahead(skip, skip) == (index + skip, 1)
+    assert machine.advance_index_and_revision(skip, skip) == (index + skip, 1)
     assert machine.revision == revision + skip
     (key,) = machine.kv_range(rpc_pb2.RangeRequest(key=b"a", range_end=b"\0")).kvs
     assert (key.value, key.version, key.mod_revision) == (b"4", 5, 6)
@@ -283,7 +285,7 @@ def test_skip_keeps_keys_and_drops_history(skip: int) -> None:
 
 def test_writes_and_watches_continue_after_skipped_revisions() -> None:
     machine = driver_with_history().machine
-    machine.skip_ahead(1000, 1000)
+    machine.advance_index_and_revision(1000, 1000)
     revision = machine.revision
     driver = Driver(machine)
     assert driver.put(b"a", b"new").header.revision == revision + 1
@@ -294,14 +296,14 @@ def test_writes_and_watches_continue_after_skipped_revisions() -> None:
 
 def test_skipped_state_survives_snapshot_restore() -> None:
     machine = driver_with_history().machine
-    machine.skip_ahead(7, 9)
+    machine.advance_index_and_revision(7, 9)
     assert state_digest(copy_machine(machine)) == state_digest(machine)
 
 
 def test_skip_is_rejected_while_store_is_read() -> None:
     machine = driver_with_history().machine
     with machine.freeze(), pytest.raises(ValueError, match="being read"):
-        machine.skip_ahead(1, 1)
+        machine.advance_index_and_revision(1, 1)
 
 
 class NonIterableChanges(list[VersionChange]):

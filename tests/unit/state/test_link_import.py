@@ -17,16 +17,16 @@ from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhaus
 from rocinante.flows import FlowFilter, encode_batch, packed, times_ms
 from rocinante.state.command import CommandKind
 from rocinante.state.links.commands import (
-    ImportFlags,
-    encode_changes,
-    encode_import,
+    LinkImportFlags,
     encode_incarnation,
+    encode_link_flow_changes,
+    encode_link_import,
     sanitize_changes,
 )
 from rocinante.state.machine import StateMachine
 from rocinante.tables.events import FlowChangeKind, FlowChanges
 from rocinante.tables.flow_commands import RowRange, encode_expire, encode_put
-from rocinante.tables.links import FULL_SYNC_PART_MAX, ImportState, LinkPosition
+from rocinante.tables.links import FULL_SYNC_PART_MAX, LinkImportState, LinkPosition
 from tests.unit.state.harness import Driver, snapshot_chunks, state_digest
 from tests.unit.state.link_helpers import (
     Cluster,
@@ -66,15 +66,15 @@ def test_imported_deletion_reports_record_timestamps() -> None:
 
 def test_duplicate_or_out_of_position_import_is_ignored() -> None:
     local = new_cluster()
-    changes, _ = encode_changes(put_changes(flow(1)))
-    body = encode_import(
+    changes, _ = encode_link_flow_changes(put_changes(flow(1)))
+    body = encode_link_import(
         "dc1",
         "dc1",
         LinkPosition(),
         LinkPosition(7, 5),
         source_ms=9,
         local_ms=8,
-        flags=ImportFlags.NONE,
+        flags=LinkImportFlags.NONE,
         changes=changes,
     )
     assert local.do(CommandKind.LINK_IMPORT, body) == 1
@@ -99,8 +99,8 @@ def test_empty_import_advances_source_time_monotonically() -> None:
 
 def test_malformed_change_is_skipped_and_counted() -> None:
     local = new_cluster()
-    good, _ = encode_changes(put_changes(flow(1)))
-    also_good, _ = encode_changes(put_changes(flow(2)))
+    good, _ = encode_link_flow_changes(put_changes(flow(1)))
+    also_good, _ = encode_link_flow_changes(put_changes(flow(2)))
     bad = [
         good[:5] + b"X" + good[6:],  # not a batch
         b"\x02" + good[1:],  # expirations are not replicated
@@ -116,7 +116,7 @@ def test_malformed_change_is_skipped_and_counted() -> None:
 def test_received_changes_are_validated_per_record() -> None:
     local = new_cluster()
     records = [flow(number * 10, updated_ms=number << 28) for number in range(200)]
-    good = encode_changes(
+    good = encode_link_flow_changes(
         [*put_changes(flow(1), flow(7)), *delete_changes(flow(1)), *put_changes(flow(2, backend_name="web"))]
     )[0]
     (batch,) = encode_batch(records)
@@ -127,7 +127,9 @@ def test_received_changes_are_validated_per_record() -> None:
     )
     assert sanitize_changes(good) is good
     assert (
-        import_changes(local, sanitize_changes(good + encode_changes([*fixed, *packed_changes])[0] + good + good[:20]))
+        import_changes(
+            local, sanitize_changes(good + encode_link_flow_changes([*fixed, *packed_changes])[0] + good + good[:20])
+        )
         == 1
     )
     assert local.machine.imports["dc1"].rejected == 3
@@ -313,7 +315,7 @@ class Puller:
 
     def __init__(self, source: Cluster, local: Cluster, rng: random.Random) -> None:
         self._source, self._rng = source, rng
-        self._position = local.machine.imports.get("dc1", ImportState()).link_position
+        self._position = local.machine.imports.get("dc1", LinkImportState()).link_position
         self._steps = self._pull()
 
     def next(self) -> bytes:
@@ -335,12 +337,14 @@ class Puller:
             )
 
     def _full_sync(self) -> Iterator[bytes]:
-        yield self._encode_import(LinkPosition(0, self._rng.getrandbits(62), 1), b"", ImportFlags.FULL_SYNC_START)
+        yield self._encode_import(LinkPosition(0, self._rng.getrandbits(62), 1), b"", LinkImportFlags.FULL_SYNC_START)
         for changes, chunk in self._source.export_chunks("dc1"):
             if chunk.cursor:
                 yield self._encode_import(self._position._replace(part=self._position.part + 1), changes)
             else:
-                yield self._encode_import(LinkPosition(INCARNATION, chunk.index), changes, ImportFlags.FULL_SYNC_DONE)
+                yield self._encode_import(
+                    LinkPosition(INCARNATION, chunk.index), changes, LinkImportFlags.FULL_SYNC_DONE
+                )
 
     def _incremental_sync(self) -> Iterator[bytes]:
         since = self._position
@@ -351,10 +355,10 @@ class Puller:
             )
 
     def _encode_import(
-        self, next_position: LinkPosition, changes: bytes, flags: ImportFlags = ImportFlags.NONE
+        self, next_position: LinkPosition, changes: bytes, flags: LinkImportFlags = LinkImportFlags.NONE
     ) -> bytes:
         expected, self._position = self._position, next_position
-        return encode_import(
+        return encode_link_import(
             "dc1", "dc1", expected, next_position, source_ms=1, local_ms=1, flags=flags, changes=changes
         )
 
@@ -380,7 +384,7 @@ def test_replica_converges_despite_lost_and_duplicated_imports(seed: int, monkey
         if rng.random() < 0.9:
             body = rng.choice(wire[-3:])
             applied += local.outcome(CommandKind.LINK_IMPORT, body) == 1
-        if rng.random() < 0.1 and local.machine.imports.get("dc1", ImportState()).sweeping:
+        if rng.random() < 0.1 and local.machine.imports.get("dc1", LinkImportState()).sweeping:
             FlowLink(source, local, "dc1").sweep()
         if not link_position(local).part:
             assert newer_than_source(local, source) == []

@@ -16,12 +16,12 @@ from rocinante.flows import FlowFilter, FlowRecord, unpack_record
 from rocinante.flows.record import U64_MAX
 from rocinante.state.command import CommandKind
 from rocinante.state.links.commands import (
-    ImportFlags,
+    LinkImportFlags,
     LinkSetAction,
     encode_incarnation,
     encode_link_set,
-    encode_sweep,
-    encode_takeover,
+    encode_link_sweep,
+    encode_link_takeover,
 )
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import FrozenState
@@ -43,7 +43,7 @@ from tests.unit.state.link_helpers import (
     put_changes,
 )
 
-SYNC_START, SYNC_DONE = ImportFlags.FULL_SYNC_START, ImportFlags.FULL_SYNC_DONE
+SYNC_START, SYNC_DONE = LinkImportFlags.FULL_SYNC_START, LinkImportFlags.FULL_SYNC_DONE
 
 
 @pytest.fixture(autouse=True)
@@ -68,7 +68,7 @@ def test_full_sync_sweeps_missing_flows_after_completion() -> None:
     )
     assert len(dump_flows(local.machine)) == 100
     assert local.machine.next_marked_rows("dc1").rows is None, "nothing is swept before the sync completes"
-    assert local.do(CommandKind.LINK_SWEEP, encode_sweep(RowRange("dc1", 16, 0, 100))) == 0
+    assert local.do(CommandKind.LINK_SWEEP, encode_link_sweep(RowRange("dc1", 16, 0, 100))) == 0
     assert import_changes(local, put_changes(flow(60), flow(200)), LinkPosition(8, 1000), flags=SYNC_DONE) == 1
     assert len(dump_flows(local.machine)) == 101
     assert local.machine.imports["dc1"].sweeping
@@ -208,7 +208,7 @@ def test_snapshot_keeps_links_and_restore_resets_incarnation() -> None:
     assert other.incarnation == 5
     assert state_digest(other) == state_digest(local.machine)
     other.links.hold_ms = 9
-    other.skip_ahead(1, 1)
+    other.advance_index_and_revision(1, 1)
     other.restore(snapshot_chunks(other))
     assert (other.incarnation, other.links.hold_ms) == (0, 9)
     assert other.imports == local.machine.imports
@@ -371,9 +371,9 @@ def test_takeover_moves_flows_to_local_origin(pair: DatacenterPair) -> None:
     two = pair.two
     put(two, "dc2", flow(3, 11), flow(4, 1))
     with pytest.raises(FailedPrecondition):
-        two.do(CommandKind.LINK_TAKE, encode_takeover(RowRange("dc2", 16, 0, 9), "dc1"))
+        two.do(CommandKind.LINK_TAKE, encode_link_takeover(RowRange("dc2", 16, 0, 9), "dc1"))
     two.do(CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.PAUSE))
-    assert two.do(CommandKind.LINK_TAKE, encode_takeover(RowRange("dc1", 16, 0, 9), "dc2", 500)) == 2
+    assert two.do(CommandKind.LINK_TAKE, encode_link_takeover(RowRange("dc1", 16, 0, 9), "dc2", 500)) == 2
     assert two.events is not None
     assert [change.origin for change in two.events.flows] == ["dc2", "dc2"]
     local_flows = {key: unpack_record(key, value) for key, value in dump_flows(two.machine, "dc2").items()}
@@ -383,7 +383,7 @@ def test_takeover_moves_flows_to_local_origin(pair: DatacenterPair) -> None:
     assert two.machine.count_visible_flows() == len(dump_flows(two.machine, "dc2")), (
         "this is the count in the node status"
     )
-    assert two.do(CommandKind.LINK_TAKE, encode_takeover(RowRange("dc1", 16, 0, 9), "dc2", 500)) == 0
+    assert two.do(CommandKind.LINK_TAKE, encode_link_takeover(RowRange("dc1", 16, 0, 9), "dc2", 500)) == 0
     two.do(CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.RESUME))
     pair.full_sync()
     assert pair.lookup_origins(flow(1)) == ["dc2", "dc2"], "dc1 has returned with its old records"
@@ -399,7 +399,7 @@ def test_takeover_saturates_maximum_timestamps(pair: DatacenterPair) -> None:
     put(pair.one, "dc1", flow(8, U64_MAX, last, backend_name="web"))
     pair.import_live_changes()
     pair.two.do(CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.PAUSE))
-    assert pair.two.do(CommandKind.LINK_TAKE, encode_takeover(RowRange("dc1", 16, 0, 99), "dc2", 500)) == 7
+    assert pair.two.do(CommandKind.LINK_TAKE, encode_link_takeover(RowRange("dc1", 16, 0, 99), "dc2", 500)) == 7
     local_flows = {key: unpack_record(key, value) for key, value in dump_flows(pair.two.machine, "dc2").items()}
     assert {(local_flows[flow(n).key].deadline_ms, local_flows[flow(n).key].updated_ms) for n in (5, 6)} == {
         (U64_MAX, 21)
@@ -414,7 +414,7 @@ def test_takeover_of_forgotten_origin_removes_its_table(pair: DatacenterPair) ->
     put(pair.two, "dc2", flow(4, 9), flow(1, 50))
     delete(pair.two, "dc2", flow(1))
     pair.two.do(CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.FORGET))
-    assert pair.two.do(CommandKind.LINK_TAKE, encode_takeover(RowRange("dc1", 16, 0, 9), "dc2")) == 2, (
+    assert pair.two.do(CommandKind.LINK_TAKE, encode_link_takeover(RowRange("dc1", 16, 0, 9), "dc2")) == 2, (
         "flows that have ended are not taken over"
     )
     assert pair.two.machine.count_flows_by_origin() == {"dc2": 3}

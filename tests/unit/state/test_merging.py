@@ -13,10 +13,10 @@ from rocinante.flows.batch import KEY_DTYPES, build_fixed_batch
 from rocinante.flows.columnar import is_packed
 from rocinante.flows.key import KEY_V6_BYTES
 from rocinante.flows.value import WIDE_BYTES
-from rocinante.state.links.reads import coalesce_changes
+from rocinante.state.links.reads import coalesce_flow_changes
 from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
 from rocinante.tables.flow_rows import parse_batch
-from rocinante.tools.bench.flows import FlowPlan, with_current_times
+from rocinante.tools.bench.flows import FlowLoadPlan, with_current_times
 from tests.unit.state.link_helpers import (
     delete_changes,
     dump_flows,
@@ -62,7 +62,7 @@ def table_after(flow_changes: Sequence[FlowChanges]) -> dict[bytes, bytes]:
 @pytest.mark.parametrize("seed", range(5))
 def test_coalesced_changes_produce_same_table(seed: int, width: int) -> None:
     original = random_changes(seed, width)
-    coalesced = coalesce_changes(original)
+    coalesced = coalesce_flow_changes(original)
     assert len(coalesced) <= 2
     assert table_after(coalesced) == table_after(original)
 
@@ -83,7 +83,7 @@ def test_large_overlapping_batches_are_coalesced(count: int, width: int) -> None
         ]
         original += [FlowChanges(FlowChangeKind.PUT, "dc2", packed(batch)) for batch in encode_batch(records)]
     assert all(is_packed(change.raw_batch) for change in original)
-    coalesced = coalesce_changes(original)
+    coalesced = coalesce_flow_changes(original)
     assert len(coalesced) == 1
     assert table_after(coalesced) == table_after(original)
     assert len(table_after(original)) == 2 * count
@@ -92,7 +92,7 @@ def test_large_overlapping_batches_are_coalesced(count: int, width: int) -> None
 def test_deletion_is_kept_when_flow_is_rewritten() -> None:
     """The deletion also removes another datacenter's older record, so it must be sent."""
     first, second = flow(1, 20), flow(1, 30)
-    coalesced = coalesce_changes([*put_changes(first), *delete_changes(first), *put_changes(second)])
+    coalesced = coalesce_flow_changes([*put_changes(first), *delete_changes(first), *put_changes(second)])
     assert [change.kind for change in coalesced] == [FlowChangeKind.DELETE, FlowChangeKind.PUT]
     cluster = new_cluster()
     put(cluster, "dc1", flow(1, 10))
@@ -105,7 +105,7 @@ def test_record_with_backend_name_keeps_its_position() -> None:
     updates = [change for updated_ms in range(1, 100) for change in put_changes(flow(1, updated_ms))]
     named = put_changes(flow(1, 100, backend_name="web"))
     original = [*updates, *named, *delete_changes(flow(1, 100)), *updates]
-    coalesced = coalesce_changes(original)
+    coalesced = coalesce_flow_changes(original)
     assert [change.kind for change in coalesced] == [
         FlowChangeKind.PUT,
         FlowChangeKind.PUT,
@@ -124,19 +124,19 @@ def test_coalesced_batches_respect_size_limit() -> None:
     raw = keys.view(f"V{KEY_V6_BYTES}")
     slots = np.zeros(count, f"V{WIDE_BYTES}")
     halves = [build_fixed_batch(raw[rows], slots[rows]) for rows in (slice(30_000), slice(30_000, count))]
-    coalesced = coalesce_changes([FlowChanges(FlowChangeKind.PUT, "dc1", half) for half in halves])
+    coalesced = coalesce_flow_changes([FlowChanges(FlowChangeKind.PUT, "dc1", half) for half in halves])
     assert sum(parse_batch(change.raw_batch).info.count for change in coalesced) == count
 
 
 def test_coalescing_skips_large_batches_with_few_duplicates() -> None:
     """Coalescing them would cost more than it saves."""
-    generator = with_current_times(FlowPlan(batch=2_000)).create_generator()
+    generator = with_current_times(FlowLoadPlan(batch=2_000)).create_batch_generator()
     large = [
         FlowChanges(FlowChangeKind.PUT, "dc1", generator.build_template(offset, request=False).with_stamp(1))
         for offset in (0, 1_000)
     ] + delete_changes(flow(1))
-    assert coalesce_changes(large, 100_000) is large
-    assert coalesce_changes(large, 10_000) != large
-    assert coalesce_changes(put_changes(flow(1)) * 3, 10_000) != put_changes(flow(1)) * 3
+    assert coalesce_flow_changes(large, 100_000) is large
+    assert coalesce_flow_changes(large, 10_000) != large
+    assert coalesce_flow_changes(put_changes(flow(1)) * 3, 10_000) != put_changes(flow(1)) * 3
     unpacked = [change._replace(raw_batch=change.batch) for change in large]
-    assert coalesce_changes(unpacked, 100_000) != unpacked, "unpacked batches are still packed"
+    assert coalesce_flow_changes(unpacked, 100_000) != unpacked, "unpacked batches are still packed"

@@ -17,7 +17,7 @@ import pytest
 
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.server.node.persistence.key_writer import DiskKeySource
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state.kv import records
 from rocinante.state.kv.records import RecordStore
 from rocinante.state.kv.versions import UNREAD, Version, VersionChange
@@ -36,7 +36,7 @@ class RunningNode:
 
     def __init__(self, path: Path, random: Random) -> None:
         self.stores = KeyStoreManager(path)
-        source = DiskKeySource(self.stores, random.choice((0, 1 << 20)))
+        source = DiskKeyStoreFactory(self.stores, random.choice((0, 1 << 20)))
         self.machine = StateMachine(source)
         self.machine.restore(snapshot_chunks(StateMachine()))
         source.remove_stale_stores(self.machine.disk_keys)
@@ -60,7 +60,7 @@ class RunningNode:
 def start_and_read_keys(path: Path, base: list[bytes], log: list[bytes], cache_bytes: int) -> dict[bytes, Row]:
     """Starts a node from these files and returns its keys. Raises any error that prevents startup."""
     stores = KeyStoreManager(path)
-    source = DiskKeySource(stores, cache_bytes)
+    source = DiskKeyStoreFactory(stores, cache_bytes)
     machine = StateMachine(source)
     try:
         machine.restore(base)
@@ -227,10 +227,10 @@ def test_store_reads_keys_only_mark_of_0_3_0() -> None:
         stored.sync([(b"mmark", revision.to_bytes(8))])
 
     mark_keys_only(5)
-    assert record_store.end() == 5
+    assert record_store.read_synced_revision() == 5
     record_store.sync_revision(7)
-    assert record_store.end() == 7
+    assert record_store.read_synced_revision() == 7
     mark_keys_only(9)
-    assert record_store.end() == 9
+    assert record_store.read_synced_revision() == 9
     stored.write([], [b"rmark"])
-    assert record_store.end() == 0
+    assert record_store.read_synced_revision() == 0

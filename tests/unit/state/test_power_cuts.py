@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.server.node.persistence.key_writer import DiskKeySource
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state.machine import StateMachine
 from tests.support.memory_store import MemoryKeyStoreManager
 from tests.unit.state.harness import snapshot_chunks
@@ -38,7 +38,7 @@ class PowerLossNode:
         self.stores.on_write = self.on_disk_write
 
     def start(self, stores: MemoryKeyStoreManager, base: list[bytes]) -> tuple[StateMachine, ManualKeyWriter]:
-        source = DiskKeySource(stores, self.cache_bytes_max)
+        source = DiskKeyStoreFactory(stores, self.cache_bytes_max)
         machine = StateMachine(source)
         machine.restore(base)
         source.remove_stale_stores(machine.disk_keys)

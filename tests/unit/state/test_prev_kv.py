@@ -11,7 +11,7 @@ import pytest
 
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.server.node.persistence.key_writer import DiskKeySource
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state import bounds
 from rocinante.state.kv import mvcc
 from rocinante.state.kv.backend import KeyBackend
@@ -45,7 +45,9 @@ def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def new_machine(cache_bytes: int | None) -> StateMachine:
     return (
-        StateMachine() if cache_bytes is None else new_disk_machine(DiskKeySource(MemoryKeyStoreManager(), cache_bytes))
+        StateMachine()
+        if cache_bytes is None
+        else new_disk_machine(DiskKeyStoreFactory(MemoryKeyStoreManager(), cache_bytes))
     )
 
 
@@ -75,7 +77,7 @@ def test_prev_kvs_match_state_machine_result(cache_bytes: int | None, *, is_txn:
     external_reads = retries = 0
     for _ in range(400):
         request, machine = requests.txn() if is_txn else requests.delete(), other.machine
-        is_large = machine.kv_deletes_many(request)
+        is_large = machine.kv_has_large_prev_kvs(request)
         with closing(machine.kv_deleted_values(request)) as deleted:
             proposed = request
             with suppress(InvalidArgument):  # the state machine rejects it too

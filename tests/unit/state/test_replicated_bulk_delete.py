@@ -12,7 +12,7 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
 from rocinante.state.command import AppliedEntry, CommandKind
 from rocinante.state.kv import mvcc
-from rocinante.state.leases import encode_grant
+from rocinante.state.leases import encode_lease_grant
 from rocinante.state.links.commands import encode_incarnation, encode_link_keys
 from rocinante.state.machine import StateMachine
 from rocinante.state.replicated_keys.keys import DELETED_SIZE
@@ -191,7 +191,7 @@ def test_incarnation_or_prefix_change_sees_all_stamps(kind: CommandKind) -> None
 def test_lease_revocation_stamps_keys_in_steps() -> None:
     one, two = Datacenter("dc1"), Datacenter("dc2")
     links = mesh_links(one, two)
-    one.do(CommandKind.LEASE_GRANT, encode_grant(0, rpc_pb2.LeaseGrantRequest(ID=7, TTL=60).SerializeToString()))
+    one.do(CommandKind.LEASE_GRANT, encode_lease_grant(0, rpc_pb2.LeaseGrantRequest(ID=7, TTL=60).SerializeToString()))
     for number in range(10):
         one.put(b"k/%d" % number, b"1", lease=number % 2 * 7)
     drain_links(links)

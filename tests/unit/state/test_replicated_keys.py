@@ -11,11 +11,17 @@ from rocinante import limits
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
 from rocinante.state.command import CommandKind
-from rocinante.state.leases import UptimeProposal, encode_grant, encode_uptime
+from rocinante.state.leases import UptimeProposal, encode_lease_grant, encode_uptime
 from rocinante.state.links.commands import KEYS_KIND, encode_key_changes, encode_link_keys
 from rocinante.state.machine import StateMachine
 from rocinante.state.replicated_keys.keys import ConflictSide
-from rocinante.state.replicated_keys.writes import KeyEntry, KeyFrame, KeyFrameKind, WriteStamp, encode_frame
+from rocinante.state.replicated_keys.writes import (
+    ReplicatedKeyEntry,
+    ReplicatedKeyFrame,
+    ReplicatedKeyFrameKind,
+    WriteStamp,
+    encode_key_frame,
+)
 from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from tests.unit.state.harness import Driver, copy_machine, snapshot_chunks, state_digest
 from tests.unit.state.link_helpers import flow, import_changes, put
@@ -75,7 +81,7 @@ def test_lease_expiry_keeps_later_remote_write(at_ms: int, remaining: dict[bytes
     one, two = Datacenter("dc1"), Datacenter("dc2")
     one.set_link_time(5000)
     two.set_link_time(at_ms)
-    one.do(CommandKind.LEASE_GRANT, encode_grant(0, rpc_pb2.LeaseGrantRequest(ID=7, TTL=4).SerializeToString()))
+    one.do(CommandKind.LEASE_GRANT, encode_lease_grant(0, rpc_pb2.LeaseGrantRequest(ID=7, TTL=4).SerializeToString()))
     one.put(b"k/a", b"one", lease=7)
     two.put(b"k/a", b"two")
     one.set_link_time(9000)
@@ -307,23 +313,29 @@ def test_invalid_frames_are_counted_and_ignored() -> None:
     datacenter.put(b"k/a", b"1")
     stamp = WriteStamp(5, 7, 1)
     names = {7: "dc2"}
-    good = KeyEntry(b"k/b", stamp, b"1")
+    good = ReplicatedKeyEntry(b"k/b", stamp, b"1")
     invalid = [
         good._replace(value=bytes(datacenter.machine.cluster_version.value_bytes_max + 1)),
         good._replace(key=b"k/" + bytes(limits.KEY_BYTES_MAX)),
         good._replace(key=b"outside"),
     ]
-    encoded = encode_frame(KeyFrame(KeyFrameKind.WRITES, b"k/", [good], names))
+    encoded = encode_key_frame(ReplicatedKeyFrame(ReplicatedKeyFrameKind.WRITES, b"k/", [good], names))
     corrupt = [
         b"",
         encoded[:-3],
         encoded[:20],
         b"\x09" + encoded[1:],
-        encode_frame(KeyFrame(KeyFrameKind.WRITES, b"k/", [good])),
-        encode_frame(KeyFrame(KeyFrameKind.WRITES, b"k/", [good._replace(stamp=stamp._replace(ms=1 << 63))], names)),
-        encode_frame(KeyFrame(KeyFrameKind.LISTING, b"k/", [], names, {7: 1 << 63}, first=b"", stop=b"\0")),
+        encode_key_frame(ReplicatedKeyFrame(ReplicatedKeyFrameKind.WRITES, b"k/", [good])),
+        encode_key_frame(
+            ReplicatedKeyFrame(
+                ReplicatedKeyFrameKind.WRITES, b"k/", [good._replace(stamp=stamp._replace(ms=1 << 63))], names
+            )
+        ),
+        encode_key_frame(
+            ReplicatedKeyFrame(ReplicatedKeyFrameKind.LISTING, b"k/", [], names, {7: 1 << 63}, first=b"", stop=b"\0")
+        ),
     ]
-    changes = encode_key_changes([KeyFrame(KeyFrameKind.WRITES, b"k/", invalid, names)])
+    changes = encode_key_changes([ReplicatedKeyFrame(ReplicatedKeyFrameKind.WRITES, b"k/", invalid, names)])
     changes += b"".join(struct.pack(">BI", KEYS_KIND, len(content)) + content for content in corrupt)
     assert import_changes(datacenter, changes, origin="dc2") == 1
     assert datacenter.machine.imports["dc2"].rejected == len(invalid) + len(corrupt)
@@ -334,8 +346,12 @@ def test_invalid_frames_are_counted_and_ignored() -> None:
 def test_fuzzed_frames_never_crash_node() -> None:
     datacenter = Datacenter("dc1")
     datacenter.put(b"k/a", b"1")
-    entries = [KeyEntry(b"k/%d" % number, WriteStamp(number, 7, number + 1, ((8, 3),)), b"x") for number in range(4)]
-    encoded = encode_frame(KeyFrame(KeyFrameKind.LISTING, b"k/", entries, {7: "dc2"}, {7: 5}, 3, b"k/", b"k0"))
+    entries = [
+        ReplicatedKeyEntry(b"k/%d" % number, WriteStamp(number, 7, number + 1, ((8, 3),)), b"x") for number in range(4)
+    ]
+    encoded = encode_key_frame(
+        ReplicatedKeyFrame(ReplicatedKeyFrameKind.LISTING, b"k/", entries, {7: "dc2"}, {7: 5}, 3, b"k/", b"k0")
+    )
     rng = random.Random(1)
     for _ in range(400):
         content = bytearray(encoded)

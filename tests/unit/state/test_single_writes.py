@@ -13,11 +13,11 @@ import pytest
 from rocinante import limits, native
 from rocinante.errors import RocinanteError
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.server.node.persistence.key_writer import DiskKeySource
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state import command
 from rocinante.state.command import CommandKind, decode_outcome, encode_outcome
 from rocinante.state.kv.versions import NO_LOCK
-from rocinante.state.leases import encode_grant
+from rocinante.state.leases import encode_lease_grant
 from rocinante.state.links.commands import encode_incarnation, encode_link_keys, encode_link_time
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION, encode_cluster_version
@@ -60,7 +60,7 @@ def create_replicas(cluster_version: int) -> list[Replica]:
     ]
     return [
         *in_memory,
-        Replica(new_disk_machine(DiskKeySource(MemoryKeyStoreManager(), 0)), nullcontext, cluster_version),
+        Replica(new_disk_machine(DiskKeyStoreFactory(MemoryKeyStoreManager(), 0)), nullcontext, cluster_version),
     ]
 
 
@@ -74,7 +74,9 @@ def random_other_command(rng: Random, revision: int) -> tuple[CommandKind, bytes
         case 2:
             return CommandKind.KV_COMPACT, pb.CompactionRequest(revision=revision - 3).SerializeToString()
         case _:
-            return CommandKind.LEASE_GRANT, encode_grant(0, pb.LeaseGrantRequest(ID=5, TTL=60).SerializeToString())
+            return CommandKind.LEASE_GRANT, encode_lease_grant(
+                0, pb.LeaseGrantRequest(ID=5, TTL=60).SerializeToString()
+            )
 
 
 @pytest.mark.parametrize("is_linked", [False, True])
@@ -142,7 +144,7 @@ def test_entry_parser_matches_per_command_parser(seed: int) -> None:
             request = random_write(rng, 9)
             seq = (seq + rng.choice((1, 1, 1, 2))) % 2**64
             session = rng.choice((SESSION,) * 9 + (0, 8))
-            entry += command.encode_framed(KINDS[type(request)], session, seq, 0, request.SerializeToString())
+            entry += command.encode_framed_command(KINDS[type(request)], session, seq, 0, request.SerializeToString())
         if rng.random() < 0.3:
             entry[rng.randrange(min(len(entry), 40))] = rng.randrange(256)
         data = bytes(entry[: rng.choice((len(entry), rng.randrange(len(entry))))])
@@ -168,7 +170,7 @@ def test_fast_path_limits_fit_every_cluster_version() -> None:
 
 
 def test_numeric_comparison_reads_no_value_from_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    machine = new_disk_machine(DiskKeySource(MemoryKeyStoreManager(), 0))
+    machine = new_disk_machine(DiskKeyStoreFactory(MemoryKeyStoreManager(), 0))
     driver = Driver(machine)
     driver.put(KEYS[0], b"value")
     keys = machine.disk_keys

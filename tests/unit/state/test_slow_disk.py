@@ -8,11 +8,11 @@ from typing import Final
 import pytest
 
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.server.node.persistence.key_writer import DiskKeySource
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state import bounds
 from rocinante.state.command import CommandKind
 from rocinante.state.kv import mvcc
-from rocinante.state.leases import encode_grant
+from rocinante.state.leases import encode_lease_grant
 from rocinante.state.links.commands import encode_link_keys
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import encode_cluster_version
@@ -66,12 +66,12 @@ def stores() -> MemoryKeyStoreManager:
 @pytest.fixture
 def machine(stores: MemoryKeyStoreManager) -> StateMachine:
     """Returns a state machine that has just started, with its keys on disk and none in memory."""
-    first = new_disk_machine(DiskKeySource(stores, 0))
+    first = new_disk_machine(DiskKeyStoreFactory(stores, 0))
     first.upgrade_cluster_version(1, 1, encode_cluster_version(3))
     driver = Driver(first)
     driver.do(CommandKind.LINK_KEYS, encode_link_keys("here", (b"k",)))
     grant = rpc_pb2.LeaseGrantRequest(ID=LEASE, TTL=60)
-    driver.do(CommandKind.LEASE_GRANT, encode_grant(0, grant.SerializeToString()))
+    driver.do(CommandKind.LEASE_GRANT, encode_lease_grant(0, grant.SerializeToString()))
     for value in (b"old", b"new"):
         for key in KEYS:
             driver.put(key, value, lease=LEASE)
@@ -79,7 +79,7 @@ def machine(stores: MemoryKeyStoreManager) -> StateMachine:
         local_snapshot = b"".join(frozen.drain())
     assert first.disk_keys is not None
     first.disk_keys.sync_to_disk(first.revision)
-    restarted = StateMachine(DiskKeySource(stores, 0))
+    restarted = StateMachine(DiskKeyStoreFactory(stores, 0))
     restarted.restore([local_snapshot])
     return restarted
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from rocinante.errors import InvalidArgument
 from rocinante.state.sticks import bounds
 from rocinante.state.sticks.reads import filter_rows_by_server
-from rocinante.state.sticks.rows import StickRows
+from rocinante.state.sticks.rows import StickTableRows
 from rocinante.sticks import TYPES, Column, KeyType, Rate, Shape, StickError, StickTable, decode_data, encode_data
 from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
 from rocinante.sticks.values import StickEntryFilter
@@ -172,7 +172,7 @@ def _tables(draw: st.DrawFn) -> tuple[StickTable, list[bytes]]:
 @given(_tables(), st.sampled_from((*NAMES, "s\\xff", "#0", "#240", "#18446744073709551616")))
 def test_server_filter_matches_decoded_values(sample: tuple[StickTable, list[bytes]], server: str) -> None:
     table, data = sample
-    rows = StickRows(table)
+    rows = StickTableRows(table)
     entries = [StickEntry(number.to_bytes(4), value) for number, value in enumerate(data)]
     rows.write(decode_stick_columns(encode_entries(entries)), 1, np.ones(len(entries), np.uint64))
     live_rows = rows.find_live(0, rows.used)

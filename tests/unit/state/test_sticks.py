@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.state.command import CommandKind
 from rocinante.state.sticks import bounds
-from rocinante.state.sticks.commands import StickClear, encode_clear, encode_put
+from rocinante.state.sticks.commands import StickTableClear, encode_stick_clear, encode_stick_put
 from rocinante.state.versions import encode_cluster_version
 from rocinante.sticks import KeyType, StickTable, table_bytes
 from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
@@ -162,13 +162,13 @@ def test_conditional_clear_keeps_newer_writes() -> None:
     stamps = [entry.stamp for entry in decode_stick_columns(change.batch).entries()]
     put(node, TABLES[4], StickEntry(keys[1], b"new"))
     assert clear(node, "ids", (KeyType.INT, keys[2])) == 1
-    request = StickClear(NOW_MS, "ids", "", [(KeyType.INT, key) for key in keys], stamps)
+    request = StickTableClear(NOW_MS, "ids", "", [(KeyType.INT, key) for key in keys], stamps)
     with pytest.raises(InvalidArgument, match="are expected"):
-        node.do(CommandKind.STICK_CLEAR, encode_clear(request))  # at cluster version 2
+        node.do(CommandKind.STICK_CLEAR, encode_stick_clear(request))  # at cluster version 2
     node.machine.upgrade_cluster_version(node.machine.position.index + 1, 1, encode_cluster_version(3))
     node = new_driver(node.machine)
-    assert node.do(CommandKind.STICK_CLEAR, encode_clear(request)) == 2
-    assert node.do(CommandKind.STICK_CLEAR, encode_clear(request)) == 0
+    assert node.do(CommandKind.STICK_CLEAR, encode_stick_clear(request)) == 2
+    assert node.do(CommandKind.STICK_CLEAR, encode_stick_clear(request)) == 0
     assert [data for data, _ in list_entries(node.machine).values()] == [b"new"]
 
 
@@ -179,12 +179,12 @@ def test_invalid_request_is_explained_and_changes_nothing() -> None:
     before = state_digest(node.machine)
     for body, problem in (
         (b"", "cut off"),
-        (encode_put(0, definition[:-1], "", "", good), "table: "),
-        (encode_put(0, definition, "", "", good[:-1]), "bytes"),
-        (encode_put(0, definition, "", "", good + b"1"), "bytes"),
-        (encode_put(0, definition, "", "", encode_entries([StickEntry(b"\x01", b"1")])), "key: has 1 bytes"),
-        (encode_put(0, table_bytes(TABLES[1]), "", "", encode_entries([StickEntry(b"a\0", b"")])), "zero bytes"),
-        (encode_put(0, table_bytes(TABLES[1]), "", "", encode_entries([StickEntry(b"a" * 33, b"")])), "33 bytes"),
+        (encode_stick_put(0, definition[:-1], "", "", good), "table: "),
+        (encode_stick_put(0, definition, "", "", good[:-1]), "bytes"),
+        (encode_stick_put(0, definition, "", "", good + b"1"), "bytes"),
+        (encode_stick_put(0, definition, "", "", encode_entries([StickEntry(b"\x01", b"1")])), "key: has 1 bytes"),
+        (encode_stick_put(0, table_bytes(TABLES[1]), "", "", encode_entries([StickEntry(b"a\0", b"")])), "zero bytes"),
+        (encode_stick_put(0, table_bytes(TABLES[1]), "", "", encode_entries([StickEntry(b"a" * 33, b"")])), "33 bytes"),
     ):
         with pytest.raises(InvalidArgument, match=problem):
             node.do(CommandKind.STICK_PUT, body)
@@ -217,7 +217,7 @@ def test_overflow_limit_is_identical_after_restore(
 
     def write(target: Driver, number: int) -> None:
         entries = encode_entries([StickEntry(number.to_bytes(4), b"1" * 82)])
-        assert target.do(CommandKind.STICK_PUT, encode_put(NOW_MS, definition, "", "", entries)) == 1
+        assert target.do(CommandKind.STICK_PUT, encode_stick_put(NOW_MS, definition, "", "", entries)) == 1
 
     for number in range(10):
         write(Driver(copy_machine(node.machine)), number)

@@ -19,7 +19,7 @@ from rocinante.errors import OutOfRange
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.node import fatal
 from rocinante.server.node.persistence import key_writer
-from rocinante.server.node.persistence.key_writer import DiskKeySource, KeyWriter
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory, KeyStoreWriter
 from rocinante.state.machine import StateMachine
 from rocinante.storage.leveldb import KeyStoreManager
 from tests.unit.state.harness import snapshot_chunks
@@ -40,7 +40,7 @@ def frequent_thread_switches(small_chunks: None) -> Iterator[None]:
 class ConcurrentWorkload:
     """Work of the other threads, with one method per thread. The test calls each method repeatedly."""
 
-    def __init__(self, machine: StateMachine, writer: KeyWriter, model: ModelWriter) -> None:
+    def __init__(self, machine: StateMachine, writer: KeyStoreWriter, model: ModelWriter) -> None:
         self.machine, self.writer, self.rows = machine, writer, model.rows
 
     def read(self, random: Random) -> None:
@@ -79,10 +79,10 @@ def test_concurrent_reads_see_single_revision(
     failures: list[Exception] = []
     for module in (fatal, key_writer):
         monkeypatch.setattr(module, "abort_process", failures.append)
-    source = DiskKeySource(KeyStoreManager(tmp_path / "keys"), cache_bytes)
+    source = DiskKeyStoreFactory(KeyStoreManager(tmp_path / "keys"), cache_bytes)
     machine = StateMachine(source)
     machine.restore(snapshot_chunks(machine))
-    writer, model, stop = KeyWriter(machine, source), ModelWriter(machine, Random(1)), Event()
+    writer, model, stop = KeyStoreWriter(machine, source), ModelWriter(machine, Random(1)), Event()
     actions_done = Semaphore()
     workload = ConcurrentWorkload(machine, writer, model)
 

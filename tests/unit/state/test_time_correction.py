@@ -10,7 +10,7 @@ from rocinante.flows.timeouts import NO_DEADLINE
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
 from rocinante.state.sticks import commands as stick_bodies
-from rocinante.state.time_correction import CORRECTION_CLUSTER_VERSION, TimeCorrection, wrap_in_fence
+from rocinante.state.time_correction import CORRECTION_CLUSTER_VERSION, TimeCorrection, wrap_in_clock_fence
 from rocinante.state.versions import encode_cluster_version
 from rocinante.sticks import TYPES, Column, KeyType, StickTable
 from rocinante.sticks.batch import StickEntry, encode_entries
@@ -68,7 +68,7 @@ def test_flows_keep_remaining_lifetime(wrong_ms: int) -> None:
         (NOW_MS + 9_000, NOW_MS - 200, b""),
         (NO_DEADLINE, NOW_MS, b""),
     ]
-    assert driver.do(*wrap_in_fence(1, CommandKind.FLOW_EXPIRE, encode_expire(NOW_MS + 6_000, ALL_ROWS))) == 2
+    assert driver.do(*wrap_in_clock_fence(1, CommandKind.FLOW_EXPIRE, encode_expire(NOW_MS + 6_000, ALL_ROWS))) == 2
 
 
 @both_directions
@@ -76,11 +76,11 @@ def test_stick_entries_keep_remaining_lifetime(wrong_ms: int) -> None:
     driver = driver_at(wrong_ms)
     table = StickTable("web", KeyType.IPV4, 4, 60_000, (Column(TYPES[4]),))
     batch = encode_entries([StickEntry(b"abcd", b"\x01")])
-    driver.do(CommandKind.STICK_PUT, stick_bodies.encode_put(wrong_ms, table_bytes(table), "", "", batch))
+    driver.do(CommandKind.STICK_PUT, stick_bodies.encode_stick_put(wrong_ms, table_bytes(table), "", "", batch))
     correct_time(driver, wrong_ms)
-    assert not driver.machine.find_expired_sticks(NOW_MS + 59_000, 100)
-    assert driver.machine.find_expired_sticks(NOW_MS + 61_000, 100)
-    driver.do(CommandKind.STICK_PUT, stick_bodies.encode_put(NOW_MS + 5, table_bytes(table), "", "", batch))
+    assert not driver.machine.find_expired_stick_ranges(NOW_MS + 59_000, 100)
+    assert driver.machine.find_expired_stick_ranges(NOW_MS + 61_000, 100)
+    driver.do(CommandKind.STICK_PUT, stick_bodies.encode_stick_put(NOW_MS + 5, table_bytes(table), "", "", batch))
     assert driver.events is not None
     assert driver.events.sticks[0].stamp == (NOW_MS + 5) * 1000
 
@@ -97,7 +97,7 @@ def test_commands_sent_before_correction_are_ignored() -> None:
         with pytest.raises(FailedPrecondition, match="concurrent"):
             correct_time(replica, wrong_ms)
         assert (replica.machine.now_ms, replica.machine.count_flow_records()) == (NOW_MS, 1)
-        replica.do(*wrap_in_fence(1, CommandKind.CLOCK, (NOW_MS + 1).to_bytes(8)))
+        replica.do(*wrap_in_clock_fence(1, CommandKind.CLOCK, (NOW_MS + 1).to_bytes(8)))
         assert replica.machine.now_ms == NOW_MS + 1
     assert state_digest(driver.machine) == state_digest(restored.machine)
 

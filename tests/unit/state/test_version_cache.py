@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from rocinante import native
-from rocinante.native.ordered_store import KeyStore
+from rocinante.native.ordered_store import OrderedKeyValueStore
 from rocinante.state.kv.version_cache import CachedRecordStore
 from rocinante.state.kv.versions import UNREAD, Version
 from tests.support.native_backends import BACKENDS, require_c_extension, use_backend
@@ -44,7 +44,7 @@ def is_compiled(request: pytest.FixtureRequest) -> Iterator[bool]:
 
 
 def create_cache(disk: FakeRecordStore, *, bytes_max: int = CACHE_BYTES, is_empty: bool = True) -> CachedRecordStore:
-    cache = CachedRecordStore(cast("KeyStore", None), bytes_max)
+    cache = CachedRecordStore(cast("OrderedKeyValueStore", None), bytes_max)
     cache.get_versions_at = disk.get_versions_at  # type: ignore[method-assign]
     cache.reset_cache(is_empty=is_empty)
     return cache

@@ -8,12 +8,12 @@ from unittest.mock import patch
 
 from rocinante.errors import RocinanteError
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.server.node.persistence.key_writer import DiskKeySource
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state import bounds
 from rocinante.state.command import CommandKind
 from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.kv.versions import Version
-from rocinante.state.leases import encode_grant
+from rocinante.state.leases import encode_lease_grant
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import encode_cluster_version
 from tests.unit.state.harness import Driver, snapshot_chunks, state_digest
@@ -26,7 +26,7 @@ KEYS = [
 KEYS += [b"k%02d" % number for number in range(40)]
 
 
-def new_disk_machine(source: DiskKeySource) -> StateMachine:
+def new_disk_machine(source: DiskKeyStoreFactory) -> StateMachine:
     """Returns a state machine with an empty on-disk key store."""
     machine = StateMachine(source)
     machine.restore(snapshot_chunks(StateMachine()))
@@ -42,7 +42,7 @@ class MachinePair:
     def __init__(self, stores: Any, cache_bytes_max: int, random: Random) -> None:
         """Creates both state machines. If `stores` is None, the second one also keeps its keys in memory."""
         self.random, self.requests = random, RequestGenerator(random, KEYS, [*KEYS, b"\0"])
-        self.source = DiskKeySource(stores, cache_bytes_max)
+        self.source = DiskKeyStoreFactory(stores, cache_bytes_max)
         machines = StateMachine(), StateMachine() if stores is None else new_disk_machine(self.source)
         for machine in machines:
             machine.upgrade_cluster_version(1, 1, encode_cluster_version(3))
@@ -102,7 +102,7 @@ class MachinePair:
                 self.call_both("do", CommandKind.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=lease).SerializeToString())
             case 5:
                 grant = rpc_pb2.LeaseGrantRequest(ID=lease, TTL=60)
-                self.call_both("do", CommandKind.LEASE_GRANT, encode_grant(0, grant.SerializeToString()))
+                self.call_both("do", CommandKind.LEASE_GRANT, encode_lease_grant(0, grant.SerializeToString()))
             case _:
                 put = requests.put()
                 put.lease = 0 if put.ignore_lease else lease

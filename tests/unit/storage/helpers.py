@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from rocinante.raft.types import EntryKind, HardState, MembershipConfig, RaftEntry, SnapshotMeta
-from rocinante.storage import LoadedLog, LogWrite, NodeIdentity, NodeStorage, SnapshotFile, open_disk
+from rocinante.storage import LoadedLog, LogWrite, NodeIdentity, NodeStorage, SnapshotFile, open_disk_engine
 
 NODE_IDENTITY = NodeIdentity(cluster_id=0xC1, node_id=0xFFFF_FFFF_FFFF_FFFF, datacenter="dc1")
 CONFIG = MembershipConfig(voters=frozenset({1, 2, 2**64 - 1}), learners=frozenset({9}))
@@ -41,7 +41,7 @@ def write_snapshot(engine: NodeStorage, index: int, content: bytes = b"state", t
 
 def open_and_load(path: Path) -> tuple[NodeStorage, LoadedLog]:
     """Opens a data directory and returns the storage and its loaded log. Closes the storage if loading fails."""
-    engine = open_disk(path, NODE_IDENTITY)
+    engine = open_disk_engine(path, NODE_IDENTITY)
     try:
         return engine, engine.log.load()
     except BaseException:

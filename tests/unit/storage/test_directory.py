@@ -19,7 +19,7 @@ from rocinante.storage import (
     NodeIdentity,
     directory,
     leveldb_log_format,
-    open_disk,
+    open_disk_engine,
 )
 from rocinante.storage.directory import LockedDataDirectory
 from rocinante.storage.wal import SegmentLog
@@ -56,7 +56,7 @@ def test_foreign_directory_is_rejected(
         content |= {"cluster": f"{other.cluster_id:x}", "node": f"{other.node_id:x}", "datacenter": other.datacenter}
         (populated_dir / "identity.json").write_text(json.dumps(content))
     with pytest.raises(DataDirectoryError, match=message) as caught:
-        open_disk(populated_dir, other, cleanup_on_failure=True).log.load()
+        open_disk_engine(populated_dir, other, cleanup_on_failure=True).log.load()
     assert "\n" not in str(caught.value)
     assert "check dataDir" in str(caught.value)
     assert "log" in list_tree(populated_dir)
@@ -69,14 +69,14 @@ def test_newer_format_is_rejected(populated_dir: Path) -> None:
         DataDirectoryError,
         match="is of data format 8, but this version supports only formats up to 7: start the newer version",
     ):
-        open_disk(populated_dir, NODE_IDENTITY)
+        open_disk_engine(populated_dir, NODE_IDENTITY)
 
 
 def test_unsupported_old_format_is_rejected(populated_dir: Path) -> None:
     identity = populated_dir / "identity.json"
     identity.write_text(identity.read_text().replace('"format": 5', '"format": 1'))
     with pytest.raises(DataDirectoryError, match="is of data format 1, which this version no longer supports"):
-        open_disk(populated_dir, NODE_IDENTITY)
+        open_disk_engine(populated_dir, NODE_IDENTITY)
 
 
 def test_cluster_version_entry_locks_out_older_releases(populated_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -104,7 +104,7 @@ def test_newer_format_in_legacy_log_is_rejected(tmp_path: Path) -> None:
     with plyvel.DB(str(legacy_dir / "log")) as db:
         db.put(leveldb_log_format.KEY_FORMAT, encode_format(8))
     with pytest.raises(DataDirectoryError, match="is of data format 8"):
-        open_disk(legacy_dir, NODE_IDENTITY)
+        open_disk_engine(legacy_dir, NODE_IDENTITY)
 
 
 def test_unrelated_directory_is_left_unchanged(tmp_path: Path) -> None:
@@ -112,14 +112,14 @@ def test_unrelated_directory_is_left_unchanged(tmp_path: Path) -> None:
     with pytest.raises(
         DataDirectoryError, match=r"not empty and is not a Rocinante data directory \(it contains 'photo.jpg'"
     ):
-        open_disk(tmp_path, NODE_IDENTITY, cleanup_on_failure=True)
+        open_disk_engine(tmp_path, NODE_IDENTITY, cleanup_on_failure=True)
     assert list_tree(tmp_path) == ["photo.jpg"]
 
 
 def test_log_without_identity_file_is_rejected(populated_dir: Path) -> None:
     (populated_dir / "identity.json").unlink()
     with pytest.raises(DataDirectoryError, match="a damaged node must not vote"):
-        open_disk(populated_dir, NODE_IDENTITY, cleanup_on_failure=True)
+        open_disk_engine(populated_dir, NODE_IDENTITY, cleanup_on_failure=True)
     assert "log/000001.seg" in list_tree(populated_dir)
 
 
@@ -127,20 +127,20 @@ def test_log_without_identity_file_is_rejected(populated_dir: Path) -> None:
 def test_unparsable_identity_file_is_rejected(populated_dir: Path, content: str) -> None:
     (populated_dir / "identity.json").write_bytes(content.encode(errors="surrogateescape"))
     with pytest.raises(DataDirectoryError, match=r"cannot parse .*identity.json; a damaged node must not vote"):
-        open_disk(populated_dir, NODE_IDENTITY)
+        open_disk_engine(populated_dir, NODE_IDENTITY)
 
 
 @pytest.mark.parametrize("name", ["log", "log/mark", "snapshots"])
 def test_directory_with_missing_component_is_rejected(populated_dir: Path, name: str) -> None:
     (populated_dir / name).rename(populated_dir.parent / "elsewhere")
     with pytest.raises(DataDirectoryError, match=f"damaged data directory: .*{name} is missing"):
-        open_disk(populated_dir, NODE_IDENTITY)
+        open_disk_engine(populated_dir, NODE_IDENTITY)
 
 
 def test_second_open_in_same_process_fails(populated_dir: Path) -> None:
     first, _ = open_and_load(populated_dir)
     with pytest.raises(DirectoryUnavailableError, match="in use"):
-        open_disk(populated_dir, NODE_IDENTITY)
+        open_disk_engine(populated_dir, NODE_IDENTITY)
     append_entries(first, 11, 11)
     first.close()
     assert index_range(reload_log(populated_dir).entries) == (1, 11)
@@ -161,7 +161,7 @@ def test_open_fails_if_path_is_not_directory(tmp_path: Path, make_path: Callable
     path = make_path(tmp_path)
     before = list_tree(tmp_path)
     with pytest.raises(DirectoryUnavailableError, match=r"cannot use .* as data directory: Not a directory") as caught:
-        open_disk(path, NODE_IDENTITY, cleanup_on_failure=True)
+        open_disk_engine(path, NODE_IDENTITY, cleanup_on_failure=True)
     assert "\n" not in str(caught.value)
     assert list_tree(tmp_path) == before
 
@@ -174,7 +174,7 @@ def test_open_fails_without_write_permission(tmp_path: Path) -> None:
         os.seteuid(65534)
     try:
         with pytest.raises(DirectoryUnavailableError, match=r"cannot use .* as data directory: Permission denied"):
-            open_disk(tmp_path / "closed" / "data", NODE_IDENTITY, cleanup_on_failure=True)
+            open_disk_engine(tmp_path / "closed" / "data", NODE_IDENTITY, cleanup_on_failure=True)
     finally:
         if root:
             os.seteuid(0)
@@ -212,10 +212,10 @@ def test_failed_first_start_is_recoverable(
         with pytest.raises(
             DirectoryUnavailableError, match=r"No space left on device; free up disk space and restart the node$"
         ):
-            open_disk(path, NODE_IDENTITY, cleanup_on_failure=True)
+            open_disk_engine(path, NODE_IDENTITY, cleanup_on_failure=True)
         assert list_tree(tmp_path) == before
         with pytest.raises(DirectoryUnavailableError):
-            open_disk(path, NODE_IDENTITY, cleanup_on_failure=False)
+            open_disk_engine(path, NODE_IDENTITY, cleanup_on_failure=False)
     assert "identity.json" in list_tree(path)
     # A partly initialized directory has never acknowledged a write, so it is safe to initialize it again.
     assert reload_log(path).is_new
@@ -237,23 +237,23 @@ def test_partly_initialized_foreign_directory_is_rejected(tmp_path: Path) -> Non
     identity = tmp_path / "identity.json"
     identity.write_text(identity.read_text().replace("true", "false"))
     with pytest.raises(DataDirectoryError, match="belongs to node"):
-        open_disk(tmp_path, NODE_IDENTITY._replace(node_id=1))
+        open_disk_engine(tmp_path, NODE_IDENTITY._replace(node_id=1))
     assert reload_log(tmp_path).is_new
 
 
 @pytest.mark.parametrize("cleanup", [True, False])
 def test_abandoned_first_start_honors_cleanup_option(tmp_path: Path, cleanup: bool) -> None:
-    engine = open_disk(tmp_path / "data", NODE_IDENTITY, cleanup_on_failure=cleanup)
+    engine = open_disk_engine(tmp_path / "data", NODE_IDENTITY, cleanup_on_failure=cleanup)
     engine.log.load()
     append_entries(engine, 1, 1)
     # The node stores a file of its own in the directory.
     (tmp_path / "data" / "CATCHING-UP").write_bytes(b"")
-    engine.abandon()
+    engine.abort_startup()
     assert (tmp_path / "data").exists() is not cleanup
 
 
 def test_abandoned_start_keeps_existing_data(populated_dir: Path) -> None:
-    engine = open_disk(populated_dir, NODE_IDENTITY, cleanup_on_failure=True)
+    engine = open_disk_engine(populated_dir, NODE_IDENTITY, cleanup_on_failure=True)
     engine.log.load()
-    engine.abandon()
+    engine.abort_startup()
     assert index_range(reload_log(populated_dir).entries) == (1, 10)

@@ -10,7 +10,7 @@ import pytest
 from rocinante import limits
 from rocinante.errors import StorageError
 from rocinante.raft.types import EntryKind, HardState, MembershipConfig, RaftEntry, SnapshotMeta
-from rocinante.storage import LoadedLog, LogWrite, NodeStorage, open_disk, open_memory
+from rocinante.storage import LoadedLog, LogWrite, NodeStorage, open_disk_engine, open_memory_engine
 from tests.unit.storage.helpers import (
     NODE_IDENTITY,
     append_entries,
@@ -26,7 +26,7 @@ from tests.unit.storage.helpers import (
 
 @pytest.fixture(params=["segments", "memory"])
 def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[NodeStorage]:
-    engine = open_memory() if request.param == "memory" else open_disk(tmp_path / "data", NODE_IDENTITY)
+    engine = open_memory_engine() if request.param == "memory" else open_disk_engine(tmp_path / "data", NODE_IDENTITY)
     assert engine.log.load() == LoadedLog()
     yield engine
     engine.close()
@@ -212,7 +212,7 @@ def test_excess_spare_segments_are_deleted_gradually(tmp_path: Path, monkeypatch
 
 
 def test_write_before_load_is_rejected(tmp_path: Path) -> None:
-    engine = open_disk(tmp_path / "data", NODE_IDENTITY)
+    engine = open_disk_engine(tmp_path / "data", NODE_IDENTITY)
     with pytest.raises(StorageError, match="must be loaded"):
         append_entries(engine, 1, 1)
     engine.close()
@@ -223,7 +223,7 @@ def test_load_reports_progress(tmp_path: Path) -> None:
     append_entries(engine, 1, 10_000)
     engine.close()
     calls: list[tuple[int, int]] = []
-    engine = open_disk(tmp_path / "data", NODE_IDENTITY)
+    engine = open_disk_engine(tmp_path / "data", NODE_IDENTITY)
     assert len(engine.log.load(lambda done, total: calls.append((done, total))).entries) == 10_000
     engine.close()
     assert calls[0] == (0, 10_000)

@@ -13,7 +13,7 @@ import pytest
 
 from rocinante.errors import DirectoryUnavailableError
 from rocinante.raft.types import EntryKind, HardState, RaftEntry
-from rocinante.storage import LoadedLog, bounds, open_disk
+from rocinante.storage import LoadedLog, bounds, open_disk_engine
 from rocinante.storage.directory import SEGMENTS_FORMAT, LockedDataDirectory
 from rocinante.storage.migrate_v3 import migrate_log
 from tests.unit.storage.crash_fs import PowerLoss
@@ -126,7 +126,7 @@ def test_full_disk_keeps_legacy_log(tmp_path: Path) -> None:
     with pytest.MonkeyPatch.context() as patch:
         next(fail_from_call(5, patch, OSError(28, "No space left on device"), WRITE_CALLS))
         with pytest.raises(DirectoryUnavailableError, match="free up disk space and restart the node"):
-            open_disk(path, NODE_IDENTITY)
+            open_disk_engine(path, NODE_IDENTITY)
     assert read_data_format(path) == LEGACY_FORMAT
     assert index_range(reload_log(path).entries) == (201, 310)
 

@@ -10,12 +10,12 @@ from rocinante.errors import StorageError
 from rocinante.raft.types import EntryKind, HardState, RaftEntry
 from rocinante.state.versions import encode_cluster_version
 from rocinante.storage import LogWrite, NodeStorage, bounds
-from rocinante.storage.wal import PreparedWrite
+from rocinante.storage.wal import PreparedWalWrite
 
 from .helpers import append_entries, index_range, make_entries, make_snapshot_meta, open_and_load, reload_log
 
 
-def prepare_append(engine: NodeStorage, first: int, last: int, term: int = 1) -> PreparedWrite:
+def prepare_append(engine: NodeStorage, first: int, last: int, term: int = 1) -> PreparedWalWrite:
     prepared = engine.log.prepare_write(LogWrite(HardState(term, 1, first - 1), make_entries(first, last, term)))
     assert prepared is not None
     return prepared

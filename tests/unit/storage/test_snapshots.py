@@ -14,7 +14,7 @@ from zlib import crc32
 import pytest
 
 from rocinante.errors import DataDirectoryError, StorageError
-from rocinante.storage import NodeStorage, bounds, open_disk, open_memory
+from rocinante.storage import NodeStorage, bounds, open_disk_engine, open_memory_engine
 from rocinante.storage.leveldb_log_format import encode_snapshot_meta
 from rocinante.storage.snapshots import FileSnapshotStore, FileSnapshotWriter, format_file_name
 from tests.unit.storage.helpers import (
@@ -32,7 +32,7 @@ CONTENT = bytes(range(256)) * 4096
 
 @pytest.fixture(params=["leveldb", "memory"])
 def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[NodeStorage]:
-    engine = open_disk(tmp_path / "data", NODE_IDENTITY) if request.param == "leveldb" else open_memory()
+    engine = open_disk_engine(tmp_path / "data", NODE_IDENTITY) if request.param == "leveldb" else open_memory_engine()
     engine.log.load()
     yield engine
     engine.close()

@@ -23,7 +23,7 @@ def make_replica(*positions, incomplete=False):
 
 
 def covers(history, epoch, index):
-    return history.covers(EpochPosition(epoch, index), INCARNATION, applied=400)
+    return history.covers_position(EpochPosition(epoch, index), INCARNATION, applied=400)
 
 
 def test_history_covers_epoch_up_to_last_index():
@@ -40,8 +40,8 @@ def test_fork_point_is_last_shared_index():
 def test_restored_history_covers_backup_without_fork():
     restored = REWOUND.for_restored_cluster(INCARNATION, 200)
     assert restored.inherited == (EpochPosition(30, 200),)
-    assert restored.covers(EpochPosition(30, 200), 8, 10**9)
-    assert not restored.covers(EpochPosition(30, 201), 8, 10**9)
+    assert restored.covers_position(EpochPosition(30, 200), 8, 10**9)
+    assert not restored.covers_position(EpochPosition(30, 201), 8, 10**9)
     assert restored.find_fork_point(make_replica((30, 300))) is None
 
 

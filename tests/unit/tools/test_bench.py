@@ -15,14 +15,14 @@ from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, WRITE
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tools.bench import traffic
 from rocinante.tools.bench.bounds import BENCH_FLOWS_MAX
-from rocinante.tools.bench.failover import CheckerResult, count_changes
+from rocinante.tools.bench.failover import FailoverWatchResult, count_changes
 from rocinante.tools.bench.load import CallStats
 from rocinante.tools.bench.payloads import (
     BatchEncoding,
     BatchGenerator,
-    BatchSupply,
     BatchTemplate,
     FlowKind,
+    PrebuiltBatchSupply,
     read_stamp,
     seconds_since_stamp,
     time_to_stamp,
@@ -135,7 +135,7 @@ def test_prebuilt_batches_equal_on_demand_batches() -> None:
     def build_template(number: int) -> BatchTemplate:
         return generator.build_template(10 * number, 40)
 
-    updates, new = BatchSupply(build_template, period=4), BatchSupply(build_template)
+    updates, new = PrebuiltBatchSupply(build_template, period=4), PrebuiltBatchSupply(build_template)
     for supply in (updates, new):
         supply.prepare(range(6))
         assert [supply.take_batch(number, 3) for number in range(8)] == [
@@ -207,6 +207,6 @@ def test_checker_counts_duplicate_and_reordered_changes() -> None:
         generator.build_batch(10, 2),
     ]
     changes = [FlowChange(EventKind.PUT, index, "dc1", (), batch, ()) for index, batch in enumerate(batches, 1)]
-    result, last = CheckerResult(), np.zeros(20, np.int64)
+    result, last = FailoverWatchResult(), np.zeros(20, np.int64)
     count_changes(changes, generator, last, result)
     assert (result.changes, result.duplicates) == (60, 20)

@@ -315,7 +315,7 @@ class SharedTableReader(MirrorReadMixin):
                 if value:
                     return MirroredFlow(key, value, fast_path.origin)
                 break
-        return self.find_newest(key)
+        return self.find_newest_record(key)
 
     def _get_current_view(self) -> _VersionView:
         """Returns a view of the currently published table version. Raises the mirror's error if no table is

@@ -61,7 +61,7 @@ class FileExtent:
 
     def __init__(self, mapping: mmap.mmap | None, heap_bytes: int, allocate: Callable[[int, int], None]) -> None:
         self.mapping, self.heap_bytes, self._allocate = mapping, heap_bytes, allocate
-        self._base_address = 0 if mapping is None else _get_address(np.frombuffer(mapping, np.uint8, 1))
+        self._base_address = 0 if mapping is None else _get_array_address(np.frombuffer(mapping, np.uint8, 1))
         self.end = 0
 
     def _reserve_bytes(self, size: int) -> int:
@@ -70,7 +70,7 @@ class FileExtent:
 
     def get_offset(self, array: RawArray) -> int:
         """Returns the byte offset of an array, or of a slice of one, within the extent."""
-        return _get_address(array) - self._base_address
+        return _get_array_address(array) - self._base_address
 
     def reserve(self, items: int, dtype: DTypeLike) -> NDArray[Any]:
         """Reserves address space for an array in the extent, like the equivalent function in `tables/mmap_array.py`."""
@@ -84,7 +84,7 @@ class FileExtent:
             self._allocate(self.get_offset(array) + start, stop - start)
 
 
-def _get_address(array: RawArray) -> int:
+def _get_array_address(array: RawArray) -> int:
     address: int = array.__array_interface__["data"][0]
     return address
 
@@ -188,12 +188,14 @@ class SharedRowStore(FlowRowStore):
     def copy_from(self, other: SharedRowStore) -> None:
         self.all_counts = other.all_counts
         self._allocate_row_memory(self.used)
-        for (target, size), (source, _) in zip(self.get_all_regions(), other.get_all_regions(), strict=True):
+        for (target, size), (source, _) in zip(
+            self.get_all_memory_regions(), other.get_all_memory_regions(), strict=True
+        ):
             if size:
                 self.extent.allocate_range(target, 0, size)
                 target.view(np.uint8)[:size] = source.view(np.uint8)[:size]
 
-    def get_all_regions(self) -> list[tuple[RawArray, int]]:
+    def get_all_memory_regions(self) -> list[tuple[RawArray, int]]:
         return [*self.get_memory_regions(), *self.overflow_values.get_memory_regions()]
 
 
@@ -322,7 +324,7 @@ class SharedTableFile:
         self._protection = mmap.PROT_READ | (mmap.PROT_WRITE if writable else 0)
         self._metadata_mapping = mmap.mmap(self._file.fileno(), _EXTENTS_OFFSET, prot=self._protection)
         self._words = memoryview(self._metadata_mapping).cast("Q")
-        metadata = json.loads(self._read_section(0))
+        metadata = json.loads(self._read_metadata_section(0))
         self._capacity, self._heap_bytes = metadata["capacity"], metadata["heap_bytes"]
         self._hash_secrets = {int(width): hash_secrets for width, hash_secrets in metadata["scalars"].items()}
         self._extent_bytes = _compute_extent_bytes(self._capacity, self._heap_bytes)
@@ -347,7 +349,7 @@ class SharedTableFile:
             file.write(_LENGTH_PREFIX.pack(len(text)) + text)
         return cls(path, writable=True)
 
-    def _read_section(self, number: int) -> bytes:
+    def _read_metadata_section(self, number: int) -> bytes:
         start = number * _MANIFEST_BYTES
         (length,) = _LENGTH_PREFIX.unpack_from(self._metadata_mapping, start)
         return self._metadata_mapping[
@@ -372,7 +374,7 @@ class SharedTableFile:
 
     def read_manifest(self, buffer_id: int) -> BufferManifest:
         """Reads the manifest of a buffer. May raise ValueError or other errors if it is being written concurrently."""
-        index, stores = json.loads(self._read_section(1 + buffer_id))
+        index, stores = json.loads(self._read_metadata_section(1 + buffer_id))
         return BufferManifest(index, [StoreManifest(*store) for store in stores])
 
     def write_manifest(self, buffer_id: int, manifest: BufferManifest) -> None:

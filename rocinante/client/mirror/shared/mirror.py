@@ -227,7 +227,7 @@ class SharedMirrorUpdater(StreamingFlowMirror):
                 self._files.remove(table.number)
         super()._drop_table()
 
-    def _change_count(self) -> None:
+    def _on_status_change(self) -> None:
         self._files.head.publish_status(self._fresh_as_of_s, self.problem)
 
     def _consume_stream(self) -> None:
@@ -291,15 +291,15 @@ class SharedFlowMirror(FlowMirror):
         self._directory = DEFAULT_DIRECTORY if isinstance(shared, bool) else Path(shared)
         self._bytes_max = validate_bytes_max(bytes_max)
         self._lock = threading.RLock()
-        self._attach()
+        self._attach_to_shared_mirror()
         atfork.register(self)
-        shutdown.register(self)
+        shutdown.register_exit_hook(self)
         connection.mirrors.add(self)
         self._wait_for_initial_load(timeout_s)
 
     # --- lifecycle
 
-    def _attach(self) -> None:
+    def _attach_to_shared_mirror(self) -> None:
         self._closed_event = threading.Event()
         self._updater: SharedMirrorUpdater | None = None
         self._files = SharedMirrorFiles(self._directory, self._name)
@@ -343,7 +343,7 @@ class SharedFlowMirror(FlowMirror):
     def _resume_after_fork(self) -> Any:
         with self._lock:
             if isinstance(self._table, ForkedTableProxy):
-                self._attach()
+                self._attach_to_shared_mirror()
         return self._table
 
     def finish(self) -> None:

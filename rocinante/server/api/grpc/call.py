@@ -5,7 +5,7 @@ A service registers ordinary functions under the method names of its definition 
 its responses to the context. Dispatch, authorization and error handling are in `router.py`.
 
 Every response reports the leader in its trailing metadata as `rocinante-leader: IP:PORT`. `NodePort.status()` builds
-the full cluster status, which is too expensive to do per call, so `LeaderCache` calls it at most once every
+the full cluster status, which is too expensive to do per call, so `LeaderStatusCache` calls it at most once every
 `LEADER_CACHE_AGE_S_MAX`. Clients treat the leader as a hint: a value that is 50 ms old costs at most one forwarded
 request."""
 
@@ -34,7 +34,7 @@ from rocinante.net.tls import TlsManager
 from rocinante.net.tokens import token_from_metadata
 from rocinante.server.api.grpc import bounds
 from rocinante.server.api.grpc.futures import FutureBridge
-from rocinante.server.api.grpc.metrics import CallMetrics
+from rocinante.server.api.grpc.metrics import GrpcServerMetrics
 from rocinante.server.api.grpc.request import SizeCheck, reject_oversized
 from rocinante.server.api.grpc.streams import LeaderLossMonitor, StreamRegistry
 from rocinante.server.api.handlers.context import POLL_INTERVAL_S, SESSION_KEYS, parse_session_headers
@@ -80,7 +80,7 @@ class GrpcService:
 
     descriptor: ServiceDescriptor
 
-    def __init__(self, shared: SharedResources) -> None:
+    def __init__(self, shared: GrpcSharedResources) -> None:
         self._shared = shared
         self._node = shared.node
         self._state = shared.node.state
@@ -102,7 +102,7 @@ class TransportCall(Protocol):
     """Callback that runs if the client cancels or disconnects before it has received the response."""
 
     @property
-    def names(self) -> Sequence[str]:
+    def certificate_names(self) -> Sequence[str]:
         """The subject names in the client's TLS certificate."""
 
     @property
@@ -149,7 +149,7 @@ class GrpcContext:
         "uses_client_deadline",
     )
 
-    def __init__(self, shared: SharedResources, incoming: TransportCall, raw_request: bytes = b"") -> None:
+    def __init__(self, shared: GrpcSharedResources, incoming: TransportCall, raw_request: bytes = b"") -> None:
         self._shared = shared
         self.node = shared.node
         self.incoming = incoming
@@ -225,7 +225,7 @@ class GrpcContext:
         except TimeoutError:
             raise OutcomeUnknown("the request timed out; it may still take effect") from None
 
-    def run_action(self, start: Callable[[], Future[T]]) -> Awaitable[T]:
+    def run_node_mutation(self, start: Callable[[], Future[T]]) -> Awaitable[T]:
         return self.wait(start())
 
     def wait_on_node(self, start: Callable[[], Future[T]], _timeout_s: float) -> Awaitable[T]:
@@ -294,12 +294,17 @@ class EagerExecutor(ThreadPoolExecutor):
             thread.join(max(0.0, deadline_s - time.monotonic()))
 
 
-class SharedResources:
+class GrpcSharedResources:
     """The resources that all calls of a gRPC server share: the node, thread pools, metrics and open streams. Used on
     the server's event loop."""
 
     def __init__(
-        self, node: NodePort, bridge: FutureBridge, leader: LeaderCache, metrics: CallMetrics, policy_store: PolicyStore
+        self,
+        node: NodePort,
+        bridge: FutureBridge,
+        leader: LeaderStatusCache,
+        metrics: GrpcServerMetrics,
+        policy_store: PolicyStore,
     ) -> None:
         self.policy_store = policy_store
         self.tls: TlsManager | None = None
@@ -352,13 +357,13 @@ class SharedResources:
         policy = self.policy_store.policy
         if policy.is_open:
             return UNRESTRICTED_PRINCIPAL
-        return policy.authenticate(token_from_metadata(incoming.metadata), incoming.names)
+        return policy.authenticate(token_from_metadata(incoming.metadata), incoming.certificate_names)
 
     def fail_call(self, incoming: TransportCall, error: Exception) -> str:
         """Completes a call with the status that corresponds to `error`. Returns the name of the status."""
         metadata: Metadata
         if isinstance(error, RocinanteError):
-            status, text, metadata = GrpcStatus[error.code.value], error.message, self.leader.fresh_metadata()
+            status, text, metadata = GrpcStatus[error.code.value], error.message, self.leader.fresh_leader_metadata()
         elif isinstance(error, CallFailed):
             status, text, metadata = error.status, error.text, error.metadata
         else:
@@ -384,7 +389,7 @@ class SharedResources:
 LEADER_METADATA_KEY = "rocinante-leader"
 
 
-class LeaderCache:
+class LeaderStatusCache:
     """A cache of this node's status and its leader's address, at most `bounds.LEADER_CACHE_AGE_S_MAX` old. Used on the
     event loop only."""
 
@@ -405,12 +410,12 @@ class LeaderCache:
         """Returns whether this node knows of a leader. A negative result never comes from the cache."""
         return bool(self.status().leader or self._refresh(self._now_s()).leader)
 
-    def metadata(self) -> Metadata:
+    def leader_metadata(self) -> Metadata:
         """Returns trailing metadata with the leader's address, or empty metadata if the leader is unknown."""
         self.status()
         return self._metadata
 
-    def fresh_metadata(self) -> Metadata:
+    def fresh_leader_metadata(self) -> Metadata:
         """Refreshes the cache and returns trailing metadata with the leader's address. Used for failed calls, which a
         leader change may have caused."""
         self._refresh(self._now_s())

@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 
 from rocinante import limits, protocol_texts
 from rocinante.errors import InvalidArgument, Unavailable
-from rocinante.formats.agents import AgentView, check_agent
+from rocinante.formats.agents import AgentView, validate_agent_report
 from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass
 from rocinante.formats.health import ClusterEvent, Incident, metrics_to_message
 from rocinante.identity import format_endpoint
@@ -77,11 +77,11 @@ class ClusterService(GrpcService):
         return self._build_members_response(index)
 
     async def promote_member(self, ctx: GrpcContext, request: pb.PromoteMemberRequest) -> pb.MembersResponse:
-        _check_id("id", request.id)
+        _require_nonzero_id("id", request.id)
         return self._build_members_response(await ctx.wait(self._node.promote_member(request.id)))
 
     async def remove_member(self, ctx: GrpcContext, request: pb.RemoveMemberRequest) -> pb.MembersResponse:
-        _check_id("id", request.id)
+        _require_nonzero_id("id", request.id)
         return self._build_members_response(await ctx.wait(self._node.remove_member(request.id)))
 
     async def transfer_leader(self, ctx: GrpcContext, request: pb.TransferLeaderRequest) -> pb.TransferLeaderResponse:
@@ -97,13 +97,13 @@ class ClusterService(GrpcService):
         return pb.OpenSessionResponse(session=session.number, idle_ms_max=limits.SESSION_IDLE_MS_MAX)
 
     async def close_session(self, ctx: GrpcContext, request: pb.CloseSessionRequest) -> pb.CloseSessionResponse:
-        _check_id("session", request.session)
+        _require_nonzero_id("session", request.session)
         await cluster.close_session(ctx, request.session)
         return pb.CloseSessionResponse()
 
     async def report_agent(self, _ctx: GrpcContext, request: pb.TellAgentRequest) -> pb.TellAgentResponse:
         view = message_to_dataclass(AgentView, request.agent)
-        check_agent(view)
+        validate_agent_report(view)
         if request.ends:
             self._node.agents.record_exit(view.instance)
         else:
@@ -112,7 +112,7 @@ class ClusterService(GrpcService):
 
     async def list_agents(self, _ctx: GrpcContext, _request: pb.ListAgentsRequest) -> pb.ListAgentsResponse:
         return pb.ListAgentsResponse(
-            agents=[dataclass_to_message(pb.Agent, view) for view in self._node.agents.views()]
+            agents=[dataclass_to_message(pb.Agent, view) for view in self._node.agents.list_reports()]
         )
 
     async def list_events(
@@ -120,7 +120,7 @@ class ClusterService(GrpcService):
     ) -> monitoring_pb2.ListEventsResponse:
         now_ms = self._node.now_ms()
 
-        def build_response(
+        def build_events_response(
             events: Sequence[ClusterEvent], incidents: Sequence[Incident]
         ) -> monitoring_pb2.ListEventsResponse:
             return monitoring_pb2.ListEventsResponse(
@@ -130,7 +130,7 @@ class ClusterService(GrpcService):
             )
 
         since_ms = now_ms - request.within_ms if request.within_ms else request.since_ms
-        return await cluster.list_events(ctx, since_ms, request.limit, build_response)
+        return await cluster.list_events(ctx, since_ms, request.limit, build_events_response)
 
     def _build_members_response(self, index: int) -> pb.MembersResponse:
         members, joint = self._node.members()
@@ -143,7 +143,7 @@ class ClusterService(GrpcService):
 
 
 def member_to_message(member: ClusterMember, *, leader: bool) -> pb.Member:
-    return pb.Member(leader=leader, **_matching_fields(pb.Member, member))
+    return pb.Member(leader=leader, **_attributes_for_message(pb.Member, member))
 
 
 def status_to_message(status: NodeStatus) -> pb.StatusResponse:
@@ -154,20 +154,22 @@ def status_to_message(status: NodeStatus) -> pb.StatusResponse:
         version=__version__,
         protocol_version=PROTOCOL_VERSION,
         peers=[
-            pb.PeerStatus(**_matching_fields(pb.PeerStatus, peer.member) | _matching_fields(pb.PeerStatus, peer))
+            pb.PeerStatus(
+                **_attributes_for_message(pb.PeerStatus, peer.member) | _attributes_for_message(pb.PeerStatus, peer)
+            )
             for peer in status.peers
         ],
-        **_matching_fields(pb.StatusResponse, status),
+        **_attributes_for_message(pb.StatusResponse, status),
     )
 
 
-def _matching_fields(message: type[Message], value: object) -> dict[str, Any]:
+def _attributes_for_message(message: type[Message], value: object) -> dict[str, Any]:
     """Returns the attributes of `value` whose names match fields of the protobuf message type."""
     names = message.DESCRIPTOR.fields_by_name
     return {name: getattr(value, name) for name in names if name != "peers" and hasattr(value, name)}
 
 
-def _check_id(field: str, identifier: int) -> None:
+def _require_nonzero_id(field: str, identifier: int) -> None:
     if not identifier:
         raise InvalidArgument(field, "is required and must not be 0")
 
@@ -203,7 +205,8 @@ class AdminService(GrpcService):
             raise InvalidArgument("last", f"must be at most {limits.LOG_LINES_MAX}, not {request.last}")
         lines = self._node.log(request.last or bounds.LOG_LINES_DEFAULT, committed=request.committed)
         entries = (
-            admin_pb2.LogEntry(bytes=line.size_bytes, **_matching_fields(admin_pb2.LogEntry, line)) for line in lines
+            admin_pb2.LogEntry(bytes=line.size_bytes, **_attributes_for_message(admin_pb2.LogEntry, line))
+            for line in lines
         )
         return admin_pb2.LogResponse(entries=entries)
 

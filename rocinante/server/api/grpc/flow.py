@@ -17,9 +17,9 @@ from rocinante.flows.matching import zones_in_key_array
 from rocinante.formats import flow_messages
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod, SharedResources
+from rocinante.server.api.grpc.call import GrpcContext, GrpcService, GrpcSharedResources, RpcMethod
 from rocinante.server.api.grpc.flow_watch import FlowWatchStream, FlowWatchView
-from rocinante.server.api.grpc.log_watch import UncommittedPublisher
+from rocinante.server.api.grpc.log_watch import UncommittedChangePublisher
 from rocinante.server.api.grpc.request import make_entry_count_check
 from rocinante.server.api.handlers import cluster, flow_updates, flows
 from rocinante.server.auth.permissions import ANY_PERMISSION, READ_FLOWS, WRITE_FLOWS
@@ -38,10 +38,10 @@ _INLINE_KEYS_BYTES_MAX: Final = 2_048 * KEY_V4_BYTES
 class FlowService(GrpcService):
     descriptor = pb.DESCRIPTOR.services_by_name["Flow"]
 
-    def __init__(self, shared: SharedResources) -> None:
+    def __init__(self, shared: GrpcSharedResources) -> None:
         super().__init__(shared)
         self._status = shared.leader.status
-        self._uncommitted = UncommittedPublisher[AppliedEvents]()
+        self._uncommitted = UncommittedChangePublisher[AppliedEvents]()
 
     def methods(self) -> dict[str, RpcMethod]:
         check_key_count = make_entry_count_check(limits.FLOW_GET_KEYS_MAX, "tuples")
@@ -97,7 +97,7 @@ class FlowService(GrpcService):
         encoded_batch = request.batch or ctx.leading_bytes
         if encoded_batch and request.flows:
             raise InvalidArgument("flows", "specify either batch or flows, not both")
-        options = flow_updates.UpdateOptions(
+        options = flow_updates.UpdateFlowsRequestOptions(
             request.if_absent,
             request.if_present,
             request.if_backend,
@@ -140,15 +140,19 @@ class FlowService(GrpcService):
     async def get_flows(self, ctx: GrpcContext, request: pb.GetFlowsRequest) -> bytes:
         leader, is_linearizable = self._status().leader, wants_linearizable(request.consistency)
 
-        def encode_response(entries: Sequence[StoredFlow | None], point: ReadPoint) -> bytes:
+        def encode_flows_response(entries: Sequence[StoredFlow | None], point: ReadPoint) -> bytes:
             results = [
-                pb.GetFlowsResponse.Found(found=entry is not None, flow=entry_to_message(entry) if entry else None)
+                pb.GetFlowsResponse.Found(found=entry is not None, flow=flow_entry_to_message(entry) if entry else None)
                 for entry in entries
             ]
-            return pb.GetFlowsResponse(results=results, leader=leader, **_read_point_fields(point)).SerializeToString()
+            return pb.GetFlowsResponse(
+                results=results, leader=leader, **_read_point_to_fields(point)
+            ).SerializeToString()
 
         if not request.packed_keys:
-            return await flows.get(ctx, _collect_keys(request), encode_response, linearizable=is_linearizable)
+            return await flows.get(
+                ctx, _collect_flow_keys(request), encode_flows_response, linearizable=is_linearizable
+            )
         if request.keys or request.tuples:
             raise InvalidArgument("packed_keys", "specify either packed_keys or tuples and keys, not both")
         keys = request.packed_keys
@@ -159,7 +163,7 @@ class FlowService(GrpcService):
             now_ms = self._node.now_ms()
             found, origins, batch, variable = self._state.lookup_packed_flows(keys, now_ms)
             packed = pb.PackedFlows(found=found, origins=origins, batch=batch, variable=variable)
-            response = pb.GetFlowsResponse(packed=packed, leader=leader, now_ms=now_ms, **_read_point_fields(point))
+            response = pb.GetFlowsResponse(packed=packed, leader=leader, now_ms=now_ms, **_read_point_to_fields(point))
             return response.SerializeToString()
 
         return look_up_packed_keys() if len(keys) <= _INLINE_KEYS_BYTES_MAX else await ctx.offload(look_up_packed_keys)
@@ -177,7 +181,7 @@ class FlowService(GrpcService):
         return await flows.list_page(
             ctx,
             flow_messages.filter_from_message(request.filter),
-            partial(_encode_page, self._status().leader),
+            partial(_encode_flow_page, self._status().leader),
             limit=request.limit or bounds.FLOW_LIST_RECORDS_DEFAULT,
             cursor=request.cursor,
             linearizable=wants_linearizable(request.consistency),
@@ -187,7 +191,7 @@ class FlowService(GrpcService):
         return await flows.list_top(
             ctx,
             flow_messages.filter_from_message(request.filter),
-            partial(_encode_page, self._status().leader),
+            partial(_encode_flow_page, self._status().leader),
             order=request.order,
             limit=request.limit or bounds.FLOW_LIST_RECORDS_DEFAULT,
             linearizable=wants_linearizable(request.consistency),
@@ -196,21 +200,21 @@ class FlowService(GrpcService):
     async def count_flows(self, ctx: GrpcContext, request: pb.CountFlowsRequest) -> pb.CountFlowsResponse:
         leader = self._status().leader
 
-        def build_response(group_counts: Counter[FlowGroup], point: ReadPoint) -> pb.CountFlowsResponse:
+        def build_count_response(group_counts: Counter[FlowGroup], point: ReadPoint) -> pb.CountFlowsResponse:
             groups = merge_groups(group_counts, by_backend=request.by_backend, by_tcp_state=request.by_tcp_state)
-            counts = [_count_to_message(group, count) for group, count in groups.most_common()]
+            counts = [_flow_count_to_message(group, count) for group, count in groups.most_common()]
             return pb.CountFlowsResponse(
-                flows=group_counts.total(), counts=counts, leader=leader, **_read_point_fields(point)
+                flows=group_counts.total(), counts=counts, leader=leader, **_read_point_to_fields(point)
             )
 
         flow_filter = flow_messages.filter_from_message(request.filter)
         return await flows.count_by_group(
-            ctx, flow_filter, build_response, linearizable=wants_linearizable(request.consistency)
+            ctx, flow_filter, build_count_response, linearizable=wants_linearizable(request.consistency)
         )
 
     async def delete_flows(self, ctx: GrpcContext, request: pb.DeleteFlowsRequest) -> pb.DeleteFlowsResponse:
         if not (request.HasField("filter") or request.all or request.cursor):
-            outcome = await flows.delete(ctx, _collect_keys(request), origin=request.origin)
+            outcome = await flows.delete(ctx, _collect_flow_keys(request), origin=request.origin)
             deleted = flows.affected_count(outcome)
             return pb.DeleteFlowsResponse(index=outcome.index, deleted=deleted, leader=self._status().leader)
         if request.tuples or request.keys:
@@ -235,42 +239,44 @@ def wants_linearizable(consistency: pb.Consistency) -> bool:
     return consistency == pb.LINEARIZABLE
 
 
-def _read_point_fields(point: ReadPoint) -> dict[str, Any]:
+def _read_point_to_fields(point: ReadPoint) -> dict[str, Any]:
     return {"index": point.index, "age_ms": max(0, point.age_ms)}
 
 
-def _encode_page(leader: int, page: flows.FlowListPage) -> bytes:
-    messages = map(entry_to_message, page.flows)
-    response = pb.ListFlowsResponse(flows=messages, cursor=page.cursor, leader=leader, **_read_point_fields(page.point))
+def _encode_flow_page(leader: int, page: flows.FlowListPage) -> bytes:
+    messages = map(flow_entry_to_message, page.flows)
+    response = pb.ListFlowsResponse(
+        flows=messages, cursor=page.cursor, leader=leader, **_read_point_to_fields(page.point)
+    )
     return response.SerializeToString()
 
 
-def entry_to_message(entry: StoredFlow) -> pb.FlowRecord:
+def flow_entry_to_message(entry: StoredFlow) -> pb.FlowRecord:
     return flow_messages.record_to_message(unpack_record(entry.key, entry.value), entry.origin)
 
 
 def _unpack_update_response(packed: pb.UpdateFlowsResponse) -> pb.UpdateFlowsResponse:
     """Converts a packed update response to one that lists each result as an object."""
     results = [
-        pb.UpdateFlowsResponse.Result(applied=bool(applied), flow=entry_to_message(entry) if entry else None)
+        pb.UpdateFlowsResponse.Result(applied=bool(applied), flow=flow_entry_to_message(entry) if entry else None)
         for applied, entry in zip(packed.applied, flow_updates.iter_live_entries(packed), strict=True)
     ]
     return pb.UpdateFlowsResponse(index=packed.index, records=packed.records, leader=packed.leader, results=results)
 
 
-def _count_to_message(group: FlowGroup, count: int) -> pb.FlowCount:
+def _flow_count_to_message(group: FlowGroup, count: int) -> pb.FlowCount:
     message = pb.FlowCount(flows=count, tcp_state=group.tcp_state, backend_name=group.name.decode())
     if group.address:
         message.backend.address, message.backend.port = group.address, group.port
     return message
 
 
-def _collect_keys(request: pb.GetFlowsRequest | pb.DeleteFlowsRequest) -> list[bytes]:
+def _collect_flow_keys(request: pb.GetFlowsRequest | pb.DeleteFlowsRequest) -> list[bytes]:
     """Returns the keys of the flows that a request specifies by tuple or by key."""
-    return [*_tuples_to_keys(request.tuples), *_validate_keys(request.keys)]
+    return [*_tuples_to_flow_keys(request.tuples), *_validate_flow_keys(request.keys)]
 
 
-def _tuples_to_keys(tuples: Iterable[pb.Tuple]) -> list[bytes]:
+def _tuples_to_flow_keys(tuples: Iterable[pb.Tuple]) -> list[bytes]:
     keys: list[bytes] = []
     for index, message in enumerate(tuples):
         try:
@@ -280,7 +286,7 @@ def _tuples_to_keys(tuples: Iterable[pb.Tuple]) -> list[bytes]:
     return keys
 
 
-def _validate_keys(keys: Sequence[bytes]) -> Sequence[bytes]:
+def _validate_flow_keys(keys: Sequence[bytes]) -> Sequence[bytes]:
     for index, key in enumerate(keys):
         try:
             check_key(key)

@@ -18,7 +18,7 @@ from rocinante.flows.matching import filter_batch, filter_keys
 from rocinante.formats import flow_messages, protobuf_wire
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.call import GrpcContext, SharedResources
+from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources
 from rocinante.server.api.grpc.log_watch import LogWatchStream
 from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX
 from rocinante.state.events import AppliedEvents
@@ -30,7 +30,7 @@ class FlowWatchStream(LogWatchStream[AppliedEvents]):
     response_type = pb.WatchFlowsResponse
 
     def __init__(
-        self, shared: SharedResources, ctx: GrpcContext, view: FlowWatchView, *, split_entries: bool, reader: str
+        self, shared: GrpcSharedResources, ctx: GrpcContext, view: FlowWatchView, *, split_entries: bool, reader: str
     ) -> None:
         super().__init__(shared, ctx, view.flow_filter.origin, reader)
         self._view, self._split_entries = view, split_entries
@@ -44,7 +44,7 @@ class FlowWatchStream(LogWatchStream[AppliedEvents]):
             if not cursor:
                 return
 
-    def _read_page(self, cursor: bytes, index: int) -> tuple[list[EncodedEvent], bytes]:
+    def _read_page(self, cursor: bytes, index: int) -> tuple[list[EncodedFlowEvent], bytes]:
         """Returns one page of the flow table as events, and the cursor of the next page.
 
         Batches contain the records of all origins, like the writes that follow. Objects contain only the newest record
@@ -52,7 +52,7 @@ class FlowWatchStream(LogWatchStream[AppliedEvents]):
         view, now_ms = self._view, self._shared.node.now_ms()
         if view.batches:
             origin, batches, cursor = self._state.export_flow_batches(view.flow_filter, cursor, now_ms)
-            return [EncodedEvent.from_batch(index, origin, batch) for batch in batches], cursor
+            return [EncodedFlowEvent.from_batch(index, origin, batch) for batch in batches], cursor
         page = self._state.list_flows(view.flow_filter, bounds.FLOW_WATCH_RECORDS_MAX, cursor, now_ms)
         return view.encode_page(page.flows, index), page.cursor
 
@@ -63,7 +63,7 @@ class FlowWatchStream(LogWatchStream[AppliedEvents]):
             and sum(entry.size_bytes for entry in applied) > INLINE_BYTES_MAX
         )
         encoded_responses = pack_responses(
-            self._merge_events(applied, self.uncommitted.take(), sent_index), sent_index, split_entries=split_entries
+            self._merge_events(applied, self.uncommitted.pop_all(), sent_index), sent_index, split_entries=split_entries
         )
         while next_response := (
             await self._shared.offload(next, encoded_responses, None) if is_large else next(encoded_responses, None)
@@ -77,7 +77,7 @@ class FlowWatchStream(LogWatchStream[AppliedEvents]):
 
     def _merge_events(
         self, applied: list[AppliedEvents], uncommitted: list[AppliedEvents], sent_index: int
-    ) -> Iterator[tuple[int, Iterator[EncodedEvent]]]:
+    ) -> Iterator[tuple[int, Iterator[EncodedFlowEvent]]]:
         """Yields the events of each log entry, together with the index up to which the client is then up to date. The
         `uncommitted` entries are merged in log order and do not advance the index."""
         for entry, is_uncommitted in merge(
@@ -86,7 +86,7 @@ class FlowWatchStream(LogWatchStream[AppliedEvents]):
             key=lambda pair: pair[0].index,
         ):
             sent_index = sent_index if is_uncommitted else entry.index
-            yield sent_index, self._view.encode_entry(entry, early=is_uncommitted)
+            yield sent_index, self._view.encode_log_entry(entry, early=is_uncommitted)
 
 
 _EVENT_TYPES: Final = {
@@ -101,7 +101,7 @@ _BATCH_TAG: Final = protobuf_wire.encode_tag(pb.FlowEvent, "batch")
 _EVENTS_TAG: Final = protobuf_wire.encode_tag(pb.WatchFlowsResponse, "events")
 
 
-class EncodedEvent:
+class EncodedFlowEvent:
     """A serialized FlowEvent, kept as separate byte strings so that they are joined only once."""
 
     __slots__ = ("parts", "size")
@@ -111,11 +111,11 @@ class EncodedEvent:
         self.parts = (_EVENTS_TAG, protobuf_wire.encode_varint(self.size), *parts)
 
     @classmethod
-    def from_message(cls, event: pb.FlowEvent) -> EncodedEvent:
+    def from_message(cls, event: pb.FlowEvent) -> EncodedFlowEvent:
         return cls(event.SerializeToString())
 
     @classmethod
-    def from_batch(cls, index: int, origin: str, batch: bytes, *, early: bool = False) -> EncodedEvent:
+    def from_batch(cls, index: int, origin: str, batch: bytes, *, early: bool = False) -> EncodedFlowEvent:
         header = pb.FlowEvent(index=index, origin=origin, early=early).SerializeToString()
         return cls(header, _BATCH_TAG, protobuf_wire.encode_varint(len(batch)), batch)
 
@@ -133,7 +133,7 @@ class FlowWatchView:
     def __post_init__(self) -> None:
         object.__setattr__(self, "is_passthrough", self.batches and replace(self.flow_filter, origin="").is_empty)
 
-    def encode_entry(self, applied: AppliedEvents, *, early: bool = False) -> Iterator[EncodedEvent]:
+    def encode_log_entry(self, applied: AppliedEvents, *, early: bool = False) -> Iterator[EncodedFlowEvent]:
         """Lazily yields the events of one log entry that match this watch.
 
         Flows and keys have the same order on every node, so a client that was disconnected in the middle of an entry
@@ -143,28 +143,30 @@ class FlowWatchView:
             if origin and change.origin != origin:
                 continue
             if change.kind == FlowChangeKind.PUT:
-                yield from self._encode_puts(change, applied.index, early=early)
+                yield from self._encode_put_events(change, applied.index, early=early)
             else:
                 yield from self._encode_deletions(change, applied.index)
 
-    def _encode_puts(self, change: FlowChanges, index: int, *, early: bool) -> Iterator[EncodedEvent]:
+    def _encode_put_events(self, change: FlowChanges, index: int, *, early: bool) -> Iterator[EncodedFlowEvent]:
         batch = change.batch
         if self.is_passthrough:
-            yield EncodedEvent.from_batch(index, change.origin, batch, early=early)
+            yield EncodedFlowEvent.from_batch(index, change.origin, batch, early=early)
             return
         size_limits = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
         batch = filter_batch(batch, validate_batch(batch, **size_limits), self.flow_filter)
         if not batch:
             return
         if self.batches:
-            yield EncodedEvent.from_batch(index, change.origin, batch, early=early)
+            yield EncodedFlowEvent.from_batch(index, change.origin, batch, early=early)
             return
         pairs = iter_pairs(batch, validate_batch(batch, **size_limits))
         while part := list(islice(pairs, bounds.FLOW_WATCH_RECORDS_MAX)):
             flows = [flow_messages.record_to_message(unpack_record(key, value), change.origin) for key, value in part]
-            yield EncodedEvent.from_message(pb.FlowEvent(index=index, origin=change.origin, flows=flows, early=early))
+            yield EncodedFlowEvent.from_message(
+                pb.FlowEvent(index=index, origin=change.origin, flows=flows, early=early)
+            )
 
-    def _encode_deletions(self, change: FlowChanges, index: int) -> Iterator[EncodedEvent]:
+    def _encode_deletions(self, change: FlowChanges, index: int) -> Iterator[EncodedFlowEvent]:
         """Yields the event for deleted or expired flows. Their values are no longer known, so the event lists every key
         that may have matched the filter."""
         key_bytes = change.keys.key_bytes
@@ -176,25 +178,25 @@ class FlowWatchView:
             event.packed_keys, event.key_bytes = packed, key_bytes
         else:
             event.keys.extend(packed[offset : offset + key_bytes] for offset in range(0, len(packed), key_bytes))
-        yield EncodedEvent.from_message(event)
+        yield EncodedFlowEvent.from_message(event)
 
-    def encode_page(self, entries: Sequence[StoredFlow], index: int) -> list[EncodedEvent]:
+    def encode_page(self, entries: Sequence[StoredFlow], index: int) -> list[EncodedFlowEvent]:
         """Encodes a page of the flow table as events with flow objects, in the same format as a write."""
         by_origin: dict[str, list[StoredFlow]] = {}
         for entry in entries:
             by_origin.setdefault(entry.origin, []).append(entry)
-        events: list[EncodedEvent] = []
+        events: list[EncodedFlowEvent] = []
         for origin, origin_entries in by_origin.items():
             flows = [
                 flow_messages.record_to_message(unpack_record(entry.key, entry.value), origin)
                 for entry in origin_entries
             ]
-            events.append(EncodedEvent.from_message(pb.FlowEvent(index=index, origin=origin, flows=flows)))
+            events.append(EncodedFlowEvent.from_message(pb.FlowEvent(index=index, origin=origin, flows=flows)))
         return events
 
 
 def pack_responses(
-    events: Iterable[tuple[int, Iterable[EncodedEvent]]],
+    events: Iterable[tuple[int, Iterable[EncodedFlowEvent]]],
     start_index: int,
     state: pb.WatchFlowsResponse.State = pb.WatchFlowsResponse.EVENTS,
     *,
@@ -209,14 +211,14 @@ def pack_responses(
     parts: list[bytes] = []
     size, sent_index = 0, start_index
 
-    def build_response() -> tuple[int, bytes]:
+    def build_watch_response() -> tuple[int, bytes]:
         return sent_index, b"".join((pb.WatchFlowsResponse(state=state, index=sent_index).SerializeToString(), *parts))
 
     for index, entry in events:
         bytes_max = bounds.FLOW_WATCH_RESPONSE_BYTES_MAX
         for event in entry:
             if size and size + event.size > bytes_max:
-                yield build_response()
+                yield build_watch_response()
                 parts, size = [], 0
             if not split_entries:
                 bytes_max = _UNSPLIT_ENTRY_BYTES_MAX
@@ -224,4 +226,4 @@ def pack_responses(
             size += event.size
         sent_index = index
     if size:
-        yield build_response()
+        yield build_watch_response()

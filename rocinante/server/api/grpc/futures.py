@@ -73,15 +73,15 @@ class FutureBridge:
         if not self._is_drain_scheduled:
             self._is_drain_scheduled = True
             if get_ident() == self._thread_id:
-                self.call_soon(self._drain)
+                self.call_soon(self._deliver_completed_futures)
                 return
             try:
-                self.loop.call_soon_threadsafe(self._drain)
+                self.loop.call_soon_threadsafe(self._deliver_completed_futures)
             except RuntimeError:
                 # The loop is closed, so the server has stopped and there are no waiters left.
                 self._completed.clear()
 
-    def _drain(self) -> None:
+    def _deliver_completed_futures(self) -> None:
         self._is_drain_scheduled = False
         completed = self._completed
         while completed:

@@ -76,7 +76,7 @@ class _GrpcioCall(RecordingCall):
     """A call received through grpcio, which can only send complete messages. `send_outcome` sends its response and
     status."""
 
-    names: Sequence[str] = ()
+    certificate_names: Sequence[str] = ()
     """Always empty, because the grpcio transport does not request client certificates."""
 
     def __init__(self, path: str, context: Any) -> None:

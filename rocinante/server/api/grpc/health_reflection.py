@@ -48,15 +48,15 @@ class HealthService(GrpcService):
     def set_serving(self, serving: bool) -> None:
         """Sets whether the server accepts calls, and updates the health status."""
         self._is_serving = serving
-        self._refresh()
+        self._refresh_status()
 
     def poll(self) -> None:
         """Refreshes the health status if it is being watched. Must be called periodically so that watchers learn of
         readiness changes."""
         if self._watcher_count:
-            self._refresh()
+            self._refresh_status()
 
-    def _refresh(self) -> None:
+    def _refresh_status(self) -> None:
         status = _HEALTH_RESPONSE.SERVING if self._is_serving and self._is_ready() else _HEALTH_RESPONSE.NOT_SERVING
         if status != self._status:
             self._status = status
@@ -64,13 +64,13 @@ class HealthService(GrpcService):
             self._changed = asyncio.Event()
 
     async def check(self, _ctx: GrpcContext, request: Any) -> Any:
-        self._refresh()
+        self._refresh_status()
         if request.service not in self._services:
             raise NotFound(f"unknown service {request.service!r:.80}")
         return _HEALTH_RESPONSE(status=self._status)
 
     async def list(self, _ctx: GrpcContext, _request: Any) -> Any:
-        self._refresh()
+        self._refresh_status()
         return health_pb2.HealthListResponse(
             statuses=dict.fromkeys(self._services, _HEALTH_RESPONSE(status=self._status))
         )
@@ -78,7 +78,7 @@ class HealthService(GrpcService):
     async def watch(self, ctx: GrpcContext, request: Any) -> None:
         """Streams the current health status and every later change. An unknown service is not an error, because another
         version may provide it."""
-        self._refresh()
+        self._refresh_status()
         self._watcher_count += 1
         try:
             while True:
@@ -89,12 +89,12 @@ class HealthService(GrpcService):
             self._watcher_count -= 1
 
 
-def _add_file_to_pool(pool: DescriptorPool, file: FileDescriptor, seen: set[str]) -> None:
+def _add_proto_file_to_pool(pool: DescriptorPool, file: FileDescriptor, seen: set[str]) -> None:
     if file.name in seen:
         return
     seen.add(file.name)
     for dependency in file.dependencies:
-        _add_file_to_pool(pool, dependency, seen)
+        _add_proto_file_to_pool(pool, dependency, seen)
     pool.AddSerializedFile(file.serialized_pb)
 
 
@@ -107,7 +107,7 @@ class ReflectionService(GrpcService):
         """Builds the descriptor pool from this service's descriptor and those of all other services."""
         pool, seen, descriptors = DescriptorPool(), set[str](), (*other_services, self.descriptor)
         for descriptor in descriptors:
-            _add_file_to_pool(pool, descriptor.file, seen)
+            _add_proto_file_to_pool(pool, descriptor.file, seen)
         self._servicer = reflection.aio.ReflectionServicer([descriptor.full_name for descriptor in descriptors], pool)
 
     def methods(self) -> dict[str, RpcMethod]:

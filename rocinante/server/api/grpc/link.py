@@ -13,10 +13,10 @@ from rocinante.formats.links import LinkAction, LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod
 from rocinante.server.api.grpc.futures import WakeupEvent
-from rocinante.server.api.grpc.link_annotations import ResponseAnnotator
+from rocinante.server.api.grpc.link_annotations import PullResponseAnnotator
 from rocinante.server.api.grpc.link_export import LinkExporter
 from rocinante.server.auth.permissions import ADMIN, ANY_PERMISSION, LINK, READ_ALL_KEYS
-from rocinante.server.interfaces import LinkPoint
+from rocinante.server.interfaces import RemoteLogPosition
 from rocinante.state.versions import FIRST_CLUSTER_VERSION
 from rocinante.tables.link_history import EpochPosition
 
@@ -25,7 +25,7 @@ LINK_PROTOCOL_VERSION: Final = 1
 _INACTIVE_STATES: Final = frozenset({LinkState.DOWN, LinkState.PAUSED, LinkState.REFUSED})
 
 
-class LinkService(GrpcService):
+class DatacenterLinkService(GrpcService):
     descriptor = pb.DESCRIPTOR.services_by_name["Link"]
 
     def methods(self) -> dict[str, RpcMethod]:
@@ -49,13 +49,13 @@ class LinkService(GrpcService):
                 f"expected {LINK_PROTOCOL_VERSION}: upgrade the older datacenter"
             )
         # Created first, so that the round-trip time excludes the wait below.
-        annotator = ResponseAnnotator(self._shared, first_request)
+        annotator = PullResponseAnnotator(self._shared, first_request)
         # This node may lag behind the leader and must not respond from stale state.
         await ctx.read(linearizable=True)
-        self._check_origin(first_request)
+        self._check_requested_origin(first_request)
         subscriber = self._node.links.register_subscriber(first_request.datacenter)
         exporter = LinkExporter(self._shared, ctx, first_request, subscriber, annotator)
-        receive_task = asyncio.create_task(self._receive_requests(requests, exporter))
+        receive_task = asyncio.create_task(self._receive_pull_requests(requests, exporter))
         try:
             await exporter.run(first_request.place, first_request.step)
         finally:
@@ -75,7 +75,7 @@ class LinkService(GrpcService):
         if datacenter == status.datacenter:
             raise FailedPrecondition(f"datacenter: both datacenters are named {datacenter!r}: give each a unique name")
 
-    def _check_origin(self, first_request: pb.PullRequest) -> None:
+    def _check_requested_origin(self, first_request: pb.PullRequest) -> None:
         origin = first_request.origin
         is_own = origin == self._shared.leader.status().datacenter
         if is_own and self._state.cluster_version == FIRST_CLUSTER_VERSION:
@@ -90,7 +90,7 @@ class LinkService(GrpcService):
             raise Unavailable("the source datacenter has just started and its data is still incomplete")
 
     @staticmethod
-    async def _receive_requests(requests: AsyncIterator[pb.PullRequest], exporter: LinkExporter) -> None:
+    async def _receive_pull_requests(requests: AsyncIterator[pb.PullRequest], exporter: LinkExporter) -> None:
         try:
             async for request in requests:
                 exporter.handle_request(request)
@@ -102,21 +102,21 @@ class LinkService(GrpcService):
         timeout_s = ctx.timeout_s()
         if request.timeout_ms:
             timeout_s = min(timeout_s, request.timeout_ms / 1000)
-        point = LinkPoint(request.place.incarnation, request.place.index, request.place.epoch)
+        point = RemoteLogPosition(request.place.incarnation, request.place.index, request.place.epoch)
         imported, hub = self._state.imports.get(request.datacenter), ""
         if imported is not None and imported.source != request.datacenter:
             # That datacenter's flows arrive through a hub, so they are tracked here by their position in the hub's log.
-            hub_position = self._node.links.wait_relayed(
+            hub_position = self._node.links.wait_relayed_by_hub(
                 imported.source, request.datacenter, point, timeout_s=timeout_s
             )
             point = await self._shared.bridge.wait(hub_position)
             hub = imported.source
-        await self._wait_for_changes(
-            request.datacenter, lambda: self._has_replicated(request.datacenter, point), timeout_s
+        await self._wait_until_replicated(
+            request.datacenter, lambda: self._has_replicated_up_to(request.datacenter, point), timeout_s
         )
         if hub:
             # The deletion of a flow that the hub owns is replicated with the hub's own flows.
-            await self._wait_for_changes(hub, lambda: self._has_hub_changes(hub, point), timeout_s)
+            await self._wait_until_replicated(hub, lambda: self._has_replicated_hub_flows(hub, point), timeout_s)
         state = self._state
         return pb.ReachedResponse(
             index=state.required_import_index(request.datacenter, state.position.index),
@@ -125,7 +125,7 @@ class LinkService(GrpcService):
             own_index=state.links.last_change_indexes.get(self._shared.leader.status().datacenter, 0),
         )
 
-    async def _wait_for_changes(self, origin: str, has_arrived: Callable[[], bool], timeout_s: float) -> None:
+    async def _wait_until_replicated(self, origin: str, has_arrived: Callable[[], bool], timeout_s: float) -> None:
         """Waits until `has_arrived` reports that an origin's changes have been replicated here. Raises
         FailedPrecondition or Unavailable."""
         if has_arrived():
@@ -136,7 +136,7 @@ class LinkService(GrpcService):
             node_watch.on_events(wake)
             async with asyncio.timeout(timeout_s):
                 while not has_arrived():
-                    self._check_link(origin)
+                    self._check_link_available(origin)
                     await wake.wait(1.0)
         except TimeoutError:
             raise Unavailable(
@@ -145,23 +145,23 @@ class LinkService(GrpcService):
         finally:
             node_watch.close()
 
-    def _has_hub_changes(self, hub: str, point: LinkPoint) -> bool:
+    def _has_replicated_hub_flows(self, hub: str, point: RemoteLogPosition) -> bool:
         imported = self._state.imports.get(hub)
         if imported is None or imported.paused or not point.own_index:
             return True
         position = imported.link_position
         return not position.part and position.incarnation == point.incarnation and position.index >= point.own_index
 
-    def _has_replicated(self, origin: str, point: LinkPoint) -> bool:
+    def _has_replicated_up_to(self, origin: str, point: RemoteLogPosition) -> bool:
         imported = self._state.imports.get(origin)
         if imported is None or imported.link_position.part or imported.link_position.incarnation != point.incarnation:
             return False
         has_epochs = point.epoch and imported.position.epoch not in (0, point.incarnation)
-        if has_epochs and not imported.replica_info.covers(EpochPosition(point.epoch, point.index)):
+        if has_epochs and not imported.replica_info.covers_position(EpochPosition(point.epoch, point.index)):
             return False  # a rolled-back log reuses its indexes
         return imported.link_position.index >= point.index and not (imported.incomplete or imported.sweeping)
 
-    def _check_link(self, datacenter: str) -> None:
+    def _check_link_available(self, datacenter: str) -> None:
         """Raises FailedPrecondition if no link from `datacenter` is configured, and Unavailable if the link is not
         delivering changes."""
         view = next((view for view in self._node.links.views() if view.datacenter == datacenter), None)

@@ -9,7 +9,7 @@ from typing import Final
 
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.server.api.grpc.call import SharedResources
+from rocinante.server.api.grpc.call import GrpcSharedResources
 from rocinante.state.links.digest import FlowDigest
 from rocinante.state.links.history_messages import positions_to_messages, replica_to_message
 from rocinante.tables.link_history import EpochHistory
@@ -23,10 +23,10 @@ _EXPIRY_MARGIN_MS: Final = 10_000
 _REPORTED_STATES: Final = (LinkState.PAUSED, LinkState.DOWN, LinkState.REFUSED)
 
 
-class ResponseAnnotator:
+class PullResponseAnnotator:
     """Adds the source datacenter's version, epoch, clock and link status to the responses of one `Pull` stream."""
 
-    def __init__(self, shared: SharedResources, request: pb.PullRequest) -> None:
+    def __init__(self, shared: GrpcSharedResources, request: pb.PullRequest) -> None:
         self._shared, self._node, self._state = shared, shared.node, shared.node.state
         self._origin, self._subscriber_datacenter = request.origin, request.datacenter
         self._is_relayed = request.origin not in (shared.leader.status().datacenter, request.datacenter)
@@ -37,7 +37,7 @@ class ResponseAnnotator:
         self._status_read_at_s = -math.inf
         self._reverse_state, self._relay_lag_ms = "", 0
 
-    def record_request(self, request: pb.PullRequest) -> None:
+    def record_pull_request(self, request: pb.PullRequest) -> None:
         self._echo = (request.sent_ms, self._clock())
 
     async def annotate(self, response: pb.PullResponse) -> None:
@@ -61,8 +61,8 @@ class ResponseAnnotator:
         response.clock_ms = max(0, self._node.now_ms() + (imported.skew_ms if imported else 0))
 
     async def _add_epoch(self, response: pb.PullResponse) -> None:
-        """Adds the current log epoch to a response. Waits for a new leader to start its epoch, which it does immediately if
-        the cluster has links."""
+        """Adds the current log epoch to a response. Waits for a new leader to start its epoch, which it does
+        immediately if the cluster has links."""
         state = self._state
         while state.cluster_version.causal_links and not state.links.history.current and self._node.links.views():
             await asyncio.sleep(_EPOCH_POLL_S)
@@ -83,10 +83,11 @@ class ResponseAnnotator:
                 self._relay_lag_ms = view.lag_ms
 
 
-class CheckpointProducer:
-    """Produces the checkpoints and digests with which another datacenter verifies its replica, for one `Pull` stream (`server/links/verification.py`)."""
+class ReplicaCheckpointProducer:
+    """Produces the checkpoints and digests with which another datacenter verifies its replica, for one `Pull` stream
+    (`server/links/verification.py`)."""
 
-    def __init__(self, shared: SharedResources, origin: str) -> None:
+    def __init__(self, shared: GrpcSharedResources, origin: str) -> None:
         self._state, self._origin = shared.node.state, origin
         self.is_requested = False
         self._digest: FlowDigest | None = None

@@ -25,19 +25,24 @@ from rocinante.errors import OutOfRange, Unavailable
 from rocinante.flows import packed
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.server.api.grpc.call import GrpcContext, SharedResources
+from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources
 from rocinante.server.api.grpc.futures import WakeupEvent
-from rocinante.server.api.grpc.link_annotations import CheckpointProducer, ResponseAnnotator
+from rocinante.server.api.grpc.link_annotations import PullResponseAnnotator, ReplicaCheckpointProducer
 from rocinante.server.interfaces import LinkSubscriber, NodeWatch
-from rocinante.state.links.commands import encode_changes, encode_key_changes
+from rocinante.state.links.commands import encode_key_changes, encode_link_flow_changes
 from rocinante.state.links.history_messages import replica_from_message
-from rocinante.state.links.reads import coalesce_changes
-from rocinante.state.replicated_keys.export import DeletionBacklog, WriterProgress, build_write_frames, merge_progress
-from rocinante.state.replicated_keys.writes import KeyWrites
+from rocinante.state.links.reads import coalesce_flow_changes
+from rocinante.state.replicated_keys.export import (
+    DeletionBacklog,
+    WriterProgress,
+    build_write_frames,
+    merge_writer_progress,
+)
+from rocinante.state.replicated_keys.writes import ReplicatedKeyWrites
 from rocinante.state.sticks.commands import StickTableChange
 from rocinante.tables.events import FlowChanges
 from rocinante.tables.link_history import EpochPosition, ReplicaInfo
-from rocinante.tables.links import ImportState, LinkPosition
+from rocinante.tables.links import LinkImportState, LinkPosition
 
 BATCH_BYTES_MAX: Final = 4 << 20
 """Approximate maximum size of the changes collected for one message. Only the last change of each flow is sent."""
@@ -65,14 +70,14 @@ Step = pb.LinkStep
 
 
 @dataclass(slots=True)
-class _ChangeBatch:
+class _LinkChangeBatch:
     """The changes collected for one link message."""
 
     flows: list[FlowChanges] = field(default_factory=list)
     invalidated: list[FlowChanges] = field(default_factory=list)
     """Changes of any origin that invalidate the older records of their flows in all datacenters
     (`FlowChanges.superseded_times`)."""
-    keys: list[KeyWrites] = field(default_factory=list)
+    keys: list[ReplicatedKeyWrites] = field(default_factory=list)
     sticks: list[StickTableChange] = field(default_factory=list)
     lost_sticks: list[StickTableChange] = field(default_factory=list)
     """Stick table changes that the subscribing datacenter wrote in an earlier incarnation and has lost."""
@@ -83,7 +88,7 @@ class _ChangeBatch:
         return bool(self.flows or self.invalidated or self.keys or self.sticks or self.lost_sticks)
 
 
-def _recoverable_replica(shared: SharedResources, request: pb.PullRequest) -> ReplicaInfo:
+def _get_recovery_replica_info(shared: GrpcSharedResources, request: pb.PullRequest) -> ReplicaInfo:
     """Returns the state of the subscriber's replica of this datacenter's flows, or an empty one if this datacenter
     cannot recover from it."""
     node, replica = shared.node, replica_from_message(request.copy, request.datacenter)
@@ -94,15 +99,16 @@ def _recoverable_replica(shared: SharedResources, request: pb.PullRequest) -> Re
 
 
 class LinkExporter:
-    """The sending side of one `Pull` stream, which replicates changes to another datacenter. `run` continues until the subscriber disconnects."""
+    """The sending side of one `Pull` stream, which replicates changes to another datacenter. `run` continues until the
+    subscriber disconnects."""
 
     def __init__(
         self,
-        shared: SharedResources,
+        shared: GrpcSharedResources,
         ctx: GrpcContext,
         request: pb.PullRequest,
         subscriber: LinkSubscriber,
-        annotator: ResponseAnnotator,
+        annotator: PullResponseAnnotator,
     ) -> None:
         self._shared = shared
         self._ctx = ctx
@@ -122,10 +128,10 @@ class LinkExporter:
         self._subscriber_incarnation = request.incarnation
         self._clock = asyncio.get_running_loop().time
         self._sent_s = 0.0
-        self._annotator, self._checkpoints = annotator, CheckpointProducer(shared, request.origin)
+        self._annotator, self._checkpoints = annotator, ReplicaCheckpointProducer(shared, request.origin)
         self._last_change_index = 0
         """The index of the last log entry read from the history."""
-        self._replica = _recoverable_replica(shared, request)
+        self._replica = _get_recovery_replica_info(shared, request)
         self._origin_ms = request.origin_ms
         self._fork: int | None = None
         """The last index that the subscriber's replica shares with this log. Set only during recovery, when only new
@@ -148,7 +154,7 @@ class LinkExporter:
         """Handles a follow-up request from the subscriber, which acknowledges a position and may ask for
         verification."""
         self._subscriber.record_applied(request.place.index)
-        self._annotator.record_request(request)
+        self._annotator.record_pull_request(request)
         self._checkpoints.is_requested |= request.verify
 
     async def run(self, position: pb.LinkPlace, step: pb.LinkStep) -> None:
@@ -159,33 +165,33 @@ class LinkExporter:
         is_recovering = self._is_local_origin and (is_ahead or not self._incarnation)
         if not is_recovering and (is_ahead or (self._prefixes and not self._incarnation)):
             raise Unavailable("the source datacenter has just started and its data is still incomplete")
-        if self._is_restoring_origin and self._state.imports.get(self._origin, ImportState()).sweeping:
-            raise self._incomplete_error()
+        if self._is_restoring_origin and self._state.imports.get(self._origin, LinkImportState()).sweeping:
+            raise self._incomplete_replica_error()
         if not (self._is_local_origin or self._is_restoring_origin or self._state.has_origin_time(self._origin)):
             # The origin's time is unknown too, and the local clock might expire its flows.
-            raise self._incomplete_error()
+            raise self._incomplete_replica_error()
         try:
             if is_recovering:
                 return await self._stream_during_recovery()
             if self._can_resume_sync(step):
-                index = await self._sync_table(step)
+                index = await self._run_table_sync(step)
             elif (source := await self._open_watch_at(position)) is not None:
                 index = position.index
-                self._set_source(source)
+                self._replace_node_watch(source)
             else:
                 base = position.index if self._can_sync_incrementally(position) else 0
                 if not (base or self._is_local_origin or self._is_restoring_origin):
                     self._check_relayed_replica()
                 self._mode = Response.CHANGED if base else Response.TABLE
-                await self._send(Response(mode=self._mode, now_ms=self._origin_now_ms()))
-                index = await self._sync_table(Step(incarnation=self._incarnation, base=base, since=base))
+                await self._send_pull_response(Response(mode=self._mode, now_ms=self._origin_now_ms()))
+                index = await self._run_table_sync(Step(incarnation=self._incarnation, base=base, since=base))
             await self._stream_live_changes(index)
         except OutOfRange:
             raise Unavailable(
                 "the subscriber fell behind the history that this node retains: resume from the last position"
             ) from None
         finally:
-            self._set_source(None)
+            self._replace_node_watch(None)
             self._checkpoints.close()
 
     def _check_relayed_replica(self) -> None:
@@ -199,7 +205,7 @@ class LinkExporter:
         if self._origin_ms and (imported.incomplete or (imported.source_ms < self._origin_ms and not is_current)):
             raise Unavailable(f"the hub's replica of {self._origin} is incomplete or older than the subscriber's")
 
-    def _set_source(self, source: NodeWatch | None) -> None:
+    def _replace_node_watch(self, source: NodeWatch | None) -> None:
         """Closes the current node watch, if any, and reads further changes from `source`."""
         if self._source is not None:
             self._source.close()
@@ -226,13 +232,13 @@ class LinkExporter:
         if (
             not position.index
             or position.incarnation != self._incarnation
-            or not self._log_contains(position.epoch, position.index)
+            or not self._log_contains_position(position.epoch, position.index)
         ):
             return False
         # Earlier entries used other replicated prefixes.
         return not self._prefixes or position.index >= self._keys_since
 
-    def _log_contains(self, epoch: int, index: int) -> bool:
+    def _log_contains_position(self, epoch: int, index: int) -> bool:
         return not epoch or self._state.covers_replica(ReplicaInfo((EpochPosition(epoch, index),)))
 
     def _can_sync_incrementally(self, position: pb.LinkPlace) -> bool:
@@ -243,7 +249,7 @@ class LinkExporter:
         if (
             not step.index
             or step.incarnation != self._incarnation
-            or not self._log_contains(step.epoch, step.index)
+            or not self._log_contains_position(step.epoch, step.index)
             or (self._prefixes and step.index < self._keys_since)
         ):
             return False
@@ -251,18 +257,18 @@ class LinkExporter:
 
     # --- full and incremental sync
 
-    async def _sync_table(self, step: pb.LinkStep) -> int:
-        """Sends the remainder of a full or incremental table sync to another datacenter. Returns the index at which the subscriber's replica is
-        complete."""
+    async def _run_table_sync(self, step: pb.LinkStep) -> int:
+        """Sends the remainder of a full or incremental table sync to another datacenter. Returns the index at which the
+        subscriber's replica is complete."""
         self._subscriber.record_sent(0)
         self._mode = Response.CHANGED if step.base else Response.TABLE
         while True:
-            await self._send_rows(step)
-            if index := await self._finish_pass(step):
+            await self._send_sync_rows(step)
+            if index := await self._finish_sync_pass(step):
                 return index
             step = Step(incarnation=step.incarnation, base=step.base, since=step.index)
 
-    async def _send_rows(self, step: pb.LinkStep) -> None:
+    async def _send_sync_rows(self, step: pb.LinkStep) -> None:
         """Sends the remaining rows of a sync pass: first the stick table entries, then the flows."""
         self._resume_watch(step)
         while step.stage == Step.STICKS:
@@ -274,7 +280,7 @@ class LinkExporter:
                 step.stage = Step.FLOWS
             else:
                 step.definition, step.source, step.row = sticks.position
-            await self._send_chunk(step, sticks.changes)
+            await self._send_sync_chunk(step, sticks.changes)
         while step.stage == Step.FLOWS:
             now_ms = self._origin_now_ms()
             if self._fork is None:
@@ -286,7 +292,7 @@ class LinkExporter:
             step.cursor = flows.cursor
             if not flows.cursor:
                 step.stage = Step.KEYS
-            await self._send_chunk(step, flows.changes, flows.records, now_ms)
+            await self._send_sync_chunk(step, flows.changes, flows.records, now_ms)
 
     def _resume_watch(self, step: pb.LinkStep) -> None:
         """Opens a node watch after the last change sent, or at the current index for a new pass. Sets `step.behind` if
@@ -294,7 +300,7 @@ class LinkExporter:
         if step.behind:
             return
         try:
-            self._set_source(source := self._node.watch(step.index))
+            self._replace_node_watch(source := self._node.watch(step.index))
         except OutOfRange:
             step.behind = True
         else:
@@ -311,19 +317,21 @@ class LinkExporter:
                 break
             encoded, records = await self._encode_async(batch)
             step.index = source.index
-            await self._send_chunk(step, encoded, records)
+            await self._send_sync_chunk(step, encoded, records)
             if not batch and source.index < index:
                 await self._wake.wait(_HEARTBEAT_INTERVAL_S)
         return not step.behind
 
-    async def _send_chunk(self, step: pb.LinkStep, changes: bytes, records: int = 0, now_ms: int = 0) -> None:
+    async def _send_sync_chunk(self, step: pb.LinkStep, changes: bytes, records: int = 0, now_ms: int = 0) -> None:
         """Sends one chunk of a sync. Skips an empty chunk, which results if flows have only ended, because an empty
         message would start a new sync."""
         if changes:
             now_ms, step.epoch = now_ms or self._origin_now_ms(), self._state.links.history.current
-            await self._send(Response(mode=self._mode, now_ms=now_ms, changes=changes, records=records, step=step))
+            await self._send_pull_response(
+                Response(mode=self._mode, now_ms=now_ms, changes=changes, records=records, step=step)
+            )
 
-    async def _finish_pass(self, step: pb.LinkStep) -> int:
+    async def _finish_sync_pass(self, step: pb.LinkStep) -> int:
         """Finishes a sync pass by sending the keys and the index up to which the subscriber is now complete. Returns
         that index, or 0 if another pass is needed."""
         if step.behind:
@@ -336,15 +344,15 @@ class LinkExporter:
         if not await self._send_changes_up_to(step, index):
             return 0
         while deletions := await self._take_pending_deletions():
-            await self._send_chunk(step, deletions)
+            await self._send_sync_chunk(step, deletions)
         seen = self._state.encode_key_progress(self._seen)
         self._seen = {}
         if step.base:
             await self._send_with_position(index, now_ms, seen, 0)
         else:
             self._subscriber.record_sent(index)
-            await self._send(
-                Response(mode=Response.WHOLE, now_ms=now_ms, place=self._build_position(index), changes=seen)
+            await self._send_pull_response(
+                Response(mode=Response.WHOLE, now_ms=now_ms, place=self._build_link_position(index), changes=seen)
             )
         return index
 
@@ -352,10 +360,10 @@ class LinkExporter:
         """Sends all keys under a prefix. Stops early if the history no longer reaches back far enough."""
         table = await self._shared.read_keys(partial(self._state.start_key_export, prefix), is_cheap=False)
         read = partial(self._state.next_key_chunk, table)
-        merge_progress(self._seen, {prefix: table.seen})
+        merge_writer_progress(self._seen, {prefix: table.seen})
         while not step.behind and (chunk := await self._shared.read_keys(read, is_cheap=False)) is not None:
             await self._send_changes_up_to(step, chunk.index)
-            await self._send_chunk(step, await self._shared.offload(encode_key_changes, [chunk.frame]))
+            await self._send_sync_chunk(step, await self._shared.offload(encode_key_changes, [chunk.frame]))
 
     async def _stream_during_recovery(self) -> None:
         """Sends only new writes while this datacenter recovers the flows that it has lost.
@@ -366,17 +374,17 @@ class LinkExporter:
         self._prefixes, self._mode, self._fork = [], Response.CHANGED, fork.last if fork else 0
         self._subscriber.record_sent(0)
         step = Step()
-        while not self._has_recovered():
-            await self._send_rows(step)
-            while not (step.behind or self._has_recovered()):
+        while not self._has_recovered_lost_flows():
+            await self._send_sync_rows(step)
+            while not (step.behind or self._has_recovered_lost_flows()):
                 if self._clock() - self._sent_s >= _RECOVERY_KEEPALIVE_S:
-                    await self._send(Response(mode=self._mode, now_ms=self._origin_now_ms(), step=Step()))
+                    await self._send_pull_response(Response(mode=self._mode, now_ms=self._origin_now_ms(), step=Step()))
                 await self._wake.wait(_HEARTBEAT_INTERVAL_S)
                 await asyncio.sleep(_LARGE_BATCH_DELAY_S)
                 await self._send_changes_up_to(step, self._state.position.index)
             step = Step(since=step.index)
 
-    def _has_recovered(self) -> bool:
+    def _has_recovered_lost_flows(self) -> bool:
         return bool(self._state.incarnation) and self._state.covers_replica(self._replica)
 
     def _sync_complete_index(self) -> int:
@@ -384,10 +392,10 @@ class LinkExporter:
         the other datacenter's flows, or never received any."""
         index, position = self._state.link_position(self._origin)
         if not (self._is_local_origin or self._is_restoring_origin) and (position.part or position == LinkPosition()):
-            raise self._incomplete_error()
+            raise self._incomplete_replica_error()
         return index
 
-    def _incomplete_error(self) -> Unavailable:
+    def _incomplete_replica_error(self) -> Unavailable:
         return Unavailable(f"the source's replica of the flows of {self._origin} is still incomplete")
 
     # --- live changes
@@ -414,7 +422,9 @@ class LinkExporter:
                 encoded, records = await self._encode_async(batch)
                 if deletions := await self._take_pending_deletions():
                     changes = encoded + deletions
-                    await self._send(Response(mode=Response.CHANGED, now_ms=now_ms, changes=changes, records=records))
+                    await self._send_pull_response(
+                        Response(mode=Response.CHANGED, now_ms=now_ms, changes=changes, records=records)
+                    )
                     continue
                 encoded += self._state.encode_key_progress(self._seen)
                 self._seen = {}
@@ -431,24 +441,24 @@ class LinkExporter:
         frame = await self._shared.offload(self._pending_deletions.pop_frame) if self._pending_deletions else None
         return b"" if frame is None else encode_key_changes([frame])
 
-    async def _send_lost_entries(self, batch: _ChangeBatch) -> None:
+    async def _send_lost_entries(self, batch: _LinkChangeBatch) -> None:
         """Sends the subscriber's own lost stick table entries in a separate message, because the subscriber must
         forward them to the other datacenters."""
         changes = self._state.encode_stick_updates(batch.lost_sticks, self._node.now_ms())
         batch.lost_sticks = []
-        await self._send(Response(mode=Response.CHANGED, now_ms=self._origin_now_ms(), changes=changes))
+        await self._send_pull_response(Response(mode=Response.CHANGED, now_ms=self._origin_now_ms(), changes=changes))
 
     async def _send_with_position(self, index: int, now_ms: int, changes: bytes, records: int) -> None:
         """Sends changes together with the position up to which they bring the subscriber up to date."""
         self._subscriber.record_sent(index)
         head_index = self._state.position.index
         since_ms = self._node.links.first_write_after_ms(index) if head_index > index else 0
-        position = self._build_position(index)
+        position = self._build_link_position(index)
         response = Response(
             place=position, now_ms=now_ms, changes=changes, records=records, head=head_index, since_ms=since_ms
         )
         self._checkpoints.annotate(response, self._last_change_index)
-        await self._send(response)
+        await self._send_pull_response(response)
 
     def _origin_now_ms(self) -> int:
         """Returns this node's estimate of the time against which the origin's flows expire. Raises Unavailable without
@@ -458,10 +468,10 @@ class LinkExporter:
             raise Unavailable("the source node has had no recent contact with its leader")
         return self._state.origin_now_ms(self._origin, self._node.now_ms() - point.age_ms)
 
-    def _collect_changes(self, source: NodeWatch, last_index: int = 0) -> _ChangeBatch:
+    def _collect_changes(self, source: NodeWatch, last_index: int = 0) -> _LinkChangeBatch:
         """Collects the origin's next changes from the watch, in log order. `last_index` is the last entry to read, or 0
         for no limit."""
-        batch = _ChangeBatch()
+        batch = _LinkChangeBatch()
         while batch.size < BATCH_BYTES_MAX and (not last_index or source.index < last_index):
             events = source.get(0.0)
             if events is None:
@@ -494,7 +504,7 @@ class LinkExporter:
             batch.size += sum(change.size_bytes for change in (*sticks, *lost_sticks))
         return batch
 
-    def _select_key_writes(self, writes: KeyWrites) -> KeyWrites | None:
+    def _select_key_writes(self, writes: ReplicatedKeyWrites) -> ReplicatedKeyWrites | None:
         if writes.origin == self._origin:
             return writes
         entries = [entry for entry in writes.entries if self._is_lost_write(writes.origin, entry.stamp.writer)]
@@ -512,16 +522,16 @@ class LinkExporter:
             and incarnation != self._subscriber_incarnation
         )
 
-    async def _encode_async(self, batch: _ChangeBatch) -> tuple[bytes, int]:
+    async def _encode_async(self, batch: _LinkChangeBatch) -> tuple[bytes, int]:
         """Encodes the changes, on a worker thread if they are large. Returns the bytes and the number of flow records
         in them."""
         if batch.size <= _INLINE_BYTES_MAX:
             return self._encode_batch(batch)
         return await self._shared.offload(self._encode_batch, batch)
 
-    def _encode_batch(self, batch: _ChangeBatch) -> tuple[bytes, int]:
-        changes = coalesce_changes(batch.flows, self._state.count_flow_rows(self._origin))
-        flows, records = encode_changes(
+    def _encode_batch(self, batch: _LinkChangeBatch) -> tuple[bytes, int]:
+        changes = coalesce_flow_changes(batch.flows, self._state.count_flow_rows(self._origin))
+        flows, records = encode_link_flow_changes(
             change._replace(raw_batch=change.raw_batch and packed(change.raw_batch)) for change in changes
         )
         invalidated = [self._state.encode_ended_flows(self._origin, change) for change in batch.invalidated]
@@ -532,10 +542,10 @@ class LinkExporter:
         sticks = self._state.encode_stick_updates([*batch.sticks, *batch.lost_sticks], self._node.now_ms())
         return b"".join((flows, *(encoded for encoded, _ in invalidated), keys, sticks)), records
 
-    def _build_position(self, index: int) -> pb.LinkPlace:
+    def _build_link_position(self, index: int) -> pb.LinkPlace:
         return pb.LinkPlace(incarnation=self._incarnation, index=index)
 
-    async def _send(self, response: pb.PullResponse) -> None:
+    async def _send_pull_response(self, response: pb.PullResponse) -> None:
         if self._state.prefixes_changed_index != self._keys_since:
             raise Unavailable("the replicated key prefixes have changed: reconnect")
         await self._annotator.annotate(response)

@@ -72,7 +72,7 @@ class _LocalCall(RecordingCall):
         the caller expects a single response."""
         super().__init__(path, (("token", caller.token),) if caller.token else (), deadline_s)
         self.supports_chunks = put is not None
-        self.names, self.address = caller.names, caller.address
+        self.certificate_names, self.address = caller.names, caller.address
         self.write_now = put or (lambda _: True)
 
     async def write(self, message: bytes) -> None:
@@ -122,14 +122,14 @@ class LocalRpcClient:
     async def _call_streaming(
         self, path: str, requests: Sequence[bytes], caller: LocalCaller, responses: Queue[Any]
     ) -> None:
-        def put(response: Any) -> bool:
+        def enqueue_response(response: Any) -> bool:
             try:
                 responses.put_nowait(response)
             except Full:
                 return False
             return True
 
-        call = _LocalCall(path, caller, put, None)
+        call = _LocalCall(path, caller, enqueue_response, None)
         route = self._router.admit(call)
         if route is not None:
             try:
@@ -140,7 +140,7 @@ class LocalRpcClient:
                 return
             if call.message:
                 await call.write(call.message)
-        while not put(call.error):
+        while not enqueue_response(call.error):
             await asyncio.sleep(_QUEUE_FULL_POLL_S)
 
 

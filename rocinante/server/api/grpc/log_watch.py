@@ -39,7 +39,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from rocinante.errors import OutOfRange
 from rocinante.net.scheduler import yield_cpu
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.call import GrpcContext, SharedResources
+from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources
 from rocinante.server.api.grpc.futures import WakeupEvent
 from rocinante.server.interfaces import NodeWatch
 from rocinante.state.events import AppliedEvents
@@ -56,7 +56,7 @@ class UncommittedChange(Protocol):
 E = TypeVar("E", bound=UncommittedChange)
 
 
-class UncommittedQueue(Generic[E]):
+class UncommittedChangeQueue(Generic[E]):
     """The uncommitted changes that one watch has not sent yet."""
 
     def __init__(self, name: str, wake: WakeupEvent, send_now: Callable[[E], bool], reader: str = "") -> None:
@@ -82,21 +82,21 @@ class UncommittedQueue(Generic[E]):
     def drop(self, change_id: int) -> None:
         self._changes.pop(change_id, None)
 
-    def take(self) -> list[E]:
+    def pop_all(self) -> list[E]:
         pending, self._changes = self._changes, {}
         return list(pending.values())
 
 
-class UncommittedPublisher(Generic[E]):
+class UncommittedChangePublisher(Generic[E]):
     """Publishes the uncommitted changes of one kind of table to the watches that subscribed to them. Used on the
     server's event loop."""
 
     def __init__(self) -> None:
-        self._watches: dict[UncommittedQueue[E], None] = {}
+        self._watches: dict[UncommittedChangeQueue[E], None] = {}
         self._last_change_id = 0
 
     @contextmanager
-    def subscribe(self, watch: UncommittedQueue[E]) -> Iterator[None]:
+    def subscribe(self, watch: UncommittedChangeQueue[E]) -> Iterator[None]:
         self._watches[watch] = None
         try:
             yield
@@ -125,13 +125,14 @@ class LogWatchStream(ABC, Generic[E]):
 
     response_type: type[Any]
 
-    def __init__(self, shared: SharedResources, ctx: GrpcContext, name: str, reader: str = "") -> None:
-        """Creates the stream. `name` and `reader` filter uncommitted changes, as described for `UncommittedQueue`."""
+    def __init__(self, shared: GrpcSharedResources, ctx: GrpcContext, name: str, reader: str = "") -> None:
+        """Creates the stream. `name` and `reader` filter uncommitted changes, as described for
+        `UncommittedChangeQueue`."""
         self._shared, self._ctx, self._state = shared, ctx, shared.node.state
         self._wake = WakeupEvent()
-        self.uncommitted = UncommittedQueue[E](name, self._wake, self._send_now, reader)
+        self.uncommitted = UncommittedChangeQueue[E](name, self._wake, self._send_now, reader)
         """The queue of uncommitted changes. It stays empty unless the watch subscribes with
-        `UncommittedPublisher.subscribe`."""
+        `UncommittedChangePublisher.subscribe`."""
         self._idle_index: int | None = None
         """While the stream is idle, the index up to which the client is up to date. None while it is busy."""
 
@@ -145,21 +146,21 @@ class LogWatchStream(ABC, Generic[E]):
         try:
             source = self._shared.node.watch(from_index)
         except OutOfRange:
-            await self._send_state("FELL_BEHIND", from_index)
+            await self._send_watch_state("FELL_BEHIND", from_index)
             return
         try:
             index = source.index
             if snapshot:
                 await self.send_snapshot(index)
-                await self._send_state("SNAPSHOT_DONE", index)
+                await self._send_watch_state("SNAPSHOT_DONE", index)
             elif not from_index:
-                await self._send_state("EVENTS", index)
+                await self._send_watch_state("EVENTS", index)
             # The node may be ahead of `from_index` without having any event for this watch.
             await self._stream_changes(source, from_index or index)
         finally:
             source.close()
 
-    async def _send_state(self, state: str, index: int) -> None:
+    async def _send_watch_state(self, state: str, index: int) -> None:
         await self._ctx.write(self.response_type(state=state, index=index))
 
     async def _stream_changes(self, source: NodeWatch, sent_index: int) -> None:
@@ -171,13 +172,13 @@ class LogWatchStream(ABC, Generic[E]):
             try:
                 applied = self._read_events(source)
             except OutOfRange:
-                await self._send_state("FELL_BEHIND", sent_index)
+                await self._send_watch_state("FELL_BEHIND", sent_index)
                 return
             if applied and (index := await self.send_events(applied, sent_index)) != sent_index:
                 sent_index, sent_at_s = index, clock()
             index, idle_s = source.index, clock() - sent_at_s
             if index > sent_index and idle_s >= bounds.WATCH_IDLE_PROGRESS_S:
-                await self._send_state("EVENTS", index)
+                await self._send_watch_state("EVENTS", index)
                 sent_index, sent_at_s = index, clock()
             elif not applied and not await self.send_uncommitted(sent_index):
                 self._idle_index = sent_index
@@ -188,7 +189,7 @@ class LogWatchStream(ABC, Generic[E]):
     async def send_uncommitted(self, sent_index: int) -> bool:
         """Sends the queued uncommitted changes, which must follow all committed ones. Returns whether there were
         any."""
-        changes = self.uncommitted.take()
+        changes = self.uncommitted.pop_all()
         for response in self.encode_uncommitted(changes, sent_index):
             await self._ctx.write_bytes(response)
         return bool(changes)

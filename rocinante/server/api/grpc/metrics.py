@@ -25,7 +25,7 @@ class MethodMetrics:
         self.handled: dict[str, int] = {"OK": 0}
         self._latency = Histogram(LATENCY_BUCKETS_S)
 
-    def finish(self, code: str, latency_s: float, calls: int = 1) -> None:
+    def record_completion(self, code: str, latency_s: float, calls: int = 1) -> None:
         """Records the completion of `calls` calls that had the same status code and latency."""
         handled = self.handled
         handled[code] = handled.get(code, 0) + calls
@@ -41,7 +41,7 @@ class MethodMetrics:
         }
 
 
-class CallMetrics:
+class GrpcServerMetrics:
     """The metrics of all methods of a gRPC server."""
 
     def __init__(self) -> None:

@@ -32,14 +32,14 @@ def make_entry_count_check(entries_max: int, field_name: str) -> SizeCheck:
     """Returns a size check for methods whose requests may be oversized because they contain many flows. The check
     rejects a request with more than `entries_max` entries."""
 
-    def check(raw: bytes) -> None:
-        if _has_more_fields(raw, entries_max + _OTHER_FIELDS_MAX):
+    def check_entry_count(raw: bytes) -> None:
+        if _exceeds_field_count(raw, entries_max + _OTHER_FIELDS_MAX):
             raise InvalidArgument(field_name, f"must have at most {entries_max} entries")
 
-    return check
+    return check_entry_count
 
 
-def _has_more_fields(raw: bytes, fields_max: int) -> bool:
+def _exceeds_field_count(raw: bytes, fields_max: int) -> bool:
     """Returns whether a serialized message has more than `fields_max` top-level fields. Malformed messages are left to
     the parser."""
     offset, end, previous_tag = 0, len(raw), -1

@@ -22,7 +22,14 @@ from rocinante.errors import InvalidArgument, RocinanteError, Unauthenticated
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.server_call import IncomingCall, RequestStream
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.server.api.grpc.call import GrpcContext, GrpcService, Handler, RpcMethod, SharedResources, TransportCall
+from rocinante.server.api.grpc.call import (
+    GrpcContext,
+    GrpcService,
+    GrpcSharedResources,
+    Handler,
+    RpcMethod,
+    TransportCall,
+)
 from rocinante.server.api.grpc.etcd import watch
 from rocinante.server.api.grpc.etcd.service import ETCD_PATH_PREFIXES, to_etcd_auth_error
 from rocinante.server.api.grpc.metrics import MethodMetrics
@@ -78,7 +85,7 @@ class MethodRoute:
 class GrpcRouter:
     """Dispatches the gRPC calls of all transports to their handlers. Used on the server's event loop."""
 
-    def __init__(self, shared: SharedResources, *, peer_handlers: PeerHandlers) -> None:
+    def __init__(self, shared: GrpcSharedResources, *, peer_handlers: PeerHandlers) -> None:
         self._shared = shared
         self.routes: dict[str, MethodRoute] = {}
         """The routing table, keyed by method path. Calls to any other path are rejected."""
@@ -112,16 +119,16 @@ class GrpcRouter:
             return
         if route.is_client_streaming:
             call.requests = RequestStream(call)
-            self._start_task(route, call, call.requests)
+            self._dispatch_in_task(route, call, call.requests)
         else:
             call.on_message = partial(
-                self._run_without_task if route.method.runs_without_task else self._start_task, route
+                self._dispatch_without_task if route.method.runs_without_task else self._dispatch_in_task, route
             )
 
-    def _start_task(self, route: MethodRoute, call: IncomingCall, payload: Any) -> None:
+    def _dispatch_in_task(self, route: MethodRoute, call: IncomingCall, payload: Any) -> None:
         call.on_disconnect = self._shared.bridge.loop.create_task(self.dispatch(route, call, payload)).cancel
 
-    def _run_without_task(self, route: MethodRoute, call: IncomingCall, raw: bytes) -> None:
+    def _dispatch_without_task(self, route: MethodRoute, call: IncomingCall, raw: bytes) -> None:
         if route.method.fast_path is None or not route.method.fast_path(call, raw):
             self._shared.bridge.run(self.dispatch(route, call, raw), call)
 
@@ -132,7 +139,7 @@ class GrpcRouter:
         permission = ANY_PERMISSION if route is None else route.method.permission
         principal = shared.authenticate(call)
         if permission in _NODE_PERMISSIONS and self._lacks_certificate(call):
-            self._reject(call, Unauthenticated(_NO_CERTIFICATE_MESSAGE))
+            self._reject_call(call, Unauthenticated(_NO_CERTIFICATE_MESSAGE))
         elif permission not in principal.satisfied:
             return self._reject_unauthorized(call, principal.permission_error(permission.text), route)
         elif not self.is_serving and (route is None or not route.is_always_served):
@@ -140,7 +147,7 @@ class GrpcRouter:
             call.finish(
                 GrpcStatus.UNAVAILABLE,
                 f"{protocol_texts.NOT_READY}: {self.not_ready_reason}",
-                shared.leader.fresh_metadata(),
+                shared.leader.fresh_leader_metadata(),
             )
         elif route is None:
             call.finish(GrpcStatus.UNIMPLEMENTED, f"unknown method {call.path}")
@@ -148,7 +155,7 @@ class GrpcRouter:
             return route
         return None
 
-    def _reject(self, call: TransportCall, error: RocinanteError) -> None:
+    def _reject_call(self, call: TransportCall, error: RocinanteError) -> None:
         self._shared.policy_store.count_rejection(error)
         call.finish(GrpcStatus[error.code.value], error.message)
 
@@ -165,14 +172,14 @@ class GrpcRouter:
                 self._shared.policy_store.count_rejection(error)
                 rejecting_method = RpcMethod(PUBLIC, partial(watch.reject_watches, error, self._shared))
                 return replace(route, method=rejecting_method, stats=MethodMetrics(call.path))
-        self._reject(call, error)
+        self._reject_call(call, error)
         return None
 
     def _lacks_certificate(self, call: TransportCall) -> bool:
         """Returns whether a caller on a TLS-only port presented no client certificate. Other nodes are required to
         present one."""
         tls = self._shared.tls
-        return tls is not None and not tls.allow_plaintext and not call.names
+        return tls is not None and not tls.allow_plaintext and not call.certificate_names
 
     async def dispatch(self, route: MethodRoute, call: TransportCall, payload: Any) -> None:
         """Runs the handler of a call and sends its response or error. `payload` is the serialized request, or an
@@ -191,10 +198,10 @@ class GrpcRouter:
                 else:
                     response = await route.method.handler(ctx, request)
             if response is None:
-                call.finish(GrpcStatus.OK, "", leader.metadata())
+                call.finish(GrpcStatus.OK, "", leader.leader_metadata())
             else:
                 call.respond(
-                    response if isinstance(response, bytes) else response.SerializeToString(), leader.metadata()
+                    response if isinstance(response, bytes) else response.SerializeToString(), leader.leader_metadata()
                 )
         except asyncio.CancelledError:
             code = GrpcStatus.CANCELLED.name
@@ -205,7 +212,7 @@ class GrpcRouter:
                 error = route.method.translate_error(call.metadata, error)
             code = self._shared.fail_call(call, error)
         finally:
-            stats.finish(code, perf_counter() - started_s)
+            stats.record_completion(code, perf_counter() - started_s)
 
     async def _dispatch_audited(self, route: MethodRoute, ctx: GrpcContext, request: Message) -> HandlerResult:
         """Runs the handler of a mutating call and records the call in the audit log."""
@@ -221,10 +228,10 @@ class GrpcRouter:
                 principal.format_granting_permissions(permission),
                 ctx.incoming.path[1:],
                 subject,
-                _count_changes(response),
+                _count_changed_items(response),
             )
 
-        with self._shared.policy_store.audit.recording(build_audit_entry):
+        with self._shared.policy_store.audit.record_change(build_audit_entry):
             response = await route.method.handler(ctx, request)
         return response
 
@@ -264,7 +271,7 @@ _AUDIT_HIDDEN_FIELDS: Final = frozenset(
 """The request fields that the audit log omits: written values, long lists of deleted items, and secrets."""
 
 
-def _count_changes(response: HandlerResult) -> int:
+def _count_changed_items(response: HandlerResult) -> int:
     counts = (getattr(response, name, None) for name in _COUNT_FIELDS)
     return next((int(count) for count in counts if count is not None), 1)
 
@@ -273,24 +280,24 @@ def _describe_change(request: Message, response: HandlerResult) -> str | None:
     """Describes for the audit log what a request changes. Returns None for a transaction that changes nothing."""
     if isinstance(request, rpc_pb2.TxnRequest):
         if isinstance(response, rpc_pb2.TxnResponse):
-            return ", ".join(_describe_writes(request.success if response.succeeded else request.failure)) or None
-        return ", ".join(_describe_writes((*request.success, *request.failure))) or None
+            return ", ".join(_describe_txn_writes(request.success if response.succeeded else request.failure)) or None
+        return ", ".join(_describe_txn_writes((*request.success, *request.failure))) or None
     if isinstance(request, rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest):
         return _format_key_range(request)
     return ", ".join(
-        f"{field.name}: {_format_value(value)}"
+        f"{field.name}: {_format_audit_value(value)}"
         for field, value in request.ListFields()
         if field.name not in _AUDIT_HIDDEN_FIELDS
     )
 
 
-def _format_value(value: Any) -> str:
+def _format_audit_value(value: Any) -> str:
     if isinstance(value, Message):
         return MessageToString(value, as_one_line=True)
     return value.decode(errors="backslashreplace") if isinstance(value, bytes) else str(value)
 
 
-def _describe_writes(operations: Iterable[rpc_pb2.RequestOp]) -> list[str]:
+def _describe_txn_writes(operations: Iterable[rpc_pb2.RequestOp]) -> list[str]:
     descriptions = []
     for operation in operations:
         match operation.WhichOneof("request"):
@@ -300,7 +307,7 @@ def _describe_writes(operations: Iterable[rpc_pb2.RequestOp]) -> list[str]:
                 descriptions.append(_format_key_range(operation.request_delete_range))
             case "request_txn":
                 nested_txn = operation.request_txn
-                descriptions += _describe_writes((*nested_txn.success, *nested_txn.failure))
+                descriptions += _describe_txn_writes((*nested_txn.success, *nested_txn.failure))
     return descriptions
 
 

@@ -29,7 +29,7 @@ from rocinante.net.protocol_detect import AcceptPolicy
 from rocinante.net.server import AsyncGrpcServer, Http1Handler
 from rocinante.net.tls import TlsManager
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.call import LeaderCache, SharedResources
+from rocinante.server.api.grpc.call import GrpcSharedResources, LeaderStatusCache
 from rocinante.server.api.grpc.cluster import AdminService, ClusterService
 from rocinante.server.api.grpc.etcd.auth import AuthService
 from rocinante.server.api.grpc.etcd.kv import KvService
@@ -41,11 +41,11 @@ from rocinante.server.api.grpc.flow import FlowService
 from rocinante.server.api.grpc.futures import FutureBridge
 from rocinante.server.api.grpc.grpcio_transport import GrpcioServer
 from rocinante.server.api.grpc.health_reflection import HealthService, ReflectionService
-from rocinante.server.api.grpc.link import LinkService
+from rocinante.server.api.grpc.link import DatacenterLinkService
 from rocinante.server.api.grpc.local_transport import LocalRpcClient
-from rocinante.server.api.grpc.metrics import CallMetrics
+from rocinante.server.api.grpc.metrics import GrpcServerMetrics
 from rocinante.server.api.grpc.router import GrpcRouter, PeerHandlers
-from rocinante.server.api.grpc.stick import StickService
+from rocinante.server.api.grpc.stick import StickTableService
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.interfaces import NodePort
 
@@ -61,8 +61,8 @@ _SERVICE_CLASSES: Final = (
     FlowService,
     ClusterService,
     AdminService,
-    LinkService,
-    StickService,
+    DatacenterLinkService,
+    StickTableService,
 )
 SERVICES: Final = tuple(dict.fromkeys(service.descriptor.full_name for service in _SERVICE_CLASSES))
 """The full names of the client-facing services. The methods that peers call are registered through `peer_handlers`."""
@@ -74,7 +74,7 @@ class _ServerRuntime(NamedTuple):
     loop: asyncio.AbstractEventLoop
     server: AsyncGrpcServer | GrpcioServer
     router: GrpcRouter
-    shared: SharedResources
+    shared: GrpcSharedResources
     health: HealthService
     stop_requested: asyncio.Future[float]
 
@@ -122,7 +122,7 @@ class GrpcServer:
         self._accept_policy = accept_policy
         self._thread_name = thread_name
         self._http: Http1Handler | None = None
-        self._metrics = CallMetrics()
+        self._metrics = GrpcServerMetrics()
         self._thread: threading.Thread | None = None
         self._running: _ServerRuntime | None = None
 
@@ -142,7 +142,9 @@ class GrpcServer:
         """Binds the addresses and starts serving in a new thread. Raises OSError with a one-line message if an address
         cannot be bound."""
         started: Future[None] = Future()
-        self._thread = threading.Thread(target=self._run, args=(started,), name=self._thread_name, daemon=True)
+        self._thread = threading.Thread(
+            target=self._run_event_loop, args=(started,), name=self._thread_name, daemon=True
+        )
         self._thread.start()
         try:
             started.result(bounds.GRPC_START_TIMEOUT_S)
@@ -191,13 +193,13 @@ class GrpcServer:
         if (running := self._running) is None:
             return
 
-        async def drain() -> None:
+        async def drain_connections() -> None:
             running.health.set_serving(False)
             await running.server.evict_third_party_clients(
                 f"{protocol_texts.NOT_READY}: {reason}", notice_s=bounds.DRAIN_NOTICE_S, finish_s=bounds.DRAIN_GRACE_S
             )
 
-        asyncio.run_coroutine_threadsafe(drain(), running.loop).result()
+        asyncio.run_coroutine_threadsafe(drain_connections(), running.loop).result()
 
     def close_streams(self, reason: str) -> None:
         """Closes all open streams. Clients may reopen them immediately."""
@@ -228,7 +230,7 @@ class GrpcServer:
 
     # --- the server's thread
 
-    def _run(self, started: Future[None]) -> None:
+    def _run_event_loop(self, started: Future[None]) -> None:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(self._serve(started))
 
@@ -254,7 +256,7 @@ class GrpcServer:
         running.shared.close()
         self._running = None
 
-    async def _monitor_streams(self, shared: SharedResources, health: HealthService) -> None:
+    async def _monitor_streams(self, shared: GrpcSharedResources, health: HealthService) -> None:
         """Periodically checks the open streams.
 
         Closes streams whose callers have lost their permission, since etcd users' permissions can change at run time.
@@ -270,8 +272,8 @@ class GrpcServer:
                 shared.streams.check_permissions()
 
     def _build_runtime(self, loop: asyncio.AbstractEventLoop) -> _ServerRuntime:
-        shared = SharedResources(
-            self._node, FutureBridge(loop), LeaderCache(self._node, loop.time), self._metrics, self._policy_store
+        shared = GrpcSharedResources(
+            self._node, FutureBridge(loop), LeaderStatusCache(self._node, loop.time), self._metrics, self._policy_store
         )
         shared.tls = self._tls
         router = GrpcRouter(shared, peer_handlers=self._peer_handlers)

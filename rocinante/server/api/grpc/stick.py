@@ -14,23 +14,23 @@ from functools import partial
 from rocinante.errors import InvalidArgument
 from rocinante.pb.v1 import stick_pb2 as pb
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod, SharedResources
-from rocinante.server.api.grpc.log_watch import LogWatchStream, UncommittedPublisher
+from rocinante.server.api.grpc.call import GrpcContext, GrpcService, GrpcSharedResources, RpcMethod
+from rocinante.server.api.grpc.log_watch import LogWatchStream, UncommittedChangePublisher
 from rocinante.server.api.handlers import sticks
 from rocinante.server.api.handlers.context import require_cluster_version
 from rocinante.server.auth.permissions import READ_STICKS, WRITE_STICKS
 from rocinante.state.events import AppliedEvents
-from rocinante.state.sticks.commands import StickTableChange, decode_definition
+from rocinante.state.sticks.commands import StickTableChange, decode_table_definition
 from rocinante.sticks.batch import Buffer
 
 
-class StickService(GrpcService):
+class StickTableService(GrpcService):
     descriptor = pb.DESCRIPTOR.services_by_name["Stick"]
 
-    def __init__(self, shared: SharedResources) -> None:
+    def __init__(self, shared: GrpcSharedResources) -> None:
         super().__init__(shared)
         self._status = shared.leader.status
-        self._uncommitted = UncommittedPublisher[pb.StickBatch]()
+        self._uncommitted = UncommittedChangePublisher[pb.StickBatch]()
 
     def methods(self) -> dict[str, RpcMethod]:
         return {
@@ -64,10 +64,10 @@ class StickService(GrpcService):
             index=self._state.position.index,
             early=True,
         )
-        return self._uncommitted.publish(decode_definition(request.definition).name, message, request.reader)
+        return self._uncommitted.publish(decode_table_definition(request.definition).name, message, request.reader)
 
     async def watch(self, ctx: GrpcContext, request: pb.WatchSticksRequest) -> None:
-        stream = _StickWatchStream(self._shared, ctx, request.table, request.reader, cleared=request.cleared)
+        stream = _StickTableWatchStream(self._shared, ctx, request.table, request.reader, cleared=request.cleared)
         with self._uncommitted.subscribe(stream.uncommitted) if request.early else nullcontext():
             await stream.run(from_index=request.from_index, snapshot=request.snapshot)
 
@@ -79,7 +79,7 @@ class StickService(GrpcService):
         source = request.source if request.one_source else None
         server = request.server or None
 
-        def encode_page() -> bytes:
+        def encode_entry_page() -> bytes:
             cursor, now_ms = b"", self._node.now_ms()
             if request.one_key:
                 changes = sticks.find_by_key(self._state, request.table, request.key, source, now_ms)
@@ -95,7 +95,7 @@ class StickService(GrpcService):
                 now_ms=now_ms,
             ).SerializeToString()
 
-        return encode_page() if request.one_key else await self._shared.offload(encode_page)
+        return encode_entry_page() if request.one_key else await self._shared.offload(encode_entry_page)
 
     async def tables(self, ctx: GrpcContext, request: pb.StickTablesRequest) -> pb.StickTablesResponse:
         point = await ctx.read(linearizable=not request.stale)
@@ -132,11 +132,11 @@ def changes_to_batches(changes: Iterable[StickTableChange]) -> list[pb.StickBatc
 WatchResponse = pb.WatchSticksResponse
 
 
-class _StickWatchStream(LogWatchStream[pb.StickBatch]):
+class _StickTableWatchStream(LogWatchStream[pb.StickBatch]):
     response_type = WatchResponse
 
     def __init__(
-        self, shared: SharedResources, ctx: GrpcContext, name: str, reader: str = "", *, cleared: bool
+        self, shared: GrpcSharedResources, ctx: GrpcContext, name: str, reader: str = "", *, cleared: bool
     ) -> None:
         super().__init__(shared, ctx, name, reader)
         self._name, self._include_cleared = name, cleared
@@ -167,7 +167,7 @@ class _StickWatchStream(LogWatchStream[pb.StickBatch]):
 
     async def send_events(self, applied: list[AppliedEvents], sent_index: int) -> int:
         batches = [message for events in applied for message in _events_to_batches(events, self._name)]
-        batches = sorted([*batches, *self.uncommitted.take()], key=lambda batch: batch.index)
+        batches = sorted([*batches, *self.uncommitted.pop_all()], key=lambda batch: batch.index)
         if not batches:
             return sent_index
         *parts, last = split_batches(batches)

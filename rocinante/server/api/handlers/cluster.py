@@ -25,7 +25,7 @@ async def add_member(ctx: RequestContext, address: str, port: int, *, name: str,
     """Adds a node to the cluster, as a learner unless `voter` is set. Returns the log index of the change. Raises
     InvalidArgument, AlreadyExists or FailedPrecondition."""
     member = build_member(address, port, name=name, rest=rest)
-    return await ctx.run_action(lambda: ctx.node.add_member(member, voter=voter))
+    return await ctx.run_node_mutation(lambda: ctx.node.add_member(member, voter=voter))
 
 
 async def set_time(ctx: RequestContext, expected_ms: int) -> tuple[int, int]:
@@ -48,12 +48,12 @@ async def set_time(ctx: RequestContext, expected_ms: int) -> tuple[int, int]:
     return correction.wrong_ms, correction.correct_ms
 
 
-class OpenedSession(NamedTuple):
+class OpenedClientSession(NamedTuple):
     number: int
     index: int  # type: ignore[assignment]  # hides tuple.index
 
 
-async def open_session(ctx: RequestContext) -> OpenedSession:
+async def open_session(ctx: RequestContext) -> OpenedClientSession:
     """Opens a client session, which ensures that a retried write is applied only once (Raft dissertation, section
     6.3)."""
     deadline_s = monotonic() + ctx.timeout_s()
@@ -65,7 +65,7 @@ async def open_session(ctx: RequestContext) -> OpenedSession:
             if monotonic() >= deadline_s:
                 raise
             continue  # retry with a new ID: the first may already be open, and expires if unused
-        return OpenedSession(session_id, outcome.index)
+        return OpenedClientSession(session_id, outcome.index)
 
 
 async def close_session(ctx: RequestContext, session_id: int) -> ProposalOutcome:
@@ -78,7 +78,7 @@ async def wait_applied(ctx: RequestContext, index: int, *, datacenter: str, time
     index applied there. Raises Unavailable on timeout and NotFound for an unknown datacenter."""
     node = ctx.node
     if datacenter and datacenter != ctx.datacenter:
-        start_wait = partial(node.links.wait_reached, datacenter, index, timeout_s=timeout_s)
+        start_wait = partial(node.links.wait_remote_applied, datacenter, index, timeout_s=timeout_s)
     else:
         start_wait = partial(node.wait_applied, index, timeout_s=timeout_s)
     return (await ctx.wait_on_node(start_wait, timeout_s)).index

@@ -55,7 +55,7 @@ class RequestContext(Protocol):
         once. A session's sequence number identifies a single command. A request that needs several commands
         (`is_multi_command`) therefore does not use it, and its commands must be idempotent."""
 
-    def run_action(self, start: Callable[[], Future[T]]) -> Awaitable[T]:
+    def run_node_mutation(self, start: Callable[[], Future[T]]) -> Awaitable[T]:
         """Starts a mutating operation on the node and waits for it until the caller's timeout."""
 
     def wait_on_node(self, start: Callable[[], Future[T]], timeout_s: float) -> Awaitable[T]:

@@ -16,7 +16,7 @@ from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.handlers.context import RequestContext, require_cluster_version
 from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX, build_put_body, is_cheap_to_validate
 from rocinante.state.command import CommandKind
-from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_update
+from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_flow_update
 from rocinante.tables.flow_commands import decode_put
 from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG
 from rocinante.tables.flow_rows import StoredFlow
@@ -25,7 +25,7 @@ _UPDATE_CLUSTER_VERSION: Final = 5
 BatchSource = Buffer | Callable[[], Sequence[FlowRecord]]
 
 
-class UpdateOptions(NamedTuple):
+class UpdateFlowsRequestOptions(NamedTuple):
     """The options of an UpdateFlowsRequest, as documented in flow.proto."""
 
     if_absent: bool = False
@@ -39,7 +39,7 @@ class UpdateOptions(NamedTuple):
 async def update(
     ctx: RequestContext,
     batch: BatchSource,
-    options: UpdateOptions,
+    options: UpdateFlowsRequestOptions,
     *,
     size_bytes: int,
     origin: str = "",
@@ -49,15 +49,15 @@ async def update(
 
     The arguments other than `options` are the same as for `flows.put`. The response has `applied` and `packed` set.
     Raises FailedPrecondition until all nodes support the command."""
-    parsed = _parse_options(options)
-    prepare = partial(_build_put_body, ctx, batch, origin or ctx.datacenter, field_name)
+    parsed = _parse_update_options(options)
+    prepare = partial(_build_flow_put_body, ctx, batch, origin or ctx.datacenter, field_name)
     is_inline = size_bytes <= INLINE_BYTES_MAX or (not callable(batch) and is_cheap_to_validate(batch))
     put_body = prepare() if is_inline else await ctx.prepare_command(prepare)
     await require_cluster_version(ctx, _UPDATE_CLUSTER_VERSION, "conditional and partial flow writes")
     now_ms, links = ctx.node.now_ms(), ctx.node.state.links
     deadline_ms = options.ttl_ms and now_ms + options.ttl_ms
     parsed = FlowUpdateOptions(*parsed[:3], deadline_ms, now_ms, links.hold_ms, links.started_ms)
-    outcome = await ctx.propose(CommandKind.FLOW_UPDATE, encode_update(parsed, put_body))
+    outcome = await ctx.propose(CommandKind.FLOW_UPDATE, encode_flow_update(parsed, put_body))
     if not isinstance(response := outcome.result, pb.UpdateFlowsResponse):
         raise InvalidArgument("rocinante-seq", "was already used for a different type of request")
     response.index = outcome.index
@@ -67,19 +67,19 @@ async def update(
 def iter_live_entries(response: pb.UpdateFlowsResponse) -> Iterator[StoredFlow | None]:
     """Yields the live record of each flow in the update request, or None for a flow that has none."""
     packed = response.packed
-    fixed, variable = _iter_batch_pairs(packed.batch), _iter_batch_pairs(packed.variable)
+    fixed, variable = _iter_batch_records(packed.batch), _iter_batch_records(packed.variable)
     for marker in packed.found:
         records = variable if marker & VARIABLE_RECORD_FLAG else fixed
         yield StoredFlow(packed.origins[(marker & ~VARIABLE_RECORD_FLAG) - 1], *next(records)) if marker else None
 
 
-def _iter_batch_pairs(batch: bytes) -> Iterator[tuple[bytes, bytes]]:
+def _iter_batch_records(batch: bytes) -> Iterator[tuple[bytes, bytes]]:
     if not batch:
         return iter(())
     return iter_pairs(batch, validate_batch(batch, records_max=limits.FLOW_UPDATE_RECORDS_MAX, bytes_max=len(batch)))
 
 
-def _build_put_body(ctx: RequestContext, batch: BatchSource, origin: str, field_name: str) -> bytes:
+def _build_flow_put_body(ctx: RequestContext, batch: BatchSource, origin: str, field_name: str) -> bytes:
     body, _ = build_put_body(ctx, batch, origin, field_name)
     _, encoded_batch = decode_put(body)
     if (count := peek_header(encoded_batch).count) > limits.FLOW_UPDATE_RECORDS_MAX:
@@ -89,7 +89,7 @@ def _build_put_body(ctx: RequestContext, batch: BatchSource, origin: str, field_
 
 
 @lru_cache(maxsize=256)
-def _parse_options(options: UpdateOptions) -> FlowUpdateOptions:
+def _parse_update_options(options: UpdateFlowsRequestOptions) -> FlowUpdateOptions:
     if options.ttl_ms > limits.FLOW_TTL_MS_MAX:
         raise InvalidArgument("ttl_ms", f"must be at most {limits.FLOW_TTL_MS_MAX} (100 years), not {options.ttl_ms}")
     try:

@@ -28,7 +28,7 @@ from rocinante.server.interfaces import ProposalOutcome, ReadPoint
 from rocinante.state.command import CommandKind
 from rocinante.state.delete_by_filter import FilteredFlowDeletion
 from rocinante.tables.aggregation import FlowGroup
-from rocinante.tables.flow_commands import encode_delete, encode_end, encode_origin, encode_put
+from rocinante.tables.flow_commands import encode_delete, encode_flow_end, encode_origin, encode_put
 from rocinante.tables.flow_rows import StoredFlow
 
 T = TypeVar("T")
@@ -107,7 +107,7 @@ def build_put_body(
         records, now_ms = batch(), ctx.node.now_ms()
         for record in records:
             expired_count += 0 < record.deadline_ms <= now_ms
-        valid_batch: Buffer = flow_messages.encode_put(records, field_name)
+        valid_batch: Buffer = flow_messages.encode_put_batch(records, field_name)
     elif len(batch) <= INLINE_BYTES_MAX and is_complete(batch):  # this size implies a record count below the limit
         ctx.principal.check_zones(lambda: zones_in_batch(batch), write=True)
         return encode_put(origin, batch), 0
@@ -164,10 +164,10 @@ async def get(
     ctx.principal.check_zones(lambda: zones_in_keys(keys))
     point = await ctx.read(linearizable=linearizable)
 
-    def look_up() -> T:
+    def look_up_flows() -> T:
         return build_response(ctx.node.state.get_flows(keys, ctx.node.now_ms(), origin), point)
 
-    return look_up() if len(keys) <= INLINE_FLOWS_MAX else await ctx.offload(look_up)
+    return look_up_flows() if len(keys) <= INLINE_FLOWS_MAX else await ctx.offload(look_up_flows)
 
 
 async def list_page(
@@ -185,7 +185,7 @@ async def list_page(
     ctx.principal.check_zone(flow_filter.zone)
     point = await ctx.read(linearizable=linearizable)
 
-    def read_page() -> T:
+    def read_flow_page() -> T:
         state, now_ms, deadline_s = ctx.node.state, ctx.node.now_ms(), monotonic() + fill_s
         flows: list[StoredFlow] = []
         next_cursor, index = cursor, point.index
@@ -198,7 +198,7 @@ async def list_page(
         return build_response(FlowListPage(flows, next_cursor, point._replace(index=index)))
 
     # A filter may have to scan many flows to find a few.
-    return await ctx.offload(read_page)
+    return await ctx.offload(read_flow_page)
 
 
 async def list_top(
@@ -239,13 +239,13 @@ async def list_ranked(
     ranks_passed, flows_returned = _parse_ranked_cursor(cursor)
     rank_end = min(ranks_passed + limit, limits.FLOW_LIST_RECORDS_MAX)
 
-    def build_page(page: FlowListPage) -> T:
+    def build_ranked_page(page: FlowListPage) -> T:
         match_count = ctx.node.state.count_matching_flows(flow_filter, ctx.node.now_ms())
         is_last = rank_end >= min(match_count, limits.FLOW_LIST_RECORDS_MAX)
         next_cursor = b"" if is_last else b"%d.%d" % (rank_end, len(page.flows))
         return build_response(FlowListPage(page.flows[flows_returned:], next_cursor, page.point), match_count)
 
-    return await list_top(ctx, flow_filter, build_page, order=order, limit=rank_end, linearizable=linearizable)
+    return await list_top(ctx, flow_filter, build_ranked_page, order=order, limit=rank_end, linearizable=linearizable)
 
 
 def _parse_ranked_cursor(cursor: bytes) -> tuple[int, int]:
@@ -319,7 +319,8 @@ async def delete(ctx: RequestContext, keys: Sequence[bytes], *, origin: str) -> 
         linked_origin = origin if origin in state.imports else ""
         now_ms = ctx.node.now_ms() + state.links.max_skew_ms
         return await ctx.propose(
-            CommandKind.FLOW_END, encode_end(now_ms, linked_origin, state.resolve_stored_flow_keys(keys, linked_origin))
+            CommandKind.FLOW_END,
+            encode_flow_end(now_ms, linked_origin, state.resolve_stored_flow_keys(keys, linked_origin)),
         )
     return await ctx.propose(
         CommandKind.FLOW_DELETE,

@@ -23,9 +23,14 @@ from rocinante.server.interfaces import ProposalOutcome, ReadPoint
 from rocinante.state.command import CommandKind
 from rocinante.state.kv import errors
 from rocinante.state.kv.prev_kv import DeletingRequest, is_missing_prev_kv, requests_range_prev_kv, strip_range_prev_kv
-from rocinante.state.kv.validation import check_delete, check_put, check_range, check_txn
+from rocinante.state.kv.validation import (
+    check_delete_request,
+    check_put_request,
+    check_range_request,
+    check_txn_request,
+)
 from rocinante.state.lease_reads import LeaseReads
-from rocinante.state.leases import LEASE_CLUSTER_VERSION, TTL_S_MAX, TTL_S_MIN, encode_grant
+from rocinante.state.leases import LEASE_CLUSTER_VERSION, TTL_S_MAX, TTL_S_MIN, encode_lease_grant
 
 T = TypeVar("T")
 _CHEAP_READ_KEYS_MAX: Final = 64
@@ -48,7 +53,7 @@ async def read(
 
     If the result is too large, this raises `response_too_large` or, with `may_truncate`, returns fewer keys and sets
     `more`."""
-    check_range(request)
+    check_range_request(request)
     ctx.principal.check_keys(request.key, request.range_end)
     # A serializable read does not contact other nodes, but a node that is not ready still rejects it.
     point = await ctx.read(linearizable=not request.serializable)
@@ -64,7 +69,7 @@ async def validate_put(ctx: RequestContext, request: pb.PutRequest) -> None:
     state = ctx.node.state
     if len(request.value) > state.cluster_version.value_bytes_max:
         await wait_for_cluster_version(ctx, _LARGE_VALUE_CLUSTER_VERSION)
-    check_put(request, state.cluster_version)
+    check_put_request(request, state.cluster_version)
     await authorize(ctx, ctx.principal, lambda principal: check_put_permissions(principal, request, state))
 
 
@@ -81,15 +86,15 @@ merges them into the response."""
 
 async def delete(ctx: RequestContext, request: pb.DeleteRangeRequest, body: bytes = b"") -> OutcomeWithValues:
     """Deletes a key or a range of keys. The result of the outcome is a DeleteRangeResponse."""
-    check_delete(request)
+    check_delete_request(request)
     check_delete_permissions(ctx.principal, request)
     body = body or request.SerializeToString()
     if request.prev_kv and request.range_end:
-        return await _delete_and_read(ctx, CommandKind.KV_DELETE, request, body)
+        return await _write_with_prev_values(ctx, CommandKind.KV_DELETE, request, body)
     return await ctx.propose(CommandKind.KV_DELETE, body), ()
 
 
-async def _delete_and_read(
+async def _write_with_prev_values(
     ctx: RequestContext, kind: CommandKind, request: DeletingRequest, body: bytes
 ) -> OutcomeWithValues:
     """Executes a write that requests the previous values of the ranges that it deletes.
@@ -98,7 +103,7 @@ async def _delete_and_read(
     oversized response must be rejected at that point. A retry may get an outcome without values even though few keys
     remain."""
     state = ctx.node.state
-    is_large = state.cluster_version.number >= _KV_REFUSED_CLUSTER_VERSION and state.kv_deletes_many(request)
+    is_large = state.cluster_version.number >= _KV_REFUSED_CLUSTER_VERSION and state.kv_has_large_prev_kvs(request)
     if is_large:
         await ctx.read(linearizable=True)
     with closing(state.kv_deleted_values(request)) as deleted:
@@ -123,11 +128,11 @@ async def transact(ctx: RequestContext, request: pb.TxnRequest, body: bytes = b"
         and request.ByteSize() > state.cluster_version.value_bytes_max
     ):
         await wait_for_cluster_version(ctx, _LARGE_VALUE_CLUSTER_VERSION)
-    check_txn(request, state.cluster_version)
+    check_txn_request(request, state.cluster_version)
     await authorize(ctx, ctx.principal, lambda principal: check_txn_permissions(principal, request, state))
     body = body or request.SerializeToString()
     if requests_range_prev_kv(request):
-        return await _delete_and_read(ctx, CommandKind.KV_TXN, request, body)
+        return await _write_with_prev_values(ctx, CommandKind.KV_TXN, request, body)
     return await ctx.propose(CommandKind.KV_TXN, body), ()
 
 
@@ -201,6 +206,6 @@ async def grant_lease(
         raise errors.lease_ttl_too_large()
     await require_cluster_version(ctx, LEASE_CLUSTER_VERSION, "leases")
     grant_request = pb.LeaseGrantRequest(ID=lease_id or secrets.randbits(62) + 1, TTL=max(ttl_s, TTL_S_MIN))
-    body = encode_grant(ctx.node.now_ms(), grant_request.SerializeToString())
+    body = encode_lease_grant(ctx.node.now_ms(), grant_request.SerializeToString())
     await ctx.propose(CommandKind.LEASE_GRANT, body, is_multi_command=is_multi_command)
     return grant_request.ID, grant_request.TTL

@@ -20,7 +20,13 @@ from rocinante.server.interfaces import NodePort, ProposalOutcome
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
 from rocinante.state.sticks.bounds import CLEAR_KEYS_MAX, STAMP_MAX
-from rocinante.state.sticks.commands import StickClear, StickTableChange, decode_definition, encode_clear, encode_put
+from rocinante.state.sticks.commands import (
+    StickTableChange,
+    StickTableClear,
+    decode_table_definition,
+    encode_stick_clear,
+    encode_stick_put,
+)
 from rocinante.state.sticks.rows import check_entry_keys
 from rocinante.state.sticks.tables import decode_batch
 from rocinante.sticks import bounds
@@ -36,16 +42,16 @@ _CLEAR_STEP_ENTRIES: Final = 16 * CLEAR_KEYS_MAX
 log entry."""
 
 
-class StickWriteResult(NamedTuple):
+class StickTableWriteResult(NamedTuple):
     index: int  # type: ignore[assignment]  # hides tuple.index
     entries: int
     """The number of entries that were written or cleared."""
 
 
-def _to_write_result(outcome: ProposalOutcome) -> StickWriteResult:
+def _to_write_result(outcome: ProposalOutcome) -> StickTableWriteResult:
     if not isinstance(outcome.result, int):
         raise TypeError(f"expected a count as the result of a stick table command, got {outcome.result!r}")
-    return StickWriteResult(outcome.index, outcome.result)
+    return StickTableWriteResult(outcome.index, outcome.result)
 
 
 # --- writing
@@ -60,11 +66,11 @@ async def put(
     seen: int = 0,
     *,
     write_scope: AbstractContextManager[None] | None = None,
-) -> StickWriteResult:
+) -> StickTableWriteResult:
     """Validates and writes stick table entries, whose lifetimes start now.
 
-    `seen` is described in `StickPut`. The context manager `write_scope` is entered after validation and exited once the
-    entries are written."""
+    `seen` is described in `StickTablePut`. The context manager `write_scope` is entered after validation and exited
+    once the entries are written."""
     prepare = partial(build_put_body, ctx.node, definition, source, writer, batch, seen)
     body = prepare() if len(batch) <= _INLINE_BYTES_MAX else await ctx.prepare_command(prepare)
     with write_scope or nullcontext():
@@ -75,9 +81,9 @@ def build_put_body(node: NodePort, definition: bytes, source: str, writer: str, 
     """Validates a batch of entries and builds the body of its STICK_PUT command."""
     if len(batch) > bounds.BATCH_BYTES_MAX:
         raise InvalidArgument("batch", f"must be at most {bounds.BATCH_BYTES_MAX} bytes, not {len(batch)}")
-    check_entry_keys(decode_definition(definition), decode_batch(batch))
+    check_entry_keys(decode_table_definition(definition), decode_batch(batch))
     seen_stamp = min(seen, STAMP_MAX) if node.state.cluster_version.future_stamped_clears else 0
-    return encode_put(node.now_ms(), definition, source, writer, batch, seen_stamp)
+    return encode_stick_put(node.now_ms(), definition, source, writer, batch, seen_stamp)
 
 
 # --- reading
@@ -105,18 +111,18 @@ def check_table_exists(state: StateMachine, name: str) -> None:
 # --- clearing
 
 
-async def clear(ctx: RequestContext, name: str, key: str | None, source: str | None) -> StickWriteResult:
+async def clear(ctx: RequestContext, name: str, key: str | None, source: str | None) -> StickTableWriteResult:
     """Clears one key of a stick table, or the entire table if `key` is None. A `source` of None selects all sources."""
     await ctx.read(linearizable=True)  # so that a table that was just written is visible
     state, now_ms = ctx.node.state, ctx.node.now_ms()
-    _check_single_table(state, name)
+    _check_named_table_exists(state, name)
     keys = () if key is None else _select_existing_keys(state, name, _candidate_keys(state, name, key), now_ms)
     return _to_write_result(
-        await ctx.propose(CommandKind.STICK_CLEAR, encode_clear(StickClear(now_ms, name, source, keys)))
+        await ctx.propose(CommandKind.STICK_CLEAR, encode_stick_clear(StickTableClear(now_ms, name, source, keys)))
     )
 
 
-def _check_single_table(state: StateMachine, name: str) -> None:
+def _check_named_table_exists(state: StateMachine, name: str) -> None:
     if not name:
         raise InvalidArgument("table", "must not be empty: tables are cleared one at a time")
     check_table_exists(state, name)
@@ -163,7 +169,7 @@ async def clear_server(
     index, cleared = (await ctx.read(linearizable=True)).index, 0
     if not server:
         raise InvalidArgument("server", "must not be empty")
-    _check_single_table(ctx.node.state, name)
+    _check_named_table_exists(ctx.node.state, name)
     deadline_s = monotonic() + min(limits.FLOW_DELETE_CALL_S, ctx.timeout_s() / 2)
     while True:
         bodies, next_cursor = await ctx.offload(partial(build_clear_bodies, ctx.node, name, server, source, cursor))
@@ -198,5 +204,7 @@ def build_clear_bodies(
         for start in range(0, len(keys), CLEAR_KEYS_MAX):
             end = start + CLEAR_KEYS_MAX
             typed_keys = [(key_type, key) for key in keys[start:end]]
-            bodies.append(encode_clear(StickClear(now_ms, name, change.source, typed_keys, stamps[start:end])))
+            bodies.append(
+                encode_stick_clear(StickTableClear(now_ms, name, change.source, typed_keys, stamps[start:end]))
+            )
     return bodies, cursor

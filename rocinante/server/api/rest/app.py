@@ -58,7 +58,7 @@ class RestApp:
         self._bottle.config["json.enable"] = False
         self._bottle.default_error_handler = self._handle_bottle_error
         for route in all_routes():
-            self._bottle.route(route.pattern, method=route.method, callback=self._create_callback(route))
+            self._bottle.route(route.pattern, method=route.method, callback=self._create_route_callback(route))
 
     def wsgi(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
         if environ["PATH_INFO"] == "*":  # "OPTIONS *" addresses the server as a whole
@@ -66,7 +66,7 @@ class RestApp:
         body: Iterable[bytes] = self._bottle(environ, start_response)
         return body
 
-    def _create_callback(self, route: RestRoute) -> Callable[..., Any]:
+    def _create_route_callback(self, route: RestRoute) -> Callable[..., Any]:
         def handle_request(**arguments: str) -> Any:
             started = time.perf_counter()
             statistics = self._server.metrics
@@ -188,7 +188,7 @@ def _run_with_audit(route: RestRoute, ctx: RestContext, environ: dict[str, Any])
             ctx.audit_count,
         )
 
-    with audit.recording(build_audit_record):
+    with audit.record_change(build_audit_record):
         return route.run_handler(ctx)
 
 

@@ -115,7 +115,7 @@ def peers(ctx: RestContext) -> JsonObject:
 @routes("GET /v1/agents", ANY_PERMISSION, responses=response_spec("All known agents", "Agents"))
 def agents(ctx: RestContext) -> JsonObject:
     """Lists the agents of the cluster, based on their latest reports to this node."""
-    return {"agents": [agent_to_json(view) for view in ctx.node.agents.views()]}
+    return {"agents": [agent_to_json(view) for view in ctx.node.agents.list_reports()]}
 
 
 @routes("GET /v1/size", ANY_PERMISSION, responses=response_spec("Member counts and state sizes", "Size"))
@@ -171,7 +171,9 @@ def _read_log_tail(ctx: RestContext, *, committed: bool) -> JsonObject:
 def applied(ctx: RestContext) -> JsonObject:
     """Waits until this node, or another datacenter, has applied the log up to an index."""
     index, datacenter, timeout_s = ctx[INDEX], ctx[WAIT_DATACENTER], ctx[TIMEOUT_MS] / 1000
-    return {"index": ctx.run(cluster.wait_applied(ctx, index, datacenter=datacenter, timeout_s=timeout_s))}
+    return {
+        "index": ctx.run_synchronously(cluster.wait_applied(ctx, index, datacenter=datacenter, timeout_s=timeout_s))
+    }
 
 
 # --- members
@@ -186,10 +188,10 @@ REMAINING_MEMBERS_RESPONSE: Final = response_spec("The remaining members", "Memb
 @routes("GET /v1/members", ANY_PERMISSION, responses=response_spec("The member list", "Members"))
 def members(ctx: RestContext) -> RestResponse:
     """Lists the members of the cluster."""
-    return _members_response(ctx)
+    return _build_members_response(ctx)
 
 
-def _members_response(ctx: RestContext, index: int = 0, status: int = 200) -> RestResponse:
+def _build_members_response(ctx: RestContext, index: int = 0, status: int = 200) -> RestResponse:
     current_members, changing = ctx.node.members()
     leader = ctx.node.status().leader
     payload = {"members": [member_to_json(member, leader) for member in current_members], "changing": changing}
@@ -207,7 +209,7 @@ def add_member(ctx: RestContext) -> RestResponse:
     """Adds a member, as a learner unless `voter` is set. Must be sent to the leader."""
     fields: dict[str, Any] = {"name": "", "rest": 0, "voter": False} | ctx.fields
     ctx.audit_subject = f"{fields['name']} {fields['address']}:{fields['port']}".strip()
-    return _members_response(ctx, ctx.run(cluster.add_member(ctx, **fields)), 201)
+    return _build_members_response(ctx, ctx.run_synchronously(cluster.add_member(ctx, **fields)), 201)
 
 
 @admin_routes(
@@ -241,7 +243,7 @@ def _change_member(ctx: RestContext, change: Callable[[int], Future[int]]) -> Re
             f"{member_ref[:100]!r} is not a member; the members are "
             f"{', '.join(member.name for member in current_members)}"
         )
-    return _members_response(ctx, ctx.run(ctx.run_action(partial(change, target.id))))
+    return _build_members_response(ctx, ctx.run_synchronously(ctx.run_node_mutation(partial(change, target.id))))
 
 
 def find_member(members: tuple[ClusterMember, ...], member_ref: str) -> ClusterMember | None:
@@ -271,7 +273,7 @@ SESSION: Final = path_param("session", "The session ID returned by POST /v1/sess
 )
 def open_session(ctx: RestContext) -> RestResponse:
     """Opens a client session."""
-    session = ctx.run(cluster.open_session(ctx))
+    session = ctx.run_synchronously(cluster.open_session(ctx))
     payload = {"session": format_id(session.number), "idle_ms_max": limits.SESSION_IDLE_MS_MAX}
     return json_response(payload, 201, index=session.index)
 
@@ -287,7 +289,7 @@ def close_session(ctx: RestContext) -> RestResponse:
     """Closes a client session."""
     session_id = parse_session_id(ctx[SESSION], "session")
     return json_response(
-        {"session": format_id(session_id)}, index=ctx.run(cluster.close_session(ctx, session_id)).index
+        {"session": format_id(session_id)}, index=ctx.run_synchronously(cluster.close_session(ctx, session_id)).index
     )
 
 
@@ -334,7 +336,9 @@ def control_link(ctx: RestContext) -> RestResponse:
     action = ctx[ACTION]
     if action not in set(LinkAction):
         raise InvalidArgument("action", f"must be one of {', '.join(LinkAction)}, not {action[:40]!r}")
-    result = ctx.run(ctx.run_action(partial(ctx.node.links.control, ctx[DATACENTER], LinkAction(action))))
+    result = ctx.run_synchronously(
+        ctx.run_node_mutation(partial(ctx.node.links.control, ctx[DATACENTER], LinkAction(action)))
+    )
     return json_response(result._asdict(), index=result.index)
 
 
@@ -357,10 +361,10 @@ HISTORY_RESPONSE: Final = response_spec("One value per time step; null if the va
 @routes("GET /v1/status", ANY_PERMISSION, responses=response_spec("The node status and cluster health", "Status"))
 def status(ctx: RestContext) -> JsonObject:
     """Returns the cluster health, this node's status and metrics, and the latest reports from its peers."""
-    return build_status(ctx.node, with_flows=cluster.may_read_all_flows(ctx))
+    return build_status_payload(ctx.node, with_flows=cluster.may_read_all_flows(ctx))
 
 
-def build_status(node: NodePort, *, with_flows: bool) -> JsonObject:
+def build_status_payload(node: NodePort, *, with_flows: bool) -> JsonObject:
     node_metrics = {
         format_id(node_id): {name: None if value is None else _round_metric(value) for name, value in values.items()}
         for node_id, values in node.monitor.node_metrics().items()
@@ -383,11 +387,13 @@ def history_events(ctx: RestContext) -> JsonObject:
     """Lists the events of all nodes, also grouped into incidents: one per problem, with its start and end."""
     now_ms = ctx.node.now_ms()
 
-    def build_payload(events: Sequence[ClusterEvent], incidents: Sequence[Incident]) -> JsonObject:
+    def build_events_payload(events: Sequence[ClusterEvent], incidents: Sequence[Incident]) -> JsonObject:
         payload = {"events": [*map(event_to_json, events)], "incidents": [*map(dataclass_to_dict, incidents)]}
         return payload | {"now_ms": now_ms}
 
-    return ctx.run(cluster.list_events(ctx, now_ms - 1000 * ctx[EVENTS_SECONDS], ctx[EVENTS_LIMIT], build_payload))
+    return ctx.run_synchronously(
+        cluster.list_events(ctx, now_ms - 1000 * ctx[EVENTS_SECONDS], ctx[EVENTS_LIMIT], build_events_payload)
+    )
 
 
 @routes("GET /v1/history", ANY_PERMISSION, HISTORY_SECONDS, HISTORY_POINTS, HISTORY_METRICS, responses=HISTORY_RESPONSE)
@@ -418,7 +424,7 @@ def backends(ctx: RestContext) -> JsonObject:
     ctx.principal.check_zone(None)
     monitor = ctx.node.monitor
     view = monitor.traffic("backend")
-    since_ms = monitor.busiest_since(view.carriers[0].name) if view.carriers else 0
+    since_ms = monitor.busiest_backend_since(view.carriers[0].name) if view.carriers else 0
     return dataclass_to_dict(view) | {"first_since_ms": since_ms, "now_ms": ctx.node.now_ms()}
 
 
@@ -435,7 +441,7 @@ def services(ctx: RestContext) -> JsonObject:
 def changes(ctx: RestContext) -> JsonObject:
     """Lists the backends, services and clients whose flows changed most compared with the previous hour."""
     ctx.principal.check_zone(None)
-    return dataclass_to_dict(ctx.node.monitor.changes()) | {"now_ms": ctx.node.now_ms()}
+    return dataclass_to_dict(ctx.node.monitor.traffic_anomalies()) | {"now_ms": ctx.node.now_ms()}
 
 
 def _round_metric(value: float) -> float | None:
@@ -489,7 +495,7 @@ def transfer(ctx: RestContext) -> JsonObject:
         raise InvalidArgument(
             "to", f"{target_ref[:100]!r} is not a member; the members are {', '.join(m.name for m in members)}"
         )
-    leader = ctx.run(ctx.run_action(lambda: ctx.node.transfer_leader(target.id if target else 0)))
+    leader = ctx.run_synchronously(ctx.run_node_mutation(lambda: ctx.node.transfer_leader(target.id if target else 0)))
     name, endpoint = next(((member.name, member.endpoint) for member in members if member.id == leader), ("", ""))
     return {"leader": format_id(leader), "leader_name": name, "leader_endpoint": endpoint}
 
@@ -503,7 +509,7 @@ def transfer(ctx: RestContext) -> JsonObject:
 )
 def set_time(ctx: RestContext) -> JsonObject:
     """Sets the cluster time to this node's clock."""
-    previous_ms, now_ms = ctx.run(cluster.set_time(ctx, ctx.fields.get("expected_ms", 0)))
+    previous_ms, now_ms = ctx.run_synchronously(cluster.set_time(ctx, ctx.fields.get("expected_ms", 0)))
     ctx.audit_subject = f"from {previous_ms} ms to {now_ms} ms"
     return {"previous_ms": previous_ms, "now_ms": now_ms}
 
@@ -517,7 +523,7 @@ def set_time(ctx: RestContext) -> JsonObject:
 )
 def snapshot(ctx: RestContext) -> RestResponse:
     """Takes a snapshot and compacts the log up to it."""
-    info = ctx.run(ctx.run_action(ctx.node.snapshot))
+    info = ctx.run_synchronously(ctx.run_node_mutation(ctx.node.snapshot))
     return json_response(info._asdict() | {"digest": info.digest.hex()}, index=info.index)
 
 
@@ -555,10 +561,10 @@ def save_snapshot(ctx: RestContext) -> RestResponse:
         "Content-Disposition": f'attachment; filename="{status.cluster}-{info.index}.snap"',
     }
 
-    def close() -> None:
+    def close_download() -> None:
         if release := getattr(chunks, "close", None):
             release()
         release_download()
 
-    body = StreamingBody(chain((header,), chunks), close)
+    body = StreamingBody(chain((header,), chunks), close_download)
     return RestResponse(body, content_type=BYTES_TYPE, headers=headers, index=info.index)

@@ -75,12 +75,12 @@ class IncomingConnection(asyncio.Protocol):
                 CERT_NAMES_KEY: names_from_certificate(transport.get_extra_info("peercert")),
             }
         is_low_on_fds = DESCRIPTOR_BUDGET.is_reserved(transport.get_extra_info("socket").fileno())
-        if is_low_on_fds or self._is_over_limit():
+        if is_low_on_fds or self._exceeds_connection_limit():
             self._evict_connection(is_low_on_fds=is_low_on_fds)
-            self._is_spare = is_low_on_fds or self._is_over_limit()
+            self._is_spare = is_low_on_fds or self._exceeds_connection_limit()
         self._all_connections.add(self)
 
-    def _is_over_limit(self) -> bool:
+    def _exceeds_connection_limit(self) -> bool:
         if (excess := len(self._all_connections) - bounds.REST_CONNECTIONS_MAX) < 0:
             return False
         requests = (conn._running_request for conn in self._all_connections if conn._running_request)

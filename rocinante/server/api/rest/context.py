@@ -178,14 +178,14 @@ class RestServerState:
     def open_stream(
         self, wake_up: Callable[[], None], semaphore: threading.BoundedSemaphore | None = None
     ) -> Callable[[], None]:
-        """Registers a streaming response that the listener has admitted (see `workers.py`), and returns an idempotent function that
-        unregisters it. `wake_up` is called when the server stops."""
+        """Registers a streaming response that the listener has admitted (see `workers.py`), and returns an idempotent
+        function that unregisters it. `wake_up` is called when the server stops."""
         key = object()
         self.metrics.streams.inc()
         with self._wake_ups_lock:
             self._wake_up_callbacks[key] = wake_up
 
-        def unregister() -> None:
+        def unregister_stream() -> None:
             with self._wake_ups_lock:
                 if self._wake_up_callbacks.pop(key, None) is None:
                     return
@@ -193,7 +193,7 @@ class RestServerState:
             if semaphore is not None:
                 semaphore.release()
 
-        return unregister
+        return unregister_stream
 
 
 def wait_for_result(future: Future[T], timeout_s: float, *, is_write: bool = True) -> T:
@@ -295,7 +295,7 @@ class RestContext:
 
     # --- interface for the shared operations
 
-    def run(self, operation: Awaitable[T]) -> T:
+    def run_synchronously(self, operation: Awaitable[T]) -> T:
         self._has_slot = False
         with self._slot_stack:
             try:
@@ -309,7 +309,7 @@ class RestContext:
     def datacenter(self) -> str:
         return self.node.status().datacenter
 
-    def _acquire_slot(self) -> None:
+    def _acquire_consensus_slot(self) -> None:
         if not self._has_slot:
             self._slot_stack.enter_context(self.server.consensus_slot())
             self._has_slot = True
@@ -329,20 +329,20 @@ class RestContext:
             session = self.session()
         timeout_s = self.timeout_s()
         kind, body = wrap_with_auth_revision(self.principal.revision, kind, body)
-        self._acquire_slot()
+        self._acquire_consensus_slot()
         return _wait_for_outcome(self.node.propose(kind, body, session=session, timeout_s=timeout_s), timeout_s)
 
-    async def run_action(self, start: Callable[[], Future[T]]) -> T:
+    async def run_node_mutation(self, start: Callable[[], Future[T]]) -> T:
         timeout_s = self.timeout_s()  # reject an invalid timeout before starting the action
-        self._acquire_slot()
+        self._acquire_consensus_slot()
         return wait_for_result(start(), timeout_s)
 
     async def wait_on_node(self, start: Callable[[], Future[T]], timeout_s: float) -> T:
-        self._acquire_slot()
+        self._acquire_consensus_slot()
         return wait_for_result(start(), timeout_s, is_write=False)
 
     async def poll_until(self, predicate: Callable[[], bool], timeout_s: float) -> bool:
-        self._acquire_slot()
+        self._acquire_consensus_slot()
         deadline_s = monotonic() + timeout_s
         while not (is_satisfied := predicate()) and monotonic() < deadline_s:
             sleep(POLL_INTERVAL_S)

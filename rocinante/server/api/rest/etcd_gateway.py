@@ -54,7 +54,7 @@ from rocinante.state.kv.errors import is_response_too_large
 from rocinante.version import ETCD_VERSION
 
 
-class CallKind(Enum):
+class GatewayCallKind(Enum):
     UNARY = auto()
     """One request and one response."""
     BLOCKING = auto()
@@ -72,11 +72,11 @@ class GatewayMethod(NamedTuple):
     """The full gRPC path of the method."""
     request: type[Message]
     response: type[Message]
-    kind: CallKind = CallKind.UNARY
+    kind: GatewayCallKind = GatewayCallKind.UNARY
 
     @property
     def is_stream(self) -> bool:
-        return self.kind in (CallKind.STREAM, CallKind.RENEWAL)
+        return self.kind in (GatewayCallKind.STREAM, GatewayCallKind.RENEWAL)
 
 
 _METHOD_NAMES_BY_PATH: Final = {
@@ -110,21 +110,23 @@ _SERVICES: Final = {
     name: service for file in (pb, lock_pb2, election_pb2) for name, service in file.DESCRIPTOR.services_by_name.items()
 }
 _SPECIAL_CALL_KINDS: Final = {
-    "Lock": CallKind.BLOCKING,
-    "Campaign": CallKind.BLOCKING,
-    "LeaseKeepAlive": CallKind.RENEWAL,
+    "Lock": GatewayCallKind.BLOCKING,
+    "Campaign": GatewayCallKind.BLOCKING,
+    "LeaseKeepAlive": GatewayCallKind.RENEWAL,
 }
 
 
-def _build_method(service: ServiceDescriptor, name: str) -> GatewayMethod:
+def _build_gateway_method(service: ServiceDescriptor, name: str) -> GatewayMethod:
     descriptor = service.methods_by_name[name]
-    kind = _SPECIAL_CALL_KINDS.get(name, CallKind.STREAM if descriptor.server_streaming else CallKind.UNARY)
+    kind = _SPECIAL_CALL_KINDS.get(
+        name, GatewayCallKind.STREAM if descriptor.server_streaming else GatewayCallKind.UNARY
+    )
     messages = GetMessageClass(descriptor.input_type), GetMessageClass(descriptor.output_type)
     return GatewayMethod(f"/{service.full_name}/{name}", *messages, kind)
 
 
 METHODS: Final = {
-    path: _build_method(_SERVICES[service], name)
+    path: _build_gateway_method(_SERVICES[service], name)
     for service, names in _METHOD_NAMES_BY_PATH.items()
     for path, name in names.items()
 }
@@ -175,13 +177,13 @@ def _drop_unknown_fields(value: dict[str, Any], descriptor: Any) -> dict[str, An
     for name, content in value.items():
         field = descriptor.fields_by_name.get(name) or descriptor.fields_by_camelcase_name.get(name)
         if field is not None:
-            known_fields[name] = _clean_field_value(name, content, field)
+            known_fields[name] = _sanitize_json_field(name, content, field)
     return known_fields
 
 
-def _clean_field_value(name: str, content: Any, field: Any) -> Any:
+def _sanitize_json_field(name: str, content: Any, field: Any) -> Any:
     if isinstance(content, list):
-        return [_clean_field_value(name, item, field) for item in content]
+        return [_sanitize_json_field(name, item, field) for item in content]
     if isinstance(content, dict) and field.message_type is not None:
         return _drop_unknown_fields(content, field.message_type)
     if field.type == FieldDescriptor.TYPE_BYTES and isinstance(content, str) and not _BASE64.fullmatch(content):
@@ -198,7 +200,7 @@ def encode_json_line(value: Any) -> bytes:
     return json.dumps(value, ensure_ascii=False).encode(errors="backslashreplace") + b"\n"
 
 
-def gateway_response(value: Any, status: int = 200) -> RestResponse:
+def build_gateway_response(value: Any, status: int = 200) -> RestResponse:
     return RestResponse(encode_json_line(value), status, JSON_TYPE)
 
 
@@ -220,7 +222,7 @@ def etcd_http_status(error: RocinanteError) -> int:
 
 def error_response(error: RocinanteError, *, is_stream: bool = False) -> RestResponse:
     """Builds the error response for a unary call, or for a stream that has not sent anything yet."""
-    response = gateway_response(
+    response = build_gateway_response(
         stream_error_json(error) if is_stream else unary_error_json(error), _HTTP_STATUS[error.code]
     )
     if response.status in (429, 503):
@@ -247,7 +249,7 @@ _MEMBER_RESPONSE_TYPES: Final = (
 )
 
 
-def _response_specs(*error_statuses: int) -> ResponseSpecs:
+def _openapi_response_specs(*error_statuses: int) -> ResponseSpecs:
     specs = response_spec(
         "The method's response in protobuf JSON format; a stream returns one per line", content=_ANY_JSON_OBJECT
     )
@@ -264,7 +266,7 @@ def _response_specs(*error_statuses: int) -> ResponseSpecs:
 )
 def version(_ctx: RestContext) -> RestResponse:
     """Returns the etcd version that this API is compatible with."""
-    return gateway_response({"etcdserver": ETCD_VERSION, "etcdcluster": _CLUSTER_VERSION})
+    return build_gateway_response({"etcdserver": ETCD_VERSION, "etcdcluster": _CLUSTER_VERSION})
 
 
 @routes(
@@ -279,11 +281,14 @@ def health(ctx: RestContext) -> RestResponse:
     reason = ctx.node.status().unavailable_reason
     if not reason and (alarms := ctx.node.state.etcd_alarms):
         reason = f"ALARM {pb.AlarmType.Name(max(alarm for _, alarm in alarms))}"
-    return gateway_response({"health": "false" if reason else "true", "reason": reason}, 503 if reason else 200)
+    return build_gateway_response({"health": "false" if reason else "true", "reason": reason}, 503 if reason else 200)
 
 
 @routes(
-    "POST /v3/auth/authenticate", PUBLIC, body=_MESSAGE_BODY, responses=_response_specs(400, 404, 409, 429, 501, 503)
+    "POST /v3/auth/authenticate",
+    PUBLIC,
+    body=_MESSAGE_BODY,
+    responses=_openapi_response_specs(400, 404, 409, 429, 501, 503),
 )
 def authenticate(ctx: RestContext) -> RestResponse:
     """Authenticates an etcd user and returns a token."""
@@ -295,7 +300,7 @@ def authenticate(ctx: RestContext) -> RestResponse:
     PUBLIC,  # each method checks its own permission and returns the error text that etcd clients expect
     METHOD_PATH,
     body=_MESSAGE_BODY,
-    responses=_response_specs(400, 401, 403, 404, 409, 429, 501, 503),
+    responses=_openapi_response_specs(400, 401, 403, 404, 409, 429, 501, 503),
     handler_authorizes=True,
 )
 def etcd(ctx: RestContext) -> RestResponse:
@@ -305,7 +310,7 @@ def etcd(ctx: RestContext) -> RestResponse:
 
 def _handle_call(ctx: RestContext, name: str) -> RestResponse:
     try:
-        return _call_method(ctx, name)
+        return _call_grpc_method(ctx, name)
     except ResourceExhausted as error:
         # The node had no capacity, so the request was not executed. etcd clients retry on another node after
         # UNAVAILABLE, but treat RESOURCE_EXHAUSTED as final.
@@ -314,7 +319,7 @@ def _handle_call(ctx: RestContext, name: str) -> RestResponse:
         return error_response(error)
 
 
-def _call_method(ctx: RestContext, name: str) -> RestResponse:
+def _call_grpc_method(ctx: RestContext, name: str) -> RestResponse:
     server, method = ctx.server, METHODS.get(name.strip("/"))
     if method is None:
         raise NotFound(f"/v3/{name[:80]} is not a supported etcd method")
@@ -330,9 +335,9 @@ def _call_method(ctx: RestContext, name: str) -> RestResponse:
     if method.is_stream:
         return _stream_response(ctx, server.grpc_methods, method, requests, credentials)
     timeout_s = _request_timeout_s(ctx, method)
-    with nullcontext() if method.kind is CallKind.BLOCKING else server.consensus_slot():
+    with nullcontext() if method.kind is GatewayCallKind.BLOCKING else server.consensus_slot():
         future = server.grpc_methods.call_unary(method.path, requests[0], credentials, timeout_s=timeout_s)
-        if method.kind is CallKind.BLOCKING:
+        if method.kind is GatewayCallKind.BLOCKING:
             _wait_while_connected(ctx, future)
             serialized = future.result()
         else:
@@ -345,7 +350,7 @@ def _call_method(ctx: RestContext, name: str) -> RestResponse:
     response = method.response.FromString(serialized)
     if isinstance(response, _MEMBER_RESPONSE_TYPES):
         _rewrite_client_urls(ctx, response)
-    return gateway_response(message_to_json(response))
+    return build_gateway_response(message_to_json(response))
 
 
 def _request_timeout_s(ctx: RestContext, method: GatewayMethod) -> float:
@@ -356,7 +361,7 @@ def _request_timeout_s(ctx: RestContext, method: GatewayMethod) -> float:
         if match is None:
             raise InvalidArgument("Grpc-Timeout", f"is not a valid timeout: {text[:40]!r}")
         return int(match[1]) * _TIMEOUT_UNITS_S[match[2]]
-    if method.kind is CallKind.BLOCKING and not ctx.header("rocinante-timeout-ms"):
+    if method.kind is GatewayCallKind.BLOCKING and not ctx.header("rocinante-timeout-ms"):
         return inf
     return ctx.timeout_s()
 
@@ -390,26 +395,26 @@ def _stream_response(
     item_queue: Queue[_StreamItem] = Queue(_QUEUED_RESPONSES_MAX if method.is_stream else _QUEUED_CHUNKS_MAX)
     closed = [False]
 
-    def wake_up() -> None:
+    def signal_stream_closed() -> None:
         closed[0] = True
         try:
             item_queue.put_nowait(None)
         except Full:
             return  # the queue is full, so its consumer is not blocked
 
-    def is_closed() -> bool:
+    def is_stream_closed() -> bool:
         return closed[0] or not ctx.is_connected()
 
-    release_stream = ctx.server.open_stream(wake_up)
+    release_stream = ctx.server.open_stream(signal_stream_closed)
     pending_call = methods.call_streaming(method.path, requests, credentials, item_queue)
 
     def close_stream() -> None:
         pending_call.cancel()
         release_stream()
 
-    items = _read_queue(item_queue, is_closed)
+    items = _iter_queued_responses(item_queue, is_stream_closed)
     first = next((item for item in items if item is not None), None)
-    if first is None and is_closed():
+    if first is None and is_stream_closed():
         first = Unavailable("the stream was closed before its first response")
     if isinstance(first, RocinanteError):
         close_stream()
@@ -418,15 +423,15 @@ def _stream_response(
     body = StreamingBody(
         _encode_stream_lines(all_items, method)
         if method.is_stream
-        else _encode_range_chunks(all_items, method, is_closed),
+        else _encode_range_chunks(all_items, method, is_stream_closed),
         close_stream,
     )
-    if method.kind is CallKind.RENEWAL and len(requests) == 1:
+    if method.kind is GatewayCallKind.RENEWAL and len(requests) == 1:
         return RestResponse(b"".join(body), content_type=JSON_TYPE)  # with its length: the connection stays open
     return RestResponse(body, content_type=JSON_TYPE)
 
 
-def _read_queue(item_queue: Queue[_StreamItem], is_closed: Callable[[], bool]) -> Iterator[_StreamItem]:
+def _iter_queued_responses(item_queue: Queue[_StreamItem], is_closed: Callable[[], bool]) -> Iterator[_StreamItem]:
     """Yields responses from the queue as they arrive, and the error if the stream fails. Yields None after each idle
     poll interval."""
     item: _StreamItem = b""

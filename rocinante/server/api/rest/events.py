@@ -36,12 +36,12 @@ from rocinante.flows.key import unmap_key
 from rocinante.flows.matching import filter_batch, filter_keys
 from rocinante.formats.flow_json import record_to_json
 from rocinante.formats.key_json import kv_to_json
-from rocinante.formats.stick_json import data_to_json
+from rocinante.formats.stick_json import entry_data_to_json
 from rocinante.pb.etcd import kv_pb2
 from rocinante.server.api.handlers.cluster import may_read_all_flows
 from rocinante.server.api.handlers.context import parse_integer
 from rocinante.server.api.rest import bounds
-from rocinante.server.api.rest.cluster import build_status
+from rocinante.server.api.rest.cluster import build_status_payload
 from rocinante.server.api.rest.context import RestContext, wait_for_result
 from rocinante.server.api.rest.flows import FILTER
 from rocinante.server.api.rest.http import RestResponse, StreamingBody, head_response
@@ -51,8 +51,8 @@ from rocinante.server.api.rest.routing import (
     STRING,
     RouteGroup,
     RouteParameter,
+    build_param_spec,
     choice_param,
-    param_spec,
     response_spec,
     text_param,
 )
@@ -79,7 +79,7 @@ _PROGRESS_INTERVAL_S: Final = 0.5
 routes = RouteGroup("events")
 
 
-def _parse_types(ctx: RestContext) -> list[str]:
+def _parse_event_types(ctx: RestContext) -> list[str]:
     types = ctx.query.get_list("types")
     for name in types:
         if name not in EVENT_TYPES:
@@ -94,8 +94,8 @@ def _parse_from_index(ctx: RestContext) -> int:
 
 
 TYPES_PARAM: Final = RouteParameter(
-    _parse_types,
-    param_spec(
+    _parse_event_types,
+    build_param_spec(
         "types", "query", STRING | {"example": "kv,flow,role"}, f"Comma-separated event types: {', '.join(EVENT_TYPES)}"
     ),
 )
@@ -105,13 +105,13 @@ FLOW_DETAIL: Final = choice_param(
 TABLE: Final = text_param("table", "Send stick events only for this table")
 FROM_INDEX: Final = RouteParameter(
     _parse_from_index,
-    param_spec(
+    build_param_spec(
         "from_index",
         "query",
         _INDEX_SCHEMA | {"default": 0},
         "Send the changes after this log index; 0 starts at the current index",
     ),
-    param_spec(
+    build_param_spec(
         "Last-Event-ID", "header", _INDEX_SCHEMA, "Overrides `from_index`; browsers send it when they reconnect"
     ),
 )
@@ -172,7 +172,7 @@ def _check_permissions(by: Principal, subscription: EventSubscription) -> None:
         by.check(READ_STICKS)
 
 
-def _is_permitted(by: Principal, subscription: EventSubscription) -> bool:
+def _may_read_events(by: Principal, subscription: EventSubscription) -> bool:
     try:
         _check_permissions(by, subscription)
     except RocinanteError:
@@ -189,7 +189,9 @@ def _parse_subscription(ctx: RestContext) -> EventSubscription:
         return subscription
     # If the client specifies no types, use the default types that it is allowed to read.
     readable = (
-        name for name in DEFAULT_TYPES if _is_permitted(ctx.principal, replace(subscription, types=frozenset([name])))
+        name
+        for name in DEFAULT_TYPES
+        if _may_read_events(ctx.principal, replace(subscription, types=frozenset([name])))
     )
     return replace(subscription, types=frozenset(readable))
 
@@ -212,7 +214,7 @@ class EventStream:
         self._sent_index, self._index_sent_at_s = 0, 0.0
         """The last log index sent to the client, from which it would resume, and the time when it was sent."""
         try:
-            if self._includes_changes and subscription.from_index > server.node.status().applied:
+            if self._includes_data_changes and subscription.from_index > server.node.status().applied:
                 # The index came from a node that is ahead of this one, so wait until all committed entries are applied
                 # here.
                 timeout_s = limits.REQUEST_TIMEOUT_S
@@ -221,7 +223,7 @@ class EventStream:
         except OutOfRange as error:
             self._fell_behind_reason = error.message
         except Unavailable:
-            if self._includes_changes:  # a node that is not ready still streams role and status events
+            if self._includes_data_changes:  # a node that is not ready still streams role and status events
                 self._release_stream()
                 raise
         except BaseException:
@@ -245,7 +247,7 @@ class EventStream:
             self._wake_event.set()
 
     @property
-    def _includes_changes(self) -> bool:
+    def _includes_data_changes(self) -> bool:
         return bool(self._subscription.types & {"kv", "flow", "stick"})
 
     @property
@@ -254,11 +256,11 @@ class EventStream:
         expired."""
         if self._server.closing.is_set() or self._server.stream_generation != self._generation:
             return True
-        return not _is_permitted(self._current_principal(), self._subscription)
+        return not _may_read_events(self._current_principal(), self._subscription)
 
     def chunks(self) -> Iterator[bytes]:
         yield STREAM_PREAMBLE
-        if self._includes_changes and self._watch is not None:
+        if self._includes_data_changes and self._watch is not None:
             yield self._encode_event_id(self._watch.index)
         while not self._fell_behind_reason and not self._should_close and self._is_connected():
             try:
@@ -285,7 +287,7 @@ class EventStream:
         self._wake_event.clear()
         if self._watch is None:
             return
-        yield from _produce_locked(self._read_changes(self._watch), self._server.event_encoding_lock)
+        yield from _iter_chunks_under_lock(self._read_changes(self._watch), self._server.event_encoding_lock)
         excess_streams = len(self._server.event_streams) - bounds.REST_EVENT_STREAMS_UNPACED
         if was_woken and excess_streams > 0 and not self._has_backlog:
             self._server.closing.wait(excess_streams * bounds.REST_EVENT_PAUSE_PER_STREAM_S)
@@ -315,7 +317,7 @@ class EventStream:
     def _is_index_sent(self) -> bool:
         """Whether the client has been sent the watch's current log index, from which it resumes if the stream
         breaks."""
-        return not self._includes_changes or self._watch is None or self._watch.index <= self._sent_index
+        return not self._includes_data_changes or self._watch is None or self._watch.index <= self._sent_index
 
     def _encode_event_id(self, index: int) -> bytes:
         self._sent_index, self._index_sent_at_s = index, time.monotonic()
@@ -333,7 +335,10 @@ class EventStream:
             self._last_status_s = now_s
             yield _encode_event(
                 "status",
-                {"status": build_status(self._server.node, with_flows=self._with_flows), "counts": self._counts},
+                {
+                    "status": build_status_payload(self._server.node, with_flows=self._with_flows),
+                    "counts": self._counts,
+                },
             )
         if now_s - self._last_write_s > bounds.REST_EVENT_HEARTBEAT_S:
             yield HEARTBEAT
@@ -341,7 +346,7 @@ class EventStream:
     def _handle_slow_client(self, message: str) -> None:
         """Handles a client that is too slow. A status-only stream restarts at the current index. A stream of changes
         ends, because it must not skip changes silently."""
-        if self._includes_changes:
+        if self._includes_data_changes:
             self._fell_behind_reason = message
             return
         if self._watch is not None:
@@ -353,7 +358,7 @@ class EventStream:
             self._counts["entries"] += 1
             self._counts["kv_events"] += sum(changes.count for changes in events.kv)
             written = (changes for changes in events.flows if changes.kind is FlowChangeKind.PUT)
-            self._counts["flow_updates"] += sum(map(_count_records, written))
+            self._counts["flow_updates"] += sum(map(_count_changed_flows, written))
         pending_event: bytes = b""
         for name, payload in self._event_payloads(events):
             if pending_event:
@@ -385,7 +390,7 @@ class EventStream:
                             yield "stick", payload
 
 
-def _produce_locked(chunks: Iterator[bytes], lock: threading.Lock) -> Iterator[bytes]:
+def _iter_chunks_under_lock(chunks: Iterator[bytes], lock: threading.Lock) -> Iterator[bytes]:
     """Yields the chunks, holding the lock while each one is produced but not while it is sent, which may block."""
     while True:
         with lock:
@@ -403,7 +408,7 @@ def _filter_flow_changes(changes: FlowChanges, flow_filter: FlowFilter) -> FlowC
         return None
     if changes.kind is FlowChangeKind.PUT:
         batch = changes.batch
-        matching = filter_batch(batch, _batch_info(batch), flow_filter)
+        matching = filter_batch(batch, _validate_flow_batch(batch), flow_filter)
         return changes._replace(raw_batch=matching) if matching else None
     packed = filter_keys(changes.keys.packed, changes.keys.key_bytes, flow_filter)
     return changes._replace(keys=PackedKeys(packed, changes.keys.key_bytes)) if packed else None
@@ -413,13 +418,13 @@ def _flow_event_payloads(changes: FlowChanges, summary: bool) -> Iterator[dict[s
     base_fields: dict[str, Any] = {
         "type": changes.kind.name.lower(),
         "origin": changes.origin,
-        "records": _count_records(changes),
+        "records": _count_changed_flows(changes),
     }
     if summary:
         yield base_fields
     elif changes.kind is FlowChangeKind.PUT:
         batch = changes.batch
-        pairs = iter_pairs(batch, _batch_info(batch))
+        pairs = iter_pairs(batch, _validate_flow_batch(batch))
         while chunk := list(islice(pairs, bounds.REST_EVENT_FLOWS_MAX)):
             flows = [record_to_json(unpack_record(key, value), changes.origin) for key, value in chunk]
             yield base_fields | {"records": len(flows), "flows": flows}
@@ -446,7 +451,7 @@ def _stick_event_payloads(change: StickTableChange) -> Iterator[dict[str, Any]]:
                 "key": table.key_text(entry.key),
                 "left_ms": table.expire_ms or None if entry.left_ms is None else entry.left_ms,
             }
-            | data_to_json(table, entry.data, 0)
+            | entry_data_to_json(table, entry.data, 0)
             for entry in chunk
             if not entry.is_gone
         ]
@@ -454,16 +459,16 @@ def _stick_event_payloads(change: StickTableChange) -> Iterator[dict[str, Any]]:
             yield {"type": "put"} | base_fields | {"entries": written}
 
 
-def _count_records(changes: FlowChanges) -> int:
+def _count_changed_flows(changes: FlowChanges) -> int:
     if changes.kind is not FlowChangeKind.PUT:
         return len(changes.keys)
     try:
-        return _batch_info(changes.batch).count
+        return _validate_flow_batch(changes.batch).count
     except FlowError:
         return 0  # the state machine also rejected the batch, so nothing was written
 
 
-def _batch_info(batch: bytes) -> BatchInfo:
+def _validate_flow_batch(batch: bytes) -> BatchInfo:
     return validate_batch(batch, records_max=limits.FLOW_BATCH_RECORDS_MAX, bytes_max=limits.FLOW_BATCH_BYTES_MAX)
 
 

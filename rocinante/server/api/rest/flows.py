@@ -42,7 +42,7 @@ from rocinante.server.api.rest.routing import (
     RouteGroup,
     RouteParameter,
     choice_param,
-    collect_specs,
+    collect_param_specs,
     flag_param,
     limit_param,
     list_param,
@@ -75,10 +75,10 @@ _FILTER_PARAMS_WITH_ORIGIN: Final = _FILTER_PARAMS | {
 }
 
 
-def _filter_param(
+def _flow_filter_param(
     conditions: dict[str, RouteParameter[Any]], *, allow_blank: bool = False
 ) -> RouteParameter[FlowFilter]:
-    specs = collect_specs(conditions.values())
+    specs = collect_param_specs(conditions.values())
 
     def parse_filter(ctx: RestContext) -> FlowFilter:
         if not allow_blank:
@@ -91,11 +91,11 @@ def _filter_param(
     return RouteParameter(parse_filter, *specs)
 
 
-FILTER: Final = _filter_param(_FILTER_PARAMS_WITH_ORIGIN, allow_blank=True)
-CUT_FILTER: Final = _filter_param(_FILTER_PARAMS_WITH_ORIGIN)
+FILTER: Final = _flow_filter_param(_FILTER_PARAMS_WITH_ORIGIN, allow_blank=True)
+CUT_FILTER: Final = _flow_filter_param(_FILTER_PARAMS_WITH_ORIGIN)
 """The filter for cutting flows. An empty condition is rejected, because ignoring it would affect more flows than
 intended."""
-DELETION_FILTER: Final = _filter_param(_FILTER_PARAMS)
+DELETION_FILTER: Final = _flow_filter_param(_FILTER_PARAMS)
 """The filter for deleting flows. It has no origin condition, because `origin` has a different meaning in a delete
 request."""
 
@@ -196,11 +196,11 @@ def list_flows(ctx: RestContext) -> RestResponse:
     A page can be short or even empty and still have a cursor, at which the next page continues."""
     state, flow_filter, order, include_count = ctx.node.state, ctx[FILTER], ctx[ORDER], ctx[COUNT]
 
-    def build_response(page: flows.FlowListPage, matching: int | None = None) -> RestResponse:
+    def build_list_response(page: flows.FlowListPage, matching: int | None = None) -> RestResponse:
         if include_count and matching is None:
             matching = state.count_matching_flows(flow_filter, ctx.node.now_ms())
         payload = {
-            "flows": [_entry_to_json(entry) for entry in page.flows],
+            "flows": [_flow_entry_to_json(entry) for entry in page.flows],
             "cursor": encode_cursor(page.cursor),
             "total": state.count_visible_flows(),
         }
@@ -208,8 +208,10 @@ def list_flows(ctx: RestContext) -> RestResponse:
 
     options: dict[str, Any] = {"limit": ctx[LIMIT], "cursor": ctx[CURSOR], "linearizable": ctx[LINEARIZABLE]}
     if order == ARRIVAL_ORDER:
-        return ctx.run(flows.list_page(ctx, flow_filter, build_response, fill_s=LIST_TIME_S_MAX, **options))
-    return ctx.run(flows.list_ranked(ctx, flow_filter, build_response, order=order, **options))
+        return ctx.run_synchronously(
+            flows.list_page(ctx, flow_filter, build_list_response, fill_s=LIST_TIME_S_MAX, **options)
+        )
+    return ctx.run_synchronously(flows.list_ranked(ctx, flow_filter, build_list_response, order=order, **options))
 
 
 @routes(
@@ -218,7 +220,7 @@ def list_flows(ctx: RestContext) -> RestResponse:
 def count_flows(ctx: RestContext) -> RestResponse:
     """Counts the flows that match all filters, grouped by backend and TCP state."""
 
-    def build_response(totals: Counter[FlowGroup], point: ReadPoint) -> RestResponse:
+    def build_count_response(totals: Counter[FlowGroup], point: ReadPoint) -> RestResponse:
         groups = merge_groups(totals, by_backend=True, by_tcp_state=True)
         counts = [
             count_to_json(count, group.tcp_state, (group.address, group.port), group.name.decode())
@@ -226,7 +228,9 @@ def count_flows(ctx: RestContext) -> RestResponse:
         ]
         return local_read_response({"flows": totals.total(), "counts": counts}, point)
 
-    return ctx.run(flows.count_by_group(ctx, ctx[FILTER], build_response, linearizable=ctx[LINEARIZABLE]))
+    return ctx.run_synchronously(
+        flows.count_by_group(ctx, ctx[FILTER], build_count_response, linearizable=ctx[LINEARIZABLE])
+    )
 
 
 @routes(
@@ -242,13 +246,15 @@ def get_flow(ctx: RestContext) -> RestResponse:
     """Returns one flow. If several datacenters have a record for it, returns the newest."""
     key, origin = _parse_flow_id(ctx[ID]), ctx[READ_ORIGIN]
 
-    def build_response(entries: Sequence[StoredFlow | None], point: ReadPoint) -> RestResponse:
+    def build_flow_response(entries: Sequence[StoredFlow | None], point: ReadPoint) -> RestResponse:
         (entry,) = entries
         if entry is None:
             raise NotFound(f"flow {key.hex()} not found" + (f" in origin {origin}" if origin else ""))
-        return local_read_response(_entry_to_json(entry), point)
+        return local_read_response(_flow_entry_to_json(entry), point)
 
-    return ctx.run(flows.get(ctx, [key], build_response, linearizable=ctx[LINEARIZABLE], origin=origin))
+    return ctx.run_synchronously(
+        flows.get(ctx, [key], build_flow_response, linearizable=ctx[LINEARIZABLE], origin=origin)
+    )
 
 
 @routes(
@@ -269,7 +275,7 @@ def put_flows(ctx: RestContext) -> RestResponse:
     If both conditions are given, either one is sufficient."""
     options = _parse_update_options(ctx)._replace(if_absent=ctx[IF_ABSENT])
     if any(options):
-        return _apply_update(ctx, _read_body(ctx), options)
+        return _apply_flow_update(ctx, _read_body(ctx), options)
     origin, remote_datacenter, deadline_s = (
         ctx[WRITE_ORIGIN],
         _parse_wait_datacenter(ctx),
@@ -281,7 +287,7 @@ def put_flows(ctx: RestContext) -> RestResponse:
     else:
         body = ctx.json_body()
         operation = flows.put(ctx, lambda: _parse_records(body), size_bytes=len(body), origin=origin, field_name="body")
-    result = ctx.run(operation)
+    result = ctx.run_synchronously(operation)
     ctx.audit_count = result.records
     if remote_datacenter:
         _wait_applied(ctx, result.index, remote_datacenter, deadline_s)
@@ -312,17 +318,17 @@ def update_flows(ctx: RestContext) -> RestResponse:
         raise InvalidArgument("fields", "nothing to update: specify `fields`, `ttl`, or JSON objects with new values")
     if_present = not (options.if_backend or options.if_unassigned)
     options = options._replace(fields=tuple(fields), if_absent=ctx[CREATE], if_present=if_present)
-    return _apply_update(ctx, body, options)
+    return _apply_flow_update(ctx, body, options)
 
 
-def _parse_update_options(ctx: RestContext) -> flow_updates.UpdateOptions:
+def _parse_update_options(ctx: RestContext) -> flow_updates.UpdateFlowsRequestOptions:
     ctx.query.reject_blank(("if_backend", "ttl"))
     ttl_s = parse_duration(ctx[TTL]) if ctx[TTL] else 0
     if ttl_s is None or (ctx[TTL] and not 0 < ttl_s * 1000 <= limits.FLOW_TTL_MS_MAX):
         raise InvalidArgument(
             "ttl", f"{ctx[TTL]!r:.40} must be a positive duration of at most 100 years, such as {EXAMPLES}"
         )
-    return flow_updates.UpdateOptions(if_backend=ctx[IF_BACKEND], ttl_ms=math.ceil(round(ttl_s * 1000, 3)))
+    return flow_updates.UpdateFlowsRequestOptions(if_backend=ctx[IF_BACKEND], ttl_ms=math.ceil(round(ttl_s * 1000, 3)))
 
 
 def _read_body(ctx: RestContext) -> bytes:
@@ -346,7 +352,7 @@ def _fields_in_body(ctx: RestContext, body: bytes) -> list[str]:
     return field_sets[0] if field_sets else []
 
 
-def _apply_update(ctx: RestContext, body: bytes, options: flow_updates.UpdateOptions) -> RestResponse:
+def _apply_flow_update(ctx: RestContext, body: bytes, options: flow_updates.UpdateFlowsRequestOptions) -> RestResponse:
     origin, remote_datacenter, deadline_s = (
         ctx[WRITE_ORIGIN],
         _parse_wait_datacenter(ctx),
@@ -354,12 +360,14 @@ def _apply_update(ctx: RestContext, body: bytes, options: flow_updates.UpdateOpt
     )
     is_batch = ctx.content_type() == BYTES_TYPE
     records, where = (body, "records") if is_batch else (partial(_parse_records, body), "body")
-    result = ctx.run(flow_updates.update(ctx, records, options, size_bytes=len(body), origin=origin, field_name=where))
+    result = ctx.run_synchronously(
+        flow_updates.update(ctx, records, options, size_bytes=len(body), origin=origin, field_name=where)
+    )
     ctx.audit_count = result.records
     if remote_datacenter:
         _wait_applied(ctx, result.index, remote_datacenter, deadline_s)
     results = [
-        {"applied": bool(applied)} | ({"flow": _entry_to_json(entry)} if entry else {})
+        {"applied": bool(applied)} | ({"flow": _flow_entry_to_json(entry)} if entry else {})
         for applied, entry in zip(result.applied, flow_updates.iter_live_entries(result), strict=True)
     ]
     return json_response({"records": result.records, "index": result.index, "results": results}, index=result.index)
@@ -389,7 +397,7 @@ def _wait_applied(ctx: RestContext, index: int, datacenter: str, deadline_s: flo
     write succeeded locally but may not have been applied there."""
     timeout_s = max(0.001, deadline_s - monotonic())
     try:
-        ctx.run(cluster.wait_applied(ctx, index, datacenter=datacenter, timeout_s=timeout_s))
+        ctx.run_synchronously(cluster.wait_applied(ctx, index, datacenter=datacenter, timeout_s=timeout_s))
     except RocinanteError as error:
         raise OutcomeUnknown(NotApplied(index, {datacenter: error.message}).message) from None
 
@@ -423,7 +431,9 @@ def delete_flows(ctx: RestContext) -> RestResponse:
 
     Flows of a linked datacenter are deleted only if `origin` selects it."""
     origin, cursor, match_all = ctx[DELETE_ORIGIN], ctx[CURSOR], ctx[DELETE_ALL]
-    result = ctx.run(flows.delete_where(ctx, ctx[DELETION_FILTER], origin=origin, cursor=cursor, match_all=match_all))
+    result = ctx.run_synchronously(
+        flows.delete_where(ctx, ctx[DELETION_FILTER], origin=origin, cursor=cursor, match_all=match_all)
+    )
     ctx.audit_count = result.deleted
     return json_response(result._asdict() | {"cursor": encode_cursor(result.cursor)}, index=result.index)
 
@@ -442,7 +452,7 @@ def delete_flow(ctx: RestContext) -> RestResponse:
     The flow ends in all linked datacenters, regardless of which one wrote it. If nothing was deleted and the flow
     exists under another origin, `elsewhere` contains that origin."""
     key, node = _parse_flow_id(ctx[ID]), ctx.node
-    outcome = ctx.run(flows.delete(ctx, [key], origin=ctx[WRITE_ORIGIN]))
+    outcome = ctx.run_synchronously(flows.delete(ctx, [key], origin=ctx[WRITE_ORIGIN]))
     payload: dict[str, Any] = {"deleted": flows.affected_count(outcome), "index": outcome.index}
     if not payload["deleted"]:
         (entry,) = node.state.get_flows([key], node.now_ms())
@@ -460,9 +470,9 @@ def cut_flows(ctx: RestContext) -> RestResponse:
     if len(ids) > limits.FLOW_GET_KEYS_MAX:
         raise InvalidArgument("id", f"has {len(ids)} values; the maximum is {limits.FLOW_GET_KEYS_MAX}")
     keys = [*map(_parse_flow_id, ids)]
-    result = ctx.run(flows.cut(ctx, keys, ctx[CUT_FILTER], cursor=ctx[CURSOR], match_all=ctx[CUT_ALL]))
+    result = ctx.run_synchronously(flows.cut(ctx, keys, ctx[CUT_FILTER], cursor=ctx[CURSOR], match_all=ctx[CUT_ALL]))
     ctx.audit_count = result.cut
-    gateways = count_connected_gateways(ctx.node.agents.views())
+    gateways = count_connected_gateways(ctx.node.agents.list_reports())
     return json_response(
         result._asdict() | {"cursor": encode_cursor(result.cursor), "gateways": gateways}, index=result.index
     )
@@ -480,5 +490,5 @@ def _parse_flow_id(text: str) -> bytes:
     return key
 
 
-def _entry_to_json(entry: StoredFlow) -> dict[str, Any]:
+def _flow_entry_to_json(entry: StoredFlow) -> dict[str, Any]:
     return record_to_json(unpack_record(entry.key, entry.value), entry.origin)

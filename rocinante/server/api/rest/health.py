@@ -68,11 +68,11 @@ def readyz(ctx: RestContext) -> RestResponse:
     `caught_up`, a rolling restart can wait for this node before it continues with the next one."""
     verbose, checks = ctx[VERBOSE], _run_node_checks(ctx.node.status())
     if ctx[LINKS]:
-        checks += map(_check_link, ctx.node.links.views())
+        checks += map(_check_datacenter_link, ctx.node.links.views())
     if ctx[CAUGHT_UP]:
         checks.append(_check_caught_up(ctx))
     ready = all(check.ok for check in checks if check.critical)
-    lines = [_format_check(check, verbose) for check in checks]
+    lines = [_format_readiness_check(check, verbose) for check in checks]
     return text_response("\n".join([*lines, "ready" if ready else "not ready"]) + "\n", 200 if ready else 503)
 
 
@@ -99,13 +99,13 @@ def _add_allow_header(response: RestResponse) -> RestResponse:
     return response
 
 
-def _format_check(check: ReadinessCheck, verbose: bool) -> str:
+def _format_readiness_check(check: ReadinessCheck, verbose: bool) -> str:
     if check.ok:
         return f"[+]{check.name} ok" + (f": {check.detail}" if verbose and check.detail else "")
     return f"[{'-' if check.critical else '!'}]{check.name} {'failed' if check.critical else 'alarm'}: {check.reason}"
 
 
-def _check_link(link: LinkView) -> ReadinessCheck:
+def _check_datacenter_link(link: LinkView) -> ReadinessCheck:
     name, detail = f"link from {link.datacenter}", f"{link.state}, {link.lag_ms / 1000:.1f} s behind"
     if not link.arrived:
         reason = f"not all of its flows have been received since this datacenter started: {link.problem or detail}"

@@ -159,7 +159,7 @@ def decode_cursor(text: str) -> bytes:
 def parse_json(body: bytes) -> Json:
     """Parses a request body as JSON. Raises InvalidArgument."""
     try:
-        return json.loads(body, parse_constant=_reject_constant)
+        return json.loads(body, parse_constant=_reject_nan_and_infinity)
     except (ValueError, RecursionError) as error:
         raise _invalid_json_error(error) from None
 
@@ -169,7 +169,7 @@ def _invalid_json_error(error: ValueError | RecursionError) -> InvalidArgument:
     return InvalidArgument("body", f"is not valid JSON: {text}")
 
 
-def _reject_constant(name: str) -> None:
+def _reject_nan_and_infinity(name: str) -> None:
     """Rejects NaN and Infinity, which `json.loads` would otherwise accept."""
     raise ValueError(f"{name} is not a JSON value")
 
@@ -178,7 +178,7 @@ _ELEMENT_CHARS_MAX: Final = 64 * KIB
 _WINDOW_CHARS: Final = 4 * _ELEMENT_CHARS_MAX
 """Size of the text window in which one array element is parsed, so that an oversized element cannot hold the GIL for
 long."""
-_DECODER: Final = json.JSONDecoder(parse_constant=_reject_constant)
+_DECODER: Final = json.JSONDecoder(parse_constant=_reject_nan_and_infinity)
 _WHITESPACE: Final = re.compile(r"[ \t\n\r]*")
 
 
@@ -227,12 +227,12 @@ def _parse_element(text: str, window: str, window_start: int, offset: int, name:
         element, end = _DECODER.raw_decode(window, offset - window_start)
     except json.JSONDecodeError as error:
         if is_truncated and (error.pos >= len(window) - 1 or error.msg.startswith("Unterminated")):
-            raise _too_large_error(name) from None
+            raise _element_too_large_error(name) from None
         raise json.JSONDecodeError(error.msg, text, window_start + error.pos) from None
     if window_start + end - offset > _ELEMENT_CHARS_MAX:
-        raise _too_large_error(name)
+        raise _element_too_large_error(name)
     return element, window_start + end
 
 
-def _too_large_error(name: str) -> InvalidArgument:
+def _element_too_large_error(name: str) -> InvalidArgument:
     return InvalidArgument(name, f"is larger than {_ELEMENT_CHARS_MAX} characters")

@@ -32,10 +32,10 @@ from rocinante.server.api.rest.routing import (
     OpenApiSpec,
     RouteGroup,
     RouteParameter,
+    build_param_spec,
     flag_param,
     int_param,
     limit_param,
-    param_spec,
     path_param,
     response_spec,
     text_param,
@@ -108,19 +108,19 @@ DELIMITER: Final = text_param(
 TTL: Final = int_param("ttl", 1, TTL_S_MAX, 0, "Delete the key after this many seconds, unless it is written again")
 CONDITION: Final = RouteParameter(
     _parse_precondition,
-    param_spec(
+    build_param_spec(
         "If-Match",
         "header",
         STRING,
         'Write only if the key\'s mod_revision has this value ("7") or the key exists (*); otherwise 409',
     ),
-    param_spec(
+    build_param_spec(
         "If-None-Match", "header", STRING | {"enum": ["*"]}, "Write only if the key does not exist; otherwise 409"
     ),
 )
 CACHED_ETAGS: Final = RouteParameter(
     _parse_cached_etags,
-    param_spec(
+    build_param_spec(
         "If-None-Match", "header", STRING, "ETags that the client has cached; the response is 304 if one is current"
     ),
 )
@@ -153,7 +153,7 @@ def get_key(ctx: RestContext) -> RestResponse:
     request = rpc_pb2.RangeRequest(key=ctx[KEY], revision=ctx[REVISION], serializable=ctx[SERIALIZABLE])
     raw, cached_etags = ctx[RAW], ctx[CACHED_ETAGS]
 
-    def build_response(response: rpc_pb2.RangeResponse, point: ReadPoint) -> RestResponse:
+    def build_key_response(response: rpc_pb2.RangeResponse, point: ReadPoint) -> RestResponse:
         if not response.kvs:
             raise NotFound(f"key {_format_key(request.key)} not found")
         kv = response.kvs[0]
@@ -166,7 +166,7 @@ def get_key(ctx: RestContext) -> RestResponse:
             kv_to_json(kv) | {"revision": response.header.revision}, index=point.index, headers=headers
         )
 
-    return ctx.run(keys.read(ctx, request, build_response))
+    return ctx.run_synchronously(keys.read(ctx, request, build_key_response))
 
 
 @routes(
@@ -186,7 +186,7 @@ def put_key(ctx: RestContext) -> RestResponse:
     put, ttl_s = rpc_pb2.PutRequest(key=ctx[KEY], value=ctx.body()), ctx[TTL]
     condition = ctx[CONDITION]
 
-    async def write() -> ProposalOutcome:
+    async def write_key() -> ProposalOutcome:
         if ttl_s:
             await keys.validate_put(ctx, put)  # validate the write before granting a lease for it
             put.lease, _ = await keys.grant_lease(ctx, ttl_s, is_multi_command=True)
@@ -194,7 +194,7 @@ def put_key(ctx: RestContext) -> RestResponse:
             return await keys.put(ctx, put)
         return await _execute_conditional(ctx, condition, rpc_pb2.RequestOp(request_put=put))
 
-    outcome = ctx.run(write())
+    outcome = ctx.run_synchronously(write_key())
     revision = _response_header(outcome).revision
     payload = bytes_to_json("key", put.key) | {"revision": revision}
     return json_response(payload, index=outcome.index, headers={"ETag": f'"{revision}"'})
@@ -212,9 +212,11 @@ def delete_key(ctx: RestContext) -> RestResponse:
     """Deletes a key. A missing key is not an error."""
     delete, condition = rpc_pb2.DeleteRangeRequest(key=ctx[KEY]), ctx[CONDITION]
     if condition is None:
-        outcome, _ = ctx.run(keys.delete(ctx, delete))
+        outcome, _ = ctx.run_synchronously(keys.delete(ctx, delete))
     else:
-        outcome = ctx.run(_execute_conditional(ctx, condition, rpc_pb2.RequestOp(request_delete_range=delete)))
+        outcome = ctx.run_synchronously(
+            _execute_conditional(ctx, condition, rpc_pb2.RequestOp(request_delete_range=delete))
+        )
     result = outcome.result
     deleted = result.deleted if isinstance(result, rpc_pb2.DeleteRangeResponse) else 1
     payload = {"deleted": deleted, "revision": _response_header(outcome).revision}
@@ -240,7 +242,7 @@ def list_keys(ctx: RestContext) -> RestResponse:
     if not start.startswith(prefix):
         raise InvalidArgument("cursor", "belongs to a listing with a different prefix")
     if ctx[DELIMITER]:
-        return ctx.run(_list_folders(ctx, prefix, ctx[DELIMITER].encode(), start))
+        return ctx.run_synchronously(_list_folders(ctx, prefix, ctx[DELIMITER].encode(), start))
     request = rpc_pb2.RangeRequest(
         key=start or b"\0",
         range_end=prefix_range(prefix)[1],
@@ -250,7 +252,7 @@ def list_keys(ctx: RestContext) -> RestResponse:
         serializable=ctx[SERIALIZABLE],
     )
 
-    def build_response(response: rpc_pb2.RangeResponse, point: ReadPoint) -> RestResponse:
+    def build_list_response(response: rpc_pb2.RangeResponse, point: ReadPoint) -> RestResponse:
         payload = {
             "keys": [kv_to_json(kv, with_value=not keys_only) for kv in response.kvs],
             "folders": [],
@@ -260,7 +262,7 @@ def list_keys(ctx: RestContext) -> RestResponse:
         }
         return json_response(payload, index=point.index)
 
-    return ctx.run(keys.read(ctx, request, build_response, may_truncate=True))
+    return ctx.run_synchronously(keys.read(ctx, request, build_list_response, may_truncate=True))
 
 
 async def _list_folders(ctx: RestContext, prefix: bytes, delimiter: bytes, start: bytes) -> RestResponse:
@@ -272,7 +274,7 @@ async def _list_folders(ctx: RestContext, prefix: bytes, delimiter: bytes, start
     while not is_complete and (free_slots := ctx[LIMIT] - len(key_items) - len(folders)) > 0:
         request = rpc_pb2.RangeRequest(key=start or b"\0", range_end=end, limit=free_slots, revision=revision)
         request.keys_only, request.serializable = ctx[KEYS_ONLY], ctx[SERIALIZABLE]
-        response, point = await keys.read(ctx, request, _pass_through, may_truncate=True)
+        response, point = await keys.read(ctx, request, _pair_with_read_point, may_truncate=True)
         current_revision = current_revision or response.header.revision
         revision, remaining, is_complete = revision or current_revision, response.count, not response.more
         for kv in response.kvs:
@@ -284,7 +286,7 @@ async def _list_folders(ctx: RestContext, prefix: bytes, delimiter: bytes, start
             folder, start = prefix_range(kv.key[: delimiter_offset + len(delimiter)])
             count_request = rpc_pb2.RangeRequest(key=folder, range_end=start, revision=revision, count_only=True)
             count_request.serializable = ctx[SERIALIZABLE]
-            key_count = (await keys.read(ctx, count_request, _pass_through))[0].count
+            key_count = (await keys.read(ctx, count_request, _pair_with_read_point))[0].count
             folders.append(bytes_to_json("prefix", folder) | {"keys": key_count})
             remaining -= key_count
             is_complete = not remaining
@@ -299,7 +301,7 @@ async def _list_folders(ctx: RestContext, prefix: bytes, delimiter: bytes, start
     return json_response(payload, index=point.index)
 
 
-def _pass_through(response: rpc_pb2.RangeResponse, point: ReadPoint) -> tuple[rpc_pb2.RangeResponse, ReadPoint]:
+def _pair_with_read_point(response: rpc_pb2.RangeResponse, point: ReadPoint) -> tuple[rpc_pb2.RangeResponse, ReadPoint]:
     return response, point
 
 

@@ -53,7 +53,7 @@ class RestListener:
         self._stop_deadline_s = inf
         self._stop_lock = threading.Lock()
         self._stopping = asyncio.Event()
-        self._thread = threading.Thread(target=self._run, name="rest", daemon=True)
+        self._thread = threading.Thread(target=self._run_event_loop, name="rest", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
@@ -64,7 +64,9 @@ class RestListener:
         self._loop.call_soon_threadsafe(self._add_port, sock)
 
     def _add_port(self, sock: socket.socket) -> None:
-        self._ports.append((SocketAcceptor if self._tls is None else TlsDetectingAcceptor)(sock, self._handle_accepted))
+        self._ports.append(
+            (SocketAcceptor if self._tls is None else TlsDetectingAcceptor)(sock, self._handle_accepted_socket)
+        )
 
     def adopt_connection(self, connection: socket.socket, peer: Any, cert_names: Sequence[str] | None) -> None:
         """Serves a plaintext connection that another listener accepted."""
@@ -81,7 +83,7 @@ class RestListener:
         self._loop.call_soon_threadsafe(self._stopping.set)
         self._thread.join()
 
-    def _run(self) -> None:
+    def _run_event_loop(self) -> None:
         with self._runner:
             self._runner.run(self._serve_until_stopped())
 
@@ -106,7 +108,7 @@ class RestListener:
             connection.check_timeouts(monotonic())
         self._workers.trim_idle(monotonic())
 
-    async def _handle_accepted(self, connection: socket.socket, peer: Any, is_tls: bool) -> None:
+    async def _handle_accepted_socket(self, connection: socket.socket, peer: Any, is_tls: bool) -> None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if self._tls is not None and is_tls:
             try:

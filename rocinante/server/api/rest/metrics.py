@@ -100,7 +100,7 @@ class NodeCollector(Collector):
         yield InfoMetricFamily(f"{METRIC_PREFIX}node", "Identity and version of this node.", node_info)
         queue_depth = _make_sample("rest_queue_depth", self._server.queue_depth())
         growth = _make_sample("backend_growth", node.monitor.max_backend_growth())
-        status_samples = [*_status_samples(status), *_link_samples(node.links.views()), growth, queue_depth]
+        status_samples = [*_node_status_samples(status), *_link_samples(node.links.views()), growth, queue_depth]
         status_names = {sample.name for sample in status_samples}
         reported: dict[MetricSample, None] = {}
         for source in (node.metrics, *self._server.metrics_sources):
@@ -116,7 +116,7 @@ def _make_sample(name: str, value: float, **labels: str) -> MetricSample:
     return MetricSample(name, tuple(labels.items()), float(value))
 
 
-def _status_samples(status: NodeStatus) -> Iterable[MetricSample]:
+def _node_status_samples(status: NodeStatus) -> Iterable[MetricSample]:
     for name in ROLES:
         yield _make_sample("raft_role", status.role == name, role=name)
     yield _make_sample("raft_term", status.term)

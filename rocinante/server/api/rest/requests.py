@@ -23,12 +23,12 @@ from rocinante.net.http1 import (
     HttpReply,
     HttpRequest,
     HttpRequestError,
-    split_head,
+    split_request_head,
 )
 from rocinante.server.api.rest import bounds
 from rocinante.server.api.rest.etcd_gateway import (
     GATEWAY_PREFIX,
-    CallKind,
+    GatewayCallKind,
     encode_json_line,
     etcd_http_status,
     find_gateway_method,
@@ -112,9 +112,9 @@ class IncomingRequest:
         if self.path in _STREAM_PATHS and self.http.method == "GET":
             return RequestClass.LONG_LIVED
         method = find_gateway_method(self.path)
-        if method is None or method.kind is CallKind.UNARY:
+        if method is None or method.kind is GatewayCallKind.UNARY:
             return RequestClass.GENERAL
-        return RequestClass.RENEWAL if method.kind is CallKind.RENEWAL else RequestClass.LONG_LIVED
+        return RequestClass.RENEWAL if method.kind is GatewayCallKind.RENEWAL else RequestClass.LONG_LIVED
 
     @property
     def body_bytes_max(self) -> int:
@@ -141,7 +141,7 @@ class IncomingRequest:
 def parse_request_head(data: bytes) -> tuple[IncomingRequest | None, bytes]:
     """Parses a request head from the start of `data`. Returns the request, or None if the head is incomplete, and the
     remaining bytes. Raises `Refused` if the head is rejected."""
-    http, rest = split_head(data, bounds.REST_HEADER_BYTES_MAX)
+    http, rest = split_request_head(data, bounds.REST_HEADER_BYTES_MAX)
     return None if http is None else IncomingRequest(http), rest
 
 

@@ -52,20 +52,22 @@ class RouteParameter(Generic[T_co]):
         self.read, self.specs, self.pattern = read, specs, pattern
 
 
-def param_spec(name: str, location: str, schema: OpenApiSpec, description: str) -> OpenApiSpec:
+def build_param_spec(name: str, location: str, schema: OpenApiSpec, description: str) -> OpenApiSpec:
     return {"name": name, "in": location, "schema": schema, "description": description, "required": location == "path"}
 
 
 def text_param(name: str, description: str, default: str = "", **schema: Any) -> RouteParameter[str]:
     full_schema = STRING | schema | ({"default": default} if default else {})
     return RouteParameter(
-        lambda ctx: ctx.query.get_text(name, default), param_spec(name, "query", full_schema, description)
+        lambda ctx: ctx.query.get_text(name, default), build_param_spec(name, "query", full_schema, description)
     )
 
 
 def optional_param(name: str, description: str, schema: OpenApiSpec = STRING) -> RouteParameter[str | None]:
     """Declares a string query parameter whose value is None if it is absent, as distinct from empty."""
-    return RouteParameter(lambda ctx: ctx.query.get_optional(name), param_spec(name, "query", schema, description))
+    return RouteParameter(
+        lambda ctx: ctx.query.get_optional(name), build_param_spec(name, "query", schema, description)
+    )
 
 
 def int_param(name: str, minimum: int, maximum: int, default: int, description: str) -> RouteParameter[int]:
@@ -74,26 +76,29 @@ def int_param(name: str, minimum: int, maximum: int, default: int, description: 
     schema = {"type": "integer", "minimum": minimum, "maximum": maximum}
     return RouteParameter(
         lambda ctx: ctx.query.get_int(name, default, minimum=minimum, maximum=maximum),
-        param_spec(
+        build_param_spec(
             name, "query", schema | ({"default": default} if minimum <= default <= maximum else {}), description
         ),
     )
 
 
 def flag_param(name: str, description: str) -> RouteParameter[bool]:
-    return RouteParameter(lambda ctx: ctx.query.get_flag(name), param_spec(name, "query", _FLAG_SCHEMA, description))
+    return RouteParameter(
+        lambda ctx: ctx.query.get_flag(name), build_param_spec(name, "query", _FLAG_SCHEMA, description)
+    )
 
 
 def choice_param(name: str, choices: Sequence[str], default: str, description: str) -> RouteParameter[str]:
     schema = STRING | {"enum": list(choices), "default": default}
     return RouteParameter(
-        lambda ctx: ctx.query.get_choice(name, tuple(choices), default), param_spec(name, "query", schema, description)
+        lambda ctx: ctx.query.get_choice(name, tuple(choices), default),
+        build_param_spec(name, "query", schema, description),
     )
 
 
 def list_param(name: str, items: OpenApiSpec, description: str) -> RouteParameter[list[str]]:
     """Declares a query parameter that can be repeated or contain comma-separated values."""
-    list_spec = param_spec(name, "query", {"type": "array", "items": items}, description) | {
+    list_spec = build_param_spec(name, "query", {"type": "array", "items": items}, description) | {
         "style": "form",
         "explode": True,
     }
@@ -102,16 +107,16 @@ def list_param(name: str, items: OpenApiSpec, description: str) -> RouteParamete
 
 def path_param(name: str, description: str, schema: OpenApiSpec = STRING, pattern: str = "") -> RouteParameter[str]:
     return RouteParameter(
-        lambda ctx: ctx.path_args[name], param_spec(name, "path", schema, description), pattern=pattern
+        lambda ctx: ctx.path_args[name], build_param_spec(name, "path", schema, description), pattern=pattern
     )
 
 
 def header_params(*declarations: tuple[str, OpenApiSpec, str]) -> RouteParameter[None]:
     """Declares headers that `RestContext` reads itself, each as a tuple of name, schema and description."""
-    return RouteParameter(lambda _ctx: None, *(param_spec(name, "header", *rest) for name, *rest in declarations))  # type: ignore[arg-type]
+    return RouteParameter(lambda _ctx: None, *(build_param_spec(name, "header", *rest) for name, *rest in declarations))  # type: ignore[arg-type]
 
 
-def collect_specs(parameters: Iterable[RouteParameter[Any]]) -> list[OpenApiSpec]:
+def collect_param_specs(parameters: Iterable[RouteParameter[Any]]) -> list[OpenApiSpec]:
     return [item for parameter in parameters for item in parameter.specs]
 
 
@@ -119,7 +124,7 @@ def collect_specs(parameters: Iterable[RouteParameter[Any]]) -> list[OpenApiSpec
 
 CURSOR: Final = RouteParameter(
     lambda ctx: decode_cursor(ctx.query.get_text("cursor")),
-    param_spec("cursor", "query", STRING, "The cursor from the previous response"),
+    build_param_spec("cursor", "query", STRING, "The cursor from the previous response"),
 )
 _TIMEOUT_MS_RANGE: Final = {"minimum": 1, "maximum": int(limits.REQUEST_TIMEOUT_S_MAX * 1000)}
 _TIMEOUT_HEADER: Final = (
@@ -275,7 +280,7 @@ class RestRoute:
     @property
     def query_param_names(self) -> frozenset[str]:
         """The names of the query parameters that the route accepts."""
-        return frozenset(spec["name"] for spec in collect_specs(self.parameters) if spec["in"] == "query")
+        return frozenset(spec["name"] for spec in collect_param_specs(self.parameters) if spec["in"] == "query")
 
 
 _ROUTES: Final[list[RestRoute]] = []
@@ -307,12 +312,12 @@ class RouteGroup:
         checks the caller's permissions itself."""
         method, path = method_and_path.split()
         statuses = {400, 405, 500, *errors} | ({413} if body else set())
-        if any(spec["name"] == TIMEOUT.specs[0]["name"] for spec in collect_specs(parameters)):
+        if any(spec["name"] == TIMEOUT.specs[0]["name"] for spec in collect_param_specs(parameters)):
             statuses |= {*_CONSENSUS_STATUSES}
         if required_permission is not PUBLIC:
             statuses |= {401, 403}
 
-        def register(handler: H) -> H:
+        def register_route(handler: H) -> H:
             all_responses = {str(status): description for status, description in responses.items()}
             for status in sorted(statuses):
                 all_responses.setdefault(
@@ -326,7 +331,7 @@ class RouteGroup:
                 "responses": all_responses,
             }
             if parameters:
-                spec["parameters"] = collect_specs(parameters)
+                spec["parameters"] = collect_param_specs(parameters)
             if body:
                 spec["requestBody"] = body.spec if isinstance(body, JsonBody) else body
             if required_permission is PUBLIC and not handler_authorizes:
@@ -346,7 +351,7 @@ class RouteGroup:
             )
             return handler
 
-        return register
+        return register_route
 
 
 _ROUTE_MODULES: Final = [

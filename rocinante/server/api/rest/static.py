@@ -38,7 +38,7 @@ FILE_RESPONSES: Final = response_spec("The file content", content={"*/*": {"sche
 REPOSITORY: Final = Path(__file__).resolve().parents[4]
 
 
-def _candidate_roots() -> Iterator[Path]:
+def _candidate_wwwroots() -> Iterator[Path]:
     yield REPOSITORY / "www"
     yield Path(sys.prefix) / "share" / "rocinante" / "www"
     packaged = importlib.resources.files("rocinante") / "www"
@@ -48,7 +48,7 @@ def _candidate_roots() -> Iterator[Path]:
 
 def find_login_root(wwwroot: Path | None) -> Path | None:
     """Returns the directory that contains the login page, or None. A custom `wwwroot` can provide its own."""
-    roots = (wwwroot, *_candidate_roots())
+    roots = (wwwroot, *_candidate_wwwroots())
     return next((path.resolve() for path in roots if path is not None and (path / "login.html").is_file()), None)
 
 
@@ -57,7 +57,7 @@ def find_wwwroot(configured: Path | None) -> Path | None:
     directory cannot be used."""
     if configured is not None and (configured / INDEX_FILE).is_file():
         return configured.resolve()
-    fallback = next((path.resolve() for path in _candidate_roots() if (path / INDEX_FILE).is_file()), None)
+    fallback = next((path.resolve() for path in _candidate_wwwroots() if (path / INDEX_FILE).is_file()), None)
     if configured is not None:
         logger.warning(
             "wwwroot %s does not contain %s; %s",
@@ -75,11 +75,11 @@ def find_wwwroot(configured: Path | None) -> Path | None:
 )
 def openapi(_ctx: RestContext) -> RestResponse:
     """Returns the OpenAPI document of this API."""
-    return RestResponse(_document_bytes())
+    return RestResponse(_encode_openapi_document())
 
 
 @functools.cache
-def _document_bytes() -> bytes:
+def _encode_openapi_document() -> bytes:
     return json.dumps(build_document(), ensure_ascii=False, indent=1).encode() + b"\n"
 
 

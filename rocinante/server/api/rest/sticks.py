@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Any, Final
 
 from rocinante.errors import InvalidArgument, NotFound
-from rocinante.formats.stick_json import data_to_json, table_to_json, values_to_json
+from rocinante.formats.stick_json import entry_data_to_json, table_to_json, values_to_json
 from rocinante.ratelimit import (
     COUNTS_TABLE,
     REJECTIONS_TABLE,
@@ -98,7 +98,7 @@ CLEARED_RESPONSE: Final = response_spec("The number of entries cleared", "StickC
 @routes("GET /v1/stick", READ_STICKS, LINEARIZABLE, responses=response_spec("The stick tables", "StickTables"))
 def list_stick_tables(ctx: RestContext) -> RestResponse:
     """Lists all stick tables, with one item per table and source."""
-    point = ctx.run(ctx.read(linearizable=ctx[LINEARIZABLE]))
+    point = ctx.run_synchronously(ctx.read(linearizable=ctx[LINEARIZABLE]))
     tables = [
         table_to_json(view.table)
         | {
@@ -132,17 +132,17 @@ def list_stick_entries(ctx: RestContext) -> RestResponse:
 
     A page can be short or even empty and still have a cursor, at which the next page continues."""
     name, key, source, state, is_sum = ctx[TABLE], ctx[KEY], ctx[SOURCE], ctx.node.state, ctx[SUM]
-    limit, cursor, selection = ctx[LIMIT], ctx[CURSOR], _parse_selection(ctx)
+    limit, cursor, selection = ctx[LIMIT], ctx[CURSOR], _parse_entry_filter(ctx)
     if is_sum and source is not None:
         raise InvalidArgument("source", "cannot be combined with sum, which covers all sources")
-    point = ctx.run(ctx.read(linearizable=ctx[LINEARIZABLE]))
+    point = ctx.run_synchronously(ctx.read(linearizable=ctx[LINEARIZABLE]))
     sticks.check_table_exists(state, name)
     now_ms = ctx.node.now_ms()
     if key is not None:
         chunks = _hide_internal_tables(name, sticks.find_by_key(state, name, key, source, now_ms))
         entries, cursor = (
             list(
-                _sums_to_json(chunks, chunks, selection, now_ms)
+                _summed_entries_to_json(chunks, chunks, selection, now_ms)
                 if is_sum
                 else _entries_to_json(chunks, selection, now_ms)
             ),
@@ -150,7 +150,7 @@ def list_stick_entries(ctx: RestContext) -> RestResponse:
         )
     else:
 
-        def read_page(max_entries: int, cursor: bytes) -> tuple[Iterator[dict[str, Any]], bytes]:
+        def read_entry_page(max_entries: int, cursor: bytes) -> tuple[Iterator[dict[str, Any]], bytes]:
             # When summing, the server filter applies to the sum, not to the individual entries.
             chunks, cursor = state.list_stick_entries(
                 name, source, max_entries, cursor, now_ms, None if is_sum else selection.server
@@ -159,9 +159,11 @@ def list_stick_entries(ctx: RestContext) -> RestResponse:
             if not is_sum:
                 return _entries_to_json(chunks, selection, now_ms), cursor
             keys = [(int(chunk.table.key_type), entry.key) for chunk in chunks for entry in _decode_entries(chunk)]
-            return _sums_to_json(chunks, state.get_stick_entries(name, keys, now_ms), selection, now_ms), cursor
+            return _summed_entries_to_json(
+                chunks, state.get_stick_entries(name, keys, now_ms), selection, now_ms
+            ), cursor
 
-        entries, cursor = _fill_page(read_page, limit, cursor)
+        entries, cursor = _fill_entry_page(read_entry_page, limit, cursor)
     return local_read_response({"entries": entries, "cursor": encode_cursor(cursor)}, point)
 
 
@@ -183,16 +185,16 @@ def clear_stick_table(ctx: RestContext) -> RestResponse:
     if server is None:
         if cursor:
             raise InvalidArgument("cursor", "is valid only together with server")
-        cleared = ctx.run(sticks.clear(ctx, name, key, source))
+        cleared = ctx.run_synchronously(sticks.clear(ctx, name, key, source))
         return json_response({"cleared": cleared.entries, "index": cleared.index}, index=cleared.index)
     if key is not None:
         raise InvalidArgument("key", "cannot be combined with server")
-    result = ctx.run(sticks.clear_server(ctx, name, server, source, cursor))
+    result = ctx.run_synchronously(sticks.clear_server(ctx, name, server, source, cursor))
     ctx.audit_count = result.cleared
     return json_response(result._asdict() | {"cursor": encode_cursor(result.cursor)}, index=result.index)
 
 
-def _fill_page(
+def _fill_entry_page(
     read_page: Callable[[int, bytes], tuple[Iterator[dict[str, Any]], bytes]], limit: int, cursor: bytes
 ) -> tuple[list[dict[str, Any]], bytes]:
     entries: list[dict[str, Any]] = []
@@ -212,7 +214,7 @@ def _decode_entries(chunk: StickTableChange) -> Iterator[StickEntry]:
     return decode_stick_columns(chunk.batch).entries()
 
 
-def _age_ms(table: StickTable, entry: StickEntry, now_ms: int) -> int:
+def _entry_age_ms(table: StickTable, entry: StickEntry, now_ms: int) -> int:
     return max(0, now_ms - entry.written_ms(table, now_ms))
 
 
@@ -222,7 +224,7 @@ def _entries_to_json(
     for chunk in chunks:
         table = chunk.table
         for entry in _decode_entries(chunk):
-            age_ms = _age_ms(table, entry, now_ms)
+            age_ms = _entry_age_ms(table, entry, now_ms)
             if selection.matches(table, entry.data, age_ms):
                 yield {
                     "table": table.name,
@@ -230,10 +232,10 @@ def _entries_to_json(
                     "source": chunk.source,
                     "left_ms": entry.left_ms,
                     "written_ms": entry.written_ms(table, now_ms),
-                } | data_to_json(table, entry.data, age_ms)
+                } | entry_data_to_json(table, entry.data, age_ms)
 
 
-def _sums_to_json(
+def _summed_entries_to_json(
     chunks: Sequence[StickTableChange],
     all_sources: Sequence[StickTableChange],
     selection: StickEntryFilter,
@@ -253,7 +255,7 @@ def _sums_to_json(
                 continue
             try:
                 counted = [
-                    SourceValues(decode_data(table, source_entry.data), _age_ms(table, source_entry, now_ms))
+                    SourceValues(decode_data(table, source_entry.data), _entry_age_ms(table, source_entry, now_ms))
                     for _, source_entry in source_entries
                 ]
             except StickError:
@@ -273,7 +275,7 @@ def _sums_to_json(
                 }
 
 
-def _parse_selection(ctx: RestContext) -> StickEntryFilter:
+def _parse_entry_filter(ctx: RestContext) -> StickEntryFilter:
     try:
         return StickEntryFilter(ctx[SERVER], parse_thresholds(ctx[ABOVE]))
     except StickError as error:
@@ -306,7 +308,7 @@ def _iter_table_pages(ctx: RestContext, table: str) -> Iterator[StickColumns]:
 )
 def list_limited(ctx: RestContext) -> RestResponse:
     """Lists the keys for which front ends rejected requests in the last few seconds, busiest first."""
-    point = ctx.run(ctx.read(linearizable=ctx[LINEARIZABLE]))
+    point = ctx.run_synchronously(ctx.read(linearizable=ctx[LINEARIZABLE]))
     now_ms = ctx.node.now_ms()
     limited_keys: list[Limited] = []
     for columns in islice(_iter_table_pages(ctx, REJECTIONS_TABLE.name), _PAGES_MAX):
@@ -331,7 +333,7 @@ def clear_limited(ctx: RestContext) -> RestResponse:
     name, key = ctx[LIMIT_NAME], ctx[LIMITED_KEY]
     redacted_name, redacted_key = redact(name, key)
     ctx.audit_subject = f"{redacted_name} {redacted_key}"
-    ctx.run(ctx.read(linearizable=True))
+    ctx.run_synchronously(ctx.read(linearizable=True))
     rejected_digests = set[bytes]()
     for columns in _iter_table_pages(ctx, REJECTIONS_TABLE.name):
         rejected_digests |= find_rejected_digests(zip(*columns.pairs(), strict=True), name, key)
@@ -346,5 +348,7 @@ def clear_limited(ctx: RestContext) -> RestResponse:
     if counters:
         entries = [make_clear_entry(*counter, counts.get_clear_count(*counter), now_ms) for counter in counters]
         entry_keys, data, left_ms = map(list, zip(*entries, strict=True))
-        ctx.run(sticks.put(ctx, table_bytes(COUNTS_TABLE), "", "", encode_pairs(entry_keys, data, left_ms)))
-    return json_response({"given_back": sum(counts.get_sum(*counter) for counter in counters)})
+        ctx.run_synchronously(
+            sticks.put(ctx, table_bytes(COUNTS_TABLE), "", "", encode_pairs(entry_keys, data, left_ms))
+        )
+    return json_response({"given_back": sum(counts.get_total_count(*counter) for counter in counters)})

@@ -228,7 +228,7 @@ class RestWorkers:
             pool = self._admit_stream()
         pool.last_used_s = time.monotonic()
         if not pool.idle:
-            _check_descriptors(request_class)
+            _check_fd_reserve(request_class)
             return PoolConnection(pool)
         return pool.idle[-1]
 
@@ -256,7 +256,7 @@ class RestWorkers:
                 return pool
         if time.monotonic() - self._thread_limit_hit_at_s < bounds.REST_POOL_RETRY_S:
             return None
-        _check_descriptors(request_class)
+        _check_fd_reserve(request_class)
         try:
             _check_thread_capacity(bounds.REST_ON_DEMAND_POOL_THREADS + 1 + bounds.REST_THREAD_HEADROOM)
             pool = WaitressPool(
@@ -300,27 +300,27 @@ def _check_thread_capacity(count: int) -> None:
     event loop on a busy node."""
     release, exited, started = threading.Lock(), threading.Semaphore(0), 0
 
-    def hold() -> None:
+    def wait_for_release() -> None:
         with release:
             exited.release()
 
     try:
         with release:
             while started < count:
-                _thread.start_new_thread(hold, ())
+                _thread.start_new_thread(wait_for_release, ())
                 started += 1
     finally:
         for _ in range(started):
             exited.acquire(timeout=limits.THREAD_JOIN_TIMEOUT_S)
 
 
-def _check_descriptors(request_class: RequestClass) -> None:
+def _check_fd_reserve(request_class: RequestClass) -> None:
     """Raises OSError if a new pool connection would use reserved file descriptors. Short requests may use part of the
     reserve."""
     next_fd = DESCRIPTOR_BUDGET.next_free_fd
     if (
         DESCRIPTOR_BUDGET.is_reserved(next_fd)
         if request_class is RequestClass.LONG_LIVED
-        else DESCRIPTOR_BUDGET.is_node_reserved(next_fd)
+        else DESCRIPTOR_BUDGET.is_reserved_for_peers(next_fd)
     ):
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))

@@ -117,7 +117,7 @@ class RaftDriver:
         self._fast_failover = FastFailover(core, env.rng, self.call_later, self._campaign)
         self._iterate, self._apply_deferred_callback = (
             self._guard_callback(self._run_iteration),
-            self._guard_callback(self._apply_deferred),
+            self._guard_callback(self._apply_deferred_entries),
         )
         self._slow_follower_detector = SlowFollowerDetector(core, tick_s, self._clock, self.call_later, self._iterate)
         self._next_sweep = self._publish_delay_s = 0.0
@@ -166,12 +166,12 @@ class RaftDriver:
         thread."""
         done = Event()
 
-        def run() -> None:
+        def run_and_signal() -> None:
             callback()
             done.set()
 
         if self._loop is not None:
-            self._loop.call_soon_threadsafe(run)
+            self._loop.call_soon_threadsafe(run_and_signal)
             done.wait(timeout_s)
 
     def stop(self) -> None:
@@ -188,7 +188,7 @@ class RaftDriver:
         core = self.core
         if core.role is not RaftRole.FOLLOWER or core.leader != peer or self._recovery.active or self._loop is None:
             return
-        logger.info("leader %s has exited; starting an election", self._membership.get_name(peer))
+        logger.info("leader %s has exited; starting an election", self._membership.get_member_name(peer))
         self._fast_failover.on_leader_exit(peer)
 
     def _campaign(self) -> None:
@@ -249,7 +249,7 @@ class RaftDriver:
         if self._apply.applied > self._reported_applied:
             self._reported_applied = self._apply.applied
             core.applied_to(self._reported_applied)
-        self._process_ingress(work)
+        self._process_ingress_queue(work)
         is_tick = self.ticker.run_due_ticks(now)
         if is_tick or now >= self._next_sweep:  # with frequent messages, no tick may ever be due here
             self._run_periodic_work(now)
@@ -258,7 +258,7 @@ class RaftDriver:
             self._reader.process_queue()
         return is_tick
 
-    def _process_ingress(self, work: IngressBatch) -> None:
+    def _process_ingress_queue(self, work: IngressBatch) -> None:
         core = self.core
         for message in work.messages:
             if not self._recovery.active or self._recovery.filter_message(message):
@@ -266,11 +266,11 @@ class RaftDriver:
                 if message.type is MessageType.PRE_VOTE:
                     self._fast_failover.on_message(message)
         for sender, frame in work.frames:
-            self._handle_frame(sender, frame)
+            self._handle_peer_frame(sender, frame)
         for callback in work.callbacks:
             callback()
 
-    def _handle_frame(self, sender: int, frame: pb.PeerMessage) -> None:
+    def _handle_peer_frame(self, sender: int, frame: pb.PeerMessage) -> None:
         kind = frame.WhichOneof("message")
         if kind == "info":
             self._transport.store_node_info(sender, frame.info, self.core.log.commit)
@@ -321,14 +321,14 @@ class RaftDriver:
         followers write in parallel with the leader (dissertation, section 10.2.1). Votes and acknowledgments are sent
         only after the write has completed."""
         for message in ready.messages:
-            self._send(message)
-        self._persist(ready)
+            self._send_raft_message(message)
+        self._persist_ready(ready)
         if ready.committed:
-            self._submit_committed(ready.committed)
+            self._submit_committed_entries(ready.committed)
         if ready.reads or ready.failed_reads:
             self._reader.handle_read_states(ready.reads, ready.failed_reads)
 
-    def _persist(self, ready: Ready) -> None:
+    def _persist_ready(self, ready: Ready) -> None:
         """Queues a Ready for the WAL writer. Its `messages_after_persist` are sent once it is durable."""
         if ready.snapshot is not None:
             self._pending_restores[ready.number] = ready.snapshot
@@ -347,7 +347,7 @@ class RaftDriver:
     def _prepare_ack(self, message: Message) -> Callable[[], bool] | None:
         return self._transport.prepare_send(message) if message.type is MessageType.APPEND_RESPONSE else None
 
-    def _send(self, message: Message) -> None:
+    def _send_raft_message(self, message: Message) -> None:
         if message.type is MessageType.SNAPSHOT:
             self._send_snapshot(message)
         elif not self._transport.send(message):
@@ -398,7 +398,7 @@ class RaftDriver:
 
     def _send_after_persist(self, ready: Ready) -> None:
         for message in ready.messages_after_persist:
-            self._send(message)
+            self._send_raft_message(message)
 
     def _report_persisted(self, number: int) -> None:
         core = self.core
@@ -407,11 +407,11 @@ class RaftDriver:
         if durable_snapshots and core.log.pending_snapshot <= durable_snapshots[-1].index:
             # Skipped if the core has received a newer snapshot during the write.
             core.apply_snapshot_config(durable_snapshots[-1].config)
-            self._apply_deferred()
+            self._apply_deferred_entries()
             self._apply.enqueue(self._membership.restore_snapshot(durable_snapshots[-1]))
         core.persisted(number)
 
-    def _submit_committed(self, committed: tuple[RaftEntry, ...]) -> None:
+    def _submit_committed_entries(self, committed: tuple[RaftEntry, ...]) -> None:
         batch = CommittedEntries(committed, sum([len(entry.data) for entry in committed]))
         for entry in committed:
             if entry.kind is EntryKind.CONFIG:
@@ -420,7 +420,7 @@ class RaftDriver:
         self._deferred_batches.append(batch)
         can_defer = self._pending_acks.inflight_count and self.core.role is RaftRole.FOLLOWER and not batch.configs
         if not can_defer or batch.size_bytes > bounds.APPLY_INLINE_VALUES_BYTES:
-            self._apply_deferred()
+            self._apply_deferred_entries()
 
     def on_client_waiting(self) -> None:
         """Schedules an iteration when a client starts waiting for entries to be applied, because those entries may be
@@ -428,7 +428,7 @@ class RaftDriver:
         if get_ident() != self._thread_id or not self._in_iteration:  # otherwise the current iteration handles it
             self._schedule_iteration()
 
-    def _apply_deferred(self) -> None:
+    def _apply_deferred_entries(self) -> None:
         while self._deferred_batches:
             self._apply.submit(self._deferred_batches.pop(0))
 
@@ -436,12 +436,14 @@ class RaftDriver:
         """Applies a follower's deferred entries after its responses were sent: on a tick, if enough have accumulated
         and no write is in flight, or if a client is waiting."""
         if self._deferred_batches and (
-            is_tick or (self._is_apply_due and not self._pending_acks.inflight_count) or self._apply.has_waiters
+            is_tick
+            or (self._is_deferred_apply_due and not self._pending_acks.inflight_count)
+            or self._apply.has_waiters
         ):
             self._run_after(self._apply_deferred_callback)
 
     @property
-    def _is_apply_due(self) -> bool:
+    def _is_deferred_apply_due(self) -> bool:
         return len(self._deferred_batches) >= _DEFERRED_BATCHES_MAX
 
     # --- wakeups
@@ -458,7 +460,8 @@ class RaftDriver:
             is_leader or self._apply.has_waiters
         )
         if self._pending_acks.set_wakeup_conditions(
-            on_unsent=not is_leader, on_any_write=is_wal_queue_full or self._is_apply_due or client_waits_for_disk
+            on_unsent=not is_leader,
+            on_any_write=is_wal_queue_full or self._is_deferred_apply_due or client_waits_for_disk,
         ):
             self._run_soon(self._iterate)
         is_idle = self._is_idle
@@ -519,7 +522,7 @@ class RaftDriver:
             "%s in term %d, leader %s (was %s in term %d)",
             status.role.value,
             status.term,
-            self._membership.get_name(status.leader) if status.leader else "unknown",
+            self._membership.get_member_name(status.leader) if status.leader else "unknown",
             role.value,
             term,
         )

@@ -105,7 +105,7 @@ class LeadershipManager:
                 if not transfer.future.done():
                     transfer.future.set_result(leader)
             elif now >= transfer.deadline:
-                target_name = self._membership.get_name(transfer.to) if transfer.to else "another node"
+                target_name = self._membership.get_member_name(transfer.to) if transfer.to else "another node"
                 time_limit = f"within {bounds.TRANSFER_TIMEOUT_S:g} s"
                 fail_future(
                     transfer.future, OutcomeUnknown(f"leadership was not transferred to {target_name} {time_limit}")
@@ -123,11 +123,11 @@ class LeadershipManager:
         if not self._is_leader:
             return
         try:
-            self._try_each_voter(self._monotonic() + timeout_s)
+            self._try_transfer_to_each_voter(self._monotonic() + timeout_s)
         finally:
             self._failed_targets.clear()
 
-    def _try_each_voter(self, deadline: float) -> None:
+    def _try_transfer_to_each_voter(self, deadline: float) -> None:
         transfer = self.transfer_leader()
         while True:
             attempt_timeout_s = min(
@@ -146,7 +146,7 @@ class LeadershipManager:
                     self._failed_targets.add(self._last_target)
                     transfer = self.transfer_leader()
                 continue
-            logger.info("transferred leadership to %s", self._membership.get_name(leader))
+            logger.info("transferred leadership to %s", self._membership.get_member_name(leader))
             return
 
     def _start_transfer(self, to: int) -> None:
@@ -160,7 +160,7 @@ class LeadershipManager:
             except RaftError as error:
                 raise FailedPrecondition(f"to: {error}") from error
             self._last_target = target
-            local_name, target_name = map(self._membership.get_name, (core.id, target))
+            local_name, target_name = map(self._membership.get_member_name, (core.id, target))
             logger.info("transferring leadership to %s", target_name)
             self.record_event(f"{local_name} is transferring leadership to {target_name}")
             return

@@ -20,14 +20,14 @@ from rocinante.server.node import bounds
 from rocinante.state import command, etcd_alarms
 from rocinante.state.auth_store import decode_auth_request
 from rocinante.state.command import CommandKind, LogCommand
-from rocinante.state.flow_update import decode_update
-from rocinante.state.leases import decode_grant, decode_lease_ids, decode_uptime
-from rocinante.state.links.commands import decode_import, decode_link_keys, decode_link_set, decode_takeover
-from rocinante.state.links.recovery import RecoveryStep
-from rocinante.state.sticks.commands import decode_clear, decode_definition
-from rocinante.state.sticks.commands import decode_expire as read_expire_stick
-from rocinante.state.sticks.commands import decode_put as read_put_stick
-from rocinante.state.time_correction import TimeCorrection, decode_fence
+from rocinante.state.flow_update import decode_flow_update
+from rocinante.state.leases import decode_lease_grant, decode_lease_ids, decode_uptime
+from rocinante.state.links.commands import decode_link_import, decode_link_keys, decode_link_set, decode_link_takeover
+from rocinante.state.links.recovery import FlowRecoveryStep
+from rocinante.state.sticks.commands import decode_stick_clear, decode_table_definition
+from rocinante.state.sticks.commands import decode_stick_expire as read_expire_stick
+from rocinante.state.sticks.commands import decode_stick_put as read_put_stick
+from rocinante.state.time_correction import TimeCorrection, decode_clock_fence
 from rocinante.sticks.batch import get_batch_entry_count
 from rocinante.tables.flow_commands import (
     RowRange,
@@ -95,12 +95,12 @@ def _describe_command(item: LogCommand) -> str:
     except ValueError:
         return f"unknown command {item.kind}"
     try:
-        return _DESCRIBERS[kind](bytes(item.body)) if kind in _DESCRIBERS else _format_kind(kind)
+        return _DESCRIBERS[kind](bytes(item.body)) if kind in _DESCRIBERS else _format_command_kind(kind)
     except (DecodeError, ValueError, IndexError, InvalidArgument):
-        return f"{_format_kind(kind)} (malformed)"
+        return f"{_format_command_kind(kind)} (malformed)"
 
 
-def _format_kind(kind: CommandKind) -> str:
+def _format_command_kind(kind: CommandKind) -> str:
     return kind.name.lower().replace("_", " ")
 
 
@@ -146,7 +146,7 @@ def _format_row_range(rows: RowRange) -> str:
 
 
 def _describe_link_import(body: bytes) -> str:
-    request = decode_import(memoryview(body))
+    request = decode_link_import(memoryview(body))
     via = "" if request.source == request.origin else f" via {_format_bytes(request.source.encode())}"
     _, index, part = request.next_position
     position_text = f"up to index {index}"
@@ -167,7 +167,7 @@ def _describe_link_set(body: bytes) -> str:
 
 
 def _describe_link_takeover(body: bytes) -> str:
-    rows, new_owner, _ = decode_takeover(memoryview(body))
+    rows, new_owner, _ = decode_link_takeover(memoryview(body))
     return (
         f"link takeover: rows {rows.first} to {rows.stop - 1} of {_format_bytes(rows.origin.encode())} by "
         f"{_format_bytes(new_owner.encode())}"
@@ -175,13 +175,13 @@ def _describe_link_takeover(body: bytes) -> str:
 
 
 def _describe_lease_grant(body: bytes) -> str:
-    _, request = decode_grant(memoryview(body))
+    _, request = decode_lease_grant(memoryview(body))
     return f"lease grant: {request.ID:x} for {request.TTL} s"
 
 
 def _describe_leases(kind: CommandKind, body: bytes) -> str:
     _, lease_ids = decode_lease_ids(memoryview(body))
-    return f"{_format_kind(kind)}: {len(lease_ids)} lease{'s' * (len(lease_ids) != 1)}"
+    return f"{_format_command_kind(kind)}: {len(lease_ids)} lease{'s' * (len(lease_ids) != 1)}"
 
 
 def _describe_uptime(body: bytes) -> str:
@@ -199,33 +199,33 @@ def _describe_auth(body: bytes) -> str:
     return f"auth:{operation.lower()}{''.join(f' {_format_bytes(subject.encode())}' for subject in subjects)}"
 
 
-def _describe_as_of(body: bytes) -> str:
+def _describe_auth_revision_command(body: bytes) -> str:
     _, kind, inner = command.unwrap_auth_revision(body)
     return (
-        _format_kind(CommandKind.AS_OF)
+        _format_command_kind(CommandKind.AS_OF)
         if kind == CommandKind.AS_OF
         else _describe_command(LogCommand(kind, 0, 0, 0, inner))
     )
 
 
-def _describe_stick_put(body: bytes) -> str:
+def _describe_stick_table_put(body: bytes) -> str:
     request = read_put_stick(memoryview(body))
     source_text = f", source {_format_bytes(request.source.encode())}" if request.source else ""
     count = get_batch_entry_count(request.batch)
-    name = _format_bytes(decode_definition(request.definition).name.encode())
+    name = _format_bytes(decode_table_definition(request.definition).name.encode())
     return f"stick put: {count} entr{'y' if count == 1 else 'ies'} of {name}{source_text}"
 
 
-def _describe_stick_clear(body: bytes) -> str:
-    request = decode_clear(memoryview(body))
+def _describe_stick_table_clear(body: bytes) -> str:
+    request = decode_stick_clear(memoryview(body))
     keys_text = f"{len(request.keys)} key{'s' * (len(request.keys) != 1)} of " if request.keys else ""
     return f"stick clear: {keys_text}{_format_bytes(request.name.encode())}"
 
 
-def _describe_stick_expire(body: bytes) -> str:
+def _describe_stick_table_expire(body: bytes) -> str:
     request = read_expire_stick(memoryview(body))
     rows = f"rows {request.first} to {request.stop - 1} of " if request.stop else "the empty table "
-    return f"stick expire: {rows}{_format_bytes(decode_definition(request.definition).name.encode())}"
+    return f"stick expire: {rows}{_format_bytes(decode_table_definition(request.definition).name.encode())}"
 
 
 def _describe_etcd_alarm(body: bytes) -> str:
@@ -233,8 +233,8 @@ def _describe_etcd_alarm(body: bytes) -> str:
     return f"alarm {'activate' if activate else 'deactivate'}: {rpc_pb2.AlarmType.Name(alarm)} of member {member:x}"
 
 
-def _describe_fenced(body: bytes) -> str:
-    _, kind, inner = decode_fence(body)
+def _describe_fenced_command(body: bytes) -> str:
+    _, kind, inner = decode_clock_fence(body)
     return _DESCRIBERS[kind](bytes(inner))
 
 
@@ -244,19 +244,21 @@ _DESCRIBERS: Final[dict[CommandKind, Callable[[bytes], str]]] = {
     CommandKind.KV_TXN: _describe_txn,
     CommandKind.KV_COMPACT: lambda body: f"compact to revision {rpc_pb2.CompactionRequest.FromString(body).revision}",
     CommandKind.FLOW_PUT: _describe_flow_put,
-    CommandKind.FLOW_UPDATE: lambda body: _describe_flow_put(bytes(decode_update(body)[1])).replace("put", "update", 1),
+    CommandKind.FLOW_UPDATE: lambda body: _describe_flow_put(bytes(decode_flow_update(body)[1])).replace(
+        "put", "update", 1
+    ),
     CommandKind.FLOW_DELETE: _describe_flow_delete,
     CommandKind.FLOW_END: lambda body: _describe_flow_delete(body[8:]),
     CommandKind.LINK_EPOCH: lambda body: f"link epoch: {body.hex()}",
     CommandKind.LINK_REWIND: lambda body: f"link rewind: new incarnation {body[:8].hex()}",
-    CommandKind.LINK_RECOVER: lambda body: f"link recover: {RecoveryStep(int.from_bytes(body[:1])).name.lower()}",
+    CommandKind.LINK_RECOVER: lambda body: f"link recover: {FlowRecoveryStep(int.from_bytes(body[:1])).name.lower()}",
     CommandKind.FLOW_EXPIRE: lambda body: f"flow expire: {_format_row_range(decode_expire(body)[1])}",
     CommandKind.FLOW_DELETE_WHERE: lambda body: (
         f"flow delete by filter: {_format_row_range(decode_delete_where(body)[0])}"
     ),
     CommandKind.CLOCK: lambda body: f"clock: {int.from_bytes(body)} ms",
     CommandKind.CLOCK_SET: lambda body: "clock set: from {1} ms to {2} ms".format(*TimeCorrection.decode(body)),
-    CommandKind.CLOCK_FENCE: _describe_fenced,
+    CommandKind.CLOCK_FENCE: _describe_fenced_command,
     CommandKind.LINK_IMPORT: _describe_link_import,
     CommandKind.LINK_SWEEP: lambda body: f"link sweep: {_format_row_range(decode_final_row_range(body))}",
     CommandKind.LINK_SET: _describe_link_set,
@@ -265,9 +267,9 @@ _DESCRIBERS: Final[dict[CommandKind, Callable[[bytes], str]]] = {
         f"link keys: {', '.join(map(_format_bytes, decode_link_keys(memoryview(body))[1])) or 'none'}"
     ),
     CommandKind.LINK_TIME: lambda body: f"link time: {int.from_bytes(body)} ms for the following commands",
-    CommandKind.STICK_PUT: _describe_stick_put,
-    CommandKind.STICK_CLEAR: _describe_stick_clear,
-    CommandKind.STICK_EXPIRE: _describe_stick_expire,
+    CommandKind.STICK_PUT: _describe_stick_table_put,
+    CommandKind.STICK_CLEAR: _describe_stick_table_clear,
+    CommandKind.STICK_EXPIRE: _describe_stick_table_expire,
     CommandKind.LEASE_GRANT: _describe_lease_grant,
     CommandKind.LEASE_REVOKE: lambda body: f"lease revoke: {rpc_pb2.LeaseRevokeRequest.FromString(body).ID:x}",
     CommandKind.LEASE_KEEP: partial(_describe_leases, CommandKind.LEASE_KEEP),
@@ -275,7 +277,7 @@ _DESCRIBERS: Final[dict[CommandKind, Callable[[bytes], str]]] = {
     CommandKind.UPTIME: _describe_uptime,
     CommandKind.AUTH: _describe_auth,
     CommandKind.ETCD_ALARM: _describe_etcd_alarm,
-    CommandKind.AS_OF: _describe_as_of,
+    CommandKind.AS_OF: _describe_auth_revision_command,
 }
 
 

@@ -79,7 +79,7 @@ class MembershipManager:
         self.published: tuple[tuple[ClusterMember, ...], bool] = ((), False)
         self._publish_members()
 
-    def get_name(self, node_id: int) -> str:
+    def get_member_name(self, node_id: int) -> str:
         member = self.known_nodes.get(node_id)
         return member.name if member else format_id(node_id)
 
@@ -173,9 +173,9 @@ class MembershipManager:
         return 2 * len(self._removal_confirmed_by & voters) > len(voters) or not voters
 
     def _format_members(self, config: MembershipConfig) -> list[str]:
-        labels = [self.get_name(node_id) for node_id in sorted(config.voters)]
-        labels += [f"{self.get_name(node_id)} (learner)" for node_id in sorted(config.learners)]
-        return labels + [f"{self.get_name(i)} (leaving)" for i in sorted(config.voters_outgoing - config.voters)]
+        labels = [self.get_member_name(node_id) for node_id in sorted(config.voters)]
+        labels += [f"{self.get_member_name(node_id)} (learner)" for node_id in sorted(config.learners)]
+        return labels + [f"{self.get_member_name(i)} (leaving)" for i in sorted(config.voters_outgoing - config.voters)]
 
     def restore_snapshot(self, meta: SnapshotMeta) -> RestoreRequest:
         """Adopts the members from a snapshot that the leader sent, and returns the task that restores the state machine
@@ -207,55 +207,57 @@ class MembershipManager:
                 f"address: cannot use the hostname {member.address}, because {self._explain_hostname_rejection()}"
             )
         kind = ChangeKind.ADD_VOTER if voter else ChangeKind.ADD_LEARNER
-        return self._propose(
+        return self._propose_config_change(
             core, ConfigChange((SingleConfigChange(kind, member.id),), context=encode_members([member]))
         )
 
     def _explain_hostname_rejection(self) -> str:
         """Returns why the cluster cannot yet accept a member with a hostname, and what the operator should do."""
         for node_id in sorted(self._config.members - {self._node_id}):
-            info, name = self._transport.get_node_info(node_id), self.get_name(node_id)
+            info, name = self._transport.get_node_info(node_id), self.get_member_name(node_id)
             if info is None or not self._transport.is_connected(node_id):
                 return f"{name} is not connected and may not support hostnames: start it or remove it"
             if info.rules < HOSTNAME_CLUSTER_VERSION:
                 return f"{name} runs version {info.version}, which supports only IP addresses: upgrade all nodes first"
         return "the cluster upgrade has not finished yet: try again shortly"
 
-    def propose_promote(self, core: Raft, node_id: int) -> tuple[int, int]:
+    def propose_promote_learner(self, core: Raft, node_id: int) -> tuple[int, int]:
         if node_id not in self._config.members:
             raise NotFound(f"id: {format_id(node_id)} is not a member")
         if node_id not in self._config.learners:
-            raise FailedPrecondition(f"{self.get_name(node_id)} {protocol_texts.ALREADY_VOTER}")
+            raise FailedPrecondition(f"{self.get_member_name(node_id)} {protocol_texts.ALREADY_VOTER}")
         peer = core.status().peers.get(node_id)
-        if core.role is RaftRole.LEADER and (peer is None or not peer.is_active or self._is_lagging(core, peer.match)):
+        if core.role is RaftRole.LEADER and (
+            peer is None or not peer.is_active or self._is_learner_lagging(core, peer.match)
+        ):
             lag = core.log.last_index - (peer.match if peer else 0)
             raise FailedPrecondition(
-                f"{self.get_name(node_id)} is {lag} entries behind; promote it once it has caught up"
+                f"{self.get_member_name(node_id)} is {lag} entries behind; promote it once it has caught up"
             )
         info = self._transport.get_node_info(node_id)
         if info is None:
             # While the log is short, even a node that was never started passes the lag check. Only the missing report
             # reveals it.
             raise FailedPrecondition(
-                f"{self.get_name(node_id)} has not reported its status yet; promote it once it is running "
+                f"{self.get_member_name(node_id)} has not reported its status yet; promote it once it is running "
                 "and has caught up"
             )
         if info.recovering:
             # A new node does not vote until it has caught up (see recovery.py), so promoting it now would only increase
             # the quorum size.
-            raise FailedPrecondition(f"{self.get_name(node_id)} is still catching up; try again shortly")
-        return self._propose(core, ConfigChange((SingleConfigChange(ChangeKind.ADD_VOTER, node_id),)))
+            raise FailedPrecondition(f"{self.get_member_name(node_id)} is still catching up; try again shortly")
+        return self._propose_config_change(core, ConfigChange((SingleConfigChange(ChangeKind.ADD_VOTER, node_id),)))
 
     @staticmethod
-    def _is_lagging(core: Raft, match: int) -> bool:
+    def _is_learner_lagging(core: Raft, match: int) -> bool:
         return core.log.last_index - match > bounds.PROMOTE_LAG_ENTRIES_MAX
 
     def propose_remove(self, core: Raft, node_id: int) -> tuple[int, int]:
         if node_id not in self._config.members:
             raise NotFound(f"id: {format_id(node_id)} is not a member")
-        return self._propose(core, ConfigChange((SingleConfigChange(ChangeKind.REMOVE, node_id),)))
+        return self._propose_config_change(core, ConfigChange((SingleConfigChange(ChangeKind.REMOVE, node_id),)))
 
-    def _propose(self, core: Raft, change: ConfigChange) -> tuple[int, int]:
+    def _propose_config_change(self, core: Raft, change: ConfigChange) -> tuple[int, int]:
         try:
             return core.propose_change(change)
         except ProposalDropped as error:
@@ -263,7 +265,7 @@ class MembershipManager:
                 raise Unavailable(
                     f"cannot change the membership right now: {error.reason}", leader=core.leader
                 ) from error
-            hint = f"send the request to {self.get_name(core.leader)}" if core.leader else "no leader is known"
+            hint = f"send the request to {self.get_member_name(core.leader)}" if core.leader else "no leader is known"
             raise Unavailable(f"only the leader can change the membership; {hint}", leader=core.leader) from error
         except InvalidChange as error:
             # A new leader accepts changes only after it has applied an entry from its own term.

@@ -35,7 +35,7 @@ from rocinante.server.node.consensus.membership import MembershipManager
 from rocinante.server.node.fatal import abort_process
 from rocinante.server.node.persistence.snapshot_stream import SnapshotValidator, decode_members
 from rocinante.server.node.requests.admission import IngressQueue
-from rocinante.server.node.requests.read_index import AppliedIndex
+from rocinante.server.node.requests.read_index import AppliedIndexTracker
 from rocinante.server.peers import MalformedPeerMessage, PeerTransport, decode_message
 from rocinante.server.peers import bounds as peers_bounds
 from rocinante.server.peers.channel import EXCHANGE_METHOD, METADATA_NOT_MEMBER
@@ -68,7 +68,7 @@ class PeerService:
         opened: StartupState,
         *,
         ingress: IngressQueue,
-        applied: AppliedIndex,
+        applied: AppliedIndexTracker,
         transport: PeerTransport,
         membership: MembershipManager,
     ) -> None:
@@ -86,7 +86,7 @@ class PeerService:
     def get_handlers(self) -> dict[str, Callable[[AsyncIterator[bytes]], Awaitable[ProtoMessage]]]:
         """Returns the gRPC handlers by method path. Each consumes a stream of serialized requests, and returns one
         response or raises `CallFailed`."""
-        return {EXCHANGE_METHOD: self._handle_exchange, INSTALL_SNAPSHOT_METHOD: self._handle_install_snapshot}
+        return {EXCHANGE_METHOD: self._handle_message_stream, INSTALL_SNAPSHOT_METHOD: self._handle_install_snapshot}
 
     def close(self) -> None:
         self._snapshot_executor.shutdown(wait=False, cancel_futures=True)
@@ -162,16 +162,16 @@ class PeerService:
 
     # --- messages
 
-    async def _handle_exchange(self, requests: AsyncIterator[bytes]) -> pb.PeerGoodbye:
+    async def _handle_message_stream(self, requests: AsyncIterator[bytes]) -> pb.PeerGoodbye:
         try:
-            await self._read_batches(requests)
+            await self._read_message_batches(requests)
         except (DecodeError, MalformedPeerMessage) as error:
             self.malformed_count += 1
             logger.warning("received a malformed message from a peer: %s", error)
             raise CallFailed(GrpcStatus.INVALID_ARGUMENT, f"PeerBatch: {error}") from None
         return pb.PeerGoodbye()
 
-    async def _read_batches(self, requests: AsyncIterator[bytes]) -> None:
+    async def _read_message_batches(self, requests: AsyncIterator[bytes]) -> None:
         sender = 0
 
         def handle_batch(raw: bytes) -> None:
@@ -249,7 +249,7 @@ class PeerService:
             async for raw in requests:
                 chunk = pb.SnapshotChunk.FromString(raw)
                 if incoming is None:
-                    incoming, total_bytes = self._start_snapshot(chunk), chunk.total_bytes
+                    incoming, total_bytes = self._start_receiving_snapshot(chunk), chunk.total_bytes
                     if incoming is None:
                         return pb.SnapshotInstalled(
                             accepted=False, reason="the peer is not accepting this snapshot right now"
@@ -275,7 +275,7 @@ class PeerService:
             if incoming is not None:
                 await asyncio.shield(loop.run_in_executor(self._snapshot_executor, incoming.abort))
 
-    def _start_snapshot(self, first_chunk: pb.SnapshotChunk) -> IncomingSnapshot | None:
+    def _start_receiving_snapshot(self, first_chunk: pb.SnapshotChunk) -> IncomingSnapshot | None:
         if not first_chunk.HasField("hello"):
             raise MalformedPeerMessage("hello: missing in the first chunk")
         self._check_hello(first_chunk.hello)
@@ -302,7 +302,10 @@ class PeerService:
                 return None
             self._is_receiving_snapshot = True
         logger.info(
-            "receiving snapshot %d (%d bytes) from %s", meta.index, total_bytes, self._membership.get_name(sender)
+            "receiving snapshot %d (%d bytes) from %s",
+            meta.index,
+            total_bytes,
+            self._membership.get_member_name(sender),
         )
         return IncomingSnapshot(self, self._snapshots, meta, digest, message)
 

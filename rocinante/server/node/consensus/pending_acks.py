@@ -73,21 +73,21 @@ class PendingAcks:
         and `on_any_write` wakes it for every write. Other writes can wait for the next peer response or tick."""
         self._wake_on_unsent = on_unsent and self.inflight_count > 0
         self._wake_on_any_write = on_any_write and self.inflight_count > 0
-        return bool(self._completed) and self._must_wake
+        return bool(self._completed) and self._must_wake_driver
 
     # --- on the WAL writer's thread
 
     def on_written(self, readys: list[Ready]) -> bool:
         """Sends the prepared acknowledgments for Readys that are now durable. Returns whether the driver must be
         woken."""
-        send_results = [self._send_prepared(ready) for ready in readys]
+        send_results = [self._send_prepared_acks(ready) for ready in readys]
         self._completed.append(readys)
         if not all(send_results):
             # Must follow the append, because the driver clears the flag before it reads the queue.
             self._has_unsent = True
-        return self._must_wake
+        return self._must_wake_driver
 
-    def _send_prepared(self, ready: Ready) -> bool:
+    def _send_prepared_acks(self, ready: Ready) -> bool:
         send_results = [send() for send in self._prepared.pop(ready.number, ())]
         if not send_results or not all(send_results):
             return False
@@ -95,5 +95,5 @@ class PendingAcks:
         return True
 
     @property
-    def _must_wake(self) -> bool:
+    def _must_wake_driver(self) -> bool:
         return self._wake_on_any_write or (self._wake_on_unsent and self._has_unsent)

@@ -13,7 +13,7 @@ from typing import Final
 
 from rocinante.config import ClusterConfig
 from rocinante.raft.core import Raft
-from rocinante.raft.options import RaftOptions, RaftRotationMode
+from rocinante.raft.options import LeaderRotationPolicy, RaftOptions
 from rocinante.server.node import bounds
 
 _IDLE_SLEEP_S_MAX: Final = 0.5
@@ -86,11 +86,11 @@ class RaftTicker:
             self._set_timer()
 
     @property
-    def _wakeup_at(self) -> float:
+    def _next_wakeup_time(self) -> float:
         return self.next_tick_at + self._idle_ticks * self._tick_s
 
     def _set_timer(self) -> None:
-        deadline = self._wakeup_at
+        deadline = self._next_wakeup_time
         if self._loop is None or (self._timer is not None and self._timer_deadline <= deadline):
             return  # the existing timer fires first and reschedules itself
         if self._timer is not None:
@@ -102,7 +102,7 @@ class RaftTicker:
 
     def _on_timer(self) -> None:
         self._timer = None
-        if self.clock() < self._wakeup_at:  # incoming messages have postponed the wakeup
+        if self.clock() < self._next_wakeup_time:  # incoming messages have postponed the wakeup
             self._set_timer()
         else:
             self._run_iteration()
@@ -122,7 +122,7 @@ def build_raft_options(config: ClusterConfig) -> RaftOptions:
         max_late_bytes=bounds.DEFERRED_APPEND_BYTES_MAX,
         frugal_reads=True,
         spare_heartbeats=timers.election_ms >= bounds.HEARTBEAT_SKIP_THRESHOLD * timers.heartbeat_ms,
-        rotation=RaftRotationMode(rotation.mode),
+        rotation=LeaderRotationPolicy(rotation.mode),
         rotation_min_ticks=to_ticks(rotation.min_seconds * 1000),
         rotation_max_ticks=to_ticks(rotation.max_seconds * 1000),
         rotation_margin_ticks=to_ticks(max(timers.election_ms // 4, timers.heartbeat_ms)),

@@ -117,13 +117,13 @@ class ClusterClock:
         is_plausible = wall_ms - now_ms <= bounds.CLOCK_PLAUSIBLE_OFFSET_MS
         return wall_ms > now_ms and (is_plausible or self._restored or now_ms < bounds.CLOCK_EARLIEST_MS)
 
-    def correction(self) -> TimeCorrection:
+    def wall_clock_correction(self) -> TimeCorrection:
         """Returns the correction that sets the cluster time to this host's wall clock."""
         return TimeCorrection(self.corrections, self.now_ms(), self._wall_ms())
 
     def automatic_correction(self) -> TimeCorrection | None:
         """Returns the correction that a leader applies without operator action, or None if none is due."""
-        correction = self.correction()
+        correction = self.wall_clock_correction()
         if (
             abs(correction.step_ms) <= bounds.CLOCK_JUMP_THRESHOLD_MS
             or correction.correct_ms < bounds.CLOCK_EARLIEST_MS
@@ -146,7 +146,7 @@ class ClusterClock:
             return self._wall_ms()
         return max(self._floor_ms, base_ms + monotonic_ms - now_monotonic_ms)
 
-    def observe(self, replicated_ms: int, *, from_leader: bool, corrections: int = 0) -> None:
+    def observe_replicated_time(self, replicated_ms: int, *, from_leader: bool, corrections: int = 0) -> None:
         """Updates the clock from the replicated time after an entry or snapshot was applied. `from_leader` indicates
         that the current leader proposed this time."""
         if corrections != self.corrections:
@@ -201,7 +201,9 @@ class ClusterClock:
             now_monotonic_ms = self._monotonic_ms()
             wait_ms = bounds.CLOCK_INTERVAL_MS // (2 if self._is_leader_time_current else 1)
             if self._has_leader_time and now_monotonic_ms - self._leader_time_received_at_ms >= wait_ms:
-                self._check_offset(self._wall_ms() - self._cluster_time_at(now_monotonic_ms), now_monotonic_ms)
+                self._check_wall_clock_offset(
+                    self._wall_ms() - self._cluster_time_at(now_monotonic_ms), now_monotonic_ms
+                )
 
     def advance_as_leader(self) -> int:
         """Adjusts the cluster time toward this host's wall clock and returns the time to propose. The leader calls it
@@ -224,7 +226,7 @@ class ClusterClock:
             self._has_leader_time = True
             self._restored = self._restored and offset_ms < -bounds.CLOCK_JUMP_THRESHOLD_MS
             self.first_sync_ms = self.first_sync_ms or now_ms
-            follow_wall_clock = self._check_offset(offset_ms, now_monotonic_ms)
+            follow_wall_clock = self._check_wall_clock_offset(offset_ms, now_monotonic_ms)
             self._log_correction(offset_ms)
             now_ms += _compute_adjustment_ms(offset_ms, elapsed_ms, follow_wall_clock=follow_wall_clock)
             self._base, self._floor_ms = (now_ms, now_monotonic_ms), max(self._floor_ms, now_ms)
@@ -243,7 +245,7 @@ class ClusterClock:
             )
         self._is_correcting = is_correcting
 
-    def _check_offset(self, offset_ms: int, now_monotonic_ms: int) -> bool:
+    def _check_wall_clock_offset(self, offset_ms: int, now_monotonic_ms: int) -> bool:
         """Updates the clock alarm and returns whether to follow the wall clock, which is the case if its offset is
         small, or large but stable."""
         if abs(offset_ms) <= bounds.CLOCK_JUMP_THRESHOLD_MS:

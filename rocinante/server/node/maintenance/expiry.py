@@ -19,7 +19,7 @@ from rocinante.state.bounds import LEASE_LEADERLESS_GAP_MS
 from rocinante.state.command import CommandKind
 from rocinante.state.leases import UptimeProposal, encode_lease_ids, encode_uptime
 from rocinante.state.machine import StateMachine
-from rocinante.state.sticks.commands import StickExpire, encode_expire
+from rocinante.state.sticks.commands import StickTableExpire, encode_stick_expire
 from rocinante.state.sticks.tables import StickExpiryRange
 from rocinante.tables.flow_commands import encode_expire as encode_expire_flows
 
@@ -56,7 +56,7 @@ class _ExpiryTask:
         self.command_count = 0
 
     @property
-    def _is_busy(self) -> bool:
+    def _has_command_in_flight(self) -> bool:
         return self._in_flight is not None and not self._in_flight.done()
 
     def _propose_expiry(self, kind: CommandKind, body: bytes) -> None:
@@ -78,7 +78,7 @@ class FlowExpiry(_ExpiryTask):
         """Scans a bounded part of the flow tables and proposes the removal of expired flows."""
         rows_scanned, self.is_scan_incomplete = 0, True
         while rows_scanned < bounds.EXPIRE_SCAN_ROWS:
-            if self._is_busy:
+            if self._has_command_in_flight:
                 return
             page = self._state.scan_expired_flows(now_ms, self._cursor, rows_max=limits.EXPIRE_ROWS)
             self._cursor = page.cursor
@@ -119,7 +119,7 @@ class UptimeCounter(_ExpiryTask):
         # Read before the clock, so that every renewal up to this position precedes `now`.
         position = self._state.position
         is_new_term = self._advance_uptime(position.term)
-        if self._is_busy:
+        if self._has_command_in_flight:
             return
         lease_count = self._state.leases_count()
         expired = self._state.find_expired_leases(int(self._uptime_ms), _LEASES_PER_COMMAND_MAX) if lease_count else []
@@ -162,13 +162,17 @@ class LeaseExpiry(_ExpiryTask):
     def step(self, now_ms: int) -> None:
         """Proposes the removal of expired leases. Does nothing until the state contains a time from this leader,
         because only then is the length of the leaderless period known."""
-        if self._is_busy or now_ms - self._state.now_ms > LEASE_LEADERLESS_GAP_MS or not self._state.leases_count():
+        if (
+            self._has_command_in_flight
+            or now_ms - self._state.now_ms > LEASE_LEADERLESS_GAP_MS
+            or not self._state.leases_count()
+        ):
             return
         if expired := self._state.find_expired_leases(now_ms, _LEASES_PER_COMMAND_MAX):
             self._propose_expiry(CommandKind.LEASE_EXPIRE, encode_lease_ids(now_ms, expired))
 
 
-class StickExpiry(_ExpiryTask):
+class StickTableExpiry(_ExpiryTask):
     """Expires stick table entries."""
 
     _expired: Sequence[StickExpiryRange] = ()
@@ -176,9 +180,9 @@ class StickExpiry(_ExpiryTask):
     def find_expired(self, now_ms: int) -> None:
         """Finds the expired stick table entries. Call it once per housekeeping round."""
         if not self._expired and self._state.has_stick_tables():
-            self._expired = self._state.find_expired_sticks(now_ms, limits.EXPIRE_ROWS)
+            self._expired = self._state.find_expired_stick_ranges(now_ms, limits.EXPIRE_ROWS)
 
     def step(self, now_ms: int) -> None:
-        if self._expired and not self._is_busy:
+        if self._expired and not self._has_command_in_flight:
             first, *self._expired = self._expired
-            self._propose_expiry(CommandKind.STICK_EXPIRE, encode_expire(StickExpire(now_ms, *first)))
+            self._propose_expiry(CommandKind.STICK_EXPIRE, encode_stick_expire(StickTableExpire(now_ms, *first)))

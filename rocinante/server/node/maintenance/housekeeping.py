@@ -19,7 +19,7 @@ from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.server.node import bounds
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
-from rocinante.server.node.maintenance.expiry import FlowExpiry, LeaseExpiry, StickExpiry, UptimeCounter
+from rocinante.server.node.maintenance.expiry import FlowExpiry, LeaseExpiry, StickTableExpiry, UptimeCounter
 from rocinante.state import time_correction
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
@@ -68,8 +68,8 @@ class Housekeeping:
         self._next_round_at = 0.0
         self._last_expiry_duration_s = 0.0
         """Duration of the last expiry command."""
-        task_args = state, self._propose, env.monotonic, self._on_expiry_done
-        self.flow_expiry, self.stick_expiry = FlowExpiry(*task_args), StickExpiry(*task_args)
+        task_args = state, self._propose_command, env.monotonic, self._on_expiry_done
+        self.flow_expiry, self.stick_expiry = FlowExpiry(*task_args), StickTableExpiry(*task_args)
         self._lease_expiry, self._uptime = LeaseExpiry(*task_args), UptimeCounter(*task_args)
         """`_lease_expiry` is used at cluster version 2, and `_uptime` from version 3 on."""
         self.released_bytes = 0
@@ -90,8 +90,8 @@ class Housekeeping:
         self._is_time_due = True
         self._wake.set()
 
-    def _propose(self, kind: CommandKind, body: bytes) -> Future[ProposalOutcome]:
-        return self._propose_unfenced(*time_correction.wrap_in_fence(self._corrections, kind, body))
+    def _propose_command(self, kind: CommandKind, body: bytes) -> Future[ProposalOutcome]:
+        return self._propose_unfenced(*time_correction.wrap_in_clock_fence(self._corrections, kind, body))
 
     def _run(self) -> None:
         while not self._stopped.is_set():
@@ -167,7 +167,7 @@ class Housekeeping:
         if self._state.cluster_version.number >= time_correction.CORRECTION_CLUSTER_VERSION and (
             correction := self._clock.automatic_correction()
         ):
-            self._propose(CommandKind.CLOCK_SET, correction.encode())
+            self._propose_command(CommandKind.CLOCK_SET, correction.encode())
             return
         now = self._monotonic()
         lease_count = self._state.leases_count()
@@ -177,7 +177,7 @@ class Housekeeping:
         if (now >= self._time_proposed_at + interval_ms / 1000 or not self._has_proposed_time) and (
             lease_count or self._state.sessions_count()
         ):
-            self._propose(CommandKind.CLOCK, _U64.pack(now_ms))
+            self._propose_command(CommandKind.CLOCK, _U64.pack(now_ms))
             self._has_proposed_time, self._time_proposed_at = True, now
         self.stick_expiry.find_expired(now_ms)
         self.stick_expiry.step(now_ms)
@@ -190,7 +190,7 @@ class Housekeeping:
         keep, revision = self._keep_revisions(), self._state.revision
         if keep and revision - self._state.compacted_revision > keep * (1 + bounds.KEEP_REVISIONS_SLACK):
             request = rpc_pb2.CompactionRequest(revision=revision - keep)
-            self._propose(CommandKind.KV_COMPACT, request.SerializeToString())
+            self._propose_command(CommandKind.KV_COMPACT, request.SerializeToString())
 
     def _expire_flows(self) -> None:
         """Runs one step of flow expiry. During a scan, first pauses for as long as the previous command took, which

@@ -22,12 +22,12 @@ from rocinante.raft.types import EntryKind, MembershipConfig, RaftEntry, Snapsho
 from rocinante.server.interfaces import ClusterMember, ReadPoint
 from rocinante.server.node import bounds
 from rocinante.server.node.fatal import abort_on_error
-from rocinante.server.node.persistence.key_writer import KeyWriter
+from rocinante.server.node.persistence.key_writer import KeyStoreWriter
 from rocinante.server.node.persistence.snapshot_stream import split_snapshot
 from rocinante.server.node.persistence.watch import WatchHub
 from rocinante.server.node.requests.admission import Promise
 from rocinante.server.node.requests.proposer import Proposer
-from rocinante.server.node.requests.read_index import AppliedIndex
+from rocinante.server.node.requests.read_index import AppliedIndexTracker
 from rocinante.state import command
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
@@ -85,7 +85,7 @@ class ApplyWorker:
         self,
         state: StateMachine,
         proposer: Proposer,
-        applied_waiters: AppliedIndex,
+        applied_waiters: AppliedIndexTracker,
         watch_hub: WatchHub,
         *,
         config: MembershipConfig,
@@ -106,7 +106,7 @@ class ApplyWorker:
         """Callback that receives the count and total size of the applied entries. The snapshotter uses them to decide
         when a snapshot is due."""
         self._thread = threading.Thread(target=abort_on_error(self._run, "apply thread"), name="apply", daemon=True)
-        self.key_writer: KeyWriter | None = None
+        self.key_writer: KeyStoreWriter | None = None
         """Provides backpressure while too many key changes are waiting to be written to disk. Set by the replica."""
         self._lock = threading.Lock()
         self._queue_length = 0
@@ -215,11 +215,11 @@ class ApplyWorker:
             if self.key_writer is not None:
                 self.key_writer.apply_backpressure(item.size_bytes if isinstance(item, CommittedEntries) else 0)
             with self._apply_lock:
-                self._process_item(item)
+                self._process_queue_item(item)
             with self._lock:
                 self._queue_length -= 1
 
-    def _process_item(self, item: CommittedEntries | RestoreRequest | ApplyCallback) -> None:
+    def _process_queue_item(self, item: CommittedEntries | RestoreRequest | ApplyCallback) -> None:
         if isinstance(item, CommittedEntries):
             self._apply_entries(item)
         elif isinstance(item, RestoreRequest):

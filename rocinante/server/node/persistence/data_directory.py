@@ -41,13 +41,13 @@ class DataDirectoryChoice(NamedTuple):
     is_named_after_node: bool = True
     """Whether the path is derived from the node's name. False if the operator chose a different name."""
 
-    def record_name(self) -> None:
+    def record_directory_name(self) -> None:
         """Records that the node uses the directory under its current name. Raises `OSError`."""
         if self.is_named_after_node and _recorded_name(self.path) != self.path.name:
             write_directory_name(self.path, self.path.name)
 
 
-class _NodeDirectory(NamedTuple):
+class _NodeDataDirectory(NamedTuple):
     path: Path
     identity: NodeIdentity
 
@@ -172,7 +172,7 @@ def _read_members(path: Path) -> dict[int, ClusterMember]:
     return {}
 
 
-def _scan_node_directories(node: NodeConfig, base: Path) -> Iterator[_NodeDirectory]:
+def _scan_node_directories(node: NodeConfig, base: Path) -> Iterator[_NodeDataDirectory]:
     """Yields the directories in `base` that belong to a node with this node's address and port, in any cluster."""
     try:
         paths = sorted(path for path in base.iterdir() if path.is_dir())
@@ -184,7 +184,7 @@ def _scan_node_directories(node: NodeConfig, base: Path) -> Iterator[_NodeDirect
         except (DataDirectoryError, StorageError):
             continue  # unreadable, so its owner is unknown
         if identity is not None and identity.node_id == node.id:
-            yield _NodeDirectory(path, identity)
+            yield _NodeDataDirectory(path, identity)
 
 
 def _move_directory(existing: Path, target: Path, node: NodeConfig) -> Path:

@@ -20,7 +20,7 @@ from typing import Final
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.formats.histogram import Histogram
 from rocinante.limits import MIB
-from rocinante.native.ordered_store import KeyStore
+from rocinante.native.ordered_store import OrderedKeyValueStore
 from rocinante.runtime_env import SYSTEM_ENV
 from rocinante.server.node.fatal import abort_on_error, abort_process
 from rocinante.server.node.persistence.wal_writer import LATENCY_BUCKETS_S
@@ -50,10 +50,10 @@ _THROTTLE_BYTES_PER_S: Final = 32 * MIB
 """Rate in bytes per second to which applying entries is throttled while the write backlog is large."""
 
 
-class KeyWriter:
+class KeyStoreWriter:
     """Writes key changes to the on-disk store and runs its maintenance on a background thread."""
 
-    def __init__(self, state: StateMachine, source: DiskKeySource | None) -> None:
+    def __init__(self, state: StateMachine, source: DiskKeyStoreFactory | None) -> None:
         self._state, self._source = state, source
         self._work_available = threading.Event()
         self._stopped = threading.Event()
@@ -122,7 +122,7 @@ class KeyWriter:
             if not swept and keys.compactor.should_reclaim(keys.size_bytes) and not self._is_reclaiming:
                 self._is_reclaiming = True
                 self._start_reclaim_thread(keys)
-            did_work = did_work or swept or keys.reload_step()
+            did_work = did_work or swept or keys.run_key_reload_step()
             if keys.is_reload_ready:
                 self._state.finish_key_preload()
         if did_work or self._state.verify_lease_keys():
@@ -163,14 +163,14 @@ class KeyWriter:
         return SYSTEM_ENV.monotonic()
 
     def _start_reclaim_thread(self, keys: DiskBackend) -> None:
-        target = abort_on_error(lambda: self._reclaim_space(keys), "key store compaction")
+        target = abort_on_error(lambda: self._reclaim_disk_space(keys), "key store compaction")
         self._reclaim_thread = threading.Thread(target=target, name="keys-reclaim", daemon=True)
         try:
             self._reclaim_thread.start()
         except RuntimeError:  # thread limit reached; a later iteration retries
             self._is_reclaiming = False
 
-    def _reclaim_space(self, keys: DiskBackend) -> None:
+    def _reclaim_disk_space(self, keys: DiskBackend) -> None:
         for _ in keys.reclaim_space():
             if self._stopped.is_set():
                 return
@@ -225,7 +225,7 @@ class KeyWriter:
             self._stopped.wait(_THROTTLE_STEP_S)
 
 
-class DiskKeySource:
+class DiskKeyStoreFactory:
     """Creates the on-disk key stores of a node's state machine (see `storage/leveldb.py`). Implements
     `BackendFactory`."""
 
@@ -240,12 +240,12 @@ class DiskKeySource:
     def create_empty(self) -> KeyBackend:
         if self._is_starting:  # the old stores have no readers, and there may not be space for both
             self.stores.remove_all_except("")
-        return self._wrap_store(self.stores.create_store())
+        return self._create_disk_backend(self.stores.create_store())
 
     def open_existing(self, reference: DiskReference, revision: int, compacted: int) -> KeyBackend:
         """Opens the key store that a snapshot references. Raises `DataDirectoryError` if the store lacks any of its
         keys."""
-        keys = self._wrap_store(self.stores.open_store(reference.name))
+        keys = self._create_disk_backend(self.stores.open_store(reference.name))
         try:
             keys.recover(reference, revision, compacted)
         except ValueError as error:
@@ -259,7 +259,7 @@ class DiskKeySource:
         if keys is not None:
             self.stores.remove_all_except(keys.name)
 
-    def _wrap_store(self, store: KeyStore) -> DiskBackend:
+    def _create_disk_backend(self, store: OrderedKeyValueStore) -> DiskBackend:
         # `wake` is assigned later.
         return DiskBackend(store, self._cache_bytes_max, lambda: self.wake())  # noqa: PLW0108
 

@@ -19,7 +19,7 @@ from rocinante.raft.types import MembershipConfig
 from rocinante.server.interfaces import ClusterMember, SnapshotInfo
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import inline_key_versions
-from rocinante.state.snapshot.format import SectionParser, SnapshotError, rechunk
+from rocinante.state.snapshot.format import SnapshotError, SnapshotSectionParser, rechunk
 from rocinante.storage.engine import SnapshotStore
 from rocinante.storage.types import SnapshotFile
 
@@ -137,7 +137,7 @@ class SnapshotValidator:
 
     def __init__(self) -> None:
         self._header: bytes | None = b""
-        self._frames = SectionParser()
+        self._frames = SnapshotSectionParser()
 
     def feed(self, chunk: bytes) -> None:
         """Validates the next chunk of the snapshot. Raises `ValueError` with a description of the problem."""

@@ -113,7 +113,7 @@ class Snapshotter:
         self._bytes_since_snapshot = int(head_start * self._options.compact_bytes)
         self._key_bytes_at_snapshot = self._revision_at_snapshot = 0
         """Cumulative bytes of key writes, and the key revision, at the time of the last snapshot."""
-        self._record_key_counters()
+        self._record_key_write_baseline()
         self._head_start_bytes = int(head_start * bounds.SNAPSHOT_AFTER_KEY_BYTES)
         """Key bytes that count as already written toward the first snapshot."""
         self._last_snapshot_bytes = max((file.size_bytes for file in store.list()[-1:]), default=0)
@@ -144,7 +144,7 @@ class Snapshotter:
         for request in filter(None, waiting):  # unresolved requests would block process exit
             request.fail(Unavailable("the node is stopping"))
 
-    def take(self) -> Future[SnapshotInfo]:
+    def take_snapshot(self) -> Future[SnapshotInfo]:
         """Takes a snapshot of the current or a later state. The returned future resolves when the log that it covers
         has been discarded."""
         result: Future[SnapshotInfo] = Promise()
@@ -160,12 +160,12 @@ class Snapshotter:
         self._request_snapshot().compacted.add_done_callback(on_compacted)
         return result
 
-    def take_file(self) -> Future[SnapshotFile]:
+    def take_snapshot_file(self) -> Future[SnapshotFile]:
         """Takes a snapshot and resolves the future as soon as its file is written, without waiting for log compaction.
         A snapshot that only references its on-disk keys has no digest (see `FullSnapshotReader`)."""
         return self._request_snapshot().written
 
-    def take_final(self, timeout_s: float) -> None:
+    def take_shutdown_snapshot(self, timeout_s: float) -> None:
         """Takes a snapshot before shutdown if that speeds up the next startup, which would otherwise replay many
         entries or look up many keys on disk. Blocks until a restart would load the snapshot."""
         try:
@@ -244,10 +244,10 @@ class Snapshotter:
         """Counts applied entries and starts a snapshot if one is due. Runs on the apply thread after each batch."""
         self._entries_since_snapshot += entries
         self._bytes_since_snapshot += size_bytes
-        if self._is_due() and self._try_register_request():
+        if self._is_snapshot_due() and self._try_register_request():
             self._freeze_state()
 
-    def _is_due(self) -> bool:
+    def _is_snapshot_due(self) -> bool:
         if self.alarm:  # `_next_job` schedules the retry
             return False
         keys = self._apply_worker.state.disk_keys
@@ -268,7 +268,7 @@ class Snapshotter:
             is_over_threshold and size <= bounds.SNAPSHOT_SMALL_STATE_BYTES
         ) or log_cost_bytes >= self._max_log_ratio(size) * size
 
-    def _record_key_counters(self) -> None:
+    def _record_key_write_baseline(self) -> None:
         if (keys := self._apply_worker.state.disk_keys) is not None:
             self._key_bytes_at_snapshot, self._revision_at_snapshot = (
                 keys.flush_queue.added_bytes,
@@ -312,7 +312,7 @@ class Snapshotter:
             self._finish_request(error)  # backups and digests hold all available frozen states; the next entry retries
             return
         self._entries_since_snapshot = self._bytes_since_snapshot = self._head_start_bytes = 0
-        self._record_key_counters()
+        self._record_key_write_baseline()
         meta = SnapshotMeta(apply_worker.applied, apply_worker.applied_term, apply_worker.config)
         self._jobs.put(
             _SnapshotJob(frozen, meta, encode_snapshot_header(apply_worker.members, apply_worker.config), needs_digest)
@@ -379,7 +379,7 @@ class Snapshotter:
         def on_compacted(is_recorded: bool) -> None:
             if is_recorded:  # otherwise a restart may still need keys that were compacted since an older snapshot
                 self._apply_worker.state.mark_keys_saved(keys_name, compacted, is_referenced=references_store)
-            self._resolve_compacted(file.meta.index)
+            self._resolve_compacted_requests(file.meta.index)
 
         self._on_snapshot(file, on_compacted)
 
@@ -392,7 +392,7 @@ class Snapshotter:
         self._stopped.wait(min(worked_s, bounds.SNAPSHOT_PAUSE_MAX_S))
         return self._env.monotonic()
 
-    def _resolve_compacted(self, index: int) -> None:
+    def _resolve_compacted_requests(self, index: int) -> None:
         """Resolves the requests for all snapshots up to `index`, whose log has been discarded. Runs on the WAL writer
         thread."""
         with self._lock:

@@ -23,7 +23,7 @@ from rocinante.server.node import bounds
 from rocinante.server.node.fatal import abort_on_error
 from rocinante.storage.engine import LogStore
 from rocinante.storage.types import LogWrite
-from rocinante.storage.wal import PreparedWrite
+from rocinante.storage.wal import PreparedWalWrite
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 LATENCY_BUCKETS_S: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 
 
-class WriteHandoff:
+class WalWriteHandoff:
     """The point at which the WAL writer thread waits for work, with a fast path for handing it a prepared write.
 
     While the thread is idle, the driver prepares a write itself and submits it. The thread then executes it in C
@@ -45,7 +45,7 @@ class WriteHandoff:
         """Wakes the writer thread, or makes its next `wait` return immediately. Thread-safe."""
         self._native.wake()
 
-    def claim(self) -> WriteHandoff | None:
+    def claim(self) -> WalWriteHandoff | None:
         """Reserves the idle writer thread until `submit` or `release` is called, during which the caller may use the
         log. Returns None if the thread is busy or does not accept direct writes."""
         return self if self._native.claim() else None
@@ -54,7 +54,7 @@ class WriteHandoff:
         """Releases the claimed writer thread and wakes it."""
         self._native.release()
 
-    def submit(self, write: PreparedWrite) -> None:
+    def submit(self, write: PreparedWalWrite) -> None:
         """Passes a prepared write to the claimed writer thread for execution."""
         (frame,), mark = write.buffers, write.mark
         self._native.submit(
@@ -71,14 +71,14 @@ class WalWriter:
     """Persists Raft `Ready` batches to the WAL on a dedicated thread. `put` never blocks, because the driver produces
     no batches while `is_full` is true."""
 
-    def __init__(self, log: LogStore, env: RuntimeEnv = SYSTEM_ENV, handoff: WriteHandoff | None = None) -> None:
+    def __init__(self, log: LogStore, env: RuntimeEnv = SYSTEM_ENV, handoff: WalWriteHandoff | None = None) -> None:
         self._log = log
         self._env = env
         self.on_written: Callable[[list[Ready]], None] = lambda _ready_batches: None
         """Callback that receives the `Ready` batches once they are durable. Set by the replica."""
         self._queue: deque[Ready | Callable[[], None] | None] = deque()
-        self._handoff = handoff or WriteHandoff()
-        self._submitted_write: tuple[Ready, PreparedWrite] | None = None
+        self._handoff = handoff or WalWriteHandoff()
+        self._submitted_write: tuple[Ready, PreparedWalWrite] | None = None
         """The `Ready` and the prepared write that were submitted through the handoff."""
         self._thread = threading.Thread(target=abort_on_error(self._run, "WAL writer thread"), name="disk", daemon=True)
         self._busy_since: float | None = None

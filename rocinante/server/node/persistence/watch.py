@@ -235,7 +235,7 @@ class WatchHub:
             self._paused.discard(watcher)
             self.watchers.pop(watcher, None)
 
-    def end(self) -> None:
+    def terminate_watches(self) -> None:
         """Terminates all watches because the node is stopping."""
         with self.lock:
             self.is_closed = True

@@ -24,7 +24,7 @@ from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.server.node import bounds
 from rocinante.server.peers.codec import EncodedMessage
-from rocinante.state.command import FRAME_OVERHEAD_BYTES, CommandKind, encode_framed
+from rocinante.state.command import FRAME_OVERHEAD_BYTES, CommandKind, encode_framed_command
 
 T = TypeVar("T")
 
@@ -185,16 +185,18 @@ class Proposal:
     is_resource_exhausted: bool = False
 
     @property
-    def count(self) -> int:
+    def command_count(self) -> int:
         return len(self.frames) or len(self.bodies)
 
     @property
-    def contents(self) -> Sequence[bytes | memoryview]:
+    def command_bodies(self) -> Sequence[bytes | memoryview]:
         return self.bodies or [memoryview(frame)[FRAME_OVERHEAD_BYTES:] for frame in self.frames]
 
     def assign_request_ids(self, session: int, seq: int, ack: int) -> None:
         kind = self.kind
-        self.frames = [encode_framed(kind, session, number, ack, body) for number, body in enumerate(self.bodies, seq)]
+        self.frames = [
+            encode_framed_command(kind, session, number, ack, body) for number, body in enumerate(self.bodies, seq)
+        ]
         self.request_id, self.bodies = (session, seq), ()
 
 
@@ -211,13 +213,13 @@ class NodeSession:
 
     def assign_request_ids(self, proposal: Proposal) -> None:
         first_seq = self._next_seq
-        self._next_seq += proposal.count
+        self._next_seq += proposal.command_count
         self.outstanding[first_seq] = None
         # `ack` is the lowest sequence number whose result is still needed (Raft dissertation, section 6.3).
         proposal.assign_request_ids(self.session, first_seq, ack=next(iter(self.outstanding)))
 
 
-class FrameSender(Protocol):
+class PeerFrameSender(Protocol):
     def __call__(self, to: int, frame: pb.PeerMessage | EncodedMessage, *, urgent: bool = False) -> bool: ...
 
 

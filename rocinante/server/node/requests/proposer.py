@@ -26,7 +26,13 @@ from rocinante.raft.types import NONE, ProposalDropped, RaftRole
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import ProposalOutcome, SessionRequestId
 from rocinante.server.node import bounds
-from rocinante.server.node.requests.admission import AdmissionControl, FrameSender, NodeSession, Proposal, fail_future
+from rocinante.server.node.requests.admission import (
+    AdmissionControl,
+    NodeSession,
+    PeerFrameSender,
+    Proposal,
+    fail_future,
+)
 from rocinante.server.node.requests.quotas import QuotaManager
 from rocinante.server.peers.codec import encode_forward
 from rocinante.state import command
@@ -34,7 +40,7 @@ from rocinante.state.command import (
     FRAME_OVERHEAD_BYTES,
     CommandKind,
     CommandResult,
-    decode_if_encoded,
+    decode_outcome_if_encoded,
     serialize_kv_response,
 )
 
@@ -66,7 +72,7 @@ class Proposer:
         core: Raft,
         admission: AdmissionControl,
         quotas: QuotaManager,
-        send_frame: FrameSender,
+        send_frame: PeerFrameSender,
         wake: Callable[[], None],
         entry_prefix: Callable[[], bytes] = bytes,
         env: RuntimeEnv = SYSTEM_ENV,
@@ -126,7 +132,7 @@ class Proposer:
         `NodePort.propose_batch` if `is_batch` is set."""
         deadline = self._admission.admit(timeout_s)
         for body in bodies:
-            self._quotas.check(kind, body)
+            self._quotas.check_command(kind, body)
         return self.enqueue(Proposal(kind, bodies, deadline, is_batch), session)
 
     def propose_internal(self, kind: CommandKind, body: bytes) -> Future[ProposalOutcome]:
@@ -141,19 +147,19 @@ class Proposer:
         attempt."""
         request_limits, size = (
             self._admission.config.limits,
-            FRAME_OVERHEAD_BYTES * proposal.count + sum(map(len, proposal.contents)),
+            FRAME_OVERHEAD_BYTES * proposal.command_count + sum(map(len, proposal.command_bodies)),
         )
         with self._lock:
             if session is not None and (existing := self._by_request_id.get((session.session, session.seq))):
                 return existing.future
-            is_full = self.pending_count + proposal.count > request_limits.ingress_proposals
+            is_full = self.pending_count + proposal.command_count > request_limits.ingress_proposals
             if is_full or (self.pending_count and self.pending_bytes + size > request_limits.ingress_bytes):
                 self.rejected_count += 1
                 raise ResourceExhausted(
                     f"too many pending requests ({self.pending_count} requests, {self.pending_bytes} bytes); "
                     "retry shortly"
                 )
-            self.pending_count += proposal.count
+            self.pending_count += proposal.command_count
             self.pending_bytes += size
             proposal.size_bytes = size
             if session is not None:
@@ -166,9 +172,9 @@ class Proposer:
 
     # --- outcomes
 
-    def _untrack(self, proposal: Proposal) -> None:
+    def _untrack_proposal(self, proposal: Proposal) -> None:
         """Stops tracking a resolved proposal and releases its share of the limits. The caller must hold the lock."""
-        self.pending_count -= proposal.count
+        self.pending_count -= proposal.command_count
         self.pending_bytes -= proposal.size_bytes
         if proposal.frames:
             del self._by_request_id[proposal.request_id]
@@ -187,13 +193,15 @@ class Proposer:
                 proposal = self._by_request_id.get((session, seq))
                 if proposal is None:
                     continue
-                self._untrack(proposal)
-                self.resolved_count += proposal.count
+                self._untrack_proposal(proposal)
+                self.resolved_count += proposal.command_count
                 if proposal.is_batch:  # the rest of the batch follows in the same entry
-                    others = [serialize_kv_response(other) for _, _, other in islice(remaining, proposal.count - 1)]
+                    others = [
+                        serialize_kv_response(other) for _, _, other in islice(remaining, proposal.command_count - 1)
+                    ]
                     done.append((proposal, _combine_results([serialize_kv_response(command_result), *others])))
                 else:
-                    done.append((proposal, decode_if_encoded(command_result)))
+                    done.append((proposal, decode_outcome_if_encoded(command_result)))
         for proposal, result in done:
             if isinstance(result, SessionExpired) and (proposal.uses_node_session or proposal.attempts > 1):
                 self._retry_or_fail(proposal)
@@ -217,7 +225,7 @@ class Proposer:
             return
         if proposal.request_id[0] == self.node_session.session:
             self._replace_node_session(self.node_session)
-        retry = Proposal(proposal.kind, proposal.contents, proposal.deadline, proposal.is_batch)
+        retry = Proposal(proposal.kind, proposal.command_bodies, proposal.deadline, proposal.is_batch)
         retry.future = proposal.future
         try:
             self.enqueue(retry)
@@ -229,7 +237,7 @@ class Proposer:
         with self._lock:
             if proposal.future.done() or (proposal.frames and proposal.request_id not in self._by_request_id):
                 return
-            self._untrack(proposal)
+            self._untrack_proposal(proposal)
         if proposal.attempts:
             self.unknown_outcome_count += 1
             message = f"{reason}: the write may still be applied; use a client session to retry it safely"
@@ -285,7 +293,7 @@ class Proposer:
         """Number of proposals that have not been appended or forwarded yet."""
         return len(self._incoming) + len(self._queue) + len(self._awaiting_session)
 
-    def _drain_incoming(self) -> None:
+    def _drain_incoming_proposals(self) -> None:
         with self._lock:
             incoming, self._incoming = self._incoming, []
         self._queue.extend(incoming)
@@ -300,14 +308,14 @@ class Proposer:
         """Appends the queued proposals to the log if this node is the leader, or forwards them to the leader."""
         core = self._core
         if self._incoming:
-            self._drain_incoming()
+            self._drain_incoming_proposals()
         term_and_leader = (core.term, core.leader)
         if term_and_leader != self._term_and_leader:
             self._term_and_leader = term_and_leader
             self._backoff_until = 0.0
             self._forwards.clear()
             if core.leader != NONE:
-                self._retry_proposals(self.proposals_with_id(), "the leader changed")
+                self._retry_proposals(self.proposals_with_request_id(), "the leader changed")
         if core.leader != NONE:
             if not self.node_session.is_open and not self.node_session.is_opening:
                 self._open_node_session()
@@ -319,9 +327,9 @@ class Proposer:
         if core.leader == NONE:
             self._back_off(_NO_LEADER_MESSAGE)
         elif core.role is RaftRole.LEADER:
-            self._append_queued()
+            self._append_queued_proposals()
         else:
-            self._forward_queued(core.leader)
+            self._forward_queued_proposals(core.leader)
 
     def _back_off(self, reason: str, *, exhausted: bool = False) -> None:
         """Records a rejection on all queued proposals and backs off, leaving them queued. Without the backoff, each new
@@ -354,7 +362,7 @@ class Proposer:
         while self._queue:
             proposal = self._queue[0]
             size += proposal.size_bytes
-            commands += proposal.count
+            commands += proposal.command_count
             is_full = size > bounds.ENTRY_BYTES_MAX or commands > bounds.ENTRY_COMMANDS_MAX
             if batch and (is_full or (is_leader_full and self._frees_space(proposal) != self._frees_space(batch[0]))):
                 break
@@ -369,7 +377,7 @@ class Proposer:
         entries are in flight. A response triggers the next driver iteration."""
         return in_flight >= in_flight_max and self._queued_bytes < bounds.GROUP_COMMIT_BYTES
 
-    def _append_queued(self) -> None:
+    def _append_queued_proposals(self) -> None:
         log = self._core.log
         while (
             self._queue
@@ -390,7 +398,7 @@ class Proposer:
             for proposal in batch:
                 proposal.attempts += 1
 
-    def _forward_queued(self, leader: int) -> None:
+    def _forward_queued_proposals(self, leader: int) -> None:
         while not self._should_wait_for_batch(self._count_inflight_forwards(), bounds.GROUP_COMMIT_FORWARDS) and (
             batch := self._next_batch()
         ):
@@ -466,21 +474,21 @@ class Proposer:
 
     def _frees_space(self, proposal: Proposal) -> bool:
         """Returns whether all commands of the proposal are accepted even when there is no free space."""
-        return all(self._quotas.frees_space(proposal.kind, body) for body in proposal.contents)
+        return all(self._quotas.frees_space(proposal.kind, body) for body in proposal.command_bodies)
 
-    def proposals_with_id(self) -> list[Proposal]:
+    def proposals_with_request_id(self) -> list[Proposal]:
         with self._lock:
             return list(self._by_request_id.values())
 
     def _unresolved_proposals(self) -> list[Proposal]:
         """Returns all unresolved proposals."""
-        self._drain_incoming()
+        self._drain_incoming_proposals()
         without_id = (
             proposal
             for proposal in chain(self._queue, self._awaiting_session)
             if not proposal.frames and not proposal.future.done()
         )
-        return [*without_id, *self.proposals_with_id()]
+        return [*without_id, *self.proposals_with_request_id()]
 
     def abort_all(self, reason: str) -> None:
         """Fails all in-flight proposals with the given reason."""
@@ -503,7 +511,7 @@ class Proposer:
     def sweep(self, now: float) -> None:
         """Fails timed-out proposals and resends forwards that appear to be lost. The driver calls it periodically. A
         leader has nothing to resend, because it appends to its own log."""
-        self._drain_incoming()
+        self._drain_incoming_proposals()
         self._abort_expired(now)
         if any(proposal.future.done() for proposal in chain(self._queue, self._awaiting_session)):
             # Without a leader nothing else removes them from the queues, and retrying clients would exhaust memory.

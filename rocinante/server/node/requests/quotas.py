@@ -24,7 +24,7 @@ from rocinante.server.node.requests.admission import AdmissionControl
 from rocinante.state import command
 from rocinante.state.command import CommandKind
 from rocinante.state.etcd_alarms import NO_SPACE_ERROR
-from rocinante.state.flow_update import ExistenceCondition, decode_update
+from rocinante.state.flow_update import ExistenceCondition, decode_flow_update
 from rocinante.state.machine import StateMachine
 from rocinante.state.sticks.bounds import ENTRIES_MAX as STICK_ENTRIES_MAX
 from rocinante.storage import NodeStorage
@@ -88,7 +88,7 @@ class QuotaManager:
         self.log_bytes = engine.log.size_bytes()
         """Cached size of the log files, which is too slow to compute for every status request."""
 
-    def check(self, kind: CommandKind, body: bytes) -> None:
+    def check_command(self, kind: CommandKind, body: bytes) -> None:
         """Raises `ResourceExhausted` if a quota currently rejects the command."""
         if kind is CommandKind.AS_OF:
             _, inner_kind, inner_body = command.unwrap_auth_revision(body)
@@ -97,10 +97,10 @@ class QuotaManager:
         if rejection and not self._is_disk_full and self.frees_space(kind, body):
             return
         if not rejection and kind is CommandKind.FLOW_PUT:
-            rejection = self._check_flows(body)
+            rejection = self._check_flow_quota(body)
         elif not rejection and kind is CommandKind.FLOW_UPDATE:
-            update, put_body = decode_update(body)
-            rejection = self._check_flows(put_body, may_create=ExistenceCondition.ABSENT in update.existence)
+            update, put_body = decode_flow_update(body)
+            rejection = self._check_flow_quota(put_body, may_create=ExistenceCondition.ABSENT in update.existence)
         if rejection:
             self.rejected_count += 1
             raise ResourceExhausted(rejection)
@@ -120,21 +120,21 @@ class QuotaManager:
                 _, kind, body = command.unwrap_auth_revision(body)
             if kind != CommandKind.KV_TXN:
                 return kind not in _KINDS_NEEDING_SPACE
-            return self._only_deletes(rpc_pb2.TxnRequest.FromString(bytes(body)))
+            return self._txn_only_deletes(rpc_pb2.TxnRequest.FromString(bytes(body)))
         except (DecodeError, RocinanteError, command.CommandError):
             return False
 
-    def _only_deletes(self, txn: rpc_pb2.TxnRequest) -> bool:
+    def _txn_only_deletes(self, txn: rpc_pb2.TxnRequest) -> bool:
         """Returns whether the branch that the transaction would currently take contains no put."""
         comparison = self._state.kv_txn_read(rpc_pb2.TxnRequest(compare=txn.compare))
         return all(
-            self._only_deletes(operation.request_txn)
+            self._txn_only_deletes(operation.request_txn)
             if operation.HasField("request_txn")
             else not operation.HasField("request_put")
             for operation in (txn.success if comparison.succeeded else txn.failure)
         )
 
-    def _check_flows(self, body: bytes | memoryview, *, may_create: bool = True) -> str:
+    def _check_flow_quota(self, body: bytes | memoryview, *, may_create: bool = True) -> str:
         """Returns the reason why a flow batch exceeds the quota, or "" if it fits.
 
         Near the limits it counts how many of the flows are new, because a full table still accepts updates. In-flight
@@ -165,10 +165,10 @@ class QuotaManager:
             return _format_flow_quota_error(f"{size} of {options.max_bytes} bytes (flows.maxBytes)")
         return ""
 
-    def refresh(self) -> None:
+    def refresh_usage(self) -> None:
         alarms: list[str] = []
         rejections: dict[CommandKind, str] = {}
-        disk_alarm = self._check_disk()
+        disk_alarm = self._check_disk_quota()
         if disk_alarm:
             alarms.append(disk_alarm)
         if active := sorted({rpc_pb2.AlarmType.Name(alarm) for _, alarm in self._state.etcd_alarms}):
@@ -207,7 +207,7 @@ class QuotaManager:
             return bounds.SNAPSHOT_LOG_RATIO_LOW_SPACE
         return bounds.SNAPSHOT_LOG_RATIO
 
-    def _check_disk(self) -> str:
+    def _check_disk_quota(self) -> str:
         free_bytes, reserve = self._engine.disk_free_bytes(), self._admission.config.storage.disk_reserve_bytes
         self._available_bytes = None if free_bytes is None else free_bytes - reserve
         self._is_disk_full = free_bytes is not None and free_bytes < min(_HARD_RESERVE_BYTES, reserve // 2)

@@ -25,7 +25,7 @@ from rocinante.raft.types import NONE, RaftRole, ReadNotPossible, ReadState
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import ReadPoint
 from rocinante.server.node import bounds
-from rocinante.server.node.requests.admission import AdmissionControl, FrameSender, Promise, fail_future
+from rocinante.server.node.requests.admission import AdmissionControl, PeerFrameSender, Promise, fail_future
 
 
 @dataclass(slots=True, eq=False)
@@ -39,7 +39,7 @@ class PendingRead:
     """Reason why the last ReadIndex round failed."""
 
 
-class AppliedIndex:
+class AppliedIndexTracker:
     """This node's applied log index, and the requests that are waiting for a later index. Thread-safe."""
 
     def __init__(self, value: int = 0) -> None:
@@ -73,7 +73,7 @@ class AppliedIndex:
         if must_wait:
             self.on_wait()
         else:
-            self._response(reads)
+            self._resolve_reads(reads)
 
     def advance(self, index: int) -> None:
         """Sets the applied index and resolves the requests that were waiting for it."""
@@ -84,9 +84,9 @@ class AppliedIndex:
             due = [reads for wait_index, reads in self._waiting if wait_index <= index]
             self._waiting = [item for item in self._waiting if item[0] > index]
         for reads in due:
-            self._response(reads)
+            self._resolve_reads(reads)
 
-    def _response(self, reads: Iterable[PendingRead]) -> None:
+    def _resolve_reads(self, reads: Iterable[PendingRead]) -> None:
         for read in reads:
             if not read.future.done():
                 read.future.set_result(ReadPoint(self.value, 0))
@@ -113,8 +113,8 @@ class ReadCoordinator:
         self,
         core: Raft,
         admission: AdmissionControl,
-        applied: AppliedIndex,
-        send_frame: FrameSender,
+        applied: AppliedIndexTracker,
+        send_frame: PeerFrameSender,
         wake: Callable[[], None],
         env: RuntimeEnv = SYSTEM_ENV,
     ) -> None:
@@ -170,13 +170,13 @@ class ReadCoordinator:
             self._term_and_leader = term_and_leader
             self._backoff_until = 0.0
             self._requeue_rounds(list(self._sent_at))
-        self._drain_incoming()
+        self._drain_incoming_reads()
         if not self._queued or len(self._sent_at) >= bounds.READ_ROUNDS_MAX:
             return
         now = self._monotonic()
         if now < self._backoff_until:
             return
-        context = self._new_context()
+        context = self._allocate_round_id()
         if core.role is RaftRole.LEADER:
             try:
                 core.read_index(context)
@@ -186,36 +186,36 @@ class ReadCoordinator:
         elif core.leader == NONE:
             self._back_off("there is currently no leader", now)
             return
-        elif not self._send_request(context):
+        elif not self._send_read_index_request(context):
             self._back_off("the leader is unreachable from this node", now)
             return
         self.round_count += 1
         self._sent_at[context] = (self._queued, now)
         self._queued = []
 
-    def _send_request(self, context: int) -> bool:
+    def _send_read_index_request(self, context: int) -> bool:
         frame = pb.PeerMessage(read=pb.ReadRequest(context=context, term=self._core.term))
         return self._send_frame(self._core.leader, frame, urgent=True)
 
-    def _retry_overdue(self, now: float) -> None:
+    def _retry_overdue_round(self, now: float) -> None:
         """Resends the request of the newest overdue round. Its response also completes the earlier rounds."""
         retry_s = self._admission.read_retry_s
         overdue = [context for context, (_, sent_at) in self._sent_at.items() if now - sent_at > retry_s]
         if not overdue:
             return
-        if self._core.leader == NONE or not self._send_request(overdue[-1]):
+        if self._core.leader == NONE or not self._send_read_index_request(overdue[-1]):
             self._requeue_rounds(overdue)
             return
         for context in overdue:
             self._sent_at[context] = (self._sent_at[context][0], now)
 
-    def _drain_incoming(self) -> None:
+    def _drain_incoming_reads(self) -> None:
         """Queues the newly arrived reads for the next round. Later arrivals must wait for another round, because this
         one may start before they do."""
         while self._incoming:
             self._queued.append(self._incoming.popleft())
 
-    def _new_context(self) -> int:
+    def _allocate_round_id(self) -> int:
         context = self._next_context
         self._next_context += 1
         return context
@@ -261,7 +261,7 @@ class ReadCoordinator:
         if len(self._follower_round) >= bounds.READ_ROUNDS_MAX:
             self._send_rejection(sender, request.context, "too many pending reads on the leader")
             return
-        context = self._new_context()
+        context = self._allocate_round_id()
         try:
             self._core.read_index(context, sender, request.term)
         except ReadNotPossible as error:
@@ -287,7 +287,7 @@ class ReadCoordinator:
         """Fails timed-out reads and resends unanswered requests. The driver calls it periodically."""
         if self.is_idle:
             return
-        self._drain_incoming()
+        self._drain_incoming_reads()
         self._queued = _fail_expired_reads(self._queued, now, "")
         self._applied.fail_expired(now)
         for context, (reads, sent_at) in list(self._sent_at.items()):
@@ -296,7 +296,7 @@ class ReadCoordinator:
             else:
                 del self._sent_at[context]
         if self._core.role is not RaftRole.LEADER:
-            self._retry_overdue(now)
+            self._retry_overdue_round(now)
 
 
 def _fail_expired_reads(reads: list[PendingRead], now: float, reason: str) -> list[PendingRead]:

@@ -26,14 +26,14 @@ from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack import audit, bounds, ctnetlink, packet_hold
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
 from rocinante.agents.conntrack.convert import entry_to_record
-from rocinante.agents.conntrack.ctnetlink import ConntrackEventReader, CtnetlinkClient, TableDumper
+from rocinante.agents.conntrack.ctnetlink import ConntrackEventReader, ConntrackTableDumper, CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.packet_hold import NetfilterQueue
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.scope import ReplicationScope
 from rocinante.agents.conntrack.sysctl import check_sysctls
-from rocinante.agents.control_client import send_request
+from rocinante.agents.control_client import send_control_request
 from rocinante.agents.errors import AgentError
 from rocinante.agents.progress import ProgressPrinter
 from rocinante.agents.runner import AgentDriver
@@ -106,7 +106,7 @@ def external_client() -> Iterator[CtnetlinkClient]:
 def dump_table() -> list[ConntrackEntry]:
     """Returns the kernel's conntrack entries, excluding loopback connections."""
     entries: list[ConntrackEntry] = []
-    dump = TableDumper()
+    dump = ConntrackTableDumper()
     dump.start()
     while dump.running:
         dump.read(entries.append)
@@ -181,7 +181,7 @@ def test_takeover_installs_remote_flows(
         wait_until(lambda: agent.others == 4, "the agent has received the remote flows")
         external_client.delete([handshake])
         assert len(dump_table()) == 1, "a standby gateway must only update existing entries"
-        status, response = send_request(agent.control, "POST", "/takeover", WAIT_TIMEOUT_S)
+        status, response = send_control_request(agent.control, "POST", "/takeover", WAIT_TIMEOUT_S)
         assert (status, response["installed"]) == (200, 2)
         installed = sorted(dump_table())
         assert [item._replace(status=item.status & 0x16, timeout_s=300) for item in installed] == [
@@ -289,13 +289,13 @@ def test_coverage_drops_when_cluster_lacks_flows(
             lambda: agent.coverage == 1.0 and agent.gateway._auditor.result.compared == 40, "coverage is complete"
         )
         coverages = []
-        original_finish = audit.FlowAuditor.finish
+        original_finish = audit.FlowAuditor.finish_audit
 
         def recording_finish(self: audit.FlowAuditor) -> None:
             original_finish(self)
             coverages.append(self.result.coverage)
 
-        monkeypatch.setattr(audit.FlowAuditor, "finish", recording_finish)
+        monkeypatch.setattr(audit.FlowAuditor, "finish_audit", recording_finish)
         # Otherwise the flows are rewritten immediately.
         monkeypatch.setattr(LocalFlows, "handle_deleted_records", lambda _self, _keys: set())
         flow_server.client.flows.delete([remote_record(item) for item in make_entries(10)])
@@ -370,7 +370,7 @@ def test_rejected_entries_are_counted_and_logged_once(
         )
         flow_server.client.flows.put([remote_record(item) for item in (*valid, *invalid)])
         wait_until(lambda: agent.others == 5, "the agent has received the remote flows")
-        assert send_request(agent.control, "POST", "/takeover", WAIT_TIMEOUT_S)[1]["installed"] == 3
+        assert send_control_request(agent.control, "POST", "/takeover", WAIT_TIMEOUT_S)[1]["installed"] == 3
         wait_until(lambda: agent.refused >= 4, "the rejected entries are retried")
         external_client.create([entry("192.0.2.99:1 > 203.0.113.9:443")])
         flow_server.wait_for(lambda texts: len(texts) == 6)
@@ -499,11 +499,11 @@ def test_control_and_metrics_endpoints_serve_requests(
         for _ in range(3):
             slow = socket.create_connection(("127.0.0.1", 9435))
             slow.send(b"GET /metr")
-        assert send_request(agent.control, "GET", "/ready", WAIT_TIMEOUT_S) == (200, "ready\n")
-        status, text = send_request(agent.control, "GET", "/metrics", WAIT_TIMEOUT_S)
+        assert send_control_request(agent.control, "GET", "/ready", WAIT_TIMEOUT_S) == (200, "ready\n")
+        status, text = send_control_request(agent.control, "GET", "/metrics", WAIT_TIMEOUT_S)
         assert status == 200
         assert "rocinante_conntrack_coverage 1.0\n" in text
-        assert send_request(agent.control, "GET", "/else", WAIT_TIMEOUT_S)[0] == 404
+        assert send_control_request(agent.control, "GET", "/else", WAIT_TIMEOUT_S)[0] == 404
         with socket.create_connection(("127.0.0.1", 9435)) as scraper:
             scraper.send(b"GET /metrics HTTP/1.1\r\nHost: agent\r\n\r\n")
             assert b"rocinante_conntrack_events_total" in scraper.makefile("rb").read()

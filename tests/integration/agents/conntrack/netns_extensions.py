@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from rocinante.agents.conntrack.convert import entry_to_record
-from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient, TableDumper
-from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry, timeout_index
+from rocinante.agents.conntrack.ctnetlink import ConntrackTableDumper, CtnetlinkClient
+from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry, default_timeout_index
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.netlink_requests import encode_create
 from rocinante.agents.conntrack.sysctl import check_sysctls, read_default_timeouts
@@ -25,7 +25,7 @@ UDP_FIELDS = {"protocol": 17, "tcp_state": 0xFF}
 
 def dump_table(default_timeouts_s: list[int] | None = None) -> list[ConntrackEntry]:
     entries: list[ConntrackEntry] = []
-    dump = TableDumper(default_timeouts_s=default_timeouts_s or UNKNOWN_TIMEOUTS)
+    dump = ConntrackTableDumper(default_timeouts_s=default_timeouts_s or UNKNOWN_TIMEOUTS)
     dump.start()
     while dump.running:
         dump.read(entries.append)
@@ -97,7 +97,7 @@ def test_helper_entry_is_updated_but_not_ended(installer: CtnetlinkClient) -> No
 def test_policy_timeout_is_kept_for_installed_entries(installer: CtnetlinkClient) -> None:
     """`set_timeouts` simulates a packet, which resets the entry to the kernel's default timeout."""
     default_timeouts_s = read_default_timeouts()
-    default_s = default_timeouts_s[timeout_index(17, 14)]
+    default_s = default_timeouts_s[default_timeout_index(17, 14)]
     policy = pack_extensions({ExtensionKind.TIMEOUT: (900).to_bytes(4)})
     call = entry(**UDP_FIELDS, timeout_s=850)._replace(extras=policy)
     plain = entry("192.0.2.8:1 > 203.0.113.9:53", **UDP_FIELDS, timeout_s=850)
@@ -129,9 +129,9 @@ def test_policy_timeout_is_kept_for_installed_entries(installer: CtnetlinkClient
 def test_timeout_above_default_is_read_as_policy(installer: CtnetlinkClient) -> None:
     default_timeouts_s = read_default_timeouts()
     assert (
-        default_timeouts_s[timeout_index(6, 14)]
-        > default_timeouts_s[timeout_index(17, 14)]
-        > default_timeouts_s[timeout_index(17, 0)]
+        default_timeouts_s[default_timeout_index(6, 14)]
+        > default_timeouts_s[default_timeout_index(17, 14)]
+        > default_timeouts_s[default_timeout_index(17, 0)]
         > 0
     )
     CtnetlinkClient.create(other := CtnetlinkClient(), [entry(**UDP_FIELDS, timeout_s=903)])

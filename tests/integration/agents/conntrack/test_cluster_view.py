@@ -14,13 +14,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante.agents.conntrack.cluster_view import GroupView, UngroupedView, rewrite_zone
+from rocinante.agents.conntrack.cluster_view import GroupClusterView, UngroupedClusterView, rewrite_zone
 from rocinante.agents.conntrack.convert import encode_records, entry_to_record, get_batch_kind
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.errors import AgentError
 from rocinante.agents.writer import ClientFlowCluster
 from rocinante.cli.agent import conntrack_run
-from rocinante.cli.agent.conntrack_run import build_scope
+from rocinante.cli.agent.conntrack_run import build_replication_scope
 from rocinante.cli.common import CliSettings
 from rocinante.client import AgentView, Client, EventKind, FlowSelection
 from rocinante.errors import EXIT_USAGE, InvalidArgument, PermissionDenied
@@ -88,9 +88,9 @@ class WatchCollector:
 @pytest.fixture
 def views(flow_server: FlowServer) -> Iterator[dict[str, ClientFlowCluster]]:
     factories: dict[str, Callable[[Client, float], ClientFlowCluster]] = {
-        "a": partial(GroupView, group_zone=zone_for_group("site-a"), kernel_zone=0),
-        "b": partial(GroupView, group_zone=zone_for_group("site-b"), kernel_zone=5),
-        "": UngroupedView,
+        "a": partial(GroupClusterView, group_zone=zone_for_group("site-a"), kernel_zone=0),
+        "b": partial(GroupClusterView, group_zone=zone_for_group("site-b"), kernel_zone=5),
+        "": UngroupedClusterView,
     }
     with ExitStack() as stack:
         yield {
@@ -151,7 +151,7 @@ def test_group_zone_permission_is_sufficient() -> None:
         stack.callback(server.stop, 0.5)
         server.set_serving(True)
         client = Client(f"127.0.0.1:{server.port}", discover=False, token=token)
-        view = stack.enter_context(closing(GroupView(client, WAIT_S, group_zone, 0)))
+        view = stack.enter_context(closing(GroupClusterView(client, WAIT_S, group_zone, 0)))
         collector = stack.enter_context(closing(WatchCollector(view)))
         view.submit(make_batch(entry(), 2 * NOW)).result(WAIT_S)
         assert len(view.look_up([entry_to_record(entry(), NOW, 0)[0]]).result(WAIT_S)) == 1
@@ -181,9 +181,9 @@ def test_group_zone_collision_is_detected(flow_server: FlowServer) -> None:
 
 
 def test_group_replicates_single_kernel_zone() -> None:
-    scope = build_scope([], {"zone": 5}, [], [], "site-a")
+    scope = build_replication_scope([], {"zone": 5}, [], [], "site-a")
     assert [scope.matches_filters(entry_to_record(entry(zone=zone), NOW, 0)[0]) for zone in (0, 5)] == [False, True]
-    scope = build_scope([], {"zone": None}, [], [], "site-a")
+    scope = build_replication_scope([], {"zone": None}, [], [], "site-a")
     assert [scope.matches_filters(entry_to_record(entry(zone=zone), NOW, 0)[0]) for zone in (0, 5)] == [True, False]
     with pytest.raises(InvalidArgument, match="group"):
-        build_scope([], {}, [], [], "two words")
+        build_replication_scope([], {}, [], [], "two words")

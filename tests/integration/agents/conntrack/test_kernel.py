@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.tools.netns.gateway import add_server_host, add_user_host
+from rocinante.tools.netns.gateway import add_client_host, add_server_host
 from rocinante.tools.netns.network import NamespaceNetwork
 from tests.support.tools import requires
 
@@ -22,7 +22,7 @@ def test_netns_suite_passes_with_real_kernel(test_file: str) -> None:
         network.add_bridges("lan", "wan")
         hosts = {
             f"ROCINANTE_TEST_{endpoint.name.upper()}": endpoint.namespace
-            for endpoint in (add_user_host(network), add_server_host(network))
+            for endpoint in (add_client_host(network), add_server_host(network))
         }
         host = network.add_host(
             "gateway", lan0=("lan", "10.1.0.1/24", "fd00:1::1/64"), wan0=("wan", "10.2.0.1/24", "fd00:2::1/64")

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from queue import SimpleQueue
 
-from rocinante.agents.haproxy.cluster import ChangeListener, StickWriteBatch, TableChange
+from rocinante.agents.haproxy.cluster import ChangeListener, StickWriteBatch, WatchedTableChange
 from rocinante.client import EventKind
 from rocinante.errors import RocinanteError, Unavailable
 from rocinante.sticks import StickTable
@@ -39,13 +39,13 @@ class MemoryCluster:
         self.last_ttls_ms: Sequence[int | None] | None = None
         """Remaining TTLs of the entries in the last batch."""
         self._lock = threading.Lock()
-        self._queues: list[SimpleQueue[TableChange | None]] = []
+        self._queues: list[SimpleQueue[WatchedTableChange | None]] = []
         self._threads: list[threading.Thread] = []
 
     def put(self, batch: StickWriteBatch) -> Future[None]:
         future: Future[None] = Future()
         self.last_ttls_ms = batch.ttls_ms
-        change = TableChange(
+        change = WatchedTableChange(
             EventKind.PUT, batch.table, batch.source, list(batch.keys), list(batch.data), writer=batch.writer
         )
         if not self.writes_enabled.is_set():
@@ -54,13 +54,13 @@ class MemoryCluster:
             self._write(future, change)
         return future
 
-    def _write_when_enabled(self, future: Future[None], change: TableChange) -> None:
+    def _write_when_enabled(self, future: Future[None], change: WatchedTableChange) -> None:
         if self.writes_enabled.wait(10):
             self._write(future, change)
         else:
             future.set_exception(Unavailable("write timed out"))
 
-    def _write(self, future: Future[None], change: TableChange) -> None:
+    def _write(self, future: Future[None], change: WatchedTableChange) -> None:
         if self.reject_error is not None:
             future.set_exception(self.reject_error)
             return
@@ -90,33 +90,33 @@ class MemoryCluster:
                     stored[key] = data, time.monotonic()
             written = {key: data for key, data in entries.items() if data is not None}
             if written:
-                self.publish(TableChange(EventKind.PUT, table, source, list(written), list(written.values())))
+                self.publish(WatchedTableChange(EventKind.PUT, table, source, list(written), list(written.values())))
             if cleared_keys := [key for key in entries if key not in written]:
-                self.publish(TableChange(EventKind.DELETE, table, source, cleared_keys))
+                self.publish(WatchedTableChange(EventKind.DELETE, table, source, cleared_keys))
 
     def clear_table(self, table: StickTable) -> None:
         """Clears the entire table for all load balancers."""
         with self._lock:
             self.tables[table, ""].clear()
             self.cleared[table, ""] = {}
-            self.publish(TableChange(EventKind.DELETE, table))
+            self.publish(WatchedTableChange(EventKind.DELETE, table))
 
-    def publish(self, change: TableChange) -> None:
+    def publish(self, change: WatchedTableChange) -> None:
         for queue in self._queues:
             queue.put(change)
 
     def start_watch(self, listener: ChangeListener) -> None:
-        queue: SimpleQueue[TableChange | None] = SimpleQueue()
+        queue: SimpleQueue[WatchedTableChange | None] = SimpleQueue()
         with self._lock:
-            queue.put(TableChange(EventKind.RESET))
+            queue.put(WatchedTableChange(EventKind.RESET))
             now = time.monotonic()
             for (table, source), entries in self.tables.items():
                 ages = [int((now - written_at) * 1000) for _, written_at in entries.values()]
                 data = [data for data, _ in entries.values()]
-                queue.put(TableChange(EventKind.PUT, table, source, list(entries), data, ages))
+                queue.put(WatchedTableChange(EventKind.PUT, table, source, list(entries), data, ages))
             for (table, source), keys in self.cleared.items():
-                queue.put(TableChange(EventKind.DELETE, table, source, list(keys)))
-            queue.put(TableChange(EventKind.SYNCED))
+                queue.put(WatchedTableChange(EventKind.DELETE, table, source, list(keys)))
+            queue.put(WatchedTableChange(EventKind.SYNCED))
             self._queues.append(queue)
 
         def deliver_changes() -> None:

@@ -13,12 +13,12 @@ from rocinante.agents.haproxy.protocol import (
     RESYNC_REQUEST,
     ControlFrame,
     PeerEvent,
-    PeersDecoder,
+    PeersProtocolDecoder,
     PushedUpdates,
     StickFrameType,
     UpdateAck,
-    encode_definition,
     encode_frame,
+    encode_table_definition,
 )
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, table_bytes
 from tests.integration.agents.haproxy.processes import ADDRESS, WAIT_S, AgentRunner
@@ -47,7 +47,7 @@ class FakeHaproxy:
             self._connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer_bytes)
         self._connection.settimeout(WAIT_S)
         self._connection.connect((ADDRESS, port))
-        self._decoder = PeersDecoder()
+        self._decoder = PeersProtocolDecoder()
         self._events: list[PeerEvent] = []
         self._got_resync_request = False
         self.send(f"HAProxyS {version}\n{agent_name}\n{name} {pid} 0\n".encode())
@@ -92,7 +92,7 @@ class FakeHaproxy:
 
     def push(self, entries: dict[int, int], first_id: int = 1, table: StickTable = COUNTERS) -> None:
         """Pushes `entries` (key to counter) as updates with consecutive IDs, starting at `first_id`."""
-        frames = encode_definition(7, table_bytes(table))
+        frames = encode_table_definition(7, table_bytes(table))
         for update_id, (key, counter) in enumerate(entries.items(), first_id):
             frames += encode_frame(StickFrameType.UPDATE, update_id.to_bytes(4) + key.to_bytes(4) + bytes((counter,)))
         self.send(frames)

@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.protocol import HEARTBEAT, StickFrameType, encode_definition, encode_frame
+from rocinante.agents.haproxy.protocol import HEARTBEAT, StickFrameType, encode_frame, encode_table_definition
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, table_bytes, varint
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
 from tests.integration.agents.haproxy.fake_peer import COUNTERS, FakeHaproxy, connect_haproxy
@@ -18,7 +18,7 @@ from tests.integration.agents.haproxy.processes import AgentRunner, wait_until
     ("sent", "reason"),
     [
         (b"\x0a\x82\xff\xff\xff\xff\xff\xff\x01", "frame exceeds the limit of 65536 bytes"),
-        (encode_definition(7, table_bytes(COUNTERS)) + bytes.fromhex("0a8005 00000001 7f"), "truncated update"),
+        (encode_table_definition(7, table_bytes(COUNTERS)) + bytes.fromhex("0a8005 00000001 7f"), "truncated update"),
         (b"\x01\x00", "reported a protocol error"),
     ],
     ids=["oversized", "truncated", "error"],
@@ -38,7 +38,9 @@ def test_invalid_table_is_ignored_and_logged(agent: AgentRunner, log_lines: list
     bad = table_bytes(StickTable("XY", KeyType.INT, 4, 0, COUNTERS.columns)).replace(b"XY", b"\xff\xfe")
     with connect_haproxy(agent) as haproxy:
         haproxy.send(
-            encode_definition(3, bad) + encode_frame(StickFrameType.UPDATE, bytes(9)) + b"\x0a\x99\x01\x00\x63\x01"
+            encode_table_definition(3, bad)
+            + encode_frame(StickFrameType.UPDATE, bytes(9))
+            + b"\x0a\x99\x01\x00\x63\x01"
         )
         haproxy.push({1: 1})
         assert haproxy.read_ack() == 1
@@ -54,7 +56,7 @@ def test_tables_over_limit_are_ignored_and_logged(
 ) -> None:
     monkeypatch.setattr("rocinante.agents.haproxy.bounds.ANNOUNCED_TABLES_MAX", 1)
     extra_definitions = [
-        encode_definition(number, table_bytes(COUNTERS._replace(name=f"more{number}"))) for number in (8, 9)
+        encode_table_definition(number, table_bytes(COUNTERS._replace(name=f"more{number}"))) for number in (8, 9)
     ]
     with connect_haproxy(agent) as haproxy:
         for update in (1, 2):

@@ -16,25 +16,25 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rocinante.agents.haproxy.bounds import FALLBACK_TTL_MS
-from rocinante.agents.haproxy.cluster import ClientStickBackend, TableChange
-from rocinante.agents.haproxy.entry_codec import ServerNameDecoder, ServerNameEncoder, get_layout
+from rocinante.agents.haproxy.cluster import ClientStickBackend, WatchedTableChange
+from rocinante.agents.haproxy.entry_codec import ServerNameDecoder, ServerNameEncoder, get_entry_layout
 from rocinante.agents.haproxy.peer import HaproxyPeer
 from rocinante.agents.haproxy.protocol import (
     PeerEvent,
-    PeersDecoder,
+    PeersProtocolDecoder,
     PeersProtocolError,
     PushedUpdates,
     StickFrameType,
     TableAnnouncement,
     UpdateAck,
     encode_ack,
-    encode_definition,
     encode_frame,
+    encode_table_definition,
 )
 from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.agents.haproxy.update_sender import UpdateSender
 from rocinante.client import Client, EventKind
-from rocinante.client.sticks import StickChange, decode_changes
+from rocinante.client.sticks import StickChange, decode_stick_changes
 from rocinante.pb.v1 import stick_pb2
 from rocinante.ratelimit import COUNTS_TABLE
 from rocinante.sticks import (
@@ -70,7 +70,7 @@ ACK = bytes.fromhex("0a84 05 01 00000002")
 
 
 def test_decoder_parses_captured_haproxy_messages() -> None:
-    announced, pushed = PeersDecoder().feed(DEFINE + UPDATE)
+    announced, pushed = PeersProtocolDecoder().feed(DEFINE + UPDATE)
     assert isinstance(announced, TableAnnouncement)
     table = announced.table.table
     assert (table.name, table.key_type, table.expire_ms) == ("web", KeyType.IPV4, 3_600_000)
@@ -80,7 +80,7 @@ def test_decoder_parses_captured_haproxy_messages() -> None:
     values = decode_data(table, pushed.entries[bytes((127, 0, 0, 1))])
     assert values["server_key"] == "s1"
     assert values["conn_cnt"] == 1
-    assert encode_definition(2, table_bytes(table)) == DEFINE
+    assert encode_table_definition(2, table_bytes(table)) == DEFINE
 
 
 def test_encoder_matches_messages_accepted_by_haproxy() -> None:
@@ -89,11 +89,11 @@ def test_encoder_matches_messages_accepted_by_haproxy() -> None:
     replica.put([bytes((203, 0, 113, 7))], [encode_data(table, {"server_id": 2, "server_key": "s2"})], 0, None)
     sender = UpdateSender(HaproxyPeer("lb1", "1"), timed=True)
     sent = sender.build_next_chunk([replica], 0)
-    assert sent.startswith(encode_definition(1, table_bytes(table)))
+    assert sent.startswith(encode_table_definition(1, table_bytes(table)))
     expected = encode_frame(StickFrameType.TIMED_UPDATE, bytes.fromhex("00000001 000927c0 cb007107 02 04 01 02 7332"))
-    assert sent.removeprefix(encode_definition(1, table_bytes(table))) == expected
+    assert sent.removeprefix(encode_table_definition(1, table_bytes(table))) == expected
     assert encode_ack(1, 2) == ACK
-    assert list(PeersDecoder().feed(ACK)) == [UpdateAck(1, 2)]
+    assert list(PeersProtocolDecoder().feed(ACK)) == [UpdateAck(1, 2)]
 
 
 NUMBERS = st.one_of(st.integers(0, 300), st.integers(0, 2**64 - 1))
@@ -150,7 +150,7 @@ def test_updates_round_trip_through_codec(data: st.DataObject) -> None:
     while chunk := sender.build_next_chunk([replica], 0):
         sent += chunk
     split_offsets = sorted(data.draw(st.lists(st.integers(0, len(sent)), max_size=5)))
-    decoder, decoded = PeersDecoder(), dict[bytes, bytes]()
+    decoder, decoded = PeersProtocolDecoder(), dict[bytes, bytes]()
     for start, end in zip([0, *split_offsets], [*split_offsets, len(sent)], strict=True):
         for event in decoder.feed(sent[start:end]):
             if isinstance(event, PushedUpdates):
@@ -164,7 +164,7 @@ def test_arbitrary_bytes_yield_events_or_protocol_error(noise: bytes, data: st.D
     sent = DEFINE + data.draw(st.sampled_from((b"", UPDATE, b"\x0a\x80", b"\x0a\x85\x14"))) + noise
     events: list[PeerEvent] = []
     with suppress(PeersProtocolError, StickError):
-        events.extend(PeersDecoder().feed(sent))
+        events.extend(PeersProtocolDecoder().feed(sent))
     for event in events:
         if isinstance(event, PushedUpdates):
             for value in event.entries.values():
@@ -174,7 +174,7 @@ def test_arbitrary_bytes_yield_events_or_protocol_error(noise: bytes, data: st.D
 def test_server_name_ids_wrap_around() -> None:
     """A connection caches at most 128 server names."""
     table = StickTable("t", KeyType.IPV4, 4, 1000, (Column(TYPES[0]), Column(TYPES[19])))
-    layout, encoder, decoder = get_layout(table), ServerNameEncoder(), ServerNameDecoder()
+    layout, encoder, decoder = get_entry_layout(table), ServerNameEncoder(), ServerNameDecoder()
     for server_id in range(3):
         for number in range(200):
             data = encode_data(table, {"server_id": server_id, "server_key": f"s{number}"})
@@ -187,7 +187,7 @@ def test_unknown_data_types_are_ignored_and_reported_once() -> None:
     known = table_bytes(StickTable("t", KeyType.IPV4, 4, 1000, (Column(TYPES[1]),)))
     bits = known.index(varint(1 << 1), 4)
     newer = known[:bits] + varint(1 << 1 | 1 << 40) + known[bits + 1 :]
-    decoder = PeersDecoder()
+    decoder = PeersProtocolDecoder()
     sent = encode_frame(StickFrameType.DEFINE, b"\x01" + newer) + encode_frame(
         StickFrameType.UPDATE, bytes.fromhex("00000001 7f000001 05 f001")
     )
@@ -213,7 +213,7 @@ def test_unknown_data_types_are_ignored_and_reported_once() -> None:
 )
 def test_malformed_frame_raises_descriptive_error(sent: bytes, reason: str) -> None:
     with pytest.raises((PeersProtocolError, StickError), match=reason):
-        list(PeersDecoder().feed(sent))
+        list(PeersProtocolDecoder().feed(sent))
 
 
 def test_sender_keeps_no_backlog_for_write_only_peer() -> None:
@@ -238,7 +238,7 @@ def test_sender_keeps_no_backlog_for_write_only_peer() -> None:
 @pytest.mark.parametrize("number", [0, 240, 2**60, 2**64 - 1])
 def test_layout_rejects_integers_over_64_bits(number: int) -> None:
     """Accepted integers are later used to compute sums and ages, so they must be decodable."""
-    layout = get_layout(StickTable("web", KeyType.IPV4, 4, 0, (Column(TYPES[13]),)))
+    layout = get_entry_layout(StickTable("web", KeyType.IPV4, 4, 0, (Column(TYPES[13]),)))
     layout.validate(varint(number))
     for oversized in (b"\xff" * 9 + b"\x0e", b"\xf0" + b"\xfe" * 8 + b"\x0e", b"\xff" * 9 + b"\x7f"):
         with pytest.raises(StickError):
@@ -275,7 +275,7 @@ def test_entry_age_is_derived_from_remaining_ttl(table: StickTable, ttl_ms: int,
     watch = FakeWatch(StickChange(EventKind.PUT, 1, COUNTS_TABLE, entries=(StickEntry(bytes(32), b"\1\0"),)), change)
     client = SimpleNamespace(sticks=SimpleNamespace(watch=lambda **_: watch), close=lambda: None)
     cluster = ClientStickBackend(cast(Client, client), WAIT_S)
-    changes: SimpleQueue[TableChange] = SimpleQueue()
+    changes: SimpleQueue[WatchedTableChange] = SimpleQueue()
     cluster.start_watch(changes.put)
     try:
         assert changes.get(timeout=WAIT_S).ages_ms == [0, 25_000, 0], "rate limit counters are skipped"
@@ -290,5 +290,5 @@ def test_snapshot_clears_keep_their_stamps() -> None:
     lengths, deleted_lengths = np.full(3, 4, np.uint16), np.full(3, DELETED_LENGTH, np.uint16)
     batch = encode_stick_columns(StickColumns(stamps, ttl_left_ms, lengths, deleted_lengths, b"".join(keys), b""))
     message = stick_pb2.StickBatch(definition=table_bytes(COUNTERS), batch=batch)
-    clears = [(change.keys, change.stamp) for change in decode_changes(message, 1, batches=True)]
+    clears = [(change.keys, change.stamp) for change in decode_stick_changes(message, 1, batches=True)]
     assert clears == [((keys[0], keys[2]), 5), ((keys[1],), 7)]

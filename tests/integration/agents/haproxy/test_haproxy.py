@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.agents.control_client import send_request
+from rocinante.agents.control_client import send_control_request
 from rocinante.agents.haproxy import bounds
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
 from tests.integration.agents.haproxy.processes import (
@@ -109,7 +109,7 @@ def test_missing_haproxy_is_reported_without_blocking_startup(
 
     wait_until(is_reported, "HAProxy is reported missing")
     assert not agent.health_reports[-1].ready
-    assert send_request(tmp_path / "control", "GET", "/ready", 20) == (200, "ready\n")
+    assert send_control_request(tmp_path / "control", "GET", "/ready", 20) == (200, "ready\n")
     (config,) = re.findall(r"^ +global\n.*?(?=^ +server )", (ROOT / "docs/haproxy.md").read_text(), re.M | re.S)
     config = config.replace("35010", str(agent.port)).replace("10000", str(free_ports(1)[0]))
     balancer = HaproxyProcess(tmp_path, "lb1", "")

@@ -9,7 +9,7 @@ import pytest
 
 from rocinante.agents.haproxy import bounds
 from rocinante.agents.haproxy.cluster import StickWriteBatch
-from rocinante.agents.haproxy.protocol import RESYNC_REQUEST, StickFrameType, encode_definition, encode_frame
+from rocinante.agents.haproxy.protocol import RESYNC_REQUEST, StickFrameType, encode_frame, encode_table_definition
 from rocinante.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, ResourceExhausted, Unavailable
 from rocinante.sticks import table_bytes
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
@@ -159,7 +159,7 @@ def test_entries_without_expiry_get_one_week_ttl(agent: AgentRunner, cluster: Me
     no_expiry_table = COUNTERS._replace(expire_ms=0)
     with connect_haproxy(agent) as lb1, connect_haproxy(agent, "lb2") as lb2:
         update = encode_frame(StickFrameType.TIMED_UPDATE, bytes((0, 0, 0, 1)) + bytes(4) + bytes((0, 0, 0, 5, 9)))
-        lb1.send(encode_definition(7, table_bytes(no_expiry_table)) + update)
+        lb1.send(encode_table_definition(7, table_bytes(no_expiry_table)) + update)
         assert lb1.read_ack() == 1
         assert lb2.read_updates() == {5: 9}
     assert cluster.last_ttls_ms == [bounds.FALLBACK_TTL_MS]

@@ -9,15 +9,15 @@ import pytest
 
 from rocinante.agents.haproxy import bounds
 from rocinante.agents.haproxy.bounds import RELOAD_WINDOW_S
-from rocinante.agents.haproxy.entry_codec import get_layout
-from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyPeerRegistry, StartupKind
+from rocinante.agents.haproxy.entry_codec import get_entry_layout
+from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyPeerRegistry, HaproxyStartupKind
 from rocinante.agents.haproxy.protocol import AnnouncedTable, PushedUpdates
 from rocinante.agents.haproxy.resync_conflicts import (
     LATE_RESPONSE_WINDOW_S,
     RELOAD_CHOICE_THRESHOLD,
     RESPONSE_WINDOW_S,
     RESTART_CHOICE_THRESHOLD,
-    TableComparison,
+    PeerTableComparison,
     find_protected_keys,
 )
 from rocinante.agents.haproxy.tables import TableReplica
@@ -44,7 +44,7 @@ def replica() -> TableReplica:
 
 
 def make_new_peer(
-    replica: TableReplica, synced_ago_s: float | None, start: StartupKind = StartupKind.RESTARTED
+    replica: TableReplica, synced_ago_s: float | None, start: HaproxyStartupKind = HaproxyStartupKind.RESTARTED
 ) -> HaproxyPeer:
     """Creates a peer that was sent the table `synced_ago_s` seconds ago, or never if that is None."""
     peer = HaproxyPeer("lb1", "1", startup_kind=start)
@@ -89,18 +89,18 @@ def test_entry_pushed_back_after_resync_stays_briefly_protected(replica: TableRe
 @pytest.mark.parametrize(
     ("start", "synced_ago_s", "uses_server", "is_kept"),
     [
-        (StartupKind.RESTARTED, 0.5, False, True),
-        (StartupKind.RESTARTED, RESPONSE_WINDOW_S + 1, False, False),
-        (StartupKind.RESTARTED, RESPONSE_WINDOW_S + 1, True, True),
-        (StartupKind.RESTARTED, LATE_RESPONSE_WINDOW_S + 1, True, False),
-        (StartupKind.RELOADED, None, False, True),
-        (StartupKind.RELOADED, RESPONSE_WINDOW_S + 1, False, False),
-        (StartupKind.RELOADED, 0.5, True, True),
-        (StartupKind.UNKNOWN, 0.5, True, False),
+        (HaproxyStartupKind.RESTARTED, 0.5, False, True),
+        (HaproxyStartupKind.RESTARTED, RESPONSE_WINDOW_S + 1, False, False),
+        (HaproxyStartupKind.RESTARTED, RESPONSE_WINDOW_S + 1, True, True),
+        (HaproxyStartupKind.RESTARTED, LATE_RESPONSE_WINDOW_S + 1, True, False),
+        (HaproxyStartupKind.RELOADED, None, False, True),
+        (HaproxyStartupKind.RELOADED, RESPONSE_WINDOW_S + 1, False, False),
+        (HaproxyStartupKind.RELOADED, 0.5, True, True),
+        (HaproxyStartupKind.UNKNOWN, 0.5, True, False),
     ],
 )
 def test_response_from_before_resync_changes_nothing(
-    replica: TableReplica, start: StartupKind, synced_ago_s: float | None, *, uses_server: bool, is_kept: bool
+    replica: TableReplica, start: HaproxyStartupKind, synced_ago_s: float | None, *, uses_server: bool, is_kept: bool
 ) -> None:
     """A HAProxy that assigns the stored server to other clients shows that this server is up."""
     peer = make_new_peer(replica, synced_ago_s, start)
@@ -123,7 +123,7 @@ def test_cluster_entries_are_protected_during_reload_handover(replica: TableRepl
 
 
 def test_own_counters_never_decrease_during_reload_handover() -> None:
-    own, peer = TableReplica(STICKY, "lb1"), HaproxyPeer("lb1", "1", startup_kind=StartupKind.RELOADED)
+    own, peer = TableReplica(STICKY, "lb1"), HaproxyPeer("lb1", "1", startup_kind=HaproxyStartupKind.RELOADED)
     own.put([A, B], [encode_entry("s1", 7), encode_entry("s1", 7)], int(NOW_S * 1000), peer)
     peer.progress[own].synced_at_s = NOW_S
     counts = {A: encode_entry("s1", 8), B: encode_entry("s1", 1)}
@@ -134,9 +134,11 @@ def test_own_counters_never_decrease_during_reload_handover() -> None:
 
 @pytest.mark.parametrize(
     ("start", "threshold"),
-    [(StartupKind.RESTARTED, RESTART_CHOICE_THRESHOLD), (StartupKind.RELOADED, RELOAD_CHOICE_THRESHOLD)],
+    [(HaproxyStartupKind.RESTARTED, RESTART_CHOICE_THRESHOLD), (HaproxyStartupKind.RELOADED, RELOAD_CHOICE_THRESHOLD)],
 )
-def test_server_no_longer_chosen_loses_protection(replica: TableReplica, start: StartupKind, threshold: int) -> None:
+def test_server_no_longer_chosen_loses_protection(
+    replica: TableReplica, start: HaproxyStartupKind, threshold: int
+) -> None:
     peer = make_new_peer(replica, None, start)
     others = {number.to_bytes(4): encode_entry(f"s{2 + number % 3}") for number in range(threshold)}
     assert protected_keys(peer, replica, {A: encode_entry("s2")}) == [A]
@@ -164,24 +166,24 @@ def test_each_connection_gets_its_own_peer_state() -> None:
 
 def test_startup_kind_depends_on_previous_process() -> None:
     peers = HaproxyPeerRegistry()
-    assert peers.get_or_create("lb1", "1").startup_kind is StartupKind.UNKNOWN
-    assert peers.get_or_create("lb1", "2").startup_kind is StartupKind.RELOADED
-    assert peers.get_or_create("lb1", "2", "elsewhere").startup_kind is StartupKind.UNKNOWN, (
+    assert peers.get_or_create("lb1", "1").startup_kind is HaproxyStartupKind.UNKNOWN
+    assert peers.get_or_create("lb1", "2").startup_kind is HaproxyStartupKind.RELOADED
+    assert peers.get_or_create("lb1", "2", "elsewhere").startup_kind is HaproxyStartupKind.UNKNOWN, (
         "another load balancer may have the same name"
     )
-    assert peers.get_or_create("lb10", "2").startup_kind is StartupKind.UNKNOWN
+    assert peers.get_or_create("lb10", "2").startup_kind is HaproxyStartupKind.UNKNOWN
     for pid in ("1", "2"):
         peers.get_or_create("lb1", pid).disconnected_at_s = 10.0
-    assert peers.get_or_create("lb1", "3", now_s=10.0 + RELOAD_WINDOW_S + 1).startup_kind is StartupKind.RESTARTED, (
-        "HAProxy was restarted"
-    )
-    assert peers.reset_peer(peers.get_or_create("lb1", "2")).startup_kind is StartupKind.RESTARTED
+    assert (
+        peers.get_or_create("lb1", "3", now_s=10.0 + RELOAD_WINDOW_S + 1).startup_kind is HaproxyStartupKind.RESTARTED
+    ), "HAProxy was restarted"
+    assert peers.reset_peer(peers.get_or_create("lb1", "2")).startup_kind is HaproxyStartupKind.RESTARTED
 
 
 @pytest.mark.parametrize(
-    ("downtime_s", "start"), [(0.1, StartupKind.RELOADED), (RELOAD_WINDOW_S + 1, StartupKind.RESTARTED)]
+    ("downtime_s", "start"), [(0.1, HaproxyStartupKind.RELOADED), (RELOAD_WINDOW_S + 1, HaproxyStartupKind.RESTARTED)]
 )
-def test_connections_of_one_process_share_startup_kind(downtime_s: float, start: StartupKind) -> None:
+def test_connections_of_one_process_share_startup_kind(downtime_s: float, start: HaproxyStartupKind) -> None:
     """A HAProxy with two `peers` sections opens two connections."""
     peers = HaproxyPeerRegistry()
     peers.get_or_create("lb1", "1").disconnected_at_s = 10.0
@@ -234,7 +236,7 @@ NOW_MS: Final = 1_000_000
 
 def compare_resync(
     response: dict[int, tuple[str, int]], pushed_from: int | None = None, number: int = 1, acked_id: int | None = None
-) -> TableComparison:
+) -> PeerTableComparison:
     """Compares a HAProxy's full resync with a replica in which clients 0 to 9 are assigned to s1 and client n was last
     seen n seconds ago.
 
@@ -246,8 +248,8 @@ def compare_resync(
     entries = {number.to_bytes(4): encode_server(name) for number, (name, _) in response.items()}
     ttls_ms = {number.to_bytes(4): SERVER_TABLE.expire_ms - age_ms for number, (_, age_ms) in response.items()}
     comparison, table = (
-        TableComparison(),
-        AnnouncedTable(1, SERVER_TABLE, get_layout(SERVER_TABLE), first_update_id=pushed_from),
+        PeerTableComparison(),
+        AnnouncedTable(1, SERVER_TABLE, get_entry_layout(SERVER_TABLE), first_update_id=pushed_from),
     )
     if pushed_from is not None:
         comparison.defer_updates(PushedUpdates(table, pushed_from), acked_id)

@@ -16,8 +16,8 @@ from rocinante.agents.haproxy.protocol import (
     StickFrameType,
     UpdateAck,
     encode_ack,
-    encode_definition,
     encode_frame,
+    encode_table_definition,
 )
 from rocinante.errors import Unavailable
 from rocinante.sticks import TYPES, Column, table_bytes
@@ -103,7 +103,7 @@ def test_new_process_resync_writes_only_newer_entries(agent: AgentRunner, cluste
         assert lb1.is_accepted()
         wait_until(lb1.resync_requested, "the agent requests a resync")
         old_ttl, new_ttl = (30_000).to_bytes(4), (60_000).to_bytes(4)
-        resync_frames = encode_definition(7, table_bytes(COUNTERS))
+        resync_frames = encode_table_definition(7, table_bytes(COUNTERS))
         for number, (ttl, key) in enumerate(((old_ttl, 1), (old_ttl, 2), (new_ttl, 3))):
             resync_frames += encode_frame(
                 StickFrameType.TIMED_UPDATE, number.to_bytes(4) + ttl + key.to_bytes(4) + b"\x09"
@@ -207,7 +207,10 @@ def test_stale_entries_from_reload_handover_are_corrected(
         lb1.send(encode_ack(1, 3))
         lb1.reset_resync_request()
         wait_until(lb1.resync_requested, "the agent requests a resync again")
-        resync_frames, ttl = encode_definition(7, table_bytes(COUNTERS)), (COUNTERS.expire_ms - 30_000).to_bytes(4)
+        resync_frames, ttl = (
+            encode_table_definition(7, table_bytes(COUNTERS)),
+            (COUNTERS.expire_ms - 30_000).to_bytes(4),
+        )
         for number, (key, count) in enumerate({1: 1, 2: 7, 3: 3}.items(), 1):
             resync_frames += encode_frame(
                 StickFrameType.TIMED_UPDATE, number.to_bytes(4) + ttl + key.to_bytes(4) + bytes((count,))
@@ -289,7 +292,7 @@ def test_clear_during_agent_downtime_is_not_undone(cluster: MemoryCluster, *, cl
     with AgentRunner(cluster) as agent, FakeHaproxy(agent.port) as lb1:
         assert lb1.is_accepted()
         wait_until(lb1.resync_requested, "the agent requests a resync")
-        resync_frames = encode_definition(7, table_bytes(COUNTERS))
+        resync_frames = encode_table_definition(7, table_bytes(COUNTERS))
         for number, key in enumerate((1, 2), 4):
             resync_frames += encode_frame(
                 StickFrameType.TIMED_UPDATE, number.to_bytes(4) + (30_000).to_bytes(4) + key.to_bytes(4) + b"\1"

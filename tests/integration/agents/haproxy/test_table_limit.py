@@ -18,8 +18,8 @@ from rocinante.agents.haproxy.protocol import (
     StickFrameType,
     UpdateAck,
     encode_ack,
-    encode_definition,
     encode_frame,
+    encode_table_definition,
 )
 from rocinante.agents.haproxy.table_limit_workaround import ROUND_INTERVAL_S, TABLES_PER_SCAN, TableLimitWorkaround
 from rocinante.sticks import table_bytes
@@ -61,23 +61,23 @@ def test_workaround_runs_only_while_response_is_pending(monkeypatch: pytest.Monk
     assert not workaround.check_stalled(10.0, is_response_pending=True, last_push_s=0.0)
     assert not workaround.check_stalled(11.4, is_response_pending=True, last_push_s=10.5)
     assert workaround.check_stalled(11.6, is_response_pending=True, last_push_s=10.5)
-    assert not workaround.is_due(11.6, 0, is_resync=False)
+    assert not workaround.is_round_due(11.6, 0, is_resync=False)
     workaround.is_affected = True
-    assert not workaround.is_due(11.6, 101, is_resync=False), "pending entries would be pushed again"
-    assert workaround.is_due(11.6, 0, is_resync=True)
+    assert not workaround.is_round_due(11.6, 101, is_resync=False), "pending entries would be pushed again"
+    assert workaround.is_round_due(11.6, 0, is_resync=True)
     assert workaround.build_frames(11.6, {100: 7, 105: 3}, is_resync=True).startswith(
         RESYNC_CONFIRM + encode_ack(100, 6) + encode_ack(200, 0xFFFF_FFFF)
     )
-    assert not workaround.is_due(11.6 + ROUND_INTERVAL_S / 2, 0, is_resync=False)
-    assert workaround.is_due(11.7 + ROUND_INTERVAL_S, 0, is_resync=False)
+    assert not workaround.is_round_due(11.6 + ROUND_INTERVAL_S / 2, 0, is_resync=False)
+    assert workaround.is_round_due(11.7 + ROUND_INTERVAL_S, 0, is_resync=False)
     assert not workaround.check_stalled(20.0, is_response_pending=False, last_push_s=10.5)
     assert not workaround.check_stalled(20.1, is_response_pending=True, last_push_s=10.5)
-    assert not workaround.is_due(20.1, 0, is_resync=True), "a resync that is making progress is not interrupted"
+    assert not workaround.is_round_due(20.1, 0, is_resync=True), "a resync that is making progress is not interrupted"
 
 
 def encode_update(number: int, table: int = 100) -> bytes:
     """Encodes an update. The default table is one of those that the workaround makes HAProxy push again."""
-    return encode_definition(table, table_bytes(COUNTERS)) + encode_frame(
+    return encode_table_definition(table, table_bytes(COUNTERS)) + encode_frame(
         StickFrameType.UPDATE, number.to_bytes(4) + b"\0\0\0\1" + b"\5"
     )
 

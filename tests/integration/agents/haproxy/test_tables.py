@@ -7,7 +7,7 @@ import pytest
 
 from rocinante.agents.haproxy.bounds import TABLE_IDLE_TIMEOUT_MS
 from rocinante.agents.haproxy.peer import HaproxyPeer
-from rocinante.agents.haproxy.tables import ReplicaRegistry, TableReplica, TableSum
+from rocinante.agents.haproxy.tables import SumTableAggregator, TableReplica, TableReplicaRegistry
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, decode_data, encode_data
 from tests.integration.agents.haproxy.fake_peer import COUNTERS
 
@@ -30,23 +30,23 @@ def test_changed_keys_beyond_history_come_from_entries(monkeypatch: pytest.Monke
 
 
 def test_expired_entries_and_idle_tables_are_removed() -> None:
-    tables = ReplicaRegistry({})
+    tables = TableReplicaRegistry({})
     replica = tables.get_or_create(COUNTERS, "")
     assert replica is not None
     replica.put([A, B], [b"\1", b"\1"], [0, 30_000], None)
-    replica.sweep(COUNTERS.expire_ms + 1, 10)
+    replica.sweep_expired_entries(COUNTERS.expire_ms + 1, 10)
     assert set(replica.entries) == {B}
-    replica.sweep(2 * COUNTERS.expire_ms, 10)
-    tables.remove_idle(200_000)
+    replica.sweep_expired_entries(2 * COUNTERS.expire_ms, 10)
+    tables.remove_idle_replicas(200_000)
     assert list(tables) == [replica]
-    tables.remove_idle(200_001 + TABLE_IDLE_TIMEOUT_MS)
+    tables.remove_idle_replicas(200_001 + TABLE_IDLE_TIMEOUT_MS)
     assert not list(tables)
     assert not tables.get_replicas_for_peer(HaproxyPeer("lb1", "1"))
 
 
 def test_sweep_visits_tables_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rocinante.agents.haproxy.bounds.SWEEP_ENTRIES", 2)
-    tables = ReplicaRegistry({})
+    tables = TableReplicaRegistry({})
     replicas = [tables.get_or_create(COUNTERS._replace(name=name), "") for name in "abc"]
     for replica, keys in zip(replicas, ([A, B], [A], [A, B, C]), strict=True):
         assert replica is not None
@@ -59,7 +59,7 @@ def test_sweep_visits_tables_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_sums_of_expired_entries_are_removed() -> None:
-    tables = ReplicaRegistry({"t": "everywhere"})
+    tables = TableReplicaRegistry({"t": "everywhere"})
     replica = tables.get_or_create(COUNTERS, "lb1")
     assert replica is not None
     replica.put([A, B], [b"\1", b"\1"], [0, 30_000], None)
@@ -105,7 +105,7 @@ KEY = bytes((192, 0, 2, 1))
 def test_sum_aggregates_each_column_by_type() -> None:
     columns = tuple(Column(TYPES[number], 2 if number == 23 else 1) for number in (0, 1, 4, 6, 13, 19, 23))
     table = StickTable("web", KeyType.IPV4, 4, 60_000, columns)
-    table_sum = TableSum("everywhere", table.key_type, table.key_bytes)
+    table_sum = SumTableAggregator("everywhere", table.key_type, table.key_bytes)
     for number in (1, 2):
         member = TableReplica(table, f"lb{number}")
         values = {

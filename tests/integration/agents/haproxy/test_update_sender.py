@@ -9,16 +9,16 @@ import pytest
 
 from rocinante.agents.haproxy import bounds
 from rocinante.agents.haproxy.bounds import RESYNC_DURATION_MAX_MS, UNCOMMITTED_ENTRIES_MAX
-from rocinante.agents.haproxy.cluster import TableChange
+from rocinante.agents.haproxy.cluster import WatchedTableChange
 from rocinante.agents.haproxy.peer import HaproxyPeer
 from rocinante.agents.haproxy.protocol import (
     RESYNC_FINISHED,
-    PeersDecoder,
+    PeersProtocolDecoder,
     PushedUpdates,
     StickFrameType,
     encode_ack,
-    encode_definition,
     encode_frame,
+    encode_table_definition,
 )
 from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.agents.haproxy.update_sender import UpdateSender
@@ -88,7 +88,9 @@ def test_updates_carry_ids_and_can_be_resent() -> None:
         )
     assert not sender.build_next_chunk([replica], 0)
     sender.resend_entries(replica, [B])
-    _, resent = PeersDecoder().feed(encode_definition(1, table_bytes(COUNTERS)) + sender.build_next_chunk([replica], 0))
+    _, resent = PeersProtocolDecoder().feed(
+        encode_table_definition(1, table_bytes(COUNTERS)) + sender.build_next_chunk([replica], 0)
+    )
     assert isinstance(resent, PushedUpdates)
     assert resent.entries == {B: b"\1"}
 
@@ -115,7 +117,9 @@ def publish_uncommitted(
     """Publishes (key, counter) pairs as uncommitted writes of another agent."""
     keys, data = [key.to_bytes(4) for key, _ in entries], [bytes((counter,)) for _, counter in entries]
     cluster.publish(
-        TableChange(EventKind.PUT, COUNTERS, "", keys, data, stamp=seen_stamp, is_uncommitted=True, **change_fields)
+        WatchedTableChange(
+            EventKind.PUT, COUNTERS, "", keys, data, stamp=seen_stamp, is_uncommitted=True, **change_fields
+        )
     )
 
 
@@ -171,7 +175,7 @@ def test_uncommitted_write_predating_clear_is_ignored(
     lb1: FakeHaproxy, cluster: MemoryCluster, *, clear_table: bool
 ) -> None:
     cluster.publish(
-        TableChange(EventKind.DELETE, COUNTERS, keys=[] if clear_table else [b"\0\0\0\1"], stamp=SEEN_STAMP + 1)
+        WatchedTableChange(EventKind.DELETE, COUNTERS, keys=[] if clear_table else [b"\0\0\0\1"], stamp=SEEN_STAMP + 1)
     )
     assert lb1.read_updates() == {1: 0}
     publish_uncommitted(cluster, (1, 2))
@@ -182,7 +186,7 @@ def test_uncommitted_write_predating_clear_is_ignored(
 def test_table_clear_removes_uncommitted_entries(lb1: FakeHaproxy, cluster: MemoryCluster) -> None:
     publish_uncommitted(cluster, (2, 2))
     assert lb1.read_updates() == {2: 2}
-    cluster.publish(TableChange(EventKind.DELETE, COUNTERS, stamp=SEEN_STAMP + 1))
+    cluster.publish(WatchedTableChange(EventKind.DELETE, COUNTERS, stamp=SEEN_STAMP + 1))
     assert lb1.read_updates() == {1: 0, 2: 0}
 
 

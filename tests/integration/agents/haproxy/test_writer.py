@@ -81,12 +81,12 @@ async def test_watch_event_completes_batch_despite_lost_response() -> None:
     writer, other = ManualWriter(), ManualWriter()
     for table_writer in writer, other:
         await table_writer.run_loop(PendingUpdateBatch(HaproxyPeer("lb1", "1"), {KEY_1: b"\1"}))
-    assert writer.attribute_change(*other.last_batch) == UNATTRIBUTED, (
+    assert writer.identify_change_author(*other.last_batch) == UNATTRIBUTED, (
         "an identical write of another agent is not attributed to this one"
     )
     await writer.run_loop()
     assert writer.pending_count
-    writer.attribute_change(*writer.last_batch)
+    writer.identify_change_author(*writer.last_batch)
     await writer.run_loop()
     assert not writer.pending_count
 
@@ -98,10 +98,10 @@ async def test_partially_applied_batch_does_not_complete_next() -> None:
     await writer.run_loop(PendingUpdateBatch(peer, {KEY_1: b"\1", KEY_2: b"\1"}))
     await writer.complete_write()
     await writer.run_loop(PendingUpdateBatch(peer, {KEY_2: b"\1"}))
-    assert writer.attribute_change([KEY_2], [b"\1"], writer.last_batch[2]) == (peer, set())
+    assert writer.identify_change_author([KEY_2], [b"\1"], writer.last_batch[2]) == (peer, set())
     await writer.run_loop()
     assert writer.pending_count == 1, "only the change of the first batch has arrived"
-    writer.attribute_change(*writer.last_batch)
+    writer.identify_change_author(*writer.last_batch)
     await writer.run_loop()
     assert not writer.pending_count
 
@@ -112,9 +112,9 @@ async def test_own_write_is_resent_after_local_conflict() -> None:
     writer, first, second = ManualWriter(), HaproxyPeer("lb1", "1"), HaproxyPeer("lb2", "1")
     await writer.run_loop(PendingUpdateBatch(first, {KEY_1: b"\1"}))
     writer.add(PendingUpdateBatch(second, {KEY_1: b"\2", KEY_2: b"\2"}))
-    assert writer.attribute_change(*writer.last_batch) == (first, set())
+    assert writer.identify_change_author(*writer.last_batch) == (first, set())
     await writer.run_loop()
-    assert writer.attribute_change(*writer.last_batch) == (second, {KEY_1})
+    assert writer.identify_change_author(*writer.last_batch) == (second, {KEY_1})
 
 
 @run_in_event_loop
@@ -124,11 +124,11 @@ async def test_conflicting_write_is_resent_after_several_batches() -> None:
     for number, peer in enumerate((first, first, first, second)):
         writer.add(PendingUpdateBatch(peer, {KEY_1 if peer is second else KEY_2: b"\1"}, clear_stamp=number))
     await writer.run_loop()
-    assert writer.attribute_change([KEY_1], [b"\7"], "somebody else") == UNATTRIBUTED
+    assert writer.identify_change_author([KEY_1], [b"\7"], "somebody else") == UNATTRIBUTED
     while writer.pending_count > 1:
-        writer.attribute_change(*writer.last_batch)
+        writer.identify_change_author(*writer.last_batch)
         await writer.run_loop()
-    assert writer.attribute_change(*writer.last_batch) == (second, {KEY_1})
+    assert writer.identify_change_author(*writer.last_batch) == (second, {KEY_1})
 
 
 @run_in_event_loop
@@ -142,7 +142,7 @@ async def test_batch_contains_entries_of_one_named_peer() -> None:
     for peer, keys in ((first, [KEY_1, KEY_3]), (second, [KEY_2])):
         await writer.run_loop()
         assert (writer.last_batch[0], strip_agent_suffix(writer.last_batch[2])) == (keys, peer.writer_name)
-        assert writer.attribute_change(*writer.last_batch) == (peer, set())
+        assert writer.identify_change_author(*writer.last_batch) == (peer, set())
     await writer.run_loop()
     assert not writer.pending_count
 
@@ -156,7 +156,7 @@ async def test_batching_preserves_write_order_per_key() -> None:
     await writer.run_loop()
     while writer.pending_count:
         written.append(dict(zip(*writer.last_batch[:2], strict=True)))
-        writer.attribute_change(*writer.last_batch)
+        writer.identify_change_author(*writer.last_batch)
         await writer.run_loop()
     assert written == [{KEY_1: b"\1"}, {KEY_2: b"\2"}, {KEY_2: b"\3", KEY_3: b"\4"}]
 
@@ -166,13 +166,13 @@ async def test_counting_peer_is_sent_only_final_state() -> None:
     """Sending HAProxy an older state of its own would lose counts, and its last write would not restore them."""
     writer, peer = ManualWriter(), HaproxyPeer("lb1", "1")
     await writer.run_loop(PendingUpdateBatch(peer, {KEY_1: b"\1"}))
-    assert writer.attribute_change([KEY_1], [b"\7"], "somebody else") == UNATTRIBUTED
+    assert writer.identify_change_author([KEY_1], [b"\7"], "somebody else") == UNATTRIBUTED
     writer.add(PendingUpdateBatch(peer, {KEY_1: b"\2"}))
-    assert writer.attribute_change(*writer.last_batch) == (peer, set())
+    assert writer.identify_change_author(*writer.last_batch) == (peer, set())
     await writer.run_loop()
-    assert writer.attribute_change(*writer.last_batch) == (peer, {KEY_1})
+    assert writer.identify_change_author(*writer.last_batch) == (peer, {KEY_1})
     await writer.run_loop()
     await writer.run_loop(PendingUpdateBatch(peer, {KEY_1: b"\3"}))
-    assert writer.attribute_change(*writer.last_batch) == (peer, set()), (
+    assert writer.identify_change_author(*writer.last_batch) == (peer, set()), (
         "this update was pushed after all writes of other peers"
     )

@@ -26,7 +26,12 @@ from rocinante.agents.ratelimit.server import (
     RatelimitHttpHandler,
     RatelimitServer,
 )
-from rocinante.agents.ratelimit.service import DescriptorStatus, RatelimitDecider, RatelimitVerdict, encode_limit
+from rocinante.agents.ratelimit.service import (
+    DescriptorStatus,
+    RatelimitDecider,
+    RatelimitVerdict,
+    encode_current_limit,
+)
 from rocinante.client.limits import RateLimitClient
 from rocinante.net.http1 import HttpReply, HttpRequest
 from rocinante.net.tls import TlsManager
@@ -477,8 +482,8 @@ def test_response_includes_ratelimit_headers_when_enabled() -> None:
     limits = [LimitDefinition(60, TimeUnit.MINUTE), LimitDefinition(500, TimeUnit.DAY)]
     for is_over, number, remaining in ((False, 0, 58), (True, 1, 0)):
         statuses = [
-            DescriptorStatus(False, limits[0], encode_limit(limits[0]), 58, 12),
-            DescriptorStatus(is_over, limits[1], encode_limit(limits[1]), 0 if is_over else 100, 3_600),
+            DescriptorStatus(False, limits[0], encode_current_limit(limits[0]), 58, 12),
+            DescriptorStatus(is_over, limits[1], encode_current_limit(limits[1]), 0 if is_over else 100, 3_600),
         ]
         response = pb.RateLimitResponse.FromString(RatelimitVerdict(not is_over, statuses).encode(with_headers=True))
         resets_s = (12, 3_600)[number]
@@ -499,7 +504,7 @@ def test_verdict_encoding_matches_protobuf() -> None:
     ):
         limit = LimitDefinition(requests, TimeUnit.WEEK, name=name)
         for is_over, is_shadow in ((False, False), (True, False), (False, True)):
-            status = DescriptorStatus(is_over, limit, encode_limit(limit), remaining, resets_s, is_shadow)
+            status = DescriptorStatus(is_over, limit, encode_current_limit(limit), remaining, resets_s, is_shadow)
             expected = pb.RateLimitResponse(overall_code=OVER if is_over else OK)
             expected.statuses.add(code=OK)
             expected_status = expected.statuses.add(

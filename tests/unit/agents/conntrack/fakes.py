@@ -84,7 +84,7 @@ def run_takeover(gateway: FakeGateway, kernel: FakeKernel) -> list[tuple[str, in
         cast(CtnetlinkClient, kernel),
         cast(CtnetlinkClient, kernel),
     )
-    flow_installer.start_liberal_pass()
+    flow_installer.start_window_check_disabling()
     flow_installer.start_bulk_install()
     while flow_installer.is_busy:
         flow_installer.run_step()

@@ -14,11 +14,11 @@ from rocinante.agents.conntrack.convert import (
     get_batch_kind,
     get_counters,
     has_same_forwarding,
-    inherit_extras,
-    inherit_from_previous,
+    inherit_extension_fields,
+    inherit_omitted_fields,
     merge_remote_record,
     record_to_entry,
-    replace_extras,
+    replace_extension_fields,
     state_differs,
 )
 from rocinante.agents.conntrack.entry import ConntrackEntry
@@ -53,18 +53,18 @@ def test_extensions_round_trip_through_record(source: ConntrackEntry) -> None:
 def test_entry_without_extensions_uses_fixed_layout() -> None:
     key, value = entry_to_record(entry(), NOW, 0)
     assert (len(value), get_batch_kind(key, value)) == (74, BatchKind.V4)
-    assert replace_extras(value, {}) == value
-    assert replace_extras(replace_extras(value, {ExtensionKind.CUT: bytes(8)}), {}) == value
+    assert replace_extension_fields(value, {}) == value
+    assert replace_extension_fields(replace_extension_fields(value, {ExtensionKind.CUT: bytes(8)}), {}) == value
 
 
 def test_replacing_extensions_preserves_backend() -> None:
     original = FlowTuple.from_text("tcp", "192.0.2.7:41000", "203.0.113.9:443")
     record = FlowRecord(original, backend="10.0.0.5:80", deadline_ms=NOW, updated_ms=NOW)
     (batch,) = encode_batch([record])
-    cut = replace_extras(batch[28:], {ExtensionKind.CUT: bytes(8)})
+    cut = replace_extension_fields(batch[28:], {ExtensionKind.CUT: bytes(8)})
     (decoded,) = decode_batch(encode_records(BatchKind.VARIABLE, [(original.key(), cut)]))
     assert decoded.backend == decode_batch(batch)[0].backend
-    assert replace_extras(cut, {}) == batch[28:]
+    assert replace_extension_fields(cut, {}) == batch[28:]
 
 
 def test_flows_are_batched_by_kind() -> None:
@@ -101,11 +101,11 @@ def test_comparison_handles_records_with_different_layouts() -> None:
 
 def test_event_without_extensions_inherits_previous_ones() -> None:
     before = record_value(entry(), extras=SEQ_ADJUST_EXTRAS)
-    after = inherit_from_previous(record_value(entry(tcp_state=0xFF, mark=3)), before)
+    after = inherit_omitted_fields(record_value(entry(tcp_state=0xFF, mark=3)), before)
     assert read_extensions(after) == unpack_extensions(SEQ_ADJUST_EXTRAS)
     assert (after[22], after[19]) == (3, 3)
     other = pack_extensions({ExtensionKind.HELPER: b"ftp"})
-    assert read_extensions(inherit_from_previous(record_value(entry(), extras=other), before)) == unpack_extensions(
+    assert read_extensions(inherit_omitted_fields(record_value(entry(), extras=other), before)) == unpack_extensions(
         SEQ_ADJUST_EXTRAS
     ) | unpack_extensions(other)
 
@@ -113,20 +113,22 @@ def test_event_without_extensions_inherits_previous_ones() -> None:
 def test_older_agent_record_keeps_local_extensions() -> None:
     before = record_value(entry(), extras=SEQ_ADJUST_EXTRAS)
     remote = record_value(entry(), mark=3)
-    after = inherit_extras(remote, before)
+    after = inherit_extension_fields(remote, before)
     assert (after[19], read_extensions(after)) == (3, unpack_extensions(SEQ_ADJUST_EXTRAS))
     assert not state_differs(record_value(entry(), mark=3, extras=SEQ_ADJUST_EXTRAS), after), (
         "the flow must not be written again"
     )
-    assert inherit_extras(remote, record_value(entry())) is remote
-    assert not read_extensions(inherit_extras(remote, replace_extras(before, {ExtensionKind.CUT: bytes(8)})))
+    assert inherit_extension_fields(remote, record_value(entry())) is remote
+    assert not read_extensions(
+        inherit_extension_fields(remote, replace_extension_fields(before, {ExtensionKind.CUT: bytes(8)}))
+    )
 
 
 def test_longest_observed_timeout_is_policy_timeout() -> None:
     def value_with_timeout(seconds: int) -> bytes:
         return record_value(entry(), extras=pack_extensions({ExtensionKind.TIMEOUT: seconds.to_bytes(4)}))
 
-    assert read_extensions(inherit_from_previous(value_with_timeout(50), value_with_timeout(60))) == read_extensions(
+    assert read_extensions(inherit_omitted_fields(value_with_timeout(50), value_with_timeout(60))) == read_extensions(
         value_with_timeout(60)
     )
     assert not state_differs(value_with_timeout(50), value_with_timeout(60))
@@ -142,9 +144,9 @@ def test_merged_record_keeps_policy_deadline() -> None:
 def test_counters_never_decrease() -> None:
     counters = {"packets_original": 4, "bytes_original": 400, "packets_reply": 5, "bytes_reply": 5_000_000}
     before = record_value(entry(), **counters)
-    assert get_counters(inherit_from_previous(record_value(entry()), before)) == (4, 400, 5, 5_000_000)
+    assert get_counters(inherit_omitted_fields(record_value(entry()), before)) == (4, 400, 5, 5_000_000)
     later = record_value(entry(), **counters | {"bytes_reply": 6_000_000})
-    assert inherit_from_previous(later, before) == later
+    assert inherit_omitted_fields(later, before) == later
     assert get_counters(record_value(entry())) is None
 
 

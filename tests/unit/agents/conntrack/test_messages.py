@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rocinante.agents.conntrack import addresses, netlink
-from rocinante.agents.conntrack.ctnetlink import TableDumper
+from rocinante.agents.conntrack.ctnetlink import ConntrackTableDumper
 from rocinante.agents.conntrack.entry import CT_NEW, ConntrackEntry, EntryDecoder
 from rocinante.agents.conntrack.netlink import MalformedMessage
 from rocinante.agents.conntrack.netlink_requests import DELETE, FIND, SET_LIBERAL, encode_create, encode_update
@@ -140,7 +140,7 @@ class FakeSocket:
     ids=["complete", "aborted", "rejected", "overflow", "truncated"],
 )
 def test_dump_reports_whether_complete(responses: list[bytes | OSError], is_complete: bool) -> None:
-    dump, received = TableDumper(FakeSocket(*responses)), list[ConntrackEntry]()
+    dump, received = ConntrackTableDumper(FakeSocket(*responses)), list[ConntrackEntry]()
     dump.start()
     while dump.running:
         dump.read(received.append)

@@ -6,7 +6,13 @@ from collections.abc import Sequence
 from typing import cast
 
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import NO_STATE, UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus, timeout_index
+from rocinante.agents.conntrack.entry import (
+    NO_STATE,
+    UNKNOWN_TIMEOUTS,
+    ConntrackEntry,
+    ConntrackStatus,
+    default_timeout_index,
+)
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
 from rocinante.flows.extensions import ExtensionKind, pack_extensions
 from tests.support.conntrack_entries import entry
@@ -21,7 +27,7 @@ class SingleEntryKernel:
         self.current, self.set_timeouts_s = current, list[int]()
         self.changed = [current]
 
-    def take_policy_entries(self) -> list[ConntrackEntry]:
+    def take_policy_timeout_entries(self) -> list[ConntrackEntry]:
         changed, self.changed = self.changed, []
         return changed
 
@@ -35,9 +41,9 @@ class SingleEntryKernel:
 def make_refresher() -> tuple[SingleEntryKernel, TimeoutRefresher]:
     """Returns a kernel with one entry, and a `TimeoutRefresher` that has checked it once."""
     default_timeouts_s = list(UNKNOWN_TIMEOUTS)
-    default_timeouts_s[timeout_index(UDP, 0)] = default_timeouts_s[timeout_index(UDP, ConntrackStatus.ASSURED)] = (
-        DEFAULT_TIMEOUT_S
-    )
+    default_timeouts_s[default_timeout_index(UDP, 0)] = default_timeouts_s[
+        default_timeout_index(UDP, ConntrackStatus.ASSURED)
+    ] = DEFAULT_TIMEOUT_S
     policy = pack_extensions({ExtensionKind.TIMEOUT: POLICY_TIMEOUT_S.to_bytes(4)})
     kernel = SingleEntryKernel(
         entry(protocol=UDP, tcp_state=NO_STATE, timeout_s=POLICY_TIMEOUT_S - 200)._replace(extras=policy)

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.agents.conntrack.convert import entry_to_record, has_newer_seqadj, is_earlier_stage
+from rocinante.agents.conntrack.convert import entry_to_record, has_newer_seqadj, is_earlier_connection_stage
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import TcpState, unpack_record
@@ -150,8 +150,8 @@ def test_older_record_does_not_shorten_udp_flow() -> None:
     udp = entry(protocol=17, tcp_state=NO_STATE)
     key, old = entry_to_record(udp._replace(status=STATUS_REPLIED, timeout_s=5), NOW, 0)
     _, new = entry_to_record(udp._replace(status=STATUS_ASSURED, timeout_s=120), NOW, 0)
-    assert is_earlier_stage(old, new)
-    assert not is_earlier_stage(new, old)
+    assert is_earlier_connection_stage(old, new)
+    assert not is_earlier_connection_stage(new, old)
     first, second = FakeGateway(), FakeGateway()
     second.local_flows.on_entry(udp._replace(status=STATUS_REPLIED))
     first.receive(*second.flush(), origin="dc2")

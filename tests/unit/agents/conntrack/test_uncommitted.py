@@ -66,16 +66,16 @@ def test_commit_of_installed_flow_changes_nothing() -> None:
     gateway.flow_installer.apply_remote_changes(gateway.remote_flows.apply_batch("dc1", batch, NOW), create=True)
     assert (gateway.kernel.calls, gateway.changed) == ([("create", 7)], [])
     assert gateway.remote_flows.get_committed(key)
-    assert gateway.remote_flows.take_timed_out(COMMIT_DEADLINE_S) == []
+    assert gateway.remote_flows.take_timed_out_flows(COMMIT_DEADLINE_S) == []
     assert gateway.receive_uncommitted(batch) == [], "a duplicate batch must be ignored"
 
 
 def test_entry_of_failed_write_expires_soon() -> None:
     gateway = EagerGateway()
     [key] = gateway.receive_uncommitted(remote_batch(entry()))
-    assert gateway.remote_flows.take_timed_out(COMMIT_DEADLINE_S - 0.1) == []
+    assert gateway.remote_flows.take_timed_out_flows(COMMIT_DEADLINE_S - 0.1) == []
     assert dict(gateway.remote_flows.items()).keys() == {key}, "a takeover would install the flow"
-    gateway.flow_installer.end_uncommitted(gateway.remote_flows.take_timed_out(COMMIT_DEADLINE_S))
+    gateway.flow_installer.end_uncommitted_flows(gateway.remote_flows.take_timed_out_flows(COMMIT_DEADLINE_S))
     assert [changed_entry.timeout_s for changed_entry in gateway.changed] == [ENDED_FLOW_TIMEOUT_S]
     assert (dict(gateway.remote_flows.items()), gateway.flush()) == ({}, [])
 
@@ -85,7 +85,7 @@ def test_forwarding_gateway_rewrites_failed_remote_write() -> None:
     gateway.receive_uncommitted(remote_batch(entry()))
     gateway.local_flows.on_entry(entry())
     assert gateway.flush() == [], "the original gateway is responsible for the write"
-    gateway.flow_installer.end_uncommitted(gateway.remote_flows.take_timed_out(COMMIT_DEADLINE_S))
+    gateway.flow_installer.end_uncommitted_flows(gateway.remote_flows.take_timed_out_flows(COMMIT_DEADLINE_S))
     assert gateway.changed == []
     assert len(gateway.flush()) == 1
 
@@ -155,5 +155,5 @@ def test_audit_does_not_rewrite_recently_cut_connection(started_ms: int, is_writ
 
     audit = FlowAuditor(gateway.local_flows)
     audit.start(look_up)
-    audit.finish()
+    audit.finish_audit()
     assert bool(gateway.flush()) == is_written

@@ -17,7 +17,7 @@ from itertools import product
 import pytest
 
 from rocinante.agents.sniffer.packet import get_decoder
-from rocinante.agents.sniffer.tcp import PacketDirection, SegmentEvent, get_next_state
+from rocinante.agents.sniffer.tcp import PacketDirection, TcpSegmentKind, get_next_state
 from rocinante.agents.sniffer.tracker import FlowTracker
 from rocinante.flows import FlowFlag, FlowRecord, TcpState, format_endpoint
 from tests.unit.agents.sniffer.packets import ip_packet
@@ -342,28 +342,28 @@ def test_short_connections_leak_no_state() -> None:
 CONNTRACK_TRANSITIONS = {
     # `tcp_conntracks[]` from nf_conntrack_proto_tcp.c, with one column per state in numeric order. "-" marks
     # transitions that conntrack treats as ignored or invalid.
-    (PacketDirection.ORIGINAL, SegmentEvent.SYN): "SS SS - - - - - SS SS S2",
-    (PacketDirection.ORIGINAL, SegmentEvent.SYN_ACK): "- - - - - - - - - SR",
-    (PacketDirection.ORIGINAL, SegmentEvent.FIN): "- - FW FW LA LA LA TW CL -",
-    (PacketDirection.ORIGINAL, SegmentEvent.ACK): "ES - ES ES CW CW TW TW CL -",
-    (PacketDirection.ORIGINAL, SegmentEvent.RST): "- CL CL CL CL CL CL CL CL CL",
-    (PacketDirection.REPLY, SegmentEvent.SYN): "- S2 - - - - - - - S2",
-    (PacketDirection.REPLY, SegmentEvent.SYN_ACK): "- SR - - - - - - - SR",
-    (PacketDirection.REPLY, SegmentEvent.FIN): "- - FW FW LA LA LA TW CL -",
-    (PacketDirection.REPLY, SegmentEvent.ACK): "- - SR ES CW CW TW TW CL -",
-    (PacketDirection.REPLY, SegmentEvent.RST): "- CL CL CL CL CL CL CL CL CL",
+    (PacketDirection.ORIGINAL, TcpSegmentKind.SYN): "SS SS - - - - - SS SS S2",
+    (PacketDirection.ORIGINAL, TcpSegmentKind.SYN_ACK): "- - - - - - - - - SR",
+    (PacketDirection.ORIGINAL, TcpSegmentKind.FIN): "- - FW FW LA LA LA TW CL -",
+    (PacketDirection.ORIGINAL, TcpSegmentKind.ACK): "ES - ES ES CW CW TW TW CL -",
+    (PacketDirection.ORIGINAL, TcpSegmentKind.RST): "- CL CL CL CL CL CL CL CL CL",
+    (PacketDirection.REPLY, TcpSegmentKind.SYN): "- S2 - - - - - - - S2",
+    (PacketDirection.REPLY, TcpSegmentKind.SYN_ACK): "- SR - - - - - - - SR",
+    (PacketDirection.REPLY, TcpSegmentKind.FIN): "- - FW FW LA LA LA TW CL -",
+    (PacketDirection.REPLY, TcpSegmentKind.ACK): "- - SR ES CW CW TW TW CL -",
+    (PacketDirection.REPLY, TcpSegmentKind.RST): "- CL CL CL CL CL CL CL CL CL",
 }
 STATE_BY_ABBREVIATION = dict(zip(("NO", "SS", "SR", "ES", "FW", "CW", "LA", "TW", "CL", "S2"), TcpState, strict=True))
 DIFFERENCES = {
-    (TcpState.SYN_SENT, PacketDirection.ORIGINAL, SegmentEvent.ACK): TcpState.ESTABLISHED,
-    (TcpState.TIME_WAIT, PacketDirection.REPLY, SegmentEvent.SYN): TcpState.SYN_SENT,
-    (TcpState.CLOSE, PacketDirection.REPLY, SegmentEvent.SYN): TcpState.SYN_SENT,
+    (TcpState.SYN_SENT, PacketDirection.ORIGINAL, TcpSegmentKind.ACK): TcpState.ESTABLISHED,
+    (TcpState.TIME_WAIT, PacketDirection.REPLY, TcpSegmentKind.SYN): TcpState.SYN_SENT,
+    (TcpState.CLOSE, PacketDirection.REPLY, TcpSegmentKind.SYN): TcpState.SYN_SENT,
 }
 
 
 @pytest.mark.parametrize(("state", "direction"), list(product(TcpState, PacketDirection)))
 def test_transitions_match_conntrack_except_documented_differences(state: TcpState, direction: PacketDirection) -> None:
-    for event in SegmentEvent:
+    for event in TcpSegmentKind:
         column = CONNTRACK_TRANSITIONS.get((direction, event), " ".join("-" * 10)).split()[state]
         expected = DIFFERENCES.get((state, direction, event), STATE_BY_ABBREVIATION.get(column))
         assert get_next_state(state, direction, event) is expected, (state.name, direction.name, event.name)

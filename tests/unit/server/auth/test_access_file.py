@@ -8,7 +8,7 @@ import pytest
 
 from rocinante.errors import ConfigError
 from rocinante.net.tokens import TokenSet
-from rocinante.server.auth.access_file import read_callers
+from rocinante.server.auth.access_file import read_caller_entries
 from rocinante.server.auth.permissions import GrantedPermission, PermissionKind, parse_permission
 from rocinante.server.auth.policy import UNKNOWN_TOKEN, AccessPolicy, hash_token
 from tests.support.policy_stores import NEW_TOKEN, OLD_TOKEN
@@ -20,7 +20,7 @@ def load_policy(tmp_path: Path, text: str) -> AccessPolicy:
     path = tmp_path / "access.yaml"
     path.write_text(text)
     path.chmod(0o640)
-    return AccessPolicy(TokenSet(anonymous=False), read_callers(path))
+    return AccessPolicy(TokenSet(anonymous=False), read_caller_entries(path))
 
 
 def test_access_file_grants_permissions_to_callers(tmp_path: Path) -> None:
@@ -120,7 +120,7 @@ def test_world_writable_access_file_is_rejected(tmp_path: Path) -> None:
     path.write_text("callers: []")
     path.chmod(0o646)
     with pytest.raises(ConfigError, match="is world-writable; run chmod o-w"):
-        read_callers(path)
+        read_caller_entries(path)
 
 
 def test_expired_caller_is_rejected(tmp_path: Path) -> None:

@@ -38,7 +38,7 @@ class FakeHost:
 
     def sync_cluster_time(self) -> None:
         """Simulates receiving the cluster time from the leader."""
-        self.clock.observe(NOW_MS + int(1000 * self.elapsed_s), from_leader=True)
+        self.clock.observe_replicated_time(NOW_MS + int(1000 * self.elapsed_s), from_leader=True)
 
 
 def make_peer(report: HealthReport | None, *, connected: bool = True) -> PeerView:

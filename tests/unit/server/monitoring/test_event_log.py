@@ -79,7 +79,7 @@ def test_reload_restores_events_and_skips_torn_line(tmp_path: Path) -> None:
     reloaded = EventLog(1)
     reloaded.attach_file(file)
     assert [stored.text for stored in reloaded.events_since(0)] == ["first", "of another"]
-    assert not reloaded.has_unwritten
+    assert not reloaded.has_unwritten_events
 
 
 def test_file_and_memory_size_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

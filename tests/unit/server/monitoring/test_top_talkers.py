@@ -36,7 +36,7 @@ def test_small_table_is_counted_exactly() -> None:
     flows = make_flows(500)
     with LocalNode() as node:
         put_flows(node, flows)
-        view = TrafficSampler(node.state, node.now_ms, FakeClock()).view("backend")
+        view = TrafficSampler(node.state, node.now_ms, FakeClock()).get_top_talkers("backend")
     expected = Counter(
         flow.backend_name or f"{'.'.join(map(str, flow.backend.address))}:{flow.backend.port}"
         for flow in flows
@@ -56,7 +56,7 @@ def test_traffic_rate_derives_from_counter_deltas() -> None:
     with LocalNode() as node:
         put_flows(node, flows)
         sampler = TrafficSampler(node.state, node.now_ms, clock)
-        sampler.view("service")
+        sampler.get_top_talkers("service")
         clock.now_s += 5
         updated = replace(flows[3], bytes_reply=flows[3].bytes_reply + 5_000)
         new = FlowRecord(
@@ -66,7 +66,7 @@ def test_traffic_rate_derives_from_counter_deltas() -> None:
             bytes_original=1_000,
         )
         put_flows(node, [updated, new])
-        services, backends = sampler.view("service"), sampler.view("backend")
+        services, backends = sampler.get_top_talkers("service"), sampler.get_top_talkers("backend")
     assert services.bytes_per_second == 1_200
     assert {item.name: item.bytes_per_second for item in backends.carriers}["10.9.0.99:80"] == 200
     busy = [item for item in services.carriers if item.bytes_per_second]
@@ -85,7 +85,7 @@ def test_large_table_estimate_handles_round_robin_backends(monkeypatch: pytest.M
     ]
     with LocalNode() as node:
         put_flows(node, flows)
-        view = TrafficSampler(node.state, node.now_ms, FakeClock()).view("backend")
+        view = TrafficSampler(node.state, node.now_ms, FakeClock()).get_top_talkers("backend")
     assert not view.is_exact
     assert view.flows == 20_000
     assert len(view.carriers) == 4

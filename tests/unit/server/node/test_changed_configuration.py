@@ -10,7 +10,7 @@ import pytest
 
 from rocinante.config import StorageOptions
 from rocinante.errors import DataDirectoryError
-from rocinante.server.node.bootstrap import open_node
+from rocinante.server.node.bootstrap import load_node_storage
 from tests.support.node_startup import make_cluster_config, open_data_directory
 
 
@@ -37,6 +37,6 @@ def test_members_use_rest_ports_from_current_config(tmp_path: Path) -> None:
     config = make_cluster_config(tmp_path)
     directory, _ = open_data_directory(config, "node1")
     changed = replace(config, controllers=tuple(replace(node, rest=9001) for node in config.controllers))
-    opened = open_node(changed, changed.controllers[0], directory, join=False, progress=lambda *_: None)
+    opened = load_node_storage(changed, changed.controllers[0], directory, join=False, progress=lambda *_: None)
     opened.engine.close()
     assert [member.rest for member in opened.members.values()] == [9001] * 3

@@ -52,7 +52,7 @@ class SimulatedHost:
             self.clock.update_as_follower()
 
     def observe(self, ms: int, *, from_leader: bool = True) -> None:
-        self.clock.observe(EPOCH_MS + ms, from_leader=from_leader)
+        self.clock.observe_replicated_time(EPOCH_MS + ms, from_leader=from_leader)
 
 
 def make_leader() -> SimulatedHost:
@@ -387,6 +387,6 @@ def test_restored_cluster_adopts_clock_in_both_directions() -> None:
 def test_correction_sets_time_back_and_clears_alarm() -> None:
     host = SimulatedHost(YEAR_MS)
     host.advance(3_000)
-    host.clock.observe(EPOCH_MS + 3_000, from_leader=True, corrections=1)
+    host.clock.observe_replicated_time(EPOCH_MS + 3_000, from_leader=True, corrections=1)
     assert (host.now, host.clock.alarm, host.clock.first_sync_ms) == (3_000, "", EPOCH_MS + 3_000)
     assert host.advance(2_000) == 5_000

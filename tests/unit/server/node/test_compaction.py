@@ -62,7 +62,7 @@ def test_retained_entries_are_limited_to_snapshot_size(leader: InMemoryNode, mon
 def test_inactive_follower_retains_only_keep_entries(leader: InMemoryNode) -> None:
     assert isinstance(leader.raft.role_state, LeaderState)
     for _ in range(2):  # no contact between two quorum checks
-        leader.raft.role_state.replication.set_active(False)
+        leader.raft.role_state.replication.set_all_peers_active(False)
     assert compact_log(leader, 2 * ENTRIES * ENTRY_BYTES, keep_entries=5) == leader.raft.log.last_index - 4
 
 

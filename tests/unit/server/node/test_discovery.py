@@ -15,7 +15,7 @@ import pytest
 from rocinante.config import ClaimError, ClusterConfig, NodeConfig, claim_node
 from rocinante.net.resolver import RESOLVER
 from rocinante.server.daemon import discovery, startup_probe
-from rocinante.server.daemon.discovery import LineageResponse, claim_with_retry, discover_lineage
+from rocinante.server.daemon.discovery import LineageResponse, claim_node_with_retry, discover_lineage
 from rocinante.server.node import bounds
 from tests.support import fake_resolver
 from tests.support.fake_resolver import FakeDns
@@ -45,7 +45,7 @@ def test_claim_waits_for_hostname_and_logs_reason(
     steps = ScriptedDnsClock(records, {}, {"node1": ("203.0.113.77",)}, {"node1": ("127.0.0.1",)})
     monkeypatch.setattr(discovery, "time", steps)
     caplog.set_level(logging.INFO, logger=discovery.__name__)
-    with claim_with_retry(make_config("node1", "node2"), "node1") as claimed:
+    with claim_node_with_retry(make_config("node1", "node2"), "node1") as claimed:
         assert claimed.listen == ("127.0.0.1",)
     assert [record.getMessage() for record in caplog.records] == [
         "not ready, retrying: cannot run as node1: node1 cannot be resolved yet: Name or service not known",
@@ -71,7 +71,7 @@ def test_health_probes_respond_while_claim_waits(monkeypatch: pytest.MonkeyPatch
 
     monkeypatch.setattr(discovery, "time", ProbingClock(records, {"node1": ("127.0.0.1",)}))
     reason = "not ready: cannot run as node1: node1 cannot be resolved yet: Name or service not known"
-    with claim_with_retry(config, "node1"):
+    with claim_node_with_retry(config, "node1"):
         assert responses["livez"] == (200, "ok\n")
         assert responses["readyz"] == (503, f"{reason}\n")
         assert responses["v1/status"][0] == 503
@@ -96,7 +96,7 @@ def test_waiting_node_releases_address_owned_by_peer(monkeypatch: pytest.MonkeyP
     records = fake_resolver.install_fake_dns(monkeypatch)
     steps = ConnectingClock(records, {"node2": ("127.0.0.1",)}, {"node1": ("127.0.0.1",), "node2": ("127.0.0.2",)})
     monkeypatch.setattr(discovery, "time", steps)
-    with claim_with_retry(config, "node1"):
+    with claim_node_with_retry(config, "node1"):
         assert reached == [True, False]
 
 
@@ -115,7 +115,7 @@ def test_waiting_node_serves_only_listen_addresses(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(
         discovery, "time", ConnectingClock(fake_resolver.install_fake_dns(monkeypatch), {"node1": ("127.0.0.1",)})
     )
-    with claim_with_retry(config, None, ("127.0.0.2",)):
+    with claim_node_with_retry(config, None, ("127.0.0.2",)):
         assert reached == {"127.0.0.1": False, "127.0.0.2": True}
 
 
@@ -134,7 +134,7 @@ def test_waiting_node_does_not_block_colocated_node(monkeypatch: pytest.MonkeyPa
 
     records = fake_resolver.install_fake_dns(monkeypatch, node2="127.0.0.2")
     monkeypatch.setattr(discovery, "time", ClaimingClock(records, {}, {"node1": ("127.0.0.1",)}))
-    with claim_with_retry(config, "node1") as claimed:
+    with claim_node_with_retry(config, "node1") as claimed:
         assert (claimed.listen, listened) == (("127.0.0.1",), [("127.0.0.2",)] * 2)
 
 
@@ -151,7 +151,7 @@ def test_running_node_listens_on_new_hostname_address(
             raise OSError(errno.EADDRINUSE, "taken")
         rest.append(address)
 
-    with claim_with_retry(make_config("node1"), "node1") as claimed:
+    with claim_node_with_retry(make_config("node1"), "node1") as claimed:
         watcher = discovery.HostnameWatcher(claimed, grpc.append, open_rest)
         watcher.poll()
         assert (grpc, rest) == ([], [])
@@ -165,7 +165,7 @@ def test_running_node_listens_on_new_hostname_address(
         assert (grpc, rest) == (["127.0.0.2"], ["127.0.0.2"])
         del records["node1"]
         watcher.poll()
-    with claim_with_retry(make_config("node1"), "node1", ("127.0.0.1",)) as claimed:
+    with claim_node_with_retry(make_config("node1"), "node1", ("127.0.0.1",)) as claimed:
         records["node1"] = ("127.0.0.2",)
         discovery.HostnameWatcher(claimed, grpc.append).poll()
         assert grpc == ["127.0.0.2"], "an explicit `listen` must not follow the host name"
@@ -174,8 +174,8 @@ def test_running_node_listens_on_new_hostname_address(
 def test_claim_does_not_retry_permanent_error(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_resolver.install_fake_dns(monkeypatch, node1="127.0.0.1")
     config = make_config("node1")
-    with claim_with_retry(config, "node1"), pytest.raises(ClaimError, match="is claimed by this process"):
-        claim_with_retry(config, "node1")
+    with claim_node_with_retry(config, "node1"), pytest.raises(ClaimError, match="is claimed by this process"):
+        claim_node_with_retry(config, "node1")
 
 
 @pytest.fixture

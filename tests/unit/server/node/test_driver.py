@@ -196,7 +196,7 @@ def test_deferred_apply_yields_cpu_unless_client_waits(client_waits: bool, monke
         yielded.clear()
         follower.receive_entries()
         follower.replica.wal_writer._process_queue()
-        follower.replica.driver._apply_deferred()
+        follower.replica.driver._apply_deferred_entries()
         assert follower.applied == follower.last - 1
         assert len(yielded) == (0 if client_waits else follower.applied - before)
 
@@ -216,7 +216,9 @@ def test_deferred_apply_yields_cpu_unless_client_waits(client_waits: bool, monke
 def test_driver_applies_small_entries_inline(
     kind: CommandKind, commands: int, size_bytes: int, is_inline: bool
 ) -> None:
-    data = b"".join(command.encode_framed(kind, 1, 1 + number, 0, bytes(size_bytes)) for number in range(commands))
+    data = b"".join(
+        command.encode_framed_command(kind, 1, 1 + number, 0, bytes(size_bytes)) for number in range(commands)
+    )
     with ManualNode.follower() as node:
         apply = node.node.replica.apply_worker
         assert (
@@ -231,7 +233,9 @@ def test_driver_applies_single_key_transactions_inline(range_end: bytes, is_inli
     put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"key", value=bytes(1500)))
     delete = rpc_pb2.RequestOp(request_delete_range=rpc_pb2.DeleteRangeRequest(key=b"key", range_end=range_end))
     bodies = [rpc_pb2.TxnRequest(success=[operation]).SerializeToString() for operation in (*[put] * 30, delete)]
-    data = b"".join(command.encode_framed(CommandKind.KV_TXN, 1, seq, 0, body) for seq, body in enumerate(bodies, 1))
+    data = b"".join(
+        command.encode_framed_command(CommandKind.KV_TXN, 1, seq, 0, body) for seq, body in enumerate(bodies, 1)
+    )
     with ManualNode.follower() as node:
         apply = node.node.replica.apply_worker
         assert (
@@ -264,7 +268,7 @@ def test_third_forward_is_sent_when_first_completes() -> None:
         driver._run_iteration()
         replica.wal_writer._process_queue()
         driver._run_iteration()
-        driver._apply_deferred()
+        driver._apply_deferred_entries()
         assert len(sent) == 2
         for callback in callbacks:
             callback()

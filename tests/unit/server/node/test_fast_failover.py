@@ -66,7 +66,7 @@ def make_follower(node_id: int, leader: int, voters: int = 3) -> tuple[Any, Fake
     driver._fast_failover = FastFailover(core, Random(node_id), driver.call_later, driver._campaign)  # type: ignore[arg-type]
     driver.ticker = SimpleNamespace(count_idle_ticks=lambda _now: None)
     driver._recovery = SimpleNamespace(active=False)
-    driver._membership = SimpleNamespace(get_name=lambda number: f"node{number}")
+    driver._membership = SimpleNamespace(get_member_name=lambda number: f"node{number}")
     return driver, core, loop
 
 

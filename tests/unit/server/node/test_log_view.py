@@ -11,13 +11,13 @@ from rocinante.server.node.consensus.log_view import LogTail, describe_entry
 from rocinante.state import command
 from rocinante.state.command import CommandKind
 from rocinante.state.links.commands import (
-    ImportFlags,
+    LinkImportFlags,
     LinkSetAction,
-    encode_import,
     encode_incarnation,
+    encode_link_import,
     encode_link_set,
-    encode_sweep,
-    encode_takeover,
+    encode_link_sweep,
+    encode_link_takeover,
 )
 from rocinante.tables.flow_commands import RowRange, encode_delete, encode_delete_where, encode_expire, encode_put
 from rocinante.tables.links import LinkPosition
@@ -55,8 +55,15 @@ def test_flow_command_descriptions(kind: CommandKind, body: bytes, line: str) ->
 
 
 def make_import(source: str, next_position: LinkPosition) -> bytes:
-    return encode_import(
-        "dc1", source, LinkPosition(), next_position, source_ms=1, local_ms=1, flags=ImportFlags.NONE, changes=bytes(9)
+    return encode_link_import(
+        "dc1",
+        source,
+        LinkPosition(),
+        next_position,
+        source_ms=1,
+        local_ms=1,
+        flags=LinkImportFlags.NONE,
+        changes=bytes(9),
     )
 
 
@@ -75,11 +82,11 @@ def make_import(source: str, next_position: LinkPosition) -> bytes:
             "link import: 9 bytes from dc1 via hub, part 3 of a full sync",
         ),
         (CommandKind.LINK_IMPORT, b"\x03dc1", "link import (malformed)"),
-        (CommandKind.LINK_SWEEP, encode_sweep(RowRange("dc1", 16, 3, 9)), "link sweep: rows 3 to 8, origin dc1"),
+        (CommandKind.LINK_SWEEP, encode_link_sweep(RowRange("dc1", 16, 3, 9)), "link sweep: rows 3 to 8, origin dc1"),
         (CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.PAUSE), "link pause dc1"),
         (
             CommandKind.LINK_TAKE,
-            encode_takeover(RowRange("dc1", 16, 3, 9), "dc2"),
+            encode_link_takeover(RowRange("dc1", 16, 3, 9), "dc2"),
             "link takeover: rows 3 to 8 of dc1 by dc2",
         ),
     ],

@@ -22,7 +22,7 @@ from rocinante.server.node import bounds
 from rocinante.server.node.requests.admission import AdmissionControl, Proposal
 from rocinante.server.node.requests.proposer import Proposer
 from rocinante.server.node.requests.quotas import QuotaManager
-from rocinante.server.node.requests.read_index import AppliedIndex
+from rocinante.server.node.requests.read_index import AppliedIndexTracker
 from rocinante.server.peers.codec import EncodedMessage
 from rocinante.state import command
 from rocinante.state.command import CommandKind, CommandResult, strip_length_prefix
@@ -35,7 +35,7 @@ LIMITS = IngressLimits(ingress_proposals=100)
 class DeleteOnlyQuotas:
     """Fake quotas of a node that is out of space and accepts only deletes."""
 
-    def check(self, kind: CommandKind, body: bytes) -> None:
+    def check_command(self, kind: CommandKind, body: bytes) -> None:
         return
 
     def check_forwarded(self, commands: Iterable[bytes]) -> str:
@@ -84,7 +84,7 @@ class ProposerHarness:
     def drain(self) -> list[Proposal]:
         """Drains and returns the queued proposals, as the driver does."""
         proposals = self.proposer._incoming
-        self.proposer._drain_incoming()
+        self.proposer._drain_incoming_proposals()
         return proposals
 
 
@@ -163,7 +163,7 @@ def test_finished_forwarded_proposal_is_freed() -> None:
     harness = ProposerHarness(leader=2)
     outcome = ref(harness.add().future)
     harness.proposer.process_queue()
-    harness.proposer.abort_proposal(harness.proposer.proposals_with_id()[0])
+    harness.proposer.abort_proposal(harness.proposer.proposals_with_request_id()[0])
     harness.proposer.sweep(time.monotonic())
     gc.collect()
     assert outcome() is None
@@ -208,7 +208,7 @@ def test_batch_is_retried_only_if_nothing_applied() -> None:
         harness.proposer.resolve(7, 1, [(session, seq + offset, result) for offset, result in enumerate(results)])
         if results[1] is expired:
             (retried,) = harness.drain()
-            assert (retried.count, retried.future, retried.frames) == (3, proposal.future, ())
+            assert (retried.command_count, retried.future, retried.frames) == (3, proposal.future, ())
         else:
             outcome: Any = proposal.future.result(0)
             assert (type(outcome.result[0]), outcome.result[1:]) == (OutcomeUnknown, [2, 3])
@@ -313,7 +313,7 @@ def test_session_open_is_never_resent(leader: int) -> None:
     harness.proposer.process_queue()
     assert isinstance(proposal.future.exception(0), OutcomeUnknown)
     assert harness.frames[before[0] :] == []
-    assert not harness.proposer.proposals_with_id()
+    assert not harness.proposer.proposals_with_request_id()
 
 
 def test_rejected_session_open_is_retried() -> None:
@@ -363,7 +363,7 @@ def test_expired_client_session_is_not_replaced(attempts: int, expected_error: t
 
 
 def test_read_waits_until_index_is_applied() -> None:
-    applied = AppliedIndex(4)
+    applied = AppliedIndexTracker(4)
     read = applied.wait(5, time.monotonic() + 60)
     applied.advance(4)
     assert not read.done()

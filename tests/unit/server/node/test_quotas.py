@@ -56,13 +56,13 @@ def make_quotas(
     quotas = QuotaManager(
         AdmissionControl(replace(CONFIG, limits=IngressLimits(key_bytes=key_bytes))), disk, StateMachine()
     )
-    quotas.refresh()
+    quotas.refresh_usage()
     return quotas
 
 
 def is_accepted(quotas: QuotaManager, kind: CommandKind, body: bytes = b"") -> bool:
     try:
-        quotas.check(kind, body)
+        quotas.check_command(kind, body)
     except ResourceExhausted:
         return False
     return True
@@ -126,7 +126,7 @@ def test_nearly_full_disk_accepts_only_deletes(
 
 def test_quota_error_matches_etcd_message() -> None:
     with pytest.raises(ResourceExhausted) as caught:
-        make_quotas(key_bytes=0).check(CommandKind.KV_PUT, b"")
+        make_quotas(key_bytes=0).check_command(CommandKind.KV_PUT, b"")
     assert caught.value.message == "etcdserver: mvcc: database space exceeded"
 
 
@@ -140,12 +140,12 @@ def test_flow_table_never_exceeds_max_records(max_records: int, pack: Callable[[
         FakeStorage(MemoryLog(), MemorySnapshotStore()),
         state,
     )
-    quotas.refresh()
+    quotas.refresh_usage()
     generator = BatchGenerator(FlowKind.IPV4, 250, zone=1, deadline_ms=10**13, updated_ms=10**12)
     bodies = [encode_put("dc1", pack(generator.build_batch(first, 1))) for first in range(0, 2 * max_records, 250)]
     for index, body in enumerate(bodies, 1):
         if is_accepted(quotas, CommandKind.FLOW_PUT, body):
-            state.apply(index, 1, command.encode_framed(CommandKind.FLOW_PUT, 0, 0, 0, body))
+            state.apply(index, 1, command.encode_framed_command(CommandKind.FLOW_PUT, 0, 0, 0, body))
     assert state.count_flow_records() == max_records
     assert is_accepted(quotas, CommandKind.FLOW_PUT, bodies[0]), "updates must still be accepted"
 

@@ -13,7 +13,7 @@ from rocinante.errors import Unavailable
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.server.interfaces import ReadPoint
 from rocinante.server.node.requests.admission import AdmissionControl
-from rocinante.server.node.requests.read_index import AppliedIndex, ReadCoordinator
+from rocinante.server.node.requests.read_index import AppliedIndexTracker, ReadCoordinator
 from rocinante.server.peers.codec import EncodedMessage
 from tests.fuzz.manual_node import CONFIG
 from tests.unit.raft.harness import InMemoryCluster
@@ -28,7 +28,9 @@ class FollowerHarness:
         admission = AdmissionControl(replace(CONFIG, timers=TimerOptions(election_ms=election_ms)))
         self.sent: list[int] = []
         self.is_connected = True
-        self.reader = ReadCoordinator(cluster.nodes[1].raft, admission, AppliedIndex(5), self._send, lambda: None)
+        self.reader = ReadCoordinator(
+            cluster.nodes[1].raft, admission, AppliedIndexTracker(5), self._send, lambda: None
+        )
 
     def _send(self, to: int, frame: pb.PeerMessage | EncodedMessage, *, urgent: bool = False) -> bool:
         assert isinstance(frame, pb.PeerMessage)

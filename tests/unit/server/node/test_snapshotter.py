@@ -21,13 +21,13 @@ from rocinante.server.interfaces import ClusterMember
 from rocinante.server.node import bounds
 from rocinante.server.node.bootstrap import member_from_config
 from rocinante.server.node.persistence.apply import ApplyCallback
-from rocinante.server.node.persistence.key_writer import DiskKeySource
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.server.node.persistence.snapshot_stream import split_snapshot
 from rocinante.server.node.persistence.snapshotter import Snapshotter
 from rocinante.server.node.requests.admission import AdmissionControl
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import FrozenState
-from rocinante.storage import NodeStorage, open_disk
+from rocinante.storage import NodeStorage, open_disk_engine
 from rocinante.storage.engine import SnapshotWriter
 from rocinante.storage.types import SnapshotFile
 from tests.fuzz.manual_node import CONFIG
@@ -63,7 +63,7 @@ def run_snapshotter(
     head_start: float = 0.0,
     on_snapshot: Callable[[SnapshotFile, Callable[[bool], None]], None] = lambda _file, on_done: on_done(True),
 ) -> Iterator[tuple[NodeStorage, Snapshotter]]:
-    engine = open_disk(directory, NODE_IDENTITY)
+    engine = open_disk_engine(directory, NODE_IDENTITY)
     try:
         engine.log.load()
         storage = StorageOptions(compact_entries=compact_entries, compact_bytes=compact_bytes)
@@ -96,7 +96,7 @@ def test_snapshot_records_membership_at_its_index(tmp_path: Path, joint: bool) -
     )
     applied = FakeApplyWorker(config, members)
     with run_snapshotter(applied, tmp_path / "data", compact_entries=100, compact_bytes=MIB) as (engine, snapshotter):
-        file = snapshotter.take_file().result(60)
+        file = snapshotter.take_snapshot_file().result(60)
         assert file.meta == (7, 3, config)
         assert len(file.digest) == 32, "a requested snapshot must have a digest"
         saved_members, _ = split_snapshot(engine.snapshots.read(file, 1 << 16))
@@ -114,9 +114,9 @@ def test_request_during_snapshot_gets_newer_snapshot(tmp_path: Path, monkeypatch
             return create(meta, compute_digest=compute_digest)
 
         monkeypatch.setattr(engine.snapshots, "create", delayed_create)
-        in_progress = snapshotter.take_file()
+        in_progress = snapshotter.take_snapshot_file()
         assert applied.applied == 9
-        queued, coalesced = snapshotter.take_file(), snapshotter.take_file()
+        queued, coalesced = snapshotter.take_snapshot_file(), snapshotter.take_snapshot_file()
         requested.set()
         assert [future.result(60).meta.index for future in (in_progress, queued, coalesced)] == [7, 9, 9]
 
@@ -133,7 +133,7 @@ def test_request_completes_after_log_compaction(tmp_path: Path) -> None:
         compact_bytes=MIB,
         on_snapshot=lambda _file, on_done: written.put(on_done),
     ) as (_, snapshotter):
-        first, second = snapshotter.take(), snapshotter.take()
+        first, second = snapshotter.take_snapshot(), snapshotter.take_snapshot()
         drop_first = written.get(timeout=60)
         drop_second = written.get(timeout=60)
         assert not first.done()
@@ -142,7 +142,7 @@ def test_request_completes_after_log_compaction(tmp_path: Path) -> None:
         assert not second.done()
         drop_second(True)
         assert second.result(60).index == 9
-        last = snapshotter.take()
+        last = snapshotter.take_snapshot()
         written.get(timeout=60)
     with pytest.raises(Unavailable):
         last.result(60)
@@ -263,7 +263,7 @@ def unsaved() -> FakeApplyWorker:
     """Returns the state of a node that received its keys from the leader, so none of its own snapshots references them
     yet."""
     applied = FakeApplyWorker(MembershipConfig(), {})
-    applied.state = new_disk_machine(DiskKeySource(MemoryKeyStoreManager(), 0))
+    applied.state = new_disk_machine(DiskKeyStoreFactory(MemoryKeyStoreManager(), 0))
     assert applied.state.disk_keys is not None
     applied.state.disk_keys.is_in_snapshot = False
     return applied
@@ -304,7 +304,7 @@ def test_leader_snapshot_does_not_reference_local_keys(tmp_path: Path, unsaved: 
         on_snapshot=lambda _file, on_done: written.put(on_done),
     ) as (engine, snapshotter):
         engine.snapshots.create(SnapshotMeta(unsaved.applied, unsaved.applied_term, unsaved.config)).finish()
-        snapshotter.take_file()
+        snapshotter.take_snapshot_file()
         written.get(timeout=60)(True)
         assert not keys.is_in_snapshot
         unsaved.on_entries(1, 1)
@@ -329,14 +329,14 @@ def test_final_snapshot_is_taken_if_replay_is_slow(
     not in memory."""
     applied = FakeApplyWorker(MembershipConfig(), {})
     applied.applied = entries
-    applied.state = new_disk_machine(DiskKeySource(MemoryKeyStoreManager(), cache_bytes))
+    applied.state = new_disk_machine(DiskKeyStoreFactory(MemoryKeyStoreManager(), cache_bytes))
     driver = Driver(applied.state)
     for _ in range(10):
         driver.put(b"before", bytes(500_000))
     with run_snapshotter(applied, tmp_path / "data", compact_entries=100, compact_bytes=MIB) as (engine, snapshotter):
         for _ in range(puts):
             driver.put(b"key", bytes(value_bytes))
-        snapshotter.take_final(60)
+        snapshotter.take_shutdown_snapshot(60)
         assert len(engine.snapshots.list()) == is_taken
-        snapshotter.take_final(60)
+        snapshotter.take_shutdown_snapshot(60)
         assert snapshotter.snapshots_taken == is_taken

@@ -12,8 +12,8 @@ from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.server.api.rest.metrics import parse_sample
 from rocinante.server.interfaces import ClusterMember
 from rocinante.server.node import bounds
-from rocinante.server.node.status import AgentRegistry, _peer_metrics, peer_views
-from rocinante.server.peers.transport import ReportTimer
+from rocinante.server.node.status import AgentRegistry, _peer_metrics, build_peer_views
+from rocinante.server.peers.transport import PeerReportTimer
 
 DEAD_PEER = ClusterMember(2, "node2", "127.0.0.1", 35002, 8002)
 LAST_INDEX = 9_000
@@ -31,7 +31,7 @@ class FakeTransport:
     def ms_since_contact(self, _peer: int) -> int:
         return 41_000
 
-    def is_info_overdue(self, _peer: int) -> bool:
+    def is_node_info_overdue(self, _peer: int) -> bool:
         return True
 
     def get_connect_error(self, _peer: int) -> str:
@@ -45,12 +45,12 @@ class FakeTransport:
 )
 def test_dead_leader_lag_is_equal_on_all_nodes(progress: dict[int, Any]) -> None:
     status: Any = SimpleNamespace(peers=progress, last_index=LAST_INDEX)
-    (view,) = peer_views(1, [DEAD_PEER], FakeTransport(), status)  # type: ignore[arg-type]
+    (view,) = build_peer_views(1, [DEAD_PEER], FakeTransport(), status)  # type: ignore[arg-type]
     assert (view.lag, view.connected) == (150, False)
 
 
 def test_report_stays_overdue_until_arrivals_are_timely() -> None:
-    timer = ReportTimer()
+    timer = PeerReportTimer()
     assert not timer.is_overdue(100)
     timer.record_report(100)
     assert (timer.is_overdue(102), timer.is_overdue(104)) == (False, True)
@@ -99,29 +99,31 @@ def test_agent_state_follows_reports_and_silence(agents: AgentRegistry) -> None:
     set_time(10)
     agents.record_report(make_agent(2))
     set_time(36)
-    assert [(view.host, view.state, view.heard_ms) for view in agents.views()] == [
+    assert [(view.host, view.state, view.heard_ms) for view in agents.list_reports()] == [
         ("a", AgentState.READY, 26_000),
         ("b", AgentState.SILENT, 36_000),
     ]
     agents.record_exit(2)
-    assert [view.host for view in agents.views()] == ["b"]
+    assert [view.host for view in agents.list_reports()] == ["b"]
     set_time(40 + bounds.AGENT_REPORT_TTL_S)
     agents.record_report(make_agent(3))
-    assert [view.instance for view in agents.views()] == [3]
+    assert [view.instance for view in agents.list_reports()] == [3]
 
 
 def test_restarted_agent_replaces_silent_instance(agents: AgentRegistry) -> None:
     agents.record_report(make_agent(1))
     set_time(5)
     agents.record_report(make_agent(2))
-    assert [view.instance for view in agents.views()] == [1, 2]
+    assert [view.instance for view in agents.list_reports()] == [1, 2]
     set_time(25)
     agents.record_report(make_agent(2))
-    assert [view.instance for view in agents.views()] == [2]
+    assert [view.instance for view in agents.list_reports()] == [2]
 
 
 def test_full_registry_evicts_oldest_agent(agents: AgentRegistry, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "AGENTS_MAX", 2)
     for instance in (1, 2, 1, 3):
         agents.record_report(make_agent(instance, str(instance)))
-    assert [view.instance for view in agents.views()] == [1, 3], "the agent with the oldest report must be evicted"
+    assert [view.instance for view in agents.list_reports()] == [1, 3], (
+        "the agent with the oldest report must be evicted"
+    )

@@ -146,7 +146,7 @@ def test_snapshot_restore_terminates_watches() -> None:
 def test_shutdown_is_reported_after_pending_events() -> None:
     hub = make_hub(5)
     watch = hub.watch(5, 6)
-    hub.end()
+    hub.terminate_watches()
     assert watch.get(0) is not None
     with pytest.raises(Unavailable):
         watch.get(0)

@@ -27,7 +27,7 @@ from google.protobuf.message_factory import GetMessageClass
 from rocinante.errors import FailedPrecondition, InvalidArgument, RocinanteError
 from rocinante.pb.etcd import auth_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.server.api.grpc.call import GrpcContext, RpcMethod, SharedResources
+from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, RpcMethod
 from rocinante.server.api.grpc.etcd.service import EtcdService, to_etcd_auth_error
 from rocinante.server.api.handlers.context import require_cluster_version
 from rocinante.server.auth.permissions import ADMIN, ADMIN_READ_ONLY, ANY_PERMISSION, PUBLIC
@@ -55,21 +55,23 @@ _DUMMY_SECRET: Final = f"{_KDF_NAME}:{'00' * _SALT_BYTES}:"
 class AuthService(EtcdService):
     descriptor = pb.DESCRIPTOR.services_by_name["Auth"]
 
-    def __init__(self, shared: SharedResources) -> None:
+    def __init__(self, shared: GrpcSharedResources) -> None:
         super().__init__(shared)
         self._password_check_slot = asyncio.Semaphore()
         """Limits password checks to one at a time, so that a client that tries many passwords cannot occupy all
         workers."""
 
     def methods(self) -> dict[str, RpcMethod]:
-        mutating = {name: self._write_method(ADMIN, self._make_change_handler(name)) for name in _MUTATING_METHODS}
+        mutating = {
+            name: self._wrap_write_handler(ADMIN, self._make_auth_change_handler(name)) for name in _MUTATING_METHODS
+        }
         return mutating | {
-            "Authenticate": self._read_method(PUBLIC, self.authenticate),
-            "AuthStatus": self._read_method(ADMIN_READ_ONLY, self.status),
-            "UserList": self._read_method(ADMIN_READ_ONLY, self.list_users),
-            "RoleList": self._read_method(ADMIN_READ_ONLY, self.list_roles),
-            "UserGet": self._read_method(ANY_PERMISSION, self.get_user),
-            "RoleGet": self._read_method(ANY_PERMISSION, self.get_role),
+            "Authenticate": self._wrap_read_handler(PUBLIC, self.authenticate),
+            "AuthStatus": self._wrap_read_handler(ADMIN_READ_ONLY, self.status),
+            "UserList": self._wrap_read_handler(ADMIN_READ_ONLY, self.list_users),
+            "RoleList": self._wrap_read_handler(ADMIN_READ_ONLY, self.list_roles),
+            "UserGet": self._wrap_read_handler(ANY_PERMISSION, self.get_user),
+            "RoleGet": self._wrap_read_handler(ANY_PERMISSION, self.get_role),
         }
 
     async def authenticate(self, ctx: GrpcContext, request: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
@@ -102,11 +104,11 @@ class AuthService(EtcdService):
         async with self._password_check_slot:
             return await ctx.offload(partial(verify_password, secret, request.password))
 
-    def _make_change_handler(self, name: str) -> Callable[[GrpcContext, Any], Awaitable[Message]]:
+    def _make_auth_change_handler(self, name: str) -> Callable[[GrpcContext, Any], Awaitable[Message]]:
         """Returns the handler for the method `name`, which modifies users or roles."""
         response_type: Any = GetMessageClass(self.descriptor.methods_by_name[name].output_type)
 
-        async def handle_change(ctx: GrpcContext, request: Any) -> Message:
+        async def handle_auth_change(ctx: GrpcContext, request: Any) -> Message:
             await require_cluster_version(ctx, _AUTH_CLUSTER_VERSION, "users and roles")
             sanitized = type(request)()
             sanitized.CopyFrom(request)
@@ -114,13 +116,13 @@ class AuthService(EtcdService):
                 sanitized.password = ""
                 is_passwordless = "options" in sanitized.DESCRIPTOR.fields_by_name and sanitized.options.no_password
                 sanitized.hashedPassword = (
-                    "" if is_passwordless else await ctx.offload(partial(make_secret, request.password))
+                    "" if is_passwordless else await ctx.offload(partial(derive_password_secret, request.password))
                 )
             await ctx.propose(CommandKind.AUTH, encode_auth_request(sanitized))
             message: Message = response_type(header=self._build_header())
             return message
 
-        return handle_change
+        return handle_auth_change
 
     async def status(self, ctx: GrpcContext, _request: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
         await ctx.read(linearizable=True)
@@ -167,7 +169,7 @@ class AuthService(EtcdService):
         )
 
 
-def make_secret(password: str) -> str:
+def derive_password_secret(password: str) -> str:
     """Derives the secret that is stored for a password. Each call uses a new random salt."""
     salt = secrets.token_hex(_SALT_BYTES)
     return f"{_KDF_NAME}:{salt}:{hash_token(_derive_token(salt, password))}"

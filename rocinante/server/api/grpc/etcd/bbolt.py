@@ -56,7 +56,7 @@ def iter_cooperatively(items: Iterable[T]) -> Iterator[T]:
         yield item
 
 
-class ItemChunk(NamedTuple):
+class BucketItemChunk(NamedTuple):
     """A run of consecutive bucket items, with the key size and the total (key plus value) size of each."""
 
     content: bytes
@@ -65,7 +65,7 @@ class ItemChunk(NamedTuple):
     sizes: IntArray
 
 
-def chunk_items(items: Iterable[Item]) -> Iterator[ItemChunk]:
+def chunk_items(items: Iterable[Item]) -> Iterator[BucketItemChunk]:
     """Groups items into chunks of about `_CHUNK_BYTES`."""
     parts: list[bytes] = []
     size = 0
@@ -73,35 +73,37 @@ def chunk_items(items: Iterable[Item]) -> Iterator[ItemChunk]:
         parts += item
         size += len(item[0]) + len(item[1])
         if size >= _CHUNK_BYTES:
-            yield _build_chunk(parts)
+            yield _build_item_chunk(parts)
             parts, size = [], 0
     if parts:
-        yield _build_chunk(parts)
+        yield _build_item_chunk(parts)
 
 
-def _build_chunk(parts: list[bytes]) -> ItemChunk:
+def _build_item_chunk(parts: list[bytes]) -> BucketItemChunk:
     sizes = np.fromiter(map(len, parts), np.uint32, len(parts))
-    return ItemChunk(b"".join(parts), sizes[::2], sizes[::2] + sizes[1::2])
+    return BucketItemChunk(b"".join(parts), sizes[::2], sizes[::2] + sizes[1::2])
 
 
-def _concat_chunks(first: ItemChunk, second: ItemChunk) -> ItemChunk:
-    return ItemChunk(
+def _concat_chunks(first: BucketItemChunk, second: BucketItemChunk) -> BucketItemChunk:
+    return BucketItemChunk(
         first.content + second.content,
         np.concatenate((first.key_sizes, second.key_sizes)),
         np.concatenate((first.sizes, second.sizes)),
     )
 
 
-def _drop_items(chunk: ItemChunk, count: int) -> ItemChunk:
+def _drop_leading_items(chunk: BucketItemChunk, count: int) -> BucketItemChunk:
     """Returns the chunk without its first `count` items."""
     offset = int(chunk.sizes[:count].sum(dtype=np.int64))
-    return ItemChunk(chunk.content[offset:], chunk.key_sizes[count:], chunk.sizes[count:])
+    return BucketItemChunk(chunk.content[offset:], chunk.key_sizes[count:], chunk.sizes[count:])
 
 
 class BboltBucket:
     """A named bbolt bucket whose items are generated in key order, again for each pass."""
 
-    def __init__(self, name: bytes, chunks: Callable[[], Iterable[ItemChunk]], key: Callable[[int], bytes]) -> None:
+    def __init__(
+        self, name: bytes, chunks: Callable[[], Iterable[BucketItemChunk]], key: Callable[[int], bytes]
+    ) -> None:
         """Measures the items in a first pass over `chunks`. `key` returns the key of the item at a given position."""
         self.name, self.chunks, self.key = name, chunks, key
         sizes = [chunk.sizes for chunk in chunks()]
@@ -171,7 +173,7 @@ class _BucketTree:
         """Yields the encoded leaf pages. All pages that end within a chunk are encoded together, because there is a
         page for every few items."""
         level, page, first = self._levels[0], 0, 0
-        remainder: ItemChunk | None = None  # the items after the last complete page
+        remainder: BucketItemChunk | None = None  # the items after the last complete page
         for chunk in self._bucket.chunks():
             pending = chunk if remainder is None else _concat_chunks(remainder, chunk)
             complete_pages = level.count_complete_pages(first + len(pending.sizes))
@@ -181,7 +183,7 @@ class _BucketTree:
                 ]
                 yield from _encode_leaf_pages(pending, pages)
                 consumed = pages[-1][2]
-                pending, first, page = _drop_items(pending, consumed), first + consumed, complete_pages
+                pending, first, page = _drop_leading_items(pending, consumed), first + consumed, complete_pages
             remainder = pending
         if remainder is None:  # an empty bucket has one empty page
             yield _encode_page(int(level.page_ids[0]), _LEAF_FLAG, 0, b"")
@@ -201,7 +203,7 @@ def _find_page_starts(ends: IntArray) -> array[int]:
 
 
 def _encode_leaf_pages(
-    chunk: ItemChunk, pages: list[tuple[int, int, int]], *, is_bucket: bool = False
+    chunk: BucketItemChunk, pages: list[tuple[int, int, int]], *, is_bucket: bool = False
 ) -> Iterator[bytes]:
     """Yields the encoded leaf pages for a chunk. `pages` lists the ID, the first item and the end item (exclusive) of
     each page."""

@@ -25,7 +25,7 @@ _ENTRY_BYTES_MAX: Final = 64 * limits.KIB
 
 
 @dataclass(eq=False, slots=True)
-class ParkedStream:
+class ParkedWatchStream:
     source: NodeWatch
     watchers: Sequence[EtcdWatcher]
     wake: Callable[[], None]
@@ -33,12 +33,12 @@ class ParkedStream:
     """The revision up to which the stream has skipped changes. Set when the stream resumes."""
 
 
-class IdleStreamParker:
+class IdleWatchStreamParker:
     def __init__(self, node: NodePort) -> None:
         self._node, self._loop = node, asyncio.get_running_loop()
         self._stream_count = 0
-        self._parked: set[ParkedStream] = set()
-        self._key_index = KeyWaiterIndex[ParkedStream]()
+        self._parked: set[ParkedWatchStream] = set()
+        self._key_index = KeyWaiterIndex[ParkedWatchStream]()
         self._source: NodeWatch | None = None
         self._index = self._revision = 0
         """The last log index and revision that the shared watch has processed."""
@@ -52,7 +52,9 @@ class IdleStreamParker:
         if self._stream_count < bounds.WATCH_PARKING_STREAMS_MIN:
             self._stop_parking()
 
-    def park(self, source: NodeWatch, watchers: Sequence[EtcdWatcher], wake: Callable[[], None]) -> ParkedStream | None:
+    def park(
+        self, source: NodeWatch, watchers: Sequence[EtcdWatcher], wake: Callable[[], None]
+    ) -> ParkedWatchStream | None:
         """Parks a stream if that is possible and worthwhile, and otherwise returns None. The caller must `resume` the
         stream before it reads from `source` again."""
         if self._stream_count < bounds.WATCH_PARKING_STREAMS_MIN or any(map(is_arbitrary_range, watchers)):
@@ -67,13 +69,13 @@ class IdleStreamParker:
         if self._index > source.index:
             return None  # the shared watch is already past entries that this stream has not read
         source.pause()
-        stream = ParkedStream(source, watchers, wake)
+        stream = ParkedWatchStream(source, watchers, wake)
         self._parked.add(stream)
         for key, is_prefix in _watched_keys(stream):
             self._key_index.add(stream, key, is_prefix=is_prefix)
         return stream
 
-    def resume(self, stream: ParkedStream) -> None:
+    def resume(self, stream: ParkedWatchStream) -> None:
         """Resumes a parked stream's watch after the entries that the shared watch has processed. A second call has no
         effect."""
         if stream not in self._parked:
@@ -85,27 +87,27 @@ class IdleStreamParker:
         stream.revision = self._revision
 
     def _schedule_processing(self) -> None:
-        """Schedules `_process_entries` on the event loop. Safe to call from any thread."""
+        """Schedules `_process_log_entries` on the event loop. Safe to call from any thread."""
         if not self._is_scheduled and not self._loop.is_closed():
             self._is_scheduled = True
             try:
-                self._loop.call_soon_threadsafe(self._process_entries)
+                self._loop.call_soon_threadsafe(self._process_log_entries)
             except RuntimeError:
                 return  # the loop has just been closed
 
-    def _process_entries(self) -> None:
+    def _process_log_entries(self) -> None:
         self._is_scheduled = False
         try:
             for _ in range(bounds.WATCH_DRAIN_ENTRIES_MAX):
                 if self._source is None or (events := self._source.get(0.0)) is None:
                     return
-                self._dispatch(events)
+                self._wake_affected_streams(events)
         except (RocinanteError, StorageError):  # each stream gets the error from its own watch and handles it
             self._stop_parking()
         else:
             self._schedule_processing()
 
-    def _dispatch(self, events: AppliedEvents) -> None:
+    def _wake_affected_streams(self, events: AppliedEvents) -> None:
         if self._parked and events.kv_runs:
             if events.size_bytes > _ENTRY_BYTES_MAX or self._node.state.key_reads_may_block():
                 self._wake_streams(self._parked)
@@ -115,7 +117,7 @@ class IdleStreamParker:
                 self._revision = changes[-1].revision
         self._index = events.index
 
-    def _wake_streams(self, streams: set[ParkedStream]) -> None:
+    def _wake_streams(self, streams: set[ParkedWatchStream]) -> None:
         for stream in list(streams):
             self.resume(stream)
             stream.wake()
@@ -127,5 +129,5 @@ class IdleStreamParker:
             self._source = None
 
 
-def _watched_keys(stream: ParkedStream) -> set[tuple[bytes, bool]]:
+def _watched_keys(stream: ParkedWatchStream) -> set[tuple[bytes, bool]]:
     return {(watcher.key, bool(watcher.range_end)) for watcher in stream.watchers}

@@ -28,7 +28,7 @@ from rocinante.net.server_call import IncomingCall
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.call import GrpcContext, RpcMethod, SharedResources, session_from_metadata
+from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, RpcMethod, session_from_metadata
 from rocinante.server.api.grpc.etcd.service import (
     REQUIRE_LEADER_METADATA,
     EtcdService,
@@ -43,7 +43,7 @@ from rocinante.server.auth.permissions import READ_KEYS, TRANSACT, WRITE_ALL_KEY
 from rocinante.state.command import CommandKind
 from rocinante.state.kv.errors import is_response_too_large
 from rocinante.state.kv.prev_kv import encode_with_prev_kvs
-from rocinante.state.kv.validation import check_compact, check_txn, txn_is_readonly
+from rocinante.state.kv.validation import check_compact_request, check_txn_request, txn_is_readonly
 from rocinante.state.kv.versions import Version, encode_key_values
 
 
@@ -52,18 +52,18 @@ class KvService(EtcdService):
 
     def methods(self) -> dict[str, RpcMethod]:
         return {
-            "Range": self._read_method(READ_KEYS, self.range)._replace(
+            "Range": self._wrap_read_handler(READ_KEYS, self.range)._replace(
                 runs_without_task=True, fast_path=KeyGetBatcher(self._shared).try_accept
             ),
-            "Put": self._with_batching(CommandKind.KV_PUT, self._write_method(WRITE_KEYS, self.put)),
-            "DeleteRange": self._with_batching(
-                CommandKind.KV_DELETE, self._write_method(WRITE_KEYS, self.delete_range)
+            "Put": self._with_write_batching(CommandKind.KV_PUT, self._wrap_write_handler(WRITE_KEYS, self.put)),
+            "DeleteRange": self._with_write_batching(
+                CommandKind.KV_DELETE, self._wrap_write_handler(WRITE_KEYS, self.delete_range)
             ),
-            "Txn": self._with_batching(CommandKind.KV_TXN, self._write_method(TRANSACT, self.txn)),
-            "Compact": self._write_method(WRITE_ALL_KEYS, self.compact),
+            "Txn": self._with_write_batching(CommandKind.KV_TXN, self._wrap_write_handler(TRANSACT, self.txn)),
+            "Compact": self._wrap_write_handler(WRITE_ALL_KEYS, self.compact),
         }
 
-    def _with_batching(self, kind: CommandKind, method: RpcMethod) -> RpcMethod:
+    def _with_write_batching(self, kind: CommandKind, method: RpcMethod) -> RpcMethod:
         return method._replace(runs_without_task=True, fast_path=KeyWriteBatcher(self._shared, kind).try_accept)
 
     def _encode_read_response(self, response: pb.RangeResponse | pb.TxnResponse, _point: object = None) -> bytes:
@@ -114,7 +114,7 @@ class KvService(EtcdService):
 
     async def txn(self, ctx: GrpcContext, request: pb.TxnRequest) -> pb.TxnResponse | bytes:
         if txn_is_readonly(request):
-            check_txn(request, self._state.cluster_version)
+            check_txn_request(request, self._state.cluster_version)
             await keys.authorize(
                 ctx, ctx.principal, lambda principal: keys.check_txn_permissions(principal, request, self._state)
             )
@@ -132,7 +132,7 @@ class KvService(EtcdService):
         return encode_with_prev_kvs(response, values) if values else response
 
     async def compact(self, ctx: GrpcContext, request: pb.CompactionRequest) -> pb.CompactionResponse:
-        check_compact(request)
+        check_compact_request(request)
         return self._build_response(pb.CompactionResponse, await ctx.propose(CommandKind.KV_COMPACT, ctx.raw_request))
 
 
@@ -195,7 +195,7 @@ class RequestBatcher(ABC):
     splits_batches: ClassVar[bool] = False
     """Whether a large batch is split in two when that keeps its clients busy."""
 
-    def __init__(self, shared: SharedResources) -> None:
+    def __init__(self, shared: GrpcSharedResources) -> None:
         self._shared = shared
         self._leader = shared.leader
         self._headers = HeaderEncoder(shared.leader)
@@ -293,10 +293,10 @@ class RequestBatcher(ABC):
             responses = self._encode_responses(future.result(), payloads)
         except Exception as error:  # noqa: BLE001  (top-level handler of a batch)
             responses = [error] * len(calls)
-        metadata, latency_s, ok_count = self._leader.metadata(), perf_counter() - started_s, 0
+        metadata, latency_s, ok_count = self._leader.leader_metadata(), perf_counter() - started_s, 0
         for call, response in zip(calls, responses, strict=True):
             if call.on_disconnect is None:
-                self._stats.finish("CANCELLED", latency_s)
+                self._stats.record_completion("CANCELLED", latency_s)
                 continue
             call.on_disconnect = None
             if isinstance(response, bytes):
@@ -306,9 +306,9 @@ class RequestBatcher(ABC):
                 client_error = (
                     self._translate_error(call.metadata, response) if isinstance(response, RocinanteError) else response
                 )
-                self._stats.finish(self._shared.fail_call(call, client_error), latency_s)
+                self._stats.record_completion(self._shared.fail_call(call, client_error), latency_s)
         if ok_count:
-            self._stats.finish("OK", latency_s, ok_count)
+            self._stats.record_completion("OK", latency_s, ok_count)
 
 
 _KEY_TAG: Final = 1 << 3 | 2
@@ -372,7 +372,10 @@ class KeyGetBatcher(RequestBatcher):
 
     def _encode_responses(self, outcome: Any, payloads: Sequence[bytes]) -> Sequence[bytes]:
         revision, versions = outcome if isinstance(outcome, _KeyReadResult) else self._read_keys(payloads)
-        header, messages = self._headers.get_completer()(native.compiled.encode_headers(revision, 1)[0]), list[bytes]()
+        header, messages = (
+            self._headers.get_header_completer()(native.compiled.encode_headers(revision, 1)[0]),
+            list[bytes](),
+        )
         for key, version in zip(payloads, versions, strict=True):
             if version is None:
                 messages.append(header)
@@ -390,7 +393,7 @@ class KeyWriteBatcher(RequestBatcher):
 
     splits_batches = True
 
-    def __init__(self, shared: SharedResources, kind: CommandKind) -> None:
+    def __init__(self, shared: GrpcSharedResources, kind: CommandKind) -> None:
         """Creates the batcher for the method whose commands are of the given `kind`."""
         self.method = f"/etcdserverpb.KV/{_METHOD_NAME_BY_KIND[kind]}"
         super().__init__(shared)
@@ -421,7 +424,7 @@ class KeyWriteBatcher(RequestBatcher):
         return self._shared.node.propose_batch(self._kind, payloads, timeout_s=timeout_s)
 
     def _encode_responses(self, outcome: Any, payloads: Sequence[bytes]) -> Sequence[bytes | Exception]:  # noqa: ARG002
-        complete = self._headers.get_completer(outcome.term)
+        complete = self._headers.get_header_completer(outcome.term)
         return [complete(result) if isinstance(result, bytes) else result for result in outcome.result]
 
     def _translate_error(self, metadata: Metadata, error: RocinanteError) -> RocinanteError:

@@ -10,7 +10,7 @@ from functools import partial
 
 from rocinante.errors import OutcomeUnknown, RocinanteError
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.server.api.grpc.call import GrpcContext, RpcMethod, SharedResources
+from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, RpcMethod
 from rocinante.server.api.grpc.etcd.service import NO_LEADER, EtcdService, translate_read_error
 from rocinante.server.api.grpc.futures import FutureBridge
 from rocinante.server.api.handlers import keys
@@ -37,10 +37,10 @@ class _LeaseRenewer:
         """Renews a lease as part of the next batch. Raises RocinanteError."""
         self._pending_ids.add(lease_id)
         if self._next_batch is None or self._next_batch.done():
-            self._next_batch = asyncio.create_task(self._commit_batch(self._batch_in_flight))
+            self._next_batch = asyncio.create_task(self._commit_renewal_batch(self._batch_in_flight))
         await asyncio.shield(self._next_batch)
 
-    async def _commit_batch(self, previous_batch: asyncio.Task[None] | None) -> None:
+    async def _commit_renewal_batch(self, previous_batch: asyncio.Task[None] | None) -> None:
         if previous_batch is not None:
             await asyncio.wait([previous_batch])
         lease_ids, self._pending_ids = self._pending_ids, set()
@@ -52,16 +52,16 @@ class _LeaseRenewer:
 class LeaseService(EtcdService):
     descriptor = pb.DESCRIPTOR.services_by_name["Lease"]
 
-    def __init__(self, shared: SharedResources) -> None:
+    def __init__(self, shared: GrpcSharedResources) -> None:
         super().__init__(shared)
         self._renewer = _LeaseRenewer(shared.node, shared.bridge)
 
     def methods(self) -> dict[str, RpcMethod]:
         return {
-            "LeaseGrant": self._write_method(WRITE_KEYS, self.grant),
-            "LeaseRevoke": self._write_method(WRITE_KEYS, self.revoke),
-            "LeaseTimeToLive": self._read_method(READ_KEYS, self.time_to_live),
-            "LeaseLeases": self._read_method(READ_KEYS, self.leases),
+            "LeaseGrant": self._wrap_write_handler(WRITE_KEYS, self.grant),
+            "LeaseRevoke": self._wrap_write_handler(WRITE_KEYS, self.revoke),
+            "LeaseTimeToLive": self._wrap_read_handler(READ_KEYS, self.time_to_live),
+            "LeaseLeases": self._wrap_read_handler(READ_KEYS, self.leases),
             "LeaseKeepAlive": RpcMethod(WRITE_KEYS, self.keep_alive),
         }
 
@@ -111,7 +111,7 @@ class LeaseService(EtcdService):
         return pb.LeaseLeasesResponse(header=self._build_header(), leases=leases)
 
     async def keep_alive(self, ctx: GrpcContext, requests: AsyncIterator[pb.LeaseKeepAliveRequest]) -> None:
-        await self._run_checking_leader(ctx, lambda: self._serve_keepalives(ctx, requests), NO_LEADER)
+        await self._run_honoring_hasleader(ctx, lambda: self._serve_keepalives(ctx, requests), NO_LEADER)
 
     async def _serve_keepalives(self, ctx: GrpcContext, requests: AsyncIterator[pb.LeaseKeepAliveRequest]) -> None:
         """Renews a lease for each request on the stream. The response has a TTL of 0 if the lease does not exist."""

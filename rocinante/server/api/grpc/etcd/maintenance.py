@@ -16,7 +16,7 @@ from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, Reso
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.protocol_texts import Alarm
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.call import GrpcContext, RpcMethod, SharedResources
+from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, RpcMethod
 from rocinante.server.api.grpc.etcd.service import EtcdService
 from rocinante.server.api.grpc.etcd.snapshot_db import EtcdSnapshotStream, compute_keys_hash
 from rocinante.server.api.handlers.context import require_cluster_version
@@ -33,19 +33,19 @@ _NOSPACE_ALARMS: Final = (Alarm.KEYS_FULL, Alarm.FLOWS_FULL, Alarm.STICKS_FULL, 
 class MaintenanceService(EtcdService):
     descriptor = pb.DESCRIPTOR.services_by_name["Maintenance"]
 
-    def __init__(self, shared: SharedResources) -> None:
+    def __init__(self, shared: GrpcSharedResources) -> None:
         super().__init__(shared)
         self._active_snapshots = 0
         """The number of snapshot downloads in progress."""
 
     def methods(self) -> dict[str, RpcMethod]:
         return {
-            "Alarm": self._read_method(ANY_PERMISSION, self.alarm),
-            "Status": self._read_method(ANY_PERMISSION, self.status),
-            "Defragment": self._read_method(ADMIN, self.defragment),
-            "Hash": self._read_method(ADMIN_READ_ONLY, self.hash),
-            "HashKV": self._read_method(ADMIN_READ_ONLY, self.hash_kv),
-            "MoveLeader": self._write_method(ADMIN, self.move_leader),
+            "Alarm": self._wrap_read_handler(ANY_PERMISSION, self.alarm),
+            "Status": self._wrap_read_handler(ANY_PERMISSION, self.status),
+            "Defragment": self._wrap_read_handler(ADMIN, self.defragment),
+            "Hash": self._wrap_read_handler(ADMIN_READ_ONLY, self.hash),
+            "HashKV": self._wrap_read_handler(ADMIN_READ_ONLY, self.hash_kv),
+            "MoveLeader": self._wrap_write_handler(ADMIN, self.move_leader),
             "Snapshot": RpcMethod(ADMIN_READ_ONLY, self.snapshot),
         }
 
@@ -91,7 +91,7 @@ class MaintenanceService(EtcdService):
             subject,
         )
         body = etcd_alarms.encode_alarm_change(request.memberID, request.alarm, activate=activate)
-        with policy_store.audit.recording(lambda: change) if policy_store.audit.is_enabled else nullcontext():
+        with policy_store.audit.record_change(lambda: change) if policy_store.audit.is_enabled else nullcontext():
             return bool((await ctx.propose(CommandKind.ETCD_ALARM, body)).result)
 
     async def status(self, _ctx: GrpcContext, _request: pb.StatusRequest) -> pb.StatusResponse:
@@ -161,11 +161,11 @@ class MemberService(EtcdService):
 
     def methods(self) -> dict[str, RpcMethod]:
         return {
-            "MemberList": self._read_method(ANY_PERMISSION, self.list),
-            "MemberAdd": self._write_method(ADMIN, self.add),
-            "MemberRemove": self._write_method(ADMIN, self.remove),
-            "MemberUpdate": self._write_method(ADMIN, self.update),
-            "MemberPromote": self._write_method(ADMIN, self.promote),
+            "MemberList": self._wrap_read_handler(ANY_PERMISSION, self.list),
+            "MemberAdd": self._wrap_write_handler(ADMIN, self.add),
+            "MemberRemove": self._wrap_write_handler(ADMIN, self.remove),
+            "MemberUpdate": self._wrap_write_handler(ADMIN, self.update),
+            "MemberPromote": self._wrap_write_handler(ADMIN, self.promote),
         }
 
     def _list_member_messages(self) -> list[pb.Member]:

@@ -29,7 +29,7 @@ from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.grpc.call import (
     GrpcContext,
     GrpcService,
-    LeaderCache,
+    LeaderStatusCache,
     Request,
     RpcMethod,
     UnaryHandler,
@@ -45,25 +45,25 @@ T = TypeVar("T")
 
 
 class EtcdService(GrpcService):
-    def _read_method(self, permission: RequiredPermission, handler: UnaryHandler[Request]) -> RpcMethod:
+    def _wrap_read_handler(self, permission: RequiredPermission, handler: UnaryHandler[Request]) -> RpcMethod:
         """Wraps a handler as a read-only method with etcd's timeout, `hasleader` and error behavior."""
 
         def handle_read(ctx: GrpcContext, request: Request) -> Awaitable[Message | bytes | None]:
             ctx.uses_client_deadline = False
-            return self._run_checking_leader(ctx, lambda: handler(ctx, request), NO_LEADER)
+            return self._run_honoring_hasleader(ctx, lambda: handler(ctx, request), NO_LEADER)
 
         return RpcMethod(permission, handle_read, translate_error=translate_read_error)
 
-    def _write_method(self, permission: RequiredPermission, handler: UnaryHandler[Request]) -> RpcMethod:
+    def _wrap_write_handler(self, permission: RequiredPermission, handler: UnaryHandler[Request]) -> RpcMethod:
         def handle_write(ctx: GrpcContext, request: Request) -> Awaitable[Message | bytes | None]:
             ctx.uses_client_deadline = ctx.session is not None
-            return self._run_checking_leader(
+            return self._run_honoring_hasleader(
                 ctx, lambda: run_with_current_permissions(handler, ctx, request), LEADER_FAILED
             )
 
         return RpcMethod(permission, handle_write, translate_error=translate_write_error)
 
-    def _run_checking_leader(
+    def _run_honoring_hasleader(
         self, ctx: GrpcContext, work: Callable[[], Awaitable[T]], error_message: str
     ) -> Awaitable[T]:
         """Runs `work`, honoring the call's `hasleader` metadata.
@@ -175,7 +175,7 @@ async def _retry_on_auth_change(
 _HEADER_TAG: Final = 1 << 3 | 2
 
 
-def fill_header(header: rpc_pb2.ResponseHeader, leader: LeaderCache, term: int = 0) -> None:
+def fill_header(header: rpc_pb2.ResponseHeader, leader: LeaderStatusCache, term: int = 0) -> None:
     """Fills in the cluster ID, member ID and term of a header that already has its revision. If `term` is 0, uses this
     node's current term."""
     status = leader.status()
@@ -188,12 +188,12 @@ class HeaderEncoder:
     """Encodes the headers of many responses, which usually differ only in their revision, without using protobuf for
     each one."""
 
-    def __init__(self, leader: LeaderCache) -> None:
+    def __init__(self, leader: LeaderStatusCache) -> None:
         self._leader = leader
         self._identity = (0, 0, 0)
         self._prefix = self._suffix = b""
 
-    def get_completer(self, term: int = 0) -> Callable[[bytes], bytes]:
+    def get_header_completer(self, term: int = 0) -> Callable[[bytes], bytes]:
         """Returns a function that completes the header of an encoded response, which must start with a header that has
         only a revision. If `term` is 0, uses this node's current term."""
         status = self._leader.status()

@@ -23,8 +23,8 @@ from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.grpc.etcd.bbolt import (
     BboltBucket,
     BboltDatabase,
+    BucketItemChunk,
     Item,
-    ItemChunk,
     chunk_items,
     iter_cooperatively,
 )
@@ -96,12 +96,12 @@ class EtcdSnapshotStream:
         self._release()
 
 
-class KeysHash(NamedTuple):
+class HashKvResult(NamedTuple):
     hash: int
     compacted: int
 
 
-def compute_keys_hash(state: StateMachine, revision: int, canceled: Event) -> KeysHash:
+def compute_keys_hash(state: StateMachine, revision: int, canceled: Event) -> HashKvResult:
     """Computes the `HashKV` result that an etcd with the same keys would return at a revision (0 for the current one).
 
     Must not run on the event loop. Setting `canceled` aborts the computation. Raises OutOfRange, ResourceExhausted or
@@ -119,7 +119,7 @@ def compute_keys_hash(state: StateMachine, revision: int, canceled: Event) -> Ke
             checksum = native.compiled.crc32c(chunk.content, checksum)
     finally:
         versions.release()
-    return KeysHash(checksum, frozen.compacted)
+    return HashKvResult(checksum, frozen.compacted)
 
 
 def _select_hashed_versions(located: VersionPositions, compacted: int) -> NDArray[np.bool_]:
@@ -168,14 +168,14 @@ class _KeyVersions:
             int(places.mains[position]), int(places.subs[position]), is_deletion=places.is_deletion[position]
         )
 
-    def chunks(self) -> Iterator[ItemChunk]:
+    def chunks(self) -> Iterator[BucketItemChunk]:
         if self._encoded is None:
             yield from chunk_items(self._iter_items())
             return
         first = 0
         for content, packed_sizes in self._iter_until_canceled(self._encoded(CHUNK_BYTES)):
             sizes = np.frombuffer(packed_sizes, np.uint32)
-            yield ItemChunk(content, self._key_sizes[first : first + len(sizes)], sizes)
+            yield BucketItemChunk(content, self._key_sizes[first : first + len(sizes)], sizes)
             first += len(sizes)
 
     def _iter_items(self) -> Iterator[Item]:
@@ -198,12 +198,14 @@ def _build_lease_bucket(leases: dict[int, Lease]) -> BboltBucket:
     # Keys sort as unsigned integers, so negative IDs come last.
     order = np.sort(np.fromiter(leases, np.int64, len(leases)).view(np.uint64)).view(np.int64)
 
-    def build_item(position: int) -> Item:
+    def build_lease_item(position: int) -> Item:
         lease_id = int(order[position])
         return _I64.pack(lease_id), lease_pb2.Lease(ID=lease_id, TTL=leases[lease_id].ttl_s).SerializeToString()
 
     return BboltBucket(
-        b"lease", lambda: chunk_items(map(build_item, range(len(order)))), lambda position: build_item(position)[0]
+        b"lease",
+        lambda: chunk_items(map(build_lease_item, range(len(order)))),
+        lambda position: build_lease_item(position)[0],
     )
 
 

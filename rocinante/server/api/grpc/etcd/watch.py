@@ -22,8 +22,8 @@ from rocinante import limits
 from rocinante.errors import OutOfRange, ResourceExhausted, RocinanteError, StorageError, Unavailable
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.call import GrpcContext, RpcMethod, SharedResources
-from rocinante.server.api.grpc.etcd.idle_watches import IdleStreamParker, ParkedStream
+from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, RpcMethod
+from rocinante.server.api.grpc.etcd.idle_watches import IdleWatchStreamParker, ParkedWatchStream
 from rocinante.server.api.grpc.etcd.service import NO_LEADER, EtcdService, fill_header, format_cancel_reason
 from rocinante.server.api.grpc.etcd.watcher import EtcdWatcher, WatcherIndex, WatchUpdate
 from rocinante.server.api.grpc.futures import WakeupEvent
@@ -55,17 +55,17 @@ class WatchService(EtcdService):
         return {"Watch": RpcMethod(READ_KEYS, self.watch)}
 
     @cached_property
-    def _parker(self) -> IdleStreamParker:
-        return IdleStreamParker(self._shared.node)
+    def _idle_stream_parker(self) -> IdleWatchStreamParker:
+        return IdleWatchStreamParker(self._shared.node)
 
     async def watch(self, ctx: GrpcContext, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
         """Serves a watch stream until the client disconnects or a request cannot be read. A client that half-closes the
         stream still receives events as long as it has a watch."""
-        await self._run_checking_leader(ctx, lambda: self._serve(ctx, requests), NO_LEADER)
+        await self._run_honoring_hasleader(ctx, lambda: self._serve_watch_stream(ctx, requests), NO_LEADER)
 
-    async def _serve(self, ctx: GrpcContext, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
-        stream = _EtcdWatchStream(self._shared, ctx, self._parker)
-        self._parker.stream_opened()
+    async def _serve_watch_stream(self, ctx: GrpcContext, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
+        stream = _EtcdWatchStream(self._shared, ctx, self._idle_stream_parker)
+        self._idle_stream_parker.stream_opened()
         reader_task = asyncio.create_task(stream.read_requests(requests))
         try:
             while await stream.run_once():
@@ -73,13 +73,13 @@ class WatchService(EtcdService):
         finally:
             # Close the node watch first, because the wait below may be canceled again.
             stream.close()
-            self._parker.stream_closed()
+            self._idle_stream_parker.stream_closed()
             reader_task.cancel()
             await asyncio.gather(reader_task, return_exceptions=True)
 
 
 async def reject_watches(
-    error: RocinanteError, shared: SharedResources, ctx: GrpcContext, requests: AsyncIterator[rpc_pb2.WatchRequest]
+    error: RocinanteError, shared: GrpcSharedResources, ctx: GrpcContext, requests: AsyncIterator[rpc_pb2.WatchRequest]
 ) -> None:
     """Serves a watch stream for an unauthorized caller as etcd does: the stream stays open, and each new watch is
     canceled. The responses need a header, or etcd's Go client would panic."""
@@ -96,7 +96,7 @@ async def reject_watches(
 class _EtcdWatchStream:
     """One etcd Watch stream and its watches. All methods except `read_requests` are called by a single coroutine."""
 
-    def __init__(self, shared: SharedResources, ctx: GrpcContext, parker: IdleStreamParker) -> None:
+    def __init__(self, shared: GrpcSharedResources, ctx: GrpcContext, parker: IdleWatchStreamParker) -> None:
         self._shared = shared
         self._parker = parker
         self._ctx = ctx
@@ -180,7 +180,7 @@ class _EtcdWatchStream:
                     self._seen_revision = max(self._seen_revision, parked.revision)
         return True
 
-    def _park(self) -> ParkedStream | None:
+    def _park(self) -> ParkedWatchStream | None:
         """Parks the stream if only an event or a request can give it work. Returns None if it was not parked."""
         is_idle = self._is_idle and self._unsent_events is None and not (self._progress_watchers or self._wake.is_set)
         if not is_idle or self._source is None or len(self._watchers) > bounds.WATCH_PARKING_WATCHES_MAX:
@@ -201,13 +201,13 @@ class _EtcdWatchStream:
         if kind == "create_request":
             await self._create_watch(request.create_request)
         elif kind == "cancel_request":
-            await self._handle_cancel(request.cancel_request.watch_id)
+            await self._handle_cancel_request(request.cancel_request.watch_id)
         elif kind == "progress_request":
             self._is_progress_requested = True
 
     async def _create_watch(self, request: rpc_pb2.WatchCreateRequest) -> None:
         try:
-            self._open_source()
+            self._open_node_watch()
         except ResourceExhausted as error:
             await self._reject_watch(error.message)
             return
@@ -252,7 +252,7 @@ class _EtcdWatchStream:
         response = WatchResponse(watch_id=INVALID_WATCH_ID, created=True, canceled=True, cancel_reason=reason)
         await self._send(response, self._state.revision)
 
-    async def _handle_cancel(self, watch_id: int) -> None:
+    async def _handle_cancel_request(self, watch_id: int) -> None:
         if (watcher := self._watchers.get(watch_id)) is not None:
             self._remove_watcher(watcher)
             await self._send(WatchResponse(watch_id=watch_id, canceled=True), self._state.revision)
@@ -290,7 +290,7 @@ class _EtcdWatchStream:
 
     # --- events
 
-    def _open_source(self) -> None:
+    def _open_node_watch(self) -> None:
         if self._source is None:
             self._source = self._shared.node.watch(0)
             self._source.on_events(self._on_events)
@@ -348,7 +348,7 @@ class _EtcdWatchStream:
                 del self._catching_up[watcher.id]
                 self._live_watchers.add(watcher)
             try:
-                self._open_source()
+                self._open_node_watch()
             except ResourceExhausted as error:
                 # The client is not at fault. This status makes it resume on another node.
                 raise Unavailable(error.message) from None
@@ -415,7 +415,7 @@ class _EtcdWatchStream:
         while True:
             try:
                 encoded = await self._shared.read_keys(
-                    partial(_encode_next_update, watcher.id, updates), is_cheap=not is_large
+                    partial(_encode_next_watch_update, watcher.id, updates), is_cheap=not is_large
                 )
             except ResourceExhausted as error:
                 await self._cancel_watch(watcher, error.message)
@@ -477,7 +477,7 @@ class _EtcdWatchStream:
         await self._ctx.write_bytes(response.SerializeToString() + body)
 
 
-def _encode_next_update(watch_id: int, updates: Iterator[WatchUpdate]) -> tuple[WatchUpdate, bytes] | None:
+def _encode_next_watch_update(watch_id: int, updates: Iterator[WatchUpdate]) -> tuple[WatchUpdate, bytes] | None:
     update = next(updates, None)
     if update is None:
         return None

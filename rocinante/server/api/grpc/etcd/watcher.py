@@ -211,9 +211,9 @@ class WatcherIndex:
     def matches_any(self, changes: Iterable[KvChanges]) -> bool:
         """Returns whether any watch matches any of these changes."""
         events = (event for change in changes for event in change.events)
-        return any(watcher.matches(event) for event in events for watcher in self._find_candidates(event))
+        return any(watcher.matches(event) for event in events for watcher in self._find_candidate_watchers(event))
 
-    def _find_candidates(self, event: kv_pb2.Event) -> Iterator[EtcdWatcher]:
+    def _find_candidate_watchers(self, event: kv_pb2.Event) -> Iterator[EtcdWatcher]:
         return chain(self._key_index.find_matching(event.kv.key), self._range_watchers)
 
     def group_by_watch(self, changes: Iterable[KvChanges]) -> dict[int, list[KvChanges]]:
@@ -222,7 +222,7 @@ class WatcherIndex:
         for change in changes:
             events_by_watch: defaultdict[int, list[kv_pb2.Event]] = defaultdict(list)
             for event in change.events:
-                for watcher in self._find_candidates(event):
+                for watcher in self._find_candidate_watchers(event):
                     if watcher.matches(event):
                         events_by_watch[watcher.id].append(event)
             for watch_id, events in events_by_watch.items():
