@@ -162,7 +162,7 @@ class Fault:
     loses_writes: bool = False
     """Whether the fault intentionally destroys acknowledged writes. If so, the client history is not checked."""
     quick: bool = False
-    """Whether the fault is part of the quick run in `make test`."""
+    """Whether the fault is part of the quick run in `make test-all`."""
 
 
 _FAULTS: Final[dict[str, Fault]] = {}

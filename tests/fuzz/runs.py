@@ -1,4 +1,4 @@
-"""Hypothesis settings: a few fixed examples in `make test`, and many new ones in `make fuzz`.
+"""Hypothesis settings: a few fixed examples in `make test-all`, and many new ones in `make fuzz`.
 
 `fuzz_settings(200)` gives 200 examples in a long run with factor 1, and half as many in a short run.
 ROCINANTE_FUZZ_FACTOR=50 requests fifty times as many, without derandomization. `make fuzz` prints its seed, and `make

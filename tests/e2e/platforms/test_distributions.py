@@ -1,5 +1,5 @@
-"""Tests `make run`, `make test` and the Debian package on a minimal installation of each supported distribution (`make
-distributions`).
+"""Tests `make run`, `make test-all` and the Debian package on a minimal installation of each supported distribution
+(`make distributions`).
 
 Each system is a chroot in an overlay on a base file system from `tests.e2e.hosts`, and starts without a compiler."""
 

@@ -1,4 +1,4 @@
-"""Byte-level fuzz targets: one `FuzzTarget` per decoder, used by Hypothesis (`make test`) and atheris (`make fuzz`).
+"""Byte-level fuzz targets: one `FuzzTarget` per decoder, run by Hypothesis (`make test-all`) and atheris (`make fuzz`).
 
 `run_input(data)` accepts any bytes. It returns if they are decoded or rejected with the documented error; any other
 exception is a bug. A target also checks the decoder's invariants for accepted input, mainly round trips. `seeds()`
@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final
 
 CORPUS: Final = Path(__file__).resolve().parents[1] / "corpus"
-"""Has one directory per target, with inputs that once failed and a few with high coverage. `make test` replays them
-all."""
+"""Has one directory per target, with inputs that once failed and a few with high coverage. `make test-all` replays
+them all."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +23,7 @@ class FuzzTarget:
     seeds: Callable[[], list[bytes]]
     bytes_max: int = 4096
     examples: int = 200
-    """Number of Hypothesis examples in `make test`."""
+    """Number of Hypothesis examples in `make test-all`."""
 
 
 def list_corpus_files(target: FuzzTarget) -> list[Path]:

@@ -1,7 +1,7 @@
 """Builds and runs docs/examples/first.go. Run it with `make go-client`.
 
 The build uses Debian's Go module packages, so it downloads nothing. It takes half a minute of CPU time, which is too
-long for `make test`."""
+long for `make test-all`."""
 
 from __future__ import annotations
 
