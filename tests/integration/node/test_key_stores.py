@@ -216,7 +216,7 @@ def test_key_compaction_is_throttled_unless_backlogged(
         flush_queue=SimpleNamespace(queued_bytes=0, flush_step=lambda: True),
         is_flush_due=not compacts,
         compact_step=lambda: True,
-        compactor=SimpleNamespace(is_backlogged=is_behind),
+        compactor=SimpleNamespace(is_behind=is_behind),
         run_key_reload_step=lambda: False,
         is_reload_ready=False,
     )

@@ -114,7 +114,7 @@ def test_fatal_exit_waits_for_reader_with_timeout(tmp_path: Path, resumes: bool)
 
 def test_agent_reports_without_blocking(tmp_path: Path) -> None:
     class FakeCliSettings:
-        open = None
+        create_client = None
 
     log = tmp_path / "log"
     with (

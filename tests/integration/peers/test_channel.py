@@ -218,7 +218,7 @@ def test_messages_wait_for_send_capacity() -> None:
         assert not channel.send(one), "the channel is not connected yet"
         call = SimpleNamespace(is_writable=False, wait_writable=lambda: writable, try_write_direct=lambda _: False)
         call.write_nowait = lambda *chunks: sent.append(b"".join(chunks))
-        channel._call, channel._call_threadsafe = call, loop.call_soon
+        channel._call, channel._call_soon = call, loop.call_soon
         outbox.open()
         assert [channel.send(message) for message in (one, two, two)] == [True, True, False]
         await asyncio.sleep(0)
