@@ -89,7 +89,7 @@ TAKE_OVERS: Final = (
         "the host at the other end of a point-to-point link counts as the gateway itself",
         "found here: its connections are not saved",
         ("agents/conntrack/addresses.py", "        attributes.pop(_ADDRESS, None)\n", "        pass\n"),
-        script=f"{_TESTS}test_messages.py::test_peer_address_is_not_parsed_as_local[a point-to-point link]",
+        script=f"{_TESTS}test_messages.py::test_peer_address_is_not_parsed_as_local[point-to-point link]",
     ),
 )
 ENDS: Final = (

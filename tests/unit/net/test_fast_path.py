@@ -98,5 +98,5 @@ def test_draining_server_finishes_open_calls() -> None:
     pair.client.send(late, b"bob", last=True)
     while not pair.server.is_finished:
         pair.pump()
-    ended = {event.stream: event.status for event in pair.client.events() if type(event) is CallEnded}
+    ended = {event.stream: event.status for event in pair.client.pop_events() if type(event) is CallEnded}
     assert ended == {large: GrpcStatus.OK, late: GrpcStatus.OK}

@@ -109,7 +109,7 @@ def test_change_encoding_is_stable() -> None:
         (b"\x01\x00\x41\x00\x00\x00\x00", "at most 64"),
         (b"\x01\x00\x00\xff\x00\x00\x00", "context: expected at most"),
         (b"\x01\x00\x00\x00\x00\x00\x01", "expected at least 8 bytes"),
-        (b"\x01\x09\x00\x00\x00\x00\x00", "9 is not a valid Transition"),
+        (b"\x01\x09\x00\x00\x00\x00\x00", "9 is not a valid ConfigTransition"),
         (b"\x01\x00\x01\x00\x00\x00\x00" + b"\x07" + bytes(7) + b"\x01", "7 is not a valid ChangeKind"),
         (b"\x01\x00\x01\x00\x00\x00\x00" + bytes(9), "expected an ID"),
         (b"\x01\x00\x00\x00\x00\x00\x00" + b"\x00", "config: 1 bytes is too short"),
