@@ -62,6 +62,7 @@ def list_functions(source: SourceFile) -> list[tuple[str, int, int]]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("files", "lines_max"),
     [(package_sources, FUNCTION_LINES_MAX), (sources_of_tests, TEST_FUNCTION_LINES_MAX)],
@@ -137,6 +138,7 @@ def _reraises(handler: ast.ExceptHandler) -> bool:
     return isinstance(last, ast.Raise) and last.exc is None
 
 
+@pytest.mark.slow
 def test_broad_excepts_match_allowlist() -> None:
     handlers = {location: line for source in package_sources() for location, line in find_broad_excepts(source)}
     unlisted = [f"{location} (line {line})" for location, line in handlers.items() if location not in BROAD_EXCEPTS]

@@ -9,6 +9,8 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 from tests.architecture.source import ROOT
 from tests.faults.registry import all_faults
 from tests.support.markdown import anchors
@@ -120,6 +122,7 @@ def test_files_referenced_in_decisions_page_exist() -> None:
     }
 
 
+@pytest.mark.slow
 def test_file_paths_in_comments_exist() -> None:
     """A path such as `tables/rows.py` is relative to the repository root, to rocinante/, or to the directory of the
     file that mentions it."""

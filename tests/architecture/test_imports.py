@@ -159,6 +159,7 @@ def find_violations(source: SourceFile) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_imports_follow_layering() -> None:
     problems = [line for source in package_sources() for line in find_violations(source)]
     assert not problems, "\n".join(problems)
@@ -260,6 +261,7 @@ def test_simulated_layers_use_only_injected_clocks_and_randomness() -> None:
     assert problems.keys() == SIMULATED_EXCEPTIONS.keys(), "\n".join(problems.values())
 
 
+@pytest.mark.slow
 def test_third_party_imports_are_declared() -> None:
     """The package may import only its dependencies. Tests may also import those of the dependency groups."""
     problems = find_undeclared_imports(package_sources(), declared_dependencies())

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+import pytest
+
 from tests.architecture.source import ROOT, ImportedName, sources_of_tests
 
 EXEMPT_MODULE: Final = "tests/integration/client/test_aio_parity.py"
@@ -16,6 +18,7 @@ def is_from_test_module(imported: ImportedName) -> bool:
     return any((path.name.startswith("test_") or path.name == "conftest.py") and path.is_file() for path in paths)
 
 
+@pytest.mark.slow
 def test_nothing_imports_test_modules_or_conftest() -> None:
     violations = [
         f"{source.relative_path}:{imported.line}: move {imported.qualified_name} to a helper module"

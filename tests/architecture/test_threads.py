@@ -5,7 +5,11 @@ from __future__ import annotations
 import ast
 import re
 
+import pytest
+
 from tests.architecture.source import ROOT, SourceFile, package_sources
+
+pytestmark = pytest.mark.slow
 
 DOCUMENT = ROOT / "docs" / "internals" / "threads.md"
 

@@ -16,6 +16,8 @@ from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
 from tests.support.node_versions import select_version
 
+pytestmark = pytest.mark.slow
+
 OLD, NEW = 1, 2
 FLOW = "tcp 192.0.2.1:1000 > 198.51.100.7:443"
 FIRST, SECOND = FlowRecord(FLOW, backend="10.0.0.1:80"), FlowRecord(FLOW, backend="10.0.0.2:80")

@@ -33,6 +33,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_stick_clear_drains_server_in_mixed_cluster(cluster: Cluster) -> None:
     data = [encode_data(WEB, {"conn_cnt": 300, "server_key": f"s{number}"}) for number in range(2)]
     with Client(cluster.endpoint(NEW), discover=False) as client:

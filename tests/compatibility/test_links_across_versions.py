@@ -27,6 +27,8 @@ from tests.support.datacenters import Datacenters
 from tests.support.link_data import WEB_TABLE, make_flow, make_stick_entry, read_shared_keys, read_stick_table
 from tests.support.node_versions import select_version
 
+pytestmark = pytest.mark.slow
+
 RELEASE: Final = "0.4.0"
 OLD, NEW = "dc1", "dc2"
 DIRECTIONS: Final = tuple(itertools.permutations((OLD, NEW)))

@@ -44,6 +44,7 @@ def test_released_node_files_open(release: Path, tmp_path: Path) -> None:
     assert_files_open(release, tmp_path)
 
 
+@pytest.mark.slow
 def test_current_version_baseline_can_be_recorded(tmp_path: Path) -> None:
     record_files(tmp_path)
     assert_files_open(tmp_path, tmp_path)

@@ -20,6 +20,8 @@ from tests.unit.storage.helpers import (
     write_snapshot,
 )
 
+pytestmark = pytest.mark.slow
+
 APPEND_SCRIPT = """
 import sys
 from pathlib import Path

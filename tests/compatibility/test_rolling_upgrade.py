@@ -21,6 +21,8 @@ from tests.support.datacenters import Datacenters
 from tests.support.link_data import make_flow
 from tests.support.node_versions import select_version
 
+pytestmark = pytest.mark.slow
+
 LARGE_VALUE = "v" * (FIRST_CLUSTER_VERSION.value_bytes_max + 1)
 LONG_LEASE_ID = 1_000
 """ID of a lease that outlives the upgrade."""

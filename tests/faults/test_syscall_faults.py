@@ -22,10 +22,7 @@ from tests.support.tools import requires
 SELECTION = os.environ.get("ROCINANTE_LIVES", "")
 PARTS = 4 if SELECTION == "all" else 1
 COPIES, TRUNCATIONS = (100, None) if SELECTION == "all" else (2, 4)
-pytestmark = [
-    requires("gcc", "/usr/include/dlfcn.h"),
-    pytest.mark.timeout(0 if SELECTION else 1200),  # on a busy host, most of the time is spent waiting for the disk
-]
+pytestmark = [pytest.mark.slow, requires("gcc", "/usr/include/dlfcn.h"), pytest.mark.timeout(0 if SELECTION else 1200)]
 
 
 @pytest.fixture(scope="module")

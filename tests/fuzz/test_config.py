@@ -18,6 +18,8 @@ from tests.fuzz.runs import fuzz_settings
 from tests.fuzz.strategies import hostile_bytes
 from tests.fuzz.targets.config import ALIAS_BOMB, SECONDS_MAX, SHORT_CONFIG, config_seeds, fuzz_config
 
+pytestmark = pytest.mark.slow
+
 FILL_BYTES = CONFIG_FILE_BYTES_MAX - 100
 PATHOLOGICAL_FILES: dict[str, bytes] = {
     "nested lists": b"[" * FILL_BYTES,

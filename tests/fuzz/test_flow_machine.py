@@ -8,6 +8,7 @@ import ipaddress
 from dataclasses import dataclass
 from typing import Any, Final
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
@@ -18,6 +19,8 @@ from rocinante.state.snapshot.encode import FrozenState
 from rocinante.tables.flow_commands import encode_delete, encode_expire, encode_put
 from tests.fuzz.runs import fuzz_settings
 from tests.unit.state.harness import Driver, copy_machine, snapshot_chunks
+
+pytestmark = pytest.mark.slow
 
 ORIGINS: Final = st.sampled_from(["dc1", "dc2", "dc3"])
 ADDRESSES: Final = ["10.0.0.1", "10.0.0.2", "192.0.2.1", "2001:db8::1", "2001:db8::2"]

@@ -170,6 +170,7 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeUnderTest]:
         node.check_healthy()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", UNARY)
 def test_unary_method_handles_arbitrary_messages(target: NodeUnderTest, method: str) -> None:
     unused_port = free_port()
@@ -242,6 +243,7 @@ def _encode_varint(number: int) -> bytes:
     return bytes([*parts, number])
 
 
+@pytest.mark.slow
 def test_unread_watches_use_bounded_memory(target: NodeUnderTest) -> None:
     """Opens 400 watches that are never read, while 16 concurrent callers write large values. The watches must close
     when their client exits."""

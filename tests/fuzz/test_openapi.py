@@ -27,7 +27,7 @@ HERE: Final = Path(__file__).parent
 COMMAND: Final = Path(sys.executable).with_name("schemathesis")
 EXCLUDED_PATHS: Final = ["/v1/events", "/v1/admin/stop", "/v1/admin/grpc"]
 SECONDS_MAX: Final = 900.0 if not FACTOR else 7200.0
-pytestmark = pytest.mark.timeout(SECONDS_MAX + 60)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(SECONDS_MAX + 60)]
 EXAMPLES: Final = 1
 """Number of random examples per operation, in addition to the boundary cases, which are the majority."""
 

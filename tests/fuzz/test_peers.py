@@ -93,6 +93,7 @@ def assert_survives(node: ManualNode, batches: list[bytes]) -> None:
     node.check_serves()
 
 
+@pytest.mark.slow
 @settings(fuzz_settings(120))
 @given(make_node=st.sampled_from(NODE_FACTORIES), streams=st.lists(st.lists(MESSAGES, max_size=4), max_size=4))
 def test_node_survives_arbitrary_member_streams(
@@ -104,6 +105,7 @@ def test_node_survives_arbitrary_member_streams(
         )
 
 
+@pytest.mark.slow
 @settings(fuzz_settings(50))
 @given(make_node=st.sampled_from(NODE_FACTORIES), batch=proto_messages(pb.PeerBatch, FIELD_STRATEGIES))
 def test_node_survives_streams_from_any_sender(make_node: type[ManualNode], batch: pb.PeerBatch) -> None:
@@ -127,6 +129,7 @@ def appends(draw: st.DrawFn) -> pb.PeerMessage:
     )
 
 
+@pytest.mark.slow
 @settings(fuzz_settings(150))
 @given(make_node=st.sampled_from(NODE_FACTORIES), sent=st.lists(appends() | MESSAGES, max_size=6))
 def test_node_survives_arbitrary_appends(make_node: type[ManualNode], sent: list[pb.PeerMessage]) -> None:
@@ -136,6 +139,7 @@ def test_node_survives_arbitrary_appends(make_node: type[ManualNode], sent: list
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make_node", NODE_FACTORIES, ids=["follower", "leader", "leaderless"])
 @pytest.mark.parametrize("kind", [kind for kind in MessageType if kind is not MessageType.SNAPSHOT])
 @pytest.mark.parametrize("field", ["term", "log_index", "log_term", "commit", "hint_index", "hint_term", "context"])

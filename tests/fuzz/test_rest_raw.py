@@ -75,6 +75,7 @@ def exchange(port: int, data: bytes) -> bytes:
     return response
 
 
+@pytest.mark.slow
 @settings(fuzz_settings(200))
 @given(data=hostile_bytes(SEEDS) | st.lists(st.sampled_from(SEEDS), min_size=2, max_size=3).map(b"".join))
 def test_malformed_http_gets_documented_status(server: RestServer, data: bytes) -> None:

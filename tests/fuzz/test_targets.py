@@ -31,6 +31,7 @@ def test_target_handles_seeds_and_corpus(target: FuzzTarget) -> None:
         target.run_input(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", TARGETS.values(), ids=TARGETS)
 def test_target_handles_mutated_and_random_input(target: FuzzTarget) -> None:
     seeds = [*target.seeds(), *(path.read_bytes() for path in list_corpus_files(target))]

@@ -14,6 +14,7 @@ from tests.mutation.patching import Patch, PatchError, patch_sources
 MUTANTS_MIN = 100
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_every_mutant_is_detected() -> None:
     """The scripts, tests and seeds are not run without a mutant here, because other tests cover that."""
@@ -46,6 +47,7 @@ def test_inapplicable_patch_raises_error(patch: Patch, message: str) -> None:
         patch_sources([patch])
 
 
+@pytest.mark.slow
 def test_worker_crash_is_not_detection() -> None:
     [detection] = run_jobs([MutationJob("unknown mutant")])
     assert not detection.script_failure
@@ -68,6 +70,7 @@ def test_unmodified_code_causes_no_detection() -> None:
     assert detectors.detect_with_script("tables/vote") == ""
 
 
+@pytest.mark.slow
 def test_infinite_loop_counts_as_detection(monkeypatch: pytest.MonkeyPatch) -> None:
     def fake_run_golden_file(_path: Path) -> str:
         while True:

@@ -38,6 +38,7 @@ def pytest_sessionfinish(session, exitstatus):
 """
 
 
+@pytest.mark.slow
 def test_rerun_reports_flaky_test(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_it.py").write_text(FLAKY_TEST)

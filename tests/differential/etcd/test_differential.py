@@ -14,7 +14,7 @@ from tests.differential.etcd.shrinking import shrink
 from tests.sim.runner import run_seeds
 from tests.support.tools import requires
 
-pytestmark = requires("etcd")
+pytestmark = [pytest.mark.slow, requires("etcd")]
 SCENARIO_COUNT = 100
 
 

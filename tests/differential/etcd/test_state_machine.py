@@ -25,7 +25,7 @@ from tests.support.tools import requires
 from tests.unit.state.harness import Driver
 from tests.unit.state.requests import KINDS, Request, RequestGenerator
 
-pytestmark = requires("etcd", "etcdctl")
+pytestmark = [pytest.mark.slow, requires("etcd", "etcdctl")]
 
 METHODS: dict[type[Message], tuple[str, type[Message]]] = {
     rpc_pb2.RangeRequest: ("Range", rpc_pb2.RangeResponse),

@@ -45,6 +45,7 @@ def test_role_list_includes_core_roles() -> None:
     assert {"facts", "preflight", "install", "configure", "gate", "roll"} <= set(ROLES)
 
 
+@pytest.mark.slow
 def test_playbooks_pass_syntax_check(tmp_path: Path) -> None:
     files = ["site.yml", *(f"playbooks/{name}" for name in PLAYBOOKS)]
     extra = ["-e", "membership_host=dc1a"]
@@ -66,6 +67,7 @@ def test_rolling_plays_use_serial_one() -> None:
         assert (play["serial"], play["any_errors_fatal"], play["max_fail_percentage"]) == (1, True, 0), name
 
 
+@pytest.mark.slow
 def test_rescue_blocks_end_with_fail() -> None:
     last_rescue_tasks = [
         (path, task["rescue"][-1])
@@ -90,6 +92,7 @@ def iter_conditions(fragment: Any) -> Iterator[Any]:
                 yield from iter_conditions(value)
 
 
+@pytest.mark.slow
 def test_conditions_parse_as_strings_or_booleans() -> None:
     """YAML parses a condition that contains a colon and a space as a mapping. Ansible rejects that only when it reaches
     the task."""
@@ -140,6 +143,7 @@ def test_known_variable_list_is_complete() -> None:
     assert known - set(re.findall(r"`(rocinante_[a-z_]+)`", (COLLECTION / "README.md").read_text())) == set()
 
 
+@pytest.mark.slow
 def test_example_inventory_renders_valid_configurations(tmp_path: Path) -> None:
     rendered_hosts = {"dc1": ("dc1a", "dc1b"), "dc2": ("dc2a",)}  # three of six hosts, since each takes seconds
     dns_host_vars = {"rocinante_address": "DC1a.Example.Net."}
@@ -178,6 +182,7 @@ def test_rotation_checks_host_limit_before_health_gate(name: str) -> None:
     )
 
 
+@pytest.mark.slow
 def test_invalid_setting_is_rejected_before_write(tmp_path: Path) -> None:
     result = render_configs(
         tmp_path, "--limit", "dc1a", "--extra-vars", '{"rocinante_settings": {"timers": {"electionMs": 1}}}'

@@ -15,6 +15,8 @@ from rocinante.storage import read_identity
 from tests.e2e.ansible.commands import COLLECTION
 from tests.e2e.ansible.node_files import ADDRESSES, create_data_directory, write_config
 
+pytestmark = pytest.mark.slow
+
 READ_SCRIPT: Final = COLLECTION / "roles/facts/files/read_identity.py"
 COMPARE_SCRIPT: Final = COLLECTION / "roles/facts/files/compare_identity.py"
 MOVE_SCRIPT: Final = COLLECTION / "roles/membership/files/move_aside.py"

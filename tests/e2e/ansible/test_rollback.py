@@ -37,6 +37,7 @@ def run_rollback(data: Path, restored: str = "discard") -> subprocess.CompletedP
     return subprocess.run(["sh", SCRIPT, data, "new", restored], capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mount_point", [False, True])
 def test_rollback_restores_old_data_after_any_interruption(tmp_path: Path, mount_point: bool) -> None:
     rename = Path.rename

@@ -41,6 +41,7 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> OperatorPki:
     return OperatorPki(tmp_path_factory.mktemp("pki") / "company")
 
 
+@pytest.mark.slow
 def test_deploy_is_idempotent(site: TlsSite) -> None:
     site.assert_connected()
     assert site.deploy() == set()
@@ -72,6 +73,7 @@ def test_check_rejects_new_ca_with_unreachable_host(site: TlsSite) -> None:
         site.run("check")
 
 
+@pytest.mark.slow
 def test_joining_host_may_have_old_ca(site: TlsSite) -> None:
     replace_with_foreign_ca(site.hosts["a"], "authority.crt")
     with pytest.raises(TlsPlanError, match="a trusts a certificate authority"):
@@ -81,6 +83,7 @@ def test_joining_host_may_have_old_ca(site: TlsSite) -> None:
     site.assert_connected()
 
 
+@pytest.mark.slow
 def test_check_rejects_ca_directory_predating_rotation(site: TlsSite, tmp_path: Path) -> None:
     stale = shutil.copytree(site.directory, tmp_path / "stale")
     site.rotate(False)
@@ -89,6 +92,7 @@ def test_check_rejects_ca_directory_predating_rotation(site: TlsSite, tmp_path: 
         site.deploy()
 
 
+@pytest.mark.slow
 def test_changed_names_and_lifetime_reissue_certificates(site: TlsSite) -> None:
     for names in (["LB.example.net.", "192.0.2.7", "2001:db8::7", "*.lb.example.net"], ["192.0.2.7"], []):
         site.settings["names"] = names
@@ -103,6 +107,7 @@ def test_changed_names_and_lifetime_reissue_certificates(site: TlsSite) -> None:
     assert timedelta(days=29) < certificates.remaining(certificate) <= timedelta(days=30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("days", "replaced"), [(200, set()), (29, {"node.crt", "node.key"})])
 def test_cli_issued_certificate_is_kept_until_renewal(site: TlsSite, days: int, replaced: set[str]) -> None:
     path = issue_certificate(site.directory, "a", ["127.0.0.1", "lb.example.net"], days)
@@ -111,6 +116,7 @@ def test_cli_issued_certificate_is_kept_until_renewal(site: TlsSite, days: int, 
     assert site.deploy() == replaced
 
 
+@pytest.mark.slow
 def test_deploy_repairs_mismatched_key(site: TlsSite) -> None:
     shutil.copy(site.hosts["b"] / "node.key", site.hosts["a"])
     assert site.deploy() == {"node.crt", "node.key"}
@@ -153,6 +159,7 @@ INVALID_CERTIFICATES: Final[dict[str, Callable[[OperatorPki], dict[str, Path]]]]
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("message", INVALID_CERTIFICATES)
 def test_check_rejects_unusable_operator_certificate(tmp_path: Path, pki: OperatorPki, message: str) -> None:
     site = TlsSite(tmp_path)
@@ -165,6 +172,7 @@ class ProcessKilled(BaseException):
     """Simulates a killed process: no later file system call has any effect."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", [OSError, ProcessKilled])
 def test_install_replaces_files_atomically(
     tmp_path: Path, failure: type[BaseException], monkeypatch: pytest.MonkeyPatch

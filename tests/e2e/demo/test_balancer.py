@@ -20,6 +20,8 @@ from tests.e2e.demo.loopback import BALANCER, ROOT, TIMEOUT_S, BalancerProcess, 
 from tests.integration.client.servers import InProcessCluster, in_process_cluster
 from tests.support.ports import HOST, free_port
 
+pytestmark = pytest.mark.slow
+
 LONG_TIMEOUT_OPTIONS = ("--timeout", str(TIMEOUT_S))
 """Options for a long timeout. With the default, balancers on a busy host would fall back to their local choice."""
 SERVICE_OPTIONS = ("--service", "192.0.2.80:80", *LONG_TIMEOUT_OPTIONS)

@@ -15,6 +15,8 @@ import pytest
 from tests.e2e.demo.balancers import CLIENTS
 from tests.e2e.demo.loopback import ROOT
 
+pytestmark = pytest.mark.slow
+
 AS_NOBODY = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
 READ_ANY_FILE = ["--inh-caps=+dac_override", "--ambient-caps=+dac_override"]
 """Capabilities needed if the checkout or the interpreter is in root's home directory."""

@@ -12,6 +12,8 @@ from rocinante.client import Client
 from tests.integration.client.servers import in_process_cluster
 from tests.support.doc_examples import INLINE_EXAMPLES
 
+pytestmark = pytest.mark.slow
+
 
 def test_sharding_example_stores_each_flow_in_one_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (program,) = [text for text in INLINE_EXAMPLES.values() if "CLUSTER_A" in text]

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
+import pytest
 import yaml
 
 ROOT: Final = Path(__file__).resolve().parents[3]
@@ -20,6 +21,7 @@ def run_entry_point(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_only_node_command_logs_to_stdout() -> None:
     node, other = (
         run_entry_point("node", "--config", "/nonexistent.yaml"),

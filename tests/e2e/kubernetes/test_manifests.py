@@ -48,6 +48,7 @@ def validate_schema(document: dict[str, Any], *versions: str) -> None:
             kubernetes_validate.validate(document, version, strict=True)
 
 
+@pytest.mark.slow
 def test_manifests_match_kubernetes_schemas() -> None:
     manifests = load_manifests()
     assert {"StatefulSet", "PodDisruptionBudget", "Role", "Deployment"} <= {
@@ -57,6 +58,7 @@ def test_manifests_match_kubernetes_schemas() -> None:
         validate_schema(document, *KUBERNETES_VERSIONS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overlay", OVERLAYS)
 def test_overlay_is_valid_and_references_resolve(overlay: str) -> None:
     objects = build_or_skip(overlay)

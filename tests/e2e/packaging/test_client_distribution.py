@@ -76,6 +76,7 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return out / "files"
 
 
+@pytest.mark.slow
 def test_client_shares_no_files_with_full_package(unpacked: Path, tmp_path: Path) -> None:
     """A project may install the client and, for its tests, the full package. Removing one must not break the other."""
     names = {path.name for path in unpacked.iterdir() if path.suffix != ".dist-info"}
@@ -118,10 +119,12 @@ def run_python(program: str, *path: Path) -> str:
     return result.stdout.strip()
 
 
+@pytest.mark.slow
 def test_modules_import_with_declared_dependencies(unpacked: Path, libraries: Path) -> None:
     assert int(run_python(IMPORT_ALL_SCRIPT, unpacked, libraries)) > 80
 
 
+@pytest.mark.slow
 def test_client_works_with_oldest_protobuf(unpacked: Path, libraries: Path, tmp_path: Path) -> None:
     """Applications choose the protobuf version, and many pin an old one."""
     bounds = [

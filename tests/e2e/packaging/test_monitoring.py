@@ -73,6 +73,7 @@ def scraped(cluster: Cluster) -> dict[int, str]:
     return metrics
 
 
+@pytest.mark.slow
 @requires("promtool")
 def test_node_metrics_pass_promtool_check(scraped: dict[int, str]) -> None:
     for text in scraped.values():
@@ -254,6 +255,7 @@ def make_rule_test(alert: str, series: list[tuple[str, str]], firing: int) -> di
     }
 
 
+@pytest.mark.slow
 @requires("promtool")
 def test_alerts_fire_only_on_matching_series(tmp_path: Path) -> None:
     assert set(ALERT_CASES) == set(load_alerts()), "every alert must have a test case"
@@ -350,6 +352,7 @@ def substitute_variables(expression: str) -> str:
     return expression
 
 
+@pytest.mark.slow
 @requires("promtool")
 def test_every_dashboard_query_returns_data(cluster: Cluster, prometheus: PrometheusServer) -> None:
     def empty_queries() -> list[str]:

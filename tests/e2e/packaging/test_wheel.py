@@ -20,6 +20,8 @@ from tests.e2e.packaging.commands import run_checked
 from tests.support import tools
 from tests.support.tools import ROOT
 
+pytestmark = pytest.mark.slow
+
 SDIST_SOURCES = (
     *("pyproject.toml", "setup.py", "MANIFEST.in", "LICENSE", "README.md", "CHANGELOG.md", "ARCHITECTURE.md"),
     *("rocinante", "www", "proto", "docs", "systemd", "packaging"),

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.faults.chaos.kill_leader import run
+
+pytestmark = pytest.mark.slow
 
 
 def test_repeated_leader_kills_apply_writes_exactly_once(tmp_path: Path) -> None:

@@ -59,6 +59,7 @@ def make_frames(lines: list[str] = PACKET_LINES) -> list[tuple[float, bytes]]:
     return [(OLD_TIMESTAMP + number / 100, ethernet_frame(line)) for number, line in enumerate(lines)]
 
 
+@pytest.mark.slow
 def test_pcap_flows_are_written(tmp_path: Path, flow_server: FlowServer) -> None:
     path = write_pcap(tmp_path / "a.pcap", make_frames())
     status, output, errors = run_sniffer("--pcap", str(path), "-c", flow_server.endpoint, "-o", "json")
@@ -119,6 +120,7 @@ def test_long_capture_writes_expired_flows(
     assert len(flow_server.flows()) == 60
 
 
+@pytest.mark.slow
 def test_flows_beyond_max_flows_are_all_written(
     tmp_path: Path, flow_server: FlowServer, sniff_in_process: SniffRunner
 ) -> None:
@@ -136,6 +138,7 @@ def test_flows_beyond_max_flows_are_all_written(
     assert flow_server.node.status().flows == count
 
 
+@pytest.mark.slow
 def test_stdin_flows_are_written_while_streaming(flow_server: FlowServer, tmp_path: Path) -> None:
     """With `tcpdump -U -w - | …`, flows are written while the input is still open. SIGTERM stops the sniffer."""
     data = write_pcap(tmp_path / "a.pcap", make_frames()).read_bytes()
@@ -149,6 +152,7 @@ def test_stdin_flows_are_written_while_streaming(flow_server: FlowServer, tmp_pa
     assert status == 0, errors
 
 
+@pytest.mark.slow
 def test_follow_reads_growing_file(flow_server: FlowServer, tmp_path: Path) -> None:
     data = write_pcap(tmp_path / "a.pcap", make_frames()).read_bytes()
     path = tmp_path / "growing.pcap"
@@ -279,6 +283,7 @@ def test_invalid_arguments_exit_with_usage_error(
     assert "Traceback" not in errors
 
 
+@pytest.mark.slow
 def test_unreachable_cluster_is_reported_once(tmp_path: Path) -> None:
     """The sniffer logs the failure once and exits with status 3 (unavailable)."""
     path = write_pcap(tmp_path / "a.pcap", make_frames())
@@ -290,6 +295,7 @@ def test_unreachable_cluster_is_reported_once(tmp_path: Path) -> None:
     assert "2 flows were not written" in errors.splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_recovered_cluster_receives_latest_state(tmp_path: Path, flow_server: FlowServer) -> None:
     """Only the intermediate states are lost while the cluster is unavailable."""
     data = write_pcap(tmp_path / "a.pcap", make_frames()).read_bytes()
@@ -309,6 +315,7 @@ def test_recovered_cluster_receives_latest_state(tmp_path: Path, flow_server: Fl
     assert flow_server.format_flows() == EXPECTED_FLOWS
 
 
+@pytest.mark.slow
 def test_empty_stdin_reports_truncated_file(flow_server: FlowServer) -> None:
     """Standard input is closed before it has provided any capture data."""
     status, _, errors = run_sniffer("--pcap", "-", "-c", flow_server.endpoint, stdin=subprocess.DEVNULL)
@@ -321,6 +328,7 @@ def compress_in_two_streams(compress: Callable[[bytes], bytes], data: bytes) -> 
     return compress(data[:100]) + compress(data[100:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compress", [gzip.compress, bz2.compress, lzma.compress])
 @pytest.mark.parametrize("input_mode", ["name", "standard input"])
 def test_compressed_capture_is_read(

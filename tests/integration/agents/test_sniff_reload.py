@@ -24,6 +24,8 @@ from tests.support.local_node import LocalNode
 from tests.support.ports import free_port
 from tests.unit.agents.sniffer.packets import ethernet_frame, write_pcap
 
+pytestmark = pytest.mark.slow
+
 TOKEN = "0123456789abcdef-of-another-cluster"
 PACKET_LINES = ["udp 10.0.0.1:5000 > 10.0.0.2:53 data=9", "udp 10.0.0.1:5001 > 10.0.0.2:53 data=9"]
 

@@ -49,6 +49,7 @@ def test_browser_gets_login_page_and_script_gets_challenge(secured: RestHarness)
     assert secured.http.get("/").headers["www-authenticate"].startswith("Basic ")
 
 
+@pytest.mark.slow
 def test_session_has_owner_permissions_until_token_is_revoked(secured: RestHarness) -> None:
     response = log_in(secured, "writes keys")
     assert response.json() == {"name": "writes keys"}

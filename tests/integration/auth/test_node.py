@@ -24,6 +24,8 @@ from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters
 from tests.support.policy_stores import NEW_TOKEN, OLD_TOKEN
 
+pytestmark = pytest.mark.slow
+
 READER, WRITER, EXPIRED, UNKNOWN = (generate_token() for _ in range(4))
 
 

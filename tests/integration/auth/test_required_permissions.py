@@ -213,6 +213,7 @@ def test_every_grpc_method_declares_required_permission(grpc_server: GrpcServer,
         assert call_status(channel, path, ADMIN) == "UNIMPLEMENTED", path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [name for name in ALLOWED_CALLERS if name.startswith("/")])
 def test_grpc_method_accepts_only_permitted_callers(path: str, channel: Any) -> None:
     for name, token in (TOKENS | UNKNOWN_CALLERS).items():
@@ -224,6 +225,7 @@ def test_grpc_method_accepts_only_permitted_callers(path: str, channel: Any) -> 
     assert call_status(channel, path, ADMIN) not in DENIED_CODES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("endpoint", [name for name in ALLOWED_CALLERS if not name.startswith("/")])
 def test_rest_route_accepts_only_permitted_callers(endpoint: str, http: httpx.Client) -> None:
     method, path = endpoint.split()

@@ -244,6 +244,7 @@ def test_rest_enforces_prefix_and_zone_scopes(http: Callable[..., httpx.Response
             assert "lacks the required permission `" in response.json()["error"]["message"]
 
 
+@pytest.mark.slow
 def test_stream_closes_when_permission_expires(node: LocalNode, serve: Callable[..., GrpcServer]) -> None:
     token, permissions = TOKENS["reads keys"], (parse_permission("keys: read"),)
     policy_store = PolicyStore(

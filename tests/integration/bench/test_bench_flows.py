@@ -20,6 +20,8 @@ from tests.integration.bench.harness import (
 from tests.integration.cli.runner import unreachable_endpoint
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["nodes", "unreachable_endpoint"]
 
 

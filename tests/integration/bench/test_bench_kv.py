@@ -15,6 +15,8 @@ from rocinante.pb.etcd import kv_pb2, rpc_pb2
 from tests.integration.bench.harness import run_bench
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 SHORT_WARM_UP_ARGS = ("--warm-up", "0.1")
 
 

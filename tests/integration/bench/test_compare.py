@@ -46,6 +46,7 @@ class SlowTarget:
         pass
 
 
+@pytest.mark.slow
 def test_slow_system_is_measured_until_it_responds() -> None:
     workload = compare.WriteWorkload("writer", {"etcd": compare.LoadSetting(10, 2)}, seconds=0.05, warm_up=0.0)
     (row,) = run_interleaved([cast(Any, SlowTarget())], [workload], 1, is_quiet=True)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.integration.browser.demo_node import XSS_PAYLOAD, report_agents
 from tests.integration.browser.pages import DemoPage
 from tests.support.tools import requires
 
-pytestmark = requires("chromium", "chromedriver")
+pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 
 def test_agents_are_listed_with_escaped_text(page: DemoPage) -> None:

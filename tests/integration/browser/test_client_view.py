@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.integration.browser.demo_node import make_flows, put_rejections
 from tests.integration.browser.pages import GET_LOCATION_HASH, DemoPage, submit_search
 from tests.support.tools import requires
 
-pytestmark = requires("chromium", "chromedriver")
+pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 
 def test_client_view_shows_flows_sticks_and_limits(page: DemoPage) -> None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from rocinante.pb.etcd.rpc_pb2 import PutRequest
 from rocinante.state.command import CommandKind
 from tests.integration.browser.pages import DemoPage
 from tests.support.browser import WAIT_TIMEOUT_S
 from tests.support.tools import requires
 
-pytestmark = requires("chromium", "chromedriver")
+pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 OPEN_EVENT_SOURCE = """
 window.seen = [];

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from tests.integration.browser.demo_node import FLOW_COUNT, make_flows
 from tests.integration.browser.pages import DemoPage
 from tests.support.tools import requires
 
-pytestmark = requires("chromium", "chromedriver")
+pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 GET_SOURCES = "return [...document.querySelectorAll('#flows-rows tr')].map((r) => r.children[1].innerText)"
 SELECT_SOURCE = """

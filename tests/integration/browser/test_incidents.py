@@ -19,7 +19,7 @@ from tests.integration.browser.demo_node import FLOW_COUNT, XSS_PAYLOAD, DemoNod
 from tests.integration.browser.pages import DemoPage
 from tests.support.tools import requires
 
-pytestmark = requires("chromium", "chromedriver")
+pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 
 def ms_ago(seconds: float) -> int:

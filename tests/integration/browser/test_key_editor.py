@@ -10,7 +10,7 @@ import pytest
 from tests.integration.browser.pages import DemoPage
 from tests.support.tools import requires
 
-pytestmark = requires("chromium", "chromedriver")
+pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 GET_VALUE = "return document.querySelector('#keys-editor [name=value]')?.value"
 SET_CARET = """

@@ -12,7 +12,7 @@ from tests.integration.browser.demo_node import DemoNode
 from tests.integration.browser.pages import DemoPage, serve_page
 from tests.support.tools import requires
 
-pytestmark = requires("chromium", "chromedriver")
+pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 GET_BANDS = """
 return Object.fromEntries([...document.querySelectorAll('#timeline-bands > li')].map((row) =>

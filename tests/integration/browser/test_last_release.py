@@ -18,7 +18,7 @@ from tests.support.cluster import Cluster
 from tests.support.node_versions import select_version
 from tests.support.tools import requires
 
-pytestmark = requires("chromium", "chromedriver")
+pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 HEALTH_UNKNOWN_TEXT = "which does not report the alarms of other nodes"
 EXPECTED_VIEWS_0_2 = {

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.integration.browser.pages import DemoPage
 from tests.support.tools import requires
 
-pytestmark = requires("chromium", "chromedriver")
+pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 GET_LINE_COUNTS = (
     "return [...document.querySelectorAll('#backends-rows .name > a')].map((a) => a.getClientRects().length)"

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from rocinante.server.interfaces import LinkAction, LinkState, LinkView
 from tests.integration.browser.demo_node import XSS_PAYLOAD
 from tests.integration.browser.pages import DemoPage
 from tests.integration.browser.sample_links import DC2_LINK
 from tests.support.tools import requires
 
-pytestmark = requires("chromium", "chromedriver")
+pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 
 def test_links_have_cards_and_bidirectional_arrows(page: DemoPage) -> None:

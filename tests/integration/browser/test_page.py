@@ -24,7 +24,7 @@ from tests.integration.browser.pages import DemoPage
 from tests.support.policy_stores import NEW_TOKEN, OLD_TOKEN
 from tests.support.tools import requires
 
-pytestmark = requires("chromium", "chromedriver")
+pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 
 def test_overview_shows_nodes_and_their_load(page: DemoPage, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,6 +3,8 @@ that belongs to another datacenter."""
 
 from __future__ import annotations
 
+import pytest
+
 from rocinante.net.tokens import TokenSet
 from rocinante.server.auth.permissions import GrantedPermission, PermissionKind
 from rocinante.server.auth.policy import CallerEntry
@@ -11,7 +13,7 @@ from tests.integration.browser.demo_node import FLOW_COUNT, make_flows, report_a
 from tests.integration.browser.pages import DemoPage
 from tests.support.tools import requires
 
-pytestmark = requires("chromium", "chromedriver")
+pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 
 def test_read_only_caller_sees_disabled_actions(page: DemoPage) -> None:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.integration.browser.demo_node import XSS_PAYLOAD, make_flows, put_rejections
 from tests.integration.browser.pages import GET_LOCATION_HASH, DemoPage, submit_search
 from tests.integration.browser.sample_links import DC2_LINK
 from tests.support.tools import requires
 
-pytestmark = requires("chromium", "chromedriver")
+pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 
 def test_search_for_backend_address_shows_its_flows(page: DemoPage) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.integration.browser.demo_node import STICK_COUNT, XSS_PAYLOAD, put_sticks, put_string_keys
 from tests.integration.browser.pages import DemoPage
 from tests.support.tools import requires
 
-pytestmark = requires("chromium", "chromedriver")
+pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 GET_ROWS = (
     "return [...document.querySelectorAll('#sticks-rows tr')].map((r) => [...r.children].map((c) => c.innerText))"

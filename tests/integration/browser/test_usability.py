@@ -5,12 +5,14 @@ from __future__ import annotations
 import csv
 from pathlib import Path
 
+import pytest
+
 from rocinante.flows import TcpState
 from tests.integration.browser.demo_node import FLOW_COUNT
 from tests.integration.browser.pages import DemoPage
 from tests.support.tools import requires
 
-pytestmark = requires("chromium", "chromedriver")
+pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 
 def test_flow_filters_explain_their_input(page: DemoPage) -> None:

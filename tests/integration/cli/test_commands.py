@@ -20,6 +20,7 @@ from tests.integration.client.servers import InProcessCluster, in_process_cluste
 FLOW_ID = "00000406c0000201c6336407a11201bb"
 
 
+@pytest.mark.slow
 def test_kv_commands_print_tables(cluster_cli: RunCli) -> None:
     assert cluster_cli("kv", "put", "greeting", "hello").text == "revision 2\n"
     assert cluster_cli("kv", "put", "greeting", "bye", "--previous").text == "revision 3\nprevious value: hello\n"
@@ -97,6 +98,7 @@ def test_status_watch_prints_json_lines(cluster_cli: RunCli, monkeypatch: pytest
     assert [json.loads(line)["cluster"] for line in lines] == ["test", "test"]
 
 
+@pytest.mark.slow
 def test_kv_commands_print_json(cluster_cli: RunCli) -> None:
     assert json.loads(cluster_cli("kv", "put", "a", "1", "-o", "json").out) == {
         "key": "a",
@@ -177,6 +179,7 @@ def test_status_shows_unresponsive_node(cli: RunCli) -> None:
         assert [node["answered"] for node in json.loads(json_result.out)["nodes"]].count(False) == 1
 
 
+@pytest.mark.slow
 def test_commands_skip_unresponsive_first_endpoint(cli: RunCli) -> None:
     with in_process_cluster(3) as cluster:
         all_endpoints = ",".join(cluster.endpoints)
@@ -207,6 +210,7 @@ def test_members_lists_nodes(cluster_cli: RunCli, cluster: InProcessCluster, arg
     assert (member["id"], member["leader"], member["learner"]) == (node_id, True, False)
 
 
+@pytest.mark.slow
 def test_membership_changes_and_leadership_transfer(cluster_cli: RunCli) -> None:
     assert "learner" in cluster_cli("members", "add", "127.0.0.1:35077", "--name", "node7", "--rest", "8077").text
     assert cluster_cli("members", "add", "127.0.0.1:35077").status == 1
@@ -220,6 +224,7 @@ def test_membership_changes_and_leadership_transfer(cluster_cli: RunCli) -> None
     assert (result.status, "member 'node9' not found; members: node1" in result.err) == (1, True)
 
 
+@pytest.mark.slow
 def test_flow_put_list_get_and_delete(cluster_cli: RunCli) -> None:
     put = cluster_cli(
         "flow", "put", *TUPLE_OPTIONS, "--state", "established", "--backend", "10.0.0.5:8443", "--flag", "assured"
@@ -249,6 +254,7 @@ def test_flow_put_list_get_and_delete(cluster_cli: RunCli) -> None:
     assert (result.status, result.err) == (1, f"rocinante: flow not found: {FLOW_ID}\n")
 
 
+@pytest.mark.slow
 def test_flow_put_reads_json_lines(cluster_cli: RunCli, tmp_path: Path) -> None:
     file = tmp_path / "flows.jsonl"
     lines = [
@@ -278,6 +284,7 @@ def test_flow_put_reads_json_lines(cluster_cli: RunCli, tmp_path: Path) -> None:
         assert str(file) + message in result.err
 
 
+@pytest.mark.slow
 def test_watches_exit_after_event_limit(cluster_cli: RunCli) -> None:
     cluster_cli("kv", "put", "a", "1")
     cluster_cli("kv", "put", "a", "2")
@@ -319,6 +326,7 @@ def test_busy_cluster_exits_3(cluster_cli: RunCli, cluster: InProcessCluster) ->
     assert (result.status, result.err) == (3, "rocinante: the ingress buffer is full; try again later\n")
 
 
+@pytest.mark.slow
 def test_unknown_outcome_exits_3_with_hint(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
     from rocinante.state.command import CommandKind
 
@@ -337,6 +345,7 @@ def test_unknown_outcome_exits_3_with_hint(cluster_cli: RunCli, cluster: InProce
     assert "read the data back before retrying" in result.err
 
 
+@pytest.mark.slow
 def test_kv_get_and_del_suggest_prefix(cluster_cli: RunCli) -> None:
     for name in ("config/a", "config/b"):
         cluster_cli("kv", "put", name, "1")

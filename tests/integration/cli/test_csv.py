@@ -53,6 +53,7 @@ def test_csv_keeps_harmless_values() -> None:
     assert format_csv_line(["\x1b[2J", True]) == "\\x1b[2J,true\r\n"
 
 
+@pytest.mark.slow
 def test_flow_list_csv_matches_web_ui_columns(cluster_cli: RunCli) -> None:
     assert cluster_cli("flow", "list", "-o", "csv").text.count("\n") == 1
     cluster_cli("flow", "put", *FLOW, "--backend", "[2001:db8::5]:80", "--backend-name", "=cmd()")
@@ -65,6 +66,7 @@ def test_flow_list_csv_matches_web_ui_columns(cluster_cli: RunCli) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_kv_csv_has_complete_values(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
     with Client(cluster.endpoints) as client:
         client.kv.put("-", "long, " * 100)
@@ -75,6 +77,7 @@ def test_kv_csv_has_complete_values(cluster_cli: RunCli, cluster: InProcessClust
     assert parse_rows(cluster_cli("kv", "del", "binary", "-o", "csv"))[0]["deleted"] == "1"
 
 
+@pytest.mark.slow
 def test_csv_output_contains_only_table(cluster_cli: RunCli) -> None:
     cluster_cli("stick", "put", "banned", "192.0.2.7", "gpt0=1")
     for command, column in {
@@ -99,6 +102,7 @@ def test_csv_output_contains_only_table(cluster_cli: RunCli) -> None:
         assert all(len(line) == len(header) for line in lines), command
 
 
+@pytest.mark.slow
 def test_streams_reject_csv(cluster_cli: RunCli) -> None:
     for command in ("kv watch k", "flow watch", "stick watch", "status --watch", "events --follow"):
         result = cluster_cli(*command.split(), "-o", "csv")

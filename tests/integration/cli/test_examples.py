@@ -79,6 +79,7 @@ def test_documents_contain_examples() -> None:
     assert sum(map(len, EXAMPLES_BY_DOCUMENT.values())) > 25
 
 
+@pytest.mark.slow
 @requires("curl")
 @pytest.mark.parametrize("document", EXAMPLES_BY_DOCUMENT)
 def test_documented_commands_succeed(

@@ -6,11 +6,15 @@ import json
 import time
 from dataclasses import replace
 
+import pytest
+
 from rocinante.cli.flow.format import FLOW_COLUMNS, format_flow_row
 from rocinante.client import Client, FlowEntry, FlowSelection
 from rocinante.flows import Backend, FlowRecord, FlowTuple, TcpState
 from tests.integration.cli.runner import RunCli
 from tests.integration.client.servers import InProcessCluster
+
+pytestmark = pytest.mark.slow
 
 NOW_MS = int(time.time() * 1000)
 

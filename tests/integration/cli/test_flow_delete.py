@@ -119,6 +119,7 @@ def test_connected_gateways_excludes_silent_agents() -> None:
     assert count_connected_gateways([GATEWAY, replace(GATEWAY, heard_ms=AGENT_SILENT_MS + 1)]) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("subcommand", ["del", "cut"])
 def test_ambiguous_selection_is_rejected(cluster_cli: RunCli, cluster: InProcessCluster, subcommand: str) -> None:
     put_sample_flows(cluster)

@@ -114,6 +114,7 @@ def test_conntrack_output_is_parsed(tmp_path: Path) -> None:
     assert icmp.reply is other.reply is None
 
 
+@pytest.mark.slow
 def test_listed_flows_round_trip(cluster_cli: RunCli, tmp_path: Path) -> None:
     tuple_options = ("--protocol", "tcp", "--source", "192.0.2.1:1", "--destination", "[::ffff:192.0.2.2]:443")
     cluster_cli("flow", "put", *tuple_options, "--ttl", "1h", "--mark", "0x10")
@@ -127,6 +128,7 @@ def test_listed_flows_round_trip(cluster_cli: RunCli, tmp_path: Path) -> None:
     assert json.loads(cluster_cli("flow", "list", "-o", "json").out) == [flow]
 
 
+@pytest.mark.slow
 def test_flows_before_invalid_line_are_written(cluster_cli: RunCli, tmp_path: Path) -> None:
     file = tmp_path / "flows.jsonl"
     flows = [TCP_FLOW | {"source": f"192.0.2.1:{port}"} for port in range(1, 5001)]
@@ -136,6 +138,7 @@ def test_flows_before_invalid_line_are_written(cluster_cli: RunCli, tmp_path: Pa
     assert cluster_cli("flow", "list", "--count").text == "5000\n"
 
 
+@pytest.mark.slow
 def test_flow_and_address_as_positional_arguments(cluster_cli: RunCli) -> None:
     flow = ("tcp", "192.0.2.1:1", "192.0.2.2:https")
     assert cluster_cli("flow", "put", *flow, "--backend", "10.0.0.5:80").text.startswith("wrote 1 ")

@@ -34,6 +34,7 @@ def sample_flows(cluster: InProcessCluster) -> None:
         client.flows.put(FLOWS.values())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("sample_flows")
 def test_list_filters_by_direction_and_endpoint(cluster_cli: RunCli) -> None:
     for arguments, expected in [
@@ -65,6 +66,7 @@ def test_count_groups_by_source_and_destination(cluster_cli: RunCli) -> None:
     assert document == {"flows": 2, "counts": [{"destination": "198.51.100.8:443", "flows": 2}]}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("sample_flows")
 def test_watch_filters_by_direction(
     cluster: InProcessCluster, spawn_cli: Callable[..., subprocess.Popen[bytes]]

@@ -18,6 +18,8 @@ from tests.integration.cli.runner import RunCli
 from tests.integration.cli.terminal import Terminal
 from tests.integration.client.servers import InProcessCluster
 
+pytestmark = pytest.mark.slow
+
 
 def make_flows(iteration: int) -> list[FlowRecord]:
     now_ms = int(time.time() * 1000)

@@ -12,6 +12,8 @@ import pytest
 from tests.integration.cli.runner import RunCli
 from tests.integration.client.servers import InProcessCluster
 
+pytestmark = pytest.mark.slow
+
 FLOW = ("tcp", "203.0.113.1:41234", "198.51.100.7:443")
 BACKEND_A, BACKEND_B = "10.0.0.5:8443", "10.0.0.6:8443"
 YEAR_MS = 365 * 86_400_000

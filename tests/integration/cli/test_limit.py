@@ -6,6 +6,8 @@ import json
 import urllib.request
 from pathlib import Path
 
+import pytest
+
 from rocinante.client import Client
 from tests.integration.cli.runner import RunCli, split_columns
 from tests.integration.cli.terminal import Terminal
@@ -75,6 +77,7 @@ def test_rest_clears_counter() -> None:
             wait_until(lambda: client.limits.take("shop/user", "ann", limit=3, window_s=86_400, units=0).left == 3)
 
 
+@pytest.mark.slow
 def test_live_top_survives_cluster_outage(cluster: InProcessCluster) -> None:
     terminal = Terminal("-c", cluster.endpoints[0], "--timeout", "0.5", "limit", "top", "--interval", "200ms")
     try:
@@ -94,6 +97,7 @@ RULES_YAML = "domain: shop\ndescriptors:\n  - key: user\n    rate_limit: {unit: 
 YEAR_S = 365 * 86_400
 
 
+@pytest.mark.slow
 def test_get_shows_remaining_quota(cluster_cli: RunCli, cluster: InProcessCluster, tmp_path: Path) -> None:
     def get_quota(*arguments: str) -> tuple[int, int | None, int | None]:
         (document,) = json.loads(cluster_cli("limit", "get", *arguments, "-o", "json").out)
@@ -118,6 +122,7 @@ def test_get_shows_remaining_quota(cluster_cli: RunCli, cluster: InProcessCluste
         assert get_quota("login", "ann") == (4, 5, 1)
 
 
+@pytest.mark.slow
 def test_clear_and_get_suggest_counted_key(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
     with Client(cluster.endpoints) as client:
         assert client.limits.take("shop/user", "ann", limit=3, window_s=YEAR_S)

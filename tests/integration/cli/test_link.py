@@ -64,6 +64,7 @@ def test_list_explains_divergence_recovery_and_remote_pause(cluster_cli: RunCli,
     assert json.loads(cluster_cli("link", "-o", "json").out)["links"] == [link_to_json(link)]
 
 
+@pytest.mark.slow
 def test_key_conflicts_show_both_values(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
     links = cluster.node.links
     assert cluster_cli("link", "conflicts").text.startswith("no conflicts: ")
@@ -105,6 +106,7 @@ def test_link_action_is_applied_and_reported(
     assert (result.status, "'dc9' is not in the configuration" in result.err) == (1, True)
 
 
+@pytest.mark.slow
 def test_irreversible_action_requires_yes_without_terminal(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
     cluster.node.links.link_views = (DC2_LINK,)
     cluster_cli("flow", "put", *TUPLE_OPTIONS, "--origin", "dc2")
@@ -119,6 +121,7 @@ def test_irreversible_action_requires_yes_without_terminal(cluster_cli: RunCli, 
     assert cluster.node.links.control_calls == []
 
 
+@pytest.mark.slow
 def test_delete_by_filter_suggests_linked_origin(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
     cluster_cli("flow", "put", *TUPLE_OPTIONS, "--origin", "dc2")
     cluster.node.links.link_views = (DC2_LINK,)

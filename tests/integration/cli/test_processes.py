@@ -17,6 +17,8 @@ from tests.integration.cli.runner import CLI_COMMAND
 from tests.integration.client.servers import InProcessCluster
 from tests.support.tools import ROOT
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 60.0
 SpawnCli = Callable[..., "subprocess.Popen[bytes]"]
 

@@ -76,6 +76,7 @@ def config(tmp_path: Path) -> Path:
     return file
 
 
+@pytest.mark.slow
 def test_saved_state_is_restored_on_every_node(
     cluster_cli: RunCli, snapshot_cluster: InProcessCluster, config: Path, tmp_path: Path
 ) -> None:

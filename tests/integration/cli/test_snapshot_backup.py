@@ -48,6 +48,7 @@ def get_backup_path(result: CliResult) -> Path:
     return Path(json.loads(result.out)["path"])
 
 
+@pytest.mark.slow
 def test_backup_keeps_newest_and_unrelated_files(run_backup: RunCli, cli: RunCli, tmp_path: Path) -> None:
     first = get_backup_path(run_backup())
     copy = Path(shutil.copy(first, tmp_path / "test-dc1-20200101T000000Z-0000.snap"))
@@ -59,6 +60,7 @@ def test_backup_keeps_newest_and_unrelated_files(run_backup: RunCli, cli: RunCli
     assert "1 keys" in cli("snapshot", "verify", str(get_backup_path(result))).text
 
 
+@pytest.mark.slow
 def test_backup_neither_counts_nor_deletes_changed_files(run_backup: RunCli, tmp_path: Path) -> None:
     good, truncated, replaced, removed = (get_backup_path(run_backup()) for _ in range(4))
     truncated.write_bytes(truncated.read_bytes()[:-1])
@@ -115,6 +117,7 @@ def test_backup_rejects_concurrency_corrupt_history_zero_keep(run_backup: RunCli
     assert list(tmp_path.glob("*.snap")) == [first]
 
 
+@pytest.mark.slow
 def test_backup_needs_leader_but_not_first_node(cli: RunCli, tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         command = ("snapshot", "backup", str(tmp_path), "--config", str(cluster.config), "--min-free-mib", "1")

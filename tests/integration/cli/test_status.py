@@ -8,6 +8,8 @@ import signal
 import subprocess
 import time
 
+import pytest
+
 from rocinante.server.interfaces import LinkState, LinkView
 from tests.integration.cli.runner import CLI_COMMAND, RunCli
 from tests.integration.client.servers import InProcessCluster
@@ -65,6 +67,7 @@ def test_top_prints_once_without_terminal(cluster_cli: RunCli, cluster: InProces
     assert next(iter(metrics.values()))["memory_bytes"] > 1 << 20
 
 
+@pytest.mark.slow
 def test_status_watch_repeats_until_sigint(cluster: InProcessCluster) -> None:
     command = [*CLI_COMMAND, "status", "--watch", "--interval", "100ms", "-c", cluster.endpoints[0]]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ) as process:
@@ -79,6 +82,7 @@ def test_status_watch_repeats_until_sigint(cluster: InProcessCluster) -> None:
         assert process.wait(30) == 0
 
 
+@pytest.mark.slow
 def test_events_follow_streams_new_events(cluster: InProcessCluster) -> None:
     cluster.node.monitor.queue_event("reload", "the first")
     cluster.node.monitor.run_checks()

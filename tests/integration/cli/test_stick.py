@@ -40,6 +40,7 @@ def test_missing_tables_are_reported(cluster_cli: RunCli) -> None:
     assert (result.status, result.err) == (1, "rocinante: stick table 'web' not found\n")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("sample_entries")
 def test_tables_and_entries_are_listed(cluster_cli: RunCli) -> None:
     lines = cluster_cli("stick", "list").text.splitlines()
@@ -81,6 +82,7 @@ def test_clear_removes_key_source_or_table(cluster_cli: RunCli) -> None:
     assert cluster_cli("stick", "list", "mypeers/web").text == "no entries\n"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("sample_entries")
 def test_clear_drains_server(cluster_cli: RunCli) -> None:
     result = cluster_cli("stick", "clear", "mypeers/web", "--server", "s1")
@@ -114,6 +116,7 @@ def test_invalid_usage_exits_2(cluster_cli: RunCli, arguments: list[str], proble
     assert problem in result.err
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("sample_entries")
 def test_watch_prints_snapshot_and_changes(
     cluster: InProcessCluster, spawn_cli: Callable[..., subprocess.Popen[bytes]]

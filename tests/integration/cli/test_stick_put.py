@@ -52,6 +52,7 @@ def sample_tables(cluster: InProcessCluster) -> None:
         client.sticks.put(WEB_TABLE._replace(name="per_lb"), [entry], source="lb1")
 
 
+@pytest.mark.slow
 @requires("haproxy")
 def test_put_bans_address_in_haproxy(cluster_cli: RunCli, cluster: InProcessCluster, tmp_path: Path) -> None:
     with ExitStack() as stack:
@@ -95,6 +96,7 @@ def test_put_keeps_other_columns(cluster_cli: RunCli) -> None:
     assert (values["http_req_rate"]["per_period"], entry["left_ms"] <= 60_000) == (9, True)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("sample_tables")
 def test_put_rejects_invalid_input(cluster_cli: RunCli) -> None:
     before = cluster_cli("stick", "list", "-o", "csv").text

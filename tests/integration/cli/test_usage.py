@@ -89,6 +89,7 @@ USAGE_ERRORS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"), USAGE_ERRORS, ids=[" ".join(arguments) for arguments, _ in USAGE_ERRORS]
 )
@@ -116,6 +117,7 @@ def walk_commands(command: Any, *path: str) -> Iterator[tuple[tuple[str, ...], b
         yield from walk_commands(child, *path, name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("subcommand", SUBCOMMANDS)
 def test_every_help_has_matching_examples(cli: RunCli, subcommand: str) -> None:
     for command, is_group in walk_commands(load_subcommand(subcommand), subcommand):
@@ -132,6 +134,7 @@ def test_every_help_has_matching_examples(cli: RunCli, subcommand: str) -> None:
     assert cli(subcommand, "-h").text == cli(subcommand, "--help").text
 
 
+@pytest.mark.slow
 def test_root_help_lists_all_subcommands(cli: RunCli) -> None:
     text = cli("--help").text
     for name in SUBCOMMANDS:

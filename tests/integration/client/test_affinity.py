@@ -104,6 +104,7 @@ def test_affinity_assigns_reassigns_and_releases(client: Client, flow_arg: FlowT
         affinity.get(flow_arg)
 
 
+@pytest.mark.slow
 def test_affinity_racing_balancers_agree(client: Client, single_node: InProcessCluster) -> None:
     with Client(single_node.endpoints) as other, ThreadPoolExecutor(8) as pool:
         balancers = [(open_affinity(client), A), (open_affinity(other), B)]
@@ -203,6 +204,7 @@ def test_affinity_falls_back_on_rejected_claims(
         assert (stored_backend(client, 1), len(conflicts)) == (B, 1)
 
 
+@pytest.mark.slow
 def test_affinity_renews_only_flows_in_use(client: Client) -> None:
     client.flows.put(FlowRecord(make_flow(3), backend=B, deadline_ms=2**64 - 1))
     with open_affinity(client, ttl=3) as affinity:
@@ -223,6 +225,7 @@ def test_affinity_renews_only_flows_in_use(client: Client) -> None:
         assert affinity.stats.renewals >= 2
 
 
+@pytest.mark.slow
 def test_affinity_frees_idle_flows(client: Client) -> None:
     with open_affinity(client, ttl=1) as affinity:
         affinity.get_or_assign(make_flow(), choose=lambda: A)
@@ -230,6 +233,7 @@ def test_affinity_frees_idle_flows(client: Client) -> None:
         assert affinity.stats.renewals == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("selection", [{}, {"port": 1}], ids=["mirrored", "not mirrored"])
 def test_affinity_reclaims_vanished_flow(client: Client, selection: dict[str, Any]) -> None:
     with open_affinity(client, ttl=2, **selection) as affinity:
@@ -240,6 +244,7 @@ def test_affinity_reclaims_vanished_flow(client: Client, selection: dict[str, An
         )
 
 
+@pytest.mark.slow
 def test_affinity_reclaims_flow_expired_during_outage(client: Client, single_node: InProcessCluster) -> None:
     with open_affinity(client, ttl=1) as affinity:
         affinity.get_or_assign(make_flow(), choose=lambda: A)
@@ -305,6 +310,7 @@ def test_affinity_stale_mirror_keeps_local_changes(client: Client) -> None:
         assert affinity.stats.conflicts == 0
 
 
+@pytest.mark.slow
 def test_affinity_late_renewal_keeps_newer_changes(client: Client) -> None:
     with open_affinity(client) as first, open_affinity(client, ttl=3) as second:
         wait_for_mirror(client, second)

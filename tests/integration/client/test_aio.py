@@ -73,6 +73,7 @@ def test_basic_operations(single_node: InProcessCluster) -> None:
     run_with_client(single_node, work)
 
 
+@pytest.mark.slow
 def test_waiting_call_does_not_block_event_loop(single_node: InProcessCluster) -> None:
     async def work(client: Client) -> None:
         await client.kv.put("a", "1")
@@ -174,6 +175,7 @@ def test_unawaited_mirror_raises_helpful_error() -> None:
     asyncio.run(read())
 
 
+@pytest.mark.slow
 def test_canceled_mirror_leaks_no_thread(single_node: InProcessCluster) -> None:
     async def work(client: Client) -> None:
         single_node.stop_server(0)

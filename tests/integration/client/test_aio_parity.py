@@ -16,6 +16,8 @@ from tests.integration.client import test_flow_writer as flow_writer
 from tests.integration.client.aio_adapter import blocking_client
 from tests.integration.client.servers import InProcessCluster
 
+pytestmark = pytest.mark.slow
+
 EXCLUDED_TESTS: Final = {
     "test_writer_backs_off_from_busy_cluster": "inspects the writer thread, which both clients share",
     "test_writer_reopens_evicted_session": "inspects the writer thread, which both clients share",

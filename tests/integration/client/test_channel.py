@@ -166,6 +166,7 @@ def test_idle_connection_is_not_reused(single_node: InProcessCluster) -> None:
         assert single_node.key_version(b"a") == 2
 
 
+@pytest.mark.slow
 def test_unresponsive_connection_is_not_reused(single_node: InProcessCluster) -> None:
     with closing(Network()) as network:
         route = network.forward(single_node.grpc_ports[0])
@@ -205,6 +206,7 @@ def test_watch_uses_dedicated_connection(single_node: InProcessCluster, close: C
     client.close()
 
 
+@pytest.mark.slow
 def test_garbage_collected_watch_cancels_call(single_node: InProcessCluster) -> None:
     with Client(single_node.endpoints) as client:
         watches = [client.flows.watch(snapshot=True) for _ in range(CLIENT_STREAMS_MAX + 1)]

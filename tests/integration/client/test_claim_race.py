@@ -12,10 +12,13 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from rocinante.client import Client
 from tests.integration.client.claim_racer import TIMEOUT_S, make_columns
 from tests.support.cluster import Cluster
+
+pytestmark = pytest.mark.slow
 
 PORTS = range(1, 9)
 """Backend ports, one per racing process."""

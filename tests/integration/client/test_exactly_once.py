@@ -120,6 +120,7 @@ def test_concurrent_writes_apply_once_despite_random_drops(
     assert sum(len(proxy.injected) for proxy in proxies) > 0, "no fault was injected, so the test proves nothing"
 
 
+@pytest.mark.slow
 def test_timeout_after_lost_response_raises_outcome_unknown(
     single_node: InProcessCluster, proxy: ChaosProxy, client: Client
 ) -> None:

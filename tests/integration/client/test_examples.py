@@ -36,6 +36,7 @@ def test_cookbook_lists_every_example() -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", INLINE_EXAMPLES)
 def test_doc_snippet_runs_unmodified(cluster: InProcessCluster, client: Client, name: str, tmp_path: Path) -> None:
     """The `# → …` comments in a snippet specify its expected output."""
@@ -79,6 +80,7 @@ def is_listening(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
+@pytest.mark.slow
 def test_nat_example_keeps_translation_after_failover(cluster: InProcessCluster, client: Client) -> None:
     flow = "10.0.0.9:5353 192.0.2.1:443"
     with running_example(cluster, "nat.py") as first_nat:
@@ -114,6 +116,7 @@ def test_dashboard_example_prints_flows(cluster: InProcessCluster, client: Clien
 # --- programs in other languages
 
 
+@pytest.mark.slow
 @requires("curl")
 def test_curl_example_writes_flow(cluster: InProcessCluster, client: Client) -> None:
     output = run_command(cluster, "sh", EXAMPLES_DIRECTORY / "first.sh", cluster.urls[0])
@@ -123,6 +126,7 @@ def test_curl_example_writes_flow(cluster: InProcessCluster, client: Client) -> 
     assert_flow_stored(client)
 
 
+@pytest.mark.slow
 @requires("node", "npm")
 def test_javascript_example_writes_flow(cluster: InProcessCluster, client: Client, tmp_path: Path) -> None:
     program = EXAMPLES_DIRECTORY / "first.js"
@@ -134,6 +138,7 @@ def test_javascript_example_writes_flow(cluster: InProcessCluster, client: Clien
     assert_flow_stored(client)
 
 
+@pytest.mark.slow
 @requires("gcc", "curl")
 def test_c_example_encodes_batch(cluster: InProcessCluster, client: Client, tmp_path: Path) -> None:
     run_command(cluster, "gcc", "-Wall", "-Werror", "-o", tmp_path / "flow", EXAMPLES_DIRECTORY / "flow.c")

@@ -41,6 +41,7 @@ def test_client_survives_loss_of_only_seed(three_nodes: InProcessCluster) -> Non
         assert client.kv.get("a").version == 2
 
 
+@pytest.mark.slow
 def test_client_reaches_node_with_slow_handshake(single_node: InProcessCluster) -> None:
     with closing(Network()) as network:
         route = network.forward(single_node.grpc_ports[0])
@@ -49,6 +50,7 @@ def test_client_reaches_node_with_slow_handshake(single_node: InProcessCluster) 
             assert client.cluster.status(f"{HOST}:{route.port}").role  # this call is not retried
 
 
+@pytest.mark.slow
 def test_call_waits_for_node_restart(single_node: InProcessCluster) -> None:
     with Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as client:
         client.kv.put("a", "1")
@@ -59,6 +61,7 @@ def test_call_waits_for_node_restart(single_node: InProcessCluster) -> None:
         restart.join()
 
 
+@pytest.mark.slow
 def test_calls_report_connection_refused() -> None:
     with Client(f"{HOST}:{free_port()}", timeout_s=1.5) as client:
         for call in (lambda: client.kv.put("a", "1"), lambda: client.kv.get("a"), client.cluster.members):
@@ -66,6 +69,7 @@ def test_calls_report_connection_refused() -> None:
                 call()
 
 
+@pytest.mark.slow
 def test_grpc_client_detects_rest_port() -> None:
     with (
         in_process_cluster(rest=True) as cluster,
@@ -75,6 +79,7 @@ def test_grpc_client_detects_rest_port() -> None:
         client.kv.get("a")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "error", "message"),
     [
@@ -101,6 +106,7 @@ def test_degraded_cluster_raises_specific_error(
             assert client.kv.get("a").version == 1, "a write reported as rejected must not be applied"
 
 
+@pytest.mark.slow
 def test_write_retries_until_cluster_has_capacity(single_node: InProcessCluster) -> None:
     with Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as client:
         client.kv.put("a", "1")

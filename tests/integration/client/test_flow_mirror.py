@@ -47,6 +47,7 @@ def replay_changes(changes: list[FlowChange]) -> dict[str, FlowRecord]:
     return table
 
 
+@pytest.mark.slow
 def test_flow_mirror_equals_table_at_each_index(client: Client, mirror: FlowMirror) -> None:
     rng = random.Random(7)
     candidates = [
@@ -251,6 +252,7 @@ def test_flow_mirror_applies_split_entry_atomically(
     assert len(mirror) == count
 
 
+@pytest.mark.slow
 def test_flow_mirror_survives_outage_and_reports_age(three_nodes: InProcessCluster) -> None:
     with (
         Client(three_nodes.endpoints, timeout_s=WAIT_TIMEOUT_S) as client,
@@ -294,6 +296,7 @@ def test_flow_mirror_reloads_after_log_compaction(three_nodes: InProcessCluster)
         wait_until(lambda: replay_changes(changes).keys() == {entry.id for entry in mirror})
 
 
+@pytest.mark.slow
 def test_flow_mirror_reloads_after_cluster_restore(single_node: InProcessCluster) -> None:
     """After a restore, the cluster's commit index is lower than the mirror's position."""
     changes: list[FlowChange] = []
@@ -326,6 +329,7 @@ def test_callback_cannot_wait_for_own_mirror(single_node: InProcessCluster) -> N
         assert isinstance(raised[0], FailedPrecondition)
 
 
+@pytest.mark.slow
 def test_flow_mirror_fails_over_from_partitioned_node(three_nodes: InProcessCluster) -> None:
     """A partitioned node does not close its connections; it just stops responding."""
     with closing(Network()) as network:
@@ -342,6 +346,7 @@ def test_flow_mirror_fails_over_from_partitioned_node(three_nodes: InProcessClus
             keys.wait(client.kv.put("a", "1"))
 
 
+@pytest.mark.slow
 def test_flow_mirror_can_start_before_cluster(single_node: InProcessCluster) -> None:
     single_node.stop_server(0)
     with Client(single_node.endpoints, timeout_s=0.3) as client:

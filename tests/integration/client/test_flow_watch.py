@@ -15,6 +15,8 @@ from tests.integration.client.flow_helpers import flow_number, source_ports, tcp
 from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 from tests.support.polling import wait_until
 
+pytestmark = pytest.mark.slow
+
 LARGE_WRITE_FLOWS = 60_000
 
 

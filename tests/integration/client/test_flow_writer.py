@@ -148,6 +148,7 @@ def test_slow_batch_does_not_block_other_responses(
     assert stored_counts(client) == dict.fromkeys(range(5), 1)
 
 
+@pytest.mark.slow
 def test_writer_coalesces_updates_of_same_flow(client: Client, single_node: InProcessCluster) -> None:
     with client.flows.writer(linger_s=0) as writer:
         writer.put(make_record(0), until="committed")
@@ -273,6 +274,7 @@ def test_writer_backs_off_from_busy_cluster(client: Client, single_node: InProce
     assert stored_counts(client) == dict.fromkeys(range(100), 1)
 
 
+@pytest.mark.slow
 def test_writer_reports_permanently_rejected_batch(client: Client, single_node: InProcessCluster) -> None:
     """The writer retries until its timeout, then reports the batch so that the caller can put it again."""
     reports: list[BatchReport] = []
@@ -288,6 +290,7 @@ def test_writer_reports_permanently_rejected_batch(client: Client, single_node: 
     assert stored_counts(client) == {0: 1, 1: 1}
 
 
+@pytest.mark.slow
 def test_flush_raises_unreported_failure(client: Client, single_node: InProcessCluster) -> None:
     writer = client.flows.writer(timeout_s=SHORT_TIMEOUT_S, when_unavailable="fail")
     writer.put(make_record(0), until="committed")
@@ -302,6 +305,7 @@ def test_flush_raises_unreported_failure(client: Client, single_node: InProcessC
     assert stored_counts(client) == {0: 1, 2: 1}
 
 
+@pytest.mark.slow
 def test_writer_close_times_out_during_outage(single_node: InProcessCluster) -> None:
     with Client(single_node.endpoints, timeout_s=SHORT_TIMEOUT_S) as client:
         writer = client.flows.writer()
@@ -317,6 +321,7 @@ def test_writer_close_times_out_during_outage(single_node: InProcessCluster) -> 
         single_node.node.be_normal()
 
 
+@pytest.mark.slow
 def test_client_close_reports_unwritten_records(single_node: InProcessCluster) -> None:
     client = Client(single_node.endpoints, timeout_s=SHORT_TIMEOUT_S)
     writer = client.flows.writer()
@@ -372,6 +377,7 @@ def test_partially_rejected_put_leaves_no_waiter(client: Client, single_node: In
     assert stored_counts(client).keys() == {0, 1, 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("drop_point", list(DropPoint))
 def test_batch_applies_once_after_lost_connection(drop_point: DropPoint, single_node: InProcessCluster) -> None:
     with (
@@ -399,6 +405,7 @@ def test_writer_reopens_evicted_session(client: Client, single_node: InProcessCl
     assert stored_counts(client) == {0: 1, 1: 1, 9: 1}
 
 
+@pytest.mark.slow
 def test_delayed_batch_never_overwrites_newer_update(
     client: Client, single_node: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -430,6 +437,7 @@ def test_delayed_batch_never_overwrites_newer_update(
     ] == [2]
 
 
+@pytest.mark.slow
 def test_concurrent_threads_share_writers(client: Client) -> None:
     def work(writer: FlowWriter, base: int) -> None:
         for count in range(1, 21):
@@ -475,6 +483,7 @@ def test_invalid_until_writes_nothing(client: Client, until: str) -> None:
     assert not stored_counts(client)
 
 
+@pytest.mark.slow
 def test_until_error_names_unknown_or_unreachable_member(three_nodes: InProcessCluster) -> None:
     with Client(three_nodes.endpoints, timeout_s=WAIT_TIMEOUT_S) as client, client.flows.writer() as writer:
         with pytest.raises(InvalidArgument, match=r"until: 'node9' is neither a member \(node1, node2"):
@@ -505,6 +514,7 @@ def test_until_all_queries_members_concurrently(three_nodes: InProcessCluster, m
         client.flows.put(make_record(1), until="all")
 
 
+@pytest.mark.slow
 def test_barrier_waits_for_members_after_commit(three_nodes: InProcessCluster) -> None:
     with Client(three_nodes.endpoints, timeout_s=WAIT_TIMEOUT_S) as client, client.flows.writer() as writer:
         writer.put(make_record(1), until="committed")

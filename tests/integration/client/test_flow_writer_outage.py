@@ -16,6 +16,8 @@ from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 from tests.integration.client.writer_helpers import make_record, stored_counts, written_batches
 from tests.support.polling import wait_until
 
+pytestmark = pytest.mark.slow
+
 SHORT_S = 0.3
 
 

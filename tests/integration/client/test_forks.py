@@ -16,6 +16,8 @@ from rocinante.client import Client
 from tests.integration.client import fork_programs
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 120.0
 
 

@@ -11,6 +11,8 @@ import pytest
 
 from tests.integration.client.servers import InProcessCluster
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 CONCURRENT_PROGRAM = """
 from gevent import monkey

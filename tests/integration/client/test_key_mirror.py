@@ -15,6 +15,8 @@ from rocinante.state.command import CommandKind
 from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 from tests.support.polling import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def test_key_mirror_equals_keys_at_each_revision(client: Client) -> None:
     rng = random.Random(7)

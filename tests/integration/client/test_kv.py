@@ -114,6 +114,7 @@ def test_compacted_revisions_are_out_of_range(client: Client) -> None:
         next(client.kv.watch("a", from_revision=2))
 
 
+@pytest.mark.slow
 def test_oversized_range_fails_fast_but_paginates(client: Client) -> None:
     for number in range(40):
         client.kv.put(f"big/{number:02}", b"x" * 512 * 1024)
@@ -183,6 +184,7 @@ def test_ttl_creates_leases_in_transactions(client: Client, single_node: InProce
         put("key", "1", ttl="soon")
 
 
+@pytest.mark.slow
 def test_lock_is_mutually_exclusive(client: Client, single_node: InProcessCluster) -> None:
     other = client.kv.lock("import")
     with client.kv.lock("import", ttl=30) as lock:
@@ -211,6 +213,7 @@ def test_lock_is_mutually_exclusive(client: Client, single_node: InProcessCluste
     assert not single_node.node.state.list_leases()
 
 
+@pytest.mark.slow
 def test_lock_holder_is_notified_of_loss(client: Client) -> None:
     lock_lost = threading.Event()
     lock = client.kv.lock("import", ttl=2, on_lost=lock_lost.set)

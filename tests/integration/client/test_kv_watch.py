@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from rocinante.client import Client, EventKind
 from rocinante.client.txn import put
 from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
@@ -33,6 +35,7 @@ def test_key_watch_can_omit_puts(client: Client) -> None:
         assert next(events).kind is EventKind.DELETE
 
 
+@pytest.mark.slow
 def test_slow_watch_reader_loses_no_events(client: Client, single_node: InProcessCluster) -> None:
     with client.kv.watch("k", from_revision=1) as events:
         client.kv.put("k", "0")
@@ -42,6 +45,7 @@ def test_slow_watch_reader_loses_no_events(client: Client, single_node: InProces
         assert [next(events).item.version for _ in range(300)] == list(range(2, 302))
 
 
+@pytest.mark.slow
 def test_node_failure_within_revision_loses_no_events(three_nodes: InProcessCluster) -> None:
     """One revision has 3 MB of deletions, which is more than can be in flight at once."""
     keys = [f"k{number:04}{'-' * 1000}" for number in range(3_000)]
@@ -68,6 +72,7 @@ def test_node_failure_within_revision_loses_no_events(three_nodes: InProcessClus
         assert next(events).item.key == b"k", "no event may be repeated"
 
 
+@pytest.mark.slow
 def test_idle_key_watch_resumes_after_compaction(three_nodes: InProcessCluster) -> None:
     with Client(three_nodes.endpoints) as client, ThreadPoolExecutor() as threads:
         events = client.kv.watch("quiet")

@@ -40,6 +40,7 @@ def remaining_units(client: Client, key: str | bytes = "ann") -> int:
     return client.limits.take("login", key, limit=100, window_s=DAY_S, units=0).left
 
 
+@pytest.mark.slow
 def test_limit_is_shared_by_all_processes(client: Client, other: Client) -> None:
     for peer in (client, other):
         peer.limits.wait()
@@ -73,6 +74,7 @@ def test_already_used_units_can_exceed_limit(client: Client, other: Client) -> N
     wait_until(lambda: other.limits.take("tokens", "ann", **budget, units=0).left == 100)
 
 
+@pytest.mark.slow
 def test_counts_are_read_from_leader(three_nodes: InProcessCluster) -> None:
     """The leader is the first node to know what is committed."""
 
@@ -115,6 +117,7 @@ def test_urgent_counts_arrive_before_commit(client: Client, other: Client, singl
     wait_until(lambda: remaining_units(other) == 10)
 
 
+@pytest.mark.slow
 def test_ignored_uncommitted_count_is_discarded(client: Client, other: Client) -> None:
     """A front end that has missed a clear publishes a count from before it."""
     for peer in (client, other):
@@ -170,6 +173,7 @@ def test_decisions_during_outage_are_published_later(
     wait_until(lambda: client.limits.problem is None)
 
 
+@pytest.mark.slow
 def test_counts_stay_exact_across_node_restarts(three_nodes: InProcessCluster) -> None:
     with (
         Client(three_nodes.endpoints, timeout_s=WAIT_TIMEOUT_S) as first,
@@ -193,6 +197,7 @@ def test_counts_stay_exact_across_node_restarts(three_nodes: InProcessCluster) -
             assert used(third) == 808
 
 
+@pytest.mark.slow
 def test_clearing_table_resets_counts(client: Client, other: Client) -> None:
     for peer in (client, other):
         assert peer.limits.take("login", "ann", limit=100, window_s=DAY_S, units=50)
@@ -203,6 +208,7 @@ def test_clearing_table_resets_counts(client: Client, other: Client) -> None:
     wait_until(lambda: remaining_units(other) == 70)
 
 
+@pytest.mark.slow
 def test_forked_child_counts_separately(client: Client, single_node: InProcessCluster) -> None:
     """A web server may load the application, including its rate limiter, before it forks its workers."""
     program = f"""
@@ -223,6 +229,7 @@ assert not child or os.waitpid(child, 0)[1] == 0
     assert remaining_units(client) == 50
 
 
+@pytest.mark.slow
 def test_yearly_counts_are_renewed_before_expiry(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Stick entries cannot live for a year, so any client that sees an entry about to expire before its window ends
     rewrites it."""
@@ -235,6 +242,7 @@ def test_yearly_counts_are_renewed_before_expiry(client: Client, monkeypatch: py
     wait_until(lambda: (client.sticks.get(COUNTS_TABLE.name, key.hex())[0].left_ms or 0) > 3_600_000)
 
 
+@pytest.mark.slow
 def test_limited_lists_rejected_keys(client: Client, other: Client) -> None:
     client.limits.front_end, other.limits.front_end = "lb1", "lb2"
     for _ in range(3):
@@ -279,6 +287,7 @@ def test_counts_are_published_before_rejections(client: Client, monkeypatch: pyt
     assert written[:3] == ["counts", "counts", "refusals"]
 
 
+@pytest.mark.slow
 def test_clear_resets_single_key(client: Client, other: Client) -> None:
     for peer in (client, other):
         assert peer.limits.take("login", "ann", limit=10, window_s=DAY_S, units=5)
@@ -295,6 +304,7 @@ def test_clear_resets_single_key(client: Client, other: Client) -> None:
         other.limits.clear("login", "cid")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("clear_all", "force_reload"), [(False, False), (True, True)])
 def test_clear_applies_to_partitioned_front_end(
     three_nodes: InProcessCluster, clear_all: bool, force_reload: bool
@@ -354,6 +364,7 @@ def test_limits_reject_invalid_arguments(client: Client) -> None:
             client.limits.refund(taken, units)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_wait_explains_timeout_during_outage(single_node: InProcessCluster) -> None:
     single_node.stop_server(0)
     with Client(single_node.endpoints, timeout_s=0.2) as client:

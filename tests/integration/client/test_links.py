@@ -18,6 +18,8 @@ from rocinante.errors import InvalidArgument, NotFound, OutcomeUnknown
 from rocinante.formats.links import LinkDone
 from tests.integration.client.servers import InProcessCluster
 
+pytestmark = pytest.mark.slow
+
 LINK = LinkView(
     "dc2",
     "hub",

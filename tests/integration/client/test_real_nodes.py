@@ -58,6 +58,7 @@ def check_order(changes: Iterable[FlowChange]) -> None:
                 last[flow] = count
 
 
+@pytest.mark.slow
 def test_clients_survive_leader_faults_under_load(
     cluster: Cluster, tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:

@@ -140,6 +140,7 @@ def test_unknown_path_suggests_older_node() -> None:
     assert "older than this client" in error.message
 
 
+@pytest.mark.slow
 def test_rest_degraded_cluster_raises_specific_error(rest: RestClient, rest_cluster: InProcessCluster) -> None:
     rest.kv.put("a", "1")
     rest_cluster.node.be_without_leader()
@@ -163,6 +164,7 @@ def test_misspelled_client_argument_is_rejected(client_class: Callable[..., obje
         client_class("http://127.0.0.1:1", timeout=5)
 
 
+@pytest.mark.slow
 def test_rest_reports_connection_refused() -> None:
     with RestClient(f"http://{HOST}:{free_port()}", timeout_s=1.5) as client:
         with pytest.raises(Unavailable, match="connection refused"):

@@ -56,6 +56,7 @@ def running_python(*program: str) -> Iterator[subprocess.Popen[str]]:
             process.kill()
 
 
+@pytest.mark.slow
 def test_shared_mirror_outlives_updater_process(single_node: InProcessCluster, client: Client, tmp_path: Path) -> None:
     client.flows.put([tcp_record(number) for number in range(500)])
     stop = threading.Event()
@@ -127,6 +128,7 @@ def create_table(directory: Path) -> tuple[SharedMirrorFiles, SharedTableWriter,
     return mirror_files, writer, SharedTableReader(mirror_files.head, mirror_files.open, lambda: Unavailable("none"))
 
 
+@pytest.mark.slow
 def test_reader_never_sees_partial_change(tmp_path: Path) -> None:
     """Another process updates the table continuously and is killed during a change."""
     with running_python("-m", "tests.integration.client.shared_mirror_writer", str(tmp_path)) as writer:
@@ -245,6 +247,7 @@ def test_abandoned_mirror_files_are_removed(tmp_path: Path) -> None:
     other.leave()
 
 
+@pytest.mark.slow
 def test_shared_mirror_reports_insufficient_space(
     single_node: InProcessCluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

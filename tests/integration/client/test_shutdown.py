@@ -14,6 +14,8 @@ import pytest
 from rocinante.client import Client
 from tests.integration.client.servers import InProcessCluster
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 FLOW_COUNT = 20_000
 PROGRAM_PRELUDE = f"""

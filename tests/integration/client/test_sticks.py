@@ -169,6 +169,7 @@ def test_large_put_is_split_into_batches(client: Client, monkeypatch: pytest.Mon
     assert sum(1 for _ in client.sticks.list("ids", page=100)) == 700
 
 
+@pytest.mark.slow
 def test_invalid_stick_calls_raise_specific_errors(client: Client, single_node: InProcessCluster) -> None:
     assert client.sticks.put(WEB, []).entries == 0
     for call, error, message in (

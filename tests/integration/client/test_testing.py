@@ -7,6 +7,8 @@ import pytest
 from rocinante.client import Client
 from rocinante.flows import FlowRecord
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = ["rocinante.testing"]
 
 

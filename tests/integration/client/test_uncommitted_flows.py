@@ -74,6 +74,7 @@ def test_writer_sends_no_early_flows_by_default(single_node: InProcessCluster, c
         assert not next(uncommitted_watch).is_uncommitted
 
 
+@pytest.mark.slow
 def test_retried_batch_is_not_delivered_early_again(single_node: InProcessCluster, other: Client) -> None:
     """The batch may already be committed, and so may newer records of its flows."""
     with (

@@ -111,6 +111,7 @@ def test_datacenter_wait_does_not_block_other_records(client: Client, slow_links
         assert not waiting.is_alive()
 
 
+@pytest.mark.slow
 def test_timeout_error_names_lagging_datacenter(client: Client, slow_links: SlowLinks) -> None:
     with pytest.raises(NotApplied) as caught:
         client.flows.put(make_record(1), until="applied:dc2", timeout_s=1)
@@ -128,6 +129,7 @@ def test_older_node_cannot_confirm_datacenter(
         client.flows.put(make_record(1), until="applied:dc2")
 
 
+@pytest.mark.slow
 def test_until_datacenter_over_rest(rest: RestClient, rest_cluster: InProcessCluster) -> None:
     links = rest_cluster.node.links
     links.link_views = (LinkView(REMOTE_DC, REMOTE_DC),)

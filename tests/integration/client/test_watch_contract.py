@@ -59,6 +59,7 @@ def test_watch_on_closed_client_raises(single_node: InProcessCluster, start_watc
         next(start_watch(client))
 
 
+@pytest.mark.slow
 def test_watches_fail_over_without_gap(three_nodes: InProcessCluster) -> None:
     """The client's only seed is the node that fails first."""
     table, written = StickTable("ids", KeyType.INT, 4, 0, (Column(TYPES[0]),)), count()
@@ -82,6 +83,7 @@ def test_watches_fail_over_without_gap(three_nodes: InProcessCluster) -> None:
                 three_nodes.start_server(node_index)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["flows", "keys"])
 def test_watch_waits_during_outage(single_node: InProcessCluster, kind: str, caplog: pytest.LogCaptureFixture) -> None:
     """A watch waits longer than the client's call timeout, or until its own timeout, and then resumes from its

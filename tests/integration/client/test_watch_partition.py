@@ -24,6 +24,8 @@ from tests.support.forwarder import Forwarder, Network
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.slow
+
 LISTEN_HOST: Final = "127.0.0.2"
 """The address on which the nodes listen. Each node has a forwarder on 127.0.0.1, which is the address that its peers
 use."""

@@ -121,6 +121,7 @@ def test_connection_refusal_and_half_close_propagate(
         assert is_closed(client_side)
 
 
+@pytest.mark.slow
 def test_slow_reader_causes_backpressure(
     node_socket: socket.socket, start_forwarder: Callable[..., DatacenterLinkProxy]
 ) -> None:

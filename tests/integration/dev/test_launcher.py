@@ -20,6 +20,8 @@ from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.tools.bench.worker_pool import wait_until
 from tests.support.ports import free_port_range
 
+pytestmark = pytest.mark.slow
+
 CLI_COMMAND = (sys.executable, "-m", "rocinante.cli.main")
 TIMEOUT_S = 120.0
 PORT_COUNT = 6

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import grpc
+import pytest
 from google.protobuf.message import Message
 
 from rocinante.pb.etcd import rpc_pb2 as pb
@@ -56,6 +57,7 @@ def scenario(grpc_client: RawGrpcClient) -> Iterator[object]:
         yield [call_status(grpc_client, *case) for case in REQUESTS]
 
 
+@pytest.mark.slow
 @requires("etcd")
 def test_alarms_behave_as_in_etcd(both_clients: list[RawGrpcClient]) -> None:
     for actual, expected in zip(*map(scenario, both_clients), strict=True):

@@ -218,6 +218,7 @@ def access_keys_as_user(client: AuthClient) -> Iterator[object]:
     yield client.get(b"a")
 
 
+@pytest.mark.slow
 @requires("etcd")
 def test_auth_api_matches_etcd(both_clients: list[RawGrpcClient]) -> None:
     scenarios: tuple[Callable[[AuthClient], Iterator[object]], ...] = (manage_users_and_roles, access_keys_as_user)
@@ -245,6 +246,7 @@ def _enable_auth(client: AuthClient, *users: str) -> None:
     assert client.auth("AuthEnable") == pb.AuthEnableResponse()
 
 
+@pytest.mark.slow
 def test_token_valid_on_all_nodes_until_password_change(node: LocalNode, serve: Serve) -> None:
     first, second = (AuthClient(RawGrpcClient(f"127.0.0.1:{serve(node).port}")) for _ in range(2))
     _enable_auth(first, "a")
@@ -257,6 +259,7 @@ def test_token_valid_on_all_nodes_until_password_change(node: LocalNode, serve: 
     assert second.login("a", "another").put(b"/a/k") == pb.PutResponse()
 
 
+@pytest.mark.slow
 def test_access_file_callers_work_with_auth_enabled(node: LocalNode, serve: Serve) -> None:
     entries = [
         CallerEntry("reader", (hash_token(READER_TOKEN),), permissions=(parse_permission("keys: read /b/"),)),
@@ -284,6 +287,7 @@ def test_access_file_callers_work_with_auth_enabled(node: LocalNode, serve: Serv
     )
 
 
+@pytest.mark.slow
 def test_anonymous_caller_loses_only_key_and_admin_access(node: LocalNode, serve: Serve) -> None:
     """Nodes without tokens, and load balancers that write flows, must keep working when etcd authentication is
     enabled."""
@@ -299,6 +303,7 @@ def test_anonymous_caller_loses_only_key_and_admin_access(node: LocalNode, serve
     )
 
 
+@pytest.mark.slow
 def test_write_authorized_before_revocation_is_rejected(node: LocalNode, serve: Serve) -> None:
     client = AuthClient(RawGrpcClient(f"127.0.0.1:{serve(node).port}"))
     _enable_auth(client, "a")
@@ -313,6 +318,7 @@ def test_write_authorized_before_revocation_is_rejected(node: LocalNode, serve: 
     assert user.put(b"/a/k") == ("PERMISSION_DENIED", "etcdserver: permission denied")
 
 
+@pytest.mark.slow
 def test_write_is_reauthorized_after_concurrent_auth_change(
     node: LocalNode, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -468,6 +474,7 @@ def put_in_nested_txn(client: AuthClient, lease: int) -> Any:
     return reply if isinstance(reply, tuple) else "put"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("action", "lease", "expected_by_user"),
     [

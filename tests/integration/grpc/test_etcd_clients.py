@@ -41,6 +41,7 @@ def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rocinante.server.api.grpc.bounds.STREAM_CHECK_INTERVAL_S", 0.05)
 
 
+@pytest.mark.slow
 @for_each_write
 def test_write_with_unknown_outcome_returns_unavailable(
     grpc_client: RawGrpcClient, node: LocalNode, monkeypatch: pytest.MonkeyPatch, method: str, request_: Message
@@ -69,6 +70,7 @@ def test_write_timeout_with_session_returns_deadline_exceeded(
     assert rejected.code == "DEADLINE_EXCEEDED"
 
 
+@pytest.mark.slow
 @requires("etcdctl")
 def test_etcdctl_does_not_retry_timed_out_write(
     server: GrpcServer, node: LocalNode, monkeypatch: pytest.MonkeyPatch
@@ -92,6 +94,7 @@ def test_require_leader_request_fails_immediately_without_leader(
     assert rejected[:2] == ("UNAVAILABLE", NO_LEADER)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "request_", "text"),
     [(*RANGE, NO_LEADER), *((*write, LEADER_FAILED) for write in WRITES)],

@@ -41,6 +41,7 @@ def etcdctl(server: GrpcServer) -> EtcdctlRunner:
     return make_etcdctl_runner(f"127.0.0.1:{server.port}")
 
 
+@pytest.mark.slow
 def test_every_subcommand(node: LocalNode, serve: Serve) -> None:
     assert {
         step[0] for step in STEPS
@@ -51,6 +52,7 @@ def test_every_subcommand(node: LocalNode, serve: Serve) -> None:
         run_all_subcommands("etcdctl", node, serve(node), mirror, serve(mirror))
 
 
+@pytest.mark.slow
 @requires("etcd")
 def test_snapshot_restores_into_etcd(etcdctl: EtcdctlRunner, tmp_path: Path) -> None:
     """The snapshot contains leases, users and roles but no passwords, so etcd starts with authentication disabled."""

@@ -186,6 +186,7 @@ def test_new_watch_reports_start_index(grpc_client: RawGrpcClient) -> None:
     assert FlowWatchClient(grpc_client).start_index == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes_flows", [True, False], ids=["filtered-out flows", "entries without events"])
 def test_idle_watch_receives_progress_updates(grpc_client: RawGrpcClient, node: LocalNode, writes_flows: bool) -> None:
     first = put_batch(grpc_client, make_record(1)).index
@@ -204,6 +205,7 @@ def test_idle_watch_receives_progress_updates(grpc_client: RawGrpcClient, node: 
     assert reported_indexes == sorted(set(reported_indexes))
 
 
+@pytest.mark.slow
 def test_watch_reports_progress_applied_before_start(grpc_client: RawGrpcClient, node: LocalNode) -> None:
     first = put_batch(grpc_client, make_record(1)).index
     last = node.propose(CommandKind.SESSION_CLOSE, b"").result(WAIT_S).index
@@ -217,6 +219,7 @@ def put_large_batches(grpc_client: RawGrpcClient) -> None:
         grpc_client.call("/rocinante.v1.Flow/Put", pb.PutFlowsRequest(batch=batch), pb.PutFlowsResponse)
 
 
+@pytest.mark.slow
 def test_slow_watcher_catches_up_from_history(grpc_client: RawGrpcClient) -> None:
     watch = FlowWatchClient(grpc_client, batches=True)
     put_large_batches(grpc_client)

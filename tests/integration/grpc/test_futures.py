@@ -49,6 +49,7 @@ def test_futures_completed_together_wake_loop_once() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 def test_concurrent_completions_are_not_lost() -> None:
     async def scenario() -> None:
         bridge = FutureBridge(asyncio.get_running_loop())

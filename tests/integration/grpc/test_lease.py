@@ -26,6 +26,7 @@ def renew(grpc_client: RawGrpcClient, lease: int) -> int:
     return ttl
 
 
+@pytest.mark.slow
 @requires("etcd")
 def test_minimum_ttl_matches_etcd(both_clients: list[RawGrpcClient]) -> None:
     ours, theirs = (

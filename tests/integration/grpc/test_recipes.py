@@ -124,6 +124,7 @@ def run_election_scenario(client: ConcurrencyClient) -> object:
     return results, client.keys()
 
 
+@pytest.mark.slow
 @requires("etcd")
 def test_locks_and_elections_match_etcd(both_clients: list[RawGrpcClient]) -> None:
     """The differential tests in tests/differential/etcd cover the other cases."""

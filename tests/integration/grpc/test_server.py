@@ -265,6 +265,7 @@ def test_calls_over_concurrency_limit_are_rejected_immediately(node: LocalNode, 
     grpc_client.close()
 
 
+@pytest.mark.slow
 def test_thousand_concurrent_puts_apply_exactly_once(
     grpc_client: RawGrpcClient, node: LocalNode, server: GrpcServer
 ) -> None:

@@ -144,6 +144,7 @@ def test_oversized_key_is_rejected_without_closing_stream(watch_client: WatchCli
     assert watch_client.create(key=b"k").created
 
 
+@pytest.mark.slow
 def test_one_stream_multiplexes_many_watches(grpc_client: RawGrpcClient, watch_client: WatchClient) -> None:
     """The Go client puts all watches on one stream. Each watch gets only the events of its own keys."""
     names = [b"%04d" % number for number in range(1_100)]

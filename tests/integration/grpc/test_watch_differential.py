@@ -14,7 +14,7 @@ from tests.integration.grpc.watch_client import WatchClient, delete, put
 from tests.support.local_node import LocalNode
 from tests.support.tools import requires
 
-pytestmark = requires("etcd")
+pytestmark = [pytest.mark.slow, requires("etcd")]
 
 LARGE_VALUE = bytes(100 * limits.KIB)
 WATCH_RANGE = {"key": b"k", "range_end": b"l"}

@@ -28,6 +28,8 @@ from rocinante.tools.bench.worker_pool import wait_until
 from tests.support.ports import free_ports
 from tests.unit.kubernetes.fake_api import FakeKubernetesApi
 
+pytestmark = pytest.mark.slow
+
 WAIT_TIMEOUT_S: Final = 60.0
 STATEFUL_SET_NAME: Final = "app"
 

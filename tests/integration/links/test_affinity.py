@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from rocinante.client import AffinityConflict
 from tests.integration.client.affinity_helpers import A, B, C, make_flow, stored_backend
 from tests.integration.client.servers import WAIT_TIMEOUT_S
 from tests.integration.links.sites import linked_sites, wait_equal
+
+pytestmark = pytest.mark.slow
 
 
 def test_affinity_converges_across_datacenters(tmp_path: Path) -> None:

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from rocinante.cli.main import run
 from rocinante.client import Client
 from tests.integration.links.traffic import APPLIED_IN_DC2
 from tests.support.datacenters import Datacenters, list_origin_flows
 from tests.support.link_data import make_flow
+
+pytestmark = pytest.mark.slow
 
 FLOW_COUNT = 500
 

@@ -15,6 +15,8 @@ from tests.integration.node.helpers import send_rest
 from tests.support.datacenters import Datacenters, list_origin_flows
 from tests.support.link_data import make_flow
 
+pytestmark = pytest.mark.slow
+
 FLOW_COUNT = 24_000
 """Enough flows that a full sync needs several messages."""
 BYTES_PER_SECOND = 700_000

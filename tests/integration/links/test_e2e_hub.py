@@ -12,6 +12,8 @@ from rocinante.client import Client, EventKind
 from rocinante.flows import FlowRecord, FlowTuple
 from tests.support.datacenters import Datacenters, list_origin_flows
 
+pytestmark = pytest.mark.slow
+
 HUB, SITE_AHEAD, SITE_BEHIND = NAMES = ("dc1", "dc2", "dc3")
 CLOCK_SHIFT_SCRIPT = (
     "import time\n_time_ns = time.time_ns\ntime.time_ns = lambda: _time_ns() + {hours} * 3600 * 10**9\n"

@@ -6,10 +6,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 from rocinante.client import Client, EventKind
 from tests.integration.links.traffic import APPLIED_IN_DC2, BackgroundWorker
 from tests.support.datacenters import Datacenters, list_origin_flows
 from tests.support.link_data import make_flow
+
+pytestmark = pytest.mark.slow
 
 FLOW_COUNT: Final = 500
 BATCH_SIZE: Final = 50

@@ -16,6 +16,8 @@ from tests.integration.links.traffic import APPLIED_IN_DC2, flow_id, read_events
 from tests.support.datacenters import Datacenters, list_origin_flows
 from tests.support.link_data import make_flow
 
+pytestmark = pytest.mark.slow
+
 UPDATE_COUNT = 100
 TTL_S = 3.0
 

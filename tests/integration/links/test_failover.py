@@ -30,6 +30,8 @@ from tests.integration.links.sites import (
 from tests.support.datacenters import Datacenters
 from tests.support.link_data import WEB_TABLE, make_flow, make_stick_entry, read_shared_keys, read_stick_table
 
+pytestmark = pytest.mark.slow
+
 SKEW_MS: Final = 180_000
 CAPACITY: Final = {"max": 1_000}
 LAST_FLOW: Final = 9_999

@@ -13,6 +13,8 @@ from tests.support.datacenters import Datacenters, list_origin_flows
 from tests.support.link_data import make_flow
 from tests.support.polling import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def linked_pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Datacenters]:

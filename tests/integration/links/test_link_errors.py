@@ -14,6 +14,8 @@ from rocinante.client import Client
 from rocinante.formats.links import LinkState, LinkView
 from tests.support.cluster import ADDRESS, Cluster
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def legacy_server_port() -> Iterator[int]:

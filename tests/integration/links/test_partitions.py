@@ -12,6 +12,8 @@ import pytest
 from tests.faults.link_partitions import run_partitions
 from tests.support.datacenters import Datacenters
 
+pytestmark = pytest.mark.slow
+
 IS_LONG_RUN = os.environ.get("ROCINANTE_LIVES") == "all"
 PARTITION_COUNT, SEED, NODES = (100, "1", 3) if IS_LONG_RUN else (3, "1152", 1)
 """The seed of the short run covers one partition that silently drops traffic, one longer partition, and one case each

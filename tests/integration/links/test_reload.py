@@ -7,11 +7,15 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
+
 from rocinante.client import Client
 from tests.integration.node.helpers import FAST_TIMERS, log_since, log_size, send_rest, wait_log
 from tests.support.cluster import Cluster
 from tests.support.datacenters import list_origin_flows
 from tests.support.link_data import make_flow
+
+pytestmark = pytest.mark.slow
 
 
 def get_readiness(cluster: Cluster, number: int) -> tuple[int, str]:

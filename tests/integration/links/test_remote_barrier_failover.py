@@ -15,6 +15,8 @@ from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.interfaces import NodePort, RemoteLogPosition
 from rocinante.server.links.dialer import LEADER_METADATA_KEY, LinkDialer, ReplicationWaiter
 
+pytestmark = pytest.mark.slow
+
 ENDPOINTS: Final = ("192.0.2.1:35001", "192.0.2.2:35001", "192.0.2.3:35001")
 POINT: Final = RemoteLogPosition(7, 5)
 

@@ -6,10 +6,14 @@ from __future__ import annotations
 import http.client
 from pathlib import Path
 
+import pytest
+
 from rocinante.client import FlowSelection
 from tests.support.cluster import ADDRESS
 from tests.support.datacenters import Datacenters, list_origin_flows
 from tests.support.link_data import make_flow
+
+pytestmark = pytest.mark.slow
 
 
 def get_readiness(datacenters: Datacenters, name: str, path: str = "/readyz?links") -> tuple[int, str]:

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from rocinante.client import Client
 from tests.support.datacenters import Datacenters
 from tests.support.link_data import WEB_TABLE, make_stick_entry, read_stick_table
 from tests.support.polling import wait_until
+
+pytestmark = pytest.mark.slow
 
 
 def remaining_quota(client: Client) -> int:

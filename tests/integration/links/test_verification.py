@@ -22,6 +22,8 @@ from tests.integration.links.sites import (
 from tests.support.datacenters import Datacenters, list_origin_flows
 from tests.support.link_data import make_flow
 
+pytestmark = pytest.mark.slow
+
 PATTERN: Final = b"\x5a\xc3\x96\x0f"
 CORRUPTED: Final = b"\x5a\xc3\x96\x1f"
 FIELDS_WITH_PATTERN: Final = {

@@ -13,6 +13,8 @@ import pytest
 from rocinante import native
 from tests.support.tools import ROOT
 
+pytestmark = pytest.mark.slow
+
 STATUS_PROGRAM = "from rocinante import native; print(native.in_use, native.fallback_reason)"
 
 

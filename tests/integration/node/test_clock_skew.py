@@ -16,6 +16,8 @@ from tests.integration.node.helpers import FAST_TIMERS, run_cli, send_rest
 from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters
 
+pytestmark = pytest.mark.slow
+
 HOUR_MS = 3_600_000
 YEAR_MS = 365 * 24 * HOUR_MS
 SITECUSTOMIZE = """

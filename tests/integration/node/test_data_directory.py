@@ -138,6 +138,7 @@ def test_failed_start_keeps_existing_data(base: Path) -> None:
     assert open_data_directory(renamed, "alpha") == (base / "test-alpha", False)
 
 
+@pytest.mark.slow
 def test_renamed_node_keeps_its_keys(tmp_path: Path) -> None:
     """Uses a real single-node cluster, so that no peer can restore the keys."""
     with Cluster(tmp_path, nodes=1) as running:

@@ -14,6 +14,8 @@ from rocinante.client import Client
 from tests.integration.node.helpers import other_nodes, send_rest
 from tests.support.cluster import ADDRESS, Cluster
 
+pytestmark = pytest.mark.slow
+
 DESCRIPTOR_LIMIT = 200
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
 """The bytes that open an HTTP/2 connection without starting a call."""

@@ -58,6 +58,7 @@ def run_failing_node(cluster: Cluster, number: int, data: Path | None = None) ->
     return status, [line for line in text.splitlines() if not line.startswith("20")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", ["gRPC", "REST"])
 def test_port_in_use_exits_1(stopped_cluster: Cluster, which: str) -> None:
     node = stopped_cluster.nodes[3]
@@ -79,6 +80,7 @@ def test_uncreatable_data_directory_exits_75(stopped_cluster: Cluster) -> None:
     assert "Not a directory" in lines[0]
 
 
+@pytest.mark.slow
 def test_locked_data_directory_exits_75(stopped_cluster: Cluster) -> None:
     stopped_cluster.start(1, wait=False)
     stopped_cluster.wait_ready(1)
@@ -110,6 +112,7 @@ def test_newer_data_format_exits_65(stopped_cluster: Cluster) -> None:
     assert "start the newer version again" in lines[0]
 
 
+@pytest.mark.slow
 def test_corrupt_log_exits_65_without_repair(stopped_cluster: Cluster) -> None:
     (file,) = (stopped_cluster.nodes[2].data / "log").glob("*.seg")
     content = file.read_bytes()
@@ -151,6 +154,7 @@ def test_unknown_node_name_exits_1(stopped_cluster: Cluster) -> None:
     assert "no node is named 'node9'" in lines[0]
 
 
+@pytest.mark.slow
 def test_disk_failure_exits_74_and_cluster_continues(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     offset = log_size(cluster, leader)
@@ -178,6 +182,7 @@ def test_disk_failure_exits_74_and_cluster_continues(cluster: Cluster) -> None:
     cluster.wait_equal_digests()
 
 
+@pytest.mark.slow
 def test_nearly_full_disk_rejects_writes_serves_reads(tmp_path: Path) -> None:
     with Cluster(tmp_path, timers=FAST_TIMERS) as cluster:
         cluster.start()

@@ -14,6 +14,8 @@ from rocinante.flows.timeouts import NO_DEADLINE
 from tests.integration.node.helpers import FAST_TIMERS, expect_flows_rejected, send_rest
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 HOUR_S = 3600
 TIME_ALARM_TEXTS = ("cluster time", "cluster's time")
 FAKE_WALL = """\

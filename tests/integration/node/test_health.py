@@ -264,6 +264,7 @@ def get_health_summary(cluster: Cluster, number: int) -> str:
     return str(cluster.status(number)["headline"])
 
 
+@pytest.mark.slow
 @requires("gcc", "/usr/include/dlfcn.h")
 def test_hung_disk_deposes_leader_and_fails_probes(tmp_path: Path) -> None:
     with Cluster(tmp_path, timers=FAST_TIMERS) as cluster, ExitStack() as stack:

@@ -55,6 +55,7 @@ def count_keys(cluster: Cluster, number: int) -> int:
     return cluster.call(number, "/etcdserverpb.KV/Range", request, rpc_pb2.RangeResponse).count
 
 
+@pytest.mark.slow
 def test_key_store_larger_than_cache_is_preserved(tmp_path: Path) -> None:
     """The keys survive a kill, reach a wiped follower and are included in a backup."""
     storage = {"compactEntries": 100, "keepEntries": 0, "cacheBytes": MIB}
@@ -78,6 +79,7 @@ def test_key_store_larger_than_cache_is_preserved(tmp_path: Path) -> None:
         assert count_keys(cluster, 2) == KEYS - 200
 
 
+@pytest.mark.slow
 def test_keys_migrate_on_first_start_after_upgrade(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", nodes=1, timers=FAST_TIMERS) as cluster:
         select_version(cluster, 1, extract_release("0.2.0"))
@@ -99,6 +101,7 @@ def test_keys_migrate_on_first_start_after_upgrade(tmp_path: Path) -> None:
             cluster.stop(1)
 
 
+@pytest.mark.slow
 def test_key_store_is_compatible_with_0_3_0(tmp_path: Path) -> None:
     """Release 0.3.0 does not record the extent of the stored values and leaves this version's markers unchanged.
 
@@ -122,6 +125,7 @@ def test_key_store_is_compatible_with_0_3_0(tmp_path: Path) -> None:
             cluster.kill(1)
 
 
+@pytest.mark.slow
 def test_offline_read_handles_keys_outgrowing_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The keys fit in the cache at the last snapshot, but not after the log is replayed."""
     with Cluster(tmp_path, nodes=1, timers=FAST_TIMERS) as cluster:

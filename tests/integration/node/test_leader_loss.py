@@ -46,6 +46,7 @@ def test_leader_kill_applies_writes_exactly_once(cluster: Cluster) -> None:
     writers.check()
 
 
+@pytest.mark.slow
 def test_leader_without_quorum_acknowledges_nothing(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     first, second = other_nodes(cluster, leader)
@@ -94,6 +95,7 @@ class BackgroundReader:
         self._thread.join()
 
 
+@pytest.mark.slow
 def test_resumed_leader_serves_no_stale_reads(cluster: Cluster) -> None:
     """Reads are queued on the old leader's socket when it resumes. It still considers itself the leader, but must not
     serve them from its stale state."""
@@ -129,6 +131,7 @@ def test_resumed_leader_serves_no_stale_reads(cluster: Cluster) -> None:
     wait_log(cluster, leader, "(was leader in term", offset)
 
 
+@pytest.mark.slow
 def test_retry_across_leader_change_applies_once(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     session = cluster.call(
@@ -148,6 +151,7 @@ def test_retry_across_leader_change_applies_once(cluster: Cluster) -> None:
     cluster.wait_equal_digests()
 
 
+@pytest.mark.slow
 def test_concurrent_duplicate_requests_apply_once(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     session = cluster.call(
@@ -168,6 +172,7 @@ def test_concurrent_duplicate_requests_apply_once(cluster: Cluster) -> None:
         assert responses[1] == responses[2] == responses[3]
 
 
+@pytest.mark.slow
 def test_paused_follower_does_not_block_writes(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     follower = other_nodes(cluster, leader)[0]
@@ -179,6 +184,7 @@ def test_paused_follower_does_not_block_writes(cluster: Cluster) -> None:
     assert cluster.leader() is not None
 
 
+@pytest.mark.slow
 def test_connections_to_paused_node_time_out(cluster: Cluster) -> None:
     """A paused process is as unresponsive as a host that has lost power."""
     leader = cluster.wait_leader()
@@ -203,6 +209,7 @@ def test_rest_transfers_leadership_to_named_node(cluster: Cluster) -> None:
     wait_log(cluster, leader, f"transferring leadership to node{target}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["delay_heartbeats", "transfer"])
 def test_leader_rotation_loses_no_writes(tmp_path: Path, mode: str) -> None:
     rotation = {"mode": mode, "minSeconds": 1, "maxSeconds": 1}
@@ -219,6 +226,7 @@ def test_leader_rotation_loses_no_writes(tmp_path: Path, mode: str) -> None:
         assert len(former_leaders) >= 2, "at least two nodes should have been the leader"
 
 
+@pytest.mark.slow
 def test_follower_accepts_leader_added_while_offline(tmp_path: Path) -> None:
     # The long timeout prevents a spurious election on a busy host, which would also give the node a leader.
     with Cluster(tmp_path, timers={"electionMs": 3000}) as cluster:

@@ -95,6 +95,7 @@ with log_queue.queued_output("stderr"):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resumes", [True, False], ids=["reader resumes", "reader stays stalled"])
 def test_fatal_exit_waits_for_reader_with_timeout(tmp_path: Path, resumes: bool) -> None:
     log, marker = tmp_path / "log", tmp_path / "dying"
@@ -128,6 +129,7 @@ def test_agent_reports_without_blocking(tmp_path: Path) -> None:
         wait_until(lambda: "still running" in log.read_text())
 
 
+@pytest.mark.slow
 def test_node_serves_while_log_reader_stalls(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1) as cluster, LogPipe(cluster.nodes[1].log) as pipe:
         node = cluster.nodes[1]

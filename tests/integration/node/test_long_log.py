@@ -5,10 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 from rocinante import limits
 from rocinante.server.node.restore import open_stopped_node
 from tests.integration.node.helpers import FAST_TIMERS, get_status_int, put_entries
 from tests.support.cluster import Cluster
+
+pytestmark = pytest.mark.slow
 
 ENTRY_CACHE_BYTES: Final = limits.MIB
 """Entry cache size in this test. The default of 64 MiB would take minutes to fill."""

@@ -27,6 +27,8 @@ from tests.integration.node.helpers import (
 from tests.integration.node.membership import change_membership, get_members, get_node_id, wait_members
 from tests.support.cluster import ADDRESS, Cluster
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def changing_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:

@@ -5,8 +5,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.integration.node.helpers import FAST_TIMERS, ConcurrentWriters, log_since, log_size, other_nodes, wait_log
 from tests.support.cluster import Cluster
+
+pytestmark = pytest.mark.slow
 
 
 def test_restarted_memory_node_catches_up_before_voting(tmp_path: Path) -> None:

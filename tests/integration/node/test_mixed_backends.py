@@ -6,12 +6,16 @@ import random
 import time
 from pathlib import Path
 
+import pytest
+
 from rocinante import native
 from rocinante.client import Client
 from rocinante.flows import FlowTuple, packed, unpack_key
 from rocinante.tools.bench.payloads import BatchGenerator, FlowKind
 from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
+
+pytestmark = pytest.mark.slow
 
 
 def test_native_and_fallback_nodes_have_equal_state(tmp_path: Path) -> None:

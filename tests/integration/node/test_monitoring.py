@@ -3,9 +3,13 @@ down."""
 
 from __future__ import annotations
 
+import pytest
+
 from rocinante.version import __version__
 from tests.integration.node.helpers import get_event_texts, get_json
 from tests.support.cluster import Cluster
+
+pytestmark = pytest.mark.slow
 
 
 def get_health_level(cluster: Cluster, number: int) -> str:

@@ -16,6 +16,8 @@ from tests.integration.node.helpers import FAST_TIMERS, ConcurrentWriters, get_l
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.dynamic_dns import DynamicDnsCluster
 
+pytestmark = pytest.mark.slow
+
 
 def try_promote(cluster: Cluster, node: NodeProcess) -> bool:
     """Requests the node's promotion and returns whether it is a voter. The request is rejected until the node has

@@ -70,6 +70,7 @@ def blocker() -> Iterator[ExitStack]:
         yield stack
 
 
+@pytest.mark.slow
 def test_concurrent_processes_claim_distinct_nodes(config: ClusterConfig) -> None:
     claimers = ClaimerProcesses(config, 4)
     try:

@@ -206,6 +206,7 @@ def format_case_id(case: object) -> str | None:
     return case[0] if isinstance(case, tuple) else None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", EXCHANGE_CASES, ids=format_case_id)
 def test_invalid_exchange_stream_is_rejected_and_counted(cluster: Cluster, peer: FakePeer, case: RejectionCase) -> None:
     _assert_rejected_without_harm(cluster, peer, "Exchange", case)

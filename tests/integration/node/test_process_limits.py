@@ -8,11 +8,15 @@ from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
 
+import pytest
+
 from rocinante.client import Client
 from rocinante.errors import EXIT_TEMPORARY
 from rocinante.net.bounds import DESCRIPTORS_MIN
 from tests.integration.node.helpers import FAST_TIMERS, send_rest
 from tests.support.cluster import ADDRESS, Cluster
+
+pytestmark = pytest.mark.slow
 
 UNPRIVILEGED = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
 UNPRIVILEGED += ["--inh-caps=+dac_override", "--ambient-caps=+dac_override", "--securebits=+no_setuid_fixup"]

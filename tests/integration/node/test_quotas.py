@@ -14,6 +14,8 @@ from rocinante.pb.etcd import rpc_pb2
 from tests.integration.node.helpers import expect_flows_rejected
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 MIB = 1024 * 1024
 
 

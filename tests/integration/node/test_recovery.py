@@ -22,6 +22,8 @@ from tests.integration.node.helpers import (
 from tests.integration.node.membership import change_membership, get_node_id, wait_members
 from tests.support.cluster import ADDRESS, Cluster
 
+pytestmark = pytest.mark.slow
+
 CATCHING_UP_ALARM = "started without data"
 
 

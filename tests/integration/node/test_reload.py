@@ -91,6 +91,7 @@ def test_restart_required_keys_are_valid_options() -> None:
     assert keys >= RESTART_REQUIRED_OPTIONS
 
 
+@pytest.mark.slow
 def test_reload_applies_timers_and_leader_rotation(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster:
         cluster.start()
@@ -124,6 +125,7 @@ main()
 """
 
 
+@pytest.mark.slow
 def test_node_survives_sighup_during_startup(tmp_path: Path) -> None:
     """SIGHUP must be safe throughout startup: during Python's imports, and while the node reads its configuration and
     log."""

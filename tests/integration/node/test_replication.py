@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from rocinante.client import Client
 from rocinante.flows import FlowRecord, FlowTuple, TcpState
 from rocinante.pb.v1 import flow_pb2
@@ -53,6 +55,7 @@ def test_status_reports_leader_and_connected_peers(cluster: Cluster) -> None:
     cluster.wait_until(are_roles_known, "the leader reports the roles of its peers")
 
 
+@pytest.mark.slow
 def test_concurrent_writes_apply_exactly_once(cluster: Cluster) -> None:
     with ConcurrentWriters(cluster, 8, prefix="agreement/many") as writers:
         writers.wait_more(400)
@@ -61,6 +64,7 @@ def test_concurrent_writes_apply_exactly_once(cluster: Cluster) -> None:
         wait_drained(cluster, number)
 
 
+@pytest.mark.slow
 def test_expired_flows_are_hidden_then_deleted(cluster: Cluster) -> None:
     with Client(cluster.endpoints()) as client:
         before = {number: int(str(cluster.status(number)["flows"])) for number in cluster.nodes}
@@ -90,6 +94,7 @@ def test_expired_flows_are_hidden_then_deleted(cluster: Cluster) -> None:
         client.flows.delete([make_flow(1_000)])
 
 
+@pytest.mark.slow
 def test_watch_resumes_without_gap_after_leader_kill(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     expected_keys = [f"agreement/watch/{number:03}" for number in range(60)]

@@ -113,6 +113,7 @@ def try_put(cluster: Cluster, number: int, key: str, timeout_s: float) -> str:
     return "OK"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target_role", ["leader", "follower"])
 def test_full_ingress_queue_rejects_and_expires_requests(tmp_path: Path, target_role: str) -> None:
     with Cluster(tmp_path, timers=FAST_TIMERS, limits={"ingressProposals": INGRESS_CAPACITY}) as cluster:
@@ -157,6 +158,7 @@ def test_full_ingress_queue_rejects_and_expires_requests(tmp_path: Path, target_
         wait_drained(cluster, node)
 
 
+@pytest.mark.slow
 def test_writes_expired_without_leader_are_discarded(cluster: Cluster) -> None:
     """Retrying clients must not fill the node's memory, and a write that never reached a log must not be applied
     later."""

@@ -5,11 +5,15 @@ from __future__ import annotations
 import threading
 from pathlib import Path
 
+import pytest
+
 from rocinante.client import Client
 from rocinante.client.txn import put
 from tests.integration.node.helpers import FAST_TIMERS, get_metrics, wait_drained
 from tests.support.cluster import Cluster
 from tests.support.resource_usage import MIB, measure_max_usage
+
+pytestmark = pytest.mark.slow
 
 PUTS_PER_ROUND = 6_000
 """Number of puts in each of the three rounds."""

@@ -31,6 +31,8 @@ from tests.support.cluster import Cluster
 from tests.support.tools import requires
 from tests.unit.state.harness import Driver
 
+pytestmark = pytest.mark.slow
+
 
 def run_cli_json(*arguments: str) -> dict[str, Any]:
     result = run_cli(*arguments, "-o", "json")

@@ -13,6 +13,8 @@ from rocinante.server.node.restore import open_stopped_node
 from tests.integration.node.helpers import FAST_TIMERS, send_rest
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 LOG_CONFLICT_ALARM = "the committed log conflicts with the leader's log"
 
 

@@ -29,6 +29,8 @@ from tests.integration.node.helpers import (
 )
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 COMPACT_ENTRIES = 100
 KEEP_ENTRIES = 10
 

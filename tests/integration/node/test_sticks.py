@@ -15,6 +15,8 @@ from rocinante.sticks.batch import StickEntry
 from tests.integration.node.helpers import FAST_TIMERS, wait_log
 from tests.support.cluster import WAIT_TIMEOUT_S, Cluster
 
+pytestmark = pytest.mark.slow
+
 WEB_TABLE = StickTable("web", KeyType.IPV4, 4, 3_600_000, (Column(TYPES[4]), Column(TYPES[19])))
 SHORT_LIVED_TABLE = WEB_TABLE._replace(name="short", expire_ms=1)
 

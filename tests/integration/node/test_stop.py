@@ -25,6 +25,8 @@ from tests.integration.node.helpers import (
 )
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT], ids=["SIGTERM", "Ctrl-C"])
 def test_stopping_leader_transfers_leadership_without_failed_writes(cluster: Cluster, signum: signal.Signals) -> None:

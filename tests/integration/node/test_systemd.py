@@ -73,6 +73,7 @@ def managed_cluster(tmp_path: Path, **environment: str) -> Iterator[tuple[Cluste
         manager.close()
 
 
+@pytest.mark.slow
 def test_node_notifies_start_reload_and_stop(tmp_path: Path) -> None:
     with managed_cluster(tmp_path, WATCHDOG_USEC="600000") as (cluster, manager):
         cluster.start()
@@ -108,6 +109,7 @@ def test_node_notifies_start_reload_and_stop(tmp_path: Path) -> None:
         assert "WATCHDOG=1" not in manager.states[manager.states.index("STOPPING=1") :]
 
 
+@pytest.mark.slow
 def test_paused_process_does_not_ping_watchdog(tmp_path: Path) -> None:
     with managed_cluster(tmp_path, WATCHDOG_USEC="300000") as (cluster, manager):
         cluster.start()
@@ -119,6 +121,7 @@ def test_paused_process_does_not_ping_watchdog(tmp_path: Path) -> None:
         manager.wait("WATCHDOG=1")
 
 
+@pytest.mark.slow
 def test_watchdog_for_other_pid_is_ignored(tmp_path: Path) -> None:
     with managed_cluster(tmp_path, WATCHDOG_USEC="100000", WATCHDOG_PID="1") as (cluster, manager):
         cluster.start()
@@ -129,6 +132,7 @@ def test_watchdog_for_other_pid_is_ignored(tmp_path: Path) -> None:
         assert "WATCHDOG=1" not in manager.states
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["", "/nowhere/at/all"])
 def test_node_runs_without_service_manager(tmp_path: Path, path: str) -> None:
     with Cluster(tmp_path, nodes=1, timers=FAST_TIMERS) as cluster:
@@ -153,6 +157,7 @@ class FakeDriver:
         return self.iterations
 
 
+@pytest.mark.slow
 def test_watchdog_pings_stop_while_driver_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The watchdog thread keeps running when the driver hangs, and must not hide the hang."""
     manager, driver = FakeServiceManager(tmp_path / "notify"), FakeDriver()

@@ -18,6 +18,8 @@ from tests.integration.node.helpers import FAST_TIMERS, are_connected, reload_co
 from tests.support.ca import CertificateAuthority
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 
 @contextmanager
 def background_writes(client: Client, name: str) -> Iterator[list[int]]:

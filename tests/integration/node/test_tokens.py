@@ -21,6 +21,8 @@ from tests.integration.node.helpers import FAST_TIMERS, are_connected, reload_co
 from tests.support.cluster import Cluster
 from tests.support.policy_stores import NEW_TOKEN, OLD_TOKEN
 
+pytestmark = pytest.mark.slow
+
 
 def write_tokens(path: Path, *lines: str) -> None:
     path.touch(mode=0o600)

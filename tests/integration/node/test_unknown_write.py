@@ -14,7 +14,7 @@ from rocinante.pb.etcd import rpc_pb2
 from tests.support.cluster import Cluster
 from tests.support.tools import requires
 
-pytestmark = requires("etcdctl")
+pytestmark = [pytest.mark.slow, requires("etcdctl")]
 
 NODE_TIMEOUT_S = 3.0
 PAUSE_S = 1.5 * NODE_TIMEOUT_S

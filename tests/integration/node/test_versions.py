@@ -16,6 +16,8 @@ from tests.support.cluster import Cluster
 from tests.support.node_versions import select_version
 from tests.support.tools import ROOT
 
+pytestmark = pytest.mark.slow
+
 NEXT_RELEASE = "99.0.0"
 
 

@@ -17,6 +17,8 @@ from tests.integration.rest.event_stream import ServerSentEvent, parse_events
 from tests.integration.rest.harness import NO_TLS
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 FLOW_COUNT = 60_000
 WRITES = 50
 WAIT_S = 60

@@ -82,6 +82,7 @@ async def run_reconnect_scenario(
         await server.stop(0)
 
 
+@pytest.mark.slow
 def test_alternating_errors_are_logged_once_each(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, logger="rocinante.server.peers.channel")
     problems: list[str] = []
@@ -231,6 +232,7 @@ def test_messages_wait_for_send_capacity() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grpcio_nodes", [1, 3])
 def test_mixed_transports_form_one_cluster(tmp_path: Path, grpcio_nodes: int) -> None:
     with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster:

@@ -149,6 +149,7 @@ def open_slow_reader(rest: RestHarness, stack: ExitStack, sent: bytes) -> socket
     return connection
 
 
+@pytest.mark.slow
 def test_stalled_reader_is_disconnected(
     rest: RestHarness, exit_stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -169,6 +170,7 @@ def test_stalled_readers_do_not_block_threads(rest: RestHarness, exit_stack: Exi
     assert get_on_new_connection(rest, "/livez").status_code == 200
 
 
+@pytest.mark.slow
 def test_pipelined_requests_get_backpressure(rest: RestHarness, exit_stack: ExitStack) -> None:
     (connection,) = open_connections(rest, exit_stack, 1)
     connection.settimeout(2)
@@ -191,6 +193,7 @@ def test_connection_with_active_request_stays_open(
     assert connection.recv(100).startswith(b"HTTP/1.1 200")
 
 
+@pytest.mark.slow
 def test_queued_request_is_dropped_on_client_disconnect(
     rest: RestHarness, exit_stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -226,6 +229,7 @@ def test_requests_share_pool_connections_without_free_descriptors(
     )
 
 
+@pytest.mark.slow
 def test_stop_terminates_worker_with_stalled_reader() -> None:
     before = set(threading.enumerate())
     with serve_rest() as rest, ExitStack() as stack:

@@ -22,6 +22,8 @@ from tests.integration.rest.harness import NO_TLS, serve_rest
 from tests.support.local_node import LocalNode
 from tests.support.polling import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def b64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()

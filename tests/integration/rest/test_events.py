@@ -31,6 +31,7 @@ def open_event_stream(
         yield parse_events(response.iter_lines())
 
 
+@pytest.mark.slow
 def test_stream_sends_role_then_indexed_changes(rest: RestHarness) -> None:
     with open_event_stream(rest) as stream:
         assert next(stream)[:2] == ("role", {"role": "leader", "term": 2, **get_leader_fields(rest)})
@@ -62,6 +63,7 @@ def test_stream_resumes_after_last_event_id(rest: RestHarness) -> None:
             assert [next(stream).data["key"] for _ in range(2)] == ["c", "d"]
 
 
+@pytest.mark.slow
 def test_stream_without_matching_events_can_resume(rest: RestHarness) -> None:
     """The stream's ID is first its start index and later the node's applied index, which skips only filtered
     changes."""
@@ -91,6 +93,7 @@ def test_large_batch_has_id_only_on_last_part(rest: RestHarness) -> None:
     assert second.id
 
 
+@pytest.mark.slow
 def test_stream_supports_prefix_summary_and_status(rest: RestHarness) -> None:
     with open_event_stream(rest, "types=kv,flow,status&prefix=a/&flows=summary") as stream:
         rest.http.put("/v1/kv/b", content=b"")
@@ -122,6 +125,7 @@ def test_invalid_stream_request_names_parameter(shared: RestHarness, query: str,
     assert expected in shared.error("GET", f"/v1/events?{query}", 400)
 
 
+@pytest.mark.slow
 def test_unavailable_history_reports_resume_index(rest: RestHarness) -> None:
     with open_event_stream(rest, "types=kv", {"Last-Event-ID": "999999"}) as stream:
         (event,) = stream
@@ -161,6 +165,7 @@ def test_server_stop_closes_streams(rest: RestHarness) -> None:
     assert rest.node.watchers == 0
 
 
+@pytest.mark.slow
 def test_unready_node_streams_status_and_counts_once_ready(rest: RestHarness) -> None:
     rest.node.be_not_ready("replaying the log")
     assert "not ready: replaying the log" in rest.error("GET", "/v1/events?types=kv,status", 503)

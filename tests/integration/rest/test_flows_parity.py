@@ -157,6 +157,7 @@ def put_via_both_apis(
     return rest_result
 
 
+@pytest.mark.slow
 def test_flow_writes_match_across_apis(rest: RestHarness, wire: RawGrpcClient) -> None:
     for name, (items, messages) in WRITES.items():
         rest_result = put_via_both_apis(rest, wire, "", pb.PutFlowsRequest(flows=messages), json=items)

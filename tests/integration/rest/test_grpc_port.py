@@ -95,6 +95,7 @@ def test_grpc_port_serves_etcd_http_endpoints(servers: ServerPair) -> None:
             assert client.kv.get("k").value == b"v", "gRPC must work on the same port"  # type: ignore[union-attr]
 
 
+@pytest.mark.slow
 def test_protocol_detection_handles_slow_and_idle_clients(servers: ServerPair, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_connection(("127.0.0.1", servers.grpc_port), timeout=60) as slow:
         slow.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

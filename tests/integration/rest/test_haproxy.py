@@ -22,7 +22,7 @@ from tests.support.tools import requires
 DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "operations.md"
 CHECK = "option httpchk GET /readyz"
 ALL_SERVERS = {(proxy, f"node{number}") for proxy in ("rocinante", "rocinante-rest") for number in (1, 2, 3)}
-pytestmark = requires("haproxy")
+pytestmark = [pytest.mark.slow, requires("haproxy")]
 
 
 @pytest.fixture(scope="module")

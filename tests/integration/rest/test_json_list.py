@@ -27,6 +27,7 @@ def parse_array(body: bytes, items_max: int = 1000) -> list[Any]:
     return list(iter_json_array(body, items_max, "items"))
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(VALUES, min_size=1, max_size=5), st.sampled_from([None, 2]), st.booleans())
 def test_array_parsing_matches_json_loads(items: list[Any], indent: int | None, ascii_only: bool) -> None:

@@ -107,6 +107,7 @@ def test_half_closed_client_receives_response(shared: RestHarness, monkeypatch: 
         assert parse_statuses(responses.read()) == [404]
 
 
+@pytest.mark.slow
 def test_half_close_keeps_slow_write(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     rest.node.be_slow()
     before = rest.node.proposals

@@ -6,6 +6,7 @@ import re
 from typing import Any
 
 import jsonschema
+import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from rocinante.formats.agents import AgentView
@@ -31,6 +32,7 @@ def documented_operations() -> dict[tuple[str, str], dict[str, Any]]:
     }
 
 
+@pytest.mark.slow
 def test_openapi_document_is_valid(rest: RestHarness) -> None:
     served = rest.json("GET", "/openapi.json")
     assert served == DOCUMENT

@@ -21,6 +21,8 @@ from tests.support.etcd import EtcdProcess
 from tests.support.ports import free_ports
 from tests.support.tools import requires
 
+pytestmark = pytest.mark.slow
+
 ABSENT_METRICS = {
     "storage_free_bytes",
     "tls_certificate_ends_timestamp_seconds",

@@ -97,6 +97,7 @@ def test_full_ingress_buffer_returns_429(rest: RestHarness) -> None:
     assert "RESOURCE_EXHAUSTED the ingress" in rest.error("PUT", "/v1/kv/k", 429, content=b"")
 
 
+@pytest.mark.slow
 def test_exhausted_slots_return_429_while_health_responds(rest: RestHarness) -> None:
     rest.node.be_slow()
     slots = count_consensus_slots(8)

@@ -69,6 +69,7 @@ def assert_only_streams_rejected(rest: RestHarness, reason: str) -> None:
     assert "content-length" in renewed.headers, "the connection can be reused"
 
 
+@pytest.mark.slow
 def test_watches_and_event_streams_share_one_limit(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "REST_LONG_LIVED_CONNECTIONS_MAX", 40)
     with ExitStack() as stack:

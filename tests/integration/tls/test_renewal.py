@@ -21,6 +21,8 @@ from rocinante.server.api.rest import RestServer
 from tests.support.ca import CertificateAuthority
 from tests.support.local_node import LocalNode
 
+pytestmark = pytest.mark.slow
+
 StartServer = Callable[[LocalNode, int, TlsManager], GrpcServer | RestServer]
 
 

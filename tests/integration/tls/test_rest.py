@@ -72,6 +72,7 @@ def test_oversized_body_gets_readable_413(port: int, authority: CertificateAutho
         assert admin.put("/v1/kv/larger", content=bytes(8 * MIB)).status_code == 413
 
 
+@pytest.mark.slow
 def test_large_response_completes_before_close(port: int, authority: CertificateAuthority) -> None:
     with https_client(port, create_client_context(authority.files("other", addresses=())), ADMIN_TOKEN) as admin:
         for number in range(8):
@@ -118,6 +119,7 @@ CLOSING_REQUESTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sent", CLOSING_REQUESTS.values(), ids=CLOSING_REQUESTS)
 def test_server_closes_finished_and_stalled_connections(
     server: RestServer, authority: CertificateAuthority, sent: bytes, monkeypatch: pytest.MonkeyPatch

@@ -15,7 +15,7 @@ from tests.support.ca import CertificateAuthority
 from tests.support.local_node import LocalNode
 from tests.support.tools import requires
 
-pytestmark = requires("etcdctl", "curl")
+pytestmark = [pytest.mark.slow, requires("etcdctl", "curl")]
 
 
 @pytest.fixture(scope="module")

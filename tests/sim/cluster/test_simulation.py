@@ -15,6 +15,8 @@ from tests.sim.cluster.simulation import run
 from tests.sim.runner import RunResult, run_seeds
 from tests.support.tools import ROOT
 
+pytestmark = pytest.mark.slow
+
 SEEDS = [3, 5, 6, 7, 14, 15, 19, 22, 24, 25, 26, 27, 33, 35, 36, 41, 42, 44, 48, 53, 54, 55, 56, 59, 75]
 """Short runs that together inject every kind of fault."""
 LINKED_SEEDS = [10, 30, 710_020]

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.sim.conntrack.scenario import run
 from tests.sim.runner import run_seeds
+
+pytestmark = pytest.mark.slow
 
 SEEDS = (
     *range(1, 31),

@@ -11,6 +11,8 @@ from tests.sim.failover.plan import Disk
 from tests.sim.failover.scenario import run
 from tests.sim.runner import run_seeds
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(1, 16)
 REGRESSION_SEEDS = (
     169,

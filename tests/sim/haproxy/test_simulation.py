@@ -24,6 +24,7 @@ REGRESSION_SEEDS: Final = (
 """Additional seeds that have detected bugs."""
 
 
+@pytest.mark.slow
 def test_balancer_seeds_satisfy_invariants() -> None:
     total = run_seeds(run, (*REGRESSION_SEEDS, *SEEDS))
     assert not total.failures, "\n\n".join(total.failures.values())
@@ -31,6 +32,7 @@ def test_balancer_seeds_satisfy_invariants() -> None:
     assert total.counts["action: restart all"]
 
 
+@pytest.mark.slow
 def test_same_seed_gives_same_trace_hash() -> None:
     assert run(3).hash == run(3).hash != run(4).hash
 

@@ -27,6 +27,7 @@ PLAYBOOK = """\
 """
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("after", "written"), [(False, ["a"]), (True, ["a", "b"])])
 def test_injection_fails_discovered_task_on_one_host(tmp_path: Path, after: bool, written: list[str]) -> None:

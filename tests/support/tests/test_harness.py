@@ -40,6 +40,7 @@ def test_orphan(tmp_path):
 """
 
 
+@pytest.mark.slow
 def test_leaked_process_is_reported_and_killed(tmp_path: Path) -> None:
     result = run_pytest(tmp_path, ORPHAN_TEST)
     pid = int((tmp_path / "pid").read_text())
@@ -64,6 +65,7 @@ def test_leaked_mount_is_reported(tmp_path: Path) -> None:
     assert "mount " in result.stdout
 
 
+@pytest.mark.slow
 def test_missing_tool_fails_in_ci(tmp_path: Path) -> None:
     test = "from tests.support.tools import requires\n@requires('etcdctl')\ndef test_it(): pass\n"
     result = run_pytest(tmp_path, test, PATH=str(tmp_path), CI="true")
@@ -86,6 +88,7 @@ def test_concurrent_runs_get_different_ports() -> None:
     assert len({*own_ports, *map(int, other_ports.split())}) == 40
 
 
+@pytest.mark.slow
 def test_node_startup_failure_includes_log(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1, noSuchOption=1) as cluster, pytest.raises(ClusterFailure) as caught:
         cluster.start()

@@ -285,6 +285,7 @@ def test_yaml_aliases_load_without_exponential_expansion(tmp_path: Path) -> None
     assert time.process_time() - started < 5
 
 
+@pytest.mark.slow
 def test_too_many_yaml_values_are_rejected(tmp_path: Path) -> None:
     errors = load_errors(tmp_path, "[" + "a," * 21_000 + "]")
     assert errors == ["1: invalid YAML: more than 20000 values"]

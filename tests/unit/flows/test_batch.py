@@ -40,6 +40,7 @@ def validate_strictly(batch: bytes) -> None:
     check_records(batch, validate(batch), backend_name_bytes_max=255, application_data_bytes_max=1024)
 
 
+@pytest.mark.slow
 @given(st.lists(flow_records(), max_size=8))
 def test_batch_round_trip(flows: list[FlowRecord]) -> None:
     batches = encode_batch(flows)
@@ -51,6 +52,7 @@ def test_batch_round_trip(flows: list[FlowRecord]) -> None:
         validate_strictly(batch)
 
 
+@pytest.mark.slow
 @given(st.lists(flow_records(), min_size=1, max_size=8))
 def test_single_batch_preserves_record_order(flows: list[FlowRecord]) -> None:
     combined = encode_single_batch(flows)

@@ -32,6 +32,7 @@ DEADLINE_OFFSETS = {1: 16, 2: 40}
 """Offset of the deadline in a record, by batch kind."""
 
 
+@pytest.mark.slow
 @given(
     kind=st.sampled_from([1, 2]),
     count=st.integers(1, 300),
@@ -154,6 +155,7 @@ def test_bit_flip_is_rejected_or_round_trips(offset: int, bit: int) -> None:
         assert bytes(packed(fixed)) == bytes(batch), "a set of records must have exactly one packed encoding"
 
 
+@pytest.mark.slow
 @given(flows=st.lists(flow_records(), min_size=1, max_size=8), data=st.data())
 def test_packed_columns_match_unpacked_batch(flows: list[FlowRecord], data: st.DataObject) -> None:
     """Keys, values and validation results agree between both forms, for valid records and after random bit flips."""

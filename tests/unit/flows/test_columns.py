@@ -56,11 +56,13 @@ def to_columns(flows: Sequence[FlowRecord]) -> FlowColumns:
     )
 
 
+@pytest.mark.slow
 @given(st.lists(flow_records(), max_size=8))
 def test_record_encoding_matches_reference(flows: list[FlowRecord]) -> None:
     assert encode_batch(flows) == reference_encoder.encode_batches([to_reference_flow(flow) for flow in flows])
 
 
+@pytest.mark.slow
 @given(st.lists(flow_records(), max_size=8))
 def test_column_encoding_matches_records_and_reference(flows: list[FlowRecord]) -> None:
     fixed = [flow for flow in flows if reference_encoder.batch_kind(to_reference_flow(flow)) != 3]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -10,6 +11,8 @@ from rocinante.flows import FlowFilter, FlowRecord, decode_batch, encode_batch, 
 from rocinante.flows.batch import build_fixed_batch, build_variable_batch
 from rocinante.flows.matching import filter_batch, filter_keys
 from tests.unit.flows.strategies import FILTERS, flow_records
+
+pytestmark = pytest.mark.slow
 
 
 def batch_info(batch: bytes):  # type: ignore[no-untyped-def]

@@ -50,6 +50,7 @@ def test_backends_agree_on_all_column_widths(kind: int, count: int, spans: list[
     compare_backends(lambda: unpack_all(packed_batch))
 
 
+@pytest.mark.slow
 @given(flows=st.lists(flow_records(), min_size=1, max_size=8), data=st.data())
 def test_backends_agree_after_bit_flips(flows: list[FlowRecord], data: st.DataObject) -> None:
     """Flips bits in the records, which may make them invalid, and in the packed batch, which may corrupt its

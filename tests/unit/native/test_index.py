@@ -25,6 +25,7 @@ def requires_c_index(each_backend: str) -> None:
         pytest.skip("only the C index has pages and validates its arguments")
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(
     steps=st.lists(st.tuples(st.booleans(), st.lists(st.integers(0, 90), max_size=120)), max_size=20),

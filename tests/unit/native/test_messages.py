@@ -64,6 +64,7 @@ def decode_with_protobuf(raw: bytes) -> Any:
         return type(error)
 
 
+@pytest.mark.slow
 @given(st.lists(messages(), max_size=3))
 def test_message_codec_matches_protobuf(sent: list[Message]) -> None:
     raw = compare_backends(lambda: encode_messages(*sent))

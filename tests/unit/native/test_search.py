@@ -15,6 +15,8 @@ from rocinante.tables.flow_commands import encode_put
 from tests.support.native_backends import compare_backends
 from tests.unit.state.harness import Driver
 
+pytestmark = pytest.mark.slow
+
 ADDRESSES = ("192.0.2.1", "192.0.2.9", "198.51.100.7", "2001:db8::1", "2001:db8::2:1", "::ffff:192.0.2.9")
 PORTS = (53, 80, 443)
 

@@ -56,6 +56,7 @@ def test_later_calls_keep_correct_headers(authority: str) -> None:
     assert all(dict(call.metadata)["long"] == f"{number}" * 100 for number, call in enumerate(calls))
 
 
+@pytest.mark.slow
 def test_corrupt_headers_raise_only_connection_errors() -> None:
     """The HTTP/2 library must get to reject them, whichever bytes replace the `:authority` value."""
     client = ClientConnection(0, INVALID_AUTHORITIES[0])

@@ -185,6 +185,7 @@ def test_message_larger_than_window_is_delivered() -> None:
     assert event.message == message
 
 
+@pytest.mark.slow
 def test_aborted_uploads_do_not_exhaust_window() -> None:
     """The HTTP/2 library leaks the window credit of a partial frame when its stream is reset.
 

@@ -343,6 +343,7 @@ def test_shared_socket_is_unavailable_without_descriptors(monkeypatch: pytest.Mo
         assert create_shared_socket(cast(Any, DeferringLoop()), BufferingTransport(local)) is None
 
 
+@pytest.mark.slow
 def test_thread_and_loop_write_complete_frames_concurrently() -> None:
     """A small send buffer causes many partial writes."""
 

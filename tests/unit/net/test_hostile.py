@@ -4,6 +4,7 @@ A connection may raise only `Broken`, and must report the events of each call in
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -38,6 +39,7 @@ def test_server_survives_arbitrary_frames(frames: list[bytes]) -> None:
     feed_servers([VALID_CLIENT_BYTES, *frames])
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=200)
 @given(
     st.lists(st.tuples(st.integers(len(PREFACE), len(VALID_CLIENT_BYTES) - 1), st.integers(0, 255)), max_size=4),

@@ -137,6 +137,7 @@ def test_bad_client_log_messages_are_rate_limited(caplog: pytest.LogCaptureFixtu
     assert [record.message.partition(":")[0] for record in caplog.records] == ["closing the connection from 127.0.0.1"]
 
 
+@pytest.mark.slow
 def test_abrupt_disconnects_leak_nothing() -> None:
     async def scenario() -> None:
         async with running_echo_server() as (server, echo, port):
@@ -158,6 +159,7 @@ def test_abrupt_disconnects_leak_nothing() -> None:
     run_async(scenario)
 
 
+@pytest.mark.slow
 def test_server_enforces_call_deadline() -> None:
     async def scenario() -> None:
         async with running_echo_server() as (_, echo, port):
@@ -171,6 +173,7 @@ def test_server_enforces_call_deadline() -> None:
     run_async(scenario)
 
 
+@pytest.mark.slow
 def test_stop_gives_open_calls_grace_period() -> None:
     async def scenario() -> None:
         async with running_echo_server() as (server, echo, port):

@@ -148,6 +148,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(STEPS)
 def test_each_unit_is_counted_exactly_once(steps: Steps) -> None:
@@ -176,6 +177,7 @@ def test_each_unit_is_counted_exactly_once(steps: Steps) -> None:
             assert process.counts.take(WINDOW, key, LIMIT, 0)[1] == total_admitted[key]
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(STEPS, STEPS, PROCESS, PROCESS)
 def test_clear_applies_to_all_processes(before: Steps, after: Steps, clearer: int, writer: int) -> None:

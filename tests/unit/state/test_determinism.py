@@ -19,6 +19,8 @@ from tests.support.native_backends import use_backend
 from tests.unit.state.harness import copy_machine, state_digest
 from tests.unit.state.scenario import EntryGenerator
 
+pytestmark = pytest.mark.slow
+
 ALL_KEYS = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
 
 

@@ -73,6 +73,7 @@ def test_deferred_deletion_matches_immediate_deletion_in_memory(seed: int) -> No
     run_deferred_deletions(MachinePair(None, 0, Random(seed)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bulk_keys", [1, 4096])
 @pytest.mark.parametrize("seed", range(4))
 def test_deferred_deletion_replicates_like_immediate_deletion(

@@ -70,6 +70,7 @@ def test_new_flow_count_excludes_updates() -> None:
         assert driver.machine.count_new_flows(batch) == expected
 
 
+@pytest.mark.slow
 def test_emptied_table_releases_memory_in_steps() -> None:
     driver = Driver()
     (pattern,) = encode_batch([flow(number) for number in range(65_536)])

@@ -76,6 +76,7 @@ def start_and_read_keys(path: Path, base: list[bytes], log: list[bytes], cache_b
         stores.close()
 
 
+@pytest.mark.slow
 def test_live_copy_is_complete_or_rejected(tmp_path: Path) -> None:
     """The directories are copied in random order while the node keeps writing."""
     complete = rejected = 0

@@ -18,7 +18,7 @@ from tests.unit.state.harness import snapshot_chunks
 from tests.unit.state.manual_writer import ManualKeyWriter, save_local_snapshot
 from tests.unit.state.reference_model import ModelWriter, rows_by_key
 
-pytestmark = pytest.mark.usefixtures("small_chunks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("small_chunks")]
 
 
 class PowerLossNode:

@@ -68,6 +68,7 @@ def execute(driver: Driver, request: DeletingRequest) -> DeletingResponse:
     return response
 
 
+@pytest.mark.slow
 @EACH_STORE
 @pytest.mark.parametrize("is_txn", [False, True])
 def test_prev_kvs_match_state_machine_result(cache_bytes: int | None, *, is_txn: bool) -> None:

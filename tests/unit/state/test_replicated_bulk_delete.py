@@ -79,6 +79,7 @@ class TwoNodeDatacenter(Datacenter):
         self._applied_pairs = []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_replicas_converge_regardless_of_step_timing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "LINK_TOMBSTONES_MAX", Random(seed).choice([1, 5, 1000]))

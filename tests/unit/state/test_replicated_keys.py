@@ -40,6 +40,7 @@ def three_datacenters() -> tuple[Datacenter, Datacenter, Datacenter]:
     return Datacenter("dc1"), Datacenter("dc2"), Datacenter("dc3")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_three_datacenters_converge(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Runs random writes, deletions, clock changes, disconnects and outages, with a low limit on tombstones."""
@@ -250,6 +251,7 @@ def test_transaction_replicates_as_single_revision() -> None:
     assert [event.kv.key for event in change.events] == [b"k/a", b"k/c"]
 
 
+@pytest.mark.slow
 def test_unreplicated_keys_are_deleted_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """The same transaction may put a replicated key. Replicated keys are deleted immediately, since each needs a write
     stamp."""

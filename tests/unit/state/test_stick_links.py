@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -129,6 +130,7 @@ class RingReplica(StickReplica):
         self.imported_counts[origin] = len(neighbor.changes_of(origin))
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.builds(

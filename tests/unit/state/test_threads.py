@@ -25,6 +25,8 @@ from rocinante.storage.leveldb import KeyStoreManager
 from tests.unit.state.harness import snapshot_chunks
 from tests.unit.state.reference_model import KEYS, ModelWriter, rows_by_key
 
+pytestmark = pytest.mark.slow
+
 ENTRIES = 500
 
 

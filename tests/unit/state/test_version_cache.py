@@ -58,6 +58,7 @@ def version(revision: int, **fields: Any) -> Version:
     return Version(revision, 0, revision, 1, b"v", 0)._replace(**fields)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bytes_max", [0, 3 * PARTITIONS * 8 * ENTRY_BYTES, CACHE_BYTES])
 @pytest.mark.usefixtures("is_compiled")
 def test_latest_version_is_correct_despite_eviction(bytes_max: int) -> None:
@@ -156,6 +157,7 @@ def create_undersized_cache(disk: FakeRecordStore) -> tuple[CachedRecordStore, l
     return create_cache(disk, bytes_max=0, is_empty=False), versions
 
 
+@pytest.mark.slow
 @needs_extension
 def test_preload_never_evicts_entries() -> None:
     disk = FakeRecordStore()
@@ -166,6 +168,7 @@ def test_preload_never_evicts_entries() -> None:
     assert disk.lookups == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("is_compiled")
 def test_cache_is_incomplete_after_eviction() -> None:
     cache, versions = create_undersized_cache(FakeRecordStore())

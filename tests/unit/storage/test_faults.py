@@ -197,6 +197,7 @@ def test_corrupt_directory_is_rejected(
     assert "b'" not in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["*.ldb", "*.log"])
 def test_legacy_log_bit_flip_is_rejected_or_harmless(
     legacy_directory: tuple[Path, LoadedLog], tmp_path: Path, pattern: str

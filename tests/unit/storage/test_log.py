@@ -232,6 +232,7 @@ def test_load_reports_progress(tmp_path: Path) -> None:
     assert len(calls) >= 5
 
 
+@pytest.mark.slow
 def test_huge_entries_round_trip(tmp_path: Path) -> None:
     engine, _ = open_and_load(tmp_path / "data")
     huge = bytes(20 * 1024 * 1024)

@@ -91,6 +91,7 @@ def fail_from_call(
     yield call_count
 
 
+@pytest.mark.slow
 def test_interrupted_migration_resumes_without_data_loss(tmp_path: Path) -> None:
     create_legacy_directory(tmp_path / "data", LOG, HARD_STATE, make_snapshot_meta(200))
     migrated = crashes = 0

@@ -94,6 +94,7 @@ STEP = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(STEP, max_size=25))
 def test_store_and_frozen_views_match_dict(steps: list[tuple[str, object]]) -> None:

@@ -45,6 +45,7 @@ def make_batch(source: ConntrackEntry, now_ms: int = NOW) -> bytes:
     return encode_records(get_batch_kind(key, value), [(key, value)])
 
 
+@pytest.mark.slow
 @given(st.lists(entries(), min_size=1, max_size=5), st.integers(0, 0xFFFF))
 def test_rewrite_zone_changes_only_zone(sources: list[ConntrackEntry], zone: int) -> None:
     records_by_kind: dict[BatchKind, list[tuple[bytes, bytes]]] = {}

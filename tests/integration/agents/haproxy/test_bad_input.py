@@ -100,6 +100,7 @@ def test_invalid_handshake_closes_connection(agent: AgentRunner, log_lines: list
     assert log_lines
 
 
+@pytest.mark.slow
 def test_stalled_reader_is_disconnected_without_blocking_others(
     agent: AgentRunner, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, log_lines: list[str]
 ) -> None:

@@ -31,6 +31,8 @@ from tests.support.datacenters import Datacenters
 from tests.support.ports import free_port
 from tests.support.tools import requires
 
+pytestmark = pytest.mark.slow
+
 CLIENTS = [f"127.0.1.{n}" for n in range(1, 25)]
 WRITE_TIMEOUT_S = 10.0
 

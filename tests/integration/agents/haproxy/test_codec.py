@@ -138,6 +138,7 @@ def column_item_strategy(column: Column) -> st.SearchStrategy[int | str | Rate]:
     return st.builds(Rate, NUMBERS, NUMBERS, NUMBERS) if column.type.shape is Shape.RATE else NUMBERS
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_updates_round_trip_through_codec(data: st.DataObject) -> None:
     """The round trip works for any table and any fragmentation of the byte stream."""

@@ -64,6 +64,7 @@ def test_summed_rate_limit_applies_on_every_load_balancer(stack: ExitStack, tmp_
     assert [balancer.get(light_client)[0] for balancer in balancers] == [200] * 3
 
 
+@pytest.mark.slow
 def test_containers_with_same_name_and_pid_share_entries(stack: ExitStack, tmp_path: Path) -> None:
     """Both containers use the host network, and each has its own agent."""
     container = ("unshare", "--map-root-user", "--pid", "--fork", "--kill-child")
@@ -96,6 +97,7 @@ frontend web
     )
 
 
+@pytest.mark.slow
 def test_missing_haproxy_is_reported_without_blocking_startup(
     stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -155,6 +157,7 @@ def background_load(balancer: LoadBalancer) -> Iterator[None]:
         thread.join()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("load", [nullcontext, background_load], ids=["quiet", "busy"])
 def test_connection_sum_drops_after_haproxy_restart(
     stack: ExitStack, tmp_path: Path, load: Callable[[LoadBalancer], AbstractContextManager[object]]

@@ -34,6 +34,7 @@ def test_new_process_gets_no_acks_of_predecessor(agent: AgentRunner, cluster: Me
     assert {key[3]: data for key, (data, _) in cluster.tables[COUNTERS, ""].items()} == {1: b"\x0a", 2: b"\x14"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change_arrives_first", [True, False], ids=["change arrives before the error", "change arrives after the error"]
 )
@@ -59,6 +60,7 @@ def test_batch_with_lost_response_is_not_rewritten(
         assert cluster.tables[COUNTERS, ""][b"\0\0\0\1"][0] == b"\x14"
 
 
+@pytest.mark.slow
 def test_rejected_write_is_retried_after_delay(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "WRITE_RETRY_DELAY_S", WAIT_S)
     monkeypatch.setattr("rocinante.agents.haproxy.bounds.FINAL_FLUSH_S", 0.0)
@@ -127,6 +129,7 @@ def test_table_over_quota_does_not_block_others(
     )
 
 
+@pytest.mark.slow
 def test_pending_entries_are_bounded(
     agent: AgentRunner, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,6 +22,7 @@ def test_agent_name_mismatch_closes_connection(cluster: MemoryCluster, log_lines
     assert [line for line in log_lines if "'rocinante'" in line and "'other'" in line]
 
 
+@pytest.mark.slow
 def test_duplicate_peer_name_is_logged(
     agent: AgentRunner, monkeypatch: pytest.MonkeyPatch, log_lines: list[str]
 ) -> None:
@@ -30,6 +31,7 @@ def test_duplicate_peer_name_is_logged(
         wait_until(lambda: any("use the name lb1" in line for line in log_lines), "the duplicate name is logged")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other_host", ["one+", "two+"], ids=["same_host", "other_host"])
 def test_duplicate_peer_name_is_logged_across_agents(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, log_lines: list[str], other_host: str
@@ -55,6 +57,7 @@ def test_duplicate_peer_name_is_logged_across_agents(
         wait_until(is_logged, "the duplicate name is logged")
 
 
+@pytest.mark.slow
 def test_haproxy_with_two_agents_receives_no_echo(cluster: MemoryCluster) -> None:
     """HAProxy keeps counting, so an echo of its earlier state would lose counts."""
     with (
@@ -71,6 +74,7 @@ def test_haproxy_with_two_agents_receives_no_echo(cluster: MemoryCluster) -> Non
         assert first.read_updates() == second.read_updates() == {2: 5}
 
 
+@pytest.mark.slow
 def test_duplicate_peers_with_different_agent_names_are_logged(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, log_lines: list[str]
 ) -> None:
@@ -127,6 +131,7 @@ def test_local_location_tolerates_address_lookup_failure(monkeypatch: pytest.Mon
     assert is_same_location(get_local_location(), get_local_location())
 
 
+@pytest.mark.slow
 def test_two_peers_sections_use_independent_connections(agent: AgentRunner, log_lines: list[str]) -> None:
     """Each connection has its own table IDs and update IDs."""
     limits = COUNTERS._replace(name="limits")

@@ -204,6 +204,7 @@ def test_peer_may_have_restarted_until_tables_compared() -> None:
         peer.connection, peer.disconnected_at_s = None, now_s
 
 
+@pytest.mark.slow
 def test_process_after_unresponsive_predecessor_counts_as_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     """The host crashed or the network failed, so the connection of the previous process was never closed."""
     monkeypatch.setattr(bounds, "ABANDONED_AFTER_S", 0.0)

@@ -25,6 +25,8 @@ from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
 from tests.integration.agents.haproxy.fake_peer import COUNTERS, FakeHaproxy, connect_haproxy
 from tests.integration.agents.haproxy.processes import AgentRunner, wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def test_update_reaches_all_peers_except_writer(agent: AgentRunner, cluster: MemoryCluster) -> None:
     with connect_haproxy(agent) as lb1, connect_haproxy(agent, "lb2") as lb2:

@@ -36,6 +36,8 @@ from tests.integration.agents.haproxy.processes import (
 from tests.integration.client.servers import in_process_cluster
 from tests.support.tools import requires
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:

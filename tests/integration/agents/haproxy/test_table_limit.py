@@ -28,6 +28,8 @@ from tests.integration.agents.haproxy.fake_peer import COUNTERS, FakeHaproxy
 from tests.integration.agents.haproxy.processes import AgentRunner, LoadBalancer, wait_until
 from tests.support.tools import requires
 
+pytestmark = pytest.mark.slow
+
 TABLE_COUNT = 450
 
 

@@ -133,6 +133,7 @@ def lb1(agent: AgentRunner, cluster: MemoryCluster) -> Iterator[FakeHaproxy]:
         yield lb1
 
 
+@pytest.mark.slow
 def test_uncommitted_entry_is_not_resent_after_commit(lb1: FakeHaproxy, cluster: MemoryCluster) -> None:
     publish_uncommitted(cluster, (1, 2), (2, 2))
     assert lb1.read_updates() == {1: 2, 2: 2}
@@ -140,6 +141,7 @@ def test_uncommitted_entry_is_not_resent_after_commit(lb1: FakeHaproxy, cluster:
     assert lb1.read_updates() == {3: 3}
 
 
+@pytest.mark.slow
 def test_committed_entry_overrides_uncommitted_entry(lb1: FakeHaproxy, cluster: MemoryCluster) -> None:
     publish_uncommitted(cluster, (1, 2))
     assert lb1.read_updates() == {1: 2}
@@ -183,6 +185,7 @@ def test_uncommitted_write_predating_clear_is_ignored(
     assert lb1.read_updates() == {1: 3}
 
 
+@pytest.mark.slow
 def test_table_clear_removes_uncommitted_entries(lb1: FakeHaproxy, cluster: MemoryCluster) -> None:
     publish_uncommitted(cluster, (2, 2))
     assert lb1.read_updates() == {2: 2}
@@ -190,6 +193,7 @@ def test_table_clear_removes_uncommitted_entries(lb1: FakeHaproxy, cluster: Memo
     assert lb1.read_updates() == {1: 0, 2: 0}
 
 
+@pytest.mark.slow
 def test_uncommitted_entry_is_reverted_after_timeout(
     lb1: FakeHaproxy, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -199,6 +203,7 @@ def test_uncommitted_entry_is_reverted_after_timeout(
     assert lb1.read_updates() == {1: 1, 2: 0}
 
 
+@pytest.mark.slow
 def test_local_peers_receive_updates_before_commit(agent: AgentRunner, cluster: MemoryCluster) -> None:
     with connect_haproxy(agent) as lb1, connect_haproxy(agent, "lb2") as lb2:
         lb1.push({1: 1})

@@ -82,6 +82,7 @@ def fetch(url: str, method: str = "GET") -> str:
             return error.read().decode()
 
 
+@pytest.mark.slow
 def test_secret_keys_are_hidden_and_can_be_cleared(tmp_path: Path) -> None:
     (tmp_path / "limits.yaml").write_text(LIMITS)
     with (

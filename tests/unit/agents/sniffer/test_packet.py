@@ -266,6 +266,7 @@ def test_deduplicator_matches_vlan_tagged_copy() -> None:
     )
 
 
+@pytest.mark.slow
 def test_deduplicator_expires_entries_once_drained() -> None:
     deduplicator = PacketDeduplicator()
     deduplicator.expire(100.0, drained=True)

@@ -113,6 +113,7 @@ COMMIT_LATENCY_S = 0.03
 TIMEOUT_S = 60.0
 
 
+@pytest.mark.slow
 def test_flow_expiry_pauses_between_sequential_commands() -> None:
     now_ms = time.time_ns() // 1_000_000
     state, index = StateMachine(), count(1)
