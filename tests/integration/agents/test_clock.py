@@ -89,4 +89,5 @@ def test_active_flow_survives_clock_jumps(flow_server: FlowServer, jumps: list[i
     assert record.packets_original == 1 + 2 * len(jumps)
     now_ms = time.time() * 1_000
     assert abs(record.updated_ms - now_ms) < 10_000
-    assert record.deadline_ms == record.updated_ms + 30_000
+    # The node advances `updated_ms` past that of the previous write if both fall in the same millisecond.
+    assert 30_000 - 2 * record.packets_original <= record.deadline_ms - record.updated_ms <= 30_000

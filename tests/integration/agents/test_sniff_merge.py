@@ -109,7 +109,7 @@ def test_port_reuse_resets_counters_and_keeps_backend(flow_server: FlowServer, s
     (record,) = flow_server.flows()
     assert (record.packets_original, record.mark, record.backend) == (3, 7, make_balancer_record().backend)
     flow_server.client.flows.put([make_balancer_record(tcp_state=TcpState.TIME_WAIT, packets_original=500)])
-    sniff_packets(OPENING_PACKETS)
+    sniff_packets(OPENING_PACKETS, ago_s=-0.1)  # the SYN must be newer than the record, which is from this millisecond
     (record,) = flow_server.flows()
     assert (record.packets_original, record.mark, record.backend) == (3, 7, make_balancer_record().backend)
 
