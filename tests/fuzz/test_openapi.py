@@ -59,7 +59,8 @@ def run_schemathesis(url: str, directory: Path, *options: str, second_url: str =
 
 def check_log(cluster: Cluster) -> None:
     log = cluster.nodes[1].log.read_text(errors="replace")
-    assert not re.findall(r"^.*(?:Traceback|failed|unexpected error| ERROR ).*$", log, re.M)
+    # A generated request may ask for a leadership transfer when no other voter is connected.
+    assert not re.findall(r"^.*(?:Traceback|(?<!leadership transfer )failed|unexpected error| ERROR ).*$", log, re.M)
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -14,8 +14,7 @@ pytestmark = pytest.mark.slow
 EXIT_PROGRAM: Final = """
 import sys
 from pathlib import Path
-from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
-from rocinante.server.node.persistence.key_writer import KeyWriter
+from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory, KeyStoreWriter
 from rocinante.storage.leveldb import KeyStoreManager
 from tests.unit.state.harness import Driver, snapshot_chunks
 from tests.unit.state.two_stores import new_disk_machine
@@ -26,7 +25,7 @@ driver = Driver(new_disk_machine(source))
 driver.put(b"key", b"value")
 reader = driver.machine.freeze()
 driver.machine.restore(snapshot_chunks(driver.machine))
-KeyWriter(driver.machine, source).stop(0)
+KeyStoreWriter(driver.machine, source).stop(0)
 stores.close()
 assert b"value" in b"".join(reader.chunks())
 """
