@@ -235,7 +235,7 @@ class DiskKeyStoreFactory:
         self._cache_bytes_max = cache_bytes_max
         self._is_starting = True
         self.wake: Callable[[], None] = lambda: None
-        """Callback invoked when there are changes to write. Set by `KeyWriter`."""
+        """Callback invoked when there are changes to write. Set by `KeyStoreWriter`."""
 
     def create_empty(self) -> KeyBackend:
         if self._is_starting:  # the old stores have no readers, and there may not be space for both
