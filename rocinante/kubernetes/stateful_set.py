@@ -3,7 +3,7 @@
 - *The desired number of replicas of its StatefulSet.* A pod receives the same signal whether it is being scaled down or
   just restarted. Only the StatefulSet tells the two apart, because it is updated before any pod is terminated.
 - *Whether the cluster has been bootstrapped.* A node without data may belong to a new cluster or may have lost its
-  volume. The answer is stored outside all volumes, in the ConfigMap that has the same name as the StatefulSet.
+  volume. This flag is stored outside all volumes, in the ConfigMap that has the same name as the StatefulSet.
 """
 
 from __future__ import annotations
