@@ -1,7 +1,7 @@
 """Limits shared by several components. Names include the unit.
 
-A component's own limits are in its `bounds.py`, and those of the Raft core are in `raft/options.py`. Values that come
-from a measurement or from another system have a comment that says so."""
+A component's own limits are in its `constants.py`, and those of the Raft core are in `raft/options.py`. Values that
+come from a measurement or from another system have a comment that says so."""
 
 from __future__ import annotations
 

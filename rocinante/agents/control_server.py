@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from rocinante.agents.bounds import CONTROL_CONNECTIONS_MAX, CONTROL_IDLE_TIMEOUT_S
+from rocinante.agents.constants import CONTROL_CONNECTIONS_MAX, CONTROL_IDLE_TIMEOUT_S
 from rocinante.agents.errors import AgentError
 from rocinante.errors import EXIT_USAGE
 from rocinante.flows import FlowError, format_address, parse_endpoint

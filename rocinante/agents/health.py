@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from rocinante.agents.bounds import FINAL_HEALTH_TIMEOUT_S, HEALTH_INTERVAL_S_MIN, HEALTH_TIMEOUT_S
+from rocinante.agents.constants import FINAL_HEALTH_TIMEOUT_S, HEALTH_INTERVAL_S_MIN, HEALTH_TIMEOUT_S
 from rocinante.client import AgentView, Client
 from rocinante.errors import ConfigError, RocinanteError
 from rocinante.version import __version__

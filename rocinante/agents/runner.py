@@ -18,7 +18,7 @@ from typing import Generic, Protocol, TypeVar
 import uvloop
 from sdnotify import SystemdNotifier
 
-from rocinante.agents.bounds import STATUS_INTERVAL_S, TASK_POLL_S
+from rocinante.agents.constants import STATUS_INTERVAL_S, TASK_POLL_S
 from rocinante.agents.control_server import ControlResponse, ControlServer, listen_tcp, listen_unix
 from rocinante.agents.health import AgentHealth
 from rocinante.agents.metrics import AgentMetrics

@@ -21,7 +21,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Final, Generic, Protocol, TypeVar
 
-from rocinante.agents.bounds import AGENT_BATCHES_MAX, AGENT_RETRY_PAUSE_S, AGENT_RETRY_PAUSE_S_MAX
+from rocinante.agents.constants import AGENT_BATCHES_MAX, AGENT_RETRY_PAUSE_S, AGENT_RETRY_PAUSE_S_MAX
 from rocinante.client import Client, FlowChange, FlowSelection, FlowsFound, PutFlowsResult
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord

@@ -21,18 +21,18 @@ from rocinante.cli.help import CliGroup
 from rocinante.cli.output import OutputTable, print_error, print_json, print_table, progress_bar
 from rocinante.cli.param_types import DURATION_METAVAR, duration_parser
 from rocinante.errors import EXIT_FAILED
+from rocinante.tools.bench.datacenter_link import link
 from rocinante.tools.bench.failover import failover
 from rocinante.tools.bench.gateways import conntrack
 from rocinante.tools.bench.harness import BenchContext
 from rocinante.tools.bench.kv import kv
-from rocinante.tools.bench.link import link
 from rocinante.tools.bench.lookup import lookup
 from rocinante.tools.bench.mirror import mirror
 from rocinante.tools.bench.options import BenchOption, FloatList, IntList
 from rocinante.tools.bench.ratelimit import limit
 from rocinante.tools.bench.restart import restart, snapshot
 from rocinante.tools.bench.stats import BenchReport, describe_host
-from rocinante.tools.bench.sticks import stick
+from rocinante.tools.bench.stick_tables import stick
 from rocinante.tools.bench.throughput import flows
 from rocinante.tools.bench.watch import watch
 from rocinante.tools.netns.network import NetnsError

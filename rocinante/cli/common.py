@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 import typer
 from typer.core import TyperCommand
 
-from rocinante import errors, protocol_texts
+from rocinante import error_fragments, errors
 from rocinante.cli.help import GLOBAL_OPTIONS_TITLE, CliCommand, CliGroup, option
 from rocinante.cli.output import (
     OutputFormat,
@@ -475,7 +475,7 @@ def error_hint(error: errors.RocinanteError) -> str:
         return "read the data back before retrying"
     if isinstance(error, errors.ResourceExhausted):
         return "try again later"
-    if isinstance(error, errors.Unauthenticated) and protocol_texts.CACERT_OPTION not in str(error):
+    if isinstance(error, errors.Unauthenticated) and error_fragments.CACERT_OPTION not in str(error):
         return "use --token-file FILE or set ROCINANTE_TOKEN"
     if type(error) is errors.AlreadyExists:  # a duplicate member; the subclass for files has its own hint
         return "see `rocinante members`"

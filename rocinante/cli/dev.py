@@ -13,8 +13,8 @@ from typing import Annotated, Final
 
 import typer
 
-from rocinante.cli.bounds import DEV_NODES_MAX
 from rocinante.cli.common import parse_nonempty_path, subcommand
+from rocinante.cli.constants import DEV_NODES_MAX
 from rocinante.cli.help import CliCommand, auto_named_option, option
 from rocinante.cli.output import apply_style, format_screen_table, print_error, redraw_screen
 from rocinante.config import StorageEngine

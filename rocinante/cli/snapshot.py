@@ -15,13 +15,6 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from rocinante.cli.backup_directory import open_backup_directory
-from rocinante.cli.bounds import (
-    BACKUP_KEEP,
-    BACKUP_LEADER_POLL_S,
-    BACKUP_MIN_FREE_MIB,
-    LINEAGE_CHARACTERS_MAX,
-    RESTORE_SKIP,
-)
 from rocinante.cli.common import (
     CliSettings,
     ClusterCliGroup,
@@ -30,6 +23,13 @@ from rocinante.cli.common import (
     parse_nonempty_path,
     print_result,
     subcommand,
+)
+from rocinante.cli.constants import (
+    BACKUP_KEEP,
+    BACKUP_LEADER_POLL_S,
+    BACKUP_MIN_FREE_MIB,
+    LINEAGE_CHARACTERS_MAX,
+    RESTORE_SKIP,
 )
 from rocinante.cli.diagnostics import find_responding_node
 from rocinante.cli.help import argument, option

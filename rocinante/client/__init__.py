@@ -23,13 +23,21 @@ if TYPE_CHECKING:
     from rocinante.client.mirror.key_mirror import KeyMirror
     from rocinante.client.mirror.table import MirroredFlow
     from rocinante.client.rest import RestClient
-    from rocinante.client.sticks import FoundStick, StickChange, StickPage, StickTableInfo, StickWatch
+    from rocinante.client.stick_tables import FoundStick, StickChange, StickPage, StickTableInfo, StickWatch
     from rocinante.client.txn import Txn
     from rocinante.client.types import *  # noqa: F403
     from rocinante.client.writer.pending import BatchReport, WriterCounters
     from rocinante.client.writer.writer import FlowWriter
     from rocinante.formats.agents import AgentState, AgentView
-    from rocinante.formats.links import KeyConflict, KeyConflicts, KeyWrite, LinkAction, LinkDone, LinkState, LinkView
+    from rocinante.formats.datacenter_links import (
+        KeyConflict,
+        KeyConflicts,
+        KeyWrite,
+        LinkAction,
+        LinkDone,
+        LinkState,
+        LinkView,
+    )
 
 __all__ = [
     "AffinityConflict", "AffinityStats", "AgentState", "AgentView", "BatchReport", "Client", "CutFlowsResult",

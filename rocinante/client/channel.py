@@ -30,7 +30,7 @@ from math import inf
 from typing import Final, Self
 
 from rocinante.client import atfork, sync
-from rocinante.client.bounds import CLIENT_IDLE_TIMEOUT_S
+from rocinante.client.constants import CLIENT_IDLE_TIMEOUT_S
 from rocinante.identity import is_ip, split_endpoint
 from rocinante.limits import CLIENT_KEEPALIVE_IDLE_S, CLIENT_KEEPALIVE_TIMEOUT_S, KIB
 from rocinante.net.client_connection import ClientConnection

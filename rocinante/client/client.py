@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from rocinante.client.cluster import AdminClient, ClusterClient
     from rocinante.client.flows import FlowTableClient
     from rocinante.client.limits import RateLimitClient
-    from rocinante.client.sticks import StickTableClient
-    from rocinante.formats.links import KeyConflicts, LinkAction, LinkDone, LinkView
+    from rocinante.client.stick_tables import StickTableClient
+    from rocinante.formats.datacenter_links import KeyConflicts, LinkAction, LinkDone, LinkView
 
 T = TypeVar("T")
 
@@ -154,7 +154,7 @@ class Client(CommonClient):
     @_LazySubclient
     def sticks(self) -> StickTableClient:
         """The API for HAProxy stick tables."""
-        from rocinante.client.sticks import StickTableClient
+        from rocinante.client.stick_tables import StickTableClient
 
         return StickTableClient(self._connection)
 

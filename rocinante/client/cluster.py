@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from hashlib import blake2b
 from typing import Final, TypeVar
 
-from rocinante.client.bounds import CLIENT_SAVE_TIMEOUT_S
 from rocinante.client.connection import Connection
+from rocinante.client.constants import CLIENT_SAVE_TIMEOUT_S
 from rocinante.client.methods import (
     ADD_MEMBER,
     LIST_AGENTS,
@@ -26,9 +26,9 @@ from rocinante.client.retry import AttemptFailed
 from rocinante.client.types import LogEntry, Member, Members, SnapshotResult, StateDigest, Status, TimeChange
 from rocinante.errors import InvalidArgument, OutcomeUnknown, RocinanteError, Unauthenticated, Unavailable
 from rocinante.formats.agents import AgentView, latest_agent_reports
+from rocinante.formats.datacenter_links import KeyConflict, KeyConflicts, LinkAction, LinkDone, LinkView
 from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass
 from rocinante.formats.health import ClusterEvent, Incident, incident_from_event
-from rocinante.formats.links import KeyConflict, KeyConflicts, LinkAction, LinkDone, LinkView
 from rocinante.pb.v1 import admin_pb2, cluster_pb2, link_pb2, monitoring_pb2
 
 Q = TypeVar("Q")

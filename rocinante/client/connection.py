@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Protocol, Self, TypedDict, TypeVar
 from weakref import WeakSet
 
 from rocinante.client import atfork
-from rocinante.client.bounds import CLIENT_CLOSE_TIMEOUT_S
+from rocinante.client.constants import CLIENT_CLOSE_TIMEOUT_S
 from rocinante.client.endpoints import EndpointSelector, parse_endpoint, parse_endpoints
 from rocinante.client.methods import CLOSE_SESSION, MEMBERS, OPEN_SESSION, ClientMethod
 from rocinante.client.retry import (

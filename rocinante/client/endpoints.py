@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from rocinante.client import bounds
+from rocinante.client import constants
 from rocinante.errors import InvalidArgument
 
 _CLUSTER_ENV_VAR: Final = "ROCINANTE_CLUSTER"
@@ -48,9 +48,9 @@ def parse_endpoints(endpoints: str | Iterable[str] | None) -> tuple[str, ...]:
     parsed = tuple(dict.fromkeys(parse_endpoint(text) for text in texts if text.strip()))
     if not parsed:
         raise InvalidArgument("cluster", "no endpoint specified, expected HOST:PORT[,HOST:PORT]")
-    if len(parsed) > bounds.CLIENT_ENDPOINTS_MAX:
+    if len(parsed) > constants.CLIENT_ENDPOINTS_MAX:
         raise InvalidArgument(
-            "cluster", f"{len(parsed)} endpoints specified, the maximum is {bounds.CLIENT_ENDPOINTS_MAX}"
+            "cluster", f"{len(parsed)} endpoints specified, the maximum is {constants.CLIENT_ENDPOINTS_MAX}"
         )
     return parsed
 
@@ -138,12 +138,13 @@ class EndpointSelector:
             health = self._health.setdefault(endpoint, _EndpointHealth())
             health.failures += 1
             cooldown_s = min(
-                bounds.CLIENT_NODE_COOLDOWN_S_MAX, bounds.CLIENT_NODE_COOLDOWN_S * 2.0 ** min(health.failures - 1, 10)
+                constants.CLIENT_NODE_COOLDOWN_S_MAX,
+                constants.CLIENT_NODE_COOLDOWN_S * 2.0 ** min(health.failures - 1, 10),
             )
             health.cooldown_until_s = self._clock() + cooldown_s
             if self._leader == endpoint:
                 self._leader = ""
-            self._discovery_due_s = min(self._discovery_due_s, self._clock() + bounds.CLIENT_NODE_COOLDOWN_S)
+            self._discovery_due_s = min(self._discovery_due_s, self._clock() + constants.CLIENT_NODE_COOLDOWN_S)
             if connect_error is not None:
                 self._connect_errors[endpoint] = connect_error
         if (on_seeds_unreachable := self.on_seeds_unreachable) is not None and self._connect_errors.keys() >= set(
@@ -158,7 +159,7 @@ class EndpointSelector:
             return
         with self._lock:
             is_known = endpoint in self._known_endpoints()
-            if not is_known and self._discover and endpoint and len(self._discovered) < bounds.CLIENT_ENDPOINTS_MAX:
+            if not is_known and self._discover and endpoint and len(self._discovered) < constants.CLIENT_ENDPOINTS_MAX:
                 self._discovered = (*self._discovered, endpoint)
                 is_known = True
             self._leader = endpoint if is_known else ""
@@ -170,13 +171,13 @@ class EndpointSelector:
         with self._lock:
             if self._clock() < self._discovery_due_s:
                 return False
-            self._discovery_due_s = self._clock() + bounds.CLIENT_DISCOVERY_INTERVAL_S
+            self._discovery_due_s = self._clock() + constants.CLIENT_DISCOVERY_INTERVAL_S
             return True
 
     def set_discovered_endpoints(self, endpoints: Iterable[str]) -> None:
         """Replaces the discovered endpoints with the member list that a node reported."""
         with self._lock:
-            self._discovered = tuple(dict.fromkeys(endpoints))[: bounds.CLIENT_ENDPOINTS_MAX]
+            self._discovered = tuple(dict.fromkeys(endpoints))[: constants.CLIENT_ENDPOINTS_MAX]
             known = set(self._known_endpoints())
             self._health = {e: health for e, health in self._health.items() if e in known}
             if self._leader not in known:

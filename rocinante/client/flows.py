@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack, overload
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante.client import bounds
-from rocinante.client.bounds import MIRROR_BYTES_MAX
+from rocinante.client import constants
 from rocinante.client.cluster import ClusterClient
 from rocinante.client.connection import Connection
+from rocinante.client.constants import MIRROR_BYTES_MAX
 from rocinante.client.flow_barrier import check_barrier_target, wait_applied
 from rocinante.client.flow_lookup import FlowsFound, pack_keys
 from rocinante.client.flow_messages import (
@@ -115,7 +115,7 @@ class FlowWriteOptions(TypedDict, total=False):
 class CommonFlows:
     """Base class with the flow table methods that the gRPC and REST clients share."""
 
-    _DELETE_KEYS_MAX = bounds.FLOW_DELETE_KEYS_MAX
+    _DELETE_KEYS_MAX = constants.FLOW_DELETE_KEYS_MAX
     """Maximum number of flows per delete request."""
 
     def __init__(self, connection: Connection) -> None:
@@ -325,7 +325,7 @@ class CommonFlows:
         self,
         selection: FlowSelection | None = None,
         *,
-        limit: int = bounds.CLIENT_LIST_PAGE_RECORDS,
+        limit: int = constants.CLIENT_LIST_PAGE_RECORDS,
         cursor: bytes = b"",
         stale: bool = False,
         timeout_s: float | None = None,
@@ -345,7 +345,7 @@ class CommonFlows:
         self,
         selection: FlowSelection | None = None,
         *,
-        page: int = bounds.CLIENT_LIST_PAGE_RECORDS,
+        page: int = constants.CLIENT_LIST_PAGE_RECORDS,
         stale: bool = False,
         timeout_s: float | None = None,
         **conditions: Unpack[AllConditions],
@@ -394,7 +394,7 @@ class CommonFlows:
         order: str,
         selection: FlowSelection | None = None,
         *,
-        limit: int = bounds.CLIENT_LIST_PAGE_RECORDS,
+        limit: int = constants.CLIENT_LIST_PAGE_RECORDS,
         stale: bool = False,
         timeout_s: float | None = None,
         **conditions: Unpack[AllConditions],
@@ -528,12 +528,12 @@ class FlowTableClient(CommonFlows):
         self,
         *,
         origin: str = "",
-        batch_records: int = bounds.WRITER_BATCH_RECORDS,
-        batch_bytes: int = bounds.WRITER_BATCH_BYTES,
-        linger_s: float = bounds.WRITER_LINGER_S,
-        in_flight: int = bounds.WRITER_IN_FLIGHT,
-        records_max: int = bounds.WRITER_RECORDS_MAX,
-        bytes_max: int = bounds.WRITER_BYTES_MAX,
+        batch_records: int = constants.WRITER_BATCH_RECORDS,
+        batch_bytes: int = constants.WRITER_BATCH_BYTES,
+        linger_s: float = constants.WRITER_LINGER_S,
+        in_flight: int = constants.WRITER_IN_FLIGHT,
+        records_max: int = constants.WRITER_RECORDS_MAX,
+        bytes_max: int = constants.WRITER_BYTES_MAX,
         when_full: str = "block",
         timeout_s: float | None = None,
         on_batch: Callable[[BatchReport], object] | None = None,
@@ -594,7 +594,7 @@ class FlowTableClient(CommonFlows):
         cut = index = cut_ms = 0
         seen: set[bytes] = set()
         matches = _find_flows_to_cut(self, flows, everything, timeout_s)
-        while entries := list(islice(matches, bounds.CLIENT_LIST_PAGE_RECORDS)):
+        while entries := list(islice(matches, constants.CLIENT_LIST_PAGE_RECORDS)):
             unseen = {key: entry for entry in entries if (key := entry.record.original.key()) not in seen}
             seen |= unseen.keys()
             if not unseen:
@@ -685,9 +685,9 @@ class FlowTableClient(CommonFlows):
         selection: FlowSelection | None = None,
         *,
         ttl: Ttl = "10m",
-        timeout_s: float = bounds.AFFINITY_TIMEOUT_S,
+        timeout_s: float = constants.AFFINITY_TIMEOUT_S,
         on_conflict: Callable[[AffinityConflict], object] | None = None,
-        flows_max: int = bounds.AFFINITY_FLOWS_MAX,
+        flows_max: int = constants.AFFINITY_FLOWS_MAX,
         bytes_max: int = MIRROR_BYTES_MAX,
         **conditions: Unpack[AllConditions],
     ) -> FlowAffinity:

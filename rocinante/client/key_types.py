@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
 
-from rocinante import protocol_texts
+from rocinante import error_fragments
 from rocinante.client.methods import ClientMethod
 from rocinante.enums import NamedIntEnum
 from rocinante.errors import InvalidArgument, ResourceExhausted
@@ -210,7 +210,7 @@ def prefix_end(prefix: bytes) -> bytes:
 def smaller_page(page: int, refusal: ResourceExhausted) -> int:
     """Returns a smaller page size after a page was rejected as too large. Re-raises the error if it had another
     cause."""
-    if page == 1 or protocol_texts.ASKS_FOR_PAGES not in refusal.message:
+    if page == 1 or error_fragments.ASKS_FOR_PAGES not in refusal.message:
         raise refusal
     return max(1, page // 4)
 

@@ -9,8 +9,8 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
 from rocinante.client import atfork
-from rocinante.client.bounds import CLIENT_RANGE_PAGE_KEYS, LOCK_TTL_S, MIRROR_BYTES_MAX
 from rocinante.client.connection import Connection
+from rocinante.client.constants import CLIENT_RANGE_PAGE_KEYS, LOCK_TTL_S, MIRROR_BYTES_MAX
 from rocinante.client.key_types import (
     KV_COMPACT,
     KV_DELETE,

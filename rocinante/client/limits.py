@@ -35,8 +35,8 @@ from rocinante.ratelimit import (
     Limited,
     RejectionTracker,
     WindowClock,
-    bounds,
     compute_key_digest,
+    constants,
     decode_rejection,
     find_digests_for_text,
     find_rejected_digests,
@@ -58,7 +58,7 @@ def _uptime_ms() -> float:
 
 
 def _is_valid_unit_count(number: object) -> bool:
-    return isinstance(number, int) and 0 <= number <= bounds.LIMIT_MAX
+    return isinstance(number, int) and 0 <= number <= constants.LIMIT_MAX
 
 
 class Decision(NamedTuple):
@@ -148,11 +148,11 @@ class RateLimitClient:
         Set `already_used` for usage that is known only afterward, such as the tokens or bytes of a response. These
         units are counted in full, even beyond the limit. Raises InvalidArgument."""
         if not (_is_valid_unit_count(limit) and _is_valid_unit_count(units)):
-            text = f"{limit!r} with {units!r} units: both must be integers from 0 to {bounds.LIMIT_MAX}"
+            text = f"{limit!r} with {units!r} units: both must be integers from 0 to {constants.LIMIT_MAX}"
             raise InvalidArgument("limit", text)
-        if not isinstance(window_s, int) or not 1 <= window_s <= bounds.WINDOW_S_MAX:
+        if not isinstance(window_s, int) or not 1 <= window_s <= constants.WINDOW_S_MAX:
             raise InvalidArgument(
-                "window_s", f"is {window_s!r}, must be a whole number of seconds from 1 to {bounds.WINDOW_S_MAX}"
+                "window_s", f"is {window_s!r}, must be a whole number of seconds from 1 to {constants.WINDOW_S_MAX}"
             )
         digest = compute_key_digest(to_bytes(name, "name"), to_bytes(key, "key"))
         now_ms = self._clock.now_ms()
@@ -206,7 +206,7 @@ class RateLimitClient:
         used: Counter[int] = Counter()
         with self._lock:
             for window, digest in counters:
-                used[window >> 32] += self._counts.take(window, digest, bounds.LIMIT_MAX, 0)[1]
+                used[window >> 32] += self._counts.take(window, digest, constants.LIMIT_MAX, 0)[1]
         return tuple(WindowUsage(*item) for item in sorted(used.items()))
 
     def _find_counters(self, name: str, key: str, timeout_s: float | None) -> tuple[list[tuple[int, bytes]], bool]:

@@ -23,7 +23,7 @@ import numpy as np
 from rocinante.client.connection import Connection
 from rocinante.client.key_types import EventKind
 from rocinante.client.mirror.base import StreamingMirror
-from rocinante.client.sticks import STICK_LIST, STICK_PUT, StickChange, StickTableClient, StickWatch
+from rocinante.client.stick_tables import STICK_LIST, STICK_PUT, StickChange, StickTableClient, StickWatch
 from rocinante.client.sync import run_blocking
 from rocinante.errors import ResourceExhausted, RocinanteError, Unavailable
 from rocinante.pb.v1 import stick_pb2
@@ -34,7 +34,7 @@ from rocinante.ratelimit import (
     RejectionTracker,
     RemoteCounts,
     WindowClock,
-    bounds,
+    constants,
     get_window_end_ms,
     make_clear_entry,
 )
@@ -66,7 +66,7 @@ _TICK_S: Final = 1.0
 _CLOSE_TIMEOUT_S: Final = 1.0
 """Time that an exiting process waits for its final counts to be published."""
 _DAY_S: Final = 86_400.0
-_LONG_WINDOW_KEY_PREFIX: Final = (bounds.ENTRY_TTL_MS_MAX // 1000 + 1).to_bytes(4)
+_LONG_WINDOW_KEY_PREFIX: Final = (constants.ENTRY_TTL_MS_MAX // 1000 + 1).to_bytes(4)
 """Keys that compare greater than this belong to windows that exceed the maximum lifetime of an entry."""
 _PROBE_REQUEST: Final = stick_pb2.ListSticksRequest(table="rocinante/none", limit=1)
 """A list request that matches no entry. It is used because its response carries the cluster time and the log index."""
@@ -119,7 +119,7 @@ class RateLimitCountWatcher(StreamingMirror):
         batches = [entries[offset : offset + _BATCH_ENTRIES] for offset in range(0, len(entries), _BATCH_ENTRIES)]
         return [
             EncodedCounts(
-                [key for key, _ in batch], [data for _, data in batch], [bounds.ENTRY_TTL_MS_MAX] * len(batch)
+                [key for key, _ in batch], [data for _, data in batch], [constants.ENTRY_TTL_MS_MAX] * len(batch)
             )
             for batch in batches
         ]
@@ -234,8 +234,8 @@ class RateLimitCountWatcher(StreamingMirror):
             return
         now_ms, ttls_ms = self._clock.now_ms(), _extract_ttls_ms(change)
         for position, key in enumerate(keys):
-            is_expiring = key > _LONG_WINDOW_KEY_PREFIX and ttls_ms[position] < bounds.RENEWAL_THRESHOLD_MS
-            if is_expiring and get_window_end_ms(split_entry_key(key)[0]) - now_ms > bounds.RENEWAL_THRESHOLD_MS:
+            is_expiring = key > _LONG_WINDOW_KEY_PREFIX and ttls_ms[position] < constants.RENEWAL_THRESHOLD_MS
+            if is_expiring and get_window_end_ms(split_entry_key(key)[0]) - now_ms > constants.RENEWAL_THRESHOLD_MS:
                 self._renewals.append((key, data[position]))
 
 
@@ -308,7 +308,7 @@ class CountExchange:
     def clear(self, window: int, digest: bytes, timeout_s: float | None) -> int:
         """Resets the count of a key in all processes and returns the number of units freed. Raises Unavailable."""
         with self._lock:
-            used = self.counts.take(window, digest, bounds.LIMIT_MAX, 0)[1]
+            used = self.counts.take(window, digest, constants.LIMIT_MAX, 0)[1]
         clears = self.counts.remote_counts.get_clear_count(window, digest)
         key, data, ttl_ms = make_clear_entry(window, digest, clears, self.clock.now_ms())
         self.sticks.put(COUNTS_TABLE, encode_pairs([key], [data], [ttl_ms]), timeout_s=timeout_s)

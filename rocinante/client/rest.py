@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Unpack
 
-from rocinante.client.bounds import CLIENT_ENDPOINTS_MAX, CLIENT_RANGE_PAGE_KEYS
 from rocinante.client.client import CommonClient
 from rocinante.client.cluster import ClusterClient
 from rocinante.client.connection import Connection, Options
+from rocinante.client.constants import CLIENT_ENDPOINTS_MAX, CLIENT_RANGE_PAGE_KEYS
 from rocinante.client.flow_messages import (
     Flow,
     FlowSelection,
@@ -45,7 +45,7 @@ from rocinante.pb.v1 import cluster_pb2
 # Re-exported for programs written for version 0.3.0.
 from collections import Counter as Counter
 from datetime import timedelta as timedelta
-from rocinante.client.bounds import CLIENT_LIST_PAGE_RECORDS as CLIENT_LIST_PAGE_RECORDS
+from rocinante.client.constants import CLIENT_LIST_PAGE_RECORDS as CLIENT_LIST_PAGE_RECORDS
 from rocinante.client.flow_messages import AllConditions as AllConditions
 from rocinante.client.flow_messages import entry_from_json as entry_from_json
 from rocinante.client.flow_messages import selected as selected

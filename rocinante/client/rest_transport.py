@@ -21,11 +21,12 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
 
-from rocinante.client.bounds import CLIENT_REST_BODY_BYTES_MAX, CLIENT_REST_CONNECTIONS_MAX
+from rocinante.client.constants import CLIENT_REST_BODY_BYTES_MAX, CLIENT_REST_CONNECTIONS_MAX
 from rocinante.client.flow_messages import entry_from_json
 from rocinante.client.methods import ClientMethod
 from rocinante.client.retry import AttemptFailed, AttemptParams, RetryAction, classify_node_error
 from rocinante.client.session import WriteRequestId
+from rocinante.error_fragments import ASKS_FOR_PAGES, NO_SUCH_PATH
 from rocinante.errors import (
     Code,
     ConfigError,
@@ -36,15 +37,14 @@ from rocinante.errors import (
     Unavailable,
 )
 from rocinante.flows import TcpState, parse_address
+from rocinante.formats.datacenter_links import link_from_json
 from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.formats.flow_messages import record_to_message
-from rocinante.formats.links import link_from_json
 from rocinante.identity import format_id, parse_id
 from rocinante.limits import REQUEST_TIMEOUT_S_MAX
 from rocinante.net.tls import TlsFiles, create_client_context
 from rocinante.net.tokens import bearer_header
 from rocinante.pb.v1 import cluster_pb2, flow_pb2, link_pb2
-from rocinante.protocol_texts import ASKS_FOR_PAGES, NO_SUCH_PATH
 from rocinante.tables.aggregation import ORDERS
 
 try:

@@ -29,8 +29,8 @@ from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum
 from typing import Final, NamedTuple, TypeVar
 
-from rocinante import protocol_texts
-from rocinante.client.bounds import CLIENT_ATTEMPTS_MAX, CLIENT_BACKOFF_S, CLIENT_BACKOFF_S_MAX
+from rocinante import error_fragments
+from rocinante.client.constants import CLIENT_ATTEMPTS_MAX, CLIENT_BACKOFF_S, CLIENT_BACKOFF_S_MAX
 from rocinante.client.endpoints import EndpointSelector
 from rocinante.client.session import InFlightWrite, SessionTracker, WriteRequestId
 from rocinante.client.sync import TaskAwareEvent
@@ -135,7 +135,7 @@ _ACTION_BY_CODE: Final = {
     Code.RESOURCE_EXHAUSTED: RetryAction.BACK_OFF,
     Code.ABORTED: RetryAction.REOPEN_SESSION,
 }
-_TOO_LARGE_MARKERS: Final = (protocol_texts.MESSAGE_TOO_LARGE, protocol_texts.ASKS_FOR_PAGES)
+_TOO_LARGE_MARKERS: Final = (error_fragments.MESSAGE_TOO_LARGE, error_fragments.ASKS_FOR_PAGES)
 """Substrings of the errors with which gRPC core (message_size) and the state machine reject an oversized request or
 response. A retry would fail again."""
 

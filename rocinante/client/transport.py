@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from rocinante import protocol_texts
+from rocinante import error_fragments
 from rocinante.client import sync
-from rocinante.client.bounds import CLIENT_CONNECT_TIMEOUT_S, CLIENT_CONNECT_TIMEOUT_S_MAX, CLIENT_STREAMS_MAX
 from rocinante.client.channel import RESPONSE_TIMEOUT_MESSAGE, ClientCall, ClientChannel, NonGrpcServerError
+from rocinante.client.constants import CLIENT_CONNECT_TIMEOUT_S, CLIENT_CONNECT_TIMEOUT_S_MAX, CLIENT_STREAMS_MAX
 from rocinante.client.endpoints import EndpointSelector
 from rocinante.client.methods import ClientMethod
 from rocinante.client.retry import CLIENT_CLOSED_MESSAGE, AttemptFailed, AttemptParams, RetryAction, classify_node_error
@@ -52,7 +52,7 @@ Metadata = tuple[tuple[str, str | bytes], ...]
 
 LEADER_METADATA: Final = "rocinante-leader"
 _DRAINING_MESSAGE: Final = "the node accepts no more calls on this connection"
-_NOT_EXECUTED_PREFIXES: Final = (protocol_texts.NOT_READY, protocol_texts.NO_LEADER)
+_NOT_EXECUTED_PREFIXES: Final = (error_fragments.NOT_READY, error_fragments.NO_LEADER)
 """Prefixes of the errors with which a node rejects a request without reporting a leader, because there is none."""
 _AMBIGUOUS_STATUSES: Final = frozenset({"CANCELLED", "UNKNOWN", "DEADLINE_EXCEEDED", "INTERNAL", "UNAVAILABLE"})
 """Status codes that may originate either from the node or from the client's own connection."""
@@ -75,7 +75,7 @@ def classify_grpc_status(
             OutcomeUnknown(RESPONSE_TIMEOUT_MESSAGE) if status == "DEADLINE_EXCEEDED" else Unavailable(text or status)
         )
         return AttemptFailed(error, RetryAction.TRY_OTHER_NODE, outcome_unknown=True, node_down=True)
-    if status == "UNAVAILABLE" and text.startswith(protocol_texts.ETCD_TIMED_OUT):
+    if status == "UNAVAILABLE" and text.startswith(error_fragments.ETCD_TIMED_OUT):
         return AttemptFailed(OutcomeUnknown(text), RetryAction.TRY_OTHER_NODE, outcome_unknown=True)
     code = _CODE_OVERRIDES.get(status) or Code(status)
     if code is Code.INTERNAL:
@@ -333,7 +333,7 @@ def _encode_request(request: Any) -> bytes:
     """Serializes a request. Raises `AttemptFailed` if it exceeds the nodes' message size limit."""
     encoded: bytes = request.SerializeToString()
     if len(encoded) > GRPC_MESSAGE_BYTES_MAX:
-        text = f"sent message {protocol_texts.MESSAGE_TOO_LARGE} ({len(encoded)} vs. {GRPC_MESSAGE_BYTES_MAX})"
+        text = f"sent message {error_fragments.MESSAGE_TOO_LARGE} ({len(encoded)} vs. {GRPC_MESSAGE_BYTES_MAX})"
         raise AttemptFailed(ResourceExhausted(text), RetryAction.STOP)
     return encoded
 

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from rocinante.config import bounds
+from rocinante.config import constants
 from rocinante.config.load import option_location
 from rocinante.config.model import NO_FILE, ClusterConfig, NodeConfig
 from rocinante.config.node_lock import is_local_address, local_node_addresses
@@ -141,7 +141,7 @@ def resolve_host_names(path: Path, config: ClusterConfig) -> tuple[dict[str, IpA
         split_endpoint(address_port)[0] for datacenter in config.datacenters for address_port in datacenter.endpoints
     ]
     results = RESOLVER.resolve_all(
-        (name for name in (*member_addresses, *remote_addresses) if not is_ip(name)), bounds.RESOLVE_TIMEOUT_S
+        (name for name in (*member_addresses, *remote_addresses) if not is_ip(name)), constants.RESOLVE_TIMEOUT_S
     )
     addresses_by_name = {name: () if isinstance(resolved, OSError) else resolved for name, resolved in results.items()}
     warnings = []

@@ -19,7 +19,7 @@ import yaml
 from yaml.composer import Composer
 from yaml.resolver import Resolver
 
-from rocinante.config import bounds, model, validation
+from rocinante.config import constants, model, validation
 from rocinante.config.parsers import OPTION_METADATA_KEY, ConfigDiagnostics, ConfigSection, is_null
 from rocinante.errors import ConfigError
 from rocinante.formats.encoding import decode_text
@@ -65,7 +65,7 @@ class _BoundedYamlComposer(Composer):
 
     It resolves merge keys (`<<`) and ignores empty documents, such as the one after a trailing `---`."""
 
-    nodes_max = bounds.CONFIG_YAML_VALUES_MAX
+    nodes_max = constants.CONFIG_YAML_VALUES_MAX
     nodes = 0
     depth = 0
 
@@ -73,9 +73,9 @@ class _BoundedYamlComposer(Composer):
         mark = self.peek_event().start_mark  # type: ignore[attr-defined]  # provided by the parser
         self._count_nodes(1, mark)
         self.depth += 1
-        if self.depth > bounds.CONFIG_DEPTH_MAX:
+        if self.depth > constants.CONFIG_DEPTH_MAX:
             raise yaml.MarkedYAMLError(
-                problem=f"nested deeper than {bounds.CONFIG_DEPTH_MAX} levels", problem_mark=mark
+                problem=f"nested deeper than {constants.CONFIG_DEPTH_MAX} levels", problem_mark=mark
             )
         try:
             return super().compose_node(parent, index)
@@ -167,8 +167,8 @@ def compose_yaml_file(
     path: Path,
     problems: ConfigDiagnostics,
     *,
-    bytes_max: int = bounds.CONFIG_FILE_BYTES_MAX,
-    values_max: int = bounds.CONFIG_YAML_VALUES_MAX,
+    bytes_max: int = constants.CONFIG_FILE_BYTES_MAX,
+    values_max: int = constants.CONFIG_YAML_VALUES_MAX,
     is_large: bool = False,
 ) -> yaml.Node | None:
     """Parses a single-document YAML file into nodes with line numbers. Returns None if it is empty or invalid.
@@ -304,8 +304,8 @@ def _parse_zones(
     keys = zones.keys()
     if timeouts is None:
         section.report_error("zones", f"per-zone timeouts cannot be used while timeouts is {_OFF}")
-    if len(keys) > bounds.FLOW_ZONES_MAX:
-        section.report_error("zones", f"expected at most {bounds.FLOW_ZONES_MAX} zones, got {len(keys)}")
+    if len(keys) > constants.FLOW_ZONES_MAX:
+        section.report_error("zones", f"expected at most {constants.FLOW_ZONES_MAX} zones, got {len(keys)}")
         return ()
     timeouts_by_zone = {}
     for key in keys:
@@ -319,7 +319,7 @@ def _parse_zones(
 
 
 def _parse_nodes(cluster: ConfigSection, uniqueness: validation.UniquenessChecker) -> tuple[model.NodeConfig, ...]:
-    items = cluster.get_items("controllers", maximum=bounds.CONFIG_MEMBERS_MAX)
+    items = cluster.get_items("controllers", maximum=constants.CONFIG_MEMBERS_MAX)
     nodes = []
     missing_wwwroots: dict[str, tuple[int, str]] = {}
     for position, item in enumerate(items, 1):
@@ -369,7 +369,7 @@ def _parse_datacenters(
         return ()
     names = validation.UniquenessChecker(cluster.problems)
     datacenters = []
-    for item in cluster.get_items("datacenters", minimum=0, maximum=bounds.CONFIG_DATACENTERS_MAX):
+    for item in cluster.get_items("datacenters", minimum=0, maximum=constants.CONFIG_DATACENTERS_MAX):
         if not item.expect_mapping("name and controllers"):
             continue
         item.reject_unknown_keys(_DATACENTER_KEYS)
@@ -380,7 +380,7 @@ def _parse_datacenters(
             names.check_name(item, name)
         endpoints = [
             _parse_remote_endpoint(node_section, uniqueness)
-            for node_section in item.get_items("controllers", maximum=bounds.CONFIG_MEMBERS_MAX)
+            for node_section in item.get_items("controllers", maximum=constants.CONFIG_MEMBERS_MAX)
         ]
         if name is not None:
             datacenters.append(model.DatacenterConfig(name, tuple(filter(None, endpoints))))

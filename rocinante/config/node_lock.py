@@ -21,7 +21,7 @@ from typing import Final
 
 import psutil
 
-from rocinante.config import bounds
+from rocinante.config import constants
 from rocinante.config.model import ClusterConfig, NodeConfig
 from rocinante.config.parsers import format_spelling_hint
 from rocinante.identity import format_endpoint, is_ip
@@ -159,7 +159,7 @@ def _resolve_local_addresses(address: str) -> tuple[str, ...]:
         _check_local_address(address)
         return (address,)
     try:
-        resolved = RESOLVER.resolve_blocking(address, bounds.RESOLVE_TIMEOUT_S)
+        resolved = RESOLVER.resolve_blocking(address, constants.RESOLVE_TIMEOUT_S)
     except OSError as error:
         raise _UnresolvedHostError(f"{address} cannot be resolved yet: {describe_lookup_error(error)}") from None
     local = tuple(ip for ip in resolved if is_local_address(ip))
@@ -206,7 +206,9 @@ def local_node_addresses(config: ClusterConfig) -> list[str]:
 
     All host names are resolved concurrently, so that an unresponsive resolver causes only one timeout."""
     addresses = [node.address for node in config.controllers]
-    results = RESOLVER.resolve_all((address for address in addresses if not is_ip(address)), bounds.RESOLVE_TIMEOUT_S)
+    results = RESOLVER.resolve_all(
+        (address for address in addresses if not is_ip(address)), constants.RESOLVE_TIMEOUT_S
+    )
     local = []
     for address in addresses:
         resolved = results.get(address, (address,))

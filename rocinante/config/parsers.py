@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 import yaml
 
 from rocinante import limits
-from rocinante.config import bounds
+from rocinante.config import constants
 from rocinante.errors import ConfigError
 from rocinante.identity import NAME_FORMAT, is_ip, is_valid_name, normalize_address
 
@@ -50,9 +50,9 @@ class ConfigDiagnostics:
         if not self.errors:
             return
         lines = [text for _, text in sorted(self.errors, key=lambda errors: errors[0])]
-        omitted = len(lines) - bounds.CONFIG_PROBLEMS_MAX
+        omitted = len(lines) - constants.CONFIG_PROBLEMS_MAX
         if omitted > 0:
-            lines[bounds.CONFIG_PROBLEMS_MAX :] = [f"{self.file}: and {omitted} more errors"]
+            lines[constants.CONFIG_PROBLEMS_MAX :] = [f"{self.file}: and {omitted} more errors"]
         raise ConfigError(lines)
 
 
@@ -240,7 +240,7 @@ class ConfigSection:
 
     def get_listen_addresses(self, key: str) -> tuple[str, ...]:
         """Returns a node's listen addresses, given as one IP address or a list. Empty if the key is absent."""
-        texts = self.get_values(key, LISTEN_FORMAT, str, max_count=bounds.LISTEN_ADDRESSES_MAX)
+        texts = self.get_values(key, LISTEN_FORMAT, str, max_count=constants.LISTEN_ADDRESSES_MAX)
         try:
             return parse_listen_addresses(texts) if texts else ()
         except ValueError as error:
@@ -373,7 +373,7 @@ class ConfigSection:
             return self.get_name(key, default) or default
         if isinstance(default, tuple):
             expected = "a host name or address without a port"
-            return self.get_values(key, expected, _parse_host, min_count=0, max_count=bounds.CONFIG_MEMBERS_MAX)
+            return self.get_values(key, expected, _parse_host, min_count=0, max_count=constants.CONFIG_MEMBERS_MAX)
         assert declared.minimum is not None
         assert declared.maximum is not None
         return self.get_int(key, default, declared.minimum, declared.maximum, declared.unit)
@@ -448,7 +448,7 @@ def option(
 
 
 LISTEN_FORMAT: Final = (
-    f"an IP address of this host, or a list of at most {bounds.LISTEN_ADDRESSES_MAX}; 0.0.0.0 or :: for all"
+    f"an IP address of this host, or a list of at most {constants.LISTEN_ADDRESSES_MAX}; 0.0.0.0 or :: for all"
 )
 _WILDCARD: Final = "::"
 _WILDCARD_IPV4: Final = "0.0.0.0"
@@ -467,7 +467,7 @@ def parse_listen_addresses(texts: Iterable[str]) -> tuple[str, ...]:
         if ip.is_multicast:
             raise ValueError(f"{ip} is a multicast address, expected {LISTEN_FORMAT}")
         addresses.append(str(ip))
-    if not 1 <= len(addresses) <= bounds.LISTEN_ADDRESSES_MAX:
+    if not 1 <= len(addresses) <= constants.LISTEN_ADDRESSES_MAX:
         raise ValueError(f"got {len(addresses)} addresses, expected {LISTEN_FORMAT}")
     if _WILDCARD in addresses:
         return (_WILDCARD,)

@@ -37,12 +37,12 @@ from rocinante.flows.value import (
     unpack_record,
     unpack_tail,
 )
-from rocinante.native.fallback import layout
+from rocinante.native.fallback import batch_dtypes
 from rocinante.native.fallback.batches import classify_keys
 
 MAGIC: Final = b"RFB1"
 VERSION: Final = 1
-HEADER: Final = layout.HEADER
+HEADER: Final = batch_dtypes.HEADER
 HEADER_BYTES: Final = HEADER.size
 Buffer = bytes | memoryview
 """A batch, possibly a slice of a larger buffer. A memoryview avoids copying megabytes just to read them."""
@@ -359,10 +359,10 @@ def decode_batch(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: in
 
 RawArray = NDArray[Any]
 Mask = NDArray[np.bool_]
-KEY_DTYPES: Final = layout.KEY_DTYPES
-VALUE_DTYPES: Final = layout.VALUE_DTYPES
+KEY_DTYPES: Final = batch_dtypes.KEY_DTYPES
+VALUE_DTYPES: Final = batch_dtypes.VALUE_DTYPES
 """Maps the width of a packed value to its structured numpy dtype. `KEY_DTYPES` is the equivalent for keys."""
-SLOT_BYTES: Final = layout.SLOT_BYTES
+SLOT_BYTES: Final = batch_dtypes.SLOT_BYTES
 """Maps key width to value width in fixed-kind batches."""
 
 

@@ -34,8 +34,8 @@ from rocinante.flows.batch import (
     peek_header,
 )
 from rocinante.flows.errors import FlowError
+from rocinante.native.fallback.batch_dtypes import FIXED_KINDS, PACKED_KIND_OFFSET, PACKED_KINDS
 from rocinante.native.fallback.batches import COMPRESSION_RATIO_MAX, PackedColumn, describe_packing_error, iter_columns
-from rocinante.native.fallback.layout import FIXED_KINDS, PACKED_KIND_OFFSET, PACKED_KINDS
 
 PACKED_V4, PACKED_V6 = PACKED_KINDS
 _KIND_OFFSET: Final = 5

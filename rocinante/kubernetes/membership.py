@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from rocinante.config import NodeConfig
 from rocinante.errors import AlreadyExists, FailedPrecondition, NotFound, RocinanteError, Unauthenticated, Unavailable
 from rocinante.identity import parse_id
-from rocinante.kubernetes import bounds
+from rocinante.kubernetes import constants
 from rocinante.kubernetes.stateful_set import StatefulSetClient, parse_pod_ordinal
 
 if TYPE_CHECKING:
@@ -100,7 +100,7 @@ class PodMembership:
             return False
         if replicas.keeps_pod(self._stateful_set.ordinal):
             return False
-        deadline_s = time.monotonic() + bounds.LEAVE_TIMEOUT_S
+        deadline_s = time.monotonic() + constants.LEAVE_TIMEOUT_S
         logger.info("%s is being scaled down and is leaving the cluster", self._node_config.name)
         while time.monotonic() < deadline_s:
             try:
@@ -110,16 +110,16 @@ class PodMembership:
                     return True
                 if own_member.leader:
                     self._transfer_leadership(members, replicas.keeps_pod)
-                self._cluster_client.cluster.remove(own_member.id, timeout_s=bounds.REQUEST_TIMEOUT_S)
+                self._cluster_client.cluster.remove(own_member.id, timeout_s=constants.REQUEST_TIMEOUT_S)
             except NotFound:
                 return True
             except RocinanteError as error:
                 self._log_once(f"failed to leave the cluster, will retry: {error.message}")
-                time.sleep(bounds.POLL_INTERVAL_S)
+                time.sleep(constants.POLL_INTERVAL_S)
         logger.warning(
             "%s failed to leave the cluster within %g s; the leader's pod will remove it",
             self._node_config.name,
-            bounds.LEAVE_TIMEOUT_S,
+            constants.LEAVE_TIMEOUT_S,
         )
         return False
 
@@ -138,7 +138,7 @@ class PodMembership:
     def peers_have_quorum(self) -> bool:
         """Returns whether the other nodes have a working quorum without this pod's node, which has exited."""
         try:
-            self._cluster_client.kv.get("rocinante", timeout_s=bounds.REQUEST_TIMEOUT_S)
+            self._cluster_client.kv.get("rocinante", timeout_s=constants.REQUEST_TIMEOUT_S)
         except RocinanteError as error:
             logger.warning("the other nodes are not serving requests: %s", error.message)
             return False
@@ -153,7 +153,7 @@ class PodMembership:
     def _list_members(self) -> Sequence[Member]:
         """Returns the cluster members. Raises Unavailable if no node knows a leader, because the member list may then
         be stale."""
-        members = self._cluster_client.cluster.members(timeout_s=bounds.REQUEST_TIMEOUT_S).members
+        members = self._cluster_client.cluster.members(timeout_s=constants.REQUEST_TIMEOUT_S).members
         if not any(member.leader for member in members):
             raise Unavailable("no leader is known")
         return members
@@ -171,7 +171,7 @@ class PodMembership:
                 node_config.port,
                 name=node_config.name,
                 rest=node_config.rest,
-                timeout_s=bounds.REQUEST_TIMEOUT_S,
+                timeout_s=constants.REQUEST_TIMEOUT_S,
             )
         except AlreadyExists as error:
             self._log_once(error.message)  # the member list was stale, or another member has this name
@@ -180,7 +180,7 @@ class PodMembership:
 
     def _promote_to_voter(self, own_member: Member) -> None:
         try:
-            self._cluster_client.cluster.promote(own_member.id, timeout_s=bounds.REQUEST_TIMEOUT_S)
+            self._cluster_client.cluster.promote(own_member.id, timeout_s=constants.REQUEST_TIMEOUT_S)
         except FailedPrecondition:
             self._log_once(f"{own_member.name} remains a learner until it has caught up")
             return
@@ -194,7 +194,7 @@ class PodMembership:
             ordinal = parse_pod_ordinal(member.name, self._stateful_set.name)
             if not member.learner and ordinal is not None and is_kept(ordinal):
                 try:
-                    self._cluster_client.cluster.transfer(member.id, timeout_s=bounds.REQUEST_TIMEOUT_S)
+                    self._cluster_client.cluster.transfer(member.id, timeout_s=constants.REQUEST_TIMEOUT_S)
                 except FailedPrecondition:
                     continue
                 return
@@ -212,7 +212,7 @@ class PodMembership:
         is_kept = self._stateful_set.fetch_replicas().keeps_pod
         for member_id, ordinal in suspects.items():
             if not is_kept(ordinal):
-                self._cluster_client.cluster.remove(member_id, timeout_s=bounds.REQUEST_TIMEOUT_S)
+                self._cluster_client.cluster.remove(member_id, timeout_s=constants.REQUEST_TIMEOUT_S)
                 logger.info(
                     "removed %s-%d, which was scaled down without leaving the cluster", self._stateful_set.name, ordinal
                 )
@@ -225,4 +225,4 @@ class PodMembership:
 
 
 def _is_member_unresponsive(peer: Mapping[str, Any]) -> bool:
-    return not peer["connected"] and not 0 <= peer["heard_ms"] < bounds.MEMBER_DEAD_MS
+    return not peer["connected"] and not 0 <= peer["heard_ms"] < constants.MEMBER_DEAD_MS

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from rocinante.config import NO_FILE, ClusterConfig, NodeConfig
 from rocinante.errors import ConfigError
 from rocinante.identity import format_id
-from rocinante.kubernetes import bounds
+from rocinante.kubernetes import constants
 from rocinante.net.tls import create_client_context
 from rocinante.net.tokens import bearer_header, read_client_token
 
@@ -77,10 +77,10 @@ class _LocalNodeConnection(http.client.HTTPConnection):
     previous pod with that name, or to another pod that has since been given its address."""
 
     def __init__(self, local_address: str, node_config: NodeConfig, context: ssl.SSLContext | None) -> None:
-        super().__init__(node_config.address, node_config.rest, timeout=bounds.REQUEST_TIMEOUT_S)
+        super().__init__(node_config.address, node_config.rest, timeout=constants.REQUEST_TIMEOUT_S)
         self._local_address = local_address
         self._context = context
 
     def connect(self) -> None:
-        tcp_socket = socket.create_connection((self._local_address, self.port), bounds.REQUEST_TIMEOUT_S)
+        tcp_socket = socket.create_connection((self._local_address, self.port), constants.REQUEST_TIMEOUT_S)
         self.sock = self._context.wrap_socket(tcp_socket, server_hostname=self.host) if self._context else tcp_socket

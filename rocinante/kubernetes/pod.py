@@ -19,9 +19,9 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Final
 
-from rocinante import limits, protocol_texts
+from rocinante import error_fragments, limits
 from rocinante.errors import EXIT_OK, EXIT_STORAGE, Unavailable
-from rocinante.kubernetes import bounds
+from rocinante.kubernetes import constants
 from rocinante.kubernetes.membership import MembershipState, PodMembership
 from rocinante.kubernetes.stateful_set import StatefulSetClient
 
@@ -129,7 +129,7 @@ class PodSupervisor:
                     )
                     return True
                 self._set_probe_reason("this node has no data, and the existing cluster has no leader")
-            self._sleep(bounds.POLL_INTERVAL_S)
+            self._sleep(constants.POLL_INTERVAL_S)
         return True
 
     def _start_node(self, *, join: bool) -> None:
@@ -143,7 +143,7 @@ class PodSupervisor:
     def _supervise_node(self) -> int:
         while True:
             is_stable = self._is_bootstrap_recorded and self._membership.state is MembershipState.VOTER
-            self._sleep(bounds.VOTER_POLL_INTERVAL_S if is_stable else bounds.POLL_INTERVAL_S)
+            self._sleep(constants.VOTER_POLL_INTERVAL_S if is_stable else constants.POLL_INTERVAL_S)
             if (status := self._node_process.poll()) is not None:
                 if status == EXIT_STORAGE:
                     self._quarantine_data()
@@ -176,19 +176,19 @@ class PodSupervisor:
         """Leaves the cluster if the pod is being scaled down, then stops the node and returns its exit status."""
         if self._membership.leave():
             # The other nodes may need its vote until they learn of the removal (server/node/consensus/drain.py).
-            deadline_s = time.monotonic() + bounds.DRAIN_TIMEOUT_S
+            deadline_s = time.monotonic() + constants.DRAIN_TIMEOUT_S
             while (
                 time.monotonic() < deadline_s
                 and (node_status := self._fetch_status()) is not None
                 and not _is_removed(node_status)
             ):
-                time.sleep(bounds.POLL_INTERVAL_S / 5)
+                time.sleep(constants.POLL_INTERVAL_S / 5)
         return self._stop_node()
 
     def _stop_node(self) -> int:
         self._node_process.terminate()
         try:
-            return _to_exit_status(self._node_process.wait(bounds.STOP_TIMEOUT_S))
+            return _to_exit_status(self._node_process.wait(constants.STOP_TIMEOUT_S))
         except subprocess.TimeoutExpired:
             self._node_process.kill()
             return _to_exit_status(self._node_process.wait())
@@ -229,7 +229,7 @@ class PodSupervisor:
 
 def _is_removed(node_status: dict[str, Any]) -> bool:
     """Returns whether a node's status shows that it was removed from the cluster."""
-    return node_status["role"] == "not_ready" and protocol_texts.REMOVED in node_status["not_ready_reason"]
+    return node_status["role"] == "not_ready" and error_fragments.REMOVED in node_status["not_ready_reason"]
 
 
 def _to_exit_status(status: int) -> int:

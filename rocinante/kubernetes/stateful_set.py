@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from rocinante.errors import InvalidArgument, Unavailable
-from rocinante.kubernetes import bounds
+from rocinante.kubernetes import constants
 
 SERVICE_ACCOUNT_DIR: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 """The directory in which Kubernetes mounts the pod's namespace, its service account token and the API server's CA
@@ -108,7 +108,7 @@ class StatefulSetClient:
             # Python 3.13 rejects the CA certificates of some clusters because they lack extensions.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
             connection = http.client.HTTPSConnection(
-                self._host, self._port, timeout=bounds.REQUEST_TIMEOUT_S, context=context
+                self._host, self._port, timeout=constants.REQUEST_TIMEOUT_S, context=context
             )
             headers = {"Authorization": f"Bearer {token}", "Accept": "application/json"}
             if body is not None:
@@ -116,7 +116,7 @@ class StatefulSetClient:
             try:
                 connection.request(method, f"/{path}", body, headers)
                 response = connection.getresponse()
-                response_body = response.read(bounds.RESPONSE_BYTES_MAX)
+                response_body = response.read(constants.RESPONSE_BYTES_MAX)
             finally:
                 connection.close()
             if response.status == 404:

@@ -9,7 +9,7 @@ from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from rocinante.net import bounds, http2
+from rocinante.net import constants, http2
 from rocinante.net.codes import GrpcStatus, Http2ErrorCode
 from rocinante.net.http2 import FatalConnectionError, Http2EventListener, StreamClosed
 from rocinante.net.keepalive import KeepaliveAction, KeepaliveMonitor, KeepaliveOptions
@@ -104,7 +104,7 @@ class GrpcConnection(Http2EventListener):
         return events
 
     def data_to_send(self) -> bytes:
-        """Returns the next chunk of outgoing data, up to about `bounds.SOCKET_HIGH_WATER_BYTES`, or b"" if there is
+        """Returns the next chunk of outgoing data, up to about `constants.SOCKET_HIGH_WATER_BYTES`, or b"" if there is
         none.
 
         Call this only while the transport is writable. Otherwise its buffer would grow without limit and delay
@@ -247,7 +247,7 @@ class GrpcConnection(Http2EventListener):
         self.partial_message_bytes -= reader.buffered_bytes
         try:
             messages = reader.feed(*parts)
-            if self.partial_message_bytes + reader.buffered_bytes > bounds.PARTIAL_MESSAGE_BYTES_MAX:
+            if self.partial_message_bytes + reader.buffered_bytes > constants.PARTIAL_MESSAGE_BYTES_MAX:
                 raise GrpcCallError(GrpcStatus.RESOURCE_EXHAUSTED, "too much data in partially received messages")
             if ended and not reader.at_message_boundary:
                 raise GrpcCallError(GrpcStatus.INTERNAL, "the last message is truncated")

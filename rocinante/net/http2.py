@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from importlib import import_module
 from typing import Any, Final, Protocol
 
-from rocinante.net import bounds
+from rocinante.net import constants
 from rocinante.net.codes import Http2ErrorCode
 from rocinante.net.direct_frames import FatalConnectionError
 from rocinante.net.metadata import Headers
@@ -160,8 +160,8 @@ def create_connection(
     """Creates an HTTP/2 connection with the selected library. `extra_settings` maps extension setting IDs to values."""
     settings = {
         **(extra_settings or {}),
-        SETTINGS_MAX_HEADER_LIST_SIZE: bounds.METADATA_BYTES_MAX,
-        SETTINGS_INITIAL_WINDOW_SIZE: bounds.STREAM_WINDOW_BYTES,
+        SETTINGS_MAX_HEADER_LIST_SIZE: constants.METADATA_BYTES_MAX,
+        SETTINGS_INITIAL_WINDOW_SIZE: constants.STREAM_WINDOW_BYTES,
         **({SETTINGS_ENABLE_PUSH: 0} if is_client else {SETTINGS_MAX_CONCURRENT_STREAMS: streams_max}),
     }
     backend_class: Any = import_module(f"rocinante.net.http2_{library}").BACKEND_CLASS

@@ -19,7 +19,7 @@ import h2.settings
 from hyperframe.exceptions import HyperframeError
 from hyperframe.frame import Frame, GoAwayFrame
 
-from rocinante.net import bounds
+from rocinante.net import constants
 from rocinante.net.codes import Http2ErrorCode
 from rocinante.net.direct_frames import HEADER_BYTES, Http2FrameSplitter
 from rocinante.net.http2 import FatalConnectionError, Http2Connection, Http2EventListener, StreamClosed
@@ -78,7 +78,7 @@ class H2Backend(Http2Connection):
         self._streams: dict[int, _H2Stream] = {}
         self._pending_acks = 0
         """Number of PING and SETTINGS frames received since the last `data_to_send`."""
-        self._reset_limiter = FrameRateLimiter(bounds.RESETS_BURST, bounds.RESETS_PER_S, time.monotonic())
+        self._reset_limiter = FrameRateLimiter(constants.RESETS_BURST, constants.RESETS_PER_S, time.monotonic())
         self._closed_streams: list[tuple[int, int]] = []
         """IDs and error codes of locally closed streams. They are reported to the listener with the next events."""
         self._last_stream_id = _STREAM_ID_MAX
@@ -102,13 +102,13 @@ class H2Backend(Http2Connection):
             if setting_id <= _H2_SETTING_ID_MAX
         }
         self._h2.local_settings = h2.settings.Settings(client=is_client, initial_values=standard_settings)
-        self._h2.decoder.max_header_list_size = bounds.HEADERS_BYTES_MAX
+        self._h2.decoder.max_header_list_size = constants.HEADERS_BYTES_MAX
         self._h2.initiate_connection()
         self._send_buffer = _append_settings(
             self._h2.data_to_send(),
             {setting_id: settings[setting_id] for setting_id in settings.keys() - standard_settings},
         )
-        self._h2.increment_flow_control_window(bounds.CONNECTION_WINDOW_BYTES - self._h2.inbound_flow_control_window)
+        self._h2.increment_flow_control_window(constants.CONNECTION_WINDOW_BYTES - self._h2.inbound_flow_control_window)
 
     # --- receiving
 
@@ -141,9 +141,9 @@ class H2Backend(Http2Connection):
                 if stream_id > self._last_stream_id:
                     return
                 self._streams[stream_id] = _H2Stream()
-            if len(event.headers) > bounds.HEADERS_MAX:
+            if len(event.headers) > constants.HEADERS_MAX:
                 raise FatalConnectionError(
-                    f"received {len(event.headers)} headers, but the limit is {bounds.HEADERS_MAX}"
+                    f"received {len(event.headers)} headers, but the limit is {constants.HEADERS_MAX}"
                 )
             if stream_id in self._streams:
                 listener.on_headers(stream_id, tuple(tuple(header) for header in event.headers), ended)
@@ -233,7 +233,7 @@ class H2Backend(Http2Connection):
         self._pending_acks = 0
         self._buffer_output()
         for stream_id, stream in list(self._streams.items()):
-            while len(self._send_buffer) < bounds.SOCKET_HIGH_WATER_BYTES and self._send_frame(stream_id, stream):
+            while len(self._send_buffer) < constants.SOCKET_HIGH_WATER_BYTES and self._send_frame(stream_id, stream):
                 self._buffer_output()
         data, self._send_buffer = bytes(self._send_buffer), bytearray()
         self._report_closed_streams()

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 import ngh2
 
 from rocinante.limits import KIB
-from rocinante.net import bounds
+from rocinante.net import constants
 from rocinante.net.codes import Http2ErrorCode
 from rocinante.net.direct_frames import HEADER_BYTES, PREFACE, Http2FrameSplitter
 from rocinante.net.http2 import FatalConnectionError, Http2Connection, Http2EventListener, StreamClosed
@@ -84,15 +84,15 @@ class Ngh2Backend(Http2Connection):
             ngh2.Role.CLIENT if is_client else ngh2.Role.SERVER,
             ngh2.Configuration(
                 auto_window_update=False,
-                max_inbound_header_list_size=bounds.HEADERS_BYTES_MAX,
-                max_inbound_header_count=bounds.HEADERS_MAX,
+                max_inbound_header_list_size=constants.HEADERS_BYTES_MAX,
+                max_inbound_header_count=constants.HEADERS_MAX,
                 max_outbound_ack=_PENDING_ACKS_MAX,
                 max_settings=_SETTINGS_MAX,
-                stream_reset_rate_limit=(bounds.RESETS_BURST, bounds.RESETS_PER_S),
+                stream_reset_rate_limit=(constants.RESETS_BURST, constants.RESETS_PER_S),
             ),
         )
         self._sanitizer = None if is_client else AuthoritySanitizer(_decode_huffman)
-        self._window = bounds.CONNECTION_WINDOW_BYTES
+        self._window = constants.CONNECTION_WINDOW_BYTES
         self._unreleased_bytes = 0
         self._h2.initiate_connection(settings)
         self._h2.set_local_window_size(self._window)
@@ -111,7 +111,7 @@ class Ngh2Backend(Http2Connection):
 
     def data_to_send(self) -> bytes:
         try:
-            data: bytes = self._h2.data_to_send(bounds.SOCKET_HIGH_WATER_BYTES)
+            data: bytes = self._h2.data_to_send(constants.SOCKET_HIGH_WATER_BYTES)
         except ngh2.NGH2Error:
             return b""
         self._dispatch_events(self._h2.events())
@@ -181,7 +181,7 @@ class Ngh2Backend(Http2Connection):
         When a stream is reset in the middle of a frame, the library discards the partial frame without reporting it, so
         those bytes are never acknowledged. A few thousand such resets would exhaust the window."""
         if self._h2.local_window_size + self._unreleased_bytes < self._window // 2:
-            self._window += bounds.CONNECTION_WINDOW_BYTES // 2
+            self._window += constants.CONNECTION_WINDOW_BYTES // 2
             self._h2.set_local_window_size(self._window)
 
     # --- sending

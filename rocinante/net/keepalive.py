@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import Enum
 from math import floor
 
-from rocinante.net import bounds
+from rocinante.net import constants
 
 
 def next_check_time(now_s: float, interval_s: float) -> float:
@@ -23,11 +23,11 @@ def next_check_time(now_s: float, interval_s: float) -> float:
 class KeepaliveOptions:
     """Keepalive settings: when to ping an idle connection, and how often the peer may ping."""
 
-    idle_s: float = bounds.KEEPALIVE_IDLE_S
+    idle_s: float = constants.KEEPALIVE_IDLE_S
     """A ping is sent when either side has sent nothing for this time."""
-    timeout_s: float = bounds.KEEPALIVE_TIMEOUT_S
+    timeout_s: float = constants.KEEPALIVE_TIMEOUT_S
     """The connection is closed if nothing arrives within this time after a ping."""
-    peer_ping_interval_s_min: float = bounds.PING_INTERVAL_S_MIN
+    peer_ping_interval_s_min: float = constants.PING_INTERVAL_S_MIN
 
 
 class KeepaliveAction(Enum):
@@ -78,7 +78,9 @@ class KeepaliveMonitor:
         self._is_overdue = False
         self._peer_ping_at_s = float("-inf")
         self._strikes = 0
-        self._overhead_limiter = FrameRateLimiter(bounds.OVERHEAD_FRAMES_BURST, bounds.OVERHEAD_FRAMES_PER_S, now_s)
+        self._overhead_limiter = FrameRateLimiter(
+            constants.OVERHEAD_FRAMES_BURST, constants.OVERHEAD_FRAMES_PER_S, now_s
+        )
 
     def record_activity(self, now_s: float) -> None:
         """Records activity from the peer."""
@@ -116,7 +118,7 @@ class KeepaliveMonitor:
         if now_s - self._peer_ping_at_s < self._options.peer_ping_interval_s_min:
             self._strikes += 1
         self._peer_ping_at_s = now_s
-        return self._strikes > bounds.PING_STRIKES_MAX
+        return self._strikes > constants.PING_STRIKES_MAX
 
     def is_repeated_ping(self, now_s: float) -> bool:
         """Records a ping from the peer, and returns whether it had already pinged since data was last sent to it."""

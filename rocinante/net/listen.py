@@ -18,9 +18,9 @@ from asyncio.trsock import TransportSocket
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from rocinante.error_fragments import Alarm
 from rocinante.identity import format_endpoint
-from rocinante.net import bounds
-from rocinante.protocol_texts import Alarm
+from rocinante.net import constants
 
 logger = logging.getLogger(__name__)
 
@@ -49,9 +49,9 @@ def format_listen_address(host: str, port: int) -> str:
 def enable_keepalive(listener: socket.socket | TransportSocket) -> None:
     """Enables TCP keepalive, which accepted connections inherit. It detects clients whose host has failed."""
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, bounds.TCP_KEEPALIVE_IDLE_S)
-    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, bounds.TCP_KEEPALIVE_INTERVAL_S)
-    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, bounds.TCP_KEEPALIVE_PROBES)
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, constants.TCP_KEEPALIVE_IDLE_S)
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, constants.TCP_KEEPALIVE_INTERVAL_S)
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, constants.TCP_KEEPALIVE_PROBES)
 
 
 def create_listening_socket(host: str, port: int) -> socket.socket:
@@ -177,15 +177,15 @@ class FileDescriptorBudget:
     def limit(self) -> int:
         """The process's open file limit."""
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        return soft if soft != resource.RLIM_INFINITY else bounds.DESCRIPTORS_MAX
+        return soft if soft != resource.RLIM_INFINITY else constants.DESCRIPTORS_MAX
 
     @property
     def limit_error(self) -> str:
         """The reason why a node cannot run with the current open file limit, or "" if it can."""
-        if self.limit >= bounds.DESCRIPTORS_MIN:
+        if self.limit >= constants.DESCRIPTORS_MIN:
             return ""
         return (
-            f"the limit of open files is {self.limit}, but a node needs at least {bounds.DESCRIPTORS_MIN} file "
+            f"the limit of open files is {self.limit}, but a node needs at least {constants.DESCRIPTORS_MIN} file "
             "descriptors: raise it with `ulimit -n` or LimitNOFILE"
         )
 
@@ -193,7 +193,7 @@ class FileDescriptorBudget:
     def connection_fd_limit(self) -> int:
         """The lowest descriptor number that is reserved for files and unavailable to connections."""
         limit = self.limit
-        return limit - limit // bounds.LEVELDB_DESCRIPTOR_DIVISOR - bounds.FILES_RESERVED
+        return limit - limit // constants.LEVELDB_DESCRIPTOR_DIVISOR - constants.FILES_RESERVED
 
     def allows_connection(self, fd: int) -> bool:
         """Returns whether a peer, health or status connection may keep this file descriptor."""
@@ -201,17 +201,17 @@ class FileDescriptorBudget:
 
     def is_reserved(self, fd: int) -> bool:
         """Returns whether a file descriptor is in the reserved range, which ordinary clients may not use."""
-        return fd >= self.connection_fd_limit - bounds.CONNECTIONS_RESERVED
+        return fd >= self.connection_fd_limit - constants.CONNECTIONS_RESERVED
 
     def is_reserved_for_peers(self, fd: int) -> bool:
         """Returns whether a file descriptor is in the range that is reserved for other nodes and HTTP only."""
-        return fd >= self.connection_fd_limit - bounds.CONNECTIONS_RESERVED // 2
+        return fd >= self.connection_fd_limit - constants.CONNECTIONS_RESERVED // 2
 
     def record_rejection(self) -> None:
         """Counts a connection that was closed for lack of file descriptors, and logs a rate-limited warning."""
         self.rejected_count += 1
         now_s = time.monotonic()
-        if now_s - self._logged_at_s >= bounds.CLIENT_ERROR_LOG_INTERVAL_S:
+        if now_s - self._logged_at_s >= constants.CLIENT_ERROR_LOG_INTERVAL_S:
             self._logged_at_s = now_s
             logger.warning(
                 "rejected a connection: %s (%d rejected since startup)", self.capacity_description, self.rejected_count
@@ -220,7 +220,7 @@ class FileDescriptorBudget:
     @property
     def capacity_description(self) -> str:
         """A description of how many file descriptors client connections may use."""
-        clients = max(0, self.connection_fd_limit - bounds.CONNECTIONS_RESERVED)
+        clients = max(0, self.connection_fd_limit - constants.CONNECTIONS_RESERVED)
         return f"connections may use {clients} of {self.limit} file descriptors (LimitNOFILE)"
 
     @property

@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Sequence
 from typing import Final
 
-from rocinante import limits, protocol_texts
+from rocinante import error_fragments, limits
 from rocinante.net.codes import GrpcStatus
 
 PREFIX_BYTES: Final = 5
@@ -132,7 +132,7 @@ class MessageReader:
     def _too_large_error(self, size: str) -> GrpcCallError:
         """Returns the error for an oversized message. It uses the wording of the gRPC libraries, which users search
         for."""
-        text = f"received message {protocol_texts.MESSAGE_TOO_LARGE} ({size} vs. {self._bytes_max})"
+        text = f"received message {error_fragments.MESSAGE_TOO_LARGE} ({size} vs. {self._bytes_max})"
         return GrpcCallError(GrpcStatus.RESOURCE_EXHAUSTED, text)
 
     def _decompress(self, compressed: bytes) -> bytes:

@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
-from rocinante.net import bounds
+from rocinante.net import constants
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.messages import ENCODINGS, GrpcCallError
 
@@ -166,8 +166,8 @@ def parse_request_headers(headers: Headers) -> GrpcRequestHeaders:
     if not fields.get(b"content-type", b"").startswith(b"application/grpc"):
         raise NotGrpcError(b"415")
     size = sum([len(name) + len(value) for name, value in headers]) + _HEADER_OVERHEAD_BYTES * len(headers)
-    if size > bounds.METADATA_BYTES_MAX:
-        text = f"metadata: size of {size} bytes exceeds the limit of {bounds.METADATA_BYTES_MAX}"
+    if size > constants.METADATA_BYTES_MAX:
+        text = f"metadata: size of {size} bytes exceeds the limit of {constants.METADATA_BYTES_MAX}"
         raise GrpcCallError(GrpcStatus.RESOURCE_EXHAUSTED, text)
     encoding = decode_header_value(fields.get(b"grpc-encoding", b"identity"))
     if encoding not in ENCODINGS:

@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from enum import Enum
 from typing import TYPE_CHECKING, Final, cast
 
-from rocinante.net import bounds, direct_frames
+from rocinante.net import constants, direct_frames
 from rocinante.net.http2 import SETTINGS_ENABLE_PUSH, SETTINGS_INITIAL_WINDOW_SIZE, SETTINGS_MAX_HEADER_LIST_SIZE
 from rocinante.net.listen import DESCRIPTOR_BUDGET
 from rocinante.net.transport import SharedBufferProtocol
@@ -30,8 +30,8 @@ _HTTP1_METHOD: Final = re.compile(rb"(?!PRI )[A-Z]{1,20} ")
 _PARTIAL_HTTP1_METHOD: Final = re.compile(rb"[A-Z]{0,20}\Z")
 _LEGACY_CLIENT_SETTINGS: Final = {
     SETTINGS_ENABLE_PUSH: 0,
-    SETTINGS_INITIAL_WINDOW_SIZE: bounds.STREAM_WINDOW_BYTES,
-    SETTINGS_MAX_HEADER_LIST_SIZE: bounds.METADATA_BYTES_MAX,
+    SETTINGS_INITIAL_WINDOW_SIZE: constants.STREAM_WINDOW_BYTES,
+    SETTINGS_MAX_HEADER_LIST_SIZE: constants.METADATA_BYTES_MAX,
 }
 """The exact settings sent by nodes of version 0.2.0, and by Python clients up to version 0.3.0."""
 
@@ -48,7 +48,7 @@ def is_native_client(settings: Mapping[int, int]) -> bool:
     """Returns whether HTTP/2 settings identify a Rocinante node or Rocinante's Python client.
 
     grpcio cannot send custom settings, so clients that use it are identified by their maximum header list size."""
-    is_native_grpcio = settings.get(SETTINGS_MAX_HEADER_LIST_SIZE) == bounds.GRPCIO_HEADER_LIST_BYTES
+    is_native_grpcio = settings.get(SETTINGS_MAX_HEADER_LIST_SIZE) == constants.GRPCIO_HEADER_LIST_BYTES
     return direct_frames.SETTING_ID in settings or is_native_grpcio or settings == _LEGACY_CLIENT_SETTINGS
 
 
@@ -88,7 +88,7 @@ class ProtocolDetector(SharedBufferProtocol):
             server.detectors.add(self)
             return
         server.log_connection_error(
-            transport.get_extra_info("peername"), f"the limit of {bounds.CONNECTIONS_MAX} connections was reached"
+            transport.get_extra_info("peername"), f"the limit of {constants.CONNECTIONS_MAX} connections was reached"
         )
         self.transport.abort()
 
@@ -118,7 +118,7 @@ class ProtocolDetector(SharedBufferProtocol):
             self.transport.abort()
         elif policy is AcceptPolicy.ACCEPT:
             self.hand_off(is_http1=False)
-        elif policy is AcceptPolicy.REJECT or len(self.initial_data) > bounds.DEFERRED_CLIENT_BYTES_MAX:
+        elif policy is AcceptPolicy.REJECT or len(self.initial_data) > constants.DEFERRED_CLIENT_BYTES_MAX:
             self.transport.abort()
         else:
             self.is_deferred = True

@@ -12,8 +12,8 @@ import ssl
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from rocinante import protocol_texts
-from rocinante.net import bounds
+from rocinante import error_fragments
+from rocinante.net import constants
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallCanceled, CallStarted, ConnectionDraining, ConnectionEvent, MessageReceived
 from rocinante.net.direct_frames import FRAME_TYPE, LARGE_MESSAGE_BYTES_MAX, Http2FrameSplitter, decode_frame
@@ -35,7 +35,7 @@ Http1Handler = Callable[[socket.socket, tuple[Any, ...], Sequence[str] | None], 
 a plaintext connection)."""
 
 TLS_REQUIRED_MESSAGE: Final = (
-    f"this port speaks TLS, but the call used plaintext: specify the CA certificate ({protocol_texts.CACERT_OPTION})"
+    f"this port speaks TLS, but the call used plaintext: specify the CA certificate ({error_fragments.CACERT_OPTION})"
 )
 _TLS_REQUIRED_RESPONSE: Final = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: 35\r\n\r\n"
@@ -55,7 +55,7 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
         now_s = server.loop.time()
         uses_default_keepalive = detector.is_native_client or detector.rejection_reason
         keepalive = (
-            None if uses_default_keepalive else KeepaliveOptions(timeout_s=bounds.THIRD_PARTY_KEEPALIVE_TIMEOUT_S)
+            None if uses_default_keepalive else KeepaliveOptions(timeout_s=constants.THIRD_PARTY_KEEPALIVE_TIMEOUT_S)
         )
         connection: ServerConnection
         if server.fast_methods and not detector.rejection_reason:
@@ -112,7 +112,11 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
 
     def _receive_http2(self, data: bytes | memoryview) -> None:
         super().handle_data(data)
-        if self.is_write_paused and self.connection.unsent_bytes > bounds.UNREAD_RESPONSE_BYTES_MAX and self.transport:
+        if (
+            self.is_write_paused
+            and self.connection.unsent_bytes > constants.UNREAD_RESPONSE_BYTES_MAX
+            and self.transport
+        ):
             # The client keeps sending requests but does not read the responses. If only its flow-control windows are
             # full, the server must keep reading in order to receive WINDOW_UPDATE frames.
             self.transport.pause_reading()
@@ -161,7 +165,7 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
             call.finish(GrpcStatus.RESOURCE_EXHAUSTED, f"too many concurrent calls (the limit is {server.calls_max})")
         elif (
             self.is_write_paused or self.connection.backlog_bytes
-        ) and self.connection.unsent_bytes > bounds.UNSENT_BYTES_MAX:
+        ) and self.connection.unsent_bytes > constants.UNSENT_BYTES_MAX:
             call.finish(GrpcStatus.RESOURCE_EXHAUSTED, "too many unread responses on this connection")
         elif self._rejection_reason:
             call.finish(GrpcStatus.UNAUTHENTICATED, self._rejection_reason)
@@ -252,7 +256,7 @@ class AsyncGrpcServer:
         self,
         application: Application,
         *,
-        calls_max: int = bounds.CALLS_MAX,
+        calls_max: int = constants.CALLS_MAX,
         tls: TlsManager | None = None,
         http: Http1Handler | None = None,
         fast_methods: FastMethods | None = None,
@@ -281,14 +285,14 @@ class AsyncGrpcServer:
 
     @property
     def is_at_connection_limit(self) -> bool:
-        return len(self.detectors) + len(self.connections) + len(self._relay_tasks) >= bounds.CONNECTIONS_MAX
+        return len(self.detectors) + len(self.connections) + len(self._relay_tasks) >= constants.CONNECTIONS_MAX
 
     def log_connection_error(self, peer: tuple[str, int] | None, reason: str) -> None:
         """Logs why a client's connection is being closed.
 
         The messages are rate-limited, because anyone who can reach the port can trigger them."""
         now_s = self.loop.time()
-        if now_s - self._logged_at_s < bounds.CLIENT_ERROR_LOG_INTERVAL_S:
+        if now_s - self._logged_at_s < constants.CLIENT_ERROR_LOG_INTERVAL_S:
             self._suppressed_log_count += 1
             return
         suffix = f" ({self._suppressed_log_count} similar messages suppressed)" if self._suppressed_log_count else ""
@@ -373,7 +377,7 @@ class AsyncGrpcServer:
     def _run_periodic_check(self) -> None:
         now_s = self.loop.time()
         for detector in list(self.detectors):
-            if now_s - detector.accepted_at_s > bounds.KEEPALIVE_IDLE_S and not detector.is_deferred:
+            if now_s - detector.accepted_at_s > constants.KEEPALIVE_IDLE_S and not detector.is_deferred:
                 detector.transport.abort()
         for connection in list(self.connections):
             connection.check_timeouts(now_s)
@@ -413,10 +417,10 @@ class AsyncGrpcServer:
         if not await _wait_for_events(grace_s, closed_events):
             for connection in list(self.connections):
                 connection.terminate()
-            if not await _wait_for_events(bounds.CLOSE_TIMEOUT_S, closed_events):
+            if not await _wait_for_events(constants.CLOSE_TIMEOUT_S, closed_events):
                 for connection in list(self.connections):
                     connection.abort()
-                await _wait_for_events(bounds.CLOSE_TIMEOUT_S, closed_events)
+                await _wait_for_events(constants.CLOSE_TIMEOUT_S, closed_events)
         if self._check_timer is not None:
             self._check_timer.cancel()
         for task in self._relay_tasks:

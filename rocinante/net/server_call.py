@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from rocinante.identity import format_endpoint
-from rocinante.net import bounds, direct_frames
+from rocinante.net import constants, direct_frames
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallStarted
 from rocinante.net.http2 import StreamClosed
@@ -137,7 +137,7 @@ class IncomingCall:
         protocol.flush_soon()
         if (
             protocol.is_write_paused
-            or protocol.connection.stream_unsent_bytes(self.stream) > bounds.STREAM_HIGH_WATER_BYTES
+            or protocol.connection.stream_unsent_bytes(self.stream) > constants.STREAM_HIGH_WATER_BYTES
         ):
             await protocol.wait_writable(self.stream)
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from rocinante import limits
-from rocinante.net import bounds
+from rocinante.net import constants
 from rocinante.net.codes import GrpcStatus, Http2ErrorCode
 from rocinante.net.connection import (
     CallCanceled,
@@ -47,7 +47,7 @@ class ServerConnection(GrpcConnection):
         now_s: float,
         *,
         keepalive: KeepaliveOptions | None = None,
-        calls_max: int = bounds.CALLS_MAX,
+        calls_max: int = constants.CALLS_MAX,
         message_bytes_max: int = limits.GRPC_MESSAGE_BYTES_MAX,
         has_http1: bool = False,
     ) -> None:
@@ -127,7 +127,7 @@ class ServerConnection(GrpcConnection):
     def data_to_send(self) -> bytes:
         data = super().data_to_send()
         # A full-size chunk from the library may end between a call's last message and its status.
-        is_flushed = len(data) < bounds.SOCKET_HIGH_WATER_BYTES
+        is_flushed = len(data) < constants.SOCKET_HIGH_WATER_BYTES
         if (
             self._finished_early
             and is_flushed
@@ -277,7 +277,7 @@ class FastPathConnection(ServerConnection):
         if (waiting := self._pending_calls.pop(stream_id, None)) is not None:
             headers, method = waiting
             request = try_parse_single_message(parts, self._message_bytes_max) if ended else None
-            if request is not None and self.backlog_bytes <= bounds.UNSENT_BYTES_MAX:
+            if request is not None and self.backlog_bytes <= constants.UNSENT_BYTES_MAX:
                 response = method(request)
                 if response is not None:
                     self._send_response(stream_id, len(parts[0]), response)

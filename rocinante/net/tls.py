@@ -23,8 +23,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from rocinante.error_fragments import Alarm
 from rocinante.errors import ConfigError, InvalidArgument
-from rocinante.protocol_texts import Alarm
 
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate

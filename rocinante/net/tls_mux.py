@@ -15,7 +15,7 @@ import socket
 from collections.abc import Callable
 from typing import Any, Final, cast
 
-from rocinante.net import bounds
+from rocinante.net import constants
 from rocinante.net.listen import DESCRIPTOR_BUDGET, ConnectionHandler, SocketAcceptor
 
 
@@ -69,7 +69,7 @@ class _BackendRelayEndpoint(RelayEndpoint):
         poll.register(self.transport.get_extra_info("socket").fileno(), 0)
         if poll.poll(0):  # POLLHUP, which is always reported: both directions are closed
             return False
-        asyncio.get_running_loop().call_later(bounds.LINGER_S, self.transport.close)
+        asyncio.get_running_loop().call_later(constants.LINGER_S, self.transport.close)
         return True
 
 
@@ -121,11 +121,11 @@ class TlsDetectingAcceptor(SocketAcceptor):
         super().close()
 
     def _on_accepted(self, connection: socket.socket, peer: Any) -> None:
-        if len(self._awaiting_first_byte) >= bounds.CONNECTIONS_MAX:
+        if len(self._awaiting_first_byte) >= constants.CONNECTIONS_MAX:
             connection.close()
             return
         self._awaiting_first_byte[connection] = self._loop.call_later(
-            bounds.KEEPALIVE_TIMEOUT_S, self._drop_connection, connection
+            constants.KEEPALIVE_TIMEOUT_S, self._drop_connection, connection
         )
         self._loop.add_reader(connection, self._peek_first_byte, connection, peer)
 

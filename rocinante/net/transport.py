@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Generic, TypeVar, cast
 from weakref import WeakKeyDictionary
 
-from rocinante.net import bounds
+from rocinante.net import constants
 from rocinante.net.connection import ConnectionEvent, GrpcConnection, MessageReceived
 from rocinante.net.http2 import FatalConnectionError
 from rocinante.net.scheduler import get_scheduler
@@ -30,7 +30,7 @@ class SharedBufferProtocol(asyncio.BufferedProtocol, ABC):
         self.loop = loop
         buffer = _buffers.get(loop)
         if buffer is None:
-            buffer = _buffers[loop] = memoryview(bytearray(bounds.READ_BUFFER_BYTES))
+            buffer = _buffers[loop] = memoryview(bytearray(constants.READ_BUFFER_BYTES))
         self._buffer = buffer
 
     @abstractmethod
@@ -74,7 +74,7 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)  # uvloop transports do not subclass it
-        self.transport.set_write_buffer_limits(high=bounds.SOCKET_HIGH_WATER_BYTES)
+        self.transport.set_write_buffer_limits(high=constants.SOCKET_HIGH_WATER_BYTES)
         self.flush()
 
     def handle_data(self, data: bytes | memoryview) -> None:
@@ -118,7 +118,7 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
             self.transport.set_write_buffer_limits(high=0)  # makes uvloop write to the socket immediately
             self.flush()
         if self.transport is not None:
-            self.transport.set_write_buffer_limits(high=bounds.SOCKET_HIGH_WATER_BYTES)
+            self.transport.set_write_buffer_limits(high=constants.SOCKET_HIGH_WATER_BYTES)
 
     # (used by subclasses).
     def write(self, data: bytes, *, ends_mid_frame: bool = False) -> None:  # noqa: ARG002  # noqa: ARG002
@@ -134,7 +134,7 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
         if self.transport is None or self._closed_at_s is not None:
             return
         while not self.is_write_paused and (data := connection.data_to_send()):
-            ends_mid_frame = len(data) >= bounds.SOCKET_HIGH_WATER_BYTES
+            ends_mid_frame = len(data) >= constants.SOCKET_HIGH_WATER_BYTES
             self.write(data, ends_mid_frame=ends_mid_frame)
             if not ends_mid_frame:
                 break
@@ -148,7 +148,7 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
     def is_writable(self, stream: int) -> bool:
         """Returns whether a writer may continue: the stream's backlog is small enough, or the transport has closed."""
         return self.transport is None or not (
-            self.is_write_paused or self.connection.stream_unsent_bytes(stream) > bounds.STREAM_HIGH_WATER_BYTES
+            self.is_write_paused or self.connection.stream_unsent_bytes(stream) > constants.STREAM_HIGH_WATER_BYTES
         )
 
     def wait_writable(self, stream: int) -> asyncio.Future[None]:
@@ -186,7 +186,7 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
     def check_timeouts(self, now_s: float) -> None:
         """Runs the keepalive check, and aborts a closing connection that has not closed in time."""
         if self._closed_at_s is not None:
-            if now_s - self._closed_at_s > bounds.KEEPALIVE_TIMEOUT_S:
+            if now_s - self._closed_at_s > constants.KEEPALIVE_TIMEOUT_S:
                 self.abort()
             return
         try:

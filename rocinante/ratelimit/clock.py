@@ -15,13 +15,13 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from rocinante.ratelimit import bounds
+from rocinante.ratelimit import constants
 
 _RESOLUTION_MS: Final = 1.0
 """Resolution of the timestamps that nodes send."""
 _CLEAR_STAMP_ALIGNMENT_US: Final = 1 << 20
 """Alignment of the stamps that are not timestamps. A stamp is normally the write time in microseconds, but a recently
-cleared entry gets a stamp slightly above a multiple of this value (`state/sticks/rows.py`)."""
+cleared entry gets a stamp slightly above a multiple of this value (`state/stick_tables/rows.py`)."""
 
 
 class WindowClock:
@@ -73,19 +73,19 @@ class WindowClock:
         now_ms = self.monotonic_ms()
         remote_offset_ms = stamp / 1000 - now_ms
         self._rotate_observation_period(now_ms)
-        if remote_offset_ms <= self._cluster_offset_ms + bounds.REMOTE_CLOCK_AHEAD_MS_MAX:
+        if remote_offset_ms <= self._cluster_offset_ms + constants.REMOTE_CLOCK_AHEAD_MS_MAX:
             self._remote_offsets_ms = self._remote_offsets_ms[0], max(self._remote_offsets_ms[1], remote_offset_ms)
         self._update_clock_offset()
 
     def _rotate_observation_period(self, now_ms: float) -> None:
         """Starts a new observation period for remote clocks if the current one has ended."""
-        if now_ms - self._period_start_ms > bounds.REMOTE_CLOCK_PERIOD_MS:
+        if now_ms - self._period_start_ms > constants.REMOTE_CLOCK_PERIOD_MS:
             self._remote_offsets_ms, self._period_start_ms = (self._remote_offsets_ms[1], -math.inf), now_ms
 
     def _update_clock_offset(self) -> None:
         remote_offset_ms = max(self._remote_offsets_ms)
-        is_plausible = remote_offset_ms <= self._cluster_offset_ms + bounds.REMOTE_CLOCK_AHEAD_MS_MAX
+        is_plausible = remote_offset_ms <= self._cluster_offset_ms + constants.REMOTE_CLOCK_AHEAD_MS_MAX
         self._offset_ms = max(self._cluster_offset_ms, remote_offset_ms) if is_plausible else self._cluster_offset_ms
 
     def _compute_error_ms(self, now_ms: float) -> float:
-        return self._error_ms + (now_ms - self._last_sample_ms) * bounds.DRIFT_PER_MILLE / 1000
+        return self._error_ms + (now_ms - self._last_sample_ms) * constants.DRIFT_PER_MILLE / 1000

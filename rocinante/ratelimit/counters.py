@@ -27,7 +27,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple, TypeVar
 
-from rocinante.ratelimit import bounds
+from rocinante.ratelimit import constants
 from rocinante.ratelimit.entries import decode_count, encode_count, get_window_end_ms, make_entry_key, split_entry_key
 from rocinante.sticks import StickError
 
@@ -139,7 +139,7 @@ class RemoteCounts:
 
     def _get_shards(self, window: int, now_ms: int) -> list[_RemoteShard] | None:
         """Returns the shards of a window, creating them if necessary, or None if the window has ended."""
-        if not window >> 32 or get_window_end_ms(window) + bounds.WINDOW_RETENTION_MS <= now_ms:
+        if not window >> 32 or get_window_end_ms(window) + constants.WINDOW_RETENTION_MS <= now_ms:
             return None
         shards = self.windows.get(window)
         if shards is None:
@@ -246,7 +246,7 @@ class LimitCounts:
     """Rate limit counters of one process, which combine its own counts with those of all other processes. `identity` is
     a random ID generated at each process start."""
 
-    def __init__(self, identity: bytes, keys_max: int = bounds.KEYS_MAX) -> None:
+    def __init__(self, identity: bytes, keys_max: int = constants.KEYS_MAX) -> None:
         self.identity, self._keys_max = identity, keys_max
         self.remote_counts = RemoteCounts(identity)
         self._windows: dict[int, _LocalWindowCounts] = {}
@@ -255,7 +255,7 @@ class LimitCounts:
         """Counts of new keys that are being written to the cluster."""
         self.urgent: dict[int, dict[bytes, None]] = {}
         """Maps a window to the digests of the keys whose counts must be published immediately."""
-        self._urgency_divisor = bounds.URGENCY_DIVISOR_MIN
+        self._urgency_divisor = constants.URGENCY_DIVISOR_MIN
         """A count is urgent if its unpublished units exceed the remaining quota divided by this value."""
         self._pending_frees: deque[Iterator[int]] = deque()
         """Iterators that free ended windows incrementally, one shard per step."""
@@ -283,9 +283,9 @@ class LimitCounts:
             used = 0
         is_allowed = used + units <= limit
         if not is_allowed:
-            if not already_used or used > bounds.LIMIT_MAX:
+            if not already_used or used > constants.LIMIT_MAX:
                 return False, used
-            units = min(units, bounds.LIMIT_MAX)  # an entry stores a 63-bit count
+            units = min(units, constants.LIMIT_MAX)  # an entry stores a 63-bit count
         if units:
             if own_count is None and self.remote_counts.is_full and not used:
                 self.uncounted_units += units
@@ -353,11 +353,11 @@ class LimitCounts:
         for window, digests in dirty.items():
             local_window, ttl_ms = (
                 self._windows.get(window),
-                get_window_end_ms(window) + bounds.WINDOW_RETENTION_MS - now_ms,
+                get_window_end_ms(window) + constants.WINDOW_RETENTION_MS - now_ms,
             )
             if local_window is None or ttl_ms <= 0:
                 continue
-            ttl_ms, remaining_digests = min(ttl_ms, bounds.ENTRY_TTL_MS_MAX), iter(digests)
+            ttl_ms, remaining_digests = min(ttl_ms, constants.ENTRY_TTL_MS_MAX), iter(digests)
             while chunk := list(islice(remaining_digests, entries_max - len(batch.keys))):
                 for digest in chunk:
                     # Read before the count, because `reconcile` updates it last.
@@ -456,19 +456,19 @@ class LimitCounts:
         for window in [
             candidate
             for candidate in list(self._windows)
-            if get_window_end_ms(candidate) + bounds.WINDOW_RETENTION_MS <= now_ms
+            if get_window_end_ms(candidate) + constants.WINDOW_RETENTION_MS <= now_ms
         ]:
             self._pending_frees.append(_replace_shards(self._windows.pop(window).counts, dict))
         windows = self.remote_counts.windows
         for window in [
             candidate
             for candidate in list(windows)
-            if get_window_end_ms(candidate) + bounds.WINDOW_RETENTION_MS <= now_ms
+            if get_window_end_ms(candidate) + constants.WINDOW_RETENTION_MS <= now_ms
         ]:
             self._pending_frees.append(_replace_shards(windows.pop(window), _RemoteShard))
         self.remote_counts.is_full = self.key_count >= self._keys_max
         processes = max((len(shard.counts) for shards in windows.values() for shard in shards), default=0)
-        self._urgency_divisor = max(bounds.URGENCY_DIVISOR_MIN, 2 * processes)
+        self._urgency_divisor = max(constants.URGENCY_DIVISOR_MIN, 2 * processes)
 
     def free_expired_shards(self) -> bool:
         """Frees a small chunk of the ended windows, and returns whether more may remain.

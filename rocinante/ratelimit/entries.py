@@ -24,7 +24,7 @@ from hashlib import blake2b
 from itertools import islice, product
 from typing import Final
 
-from rocinante.ratelimit import bounds
+from rocinante.ratelimit import constants
 from rocinante.ratelimit.redaction import extract_placeholder_digests
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, read_varint, varint
 
@@ -37,13 +37,17 @@ CLEAR_MARKER_IDENTITY: Final = bytes(IDENTITY_BYTES)
 _SIGN_BIT: Final = 1 << 63
 
 COUNTS_TABLE: Final = StickTable(
-    "rocinante/limits", KeyType.BINARY, ENTRY_KEY_BYTES, bounds.ENTRY_TTL_MS_MAX, (Column(TYPES[2]), Column(TYPES[17]))
+    "rocinante/limits",
+    KeyType.BINARY,
+    ENTRY_KEY_BYTES,
+    constants.ENTRY_TTL_MS_MAX,
+    (Column(TYPES[2]), Column(TYPES[17])),
 )
 REJECTIONS_TABLE: Final = StickTable(
     "rocinante/limited",
     KeyType.BINARY,
     DIGEST_BYTES + IDENTITY_BYTES,
-    bounds.REJECTION_TTL_MS,
+    constants.REJECTION_TTL_MS,
     (Column(TYPES[19]), Column(TYPES[23], items=5)),
 )
 
@@ -83,7 +87,7 @@ def encode_count(count: int, clears: int) -> bytes:
 def make_clear_entry(window: int, digest: bytes, clears: int, now_ms: int) -> tuple[bytes, bytes, int]:
     """Returns the key, data and TTL of a marker entry that resets a key's count in all processes. `clears` is the
     number of earlier clears."""
-    ttl_ms = min(get_window_end_ms(window) + bounds.WINDOW_RETENTION_MS - now_ms, bounds.ENTRY_TTL_MS_MAX)
+    ttl_ms = min(get_window_end_ms(window) + constants.WINDOW_RETENTION_MS - now_ms, constants.ENTRY_TTL_MS_MAX)
     return make_entry_key(window, digest, CLEAR_MARKER_IDENTITY), encode_count(0, clears + 1), max(0, ttl_ms)
 
 
@@ -131,7 +135,7 @@ def find_digests_for_text(name: str, key: str) -> set[bytes]:
 
 
 def _is_name_or_key_too_long(name: str, key: str) -> bool:
-    return len(name) > bounds.DISPLAY_CHARACTERS_MAX or len(key) > bounds.CLEAR_KEY_CHARACTERS_MAX
+    return len(name) > constants.DISPLAY_CHARACTERS_MAX or len(key) > constants.CLEAR_KEY_CHARACTERS_MAX
 
 
 def parse_descriptors(name: str, key: str) -> Iterator[tuple[bytes, list[DescriptorEntry]]]:
@@ -140,7 +144,7 @@ def parse_descriptors(name: str, key: str) -> Iterator[tuple[bytes, list[Descrip
     if _is_name_or_key_too_long(name, key):
         return
     limit_name, text = name.encode(errors="replace"), key.encode(errors="replace")
-    for entries in islice(_iter_entry_parses(text), _PARSES_MAX if len(key) <= bounds.DISPLAY_CHARACTERS_MAX else 1):
+    for entries in islice(_iter_entry_parses(text), _PARSES_MAX if len(key) <= constants.DISPLAY_CHARACTERS_MAX else 1):
         first_key = entries[0][0]
         offset = limit_name.find(b"." + first_key)
         while offset >= 0:

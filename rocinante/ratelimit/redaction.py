@@ -16,7 +16,7 @@ from ipaddress import ip_address
 from itertools import islice
 from typing import Final
 
-from rocinante.ratelimit import bounds
+from rocinante.ratelimit import constants
 
 _PLACEHOLDER_PREFIX: Final = "hidden"
 _PLACEHOLDER: Final = re.compile(rf"{_PLACEHOLDER_PREFIX}:([0-9a-f]{{32}})")
@@ -45,13 +45,13 @@ def _matches_secret_name(name: bytes) -> bool:
 
 def is_secret_name(name: bytes) -> bool:
     """Returns whether a header, a descriptor key or a limit with this name holds credentials."""
-    return _matches_secret_name(name[-bounds.DISPLAY_CHARACTERS_MAX :])
+    return _matches_secret_name(name[-constants.DISPLAY_CHARACTERS_MAX :])
 
 
 def is_secret(name: bytes, value: bytes) -> bool:
     """Returns whether a value must be redacted. A UUID usually identifies a user, so it is redacted only if its name
     indicates a secret."""
-    value = value[: bounds.SECRET_SCAN_BYTES_MAX]
+    value = value[: constants.SECRET_SCAN_BYTES_MAX]
     if is_secret_name(name):
         return bool(value) and not _is_ip_address(value)
     if _CREDENTIAL.search(value) or (b"=" in value and _SECRET_PARAMETER.search(value)):

@@ -8,13 +8,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from rocinante.ratelimit import bounds
+from rocinante.ratelimit import constants
 from rocinante.ratelimit.entries import DIGEST_BYTES, REJECTIONS_TABLE, get_window_end_ms
 from rocinante.ratelimit.redaction import redact
 from rocinante.sticks import StickError, decode_data, encode_data
 
 _RATE_SCALE: Final = 1_000
-_RETAINED_LENGTH: Final = 4 * (bounds.DISPLAY_CHARACTERS_MAX + 1)
+_RETAINED_LENGTH: Final = 4 * (constants.DISPLAY_CHARACTERS_MAX + 1)
 """Number of bytes or characters retained from a key, whose length the client controls. This is more than is
 displayed."""
 
@@ -78,7 +78,7 @@ class RejectionTracker:
         """Records the units of a rejected request. Returns whether this is the key's first rejection in the window."""
         rejections = self._rejections.get((window, digest))
         if rejections is None:
-            if len(self._rejections) >= bounds.REJECTED_KEYS_MAX:
+            if len(self._rejections) >= constants.REJECTED_KEYS_MAX:
                 return False
             rejections = self._rejections[window, digest] = _KeyRejections(
                 name[:_RETAINED_LENGTH], key[:_RETAINED_LENGTH], limit, window
@@ -89,7 +89,7 @@ class RejectionTracker:
     def collect_entries(self, now_ms: int, elapsed_s: float) -> tuple[list[bytes], list[bytes]]:
         """Returns the stick table keys and data for the keys that were rejected since the last call, `elapsed_s`
         seconds ago. If the tracker is full, drops the keys without new rejections."""
-        is_full = len(self._rejections) >= bounds.REJECTED_KEYS_MAX
+        is_full = len(self._rejections) >= constants.REJECTED_KEYS_MAX
         updates: list[tuple[int, bytes, _KeyRejections]] = []
         for (window, digest), rejections in list(self._rejections.items()):
             needs_retry, rejections.needs_retry = rejections.needs_retry, False
@@ -102,7 +102,7 @@ class RejectionTracker:
             elif is_full or get_window_end_ms(window) <= now_ms:
                 del self._rejections[window, digest]
         updates.sort(key=lambda update: -update[0])
-        updates = updates[: bounds.REJECTED_KEYS_PUBLISHED_MAX]
+        updates = updates[: constants.REJECTED_KEYS_PUBLISHED_MAX]
         rows = [
             self._encode_entry(rejections, digest, units / max(elapsed_s, 0.1)) for units, digest, rejections in updates
         ]
@@ -128,7 +128,7 @@ class RejectionTracker:
             window & 0xFFFF_FFFF,
             int(per_second * _RATE_SCALE),
         )
-        gpc = tuple(min(number, bounds.LIMIT_MAX) for number in numbers)
+        gpc = tuple(min(number, constants.LIMIT_MAX) for number in numbers)
         return encode_data(REJECTIONS_TABLE, {"server_key": json.dumps(texts, ensure_ascii=False), "gpc": gpc})
 
 
@@ -206,6 +206,6 @@ def _decode_text(value: str | bytes) -> str:
 
 def _truncate_for_display(text: str) -> str:
     text = text.encode(errors="backslashreplace").decode()
-    if len(text) > bounds.DISPLAY_CHARACTERS_MAX:
-        text = text[: bounds.DISPLAY_CHARACTERS_MAX] + "…"
+    if len(text) > constants.DISPLAY_CHARACTERS_MAX:
+        text = text[: constants.DISPLAY_CHARACTERS_MAX] + "…"
     return text

@@ -15,14 +15,14 @@ from typing import Any, NamedTuple, Protocol
 from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.formats.agents import AgentView
+from rocinante.formats.datacenter_links import KeyConflicts as KeyConflicts
+from rocinante.formats.datacenter_links import LinkAction as LinkAction
+from rocinante.formats.datacenter_links import LinkDone as LinkDone
+from rocinante.formats.datacenter_links import LinkState as LinkState
+from rocinante.formats.datacenter_links import LinkView as LinkView
 from rocinante.formats.health import AnomaliesView, HealthSummary, MetricSeries, TrafficView
 from rocinante.formats.health import ClusterEvent as ClusterEvent
 from rocinante.formats.health import Incident as Incident
-from rocinante.formats.links import KeyConflicts as KeyConflicts
-from rocinante.formats.links import LinkAction as LinkAction
-from rocinante.formats.links import LinkDone as LinkDone
-from rocinante.formats.links import LinkState as LinkState
-from rocinante.formats.links import LinkView as LinkView
 from rocinante.identity import format_endpoint, normalize_address, server_id
 from rocinante.state.command import CommandKind
 from rocinante.state.events import AppliedEvents

@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError, Message
 from rocinante import native
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds, etcd_alarms, flow_order, flow_update, time_correction
+from rocinante.state import constants, etcd_alarms, flow_order, flow_update, time_correction
 from rocinante.state.auth_store import OLD_AUTH_REVISION_ERROR, apply_auth_request, decode_auth_request
 from rocinante.state.command import (
     AppliedEntry,
@@ -32,19 +32,19 @@ from rocinante.state.command import (
     unpack_commands,
     unwrap_auth_revision,
 )
+from rocinante.state.datacenter_links import apply as importing
+from rocinante.state.datacenter_links import recovery
+from rocinante.state.datacenter_links.commands import decode_incarnation, decode_link_keys, decode_link_time
 from rocinante.state.events import AppliedEvents, KvChangeRun, KvChanges
 from rocinante.state.kv.single_key import SingleKeyBatch
 from rocinante.state.kv.writer import KvWriter, reject_oversized_response
 from rocinante.state.leases import decode_lease_grant, decode_lease_ids, decode_uptime
-from rocinante.state.links import apply as importing
-from rocinante.state.links import recovery
-from rocinante.state.links.commands import decode_incarnation, decode_link_keys, decode_link_time
-from rocinante.state.state import ReplicatedState
-from rocinante.state.sticks.commands import StickTableChange
+from rocinante.state.replicated_state import ReplicatedState
+from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.state.versions import decode_cluster_version, get_cluster_version
+from rocinante.tables.datacenter_links import LinkPosition
 from rocinante.tables.events import FlowChangeKind, FlowChanges
 from rocinante.tables.flows import FlowTables
-from rocinante.tables.links import LinkPosition
 
 _SESSION_OPEN_KIND: Final = int(CommandKind.SESSION_OPEN)
 _SESSION_CLOSE_KIND: Final = int(CommandKind.SESSION_CLOSE)
@@ -136,7 +136,7 @@ class CommandApplier:
         if self._stick_changes:
             self._state.tables.links.last_stick_change_index = index
         self._state.index, self._state.term = index, term
-        self._state.store.compact_step(bounds.KV_COMPACT_STEP_CHANGES)
+        self._state.store.compact_step(constants.KV_COMPACT_STEP_CHANGES)
         keys = self._state.replicated_keys.drain_outbox() if self._state.replicated_keys.prefixes else ()
         for writes in keys:
             self._state.tables.links.last_key_change_index = self._state.tables.links.last_change_indexes[
@@ -257,7 +257,7 @@ class CommandApplier:
             self._event_bytes += state.store.committed_bytes
             if not state.replicated_keys.prefixes:
                 return
-            if state.cluster_version.incremental_stamps and changes.count > bounds.LINK_BULK_KEYS:
+            if state.cluster_version.incremental_stamps and changes.count > constants.LINK_BULK_KEYS:
                 deletion = state.store.committed_deletion
                 immediate_changes = state.store.committed if deletion is None else deletion.pending_changes
                 state.replicated_keys.stamp_bulk_writes(immediate_changes, deletion, state.now_ms)
@@ -338,7 +338,7 @@ class CommandApplier:
             lease = leases.all.get(lease_id)
             if lease is None or leases.expiry_time_ms(lease) > now_ms:
                 continue
-            if deleted_keys >= bounds.LEASE_EXPIRE_KEYS:
+            if deleted_keys >= constants.LEASE_EXPIRE_KEYS:
                 break
             deleted_keys += self._revoke_lease(lease_id, is_expiry=True)
             revoked_count += 1

@@ -20,7 +20,7 @@ from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from rocinante.pb.etcd import auth_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.state import bounds
+from rocinante.state import constants
 
 ROOT: Final = "root"
 """Name of the user that must exist before authentication can be enabled, and of the role that has all permissions."""
@@ -100,7 +100,7 @@ def _add_user(auth_store: AuthStore, request: pb.AuthUserAddRequest) -> AuthStor
         raise InvalidArgument("", "etcdserver: user name is empty")
     if request.name in auth_store.users:
         raise FailedPrecondition("etcdserver: user name already exists")
-    _check_account_limits(request.name, len(auth_store.users), bounds.USERS_MAX, "users")
+    _check_account_limits(request.name, len(auth_store.users), constants.USERS_MAX, "users")
     return auth_store._with_user(
         request.name, AuthUser("" if request.options.no_password else _get_password_hash(request))
     )
@@ -146,7 +146,7 @@ def _add_role(auth_store: AuthStore, request: pb.AuthRoleAddRequest) -> AuthStor
         raise InvalidArgument("", "etcdserver: role name is empty")
     if request.name in auth_store.roles:
         raise FailedPrecondition("etcdserver: role name already exists")
-    _check_account_limits(request.name, len(auth_store.roles), bounds.ROLES_MAX, "roles")
+    _check_account_limits(request.name, len(auth_store.roles), constants.ROLES_MAX, "roles")
     return auth_store._with_role(request.name, ())
 
 
@@ -171,8 +171,8 @@ def _grant_permission(auth_store: AuthStore, request: pb.AuthRoleGrantPermission
         if len(key) > limits.KEY_BYTES_MAX:
             raise InvalidArgument(name, f"{len(key)} bytes; at most {limits.KEY_BYTES_MAX}")
     others = [grant for grant in grants if grant[:2] != (permission.key, permission.range_end)]
-    if len(others) >= bounds.ROLE_GRANTS_MAX:
-        raise ResourceExhausted(f"the role has {bounds.ROLE_GRANTS_MAX} ranges already")
+    if len(others) >= constants.ROLE_GRANTS_MAX:
+        raise ResourceExhausted(f"the role has {constants.ROLE_GRANTS_MAX} ranges already")
     return auth_store._with_role(
         request.name, tuple(sorted((*others, KeyGrant(permission.key, permission.range_end, permission.permType))))
     )
@@ -193,14 +193,14 @@ def _reject_root_removal(auth_store: AuthStore, *, is_root: bool) -> None:
 
 
 def _check_account_limits(name: str, count: int, count_max: int, plural_noun: str) -> None:
-    if len(name.encode()) > bounds.ACCOUNT_NAME_BYTES_MAX:
-        raise InvalidArgument("name", f"{len(name.encode())} bytes; at most {bounds.ACCOUNT_NAME_BYTES_MAX}")
+    if len(name.encode()) > constants.ACCOUNT_NAME_BYTES_MAX:
+        raise InvalidArgument("name", f"{len(name.encode())} bytes; at most {constants.ACCOUNT_NAME_BYTES_MAX}")
     if count >= count_max:
         raise ResourceExhausted(f"there are {count_max} {plural_noun} already")
 
 
 def _get_password_hash(request: pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest) -> str:
-    if not 0 < len(request.hashedPassword) <= bounds.PASSWORD_HASH_CHARACTERS_MAX or request.password:
+    if not 0 < len(request.hashedPassword) <= constants.PASSWORD_HASH_CHARACTERS_MAX or request.password:
         raise InvalidArgument("hashedPassword", "is missing, or a password beside it")
     return request.hashedPassword
 

@@ -90,7 +90,7 @@ class CommandKind(IntEnum):
     `u64 corrections | u8 kind | body`."""
     LINK_INCARNATION = 48
     """Sets the incarnation, the ID by which other datacenters identify this cluster. The LINK_* commands require
-    cluster version 2, and `links/commands.py` defines their bodies."""
+    cluster version 2, and `datacenter_links/commands.py` defines their bodies."""
     LINK_IMPORT = 49
     """Applies changes from a linked origin and advances the link's position."""
     LINK_SWEEP = 50
@@ -107,13 +107,13 @@ class CommandKind(IntEnum):
     """Starts a log epoch (`tables/link_history.py`). Body: `u64 id`. LINK_EPOCH, LINK_REWIND and LINK_RECOVER require
     cluster version 5."""
     LINK_REWIND = 56
-    """Assigns a new incarnation to a cluster whose log was rewound. `links/recovery.py` defines the body."""
+    """Assigns a new incarnation to a cluster whose log was rewound. `datacenter_links/recovery.py` defines the body."""
     LINK_RECOVER = 57
-    """Merges part of another datacenter's replica of this cluster's flows into the local table. `links/recovery.py`
-    defines the body."""
+    """Merges part of another datacenter's replica of this cluster's flows into the local table.
+    `datacenter_links/recovery.py` defines the body."""
     STICK_PUT = 64
-    """Writes stick table entries. The STICK_* commands require cluster version 2, and `sticks/commands.py` defines
-    their bodies."""
+    """Writes stick table entries. The STICK_* commands require cluster version 2, and `stick_tables/commands.py`
+    defines their bodies."""
     STICK_CLEAR = 65
     """Clears entire stick tables or selected keys."""
     STICK_EXPIRE = 66

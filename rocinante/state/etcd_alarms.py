@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from rocinante.errors import DataLoss, InvalidArgument, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state.command import CommandKind
-from rocinante.state.state import Alarms, ReplicatedState
+from rocinante.state.replicated_state import Alarms, ReplicatedState
 
 ALARMS_CLUSTER_VERSION: Final = 5
 ALARMS_MAX: Final = 256

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from rocinante.pb.etcd import kv_pb2
 from rocinante.state.replicated_keys.writes import ReplicatedKeyWrites
-from rocinante.state.sticks.commands import StickTableChange
+from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.tables.events import FlowChanges
 
 _CACHED_VALUE_BYTES_MAX: Final = 1024

@@ -15,6 +15,7 @@ from rocinante.errors import InvalidArgument
 from rocinante.flows.batch import build_variable_batch, split_batch, view_value_fields
 from rocinante.flows.columnar import column_min, packed, unpacked
 from rocinante.flows.value import times_ms
+from rocinante.tables.datacenter_links import is_recovery_origin
 from rocinante.tables.events import FlowChanges
 from rocinante.tables.flow_commands import decode_delete
 from rocinante.tables.flow_rows import (
@@ -26,7 +27,6 @@ from rocinante.tables.flow_rows import (
     parse_batch,
 )
 from rocinante.tables.flows import FlowTables
-from rocinante.tables.links import is_recovery_origin
 from rocinante.tables.mmap_array import U64
 from rocinante.tables.rows import SUPERSEDED, RawArray
 

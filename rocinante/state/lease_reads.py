@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
-from rocinante.state.state import ReplicatedState
+from rocinante.state.replicated_state import ReplicatedState
 
 
 class LeaseView(NamedTuple):

@@ -24,7 +24,7 @@ from google.protobuf.message import DecodeError
 
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv import errors
 from rocinante.state.kv.lazy_delete import DeferredDeletion
 from rocinante.state.kv.mvcc import KvStore, LeaseChange
@@ -116,8 +116,8 @@ class LeaseTable:
             raise errors.lease_ttl_too_large()
         if lease_id in self.all:
             raise errors.lease_exists()
-        if len(self.all) >= bounds.LEASES_MAX:
-            raise ResourceExhausted(f"there are {bounds.LEASES_MAX} leases already")
+        if len(self.all) >= constants.LEASES_MAX:
+            raise ResourceExhausted(f"there are {constants.LEASES_MAX} leases already")
         if index:
             self._mark_renewed(lease_id, ttl_s, index)
         else:
@@ -133,7 +133,7 @@ class LeaseTable:
         self._schedule_expiry_check(lease_id, lease.expires_ms)
 
     def _schedule_expiry_check(self, lease_id: int, at_ms: int) -> None:
-        bucket = at_ms // bounds.LEASE_BUCKET_MS
+        bucket = at_ms // constants.LEASE_BUCKET_MS
         if (bucket_leases := self._expiry_buckets.get(bucket)) is None:
             bucket_leases = self._expiry_buckets[bucket] = []
             heappush(self._bucket_heap, bucket)
@@ -172,10 +172,10 @@ class LeaseTable:
         if not self.all:
             return
         is_new_leader, self.leader_term = term != self.leader_term, term
-        if now_ms - before_ms <= (bounds.LEASE_LEADERLESS_GAP_MS if is_new_leader else bounds.LEASE_STALL_GAP_MS):
+        if now_ms - before_ms <= (constants.LEASE_LEADERLESS_GAP_MS if is_new_leader else constants.LEASE_STALL_GAP_MS):
             return
         self.outages.append(LeaderOutage(now_ms, now_ms - before_ms))
-        if len(self.outages) > bounds.LEASE_PAUSES_MAX:
+        if len(self.outages) > constants.LEASE_PAUSES_MAX:
             first, second = self.outages[:2]
             self.outages[:2] = [LeaderOutage(second.end_ms, first.duration_ms + second.duration_ms)]
 
@@ -192,12 +192,12 @@ class LeaseTable:
     def find_expired(self, now_ms: int, limit: int) -> list[int]:
         """Returns the IDs of up to `limit` expired leases (see `LeaseReads.find_expired_leases`). The cost depends only
         on the number of leases that expired or were renewed since the last call."""
-        while self._bucket_heap and self._bucket_heap[0] < now_ms // bounds.LEASE_BUCKET_MS:
+        while self._bucket_heap and self._bucket_heap[0] < now_ms // constants.LEASE_BUCKET_MS:
             for lease_id in self._expiry_buckets.pop(heappop(self._bucket_heap)):
                 if self._check_expired(lease_id, now_ms):
                     self._expired[lease_id] = None
         expired_ids: list[int] = []
-        for lease_id in list(islice(self._expired, bounds.LEASE_SCAN_MAX)):
+        for lease_id in list(islice(self._expired, constants.LEASE_SCAN_MAX)):
             if len(expired_ids) >= limit:
                 break
             if self._check_expired(lease_id, now_ms):
@@ -252,7 +252,7 @@ class LeaseTable:
         unverified: list[bytes] = []
         for candidate_id in [lease_id] if lease_id else reversed(self._unverified_leases):
             if (keys := self._keys.get(candidate_id)) is not None:
-                unverified += islice(keys.unverified, bounds.KV_CHUNK_KEYS)
+                unverified += islice(keys.unverified, constants.KV_CHUNK_KEYS)
             if len(unverified) >= _VERIFY_BATCH_KEYS:
                 break
         return unverified
@@ -263,7 +263,7 @@ class LeaseTable:
         keys = self._keys.get(lease_id)
         if keys is None or not keys.unverified:
             return False
-        batch = list(islice(keys.unverified, bounds.KV_CHUNK_KEYS))
+        batch = list(islice(keys.unverified, constants.KV_CHUNK_KEYS))
         for key, version in zip(batch, self._store.keys.get_latest_many(batch, skip_values=True), strict=True):
             if version is not None and version.lease == lease_id:
                 keys.verified.add(key)
@@ -319,9 +319,9 @@ class LeaseTable:
         additional pairs and duplicates."""
         with lock:
             lease_ids = list(self._keys)
-        for first in range(0, len(lease_ids), bounds.KV_CHUNK_KEYS):
+        for first in range(0, len(lease_ids), constants.KV_CHUNK_KEYS):
             with lock:
-                chunk = lease_ids[first : first + bounds.KV_CHUNK_KEYS]
+                chunk = lease_ids[first : first + constants.KV_CHUNK_KEYS]
                 pairs = [
                     (lease_id, key) for lease_id in chunk if lease_id in self._keys for key in self._keys[lease_id].all
                 ]

@@ -16,10 +16,12 @@ from weakref import WeakSet
 
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.applier import CommandApplier
 from rocinante.state.auth_store import AuthStore
 from rocinante.state.command import AppliedEntry
+from rocinante.state.datacenter_links.digest import FlowDigest
+from rocinante.state.datacenter_links.export import LinkExportReads
 from rocinante.state.events import KvChanges
 from rocinante.state.kv import errors
 from rocinante.state.kv.backend import IN_MEMORY, BackendFactory
@@ -30,14 +32,12 @@ from rocinante.state.kv.versions import Version
 from rocinante.state.kv.view import KvView, LargeRangeReader, PinnedKvView, read_events_since, read_range
 from rocinante.state.kv.writer import check_txn_branch, execute_txn_branch, select_txn_branch
 from rocinante.state.lease_reads import LeaseReads
-from rocinante.state.links.digest import FlowDigest
-from rocinante.state.links.reads import LinkExportReads
+from rocinante.state.replicated_state import Alarms, ReplicatedState
 from rocinante.state.snapshot.encode import FrozenState
 from rocinante.state.snapshot.restore import restore_state
-from rocinante.state.state import Alarms, ReplicatedState
-from rocinante.state.sticks.reads import StickTableReads
+from rocinante.state.stick_tables.reads import StickTableReads
 from rocinante.state.versions import ClusterVersion
-from rocinante.tables import bounds as table_bounds
+from rocinante.tables import constants as table_constants
 from rocinante.tables.flow_reads import AppliedPosition, FlowReadMixin
 
 
@@ -276,7 +276,7 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
             stores = [store for store in dropped if not store.frozen_views]
             tables.retired_stores = [store for store in dropped if store.frozen_views]
         while stores:
-            yield from stores.pop().release_memory(table_bounds.FLOW_RELEASE_STEP_BYTES)
+            yield from stores.pop().release_memory(table_constants.FLOW_RELEASE_STEP_BYTES)
 
     # --- Keys. No method holds the lock while it waits for disk I/O.
 
@@ -353,7 +353,7 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
         start_revision: int,
         key: bytes = b"\0",
         range_end: bytes = b"\0",
-        limit: int = bounds.KV_EVENTS_PAGE_CHANGES_MAX,
+        limit: int = constants.KV_EVENTS_PAGE_CHANGES_MAX,
     ) -> EventPage:
         """Returns a page of events starting at `start_revision`, for one key (empty `range_end`), a range, or by
         default all keys.
@@ -364,7 +364,7 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
             raise errors.empty_key()
         if limit < 1:
             raise InvalidArgument("limit", f"must be positive, got {limit}")
-        limit = min(limit, bounds.KV_EVENTS_PAGE_CHANGES_MAX)
+        limit = min(limit, constants.KV_EVENTS_PAGE_CHANGES_MAX)
         while (page := read_events_since(self._state.store, start_revision, key, range_end, limit)) is None:
             while self.run_deletion_step():
                 pass
@@ -382,9 +382,9 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
             pass
         with self._apply_lock, self.lock:
             self._state.store.finish_deletions()
-            if sum([not existing.closed for existing in self._frozen_states]) >= bounds.FROZEN_STATES_MAX:
+            if sum([not existing.closed for existing in self._frozen_states]) >= constants.FROZEN_STATES_MAX:
                 raise ResourceExhausted(
-                    f"cannot snapshot the state: {bounds.FROZEN_STATES_MAX} snapshots are already in progress"
+                    f"cannot snapshot the state: {constants.FROZEN_STATES_MAX} snapshots are already in progress"
                 )
             frozen = FrozenState(self._state, self.lock)
             self._frozen_states.add(frozen)

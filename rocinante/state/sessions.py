@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument, SessionExpired
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.command import encode_outcome
 
 
@@ -86,7 +86,7 @@ class SessionTable:
         if entry is not None:
             self._mark_used(session, entry, now_ms)
             return
-        while len(self._sessions) >= bounds.SESSIONS_MAX:
+        while len(self._sessions) >= constants.SESSIONS_MAX:
             self.close(next(iter(self._sessions)))
         self._sessions[session] = _SessionEntry(now_ms)
 
@@ -120,16 +120,16 @@ class SessionTable:
         entry = self._sessions.get(session)
         if entry is None:
             return  # The command itself closed the session.
-        if len(outcome) > bounds.SESSION_SINGLE_RESULT_BYTES_MAX:
+        if len(outcome) > constants.SESSION_SINGLE_RESULT_BYTES_MAX:
             outcome = encode_outcome(
                 SessionExpired(f"seq {seq} was carried out; its result of {len(outcome)} bytes is too large to be kept")
             )
         self._outcomes[(session, seq)] = outcome
         insort(entry.seqs, seq)
-        self._cached_bytes += len(outcome) + bounds.SESSION_OUTCOME_OVERHEAD_BYTES
+        self._cached_bytes += len(outcome) + constants.SESSION_OUTCOME_OVERHEAD_BYTES
         if len(entry.seqs) > limits.SESSION_WINDOW_MAX:
             self._discard_outcomes_below(session, entry, entry.seqs[0] + 1)
-        while self._cached_bytes > bounds.SESSION_RESULT_BYTES_MAX:
+        while self._cached_bytes > constants.SESSION_RESULT_BYTES_MAX:
             oldest, oldest_seq = next(iter(self._outcomes))
             self._discard_outcomes_below(oldest, self._sessions[oldest], oldest_seq + 1)
 
@@ -145,10 +145,10 @@ class SessionTable:
         """Caches the outcomes of new commands with consecutive sequence numbers starting at `seq`. Equivalent to
         calling `begin_command` and `cache_outcome` for each."""
         size = sum(map(len, outcomes))
-        entry, added_bytes = self._sessions[session], size + len(outcomes) * bounds.SESSION_OUTCOME_OVERHEAD_BYTES
+        entry, added_bytes = self._sessions[session], size + len(outcomes) * constants.SESSION_OUTCOME_OVERHEAD_BYTES
         if (
-            size > bounds.SESSION_SINGLE_RESULT_BYTES_MAX
-            or self._cached_bytes + added_bytes > bounds.SESSION_RESULT_BYTES_MAX
+            size > constants.SESSION_SINGLE_RESULT_BYTES_MAX
+            or self._cached_bytes + added_bytes > constants.SESSION_RESULT_BYTES_MAX
         ):
             for number, outcome in enumerate(outcomes, seq):
                 self.begin_command(session, number, ack, now_ms)
@@ -207,7 +207,7 @@ class SessionTable:
                 )
             table._outcomes[(session, seq)] = outcome
             insort(entry.seqs, seq)
-            table._cached_bytes += len(outcome) + bounds.SESSION_OUTCOME_OVERHEAD_BYTES
+            table._cached_bytes += len(outcome) + constants.SESSION_OUTCOME_OVERHEAD_BYTES
         return table
 
     def _mark_used(self, session: int, entry: _SessionEntry, now_ms: int) -> None:
@@ -225,4 +225,4 @@ class SessionTable:
     def _discard_outcomes(self, session: int, seqs: list[int]) -> None:
         pop = self._outcomes.pop
         self._cached_bytes -= sum([len(pop((session, seq))) for seq in seqs])
-        self._cached_bytes -= len(seqs) * bounds.SESSION_OUTCOME_OVERHEAD_BYTES
+        self._cached_bytes -= len(seqs) * constants.SESSION_OUTCOME_OVERHEAD_BYTES

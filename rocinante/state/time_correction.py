@@ -22,9 +22,9 @@ import numpy as np
 
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.state.command import CommandKind, CommandValue
-from rocinante.state.state import ReplicatedState
-from rocinante.state.sticks.bounds import NOW_MS_MAX, STAMP_MAX
-from rocinante.state.sticks.rows import CLEAR_STAMP_STEP_US, US_PER_MS
+from rocinante.state.replicated_state import ReplicatedState
+from rocinante.state.stick_tables.constants import NOW_MS_MAX, STAMP_MAX
+from rocinante.state.stick_tables.rows import CLEAR_STAMP_STEP_US, US_PER_MS
 from rocinante.tables.mmap_array import U64
 from rocinante.tables.rows import NEVER, RowStore
 

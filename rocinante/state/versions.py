@@ -29,7 +29,7 @@ class ClusterVersion(NamedTuple):
     have not changed since."""
     future_stamped_clears: bool = False
     """Whether clearing stick entries assigns a future stamp, and a STICK_PUT command reports which clears its writer
-    had seen (`sticks/rows.py`)."""
+    had seen (`stick_tables/rows.py`)."""
     incremental_stamps: bool = False
     """Whether the tombstones of a revision with more than `LINK_BULK_KEYS` changes are stored and purged as a group,
     and stamped incrementally (`replicated_keys/prefix.py`)."""

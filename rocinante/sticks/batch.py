@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante.sticks import bounds
+from rocinante.sticks import constants
 from rocinante.sticks.errors import StickError
 from rocinante.sticks.table import StickTable
 
@@ -126,11 +126,11 @@ def _split_by_lengths(concatenated: bytes, lengths: NDArray[Any]) -> list[bytes]
 def encode_entries(entries: Iterable[StickEntry]) -> bytes:
     """Validates entries and encodes them as a batch without stamps. Raises StickError."""
     entry_list = list(entries)
-    if not 0 < len(entry_list) <= bounds.BATCH_ENTRIES_MAX:
-        raise StickError("entries", f"{len(entry_list)} in a batch, 1 to {bounds.BATCH_ENTRIES_MAX} are expected")
+    if not 0 < len(entry_list) <= constants.BATCH_ENTRIES_MAX:
+        raise StickError("entries", f"{len(entry_list)} in a batch, 1 to {constants.BATCH_ENTRIES_MAX} are expected")
     keys, data = [entry.key for entry in entry_list], [entry.data for entry in entry_list]
     for position, entry in enumerate(entry_list):
-        if len(entry.key) > bounds.KEY_BYTES_MAX or len(entry.data) > bounds.DATA_BYTES_MAX:
+        if len(entry.key) > constants.KEY_BYTES_MAX or len(entry.data) > constants.DATA_BYTES_MAX:
             raise StickError(f"entries[{position}]", f"a key of {len(entry.key)} and data of {len(entry.data)} bytes")
         if entry.left_ms is not None and entry.left_ms < 0:
             raise StickError(f"entries[{position}].left_ms", f"{entry.left_ms} is negative")
@@ -184,8 +184,8 @@ def decode_stick_columns(batch: Buffer) -> StickColumns:
     batch_format, count = _BATCH_HEADER.unpack_from(batch)
     if batch_format not in (_FORMAT_UNSTAMPED, _FORMAT_STAMPED):
         raise StickError("batch", f"its form {batch_format} is not known")
-    if not 0 < count <= bounds.BATCH_ENTRIES_MAX:
-        raise StickError("batch", f"has {count} entries, 1 to {bounds.BATCH_ENTRIES_MAX} are expected")
+    if not 0 < count <= constants.BATCH_ENTRIES_MAX:
+        raise StickError("batch", f"has {count} entries, 1 to {constants.BATCH_ENTRIES_MAX} are expected")
     offset = _BATCH_HEADER.size
     columns_bytes = count * (8 + 8 * (batch_format == _FORMAT_STAMPED))
     if len(batch) < offset + columns_bytes:
@@ -204,8 +204,8 @@ def decode_stick_columns(batch: Buffer) -> StickColumns:
     view = memoryview(batch)
     columns = StickColumns(stamps, ttl_ms, key_bytes, data_bytes, view[offset:keys_stop], view[keys_stop:])
     lengths = columns.get_data_lengths()
-    if int(lengths.max()) > bounds.DATA_BYTES_MAX:
-        raise StickError("batch", f"data of {lengths.max()} bytes; at most {bounds.DATA_BYTES_MAX}")
+    if int(lengths.max()) > constants.DATA_BYTES_MAX:
+        raise StickError("batch", f"data of {lengths.max()} bytes; at most {constants.DATA_BYTES_MAX}")
     expected = keys_stop + int(lengths.sum())
     if len(batch) != expected:
         raise StickError("batch", f"has {len(batch)} bytes, {expected} are expected")

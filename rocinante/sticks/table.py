@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import Final, NamedTuple
 
-from rocinante.sticks import bounds
+from rocinante.sticks import constants
 from rocinante.sticks.errors import StickError
 from rocinante.sticks.keys import EXPECTED_KEY_FORMATS, KeyType, format_stick_key, parse_key_candidates
 from rocinante.sticks.varint import read_varint, varint
@@ -169,8 +169,8 @@ def read_table(data: bytes | memoryview, at: int = 0) -> tuple[StickTable, tuple
 
     The data of unknown types follows that of all known types, so the table is usable without them."""
     length, at = read_varint(data, at)
-    if not 0 < length <= bounds.NAME_BYTES_MAX:
-        raise StickError("name", f"has {length} bytes, 1 to {bounds.NAME_BYTES_MAX} are expected")
+    if not 0 < length <= constants.NAME_BYTES_MAX:
+        raise StickError("name", f"has {length} bytes, 1 to {constants.NAME_BYTES_MAX} are expected")
     if at + length > len(data):
         raise StickError("name", "is cut off")
     try:
@@ -200,7 +200,7 @@ def _parse_key_type(type_code: int, key_bytes: int) -> KeyType:
     except ValueError:
         raise StickError("key type", f"{type_code} is not known") from None
     key_bytes_min = FIXED_KEY_BYTES.get(key_type, 1)
-    if not key_bytes_min <= key_bytes <= FIXED_KEY_BYTES.get(key_type, bounds.KEY_BYTES_MAX):
+    if not key_bytes_min <= key_bytes <= FIXED_KEY_BYTES.get(key_type, constants.KEY_BYTES_MAX):
         raise StickError("key", f"a key of the type {key_type.name.lower()} cannot have {key_bytes} bytes")
     return key_type
 
@@ -214,8 +214,10 @@ def _decode_columns(data: bytes | memoryview, offset: int, types: list[DataType]
                 raise StickError(data_type.name, f"its description is of the type {number}")
             if data_type.is_array:
                 items, offset = read_varint(data, offset)
-                if not 0 < items <= bounds.ARRAY_ITEMS_MAX:
-                    raise StickError(data_type.name, f"has {items} items, 1 to {bounds.ARRAY_ITEMS_MAX} are expected")
+                if not 0 < items <= constants.ARRAY_ITEMS_MAX:
+                    raise StickError(
+                        data_type.name, f"has {items} items, 1 to {constants.ARRAY_ITEMS_MAX} are expected"
+                    )
             if data_type.shape is Shape.RATE:
                 period_ms, offset = read_varint(data, offset)
         yield Column(data_type, items, period_ms)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from rocinante.sticks import bounds
+from rocinante.sticks import constants
 from rocinante.sticks.errors import StickError
 from rocinante.sticks.keys import KeyType, parse_key_candidates
 from rocinante.sticks.table import SERVER_COLUMNS, TAG_COLUMNS, TYPES, Column, Shape, StickTable
@@ -94,8 +94,8 @@ def encode_data(table: StickTable, values: Mapping[str, Value]) -> bytes:
             raise StickError(column.type.name, f"has {len(items)} items, {column.items} are expected")
         parts += [_encode_column_element(column, item) for item in items]
     data = b"".join(parts)
-    if len(data) > bounds.DATA_BYTES_MAX:
-        raise StickError("data", f"has {len(data)} bytes, more than {bounds.DATA_BYTES_MAX}")
+    if len(data) > constants.DATA_BYTES_MAX:
+        raise StickError("data", f"has {len(data)} bytes, more than {constants.DATA_BYTES_MAX}")
     return data
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.raft.types import RaftEntry, SnapshotMeta
-from rocinante.storage import bounds
+from rocinante.storage import constants
 from rocinante.storage.directory import (
     KEYS_FORMAT,
     SEGMENTS_FORMAT,
@@ -302,7 +302,7 @@ def load_payloads(log: LogStore, entries: Sequence[RaftEntry]) -> Iterator[RaftE
     position = 0
     while position < len(entries):
         stop, size = position, 0
-        while stop < len(entries) and entries[stop].evicted_bytes and size < bounds.LOG_COPY_BYTES:
+        while stop < len(entries) and entries[stop].evicted_bytes and size < constants.LOG_COPY_BYTES:
             size += entries[stop].evicted_bytes
             stop += 1
         if stop > position:

@@ -29,7 +29,7 @@ import plyvel
 from rocinante import native
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.native.ordered_store import BulkScanner, Item, OrderedKeyValueStore, T
-from rocinante.storage import bounds
+from rocinante.storage import constants
 from rocinante.storage.directory import CORRUPTION_ADVICE, format_os_error
 from rocinante.storage.mmap_prefetch import SstablePrefetcher
 from rocinante.storage.snapshots import sync_directory
@@ -56,7 +56,7 @@ Database: TypeAlias = "native.compiled.NativeLevelDb | PlyvelDatabase"
 
 
 class SstableOptions(NamedTuple):
-    """SSTable settings of a LevelDB database. `bounds.py` explains the values."""
+    """SSTable settings of a LevelDB database. `constants.py` explains the values."""
 
     file_bytes: int
     files_open: int
@@ -64,8 +64,10 @@ class SstableOptions(NamedTuple):
     """Bloom filter bits per key, or 0 for no filter."""
 
 
-_KEYS_OPTIONS: Final = SstableOptions(bounds.KEYS_FILE_BYTES, bounds.KEYS_OPEN_FILES_MAX, bounds.KEYS_BLOOM_BITS)
-_VALUES_OPTIONS: Final = SstableOptions(bounds.VALUES_FILE_BYTES, bounds.VALUES_OPEN_FILES_MAX, bloom_bits=0)
+_KEYS_OPTIONS: Final = SstableOptions(
+    constants.KEYS_FILE_BYTES, constants.KEYS_OPEN_FILES_MAX, constants.KEYS_BLOOM_BITS
+)
+_VALUES_OPTIONS: Final = SstableOptions(constants.VALUES_FILE_BYTES, constants.VALUES_OPEN_FILES_MAX, bloom_bits=0)
 
 
 class KeyStoreManager:
@@ -76,7 +78,7 @@ class KeyStoreManager:
         self.on_failure: Callable[[StorageError], None] = lambda _error: None
         """Callback for every key store error. It runs on the thread that hit the error."""
         self._open_stores: WeakSet[LevelDbKeyStore] = WeakSet()
-        self.cache_bytes = bounds.KEYS_CACHE_BYTES
+        self.cache_bytes = constants.KEYS_CACHE_BYTES
         """Maximum size of each store's read cache."""
 
     def create_store(self) -> OrderedKeyValueStore:
@@ -218,7 +220,7 @@ class LevelDbKeyStore:
         return self._read(self._select_database(starts[0]).seek_all, starts, stops) if starts else []
 
     def scan(self, start: bytes, stop: bytes, items_max: int) -> tuple[list[Item], bool]:
-        return self._read(self._select_database(start).scan, start, stop, items_max, bounds.KEYS_SCAN_BYTES)
+        return self._read(self._select_database(start).scan, start, stop, items_max, constants.KEYS_SCAN_BYTES)
 
     @property
     def bulk_scanner(self) -> BulkScanner | None:
@@ -330,7 +332,7 @@ def start_background_thread() -> None:
     with (
         suppress(*DATABASE_ERRORS),
         TemporaryDirectory(prefix="rocinante-") as directory,
-        closing(_open_leveldb(Path(directory), bounds.KEYS_WRITE_BUFFER_BYTES, _VALUES_OPTIONS, create=True)) as db,
+        closing(_open_leveldb(Path(directory), constants.KEYS_WRITE_BUFFER_BYTES, _VALUES_OPTIONS, create=True)) as db,
     ):
         db.compact(*_EMPTY_RANGE)
 
@@ -369,7 +371,7 @@ def _open_leveldb(path: Path, cache_bytes: int, options: SstableOptions, *, crea
             os.fsencode(path),
             create,
             cache_bytes=cache_bytes,
-            write_buffer_bytes=bounds.KEYS_WRITE_BUFFER_BYTES,
+            write_buffer_bytes=constants.KEYS_WRITE_BUFFER_BYTES,
             **options._asdict(),
         )
     # The C extension is not built, or this plyvel links LevelDB statically and hides its symbols.
@@ -390,7 +392,7 @@ class PlyvelDatabase:
             create_if_missing=create,
             error_if_exists=create,
             paranoid_checks=True,  # otherwise a compaction gives corrupt values a valid checksum
-            write_buffer_size=bounds.KEYS_WRITE_BUFFER_BYTES,
+            write_buffer_size=constants.KEYS_WRITE_BUFFER_BYTES,
             max_file_size=options.file_bytes,
             max_open_files=options.files_open,
             lru_cache_size=cache_bytes,

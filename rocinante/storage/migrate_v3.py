@@ -18,7 +18,7 @@ import plyvel
 
 from rocinante.errors import StorageError
 from rocinante.raft.types import HardState, RaftEntry, SnapshotMeta
-from rocinante.storage import bounds, leveldb_log_format
+from rocinante.storage import constants, leveldb_log_format
 from rocinante.storage.directory import (
     LockedDataDirectory,
     check_data_format,
@@ -61,7 +61,7 @@ def _build_new_log(data_dir: LockedDataDirectory, identity: NodeIdentity, acknow
         # The new directory contains no snapshots. The existing ones are not moved.
         new_log = open_wal(path, identity, FileSnapshotStore(path), create=True)
         db = plyvel.DB(
-            str(data_dir.log), paranoid_checks=True, lru_cache_size=bounds.LEGACY_LOG_CACHE_BYTES, compression=None
+            str(data_dir.log), paranoid_checks=True, lru_cache_size=constants.LEGACY_LOG_CACHE_BYTES, compression=None
         )
         try:
             new_log.load()
@@ -84,7 +84,7 @@ def _copy_entries(legacy_log: LegacyLogReader, new_log: SegmentLog) -> None:
     for entry in legacy_log.read_entries():
         entries.append(entry)
         size += len(entry.data)
-        if size >= bounds.LOG_COPY_BYTES or len(entries) >= bounds.LOG_PROGRESS_ENTRIES or entry.index == last:
+        if size >= constants.LOG_COPY_BYTES or len(entries) >= constants.LOG_PROGRESS_ENTRIES or entry.index == last:
             new_log.persist([LogWrite(None, entries)])
             entries, size = [], 0
     new_log.compact(legacy_log.snapshot, first)

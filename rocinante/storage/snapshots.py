@@ -33,7 +33,7 @@ from typing import BinaryIO, Final, NamedTuple
 from rocinante.errors import StorageError
 from rocinante.native import crc32
 from rocinante.raft.types import SnapshotMeta
-from rocinante.storage import bounds
+from rocinante.storage import constants
 from rocinante.storage.leveldb_log_format import CorruptionError, decode_snapshot_meta, encode_snapshot_meta
 from rocinante.storage.types import SnapshotFile
 
@@ -207,7 +207,7 @@ class SnapshotRecycler:
             except FileNotFoundError:
                 return
             is_free = file_stat.st_nlink == 1 and not self._readers[path]
-            if self._recycled_path is None and is_free and file_stat.st_size >= bounds.SNAPSHOT_RECYCLE_BYTES_MIN:
+            if self._recycled_path is None and is_free and file_stat.st_size >= constants.SNAPSHOT_RECYCLE_BYTES_MIN:
                 path.rename(temporary)
                 self._recycled_path, self.size_bytes = temporary, file_stat.st_size
             else:
@@ -250,7 +250,7 @@ def _read_header(file: BinaryIO, path: Path) -> _SnapshotHeader:
         raise CorruptionError(
             f"{path.name} has snapshot format {version}, but this version supports only formats up to {VERSION}"
         )
-    if meta_bytes > bounds.SNAPSHOT_HEADER_BYTES_MAX:
+    if meta_bytes > constants.SNAPSHOT_HEADER_BYTES_MAX:
         raise CorruptionError(f"{path.name} has a corrupt header")
     rest = file.read(meta_bytes + _HEADER_SUFFIX.size)
     if len(rest) < meta_bytes + _HEADER_SUFFIX.size:
@@ -294,7 +294,7 @@ class FileSnapshotWriter:
         self._content_bytes = 0
         self._temporary = recycled_path or _make_temp_path(directory)
         try:
-            self._file: SyncedBlockWriter | None = SyncedBlockWriter(self._temporary, bounds.SNAPSHOT_SYNC_BYTES)
+            self._file: SyncedBlockWriter | None = SyncedBlockWriter(self._temporary, constants.SNAPSHOT_SYNC_BYTES)
         except OSError as error:
             raise self._make_write_error(error) from error
         self._append(_encode_header(self._encoded_meta, 0))
@@ -431,7 +431,7 @@ class FileSnapshotStore:
                 snapshot = _read_header(file, path).snapshot
             if format_file_name(snapshot.meta) != path.name:
                 return f"{path.name}: the header belongs to a different snapshot"
-            for _ in self.read(snapshot, bounds.SNAPSHOT_READ_BYTES):
+            for _ in self.read(snapshot, constants.SNAPSHOT_READ_BYTES):
                 pass
         except FileNotFoundError as error:
             return f"{path.name}: {error.strerror}"
@@ -477,7 +477,7 @@ class FileSnapshotStore:
         if snapshot.digest:
             return snapshot
         digest = blake2b(digest_size=DIGEST_BYTES)
-        for chunk in self.read(snapshot, bounds.SNAPSHOT_READ_BYTES):
+        for chunk in self.read(snapshot, constants.SNAPSHOT_READ_BYTES):
             digest.update(chunk)
         return snapshot._replace(digest=digest.digest())
 

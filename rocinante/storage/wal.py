@@ -25,7 +25,7 @@ from typing import Final, NamedTuple, Protocol
 from rocinante import limits
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.raft.types import EntryKind, HardState, RaftEntry, SnapshotMeta
-from rocinante.storage import bounds, wal_format
+from rocinante.storage import constants, wal_format
 from rocinante.storage.directory import (
     CORRUPTION_ADVICE,
     MARK_FILE,
@@ -90,7 +90,7 @@ class WalSnapshotCatalog(Protocol):
 class SegmentLog:
     """A durable Raft log stored in WAL segment files."""
 
-    entry_cache_bytes: int | None = bounds.LOG_ENTRY_CACHE_BYTES
+    entry_cache_bytes: int | None = constants.LOG_ENTRY_CACHE_BYTES
     """Maximum payload size of the most recent entries that are kept in memory. Older entries can be fetched with
     `read`. None keeps all entries in memory."""
 
@@ -116,7 +116,7 @@ class SegmentLog:
         self._segments: deque[WalSegment] = deque()
         self._extents = WalExtentIndex()
         self._free_segments: list[str] = []
-        self._free_segments_max = bounds.LOG_FREE_SEGMENTS_MIN
+        self._free_segments_max = constants.LOG_FREE_SEGMENTS_MIN
         self._surplus_segments: list[str] = []
         """Names of segment files that are waiting to be deleted."""
         self._file: SegmentFile | None = None
@@ -181,7 +181,7 @@ class SegmentLog:
         self._sequence, self._segments, self._free_segments = replayed.sequence, replayed.segments, replayed.free
         self._extents = replayed.extents
         self._write_offset = self._zero_filled_end = replayed.end
-        self._surplus_segments, self._free_segments_max = [], max(bounds.LOG_FREE_SEGMENTS_MIN, len(replayed.free))
+        self._surplus_segments, self._free_segments_max = [], max(constants.LOG_FREE_SEGMENTS_MIN, len(replayed.free))
         if replayed.sequence:
             # Report a full or unwritable disk during startup rather than on the first write.
             file.preallocate(self._get_preallocation_size(replayed.end))
@@ -256,7 +256,7 @@ class SegmentLog:
         if not entries or entries[0].index != state.last + 1 or any(entry.kind is EntryKind.RULES for entry in entries):
             return None
         size = wal_format.get_frame_size(self._encoded_meta, entries)
-        if size > bounds.LOG_PREPARED_WRITE_BYTES or self._write_offset + size > min(
+        if size > constants.LOG_PREPARED_WRITE_BYTES or self._write_offset + size > min(
             file.size_bytes, self._segment_bytes
         ):
             return None
@@ -308,12 +308,12 @@ class SegmentLog:
             self._delete_surplus_segment()
 
     def _needs_zero_fill(self, size: int) -> bool:
-        return size <= bounds.LOG_SMALL_WRITE_BYTES and self._write_offset + size > self._zero_filled_end
+        return size <= constants.LOG_SMALL_WRITE_BYTES and self._write_offset + size > self._zero_filled_end
 
     def _zero_fill(self, file: SegmentFile, start: int) -> None:
         """Zero-fills the region after a small frame, to be synced together with the frame. Subsequent small frames then
         overwrite allocated, cached blocks, which is up to twice as fast. Raises OSError."""
-        self._zero_filled_end = min(start + bounds.LOG_ZERO_FILL_BYTES, file.size_bytes)
+        self._zero_filled_end = min(start + constants.LOG_ZERO_FILL_BYTES, file.size_bytes)
         if self._zero_filled_end > start:
             file.write([bytes(self._zero_filled_end - start)], start)
 
@@ -370,7 +370,7 @@ class SegmentLog:
     def _get_preallocation_size(self, end: int) -> int:
         """Returns the size to preallocate for a segment that is written up to offset `end`. The first segment grows in
         small steps, because most nodes never fill it."""
-        return max(end, min(end + bounds.LOG_PREALLOCATE_BYTES, self._segment_bytes))
+        return max(end, min(end + constants.LOG_PREALLOCATE_BYTES, self._segment_bytes))
 
     def _try_preallocate(self, file: SegmentFile, end: int) -> None:
         try:
@@ -381,7 +381,7 @@ class SegmentLog:
     def _recycle_segments(self, freed: Sequence[WalSegment]) -> None:
         """Retains freed segments for recycling. The log will probably need the same number again before the next
         snapshot."""
-        self._free_segments_max = max(bounds.LOG_FREE_SEGMENTS_MIN, len(freed))
+        self._free_segments_max = max(constants.LOG_FREE_SEGMENTS_MIN, len(freed))
         for segment in freed:
             (self._surplus_segments if segment.size_bytes > self._segment_bytes else self._free_segments).append(
                 segment.name
@@ -404,7 +404,7 @@ class SegmentLog:
     def recyclable_bytes(self) -> int:
         """Returns the space in free segments that later writes can reuse. Excludes `LOG_FREE_SEGMENTS_MIN` segments,
         because one of them may be small."""
-        return max(0, len(self._free_segments) - bounds.LOG_FREE_SEGMENTS_MIN) * self._segment_bytes
+        return max(0, len(self._free_segments) - constants.LOG_FREE_SEGMENTS_MIN) * self._segment_bytes
 
     def close(self) -> None:
         """Closes the log files. All persisted data remains on disk."""

@@ -31,7 +31,7 @@ from typing import Final, NamedTuple
 from rocinante import native
 from rocinante.native import crc32
 from rocinante.raft.types import EntryKind, HardState, RaftEntry, SnapshotMeta
-from rocinante.storage import bounds
+from rocinante.storage import constants
 from rocinante.storage.leveldb_log_format import CorruptionError, decode_identity, decode_snapshot_meta, encode_identity
 from rocinante.storage.types import NodeIdentity
 
@@ -120,7 +120,7 @@ def encode_frame(salt: int, sequence: int, state: WalState, meta: bytes, entries
         crc = crc32(buffer, crc)
     header_fields = _FRAME.pack(_FRAME_MAGIC, salt, sequence, length, crc)
     frame_header = _CRC.pack(crc32(header_fields)) + header_fields
-    if len(buffers[0]) < bounds.LOG_COALESCE_BYTES:
+    if len(buffers[0]) < constants.LOG_COALESCE_BYTES:
         buffers[0] = frame_header + buffers[0]
         return buffers
     return [frame_header, *buffers]
@@ -130,7 +130,7 @@ def _coalesce_buffers(buffers: Sequence[bytes]) -> Iterator[bytes]:
     """Coalesces adjacent small buffers, because copying them is cheaper than one system call each."""
     pending: list[bytes] = []
     for buffer in buffers:
-        if len(buffer) < bounds.LOG_COALESCE_BYTES:
+        if len(buffer) < constants.LOG_COALESCE_BYTES:
             pending.append(buffer)
             continue
         if pending:

@@ -20,7 +20,7 @@ from typing import Final
 
 from rocinante.errors import StorageError
 from rocinante.raft.types import RaftEntry
-from rocinante.storage import bounds, wal_format
+from rocinante.storage import constants, wal_format
 from rocinante.storage.leveldb_log_format import CorruptionError
 from rocinante.storage.types import NodeIdentity, ProgressCallback
 from rocinante.storage.wal_files import WalDirectory
@@ -55,7 +55,7 @@ def update_segment_bounds(segments: deque[WalSegment], start: int, last: int) ->
 
 @dataclass(slots=True)
 class WalExtent:
-    """A byte range of a segment, about `bounds.LOG_EXTENT_BYTES` long, that contains consecutive entries."""
+    """A byte range of a segment, about `constants.LOG_EXTENT_BYTES` long, that contains consecutive entries."""
 
     first: int
     last: int
@@ -97,7 +97,7 @@ class WalExtentIndex:
                 or current.is_truncated
                 or current.salt != salt
                 or current.last != first - 1
-                or current.end - current.offset >= bounds.LOG_EXTENT_BYTES
+                or current.end - current.offset >= constants.LOG_EXTENT_BYTES
             ):
                 extents.append(WalExtent(first, last, segment.name, salt, sequence, offset, end))
             else:
@@ -314,7 +314,7 @@ class _WalReplayer:
         for entry in wal_format.decode_entries(content, frame):
             self.entries.append(entry)
             self._cache_entry(entry)
-            if len(self.entries) % bounds.LOG_PROGRESS_ENTRIES == 0:
+            if len(self.entries) % constants.LOG_PROGRESS_ENTRIES == 0:
                 self._progress(max(0, min(entry.index - self._first + 1, self._total)), self._total)
         update_segment_bounds(self._segments, start, state.last)
         self.extents.add_write(self._segments[-1], sequence, (offset, frame.end), (start, state.last))

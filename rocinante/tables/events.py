@@ -72,8 +72,8 @@ class FlowChanges(NamedTuple):
     """For flows of a linked origin that ended or were taken over in another datacenter: one big-endian u64 timestamp
     per flow. Older records of the flow are superseded in all datacenters."""
     is_recovered: bool = False
-    """Whether the change was recovered from another datacenter's replica (`state/links/recovery.py`) rather than newly
-    written."""
+    """Whether the change was recovered from another datacenter's replica (`state/datacenter_links/recovery.py`) rather
+    than newly written."""
 
     @property
     def batch(self) -> bytes:

@@ -11,7 +11,7 @@ from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, FlowFilter
 from rocinante.flows.batch import SLOT_BYTES
 from rocinante.flows.filter import decode_filter, encode_filter
-from rocinante.tables import bounds
+from rocinante.tables import constants
 
 _COUNT: Final = struct.Struct(">I")
 _LENGTH: Final = struct.Struct(">H")
@@ -94,8 +94,8 @@ def decode_row_range(body: bytes | memoryview, offset: int = 0) -> tuple[RowRang
     origin, end = decode_origin(body, offset + _ROW_RANGE.size)
     if key_bytes not in KEY_LENGTHS:
         raise InvalidArgument("rows", f"no flow has a key of {key_bytes} bytes")
-    if not 0 < stop - first <= bounds.FLOW_EXPIRE_ROWS_MAX:
-        raise InvalidArgument("rows", f"{first} to {stop} are not 1 to {bounds.FLOW_EXPIRE_ROWS_MAX}")
+    if not 0 < stop - first <= constants.FLOW_EXPIRE_ROWS_MAX:
+        raise InvalidArgument("rows", f"{first} to {stop} are not 1 to {constants.FLOW_EXPIRE_ROWS_MAX}")
     return RowRange(origin, key_bytes, first, stop), end
 
 

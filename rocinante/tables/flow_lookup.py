@@ -24,9 +24,9 @@ from rocinante.flows.batch import (
 )
 from rocinante.flows.ipv4_mapped import find_mapped_keys, narrow_values, to_ipv4_keys, to_mapped_keys, widen_values
 from rocinante.flows.key import FAMILY_V4, FAMILY_V6, KEY_V4_BYTES, KEY_V6_BYTES
-from rocinante.tables import bounds
+from rocinante.tables import constants
+from rocinante.tables.datacenter_links import LinkRegistry
 from rocinante.tables.flow_rows import FlowTable, StoredFlow
-from rocinante.tables.links import LinkRegistry
 from rocinante.tables.mmap_array import I64
 from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RawArray, RowStore, get_slot_deadlines
 
@@ -218,7 +218,7 @@ class BulkFlowLookup:
 
     def check_response_size(self) -> None:
         """Raises ResourceExhausted if the variable-length records found are too large for one response."""
-        limit_bytes = bounds.FLOW_LOOKUP_VARIABLE_BYTES_MAX
+        limit_bytes = constants.FLOW_LOOKUP_VARIABLE_BYTES_MAX
         if sum(map(len, self._overflow.values())) > limit_bytes:
             raise ResourceExhausted(
                 f"packed_keys: the matching records with names or application data exceed {limit_bytes} bytes: "

@@ -17,7 +17,7 @@ from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowFilter
 from rocinante.flows.batch import SLOT_BYTES
 from rocinante.flows.key import alternate_key, unmap_key
-from rocinante.tables import bounds
+from rocinante.tables import constants
 from rocinante.tables.aggregation import (
     ORDERS,
     FlowGroup,
@@ -47,7 +47,7 @@ FLOW_GROUPS_MAX: Final = 10_000
 
 
 def _lookup_chunk(tables: FlowTables, lookup: BulkFlowLookup, origin: str, first: int) -> None:
-    lookup.lookup_chunk(tables.select_tables(origin), first, first + bounds.FLOW_CHUNK_RECORDS)
+    lookup.lookup_chunk(tables.select_tables(origin), first, first + constants.FLOW_CHUNK_RECORDS)
 
 
 def _select_top_flows(candidates: list[RankedFlow], limit: int) -> list[RankedFlow]:
@@ -143,7 +143,7 @@ class FlowReadMixin:
     ) -> BulkFlowLookup:
         """Runs a bulk lookup in chunks. With `enforce_size_limit`, the records must fit in one response."""
         lookup = BulkFlowLookup(keys, now_ms, self._tables.links)
-        for first in range(0, len(keys), bounds.FLOW_CHUNK_RECORDS):
+        for first in range(0, len(keys), constants.FLOW_CHUNK_RECORDS):
             self._call_locked(_lookup_chunk, lookup, origin, first)
             if enforce_size_limit:
                 lookup.check_response_size()
@@ -164,24 +164,24 @@ class FlowReadMixin:
             )
             flows += chunk
             scanned += count
-            if not cursor or len(flows) >= limit or scanned >= bounds.FLOW_SCAN_RECORDS_MAX:
+            if not cursor or len(flows) >= limit or scanned >= constants.FLOW_SCAN_RECORDS_MAX:
                 return StoredFlowPage(flows, cursor, index)
 
     def scan_expired_flows(
-        self, now_ms: int, cursor: bytes = b"", *, rows_max: int = bounds.FLOW_EXPIRE_ROWS_MAX, origin: str = ""
+        self, now_ms: int, cursor: bytes = b"", *, rows_max: int = constants.FLOW_EXPIRE_ROWS_MAX, origin: str = ""
     ) -> RemovalScanPage:
         """Scans up to `rows_max` rows for expired flows, to prepare a FLOW_EXPIRE command.
 
         An empty `origin` scans all origins in turn. Raises InvalidArgument."""
-        if not 1 <= rows_max <= bounds.FLOW_EXPIRE_ROWS_MAX:
-            raise InvalidArgument("rows_max", f"{rows_max} is not in 1 to {bounds.FLOW_EXPIRE_ROWS_MAX}")
+        if not 1 <= rows_max <= constants.FLOW_EXPIRE_ROWS_MAX:
+            raise InvalidArgument("rows_max", f"{rows_max} is not in 1 to {constants.FLOW_EXPIRE_ROWS_MAX}")
         return RemovalScanPage(*self._call_locked(FlowTables.scan_expired_chunk, now_ms, cursor, origin, rows_max))
 
     def scan_matching_flows(self, flow_filter: FlowFilter, cursor: bytes = b"") -> RemovalScanPage:
         """Scans up to `FLOW_EXPIRE_ROWS_MAX` rows for flows that match a filter, to prepare a FLOW_DELETE_WHERE
         command. Raises InvalidArgument if the cursor is invalid."""
         return RemovalScanPage(
-            *self._call_locked(FlowTables.scan_matching_chunk, flow_filter, cursor, bounds.FLOW_EXPIRE_ROWS_MAX)
+            *self._call_locked(FlowTables.scan_matching_chunk, flow_filter, cursor, constants.FLOW_EXPIRE_ROWS_MAX)
         )
 
     def count_flow_groups_in_range(
@@ -246,7 +246,7 @@ class FlowReadMixin:
 
     def _iter_row_ranges(self, flow_filter: FlowFilter) -> Iterator[RowRange]:
         """Yields the row ranges that may contain matching flows, sized to take about a millisecond each."""
-        rows_max = bounds.FLOW_SEARCH_ROWS if can_use_key_search(flow_filter) else limits.FLOW_BATCH_ROWS
+        rows_max = constants.FLOW_SEARCH_ROWS if can_use_key_search(flow_filter) else limits.FLOW_BATCH_ROWS
         cursor = b""
         while (rows := self._call_locked(FlowTables.get_next_range, cursor, flow_filter.origin, rows_max)) is not None:
             yield rows

@@ -19,8 +19,9 @@ from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowError, FlowFilter, TcpState, iter_pairs, payload, times_ms
 from rocinante.flows.batch import split_payload, view_value_fields
-from rocinante.native.fallback.layout import FIXED_KINDS
-from rocinante.tables import bounds
+from rocinante.native.fallback.batch_dtypes import FIXED_KINDS
+from rocinante.tables import constants
+from rocinante.tables.datacenter_links import LinkRegistry, is_recovery_origin
 from rocinante.tables.duplicates import DuplicateFlowCounter
 from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
 from rocinante.tables.flow_commands import (
@@ -46,7 +47,6 @@ from rocinante.tables.flow_rows import (
     iter_batch_keys,
     parse_batch,
 )
-from rocinante.tables.links import LinkRegistry, is_recovery_origin
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
 from rocinante.tables.rows import SUPERSEDED, RawArray, RowStore
 from rocinante.tables.tombstones import Tombstones
@@ -146,13 +146,13 @@ class FlowTables:
         if (
             overflow_bytes
             and sum([store.overflow_bytes for store in self.get_stores()]) + overflow_bytes
-            > bounds.FLOW_OVERFLOW_BYTES_MAX
+            > constants.FLOW_OVERFLOW_BYTES_MAX
         ):
             raise ResourceExhausted(
-                f"batch: names and application data of flows take at most {bounds.FLOW_OVERFLOW_BYTES_MAX} bytes"
+                f"batch: names and application data of flows take at most {constants.FLOW_OVERFLOW_BYTES_MAX} bytes"
             )
-        if batches and origin not in self.tables and len(self.tables) >= bounds.FLOW_ORIGINS_MAX:
-            raise ResourceExhausted(f"origin: there are flows of {bounds.FLOW_ORIGINS_MAX} origins already")
+        if batches and origin not in self.tables and len(self.tables) >= constants.FLOW_ORIGINS_MAX:
+            raise ResourceExhausted(f"origin: there are flows of {constants.FLOW_ORIGINS_MAX} origins already")
 
     def write(self, origin: str, batch: ParsedFlowBatch) -> FlowChanges:
         """Writes a batch that passed `check_capacity` and returns the change event."""
@@ -397,17 +397,17 @@ class FlowTables:
         Examines at most `FLOW_CHUNK_RECORDS` rows, although an address or port search may skip over more. If the filter
         has no origin, a record is omitted when another origin has a newer one, consistent with `get`."""
         uses_search = can_use_key_search(flow_filter)
-        rows_max = bounds.FLOW_SEARCH_ROWS if uses_search else bounds.FLOW_CHUNK_RECORDS
+        rows_max = constants.FLOW_SEARCH_ROWS if uses_search else constants.FLOW_CHUNK_RECORDS
         row_range = self.get_next_range(cursor, flow_filter.origin, rows_max)
         if row_range is None:
             return [], b"", 0
         origin, key_bytes, first, stop = row_range
         store = self.tables[origin].stores[key_bytes]
         rows = find_candidate_rows(store, first, stop, flow_filter)
-        if len(rows) > bounds.FLOW_CHUNK_RECORDS:
-            rows = rows[: bounds.FLOW_CHUNK_RECORDS]
+        if len(rows) > constants.FLOW_CHUNK_RECORDS:
+            rows = rows[: constants.FLOW_CHUNK_RECORDS]
             row_range = row_range._replace(stop=int(rows[-1]) + 1)
-        scanned = len(rows) + (stop - first) // bounds.FLOW_SEARCH_ROWS_PER_RECORD if uses_search else stop - first
+        scanned = len(rows) + (stop - first) // constants.FLOW_SEARCH_ROWS_PER_RECORD if uses_search else stop - first
         is_single_origin = len(self.tables) == 1 or bool(flow_filter.origin)
         flows: list[StoredFlow] = []
         for row in filter_rows(store, rows, flow_filter, self.links.get_origin_time_ms(origin, now_ms)).tolist():

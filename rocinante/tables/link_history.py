@@ -6,8 +6,8 @@ epochs whose changes a table contains, each up to an index. It is a version vect
 changes it contains.
 
 Every subscriber stores the source's history with its replica. If the source does not cover a subscriber's position, it
-has lost changes that the subscriber has, and it recovers them from that replica (`state/links/recovery.py`). A log
-without epochs, as written by version 0.4.0, counts as one epoch whose ID is the cluster's incarnation."""
+has lost changes that the subscriber has, and it recovers them from that replica (`state/datacenter_links/recovery.py`).
+A log without epochs, as written by version 0.4.0, counts as one epoch whose ID is the cluster's incarnation."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from rocinante import limits
-from rocinante.tables import bounds
+from rocinante.tables import constants
 from rocinante.tables.mmap_array import CHANGE_WINDOW_ENTRIES, I64, U64, CurrentLogEntry, changed_since
 from rocinante.tables.rows import RawArray, RowStore
 
@@ -79,7 +79,7 @@ class _TombstoneLog:
         return positions[is_retained], slots["updated_ms"][is_retained].astype(np.uint64)
 
     def _refresh_index(self, key_bytes: int) -> RowStore:
-        if self._index is None or self._index.live > 2 * max(self.count, bounds.TOMBSTONES_MIN):
+        if self._index is None or self._index.live > 2 * max(self.count, constants.TOMBSTONES_MIN):
             self._index, self._indexed_position = (
                 RowStore(key_bytes, _INDEX_SLOT_DTYPE.itemsize, limits.FLOW_RECORDS_MAX),
                 (0, 0),
@@ -154,19 +154,19 @@ class Tombstones:
         name = origin, keys.dtype.itemsize
         log = self._logs.get(name)
         if log is None:
-            if len(self._logs) >= bounds.TOMBSTONE_LOGS_MAX:  # discard all logs rather than guess which are obsolete
+            if len(self._logs) >= constants.TOMBSTONE_LOGS_MAX:  # discard all logs rather than guess which are obsolete
                 self._logs, self.since = {}, entry.index
             log = self._logs[name] = _TombstoneLog(0)
         records = np.empty(len(keys), _get_record_dtype(keys.dtype.itemsize))
         records["key"], records["updated_ms"], records["changed"] = keys, times, entry.change_index
         log.newest_ms = max(log.newest_ms, int(records["updated_ms"].max(initial=0)))
-        if not log.chunks or len(log.chunks[-1].records) >= bounds.TOMBSTONE_CHUNK_BYTES:
+        if not log.chunks or len(log.chunks[-1].records) >= constants.TOMBSTONE_CHUNK_BYTES:
             log.chunks.append(_TombstoneChunk(entry.index))
         chunk = log.chunks[-1]
         chunk.records += records.tobytes()
         chunk.last = entry.index
         log.count += len(keys)
-        count_max = max(bounds.TOMBSTONES_MIN, flow_count // bounds.FLOWS_PER_TOMBSTONE)
+        count_max = max(constants.TOMBSTONES_MIN, flow_count // constants.FLOWS_PER_TOMBSTONE)
         while log.count > count_max:
             oldest = log.chunks.popleft()
             log.discarded_chunks += 1

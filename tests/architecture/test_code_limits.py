@@ -30,9 +30,10 @@ BROAD_EXCEPTS: dict[str, str] = {
     "rocinante/client/writer/writer.py: "
     "FlowWriter._report_batch": "application callback: logged, and the writer continues",
     "rocinante/cli/main.py: run": "command entry point: prints one line instead of a traceback",
-    "rocinante/server/links/manager.py: "
+    "rocinante/server/datacenter_links/manager.py: "
     "LinkManager._refresh_link_views": "periodic update: logged, and the next one may succeed",
-    "rocinante/server/links/puller.py: LinkPuller._run_stream": "stream entry point: logged, and the stream reconnects",
+    "rocinante/server/datacenter_links/stream_consumer.py: "
+    "LinkPuller._run_stream": "stream entry point: logged, and the stream reconnects",
     "rocinante/server/api/grpc/router.py: GrpcRouter.dispatch": "request entry point: logged, returns INTERNAL",
     "rocinante/server/monitoring/monitor.py: "
     "ClusterMonitor.run_checks": "periodic poll: logged, because its thread has other work",

@@ -18,7 +18,7 @@ from tests.architecture.source import PACKAGE, ROOT, ImportedName, SourceFile, p
 
 COMMON = {
     "enums", "errors", "formats", "gc_tuning", "identity", "limits", "log_queue", "net.resolver", "net.tls",
-    "net.tokens", "pb", "protocol_texts", "runtime_env", "version",
+    "net.tokens", "pb", "error_fragments", "runtime_env", "version",
 }  # fmt: skip
 """Layers that every layer may import, except those in SELF_CONTAINED."""
 
@@ -49,17 +49,18 @@ ALLOWED = {
     "server.interfaces": "state tables",
     "server.auth": "config state",
     "server.peers": "native net raft server.interfaces",
-    "server.links": "config flows net server.interfaces state tables",
+    "server.datacenter_links": "config flows net server.interfaces state tables",
     "server.monitoring": "flows server.interfaces state tables",
     "server.api.handlers": "flows server.auth server.interfaces state sticks tables",
     "server.api.grpc": "flows native net server.api.handlers server.auth server.interfaces state sticks tables",
     "server.api.rest": "flows net ratelimit server.api.handlers server.auth server.interfaces state sticks tables",
     "server.node": (
-        "config flows native net raft server.api.grpc server.api.rest server.auth server.interfaces server.links "
+        "config flows native net raft server.api.grpc server.api.rest server.auth server.interfaces "
+        "server.datacenter_links "
         "server.monitoring server.peers state sticks storage tables"
     ),
     "server.daemon": (
-        "config native net raft server.api.grpc server.api.rest server.auth server.interfaces server.links "
+        "config native net raft server.api.grpc server.api.rest server.auth server.interfaces server.datacenter_links "
         "server.monitoring server.node server.peers state storage"
     ),
     # The client and the programs that use it
@@ -99,7 +100,7 @@ PURE_EXCEPTIONS = {
     ("rocinante.tables.mmap_array", "secrets"): "seeds a hash table; no replicated data depends on the seed",
 }
 
-SIMULATED = {"server.daemon", "server.links", "server.node", "server.peers"}
+SIMULATED = {"server.daemon", "server.datacenter_links", "server.node", "server.peers"}
 """Layers that must get clocks and randomness from `rocinante/runtime_env.py`, which the simulator replaces."""
 SIMULATED_EXCEPTIONS = {
     "rocinante.server.daemon.discovery": "waits for DNS and queries other nodes before the node exists",

@@ -26,7 +26,7 @@ from rocinante.client.flow_messages import FLOW_UPDATE
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
-from rocinante.tools.bench.bounds import BENCH_TABLE_MAX
+from rocinante.tools.bench.constants import BENCH_TABLE_MAX
 from rocinante.tools.bench.payloads import BatchEncoding
 from rocinante.tools.bench.worker_pool import wait_until
 from tests.benchmarks.compare import (

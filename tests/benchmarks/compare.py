@@ -36,7 +36,7 @@ from numpy.typing import NDArray
 from rocinante.client import Client, FlowSelection
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
-from rocinante.tools.bench.bounds import BENCH_TABLE_MAX, BENCH_ZONE
+from rocinante.tools.bench.constants import BENCH_TABLE_MAX, BENCH_ZONE
 from rocinante.tools.bench.flows import PUT_METHOD as FLOW_PUT
 from rocinante.tools.bench.load import CallStats, iter_call_numbers, open_channels, run_closed_loop
 from rocinante.tools.bench.payloads import HEADER_BYTES, BatchEncoding, BatchGenerator, FlowKind

@@ -24,8 +24,8 @@ import numpy as np
 
 from rocinante.client import Client, FlowSelection
 from rocinante.flows import format_address, packed
-from rocinante.tools.bench.bounds import BENCH_POLL_S, BENCH_ZONE
 from rocinante.tools.bench.clusters import LocalCluster
+from rocinante.tools.bench.constants import BENCH_POLL_S, BENCH_ZONE
 from rocinante.tools.bench.flows import FlowCallStats, FlowLoadPlan
 from rocinante.tools.bench.harness import MeasuredCluster
 from rocinante.tools.bench.load import CallStats

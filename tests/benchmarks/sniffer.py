@@ -17,7 +17,7 @@ from rocinante.agents.sniffer.capture import LiveCapture
 from rocinante.agents.sniffer.packet import CapturedPacket, get_decoder
 from rocinante.agents.sniffer.pcap_file import FileCapture
 from rocinante.agents.sniffer.tracker import FlowTracker
-from rocinante.cli.bounds import SNIFF_SNAPLEN_BYTES
+from rocinante.cli.constants import SNIFF_SNAPLEN_BYTES
 from rocinante.tools.dev.launcher import can_capture_packets
 from tests.support.ports import free_port
 from tests.unit.agents.sniffer.packets import ethernet_frame, write_pcap

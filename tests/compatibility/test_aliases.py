@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from rocinante.client import cluster, flows, limits, sticks, types
+from rocinante.client import cluster, flows, limits, stick_tables, types
 from rocinante.client.aio import client as aio
-from rocinante.formats import agents, links
+from rocinante.formats import agents, datacenter_links
 from rocinante.sticks import batch
 
 FIELD_ALIASES = {
@@ -23,7 +23,7 @@ FIELD_ALIASES = {
 METHOD_ALIASES = {"deleted": "gone", "lookup": "look_up", "refund": "give_back", "report_agent": "tell_agent"}
 CLASSES = [
     value
-    for module in (agents, aio, batch, cluster, flows, limits, links, sticks, types)
+    for module in (agents, aio, batch, cluster, flows, limits, datacenter_links, stick_tables, types)
     for value in vars(module).values()
     if isinstance(value, type) and value.__module__ == module.__name__
 ]

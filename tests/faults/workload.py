@@ -35,7 +35,7 @@ from rocinante.server.daemon.startup_probe import StartupProbeServer
 from rocinante.server.node import fatal
 from rocinante.server.node.node import Node
 from rocinante.state.command import CommandKind
-from rocinante.storage import bounds
+from rocinante.storage import constants
 from rocinante.tables.flow_commands import encode_put
 
 TIMEOUT_S: Final = 60.0
@@ -153,7 +153,7 @@ def main() -> None:
     directory, journal, number, mode = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]), sys.argv[4]
     limits.LOG_SEGMENT_BYTES = 32 * KIB  # type: ignore[misc]
     for name, value in _REDUCED_BOUNDS.items():
-        setattr(bounds, name, value)
+        setattr(constants, name, value)
     setup_logging("info")
     journal_fd = os.open(journal, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     os._exit(WorkloadDaemon(directory, journal_fd, number, mode).run())

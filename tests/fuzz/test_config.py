@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 
 from rocinante.cli.main import run
-from rocinante.config.bounds import CONFIG_FILE_BYTES_MAX
+from rocinante.config.constants import CONFIG_FILE_BYTES_MAX
 from tests.fuzz.runs import fuzz_settings
 from tests.fuzz.strategies import hostile_bytes
 from tests.fuzz.targets.config import ALIAS_BOMB, SECONDS_MAX, SHORT_CONFIG, config_seeds, fuzz_config

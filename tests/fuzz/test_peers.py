@@ -22,7 +22,7 @@ from rocinante.raft.types import (
     SingleConfigChange,
 )
 from rocinante.server.interfaces import ClusterMember
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.persistence.snapshot_stream import encode_members
 from rocinante.state import command
 from rocinante.state.versions import LATEST_CLUSTER_VERSION
@@ -196,9 +196,9 @@ def test_undecodable_membership_change_is_rejected_on_receipt(data: bytes) -> No
 INVALID_FORWARDS: dict[str, list[bytes]] = {
     "truncated command": [b"short"],
     "empty command": [b""],
-    "too many commands": [sample_commands()[0]] * (bounds.ENTRY_COMMANDS_MAX + 1),
-    "command too large": [bytes(bounds.COMMAND_BYTES_MAX + 1)],
-    "total size too large": [bytes(bounds.ENTRY_BYTES_MAX // 2 + 1)] * 2,
+    "too many commands": [sample_commands()[0]] * (constants.ENTRY_COMMANDS_MAX + 1),
+    "command too large": [bytes(constants.COMMAND_BYTES_MAX + 1)],
+    "total size too large": [bytes(constants.ENTRY_BYTES_MAX // 2 + 1)] * 2,
 }
 
 

@@ -66,7 +66,7 @@ BALANCERS: Final = (
         "a write that did not know of a clear undoes it",
         "found here: a client whose ban was lifted is refused again",
         (
-            "state/sticks/rows.py",
+            "state/stick_tables/rows.py",
             "max(now_ms * US_PER_MS + _CLEAR_AHEAD_US, newest)",
             "max(now_ms * US_PER_MS, newest)",
         ),
@@ -134,7 +134,7 @@ BALANCERS: Final = (
         (
             "agents/haproxy/protocol.py",
             "            if self._rejected_tables.get(table_id) != str(error):\n",
-            "            if len(self._tables) >= bounds.ANNOUNCED_TABLES_MAX:\n"
+            "            if len(self._tables) >= constants.ANNOUNCED_TABLES_MAX:\n"
             "                raise\n"
             "            if self._rejected_tables.get(table_id) != str(error):\n",
         ),

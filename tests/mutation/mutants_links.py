@@ -1,4 +1,5 @@
-"""Bugs in links between datacenters (rocinante/server/links, services/link*.py, state/): each kind was shipped once."""
+"""Bugs in links between datacenters (rocinante/server/datacenter_links, services/link*.py, state/): each kind was
+shipped once."""
 
 from __future__ import annotations
 
@@ -36,7 +37,7 @@ PLACES: Final = (
     linked_mutant(
         "a command from another place is taken",
         "haproxy #1497: what came twice counted twice",
-        ("state/links/apply.py", "old_link.link_position != command.expected_position", "False"),
+        ("state/datacenter_links/apply.py", "old_link.link_position != command.expected_position", "False"),
         script="tests/unit/state/test_link_import.py::test_duplicate_or_out_of_position_import_is_ignored",
     ),
 )
@@ -45,7 +46,7 @@ TABLES: Final = (
         "a table that has only begun to come is taken for all there is",
         "consul-replicate #82",
         (
-            "state/links/apply.py",
+            "state/datacenter_links/apply.py",
             "sweeping=bool(command.flags & LinkImportFlags.FULL_SYNC_DONE)",
             "sweeping=bool(command.flags)",
         ),
@@ -55,7 +56,7 @@ TABLES: Final = (
         "a source that begins empty is believed",
         "cilium #26067",
         (
-            "server/api/grpc/link.py",
+            "server/api/grpc/datacenter_link.py",
             "        if not self._state.incarnation and not is_own and origin != first_request.datacenter:\n",
             "        if False:\n",
         ),
@@ -88,7 +89,11 @@ DELETIONS: Final = (
     linked_mutant(
         "deletions do not travel",
         "cilium #24740, KeyDB #83",
-        ("state/links/commands.py", "        elif change.kind is FlowChangeKind.DELETE:\n", "        elif False:\n"),
+        (
+            "state/datacenter_links/commands.py",
+            "        elif change.kind is FlowChangeKind.DELETE:\n",
+            "        elif False:\n",
+        ),
         script="tests/unit/state/test_link_import.py::test_replica_converges_despite_lost_and_duplicated_imports",
     ),
     linked_mutant(
@@ -134,7 +139,7 @@ LARGE: Final = (
     linked_mutant(
         "a whole table lacks the deletions that wait for their steps",
         "found here: a value that was deleted stays in the datacenter that was away",
-        ("state/links/reads.py", "while self._state.store.run_deletion_step():", "while False:"),
+        ("state/datacenter_links/export.py", "while self._state.store.run_deletion_step():", "while False:"),
         script="tests/unit/state/test_replicated_bulk_delete.py::test_full_sync_includes_pending_deletions",
     ),
     linked_mutant(
@@ -168,14 +173,18 @@ TIME: Final = (
     linked_mutant(
         "flows of another datacenter end by the time here",
         "hazelcast #5457",
-        ("tables/links.py", "if import_state is None or not now_ms or not import_state.source_ms:", "if True:"),
+        (
+            "tables/datacenter_links.py",
+            "if import_state is None or not now_ms or not import_state.source_ms:",
+            "if True:",
+        ),
         script="tests/unit/state/test_link_import.py::test_unresponsive_source_clock_pauses_for_hold_time",
     ),
     linked_mutant(
         "the link does not come back when leadership does",
         "consul #12295",
         (
-            "server/links/manager.py",
+            "server/datacenter_links/manager.py",
             "        self._running_pullers.pop(name).task.cancel()\n",
             "        self._running_pullers[name].task.cancel()\n",
         ),
@@ -185,7 +194,7 @@ TIME: Final = (
         "a link is alive and idle",
         "etcd #9569",
         (
-            "server/links/puller.py",
+            "server/datacenter_links/stream_consumer.py",
             "async with asyncio.timeout(_STALL_TIMEOUT_S):",
             "async with asyncio.timeout(None):",
         ),
@@ -194,7 +203,7 @@ TIME: Final = (
     linked_mutant(
         "a lag looks healthy while nothing moves",
         "milvus #46116, cloudnative-pg #2003",
-        ("server/links/progress.py", "(idle_ms if is_late else 0)", "0"),
+        ("server/datacenter_links/progress.py", "(idle_ms if is_late else 0)", "0"),
         script="tests/integration/links/test_lag.py::test_lag_grows_when_unresponsive_but_not_idle",
     ),
 )
@@ -210,7 +219,7 @@ FAILOVER: Final = (
         "a full table rejects the deletions of a link",
         11,
         (
-            "server/links/puller.py",
+            "server/datacenter_links/stream_consumer.py",
             "not state.cluster_version.causal_links\n            and response.records",
             "response.records",
         ),
@@ -224,7 +233,7 @@ FAILOVER: Final = (
         "only the first datacenter that responds is recovered from",
         14,
         (
-            "state/links/reads.py",
+            "state/datacenter_links/export.py",
             "return not positions or any(",
             "return not positions or (links.incarnation and not links.history.find_fork_point(replica)) or any(",
         ),
@@ -239,7 +248,7 @@ FAILOVER: Final = (
         "a rewound log is not detected",
         4,
         (
-            "state/links/reads.py",
+            "state/datacenter_links/export.py",
             "return not positions or any(",
             "return not positions or links.history.find_fork_point(replica) is not None or any(",
         ),
@@ -247,9 +256,9 @@ FAILOVER: Final = (
     _failover_bug(
         "a recovery keeps the ended flows of a backup",
         2,
-        ("state/links/recovery.py", "        outdated |= store.are_marked(rows)\n", "        pass\n"),
+        ("state/datacenter_links/recovery.py", "        outdated |= store.are_marked(rows)\n", "        pass\n"),
         (
-            "state/links/reads.py",
+            "state/datacenter_links/export.py",
             "self._state.cluster_version.causal_links and tables.tombstones.has_origin(origin)",
             "False",
         ),

@@ -44,7 +44,7 @@ from rocinante.server.interfaces import (
 )
 from rocinante.server.monitoring import ClusterMonitor
 from rocinante.server.monitoring.stats import NodeCounters
-from rocinante.server.node import bounds as node_bounds
+from rocinante.server.node import constants as node_constants
 from rocinante.server.node.persistence.watch import WatchCursor
 from rocinante.server.node.requests.read_index import AppliedIndexTracker
 from rocinante.server.node.status import AgentRegistry
@@ -91,7 +91,7 @@ class LocalNode:
         cluster: str = "test",
         datacenter: str = "dc1",
         ingress_max: int = IngressLimits().ingress_proposals,
-        watch_events_max: int = node_bounds.WATCH_HISTORY_ENTRIES_MAX,
+        watch_events_max: int = node_constants.WATCH_HISTORY_ENTRIES_MAX,
     ) -> None:
         self.member = ClusterMember(identity.server_id(address, port), name, address, port, rest)
         self.cluster, self.datacenter = cluster, datacenter
@@ -244,7 +244,7 @@ class LocalNode:
         deadline_s = time.monotonic() + (self.request_timeout_s if timeout_s is None else timeout_s)
         with self._condition:
             self._check_available()
-            if len(self._reads) >= node_bounds.INGRESS_READS_MAX:
+            if len(self._reads) >= node_constants.INGRESS_READS_MAX:
                 raise ResourceExhausted("the read buffer is full")
             self._reads.append(_PendingRead(future, deadline_s))
             self._condition.notify_all()
@@ -446,7 +446,8 @@ class LocalNode:
                 if not self._proposals and not self._reads:
                     continue
                 batch = [
-                    self._proposals.popleft() for _ in range(min(len(self._proposals), node_bounds.ENTRY_COMMANDS_MAX))
+                    self._proposals.popleft()
+                    for _ in range(min(len(self._proposals), node_constants.ENTRY_COMMANDS_MAX))
                 ]
                 reads = list(self._reads)
                 self._reads.clear()

@@ -9,7 +9,7 @@ import time
 from typing import Final
 
 from rocinante.agents.conntrack import netlink
-from rocinante.agents.conntrack.bounds import DATAGRAM_BYTES
+from rocinante.agents.conntrack.constants import DATAGRAM_BYTES
 from rocinante.agents.conntrack.netlink import parse_attributes
 
 _RTM_NEWADDR: Final = 20

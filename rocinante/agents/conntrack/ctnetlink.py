@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
 from rocinante.agents.conntrack import netlink, netlink_requests
-from rocinante.agents.conntrack.bounds import (
+from rocinante.agents.conntrack.constants import (
     DATAGRAM_BYTES,
     DUMP_DATAGRAMS_MAX,
     EVENTS_BUFFER_BYTES,

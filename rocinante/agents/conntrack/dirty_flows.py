@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Final
 
-from rocinante.agents.conntrack.bounds import COUNTER_REFRESH_S, ENDED_FLOWS_MAX, SCAN_INTERVAL_S, SHORT_TIMEOUT_S
+from rocinante.agents.conntrack.constants import COUNTER_REFRESH_S, ENDED_FLOWS_MAX, SCAN_INTERVAL_S, SHORT_TIMEOUT_S
 from rocinante.agents.conntrack.convert import (
     CLOSED_STATES,
     STICKY_FLAGS,

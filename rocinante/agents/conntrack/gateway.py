@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 
 from rocinante.agents.clock import HostClock
-from rocinante.agents.conntrack import bounds
+from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.audit import ClusterProbe, FlowAuditor
 from rocinante.agents.conntrack.ctnetlink import (
     ConntrackEventReader,
@@ -172,8 +172,8 @@ class Gateway:
     def run_due_work(self) -> None:
         """Performs the work that is due: role changes, writes to the cluster, table scans and flow installation."""
         now = self._update_clock()
-        if now - self._last_iteration_at > bounds.PAUSE_THRESHOLD_S:  # receive the remote changes before scanning
-            self._scan_at = max(self._scan_at, now + bounds.SCAN_DELAY_AFTER_PAUSE_S)
+        if now - self._last_iteration_at > constants.PAUSE_THRESHOLD_S:  # receive the remote changes before scanning
+            self._scan_at = max(self._scan_at, now + constants.SCAN_DELAY_AFTER_PAUSE_S)
         self._last_iteration_at = now
         # Take over only after reading all events from before the address was added.
         if self._scope.held_virtual and not self._is_active and not self._has_event_backlog:
@@ -204,7 +204,7 @@ class Gateway:
             self._local_flows.adjust_clock(adjustment_ms)
         self._warnings.check_counters(self._ctnetlink.failed, self._events.overruns, now)
         if now >= self._save_at:
-            self._save_at = now + bounds.STATE_SAVE_INTERVAL_S
+            self._save_at = now + constants.STATE_SAVE_INTERVAL_S
             self._save_state()
             self._free_entries = self._read_free_entries()
 
@@ -214,11 +214,11 @@ class Gateway:
             return 0.0
         if not self._probe.has_responded or self._local_flows.pending_count:
             if self._writer.is_failing or self._watcher.problem:
-                return bounds.FLUSH_INTERVAL_S_MAX
+                return constants.FLUSH_INTERVAL_S_MAX
             can_flush = self._writer.can_write and self._probe.has_responded and self._remote_flows.is_synced
-            return max(self._flush_at - self._monotonic(), 0.0) if can_flush else bounds.WRITER_POLL_S
+            return max(self._flush_at - self._monotonic(), 0.0) if can_flush else constants.WRITER_POLL_S
         if self._writer.unacked_flow_count or self._auditor.is_in_flight or self._probe.is_in_flight:
-            timeout_s = bounds.FLUSH_INTERVAL_S_MAX
+            timeout_s = constants.FLUSH_INTERVAL_S_MAX
         else:
             timeout_s = max(self._save_at - self._monotonic(), 0.0)
         return timeout_s if self._reply_holder is None else min(timeout_s, self._reply_holder.poll_timeout_s)
@@ -228,12 +228,12 @@ class Gateway:
         or as soon as `should_abort()` returns True."""
         if self._reply_holder is not None:
             self._reply_holder.close()
-        deadline = self._monotonic() + bounds.FINAL_FLUSH_S
+        deadline = self._monotonic() + constants.FINAL_FLUSH_S
         while (now := self._monotonic()) < deadline and not should_abort():
             self._flush_pending_flows(now)
             if not self._local_flows.pending_count and not self._writer.unacked_flow_count:
                 break
-            self._writer.wait(bounds.FLUSH_INTERVAL_S_MAX)
+            self._writer.wait(constants.FLUSH_INTERVAL_S_MAX)
         self._update_clock()
         self._save_state(is_final=True)
 
@@ -242,7 +242,7 @@ class Gateway:
         if self._state_store is None or not self._has_scanned:
             return
         if self._watcher.is_live and not self._probe.is_unresponsive(self._monotonic()):
-            self._synced_until_ms = self._local_flows.now_ms - int(1000 * bounds.WATCH_LAG_S_MAX)
+            self._synced_until_ms = self._local_flows.now_ms - int(1000 * constants.WATCH_LAG_S_MAX)
         has_all = self._local_flows.role.installs_flows and self._local_flows.role.ends_flows
         has_all = has_all and not (self._flow_installer.is_installing or self._flow_installer.has_failed_installs)
         recent = (
@@ -408,18 +408,21 @@ class Gateway:
         if not self._remote_flows.is_synced or (self._writer.is_failing and not self._is_in_sync):
             return
         if self._writer.is_cluster_full:
-            self._writer.is_cluster_full, self._cluster_full_until = False, now + bounds.CLUSTER_FULL_BACKOFF_S
+            self._writer.is_cluster_full, self._cluster_full_until = False, now + constants.CLUSTER_FULL_BACKOFF_S
         flow_count = 0
         is_full, only_new = now < self._cluster_full_until, not self._is_in_sync
         for flows, batch in self._local_flows.take_batches(
-            bounds.BATCH_RECORDS_MAX, only_stored=is_full, only_new=only_new
+            constants.BATCH_RECORDS_MAX, only_stored=is_full, only_new=only_new
         ):
             self._writer.write_encoded(flows, batch)
             flow_count += len(flows)
         self._flush_at = now + (
-            min(bounds.FLUSH_INTERVAL_S_MIN + flow_count * bounds.FLUSH_DELAY_PER_RECORD_S, bounds.FLUSH_INTERVAL_S_MAX)
+            min(
+                constants.FLUSH_INTERVAL_S_MIN + flow_count * constants.FLUSH_DELAY_PER_RECORD_S,
+                constants.FLUSH_INTERVAL_S_MAX,
+            )
             if flow_count
-            else bounds.FLUSH_INTERVAL_S_MAX
+            else constants.FLUSH_INTERVAL_S_MAX
         )
 
     # --- Local kernel
@@ -437,19 +440,21 @@ class Gateway:
     def _read_conntrack_events(self) -> None:
         self._has_event_backlog = True
         self._update_addresses()  # event handling depends on the gateway's role
-        if self._monotonic() - self._last_iteration_at > bounds.PAUSE_THRESHOLD_S:
+        if self._monotonic() - self._last_iteration_at > constants.PAUSE_THRESHOLD_S:
             # The process was paused, so other gateways may have newer records.
             self._local_flows.has_stale_events = True
         on_update = (
             self._local_flows.on_stale_event if self._local_flows.has_stale_events else self._local_flows.on_entry
         )
-        self._has_event_backlog = self._events.read(on_update, self._local_flows.on_destroy) == bounds.READ_EVENTS_MAX
+        self._has_event_backlog = (
+            self._events.read(on_update, self._local_flows.on_destroy) == constants.READ_EVENTS_MAX
+        )
         if not self._has_event_backlog:
             self._local_flows.mark_events_drained()
         self._local_flows.has_stale_events = self._local_flows.has_stale_events and self._has_event_backlog
         if self._events.overrun:
             self._events.overrun = False
-            self._scan_at = self._monotonic() + bounds.RESCAN_DELAY_S  # wait for the event rate to drop
+            self._scan_at = self._monotonic() + constants.RESCAN_DELAY_S  # wait for the event rate to drop
 
     def _is_scan_due(self, now: float) -> bool:
         """Returns whether a table scan should start now.
@@ -482,7 +487,9 @@ class Gateway:
     def _read_table_dump(self) -> None:
         self._update_clock()
         cpu_start_s = self._cpu_time()
-        self._dump.read(self._local_flows.on_scanned_entry, 1 if self._has_event_backlog else bounds.DUMP_DATAGRAMS_MAX)
+        self._dump.read(
+            self._local_flows.on_scanned_entry, 1 if self._has_event_backlog else constants.DUMP_DATAGRAMS_MAX
+        )
         lost_count = 0
         if not self._dump.running and self._dump.is_complete:
             lost_count = self._local_flows.finish_scan()
@@ -492,11 +499,11 @@ class Gateway:
             return
         now = self._monotonic()
         interval_s = (
-            max(bounds.SCAN_INTERVAL_S, bounds.SCAN_INTERVAL_FACTOR * self._scan_cpu_s)
+            max(constants.SCAN_INTERVAL_S, constants.SCAN_INTERVAL_FACTOR * self._scan_cpu_s)
             if self._dump.is_complete
-            else bounds.RESCAN_DELAY_S
+            else constants.RESCAN_DELAY_S
         )
-        self._local_flows.grace_ms = int(1500 * max(interval_s, bounds.SCAN_INTERVAL_S))
+        self._local_flows.grace_ms = int(1500 * max(interval_s, constants.SCAN_INTERVAL_S))
         self._scan_at = now + interval_s
         if not self._has_scanned:
             self._end_missing_flows()
@@ -549,7 +556,7 @@ class Gateway:
     def _read_remote_changes(self) -> None:
         self._update_clock()
         create = self._local_flows.role.installs_flows and self._has_scanned
-        for change in self._watcher.read_changes(bounds.WATCH_QUEUE_MAX):
+        for change in self._watcher.read_changes(constants.WATCH_QUEUE_MAX):
             keys = self._apply_change(change)
             if not self._has_scanned:  # the first scan compares the entries that it has not reached yet
                 keys = [key for key in keys if self._local_flows.get(key) is not None]
@@ -561,7 +568,7 @@ class Gateway:
         if change.kind is EventKind.PUT:
             now_ms = self._local_flows.now_ms if self._probe.has_responded else 0
             if change.is_early:  # while all traffic passes here, no other gateway has new flows
-                commit_deadline_s = self._monotonic() + bounds.WATCH_LAG_S_MAX
+                commit_deadline_s = self._monotonic() + constants.WATCH_LAG_S_MAX
                 return (
                     []
                     if self._local_flows.is_sole_forwarder

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final
 
-from rocinante.agents.conntrack.bounds import ENDED_FLOW_TIMEOUT_S, INSTALL_BATCH_SIZE
+from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, INSTALL_BATCH_SIZE
 from rocinante.agents.conntrack.convert import (
     CLOSED_STATES,
     STICKY_FLAGS,

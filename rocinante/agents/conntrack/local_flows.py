@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from rocinante.agents.conntrack.bounds import ENDED_FLOW_TIMEOUT_S, SHORT_TIMEOUT_S
+from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, SHORT_TIMEOUT_S
 from rocinante.agents.conntrack.convert import (
     CLOSED_STATES,
     ESTABLISHED_TIMEOUT_INDEX,

@@ -16,7 +16,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from rocinante.agents.conntrack import netlink
-from rocinante.agents.conntrack.bounds import DATAGRAM_BYTES, HELD_PACKETS_MAX, HOLD_TIMEOUT_S, READ_EVENTS_MAX
+from rocinante.agents.conntrack.constants import DATAGRAM_BYTES, HELD_PACKETS_MAX, HOLD_TIMEOUT_S, READ_EVENTS_MAX
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient, open_netfilter_socket
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.local_flows import LocalFlows

@@ -14,7 +14,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from rocinante.agents.conntrack.bounds import RECENT_FLOWS_MAX
+from rocinante.agents.conntrack.constants import RECENT_FLOWS_MAX
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.state_file import AgentStateStorage

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Protocol
 
-from rocinante.agents.conntrack.bounds import ADDRESS_MOVE_WINDOW_S
+from rocinante.agents.conntrack.constants import ADDRESS_MOVE_WINDOW_S
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.flows import FlowFilter
 

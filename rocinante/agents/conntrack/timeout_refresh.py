@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from rocinante.agents.conntrack.bounds import (
+from rocinante.agents.conntrack.constants import (
     POLICY_CHECK_BATCH_SIZE,
     POLICY_CHECK_INTERVAL_S_MAX,
     POLICY_CHECK_INTERVAL_S_MIN,

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Protocol
 
-from rocinante.agents.conntrack.bounds import WATCH_QUEUE_MAX, WATCH_RETRY_DELAY_S
+from rocinante.agents.conntrack.constants import WATCH_QUEUE_MAX, WATCH_RETRY_DELAY_S
 from rocinante.agents.writer import FlowChangeStream
 from rocinante.client import EventKind, FlowChange
 from rocinante.errors import RocinanteError

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from rocinante.agents.control_server import parse_address_option
 from rocinante.agents.errors import AgentError
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.cluster import StickBackend
 from rocinante.agents.haproxy.metrics import HaproxyMetrics
 from rocinante.agents.haproxy.peer import get_local_location
@@ -33,7 +33,7 @@ class HaproxyAgentOptions:
     """Maps a table name to the name of the table that receives its sum across all load balancers."""
     control: Path | None = None
     """Path of the control socket. The state file for the next agent process is stored next to it."""
-    wait_s: float = bounds.STARTUP_WAIT_S
+    wait_s: float = constants.STARTUP_WAIT_S
     """Maximum time for which systemd delays the start of HAProxy while the agent loads the cluster's tables."""
     host: str = field(default_factory=get_local_location)
     """Location string that identifies the HAProxy instances on this host (see `peer.py`)."""
@@ -91,7 +91,7 @@ class HaproxyAgent(Agent[StickBackend]):
             await asyncio.get_running_loop().run_in_executor(None, self._previous_cluster.close)
             self._previous_cluster = None
         self._replicator.tick()
-        await asyncio.sleep(bounds.TICK_S)
+        await asyncio.sleep(constants.TICK_S)
         return True
 
     def replace_cluster(self, cluster: StickBackend) -> None:
@@ -103,7 +103,7 @@ class HaproxyAgent(Agent[StickBackend]):
         try:
             if self._server is not None:
                 self._server.close()
-                await self._replicator.drain(bounds.FINAL_FLUSH_S, should_abort)
+                await self._replicator.drain(constants.FINAL_FLUSH_S, should_abort)
         finally:
             if self._optional_replicator is not None:
                 self._optional_replicator.close()  # even after a failed start: the watch thread waits for this

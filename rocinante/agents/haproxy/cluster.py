@@ -13,9 +13,9 @@ from typing import Final, Protocol
 
 import numpy as np
 
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 from rocinante.client import Client, EventKind
-from rocinante.client.sticks import StickChange, StickWatch
+from rocinante.client.stick_tables import StickChange, StickWatch
 from rocinante.errors import RocinanteError
 from rocinante.limits import CLIENT_TIMEOUT_S
 from rocinante.net.scheduler import yield_cpu
@@ -65,7 +65,7 @@ class StickWriteBatch:
     def is_forwarded_uncommitted(self) -> bool:
         """Whether the entries are forwarded to other agents before they are committed (see
         `WatchedTableChange.is_uncommitted`)."""
-        return not self.source and len(self.keys) <= bounds.UNCOMMITTED_ENTRIES_MAX
+        return not self.source and len(self.keys) <= constants.UNCOMMITTED_ENTRIES_MAX
 
 
 ChangeListener = Callable[[WatchedTableChange], None]
@@ -96,7 +96,7 @@ class ClientStickBackend:
 
     def __init__(self, client: Client, timeout_s: float) -> None:
         self._client, self._timeout_s = client, timeout_s
-        self._write_executor = ThreadPoolExecutor(bounds.CONCURRENT_WRITES_MAX, thread_name_prefix="haproxy-write")
+        self._write_executor = ThreadPoolExecutor(constants.CONCURRENT_WRITES_MAX, thread_name_prefix="haproxy-write")
         self._stopped = threading.Event()
         self._watch: StickWatch | None = None
         self._thread: threading.Thread | None = None
@@ -133,7 +133,7 @@ class ClientStickBackend:
             except RocinanteError as error:
                 if not self._stopped.is_set():
                     listener(WatchedTableChange(None, problem=error.message))
-            self._stopped.wait(bounds.WATCH_RETRY_DELAY_S)
+            self._stopped.wait(constants.WATCH_RETRY_DELAY_S)
 
     def close(self) -> None:
         self._stopped.set()
@@ -157,7 +157,7 @@ def _to_table_change(change: StickChange) -> WatchedTableChange:
         ttls_ms = change.batch.ttl_ms.astype(np.int64)
         result.keys, result.data = change.batch.pairs()
     # If the table has no expiry, derive the age from the TTL that the agents write.
-    full_ttl_ms = change.table.expire_ms or bounds.FALLBACK_TTL_MS
+    full_ttl_ms = change.table.expire_ms or constants.FALLBACK_TTL_MS
     if (ttls_ms < full_ttl_ms).any():
         result.ages_ms = np.maximum(full_ttl_ms - ttls_ms, 0).tolist()
     return result

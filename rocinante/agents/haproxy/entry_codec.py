@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from functools import cache
 from typing import Final
 
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 from rocinante.sticks import Column, Shape, StickError, StickTable, encode_data
 from rocinante.sticks.table import SERVER_COLUMNS, TAG_COLUMNS
 from rocinante.sticks.varint import SINGLE_BYTE_LIMIT, read_varint, varint
@@ -155,7 +155,7 @@ _TranslationCache = dict[EntryLayout, dict[bytes, bytes]]
 def _cache_translation(cache: _TranslationCache, layout: EntryLayout, data: bytes, translated: bytes) -> None:
     if layout.is_cacheable:
         translations = cache.setdefault(layout, {})
-        if len(translations) >= bounds.CACHED_TRANSLATIONS_MAX:
+        if len(translations) >= constants.CACHED_TRANSLATIONS_MAX:
             translations.clear()
         translations[data] = translated
 
@@ -210,8 +210,8 @@ class ServerNameDecoder:
         name = encoded[offset : offset + length]
         if len(name) != length:
             raise StickError("server_key", "is truncated")
-        if not 0 < server_id <= bounds.CACHED_SERVER_NAMES_MAX:
-            raise StickError("server_key", f"has the ID {server_id}, expected 1 to {bounds.CACHED_SERVER_NAMES_MAX}")
+        if not 0 < server_id <= constants.CACHED_SERVER_NAMES_MAX:
+            raise StickError("server_key", f"has the ID {server_id}, expected 1 to {constants.CACHED_SERVER_NAMES_MAX}")
         name = varint(length) + name
         if self._names.get(server_id) != name:
             self._names[server_id] = name
@@ -259,14 +259,14 @@ class ServerNameEncoder:
         if name in self._encoded_ids:
             server_id = varint(self._names_by_id.index(name) + 1)
         else:
-            if len(self._names_by_id) < bounds.CACHED_SERVER_NAMES_MAX:
+            if len(self._names_by_id) < constants.CACHED_SERVER_NAMES_MAX:
                 self._names_by_id.append(name)
             else:
                 del self._encoded_ids[self._names_by_id[self._next_index]]
                 self._names_by_id[self._next_index] = name
                 _clear_translation_cache(self._cache)
             server_id = varint(self._next_index + 1)
-            self._next_index = (self._next_index + 1) % bounds.CACHED_SERVER_NAMES_MAX
+            self._next_index = (self._next_index + 1) % constants.CACHED_SERVER_NAMES_MAX
             self._encoded_ids[name] = varint(len(server_id)) + server_id
         encoded = server_id + varint(len(name)) + name
         return varint(len(encoded)) + encoded

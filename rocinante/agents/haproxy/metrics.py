@@ -6,7 +6,7 @@ import logging
 from dataclasses import dataclass
 from typing import Annotated, ClassVar, Final
 
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 from rocinante.agents.health import AgentHealth
 from rocinante.agents.metrics import AgentMetrics, Counter, Gauge
 
@@ -64,7 +64,7 @@ class HaproxyMetrics(AgentMetrics):
 
     def reported_health(self) -> AgentHealth:
         health = self.health()
-        if health.ready and self.disconnected_s >= bounds.DISCONNECTED_GRACE_S:
+        if health.ready and self.disconnected_s >= constants.DISCONNECTED_GRACE_S:
             return health._replace(ready=False, problem=NO_HAPROXY_MESSAGE)
         return health
 

@@ -34,7 +34,7 @@ from typing import Final, Protocol
 
 import psutil
 
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 
 
 class UpdateAckSender(Protocol):
@@ -171,7 +171,7 @@ class HaproxyPeerRegistry:
             for writer, peers in self._peers_by_writer.items()
         }
         merged = self._saved_acks | current_acks
-        return dict([item for item in merged.items() if item[1]][-bounds.PEERS_REMEMBERED_MAX :])
+        return dict([item for item in merged.items() if item[1]][-constants.PEERS_REMEMBERED_MAX :])
 
     def get_or_create(self, name: str, process_id: str, location: str = "", now_s: float = 0.0) -> HaproxyPeer:
         """Returns the peer for a new connection: a matching disconnected peer if there is one, or else a new peer."""
@@ -210,18 +210,19 @@ class HaproxyPeerRegistry:
             ]
             # A connection that arrives much later comes from a new process in a container, not from another `peers`
             # section.
-            if any(now_s - candidate.connected_at_s > bounds.RELOAD_WINDOW_S for candidate in peers):
+            if any(now_s - candidate.connected_at_s > constants.RELOAD_WINDOW_S for candidate in peers):
                 peer.startup_kind = HaproxyStartupKind.RELOADED
             elif predecessors:
                 was_just_connected = any(
-                    candidate.disconnected_at_s is None or now_s - candidate.disconnected_at_s < bounds.RELOAD_WINDOW_S
+                    candidate.disconnected_at_s is None
+                    or now_s - candidate.disconnected_at_s < constants.RELOAD_WINDOW_S
                     for candidate in predecessors
                 )
                 peer.startup_kind = HaproxyStartupKind.RELOADED if was_just_connected else HaproxyStartupKind.RESTARTED
             peers.append(peer)
         self._peers_by_writer[peer.writer_name] = peers
         self._local_names.clear()
-        if len(self._peers_by_writer) > bounds.PEERS_REMEMBERED_MAX:
+        if len(self._peers_by_writer) > constants.PEERS_REMEMBERED_MAX:
             del self._peers_by_writer[next(iter(self._peers_by_writer))]
         return peer
 
@@ -230,7 +231,7 @@ class HaproxyPeerRegistry:
         """Records that a peer has connected, and whether it may have restarted since its last connection."""
         if peer.disconnected_at_s is None:
             peer.may_have_restarted = peer.startup_kind is not HaproxyStartupKind.RELOADED
-        elif now_s - peer.disconnected_at_s > bounds.RELOAD_WINDOW_S:
+        elif now_s - peer.disconnected_at_s > constants.RELOAD_WINDOW_S:
             peer.may_have_restarted = True
         peer.connection, peer.disconnected_at_s, peer.connected_at_s = connection, None, now_s
 
@@ -275,7 +276,7 @@ class HaproxyPeerRegistry:
                 and is_same_location(known_name[len(name_and_pid) + 1 :], location)
             )
             name = identity if identity in self._peers_by_writer else next(matches, "")
-            if len(self._local_names) >= bounds.PEERS_REMEMBERED_MAX:
+            if len(self._local_names) >= constants.PEERS_REMEMBERED_MAX:
                 self._local_names.clear()
             self._local_names[writer] = name
         return name

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.entry_codec import EntryLayout, ServerNameDecoder, get_entry_layout
 from rocinante.sticks import KeyType, StickError, StickTable, read_table
 from rocinante.sticks.varint import SINGLE_BYTE_LIMIT, read_varint, varint
@@ -68,10 +68,10 @@ def locate_frame_body(data: bytes, offset: int) -> tuple[int, int] | None:
     if not any(byte < FIRST_TYPE_WITH_BODY for byte in length_field[1:]):
         if len(length_field) < _LENGTH_BYTES_MAX:
             return None
-        raise PeersProtocolError(f"frame exceeds the limit of {bounds.FRAME_BYTES_MAX} bytes")
+        raise PeersProtocolError(f"frame exceeds the limit of {constants.FRAME_BYTES_MAX} bytes")
     length, start = read_varint(data, offset)
-    if length > bounds.FRAME_BYTES_MAX:
-        raise PeersProtocolError(f"frame of {length} bytes exceeds the limit of {bounds.FRAME_BYTES_MAX} bytes")
+    if length > constants.FRAME_BYTES_MAX:
+        raise PeersProtocolError(f"frame of {length} bytes exceeds the limit of {constants.FRAME_BYTES_MAX} bytes")
     return start, start + length
 
 
@@ -292,9 +292,9 @@ class PeersProtocolDecoder:
             return None
         try:
             table, unknown_types = read_table(body, offset)
-            if previous is None and len(self.tables) >= bounds.ANNOUNCED_TABLES_MAX:
+            if previous is None and len(self.tables) >= constants.ANNOUNCED_TABLES_MAX:
                 raise StickError(
-                    table.name, f"exceeds the limit of {bounds.ANNOUNCED_TABLES_MAX} tables per connection"
+                    table.name, f"exceeds the limit of {constants.ANNOUNCED_TABLES_MAX} tables per connection"
                 )
         except StickError as error:
             if self._rejected_tables.get(table_id) != str(error):
@@ -318,7 +318,7 @@ class PeersProtocolDecoder:
             self._add_warning(f"skipping messages of unknown class/type {cls}/{frame_type}")
 
     def _add_warning(self, message: str) -> None:
-        if len(self.warnings) < bounds.ANNOUNCED_TABLES_MAX:
+        if len(self.warnings) < constants.ANNOUNCED_TABLES_MAX:
             self.warnings.append(message)
 
 

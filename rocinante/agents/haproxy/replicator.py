@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping
 from ipaddress import ip_address
 
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.cluster import StickBackend
 from rocinante.agents.haproxy.metrics import NO_HAPROXY_MESSAGE, DeduplicatingLogger, HaproxyMetrics
 from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyPeerRegistry, SavedAcks, build_route_id
@@ -101,9 +101,10 @@ class StickReplicator:
                 "the names must match"
             )
             return None
-        if len(self.sessions) >= bounds.SESSIONS_MAX:
+        if len(self.sessions) >= constants.SESSIONS_MAX:
             self.warning_log.warn(
-                f"rejecting connection from {name}: the limit of {bounds.SESSIONS_MAX} HAProxy connections is reached"
+                f"rejecting connection from {name}: the limit of {constants.SESSIONS_MAX} HAProxy "
+                "connections is reached"
             )
             return None
         if not self.watcher.has_all_tables:
@@ -166,7 +167,7 @@ class StickReplicator:
         replica = self.tables.get_or_create(table, self.tables.get_source(table, session.peer))
         if replica is None:
             self.warning_log.warn(
-                f"{session}: table {table.name} is not shared: the limit of {bounds.TABLES_MAX} tables is reached"
+                f"{session}: table {table.name} is not shared: the limit of {constants.TABLES_MAX} tables is reached"
             )
         return replica
 
@@ -271,7 +272,7 @@ class StickReplicator:
                     ambiguous[key] = entry
         self._resend_entries(session, replica, older)
         if ambiguous:
-            self._loop.call_later(bounds.SETTLE_MAX_S, self._recheck_ambiguous_entries, session, replica, ambiguous)
+            self._loop.call_later(constants.SETTLE_MAX_S, self._recheck_ambiguous_entries, session, replica, ambiguous)
         if cleared_keys:
             replica.clear(cleared_keys, now_ms)
             self.schedule_updates()
@@ -286,7 +287,7 @@ class StickReplicator:
         By now the HAProxy has pushed its own changes, so the remaining entries were inherited from the old process in a
         reload, and the cluster's entries win."""
         if session.is_receiving_resync and session in self.sessions:
-            self._loop.call_later(bounds.SETTLE_MAX_S, self._recheck_ambiguous_entries, session, replica, ambiguous)
+            self._loop.call_later(constants.SETTLE_MAX_S, self._recheck_ambiguous_entries, session, replica, ambiguous)
         else:
             self._resend_entries(
                 session, replica, {key for key, entry in ambiguous.items() if replica.entries.get(key) is entry}
@@ -353,21 +354,21 @@ class StickReplicator:
         self._set_sessions_reading(False)
         deadline_s = self.now_s() + timeout_s
         while self.writers.pending_count and self.now_s() < deadline_s and not is_urgent():
-            await asyncio.sleep(bounds.DRAIN_POLL_S)
-        await asyncio.sleep(bounds.DRAIN_POLL_S)  # let the event loop send the acknowledgements
+            await asyncio.sleep(constants.DRAIN_POLL_S)
+        await asyncio.sleep(constants.DRAIN_POLL_S)  # let the event loop send the acknowledgements
 
     def tick(self) -> None:
         """Performs periodic maintenance: checks the session timers and removes expired entries and unused tables."""
         now_s = self.now_s()
-        loop_delay_s = max(now_s - self._last_tick_s - 2 * bounds.TICK_S, 0.0)
+        loop_delay_s = max(now_s - self._last_tick_s - 2 * constants.TICK_S, 0.0)
         if self.sessions:
             self._last_connected_s = now_s
-        elif self._last_tick_s < self._last_connected_s + bounds.DISCONNECTED_GRACE_S <= now_s:
+        elif self._last_tick_s < self._last_connected_s + constants.DISCONNECTED_GRACE_S <= now_s:
             log.warning(NO_HAPROXY_MESSAGE)
         self._last_tick_s = now_s
         for session in list(self.sessions):
             session.check_timers(now_s, loop_delay_s)
-        if now_s - self._last_cleanup_s >= bounds.CLEANUP_INTERVAL_S:
+        if now_s - self._last_cleanup_s >= constants.CLEANUP_INTERVAL_S:
             self._last_cleanup_s = now_s
             self._warn_duplicate_names(now_s)
             self._save_state()
@@ -382,13 +383,13 @@ class StickReplicator:
         up."""
         sessions_by_name: dict[str, HaproxySession] = {}
         for session in self.sessions:
-            if session.peer is None or now_s - session.connected_at_s < bounds.DUPLICATE_NAME_GRACE_S:
+            if session.peer is None or now_s - session.connected_at_s < constants.DUPLICATE_NAME_GRACE_S:
                 continue
             name = session.peer.name
             expected_push = session.peer.expected_push
             if (
                 expected_push is not None
-                and now_s - expected_push[2] > bounds.DUPLICATE_NAME_GRACE_S
+                and now_s - expected_push[2] > constants.DUPLICATE_NAME_GRACE_S
                 and not self.writers.pending_count
             ):
                 session.peer.expected_push = None
@@ -398,7 +399,7 @@ class StickReplicator:
                 )
             other = sessions_by_name.setdefault(name, session)
             remote_write_s = self.watcher.remote_write_times_s.get(name, 0.0)
-            if remote_write_s > session.connected_at_s + bounds.DUPLICATE_NAME_GRACE_S or (
+            if remote_write_s > session.connected_at_s + constants.DUPLICATE_NAME_GRACE_S or (
                 other is not session and other.is_different_haproxy(session)
             ):
                 self.warning_log.warn(

@@ -11,7 +11,7 @@ from itertools import chain
 from math import inf
 from typing import Final, Protocol, cast
 
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.metrics import escape_unprintable
 from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyStartupKind
 from rocinante.agents.haproxy.protocol import (
@@ -109,10 +109,10 @@ class HaproxySession(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._transport.set_write_buffer_limits(bounds.WRITE_BUFFER_BYTES)
+        self._transport.set_write_buffer_limits(constants.WRITE_BUFFER_BYTES)
         # Keep the send buffer small, because entries in it cannot be replaced with newer ones.
         if (connection := transport.get_extra_info("socket")) is not None:
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, bounds.SOCKET_BUFFER_BYTES)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, constants.SOCKET_BUFFER_BYTES)
         self.host, port = (transport.get_extra_info("peername") or ("?", 0))[:2]
         self.address = f"{self.host}:{port}"
 
@@ -140,7 +140,7 @@ class HaproxySession(asyncio.Protocol):
         except (PeersProtocolError, StickError) as error:
             self.close_with_error(str(error))
             return
-        if len(data) >= bounds.READ_BUDGET_BYTES and self._readable:
+        if len(data) >= constants.READ_BUDGET_BYTES and self._readable:
             # Otherwise the event loop keeps reading this connection as long as it has data.
             self._transport.pause_reading()
             self._loop.call_soon(self._resume_reading)
@@ -161,7 +161,7 @@ class HaproxySession(asyncio.Protocol):
         lines = self._handshake_buffer.split(b"\n", 3)
         if (
             not _HANDSHAKE_PREFIX.startswith(self._handshake_buffer[: len(_HANDSHAKE_PREFIX)])
-            or sum(map(len, lines[:3])) > bounds.HANDSHAKE_BYTES_MAX
+            or sum(map(len, lines[:3])) > constants.HANDSHAKE_BYTES_MAX
         ):
             raise PeersProtocolError("invalid handshake: expected HAProxy's peers protocol")
         if len(lines) < 4:
@@ -176,8 +176,10 @@ class HaproxySession(asyncio.Protocol):
             _decode_handshake_line(lines[1]),
             _decode_handshake_line(lines[2]).partition(" "),
         )
-        if not 0 < len(name.encode()) <= bounds.NAME_BYTES_MAX:
-            raise PeersProtocolError(f"peer name has {len(name.encode())} bytes, expected 1 to {bounds.NAME_BYTES_MAX}")
+        if not 0 < len(name.encode()) <= constants.NAME_BYTES_MAX:
+            raise PeersProtocolError(
+                f"peer name has {len(name.encode())} bytes, expected 1 to {constants.NAME_BYTES_MAX}"
+            )
         peer = self._owner.admit_session(self, agent_name, name, process_id)
         if peer is None:
             self._transport.close()
@@ -200,7 +202,7 @@ class HaproxySession(asyncio.Protocol):
         if self._supports_timed_updates and peer.may_have_restarted:
             self._comparison, self._previously_acked_tables = PeerTableComparison(), frozenset()
         self._workaround.is_affected = peer.has_table_limit_bug
-        self._loop.call_later(bounds.SETTLE_S, self.send_updates)
+        self._loop.call_later(constants.SETTLE_S, self.send_updates)
         if buffered:
             self.set_reading(enabled=True)
             self.data_received(buffered)
@@ -210,7 +212,7 @@ class HaproxySession(asyncio.Protocol):
     def _process_data(self, data: bytes) -> None:
         if self._startup_buffer is not None:
             self._startup_buffer += data
-            if len(self._startup_buffer) > bounds.STARTUP_BUFFER_BYTES_MAX:
+            if len(self._startup_buffer) > constants.STARTUP_BUFFER_BYTES_MAX:
                 self.set_reading(enabled=False)
             return
         for event in self._decoder.feed(data):
@@ -298,7 +300,7 @@ class HaproxySession(asyncio.Protocol):
             if event.frame == RESYNC_PARTIAL:
                 self._connected_peer.is_resync_needed, self._next_resync_request_s = (
                     True,
-                    self._last_received_s + bounds.RESYNC_RETRY_DELAY_S,
+                    self._last_received_s + constants.RESYNC_RETRY_DELAY_S,
                 )
             else:  # in a reload, the old process may have sent outdated sums
                 for replica in self._owner.tables.sum_replicas:
@@ -386,8 +388,8 @@ class HaproxySession(asyncio.Protocol):
         if not self._is_settled:
             now_s = self._owner.now_s()
             self._is_settled = (
-                now_s - max(self.connected_at_s, self._last_push_s) >= bounds.SETTLE_S
-                or now_s - self.connected_at_s >= bounds.SETTLE_MAX_S
+                now_s - max(self.connected_at_s, self._last_push_s) >= constants.SETTLE_S
+                or now_s - self.connected_at_s >= constants.SETTLE_MAX_S
             )
         return self._is_settled
 
@@ -408,15 +410,17 @@ class HaproxySession(asyncio.Protocol):
         if not self._is_settled:
             self.send_updates()
         if self.peer is None:
-            if now_s - self.connected_at_s > bounds.HANDSHAKE_TIMEOUT_S:
+            if now_s - self.connected_at_s > constants.HANDSHAKE_TIMEOUT_S:
                 self.close_with_error("handshake timed out")
-        elif now_s - self._last_received_s > bounds.RECEIVE_TIMEOUT_S and self._readable:
+        elif now_s - self._last_received_s > constants.RECEIVE_TIMEOUT_S and self._readable:
             self.close_with_error(
-                f"no data received for {bounds.RECEIVE_TIMEOUT_S:.0f} s" if self._writable else "peer stopped reading"
+                f"no data received for {constants.RECEIVE_TIMEOUT_S:.0f} s"
+                if self._writable
+                else "peer stopped reading"
             )
         elif self._connected_peer.is_resync_needed and self._may_request_resync(now_s):
             self._request_resync()
-        elif now_s - self._last_sent_s > bounds.HEARTBEAT_INTERVAL_S:
+        elif now_s - self._last_sent_s > constants.HEARTBEAT_INTERVAL_S:
             self._write(HEARTBEAT)
         if self._optional_sender is not None:
             self._connected_peer.has_all_tables = self._connected_peer.has_all_tables or self._has_acked_all_tables()
@@ -425,7 +429,7 @@ class HaproxySession(asyncio.Protocol):
             comparison.last_received_s += loop_delay_s
             if (
                 now_s - max(comparison.requested_at_s or now_s, comparison.last_received_s)
-                > bounds.RESYNC_IDLE_TIMEOUT_S
+                > constants.RESYNC_IDLE_TIMEOUT_S
             ):
                 self._finish_comparison()
 
@@ -471,18 +475,19 @@ class HaproxySession(asyncio.Protocol):
             return False
         if now_s < self._next_resync_request_s:
             return False
-        if now_s - self._last_push_s > bounds.RESYNC_AFTER_IDLE_S and not self._owner.writers.pending_count:
+        if now_s - self._last_push_s > constants.RESYNC_AFTER_IDLE_S and not self._owner.writers.pending_count:
             return True
         # A pending entry may be newer than its version in the full resync, which would be written first.
         return (
-            now_s - self.connected_at_s > bounds.RESYNC_DELAY_MAX_S and not self._owner.writers.is_cluster_unavailable
+            now_s - self.connected_at_s > constants.RESYNC_DELAY_MAX_S
+            and not self._owner.writers.is_cluster_unavailable
         )
 
     def is_superseded_by(self, peer: HaproxyPeer) -> bool:
         """Returns whether the HAProxy has abandoned this connection without closing it and opened a new one as `peer`.
         A HAProxy with several `peers` sections uses several connections concurrently."""
         is_same = self.peer is not None and self.peer.writer_name == peer.writer_name
-        return is_same and self._readable and self._owner.now_s() - self._last_received_s > bounds.ABANDONED_AFTER_S
+        return is_same and self._readable and self._owner.now_s() - self._last_received_s > constants.ABANDONED_AFTER_S
 
     def get_abandoned_time(self, last_tick_s: float) -> float | None:
         """Returns the time since which the HAProxy is considered disconnected because its network or host failed
@@ -490,8 +495,8 @@ class HaproxySession(asyncio.Protocol):
 
         `last_tick_s` is the last time at which the agent was able to read."""
         return (
-            self._last_received_s + bounds.ABANDONED_AFTER_S
-            if self._readable and last_tick_s - self._last_received_s > bounds.ABANDONED_AFTER_S
+            self._last_received_s + constants.ABANDONED_AFTER_S
+            if self._readable and last_tick_s - self._last_received_s > constants.ABANDONED_AFTER_S
             else None
         )
 

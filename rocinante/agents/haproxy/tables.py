@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 from itertools import chain, repeat
 from typing import Final
 
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.entry_codec import get_entry_layout
 from rocinante.agents.haproxy.peer import HaproxyPeer
 from rocinante.sticks import (
@@ -147,7 +147,7 @@ class TableReplica:
 
     def mark_for_resend(self, keys: list[bytes], now_ms: int) -> None:
         """Marks the given keys as changed so that every HAProxy receives them again."""
-        ttl_ms = self.table.expire_ms or bounds.FALLBACK_TTL_MS
+        ttl_ms = self.table.expire_ms or constants.FALLBACK_TTL_MS
         current_entries = [self.entries.get(key, _MISSING_ENTRY) for key in keys]
         current_entries = [entry if entry[1] + ttl_ms > now_ms else _MISSING_ENTRY for entry in current_entries]
         self._store_entries(
@@ -188,7 +188,7 @@ class TableReplica:
                 if key not in entries or entries[key][2] != self.change
             }
         self._logged_key_count += len(keys)
-        while self._logged_key_count > bounds.CHANGED_KEYS_MAX and len(self._change_log) > 1:
+        while self._logged_key_count > constants.CHANGED_KEYS_MAX and len(self._change_log) > 1:
             self._log_start, dropped_keys = self._change_log.popleft()
             self._logged_key_count -= len(dropped_keys)
 
@@ -246,7 +246,7 @@ class TableReplica:
             return False
         if self._empty_since_ms is None:
             self._empty_since_ms = now_ms
-        return now_ms - self._empty_since_ms > bounds.TABLE_IDLE_TIMEOUT_MS
+        return now_ms - self._empty_since_ms > constants.TABLE_IDLE_TIMEOUT_MS
 
     def sweep_expired_entries(self, now_ms: int, limit: int) -> int:
         """Checks up to `limit` entries and removes the expired ones. Returns the number of entries checked."""
@@ -260,7 +260,7 @@ class TableReplica:
             if entry is None:
                 continue
             data, written_ms, _, _ = entry
-            ttl_ms = _TOMBSTONE_TTL_MS if data is None else self.table.expire_ms or bounds.FALLBACK_TTL_MS
+            ttl_ms = _TOMBSTONE_TTL_MS if data is None else self.table.expire_ms or constants.FALLBACK_TTL_MS
             if written_ms + ttl_ms < now_ms:
                 del self.entries[key]
         return len(keys)
@@ -372,7 +372,7 @@ class TableReplicaRegistry:
     def get_or_create(self, table: StickTable, source: str) -> TableReplica | None:
         """Returns the replica of a table, creating it if necessary, or None if the table limit is reached."""
         replica = self._replicas.get((table, source))
-        if replica is None and len(self._replicas) < bounds.TABLES_MAX:
+        if replica is None and len(self._replicas) < constants.TABLES_MAX:
             replica = self._replicas[table, source] = TableReplica(table, source)
             self._register_replica(replica)
         return replica
@@ -406,7 +406,7 @@ class TableReplicaRegistry:
         table at a time."""
         if not self._unswept:
             self._unswept = [*self._replicas.values(), *self.sum_replicas]
-        limit = bounds.SWEEP_ENTRIES
+        limit = constants.SWEEP_ENTRIES
         while self._unswept and limit:
             limit -= self._unswept[-1].sweep_expired_entries(now_ms, limit)
             if not self._unswept[-1].unswept:
@@ -454,5 +454,5 @@ class TableReplicaRegistry:
         """Recomputes a batch of outdated cross-load-balancer counter sums and returns whether more remain."""
         outdated = [table_sum for table_sum in self._table_sums.values() if table_sum.dirty_keys]
         for table_sum in outdated:
-            table_sum.recompute(now_ms, bounds.SUM_BATCH_ENTRIES)
+            table_sum.recompute(now_ms, constants.SUM_BATCH_ENTRIES)
         return any(table_sum.dirty_keys for table_sum in outdated)

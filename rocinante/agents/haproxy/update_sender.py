@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from itertools import repeat
 from typing import Final
 
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.entry_codec import ServerNameEncoder
 from rocinante.agents.haproxy.peer import HaproxyPeer, TableSyncProgress
 from rocinante.agents.haproxy.protocol import (
@@ -158,7 +158,7 @@ class UpdateSender:
         if self._is_resync_requested:
             if self._resync_started_ms is None:
                 self._resync_started_ms = now_ms
-            elif now_ms - self._resync_started_ms > bounds.RESYNC_DURATION_MAX_MS // max(
+            elif now_ms - self._resync_started_ms > constants.RESYNC_DURATION_MAX_MS // max(
                 self._peer.resync_request_count, 1
             ):
                 return self._finish_resync(is_cut_short=True)
@@ -198,7 +198,7 @@ class UpdateSender:
         return state
 
     def _build_table_chunk(self, state: _TableSendState, now_ms: int) -> bytes:
-        keys = state.keys[state.next_index : state.next_index + bounds.SEND_BATCH_ENTRIES]
+        keys = state.keys[state.next_index : state.next_index + constants.SEND_BATCH_ENTRIES]
         state.next_index += len(keys)
         is_last_chunk = state.next_index >= len(state.keys)
         change = state.target_change if is_last_chunk else None

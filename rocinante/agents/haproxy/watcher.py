@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import repeat
 
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.cluster import StickBackend, WatchedTableChange
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
 from rocinante.agents.haproxy.peer import HaproxyPeerRegistry, parse_route_id
@@ -57,7 +57,7 @@ class StickTableWatcher:
         agent."""
         self._loop = asyncio.get_running_loop()
         self._cluster: StickBackend | None = None
-        self._queue_slots = threading.BoundedSemaphore(bounds.QUEUED_CHANGES_MAX)
+        self._queue_slots = threading.BoundedSemaphore(constants.QUEUED_CHANGES_MAX)
         self._is_stopped = self._is_sum_scheduled = False
         self._last_sum_s = 0.0
         self.has_all_tables = False
@@ -79,7 +79,7 @@ class StickTableWatcher:
 
     def enqueue_change(self, cluster: StickBackend, change: WatchedTableChange) -> None:
         """Queues a change for the event loop, blocking while the queue is full. Runs on the watch thread."""
-        while not self._queue_slots.acquire(timeout=bounds.TICK_S):
+        while not self._queue_slots.acquire(timeout=constants.TICK_S):
             if self._is_stopped:
                 return
         with suppress(RuntimeError):  # the event loop is closed
@@ -131,7 +131,7 @@ class StickTableWatcher:
         replica = self._tables.get_or_create(change.table, change.source)
         if replica is None:
             self._warning_log.warn(
-                f"table {change.table.name} is not shared: the limit of {bounds.TABLES_MAX} tables is reached"
+                f"table {change.table.name} is not shared: the limit of {constants.TABLES_MAX} tables is reached"
             )
             return
         keys, data, ages_ms = change.keys, change.data, change.ages_ms
@@ -169,7 +169,7 @@ class StickTableWatcher:
         if self._tables.invalidate_sums(replica, keys) and not self._is_sum_scheduled:
             self._is_sum_scheduled = True
             self._loop.call_later(
-                max(self._last_sum_s + bounds.SUM_INTERVAL_S - self._now_s(), 0.0), self._recompute_sum_tables
+                max(self._last_sum_s + constants.SUM_INTERVAL_S - self._now_s(), 0.0), self._recompute_sum_tables
             )
 
     def _recompute_sum_tables(self) -> None:
@@ -188,7 +188,7 @@ class StickTableWatcher:
         replica = self._tables.find(change.table, change.source)
         if (
             replica is None
-            or len(change.keys) > bounds.UNCOMMITTED_ENTRIES_MAX
+            or len(change.keys) > constants.UNCOMMITTED_ENTRIES_MAX
             or replica.find_invalid_entries(change.data)
         ):
             return
@@ -207,7 +207,7 @@ class StickTableWatcher:
     def forward_local_push(self, replica: TableReplica, batch: PendingUpdateBatch) -> None:
         """Forwards the entries that one HAProxy has pushed to the other HAProxy instances of this agent. Must be called
         before the entries are written."""
-        if len(batch.entries) <= bounds.UNCOMMITTED_ENTRIES_MAX and not batch.ttls_ms:
+        if len(batch.entries) <= constants.UNCOMMITTED_ENTRIES_MAX and not batch.ttls_ms:
             now_ms = self._now_ms()
             entries = batch.entries.items()
             self._send_uncommitted(
@@ -219,7 +219,7 @@ class StickTableWatcher:
         if replica.source or replica.table.name in self._tables.sums:
             return
         writer = self._writers.get_writer(replica)
-        if writer.pending_count > bounds.UNCOMMITTED_ENTRIES_MAX:
+        if writer.pending_count > constants.UNCOMMITTED_ENTRIES_MAX:
             return
         for key in writer.find_pending_keys(entries):
             del entries[key]
@@ -234,7 +234,9 @@ class StickTableWatcher:
         now_ms = self._now_ms()
         for replica in self._tables:
             overdue_keys = {
-                key for key, sent_ms in replica.uncommitted_keys.items() if sent_ms + bounds.COMMIT_TIMEOUT_MS < now_ms
+                key
+                for key, sent_ms in replica.uncommitted_keys.items()
+                if sent_ms + constants.COMMIT_TIMEOUT_MS < now_ms
             }
             if overdue_keys and (
                 overdue_keys := overdue_keys - self._writers.get_writer(replica).find_pending_keys(overdue_keys)

@@ -20,8 +20,8 @@ from math import inf
 from secrets import token_hex
 from typing import Final
 
-from rocinante import protocol_texts
-from rocinante.agents.haproxy import bounds
+from rocinante import error_fragments
+from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.cluster import StickBackend, StickWriteBatch
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
 from rocinante.agents.haproxy.peer import HaproxyPeer, UpdateAckSender, build_writer_name
@@ -31,7 +31,7 @@ from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError,
 from rocinante.sticks import StickTable
 
 log = logging.getLogger(__name__)
-_WATCH_DELAY_MAX_S: Final = bounds.COMMIT_TIMEOUT_MS / 1000
+_WATCH_DELAY_MAX_S: Final = constants.COMMIT_TIMEOUT_MS / 1000
 """Time after a write's response within which the watch reports its change, if it ever does. If the table is reloaded in
 between, the reload contains the change instead."""
 
@@ -74,8 +74,8 @@ class PendingUpdateBatch:
             (self.connection, bool(self.update_id), self.clear_stamp)
             != (later.connection, bool(later.update_id), later.clear_stamp)
             or self.seen_stamp // _STAMP_SPREAD_MAX_US != later.seen_stamp // _STAMP_SPREAD_MAX_US
-            or len(self.entries) + len(later.entries) > bounds.BATCH_ENTRIES_MAX
-            or self.size_bytes + later.size_bytes > bounds.BATCH_BYTES_MAX
+            or len(self.entries) + len(later.entries) > constants.BATCH_ENTRIES_MAX
+            or self.size_bytes + later.size_bytes > constants.BATCH_BYTES_MAX
         ):
             return False
         self.entries.update(later.entries)
@@ -146,7 +146,7 @@ class StickWriterGroup:
 
     def write(self, replica: TableReplica, batch: PendingUpdateBatch) -> None:
         self.get_writer(replica).add(batch)
-        if self.pending_count > bounds.PENDING_ENTRIES_MAX:
+        if self.pending_count > constants.PENDING_ENTRIES_MAX:
             self.set_reading(False)
 
     def should_attempt_write(self, writer: StickTableWriter) -> bool:
@@ -155,7 +155,7 @@ class StickWriterGroup:
             return True
         if (now_s := self.now_s()) < self._quota_retry_at_s:
             return False
-        self._quota_retry_at_s = now_s + bounds.QUOTA_RETRY_DELAY_S
+        self._quota_retry_at_s = now_s + constants.QUOTA_RETRY_DELAY_S
         return True
 
     def record_quota_result(self, writer: StickTableWriter, *, is_within_quota: bool) -> None:
@@ -164,7 +164,7 @@ class StickWriterGroup:
             self.warning_log.warn(
                 f"table {writer.table.name} is not shared: the cluster's stick table quota is exceeded"
             )
-            self._quota_retry_at_s = self.now_s() + bounds.QUOTA_RETRY_DELAY_S
+            self._quota_retry_at_s = self.now_s() + constants.QUOTA_RETRY_DELAY_S
         elif not writer.is_within_quota:
             self._quota_retry_at_s = 0.0
         writer.is_within_quota = is_within_quota
@@ -279,7 +279,7 @@ class StickTableWriter:
             if batch.connection is not None and batch.update_id:
                 batch.connection.acknowledge(batch.table_id, batch.update_id)
             # Resume reading immediately, because HAProxy closes a connection that stalls for 5 s.
-            if self._writers.pending_count <= bounds.PENDING_ENTRIES_MAX:
+            if self._writers.pending_count <= constants.PENDING_ENTRIES_MAX:
                 self._writers.set_reading(True)
         self._task = None
 
@@ -304,7 +304,7 @@ class StickTableWriter:
                 and not _is_quota_error(error)
             ):
                 writers.record_response(error.message)
-                await asyncio.sleep(bounds.WRITE_RETRY_DELAY_S)
+                await asyncio.sleep(constants.WRITE_RETRY_DELAY_S)
                 if not write.is_seen_by_watch:
                     chunks.append(keys)
                     continue
@@ -343,7 +343,7 @@ class StickTableWriter:
             write.sent_s, write.result, write.expires_at_s = now_s, loop.create_future(), inf
         ttls_ms: list[int | None] | None = [batch.ttls_ms.get(key) for key in keys] if batch.ttls_ms else None
         if not self.table.expire_ms:
-            ttls_ms = [bounds.FALLBACK_TTL_MS] * len(keys)
+            ttls_ms = [constants.FALLBACK_TTL_MS] * len(keys)
 
         def on_write_done(future: Future[None]) -> None:  # may run on any thread
             error = Unavailable("the cluster connection was replaced") if future.cancelled() else future.exception()
@@ -355,7 +355,7 @@ class StickTableWriter:
         return write
 
     def _log_rejection(self, reason: str) -> None:
-        if reason not in self._logged_rejections and len(self._logged_rejections) < bounds.LOGGED_REJECTIONS_MAX:
+        if reason not in self._logged_rejections and len(self._logged_rejections) < constants.LOGGED_REJECTIONS_MAX:
             self._logged_rejections.add(reason)
             log.warning("the cluster rejected entries of table %s: %s", self.table.name, reason)
 
@@ -445,7 +445,7 @@ class StickTableWriter:
 def _is_quota_error(error: BaseException) -> bool:
     """Returns whether an error means that the cluster's stick table quota is exceeded. Other resource errors are
     transient and only mean that the cluster is busy."""
-    return isinstance(error, ResourceExhausted) and error.message.startswith(protocol_texts.STICK_QUOTA)
+    return isinstance(error, ResourceExhausted) and error.message.startswith(error_fragments.STICK_QUOTA)
 
 
 _STAMP_SPREAD_MAX_US: Final = 10_000_000

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from rocinante.agents.control_server import parse_address_option
 from rocinante.agents.errors import AgentError
-from rocinante.agents.ratelimit import bounds
+from rocinante.agents.ratelimit import constants
 from rocinante.agents.ratelimit.config import load_rules, stat_limit_files
 from rocinante.agents.ratelimit.config_reload import load_rules_in_subprocess, run_in_time_slices
 from rocinante.agents.ratelimit.metrics import RatelimitCounters, RatelimitMetrics, format_limit_count
@@ -40,7 +40,7 @@ class RatelimitAgentOptions:
 
     limits: tuple[Path, ...]
     """Limit files, and directories that contain them."""
-    listen: tuple[str, ...] = (bounds.DEFAULT_LISTEN_ADDRESS,)
+    listen: tuple[str, ...] = (constants.DEFAULT_LISTEN_ADDRESS,)
     """Addresses (IP:PORT) to listen on. Each address serves all protocols."""
     name: str = ""
     """Display name of this front end. If empty, the host name is used."""
@@ -49,7 +49,7 @@ class RatelimitAgentOptions:
     control: Path | None = None
     metrics: str = ""
     """Address (IP:PORT) on which Prometheus metrics are served in addition to the main listener."""
-    wait_s: float = bounds.STARTUP_WAIT_S
+    wait_s: float = constants.STARTUP_WAIT_S
     is_shadow: bool = False
     """Whether all limits are treated as if they were in shadow mode, so that no request is rejected."""
     with_headers: bool = False
@@ -159,7 +159,7 @@ class RatelimitAgent(Agent[Client]):
             self._reload_task = None
         if await loop.run_in_executor(None, self._should_reload, self._reload_task is None):
             self._reload_task = loop.create_task(self._reload_rules())
-        await asyncio.sleep(bounds.TICK_S)
+        await asyncio.sleep(constants.TICK_S)
         return True
 
     def replace_cluster(self, client: Client) -> None:
@@ -171,7 +171,7 @@ class RatelimitAgent(Agent[Client]):
             self._reload_task.cancel()
             await asyncio.wait([self._reload_task])
         if self._server is not None:
-            await self._server.stop(bounds.SHUTDOWN_GRACE_S)
+            await self._server.stop(constants.SHUTDOWN_GRACE_S)
         for client in filter(None, (self._client, self._next_client)):
             client.close()
 
@@ -189,7 +189,7 @@ class RatelimitAgent(Agent[Client]):
         """Switches to a new client, which treats the counters of the previous one as those of another process."""
         loop, limits = asyncio.get_running_loop(), self._configure_limits(client)
         try:
-            await loop.run_in_executor(None, lambda: limits.wait(timeout_s=bounds.STARTUP_WAIT_S))
+            await loop.run_in_executor(None, lambda: limits.wait(timeout_s=constants.STARTUP_WAIT_S))
         except RocinanteError as error:
             log.warning("continuing without the counters of the other front ends: %s", error.message)
         previous_client, self._client, self._decider.limits = self._client, client, limits

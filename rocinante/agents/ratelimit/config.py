@@ -13,7 +13,7 @@ from typing import Final
 
 import yaml
 
-from rocinante.agents.ratelimit import bounds
+from rocinante.agents.ratelimit import constants
 from rocinante.agents.ratelimit.rules import DomainRoot, LimitDefinition, LimitRules, RuleNode, TimeUnit
 from rocinante.config.load import compose_yaml_file
 from rocinante.config.parsers import (
@@ -57,7 +57,7 @@ def load_rules(paths: Sequence[Path]) -> LimitRules:
     for path in _collect_files(paths):
         diagnostics = ConfigDiagnostics(str(path))
         root = compose_yaml_file(
-            path, diagnostics, bytes_max=bounds.FILE_BYTES_MAX, values_max=bounds.FILE_VALUES_MAX, is_large=True
+            path, diagnostics, bytes_max=constants.FILE_BYTES_MAX, values_max=constants.FILE_VALUES_MAX, is_large=True
         )
         if isinstance(root, yaml.MappingNode):
             normalize_yaml(root, _ALL_KEYS, diagnostics)
@@ -79,7 +79,7 @@ class _DescriptorBudget:
     even recursively."""
 
     def __init__(self) -> None:
-        self.remaining = bounds.FILE_VALUES_MAX
+        self.remaining = constants.FILE_VALUES_MAX
 
     def consume_descriptor(self, item: ConfigSection, depth: int) -> None:
         """Counts one descriptor. Raises ConfigError if there are too many or they are nested too deeply."""
@@ -111,8 +111,8 @@ def _collect_files(paths: Sequence[Path]) -> list[Path]:
     files = _expand_paths(paths)
     if not files:
         raise ConfigError([f"{path}: no *.yaml files found in this directory" for path in paths])
-    if len(files) > bounds.FILES_MAX:
-        raise ConfigError([f"{paths[0]}: found {len(files)} files, but at most {bounds.FILES_MAX} are allowed"])
+    if len(files) > constants.FILES_MAX:
+        raise ConfigError([f"{paths[0]}: found {len(files)} files, but at most {constants.FILES_MAX} are allowed"])
     return files
 
 
@@ -144,8 +144,8 @@ def _find_yaml_files(directory: Path) -> Iterable[Path]:
             stat = Path(current_dir).stat()
             is_new = (stat.st_dev, stat.st_ino) not in visited
             visited.add((stat.st_dev, stat.st_ino))
-            if len(visited) > bounds.FILES_MAX:
-                raise ConfigError([f"{directory}: contains more than {bounds.FILES_MAX} directories"])
+            if len(visited) > constants.FILES_MAX:
+                raise ConfigError([f"{directory}: contains more than {constants.FILES_MAX} directories"])
             directories[:] = sorted(subdir for subdir in directories if is_new and not subdir.startswith("."))
             paths = [Path(current_dir, name) for name in files if is_new and not name.startswith(".")]
             yaml_files += [path for path in paths if path.suffix in {".yaml", ".yml"} and path.is_file()]
@@ -164,7 +164,7 @@ def _parse_domain(top: ConfigSection, domains: dict[bytes, DomainRoot], budget: 
 
 
 def _parse_descriptors(section: ConfigSection, node: RuleNode, budget: _DescriptorBudget, depth: int) -> None:
-    for item in section.get_items("descriptors", minimum=0, maximum=bounds.DESCRIPTORS_MAX):
+    for item in section.get_items("descriptors", minimum=0, maximum=constants.DESCRIPTORS_MAX):
         budget.consume_descriptor(item, depth)
         if item.expect_mapping("a key"):
             _parse_descriptor(item, node, budget, depth)
@@ -218,7 +218,7 @@ def _parse_limit(item: ConfigSection) -> LimitDefinition | None:
             section.report_error("unit", "cannot be combined with unlimited")
         return LimitDefinition(0, is_unlimited=True, name=name, replaces=replaces, has_detailed_metric=is_detailed)
     unit = _parse_unit(section)
-    requests = section.get_int("requests_per_unit", None, 0, bounds.REQUESTS_PER_UNIT_MAX, "a number")
+    requests = section.get_int("requests_per_unit", None, 0, constants.REQUESTS_PER_UNIT_MAX, "a number")
     if unit is None or requests is None:
         return None
     return LimitDefinition(
@@ -248,7 +248,7 @@ def _parse_unit(section: ConfigSection) -> TimeUnit | None:
 
 def _parse_replaces_field(section: ConfigSection, own_name: str) -> tuple[str, ...]:
     names = []
-    for item in section.get_items("replaces", minimum=0, maximum=bounds.DESCRIPTORS_MAX):
+    for item in section.get_items("replaces", minimum=0, maximum=constants.DESCRIPTORS_MAX):
         if not item.expect_mapping("a name"):
             continue
         item.reject_unknown_keys(("name",))

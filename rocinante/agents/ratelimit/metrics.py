@@ -10,13 +10,13 @@ from typing import Annotated, ClassVar, Final
 
 from rocinante.agents.health import AgentHealth
 from rocinante.agents.metrics import AgentMetrics, Counter, Gauge
-from rocinante.agents.ratelimit import bounds
+from rocinante.agents.ratelimit import constants
 from rocinante.agents.ratelimit.rules import LimitRules, decode_for_display
 
 _RULE_METRIC_HELP: Final = {
     "total_hits": "Hits of all requests that the limit applied to",
     "within_limit": "Hits that were within the limit",
-    "near_limit": f"Hits that were within the limit but above {bounds.NEAR_LIMIT_PERCENT} percent of it",
+    "near_limit": f"Hits that were within the limit but above {constants.NEAR_LIMIT_PERCENT} percent of it",
     "over_limit": "Hits that exceeded the limit",
     "shadow_mode": "Hits that exceeded the limit but were allowed because of shadow_mode",
     "given_back": "Hits that were refunded (negative hits)",
@@ -63,7 +63,7 @@ class RatelimitCounters:
         """Creates zeroed counters for all rules so that rates include the first hits, yielding after each descriptor.
 
         If there are too many rules, the counters are created on the first hit instead."""
-        if rules.count > bounds.PREALLOCATED_METRICS_MAX:
+        if rules.count > constants.PREALLOCATED_METRICS_MAX:
             return
         for descriptor in rules.iter_descriptors():
             if descriptor.node.limit is not None and not descriptor.has_per_value_metrics:
@@ -75,7 +75,7 @@ class RatelimitCounters:
         counters of an unnamed rule."""
         counters = self.rules.get((domain, rule))
         if counters is None:
-            metric_key = (domain, rule) if len(self.rules) < bounds.RULE_METRICS_MAX else (domain, "")
+            metric_key = (domain, rule) if len(self.rules) < constants.RULE_METRICS_MAX else (domain, "")
             labels = f'{{domain="{_escape_label(metric_key[0])}",rule="{_escape_label(metric_key[1])}"}}'
             counters = self.rules.setdefault(metric_key, RuleCounters(labels))
         return counters

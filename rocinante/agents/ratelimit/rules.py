@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from rocinante.agents.ratelimit import bounds
+from rocinante.agents.ratelimit import constants
 from rocinante.ratelimit import compute_key_digest
 from rocinante.ratelimit.redaction import is_secret, make_placeholder
 
@@ -217,7 +217,7 @@ class LimitRules:
 
 def decode_for_display(value: bytes) -> str:
     """Decodes a name or key for display, truncated to `DISPLAY_BYTES_MAX` bytes."""
-    return value[: bounds.DISPLAY_BYTES_MAX].decode(errors="backslashreplace")
+    return value[: constants.DISPLAY_BYTES_MAX].decode(errors="backslashreplace")
 
 
 def _match_descriptor_entry(

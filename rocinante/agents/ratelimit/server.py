@@ -20,7 +20,7 @@ from itertools import product
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
-from rocinante.agents.ratelimit import bounds
+from rocinante.agents.ratelimit import constants
 from rocinante.agents.ratelimit.metrics import RatelimitCounters
 from rocinante.agents.ratelimit.rules import DescriptorEntry, RuleDescriptor, TimeUnit, decode_for_display
 from rocinante.agents.ratelimit.service import RatelimitDecider, RatelimitVerdict, SecretKeys
@@ -145,7 +145,7 @@ decisions."""
 _NOT_FOUND_BODY: Final = (
     "unknown path; use /limit/DOMAIN, /auth/DOMAIN, /json, /rlconfig, /healthcheck, /ready or /metrics\n"
 )
-_TOO_MANY_VALUES_BODY: Final = f"repeated headers have more than {bounds.HEADER_VALUES_MAX} distinct values\n"
+_TOO_MANY_VALUES_BODY: Final = f"repeated headers have more than {constants.HEADER_VALUES_MAX} distinct values\n"
 
 
 class RatelimitHttpHandler:
@@ -211,7 +211,7 @@ class RatelimitHttpHandler:
         combinations = math.prod(map(len, candidates))
         if not combinations:  # a header that the limit depends on is missing
             return HttpReply(200)
-        if combinations > bounds.HEADER_VALUES_MAX:
+        if combinations > constants.HEADER_VALUES_MAX:
             self.counters.errors += 1
             # nginx converts every status other than 401 and 403 to 500.
             return HttpReply(403 if is_auth else 400, _TOO_MANY_VALUES_BODY)

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from rocinante.agents.ratelimit import bounds
+from rocinante.agents.ratelimit import constants
 from rocinante.agents.ratelimit.metrics import RatelimitCounters, RuleCounters
 from rocinante.agents.ratelimit.rules import (
     DescriptorEntry,
@@ -223,8 +223,8 @@ class RatelimitDecider:
         plan = self._plans.get((request, secret_keys))
         if plan is None:
             plan = self._resolve_request(request, secret_keys)
-            if len(request) <= bounds.CACHED_REQUEST_BYTES_MAX:
-                if len(self._plans) >= bounds.CACHED_PLANS_MAX:
+            if len(request) <= constants.CACHED_REQUEST_BYTES_MAX:
+                if len(self._plans) >= constants.CACHED_PLANS_MAX:
                     self._plans.popitem(last=False)
                 self._plans[request, secret_keys] = plan
         now_s = self.limits.now_ms() // 1000
@@ -351,7 +351,7 @@ class RatelimitDecider:
         if (
             domain in self._rules.domains
             or domain in self._unknown_domains
-            or len(self._unknown_domains) >= bounds.UNKNOWN_DOMAINS_MAX
+            or len(self._unknown_domains) >= constants.UNKNOWN_DOMAINS_MAX
         ):
             return
         self._unknown_domains.add(domain)
@@ -397,7 +397,10 @@ class RatelimitDecider:
         earlier_hits = hits_by_counter[counter_key]
         if not is_refund:
             hits_by_counter[counter_key] += hits
-        near_threshold, encoded_limit = limit.requests * bounds.NEAR_LIMIT_PERCENT // 100, encode_current_limit(limit)
+        near_threshold, encoded_limit = (
+            limit.requests * constants.NEAR_LIMIT_PERCENT // 100,
+            encode_current_limit(limit),
+        )
         return _ResolvedDescriptor(
             limit,
             digest,

@@ -26,7 +26,7 @@ from typing import Any, Final, Protocol
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.errors import AgentError
-from rocinante.agents.sniffer import bounds
+from rocinante.agents.sniffer import constants
 from rocinante.agents.sniffer.packet import (
     CapturedPacket,
     MalformedPacket,
@@ -184,7 +184,7 @@ class LiveCapture:
             handle.set_snaplen(snaplen)
             handle.set_promisc(False)
             handle.set_immediate_mode(True)
-            handle.set_buffer_size(bounds.CAPTURE_BUFFER_BYTES)
+            handle.set_buffer_size(constants.CAPTURE_BUFFER_BYTES)
             handle.activate()
             handle.setnonblock(True)
             self._handles[interface] = (handle, get_decoder(int(handle.datalink())))
@@ -203,7 +203,7 @@ class LiveCapture:
         it."""
         exclusion = (
             f"not ({build_endpoint_filter(self._excluded_endpoints)})"
-            if 0 < len(self._excluded_endpoints) <= bounds.KERNEL_ENDPOINTS_MAX
+            if 0 < len(self._excluded_endpoints) <= constants.KERNEL_ENDPOINTS_MAX
             else ""
         )
         combined = " and ".join(
@@ -214,7 +214,7 @@ class LiveCapture:
     def read(self, sink: PacketSink, timeout_s: float) -> int:
         counts = [self._read_interface(key.data, sink) for key, _ in self._selector.select(timeout_s)]
         if self._deduplicator is not None:
-            drained = max(counts, default=0) < bounds.READ_PACKETS_MAX
+            drained = max(counts, default=0) < constants.READ_PACKETS_MAX
             self._deduplicator.expire(time.monotonic(), drained=drained)
         return sum(counts)
 
@@ -231,7 +231,7 @@ class LiveCapture:
                 sink(packet, now_ms)
 
         try:
-            handle.dispatch(bounds.READ_PACKETS_MAX, on_packet)
+            handle.dispatch(constants.READ_PACKETS_MAX, on_packet)
         except cypcap.Error as error:
             self._close_interface(interface, _format_pcap_error(error))
         return count
@@ -342,7 +342,7 @@ class PacketDeduplicator:
     def expire(self, now_s: float, *, drained: bool) -> None:
         """Discards old packets, but only if no interface has unread packets (`drained`), which might be duplicates of
         them. Always discards them if the table is full."""
-        if (drained and now_s - self._rotated_at_s >= bounds.DEDUP_WINDOW_S) or len(
+        if (drained and now_s - self._rotated_at_s >= constants.DEDUP_WINDOW_S) or len(
             self._current_counts
-        ) >= bounds.DEDUP_PACKETS_MAX:
+        ) >= constants.DEDUP_PACKETS_MAX:
             self._current_counts, self._previous_counts, self._rotated_at_s = {}, self._current_counts, now_s

@@ -20,7 +20,7 @@ from typing import Final, Protocol
 
 from rocinante.agents.clock import PacketClock
 from rocinante.agents.errors import AgentError
-from rocinante.agents.sniffer import bounds
+from rocinante.agents.sniffer import constants
 from rocinante.agents.sniffer.capture import (
     BpfFilter,
     Endpoint,
@@ -68,7 +68,7 @@ class FileCapture:
             if chunk is not None:
                 self._process_chunk(chunk, sink)
             elif select.select([self._fd], [], [], timeout_s)[0]:
-                data = os.read(self._fd, bounds.READ_CHUNK_BYTES)
+                data = os.read(self._fd, constants.READ_CHUNK_BYTES)
                 self._chunks = self._decompressor.feed(data)
                 if not data:
                     self._handle_eof(sink, timeout_s)
@@ -83,7 +83,7 @@ class FileCapture:
 
     def _handle_eof(self, sink: PacketSink, timeout_s: float) -> None:
         if self._follow:
-            time.sleep(min(timeout_s, bounds.FOLLOW_INTERVAL_S))  # select cannot wait for a file to grow
+            time.sleep(min(timeout_s, constants.FOLLOW_INTERVAL_S))  # select cannot wait for a file to grow
             return
         self._is_exhausted = True
         self._process_chunk(self._decompressor.finish(), sink)
@@ -260,6 +260,6 @@ class StreamDecompressor:
     def _decompress(self, data: bytes) -> bytes:
         assert self._stream is not None
         try:
-            return self._stream.decompress(data, bounds.READ_CHUNK_BYTES)
+            return self._stream.decompress(data, constants.READ_CHUNK_BYTES)
         except tuple(_DECOMPRESSOR_ERRORS) as error:
             raise DecompressionError(f"the compressed data is corrupt: {error}") from error

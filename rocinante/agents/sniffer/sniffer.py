@@ -15,13 +15,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import ClassVar, Final
 
-from rocinante.agents.bounds import AGENT_RETRY_PAUSE_S
 from rocinante.agents.clock import HostClock
+from rocinante.agents.constants import AGENT_RETRY_PAUSE_S
 from rocinante.agents.errors import AgentError
 from rocinante.agents.health import AgentHealth
 from rocinante.agents.metrics import AgentMetrics
 from rocinante.agents.runner import Agent
-from rocinante.agents.sniffer import bounds
+from rocinante.agents.sniffer import constants
 from rocinante.agents.sniffer.capture import Endpoint, PacketSource
 from rocinante.agents.sniffer.flow import TrackedFlow
 from rocinante.agents.sniffer.tracker import FlowTracker
@@ -156,7 +156,7 @@ class SnifferAgent(Agent[FlowCluster]):
             self._exclude_cluster_traffic()
             # Until its first write the client knows only the configured endpoints, so check again soon.
             self._refresh_endpoints_at = now + (
-                bounds.ENDPOINT_REFRESH_INTERVAL_S if self._writer.totals.batches else self._flush_interval_s
+                constants.ENDPOINT_REFRESH_INTERVAL_S if self._writer.totals.batches else self._flush_interval_s
             )
         timeout_s = _LOOKUP_POLL_INTERVAL_S if self._writer.has_pending_lookups else self._flush_interval_s
         if self._must_pause_reading():
@@ -183,14 +183,14 @@ class SnifferAgent(Agent[FlowCluster]):
     async def stop(self, should_abort: Callable[[], bool]) -> None:
         """Writes all remaining flows within `FINAL_FLUSH_S`. If the capture ended on its own, each written batch
         restarts that timeout."""
-        deadline = time.monotonic() + bounds.FINAL_FLUSH_S
+        deadline = time.monotonic() + constants.FINAL_FLUSH_S
         batches = self._writer.totals.batches
         while (remaining_s := deadline - time.monotonic()) > 0 and not should_abort():
             self._write_looked_up_flows()
             self._flush_due_flows(flush_all=True)
             if batches != self._writer.totals.batches and self._has_ended:
                 batches = self._writer.totals.batches
-                deadline = time.monotonic() + bounds.FINAL_FLUSH_S
+                deadline = time.monotonic() + constants.FINAL_FLUSH_S
             if not self._writer.unacked_flow_count and not self._tracker.unwritten_count:
                 break
             self._writer.wait(min(remaining_s, AGENT_RETRY_PAUSE_S))
@@ -219,7 +219,7 @@ class SnifferAgent(Agent[FlowCluster]):
             return
         if not self._writer.is_failing:
             self._lagging_since = None
-        flows = self._tracker.take_due_flows(bounds.BATCH_RECORDS_MAX, flush_all=flush_all)
+        flows = self._tracker.take_due_flows(constants.BATCH_RECORDS_MAX, flush_all=flush_all)
         if flows:
             self._writer.start_lookup(flows, self._tracker.build_keys(flows))
             if self._lagging_since is None:

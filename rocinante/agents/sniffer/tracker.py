@@ -29,7 +29,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final
 
-from rocinante.agents.sniffer import bounds
+from rocinante.agents.sniffer import constants
 from rocinante.agents.sniffer.flow import FiveTuple, TrackedFlow, reverse_tuple
 from rocinante.agents.sniffer.packet import NO_FRAGMENT, PROTOCOL_TCP, CapturedPacket
 from rocinante.agents.sniffer.tcp import (
@@ -348,7 +348,7 @@ class FlowTracker:
             flow.key,
             direction,
         )
-        if len(self._fragments) > bounds.FRAGMENTS_MAX:
+        if len(self._fragments) > constants.FRAGMENTS_MAX:
             self._fragments.popitem(last=False)
 
     def _add_fragment(self, packet: CapturedPacket, now_ms: int) -> None:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from rocinante.cli import bounds
+from rocinante.cli import constants
 from rocinante.cli.agent import conntrack, haproxy, ratelimit
 from rocinante.cli.agent.control import QuietOption
 from rocinante.cli.common import get_settings, print_result, subcommand
@@ -100,8 +100,8 @@ SnaplenOption = Annotated[
     int,
     auto_named_option(
         "Number of bytes to capture per packet.",
-        min=bounds.SNIFF_SNAPLEN_BYTES_MIN,
-        max=bounds.SNIFF_SNAPLEN_BYTES_MAX,
+        min=constants.SNIFF_SNAPLEN_BYTES_MIN,
+        max=constants.SNIFF_SNAPLEN_BYTES_MAX,
     ),
 ]
 FlushMsOption = Annotated[
@@ -112,7 +112,7 @@ RefreshMsOption = Annotated[
     auto_named_option(
         "Interval for writing a flow if only its counters have changed, in milliseconds.",
         min=100,
-        max=bounds.SNIFF_REFRESH_MS_MAX,
+        max=constants.SNIFF_REFRESH_MS_MAX,
     ),
 ]
 MaxFlowsOption = Annotated[
@@ -143,10 +143,10 @@ def run_sniffer(
     filter_: FilterOption = "",
     follow: FollowOption = False,
     idle: IdleOption = 0,
-    snaplen: SnaplenOption = bounds.SNIFF_SNAPLEN_BYTES,
-    flush_ms: FlushMsOption = bounds.SNIFF_FLUSH_MS,
-    refresh_ms: RefreshMsOption = bounds.SNIFF_REFRESH_MS,
-    max_flows: MaxFlowsOption = bounds.SNIFF_FLOWS_MAX,
+    snaplen: SnaplenOption = constants.SNIFF_SNAPLEN_BYTES,
+    flush_ms: FlushMsOption = constants.SNIFF_FLUSH_MS,
+    refresh_ms: RefreshMsOption = constants.SNIFF_REFRESH_MS,
+    max_flows: MaxFlowsOption = constants.SNIFF_FLOWS_MAX,
     zone: ZoneOption = 0,
     include_own: IncludeOwnOption = False,
     quiet: QuietOption = False,

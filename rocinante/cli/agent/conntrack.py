@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from rocinante.agents.conntrack.bounds import TAKEOVER_TIMEOUT_S
+from rocinante.agents.conntrack.constants import TAKEOVER_TIMEOUT_S
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.control_client import default_socket_path
 from rocinante.cli.agent.control import (

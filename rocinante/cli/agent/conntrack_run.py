@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
-from rocinante.agents.conntrack.bounds import REPORT_INTERVAL_S
 from rocinante.agents.conntrack.cluster_view import GroupClusterView, UngroupedClusterView
+from rocinante.agents.conntrack.constants import REPORT_INTERVAL_S
 from rocinante.agents.conntrack.scope import ReplicationScope
 from rocinante.agents.conntrack.sysctl import check_sysctls
 from rocinante.agents.control_client import default_socket_path

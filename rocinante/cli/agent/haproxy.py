@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from rocinante.agents.haproxy.bounds import (
+from rocinante.agents.haproxy.constants import (
     DEFAULT_LISTEN_ADDRESS,
     REPORT_INTERVAL_S,
     STARTUP_WAIT_MAX_S,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from rocinante.agents.ratelimit.bounds import (
+from rocinante.agents.ratelimit.constants import (
     DEFAULT_LISTEN_ADDRESS,
     REPORT_INTERVAL_S,
     STARTUP_WAIT_MAX_S,

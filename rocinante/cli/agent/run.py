@@ -21,8 +21,8 @@ from rocinante.agents.health import AgentHealth, HealthReporter
 from rocinante.agents.progress import ProgressPrinter
 from rocinante.agents.runner import Agent, AgentDriver
 from rocinante.cli.agent.control import report_agent_error
-from rocinante.cli.bounds import SNIFF_WRITE_TIMEOUT_S
 from rocinante.cli.common import CliSettings
+from rocinante.cli.constants import SNIFF_WRITE_TIMEOUT_S
 from rocinante.cli.output import print_json
 from rocinante.client import Client, streams
 from rocinante.errors import ConfigError, RocinanteError

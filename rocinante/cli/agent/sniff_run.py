@@ -17,7 +17,7 @@ from rocinante.agents.sniffer.pcap_file import FileCapture
 from rocinante.agents.sniffer.sniffer import SnifferAgent, SnifferOptions
 from rocinante.agents.sniffer.tracker import FlowTracker
 from rocinante.agents.writer import ClusterWriter
-from rocinante.cli import bounds
+from rocinante.cli import constants
 from rocinante.cli.agent.run import AgentRunner
 from rocinante.cli.common import CliSettings
 from rocinante.cli.output import print_error
@@ -49,7 +49,7 @@ def run_sniff_agent(cli_settings: CliSettings, arguments: SniffArguments) -> int
 
     The status is EXIT_UNAVAILABLE if some flows from a capture file could not be written. Raises typer.Exit on a fatal
     error."""
-    clock, location, report_interval_s = HostClock(), ", ".join(arguments.interfaces), bounds.SNIFF_REPORT_INTERVAL_S
+    clock, location, report_interval_s = HostClock(), ", ".join(arguments.interfaces), constants.SNIFF_REPORT_INTERVAL_S
     with AgentRunner(
         cli_settings, SnifferCluster, "sniff", location, report_interval_s=report_interval_s, quiet=arguments.quiet
     ) as runner:

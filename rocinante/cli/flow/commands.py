@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from rocinante.cli.bounds import CLI_TOP_ROWS_MAX
 from rocinante.cli.common import (
     ClusterCliGroup,
     StaleOption,
@@ -22,6 +21,7 @@ from rocinante.cli.common import (
     print_watch_events,
     subcommand,
 )
+from rocinante.cli.constants import CLI_TOP_ROWS_MAX
 from rocinante.cli.flow import format as views
 from rocinante.cli.flow import options, update
 from rocinante.cli.flow.delete import delete_matching_flows, delete_specified_flows, report_cut_result

@@ -24,7 +24,7 @@ from shutil import get_terminal_size
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rocinante import limits
-from rocinante.cli import bounds
+from rocinante.cli import constants
 from rocinante.cli.flow.format import CSV_COLUMNS, format_csv_row
 from rocinante.cli.flow.query import FlowQuery
 from rocinante.cli.output import OutputTable, format_scaled_number, print_json, print_table, refresh_until_interrupted
@@ -77,7 +77,9 @@ class _RateSample(NamedTuple):
         )
 
     def is_valid(self, now_ms: int) -> bool:
-        return now_ms - self.received_ms <= max(self.interval_ms * bounds.RATE_STALE_FACTOR, bounds.RATE_STALE_MS_MIN)
+        return now_ms - self.received_ms <= max(
+            self.interval_ms * constants.RATE_STALE_FACTOR, constants.RATE_STALE_MS_MIN
+        )
 
 
 class FlowRate(NamedTuple):
@@ -93,7 +95,7 @@ class FlowRateTracker:
     """Tracks the packet and byte rates of flows. Performs no I/O: callers pass the time from any monotonic clock. Not
     thread-safe."""
 
-    def __init__(self, flows_max: int = bounds.RATE_FLOWS_MAX) -> None:
+    def __init__(self, flows_max: int = constants.RATE_FLOWS_MAX) -> None:
         """Creates a tracker for up to `flows_max` flows. At that limit, the least recently updated half is evicted."""
         self._flows_max = flows_max
         self._flows: dict[tuple[str, bytes], _RateSample] = {}
@@ -175,7 +177,7 @@ class FlowRateMonitor:
         self._ended = threading.Event()
         self._stopping = False
         self.error: RocinanteError | None = None
-        with_snapshot = client.cluster.status().flows <= bounds.CLI_TOP_SNAPSHOT_FLOWS_MAX
+        with_snapshot = client.cluster.status().flows <= constants.CLI_TOP_SNAPSHOT_FLOWS_MAX
         self._with_snapshot = with_snapshot
         self._watch = client.flows.watch(selection, snapshot=with_snapshot, batches=True, timeout_s=timeout_s)
 

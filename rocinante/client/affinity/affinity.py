@@ -20,7 +20,7 @@ from functools import lru_cache
 from time import monotonic
 from typing import Final
 
-from rocinante.client import atfork, bounds
+from rocinante.client import atfork, constants
 from rocinante.client.affinity.assignment import AffinityConflict, AffinityStats, FlowAssignment
 from rocinante.client.affinity.table import AssignmentTable
 from rocinante.client.affinity.view import AffinityMirror
@@ -59,8 +59,8 @@ class FlowAffinity(ClosingContext):
         bytes_max: int,
     ) -> None:
         self._ttl_s, self._timeout_s = ttl_to_exact_seconds(ttl), check_timeout(timeout_s)
-        if not bounds.AFFINITY_TTL_S_MIN <= self._ttl_s <= FLOW_TTL_MS_MAX / 1000:
-            raise InvalidArgument("ttl", f"is {ttl!r}, must be from {bounds.AFFINITY_TTL_S_MIN:g} s to 100 years")
+        if not constants.AFFINITY_TTL_S_MIN <= self._ttl_s <= FLOW_TTL_MS_MAX / 1000:
+            raise InvalidArgument("ttl", f"is {ttl!r}, must be from {constants.AFFINITY_TTL_S_MIN:g} s to 100 years")
         if not isinstance(flows_max, int) or flows_max < 1:
             raise InvalidArgument("flows_max", f"is {flows_max!r}, must be an integer of at least 1")
         if on_conflict is not None and not callable(on_conflict):
@@ -182,7 +182,7 @@ class FlowAffinity(ClosingContext):
         mirror, workers = mirror_and_workers
         try:
             if lost_writes := self._table.close(
-                self._timeout_s if self._table.is_degraded else bounds.AFFINITY_CLOSE_TIMEOUT_S
+                self._timeout_s if self._table.is_degraded else constants.AFFINITY_CLOSE_TIMEOUT_S
             ):
                 logger.warning("flow affinity closed with %d flows that the cluster has not confirmed", lost_writes)
         finally:

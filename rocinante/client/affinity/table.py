@@ -18,7 +18,7 @@ from dataclasses import fields
 from itertools import islice
 from typing import Final, TypeVar
 
-from rocinante.client import bounds
+from rocinante.client import constants
 from rocinante.client.affinity.assignment import (
     AffinityConflict,
     AffinityStats,
@@ -185,7 +185,7 @@ class AssignmentTable:
         with self._lock:
             if not self._queue and not self.is_closed:
                 self._write_queued.wait(timeout_s)
-            self._in_flight = min(len(self._queue), bounds.AFFINITY_BATCH_RECORDS)
+            self._in_flight = min(len(self._queue), constants.AFFINITY_BATCH_RECORDS)
             return [self._queue.popitem(last=False)[1] for _ in range(self._in_flight)]
 
     def finish_writes(self, batch: Sequence[FlowAssignment]) -> None:
@@ -201,7 +201,7 @@ class AssignmentTable:
     def leave_degraded_mode(self) -> None:
         """Leaves degraded mode after a timely response, unless a write backlog would delay waiting callers."""
         with self._lock:
-            if len(self._queue) <= bounds.AFFINITY_BATCH_RECORDS:
+            if len(self._queue) <= constants.AFFINITY_BATCH_RECORDS:
                 self.is_degraded = self.is_closed
 
     def on_released(self, batch: Sequence[FlowAssignment], index: int) -> None:
@@ -306,7 +306,7 @@ class AssignmentTable:
         self._mirror_index = index
         while self._ahead_of_mirror:
             with self._lock:
-                reached = list(islice(self._ahead_of_mirror.values(), bounds.AFFINITY_BATCH_RECORDS))
+                reached = list(islice(self._ahead_of_mirror.values(), constants.AFFINITY_BATCH_RECORDS))
                 for assignment in reached:
                     if assignment.index > index:
                         return
@@ -468,7 +468,9 @@ class AssignmentTable:
             return
         if assignment.is_changed and assignment.is_deleted:
             self._drop_assignment(assignment)
-        elif assignment.index > self._mirror_index and now_s - assignment.confirmed_s < bounds.AFFINITY_MIRROR_WAIT_S:
+        elif (
+            assignment.index > self._mirror_index and now_s - assignment.confirmed_s < constants.AFFINITY_MIRROR_WAIT_S
+        ):
             self._urgent_assignments[assignment.key] = assignment
         else:
             assignment.phase, assignment.is_deleted = AssignmentPhase.PENDING, False
@@ -478,5 +480,5 @@ class AssignmentTable:
 def iter_batches(items: Iterable[T]) -> Iterator[list[T]]:
     """Splits items into batch-sized lists, which also limits how long the lock is held."""
     iterator = iter(items)
-    while chunk := list(islice(iterator, bounds.AFFINITY_BATCH_RECORDS)):
+    while chunk := list(islice(iterator, constants.AFFINITY_BATCH_RECORDS)):
         yield chunk

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain
 from typing import Final, Protocol
 
-from rocinante.client import bounds
+from rocinante.client import constants
 from rocinante.client.affinity.assignment import AffinityConflict, FlowAssignment
 from rocinante.client.affinity.table import AssignmentTable, iter_batches
 from rocinante.client.flow_lookup import FlowsFound
@@ -28,7 +28,7 @@ from rocinante.flows import Backend, FlowRecord
 
 logger = logging.getLogger(__name__)
 _SWEEPS_PER_TTL: Final = 6
-_REQUEST_TIMEOUT_S: Final = bounds.AFFINITY_REQUEST_TIMEOUT_S
+_REQUEST_TIMEOUT_S: Final = constants.AFFINITY_REQUEST_TIMEOUT_S
 
 
 class AffinityFlowApi(Protocol):
@@ -97,7 +97,7 @@ class AffinityWorkers:
         """Signals both threads to stop and waits briefly for them. A thread with a request in flight exits when the
         request completes."""
         self._stopped.set()
-        deadline_s = time.monotonic() + bounds.CLIENT_CLOSE_TIMEOUT_S
+        deadline_s = time.monotonic() + constants.CLIENT_CLOSE_TIMEOUT_S
         for thread in self._threads:
             if thread is not threading.current_thread():
                 thread.join(max(0.0, deadline_s - time.monotonic()))
@@ -110,7 +110,7 @@ class AffinityWorkers:
                 logger.exception("unexpected error in flow affinity worker, retrying")
                 self._last_errors["write"] = Internal(f"{type(error).__name__}: {error}")
                 self._table.enter_degraded_mode()
-                self._stopped.wait(bounds.CLIENT_BACKOFF_S_MAX)
+                self._stopped.wait(constants.CLIENT_BACKOFF_S_MAX)
 
     def _send_requests(self, operation: str, requests: Iterable[Callable[[], object]]) -> bool:
         """Sends the requests and returns whether all of them succeeded. A rejected request does not block the
@@ -138,7 +138,9 @@ class AffinityWorkers:
 
     def _write_batch(self) -> None:
         table = self._table
-        batch = table.dequeue_writes(bounds.AFFINITY_PROBE_INTERVAL_S if table.is_degraded else bounds.AFFINITY_TICK_S)
+        batch = table.dequeue_writes(
+            constants.AFFINITY_PROBE_INTERVAL_S if table.is_degraded else constants.AFFINITY_TICK_S
+        )
         started_s = time.monotonic()
         if batch:
             self._probe_key = batch[-1].key
@@ -217,7 +219,7 @@ class AffinityWorkers:
 
     def _run_maintenance(self) -> None:
         table, interval_s = self._table, self._ttl_s / _SWEEPS_PER_TTL
-        table.wakeup_event.wait(min(bounds.AFFINITY_TICK_S, interval_s / 2))
+        table.wakeup_event.wait(min(constants.AFFINITY_TICK_S, interval_s / 2))
         table.wakeup_event.clear()
         self._report_conflicts()
         batches: Iterable[list[FlowAssignment]] = iter_batches(table.collect_urgent_renewals())
@@ -230,7 +232,7 @@ class AffinityWorkers:
                 is_available = self._send_requests("renew", [partial(self._renew_batch, batch)])
             self._report_conflicts()
         if not is_available:
-            self._next_sweep_s = min(self._next_sweep_s, time.monotonic() + bounds.CLIENT_BACKOFF_S_MAX)
+            self._next_sweep_s = min(self._next_sweep_s, time.monotonic() + constants.CLIENT_BACKOFF_S_MAX)
 
     def _renew_batch(self, batch: list[FlowAssignment]) -> None:
         sent_s = time.monotonic()

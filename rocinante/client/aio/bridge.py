@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 
 from greenlet import getcurrent, greenlet
 
-from rocinante.client import kv_watch, log_watch, sticks, sync
+from rocinante.client import kv_watch, log_watch, stick_tables, sync
 from rocinante.client.key_types import KvEvent
 from rocinante.client.types import FlowChange
 
@@ -226,7 +226,7 @@ class FlowWatch(_AsyncWatch[FlowChange]):
     index = wrap_property(log_watch.FlowWatch.index)
 
 
-class StickWatch(_AsyncWatch[sticks.StickChange]):
+class StickWatch(_AsyncWatch[stick_tables.StickChange]):
     """Asynchronous version of `rocinante.client.StickWatch`."""
 
-    index = wrap_property(sticks.StickWatch.index)
+    index = wrap_property(stick_tables.StickWatch.index)

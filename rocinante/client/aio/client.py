@@ -23,7 +23,8 @@ from typing import (
 )
 
 from rocinante import client as sync_client
-from rocinante.client import cluster, flows, kv, limits, lock, sticks, txn
+from rocinante.client import cluster, flows, kv, limits, lock, txn
+from rocinante.client import stick_tables as sticks
 from rocinante.client.affinity import affinity
 from rocinante.client.aio.bridge import (
     AsyncClientIterator,

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from types import NoneType
 from typing import Any, Final, Never, Self, TypeVar
 
-from rocinante.client import atfork, bounds
+from rocinante.client import atfork, constants
 from rocinante.client.connection import Connection
 from rocinante.client.streams import ResumableStream
 from rocinante.client.sync import TaskAwareCondition, run_blocking
@@ -168,7 +168,7 @@ class StreamingMirror(BaseMirror):
     def __init__(
         self,
         connection: Connection,
-        bytes_max: int = bounds.MIRROR_BYTES_MAX,
+        bytes_max: int = constants.MIRROR_BYTES_MAX,
         on_change: Callable[[Any], object] | None = None,
     ) -> None:
         self._connection, self._bytes_max, self._on_change = connection, validate_bytes_max(bytes_max), on_change
@@ -243,7 +243,7 @@ class StreamingMirror(BaseMirror):
             self._changed.notify_all()
         thread = self._thread
         if thread is not None and thread is not threading.current_thread():
-            run_blocking(lambda: thread.join(bounds.MIRROR_CLOSE_TIMEOUT_S))
+            run_blocking(lambda: thread.join(constants.MIRROR_CLOSE_TIMEOUT_S))
 
     @property
     def _underlying_table(self) -> Any:
@@ -259,9 +259,9 @@ class StreamingMirror(BaseMirror):
         """Resumes mirroring in a forked child, and returns the table once it contains every earlier write. Returns the
         stale table if the cluster is unavailable."""
         self._start_threads()
-        deadline_s = time.monotonic() + bounds.MIRROR_FORK_CATCH_UP_S
+        deadline_s = time.monotonic() + constants.MIRROR_FORK_CATCH_UP_S
         try:
-            position = self._fetch_cluster_position(bounds.MIRROR_FORK_CATCH_UP_S)
+            position = self._fetch_cluster_position(constants.MIRROR_FORK_CATCH_UP_S)
         except RocinanteError as error:
             logger.warning("mirror could not catch up after fork, starting with stale data: %s", error.message)
             position = 0
@@ -351,7 +351,7 @@ class StreamingMirror(BaseMirror):
             self._stream_error, self._is_loaded = ResourceExhausted(message), False
             self._changed.notify_all()
         self._on_status_change()
-        self._closed_event.wait(bounds.MIRROR_OVERFLOW_RETRY_S)
+        self._closed_event.wait(constants.MIRROR_OVERFLOW_RETRY_S)
         raise ResourceExhausted(message)
 
     def _drop_table(self) -> None:
@@ -375,7 +375,7 @@ class StreamingMirror(BaseMirror):
             logger.exception("mirror on_change callback raised an exception; mirroring continues")
 
     def _run_stream_loop(self) -> None:
-        pause_s, closed_event = bounds.MIRROR_RETRY_DELAY_S, self._closed_event
+        pause_s, closed_event = constants.MIRROR_RETRY_DELAY_S, self._closed_event
         while not self.closed:
             started_s = time.monotonic()
             try:
@@ -389,10 +389,10 @@ class StreamingMirror(BaseMirror):
             if self._closed_event is not closed_event:
                 threading.Event().wait()
             self._on_status_change()
-            if time.monotonic() - started_s > bounds.MIRROR_RETRY_DELAY_S_MAX:
-                pause_s = bounds.MIRROR_RETRY_DELAY_S
+            if time.monotonic() - started_s > constants.MIRROR_RETRY_DELAY_S_MAX:
+                pause_s = constants.MIRROR_RETRY_DELAY_S
             self._closed_event.wait(pause_s)
-            pause_s = min(2 * pause_s, bounds.MIRROR_RETRY_DELAY_S_MAX)
+            pause_s = min(2 * pause_s, constants.MIRROR_RETRY_DELAY_S_MAX)
         with self._changed:
             self._changed.notify_all()
 
@@ -401,7 +401,7 @@ class StreamingMirror(BaseMirror):
     def _run_staleness_poller(self) -> None:
         closed_event, pause_s = self._closed_event, 0.0
         while not closed_event.wait(pause_s) and not self.closed:
-            requested_s, pause_s = time.monotonic(), bounds.MIRROR_POLL_INTERVAL_S
+            requested_s, pause_s = time.monotonic(), constants.MIRROR_POLL_INTERVAL_S
             try:
                 position = self._fetch_cluster_position(is_once=True)
             except RocinanteError as error:
@@ -417,7 +417,7 @@ class StreamingMirror(BaseMirror):
             with self._changed:
                 if self._position >= position:
                     self._fresh_as_of_s = max(self._fresh_as_of_s, requested_s)
-                elif len(self._position_samples) < bounds.MIRROR_PENDING_POLLS_MAX:
+                elif len(self._position_samples) < constants.MIRROR_PENDING_POLLS_MAX:
                     self._position_samples.append((position, requested_s))
             self._on_status_change()
             if self._position_samples:

@@ -28,8 +28,8 @@ from numpy import intp
 from numpy.typing import NDArray
 
 from rocinante.client import atfork
-from rocinante.client.bounds import CLIENT_LIST_PAGE_RECORDS, MIRROR_APPLY_BYTES_MAX
 from rocinante.client.connection import Connection
+from rocinante.client.constants import CLIENT_LIST_PAGE_RECORDS, MIRROR_APPLY_BYTES_MAX
 from rocinante.client.flow_lookup import FlowsFound, pack_keys
 from rocinante.client.flow_messages import (
     FLOW_GET,

@@ -19,8 +19,8 @@ from typing import Final
 from sortedcontainers import SortedDict
 
 from rocinante.client import atfork
-from rocinante.client.bounds import KEY_OVERHEAD_BYTES
 from rocinante.client.connection import Connection
+from rocinante.client.constants import KEY_OVERHEAD_BYTES
 from rocinante.client.key_types import (
     KV_RANGE,
     UNBOUNDED_RANGE_END,

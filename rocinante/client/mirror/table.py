@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante.client.bounds import FLOW_DICT_ENTRY_BYTES
+from rocinante.client.constants import FLOW_DICT_ENTRY_BYTES
 from rocinante.client.key_types import EventKind
 from rocinante.client.types import FlowChange, FlowEntry
 from rocinante.errors import InvalidArgument

@@ -12,8 +12,8 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from rocinante.client.bounds import CLIENT_BACKOFF_S
 from rocinante.client.connection import Connection
+from rocinante.client.constants import CLIENT_BACKOFF_S
 from rocinante.client.flow_messages import FLOW_PUT, FLOW_UPDATE
 from rocinante.client.retry import (
     ATTEMPT_TIMEOUT_S_MIN,

@@ -33,7 +33,7 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 from dataclasses import dataclass
 from typing import Final
 
-from rocinante.client import atfork, bounds, shutdown
+from rocinante.client import atfork, constants, shutdown
 from rocinante.client.connection import ClosingContext, Connection
 from rocinante.client.flow_barrier import check_barrier_target, wait_applied
 from rocinante.client.flow_updates import build_update_request
@@ -79,7 +79,7 @@ class FlowWriterOptions:
         for name, value, maximum in (
             ("batch_records", self.batch_records, FLOW_BATCH_RECORDS_MAX),
             ("batch_bytes", self.batch_bytes, FLOW_BATCH_BYTES_MAX),
-            ("in_flight", self.in_flight, bounds.WRITER_IN_FLIGHT_MAX),
+            ("in_flight", self.in_flight, constants.WRITER_IN_FLIGHT_MAX),
         ):
             if not 1 <= value <= maximum:
                 raise InvalidArgument(name, f"is {value}, must be from 1 to {maximum}")
@@ -115,12 +115,12 @@ class FlowWriter(ClosingContext):
         connection: Connection,
         *,
         origin: str = "",
-        batch_records: int = bounds.WRITER_BATCH_RECORDS,
-        batch_bytes: int = bounds.WRITER_BATCH_BYTES,
-        linger_s: float = bounds.WRITER_LINGER_S,
-        in_flight: int = bounds.WRITER_IN_FLIGHT,
-        records_max: int = bounds.WRITER_RECORDS_MAX,
-        bytes_max: int = bounds.WRITER_BYTES_MAX,
+        batch_records: int = constants.WRITER_BATCH_RECORDS,
+        batch_bytes: int = constants.WRITER_BATCH_BYTES,
+        linger_s: float = constants.WRITER_LINGER_S,
+        in_flight: int = constants.WRITER_IN_FLIGHT,
+        records_max: int = constants.WRITER_RECORDS_MAX,
+        bytes_max: int = constants.WRITER_BYTES_MAX,
         when_full: str = _BLOCK,
         timeout_s: float | None = None,
         on_batch: Callable[[BatchReport], object] | None = None,

@@ -15,16 +15,7 @@ from rocinante.native.fallback.batches import (
     unpack_keys,
     unpack_values,
 )
-from rocinante.native.fallback.index import Index
-from rocinante.native.fallback.keys import (
-    NativeVersionCache,
-    decode_newest_versions,
-    encode_changes,
-    encode_headers,
-    encode_pairs,
-    gc_untrack_changes,
-)
-from rocinante.native.fallback.nodes import (
+from rocinante.native.fallback.checksums_and_stubs import (
     NativeWalWriter,
     count_writes,
     crc32,
@@ -36,6 +27,15 @@ from rocinante.native.fallback.nodes import (
     parse_write,
     parse_writes,
     supports_crc32,
+)
+from rocinante.native.fallback.index import Index
+from rocinante.native.fallback.keys import (
+    NativeVersionCache,
+    decode_newest_versions,
+    encode_changes,
+    encode_headers,
+    encode_pairs,
+    gc_untrack_changes,
 )
 from rocinante.native.fallback.rows import restore_rows, save_rows, search, write_packed, write_values
 

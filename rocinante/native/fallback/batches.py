@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante.native.fallback.layout import (
+from rocinante.native.fallback.batch_dtypes import (
     FIXED_KINDS,
     HEADER,
     KEY_DTYPES,

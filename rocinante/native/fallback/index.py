@@ -18,7 +18,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante.native.fallback.layout import I64, U32, U64
+from rocinante.native.fallback.batch_dtypes import I64, U32, U64
 
 _FREE, _TOMBSTONE, _ROW_BIAS = 0, 1, 2
 """Special slot values. A slot that refers to row `n` holds `n + _ROW_BIAS`."""

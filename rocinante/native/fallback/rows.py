@@ -10,8 +10,8 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from rocinante.native.fallback.batch_dtypes import I64, U32, U64, Buffer
 from rocinante.native.fallback.batches import unpack_values
-from rocinante.native.fallback.layout import I64, U32, U64, Buffer
 
 _BLOCK_ROWS: Final = 64
 _FREE, _OCCUPIED, _SUPERSEDED = 0, 1, 3

@@ -28,7 +28,7 @@ from rocinante.config.model import NO_FILE, AuthOptions, ClusterConfig
 from rocinante.config.parsers import ConfigDiagnostics, ConfigSection, quote_value
 from rocinante.identity import is_loopback
 from rocinante.net.tokens import ANONYMOUS, TokenSet, read_tokens
-from rocinante.server.auth import bounds
+from rocinante.server.auth import constants
 from rocinante.server.auth.permissions import PermissionKind, parse_permission
 from rocinante.server.auth.policy import CallerEntry
 
@@ -81,7 +81,7 @@ def read_caller_entries(path: Path) -> tuple[CallerEntry, ...]:
     assert root is not None
     top = ConfigSection(root, "", problems)
     top.reject_unknown_keys(("callers",))
-    items = top.get_items("callers", minimum=0, maximum=bounds.CALLERS_MAX)
+    items = top.get_items("callers", minimum=0, maximum=constants.CALLERS_MAX)
     if top.get_node("callers") is None:
         top.report_error("callers", "missing, expected a list")
     owners: _Owners = {}
@@ -102,7 +102,7 @@ def _parse_caller_entry(item: ConfigSection, owners: _Owners) -> CallerEntry:
     name = item.get_name("name") or ""
     if name:
         _check_unique_identity(owners, item, "name", name)
-    max_count = bounds.TOKENS_PER_CALLER_MAX
+    max_count = constants.TOKENS_PER_CALLER_MAX
     hashes = item.get_values(
         "token",
         _EXPECTED_HASH,
@@ -129,7 +129,7 @@ def _parse_caller_entry(item: ConfigSection, owners: _Owners) -> CallerEntry:
             "until", f"the caller {ANONYMOUS} cannot expire; remove it from the file when its access should end"
         )
     permissions = item.get_values(
-        "may", "a permission", parse_permission, min_count=0, max_count=bounds.PERMISSIONS_PER_CALLER_MAX
+        "may", "a permission", parse_permission, min_count=0, max_count=constants.PERMISSIONS_PER_CALLER_MAX
     )
     return CallerEntry(name, hashes, names, permissions, expiry.at_s, expiry.text)
 

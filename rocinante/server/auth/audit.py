@@ -23,7 +23,7 @@ from queue import SimpleQueue
 from typing import Final, NamedTuple
 
 from rocinante.errors import ConfigError, OutcomeUnknown, RocinanteError
-from rocinante.server.auth import bounds
+from rocinante.server.auth import constants
 from rocinante.server.auth.principal import Principal
 
 logger = logging.getLogger(__name__)
@@ -90,7 +90,7 @@ class AuditLog:
 
     def submit(self, record: AuditRecord) -> None:
         """Queues a record for the writer thread. If the queue is full, drops the record and counts it."""
-        if self._queue.qsize() < bounds.AUDIT_LINES_MAX:
+        if self._queue.qsize() < constants.AUDIT_LINES_MAX:
             self._queue.put((datetime.now(UTC), record))
         else:
             self._dropped += 1
@@ -100,7 +100,7 @@ class AuditLog:
         self.is_enabled = False
         if self._thread is not None:
             self._queue.put(None)
-            self._thread.join(bounds.AUDIT_CLOSE_TIMEOUT_S)
+            self._thread.join(constants.AUDIT_CLOSE_TIMEOUT_S)
             self._thread = None
         self._handler.close()
 
@@ -156,7 +156,7 @@ def _format_record(timestamp: datetime, record: AuditRecord) -> str:
         "from": record.address,
         "right": record.permission,
         "did": record.operation,
-        "what": record.subject[: bounds.AUDIT_CHARACTERS_MAX],
+        "what": record.subject[: constants.AUDIT_CHARACTERS_MAX],
         "count": record.item_count,
         "outcome": record.outcome,
     }

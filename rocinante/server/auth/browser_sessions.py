@@ -16,7 +16,7 @@ import time
 from hashlib import scrypt
 from typing import Final, NamedTuple
 
-from rocinante.server.auth import bounds
+from rocinante.server.auth import constants
 from rocinante.server.auth.policy import AccessPolicy
 from rocinante.server.auth.principal import Principal
 
@@ -62,10 +62,10 @@ class BrowserSessionManager:
             return None
         issued_at_s, session_id, token_hash = _PAYLOAD.unpack(payload)
         age_s = time.time() - issued_at_s
-        if age_s > bounds.SESSION_TIMEOUT_S or session_id in self._revoked:
+        if age_s > constants.SESSION_TIMEOUT_S or session_id in self._revoked:
             return None
         principal = policy.authenticate_token_hash(token_hash.hex())
-        return None if principal is None else BrowserSession(principal, age_s > bounds.SESSION_RENEW_AFTER_S)
+        return None if principal is None else BrowserSession(principal, age_s > constants.SESSION_RENEW_AFTER_S)
 
     def revoke_session(self, policy: AccessPolicy, cookie: str) -> None:
         """Revokes a session on this node, which also invalidates any copies of its cookie."""
@@ -75,8 +75,8 @@ class BrowserSessionManager:
         self._revoked = {
             session_id: expires_at_s for session_id, expires_at_s in self._revoked.items() if expires_at_s > now_s
         }
-        if len(self._revoked) < bounds.REVOKED_SESSIONS_MAX:
-            self._revoked[_PAYLOAD.unpack_from(_decode_cookie(cookie))[1]] = now_s + bounds.SESSION_TIMEOUT_S
+        if len(self._revoked) < constants.REVOKED_SESSIONS_MAX:
+            self._revoked[_PAYLOAD.unpack_from(_decode_cookie(cookie))[1]] = now_s + constants.SESSION_TIMEOUT_S
 
     def _create_cookie(self, policy: AccessPolicy, session_id: bytes, token_hash: bytes) -> str:
         payload = _PAYLOAD.pack(int(time.time()), session_id, token_hash)

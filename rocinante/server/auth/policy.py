@@ -19,7 +19,7 @@ from functools import cache, partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
-from rocinante import protocol_texts
+from rocinante import error_fragments
 from rocinante.net.tokens import ANONYMOUS, INVALID_TOKEN_MESSAGE, TokenSet
 from rocinante.pb.etcd import auth_pb2
 from rocinante.server.auth.permissions import GrantedPermission, PermissionKind
@@ -104,7 +104,7 @@ class AccessPolicy:
             self._expired[entry.name] = Principal(
                 entry.name,
                 BY_TOKEN,
-                auth_failure=f"access for {entry.name} {protocol_texts.ACCESS_EXPIRED}: "
+                auth_failure=f"access for {entry.name} {error_fragments.ACCESS_EXPIRED}: "
                 f"it was valid until {entry.expires}",
             )
         self._by_hash |= {hash_token(token): principal for token, principal in self._token_file_principals.items()}

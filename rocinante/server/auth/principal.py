@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from rocinante import limits
 from rocinante.errors import PermissionDenied, RocinanteError, Unauthenticated
-from rocinante.server.auth import bounds
+from rocinante.server.auth import constants
 from rocinante.server.auth.permissions import (
     ANY_PERMISSION,
     ANY_WRITE_PERMISSION,
@@ -214,7 +214,7 @@ class Principal:
         """Checks that the caller may act as the given datacenter on a link. Raises the same errors as `check`."""
         permission = GrantedPermission(PermissionKind.LINK, scope=datacenter)
         if not any(granted.covers(permission) for granted in self.permissions):
-            raise self.permission_error(f"{PermissionKind.LINK}: {datacenter[: bounds.QUOTED_CHARACTERS_MAX]}")
+            raise self.permission_error(f"{PermissionKind.LINK}: {datacenter[: constants.QUOTED_CHARACTERS_MAX]}")
 
     def _has_zone_permission(self, zone: int | None, write: bool) -> bool:
         return any(
@@ -232,7 +232,7 @@ def _common_prefix(key: bytes, end: bytes) -> bytes:
 
 
 def _format_key(key: bytes) -> str:
-    text = key[: bounds.QUOTED_CHARACTERS_MAX].decode(errors="backslashreplace")
+    text = key[: constants.QUOTED_CHARACTERS_MAX].decode(errors="backslashreplace")
     return "".join(char if char.isprintable() else f"\\x{ord(char):02x}" for char in text)
 
 

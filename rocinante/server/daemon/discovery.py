@@ -35,7 +35,7 @@ from rocinante.net.tls import TlsManager
 from rocinante.net.tokens import bearer_header
 from rocinante.server.daemon.startup_probe import StartupProbeServer
 from rocinante.server.daemon.systemd import SystemdNotifier
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.storage import DirectoryUnavailableError
 
 logger = logging.getLogger(__name__)
@@ -66,8 +66,8 @@ def claim_node_with_retry(
                 if own_node is not None:
                     probe_server.open(_addresses_sharing_rest_port(config, own_node))
                 notifier.set_status(f"not ready: {error}")
-                notifier.extend_timeout(bounds.STARTUP_TIMEOUT_EXTENSION_S)
-            time.sleep(bounds.CLAIM_RETRY_S)
+                notifier.extend_timeout(constants.STARTUP_TIMEOUT_EXTENSION_S)
+            time.sleep(constants.CLAIM_RETRY_S)
     _log_listen_addresses(config, node_claim)
     return node_claim
 
@@ -77,7 +77,7 @@ def _addresses_sharing_rest_port(config: ClusterConfig, own_node: NodeConfig) ->
     peers = [peer for peer in config.controllers if peer is not own_node and peer.rest == own_node.rest]
     # A lookup that completes after the timeout is used by the next attempt.
     lookups = RESOLVER.resolve_all(
-        (peer.address for peer in peers if not is_ip(peer.address)), bounds.ADDRESS_LOOKUP_TIMEOUT_S
+        (peer.address for peer in peers if not is_ip(peer.address)), constants.ADDRESS_LOOKUP_TIMEOUT_S
     )
     resolved = [addresses for addresses in lookups.values() if not isinstance(addresses, OSError)]
     return {peer.address for peer in peers}.union(*resolved, *(peer.listen for peer in peers))
@@ -116,12 +116,12 @@ class HostnameWatcher:
 
     def poll(self) -> None:
         now_s = time.monotonic()
-        if not self._hostname or now_s - self._last_poll_s < bounds.ADDRESS_POLL_S:
+        if not self._hostname or now_s - self._last_poll_s < constants.ADDRESS_POLL_S:
             return
         self._last_poll_s = now_s
         try:
             # A result that arrives late is used by the next poll.
-            addresses = RESOLVER.resolve_blocking(self._hostname, bounds.ADDRESS_LOOKUP_TIMEOUT_S)
+            addresses = RESOLVER.resolve_blocking(self._hostname, constants.ADDRESS_LOOKUP_TIMEOUT_S)
         except OSError:
             return
         for address in addresses:
@@ -195,14 +195,14 @@ def _query_peers(
     """Queries all peers concurrently and returns the responses that arrive before the timeout. A thread that is blocked
     in the resolver is abandoned."""
     results: SimpleQueue[LineageResponse | DirectoryUnavailableError | None] = SimpleQueue()
-    deadline_s = monotonic() + bounds.LINEAGE_TOTAL_TIMEOUT_S
+    deadline_s = monotonic() + constants.LINEAGE_TOTAL_TIMEOUT_S
 
     def query_in_thread(peer: NodeConfig) -> None:
         try:
             while (
                 is_resolvable := _is_resolvable(peer.address)
-            ) is None and monotonic() < deadline_s - bounds.LINEAGE_TIMEOUT_S:
-                sleep(bounds.CLAIM_RETRY_S)
+            ) is None and monotonic() < deadline_s - constants.LINEAGE_TIMEOUT_S:
+                sleep(constants.CLAIM_RETRY_S)
             results.put(_query_lineage(config, peer, token, tls) if is_resolvable else None)
         except DirectoryUnavailableError as error:
             results.put(error)
@@ -227,7 +227,7 @@ def _is_resolvable(address: str) -> bool | None:
     if is_ip(address):
         return True
     try:
-        return bool(RESOLVER.resolve_blocking(address, bounds.LINEAGE_TIMEOUT_S))
+        return bool(RESOLVER.resolve_blocking(address, constants.LINEAGE_TIMEOUT_S))
     except OSError as error:
         is_temporary = isinstance(error, TimeoutError) or error.errno == socket.EAI_AGAIN
         return None if is_temporary else False
@@ -254,7 +254,7 @@ def _query_lineage(
                 f"({format_endpoint(peer.address, peer.rest)}) rejected its access token: "
                 "compare the auth.tokenFile files of both nodes"
             )
-        status = json.loads(response.read(bounds.LINEAGE_RESPONSE_BYTES_MAX))
+        status = json.loads(response.read(constants.LINEAGE_RESPONSE_BYTES_MAX))
         lineage = status.get("lineage", "")
         if isinstance(lineage, str) and status.get("cluster_id") == format_id(config.cluster_id(lineage)):
             return LineageResponse(peer.name, lineage)
@@ -267,9 +267,9 @@ def _query_lineage(
 
 def _create_connection(peer: NodeConfig, tls: TlsManager | None) -> http.client.HTTPConnection:
     if tls is None:
-        return http.client.HTTPConnection(peer.address, peer.rest, timeout=bounds.LINEAGE_TIMEOUT_S)
+        return http.client.HTTPConnection(peer.address, peer.rest, timeout=constants.LINEAGE_TIMEOUT_S)
     return http.client.HTTPSConnection(
-        peer.address, peer.rest, timeout=bounds.LINEAGE_TIMEOUT_S, context=tls.web_client
+        peer.address, peer.rest, timeout=constants.LINEAGE_TIMEOUT_S, context=tls.web_client
     )
 
 

@@ -57,7 +57,7 @@ from rocinante.server.daemon.discovery import HostnameWatcher, claim_node_with_r
 from rocinante.server.daemon.reload import ConfigReloader
 from rocinante.server.daemon.startup_probe import StartupProbeServer
 from rocinante.server.daemon.systemd import JournalFields, JournalHandler, SystemdNotifier, create_journal_handler
-from rocinante.server.node import bounds, fatal
+from rocinante.server.node import constants, fatal
 from rocinante.server.node.backup_metrics import collect_backup_metrics
 from rocinante.server.node.bootstrap import StartupState, load_node_storage
 from rocinante.server.node.health import MonitoredActivity, ProgressDependency, format_stall_alarm
@@ -209,7 +209,7 @@ class NodeDaemon:
             print(f"rocinante: {error}", file=sys.stderr)
             return EXIT_STORAGE
         freeze_existing_objects()
-        sys.setswitchinterval(bounds.GIL_SWITCH_INTERVAL_S)
+        sys.setswitchinterval(constants.GIL_SWITCH_INTERVAL_S)
         return self._serve(node)
 
     def _create_node(self) -> Node:
@@ -285,12 +285,12 @@ class NodeDaemon:
 
     def _report_startup_progress(self, phase: str, done: int, total: int) -> None:
         now = time.monotonic()
-        if now - self._timeout_extended_at < bounds.STARTUP_TIMEOUT_EXTENSION_S / 10 and done < total:
+        if now - self._timeout_extended_at < constants.STARTUP_TIMEOUT_EXTENSION_S / 10 and done < total:
             return
         if self._timeout_extended_at:
             logger.info("%s: %d of %d", phase, done, total)
         self._timeout_extended_at = now
-        self._notifier.extend_timeout(bounds.STARTUP_TIMEOUT_EXTENSION_S)
+        self._notifier.extend_timeout(constants.STARTUP_TIMEOUT_EXTENSION_S)
         self.probe_server.reason = f"{phase}, {done} of {total}"
         self._notifier.set_status(f"not ready: {self.probe_server.reason}")
 
@@ -363,7 +363,7 @@ class NodeDaemon:
         )
 
     def _wait_until_ready(self, node: Node, server: GrpcServer) -> None:
-        while not node.replica.admission.replayed.wait(bounds.READY_POLL_S):
+        while not node.replica.admission.replayed.wait(constants.READY_POLL_S):
             self._report_startup_progress(
                 "applying the log", node.replica.apply_worker.applied, node.replica.driver.published.status.commit
             )
@@ -388,14 +388,14 @@ class NodeDaemon:
         while not self._is_stop_requested(node):
             hostname_watcher.poll()
             sys.setswitchinterval(gil_switch_interval_s(threading.active_count()))
-            if select.select([self._wakeup_reader], [], [], bounds.SIGNAL_POLL_S)[0]:
+            if select.select([self._wakeup_reader], [], [], constants.SIGNAL_POLL_S)[0]:
                 self._wakeup_reader.recv(limits.KIB)
             if self._reload_signaled:
                 self._reload_signaled = False
                 self._notifier.notify_reloading()
                 reloader.reload()
                 self._notifier.notify_ready()
-            elif time.monotonic() - last_tls_check_at >= bounds.TLS_POLL_S:
+            elif time.monotonic() - last_tls_check_at >= constants.TLS_POLL_S:
                 reloader.reload_certificates()
             else:
                 continue
@@ -404,12 +404,12 @@ class NodeDaemon:
     def _shut_down(self, node: Node, server: GrpcServer, rest: RestServer) -> None:
         logger.info("stopping")
         self._notifier.notify_stopping()
-        node.drain(bounds.DRAIN_TIMEOUT_S)
+        node.drain(constants.DRAIN_TIMEOUT_S)
         server.set_serving(False, "the node is stopping")
-        node.replica.snapshotter.take_shutdown_snapshot(bounds.FINAL_SNAPSHOT_TIMEOUT_S)
+        node.replica.snapshotter.take_shutdown_snapshot(constants.FINAL_SNAPSHOT_TIMEOUT_S)
         node.leave()
         rest.stop()  # stop REST first, because some of its connections arrived through the gRPC port
-        server.stop(bounds.GRPC_STOP_GRACE_S)
+        server.stop(constants.GRPC_STOP_GRACE_S)
         node.monitor.record_stop()
         node.close()
         self.policy_store.audit.close()
@@ -429,8 +429,8 @@ def gil_switch_interval_s(threads: int) -> float:
     A thread that waits for the GIL wakes up once per interval. With hundreds of REST streams and a short interval,
     those wakeups consume all CPU time, more threads start waiting, and the node never recovers."""
     return (
-        bounds.GIL_SWITCH_INTERVAL_S
-        + max(0, threads - bounds.GIL_SWITCH_THREAD_THRESHOLD) * bounds.GIL_SWITCH_PER_THREAD_S
+        constants.GIL_SWITCH_INTERVAL_S
+        + max(0, threads - constants.GIL_SWITCH_THREAD_THRESHOLD) * constants.GIL_SWITCH_PER_THREAD_S
     )
 
 
@@ -446,7 +446,7 @@ def tune_allocator() -> bool:
         return False
     mallopt.argtypes, mallopt.restype = (ctypes.c_int, ctypes.c_int), ctypes.c_int
     # Either call also disables glibc's dynamic adjustment of both thresholds.
-    succeeded = mallopt(_M_TRIM_THRESHOLD, bounds.MALLOC_TRIM_THRESHOLD_BYTES) and mallopt(
-        _M_MMAP_THRESHOLD, bounds.MALLOC_MMAP_THRESHOLD_BYTES
+    succeeded = mallopt(_M_TRIM_THRESHOLD, constants.MALLOC_TRIM_THRESHOLD_BYTES) and mallopt(
+        _M_MMAP_THRESHOLD, constants.MALLOC_MMAP_THRESHOLD_BYTES
     )
     return bool(succeeded)

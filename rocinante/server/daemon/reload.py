@@ -17,8 +17,8 @@ from typing import Any, Final
 
 from rocinante.config import AuditTarget, ClusterConfig, load_config
 from rocinante.config.parsers import OPTION_METADATA_KEY, ConfigOptionSpec
+from rocinante.error_fragments import Alarm
 from rocinante.errors import ConfigError
-from rocinante.protocol_texts import Alarm
 from rocinante.raft.options import RaftOptions
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer

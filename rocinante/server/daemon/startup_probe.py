@@ -17,7 +17,7 @@ from typing import Any, Self
 
 import psutil
 
-from rocinante import protocol_texts
+from rocinante import error_fragments
 from rocinante.config.node_lock import default_interface
 from rocinante.identity import is_loopback
 from rocinante.net.http1 import JSON_CONTENT_TYPE, HttpReply, HttpRequest, HttpServer
@@ -25,7 +25,7 @@ from rocinante.net.listen import create_listening_socket
 from rocinante.net.tls import TlsManager
 from rocinante.net.tls_mux import TlsDetectingAcceptor
 from rocinante.server.api.rest.security import error_body
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 
 logger = logging.getLogger(__name__)
 
@@ -105,15 +105,15 @@ class StartupProbeServer:
     async def _serve(self, sockets: Sequence[socket.socket], started: Future[None]) -> None:
         self._loop, self._closing = asyncio.get_running_loop(), asyncio.Event()
         http = self._http = HttpServer(
-            self._handle_request, idle_timeout_s=bounds.STARTUP_PROBE_TIMEOUT_S, heads_only=True
+            self._handle_request, idle_timeout_s=constants.STARTUP_PROBE_TIMEOUT_S, heads_only=True
         )
         ports = self._ports = [TlsDetectingAcceptor(listener, self._accept_connection) for listener in sockets]
         started.set_result(None)
         await self._closing.wait()
         with suppress(TimeoutError):
-            async with asyncio.timeout(bounds.STARTUP_PROBE_TIMEOUT_S):
+            async with asyncio.timeout(constants.STARTUP_PROBE_TIMEOUT_S):
                 while http.sessions or any(port.is_busy for port in ports):
-                    await asyncio.sleep(bounds.STARTUP_PROBE_POLL_S)
+                    await asyncio.sleep(constants.STARTUP_PROBE_POLL_S)
         http.close()
         for port in ports:
             port.close()
@@ -130,7 +130,7 @@ class StartupProbeServer:
     def _handle_request(self, request: HttpRequest) -> HttpReply:
         if request.path == "/livez":
             return HttpReply(200, "ok\n")
-        reason = f"{protocol_texts.NOT_READY}: {self.reason}"
+        reason = f"{error_fragments.NOT_READY}: {self.reason}"
         if request.path.startswith("/v1/"):
             return HttpReply(503, error_body("UNAVAILABLE", reason).decode(), JSON_CONTENT_TYPE)
         return HttpReply(503, f"{reason}\n")

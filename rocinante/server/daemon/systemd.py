@@ -15,7 +15,7 @@ import sdnotify
 from logging_journald import JournaldTransport, check_journal_stream
 
 from rocinante import log_queue
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 
 SYSLOG_IDENTIFIER: Final = "rocinante"
 _PRIORITY_BY_LEVEL: Final = ((logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6))
@@ -77,7 +77,7 @@ class SystemdNotifier:
         self, iteration_count: Callable[[], int], describe: Callable[[], str], is_live: Callable[[], bool]
     ) -> None:
         interval_s = (
-            min(self._watchdog_s / 3, bounds.NOTIFY_INTERVAL_S) if self._watchdog_s else bounds.NOTIFY_INTERVAL_S
+            min(self._watchdog_s / 3, constants.NOTIFY_INTERVAL_S) if self._watchdog_s else constants.NOTIFY_INTERVAL_S
         )
         current_count = -1
         while not self._stopped.wait(interval_s):

@@ -10,7 +10,7 @@ stats_history  one day of metrics for all nodes, and their file
 reports        the health reports that nodes exchange
 top_talkers    the busiest backends, services and clients
 anomalies      backends, services and clients whose flow counts differ from the previous hour
-bounds         the limits and intervals of this package
+constants      the limits and intervals of this package
 """
 
 from rocinante.server.monitoring.monitor import ClusterMonitor

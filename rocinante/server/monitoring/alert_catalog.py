@@ -11,10 +11,10 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from rocinante import protocol_texts
+from rocinante import error_fragments
+from rocinante.error_fragments import Alarm
 from rocinante.formats.health import BACKEND_GROWN, Alert, HealthLevel
 from rocinante.identity import format_endpoint
-from rocinante.protocol_texts import Alarm
 from rocinante.server.interfaces import NodeStatus
 
 MEMBER_SILENT: Final = "member-silent"
@@ -270,7 +270,7 @@ def format_resolved_text(alert: Alert) -> str:
     return (
         definition.resolved_text.format(subject=alert.subject)
         if definition and definition.resolved_text
-        else protocol_texts.ALARM_OVER + alert.text
+        else error_fragments.ALARM_OVER + alert.text
     )
 
 

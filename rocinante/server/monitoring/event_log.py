@@ -21,7 +21,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from rocinante.formats.health import ClusterEvent, HealthLevel
-from rocinante.server.monitoring import bounds
+from rocinante.server.monitoring import constants
 
 _DEDUPLICATION_WINDOW_MS: Final = 10_000
 """Identical events that several nodes report within this time are shown only once."""
@@ -94,7 +94,7 @@ class EventLog:
         node_events.append(event)
         if self._file is not None:
             self._unwritten.append(event)
-        if sum(map(len, self._events.values())) > bounds.EVENTS_MAX:
+        if sum(map(len, self._events.values())) > constants.EVENTS_MAX:
             oldest = min((events for events in self._events.values() if events), key=lambda events: events[0].at_ms)
             del oldest[0]
 
@@ -120,10 +120,10 @@ class EventLog:
         with self._lock:
             for node, events in self._events.items() if peer_latest else ():
                 since_ms = min(latest_ms.get(node, 0) for latest_ms in peer_latest)
-                if not events or events[-1].at_ms <= since_ms or len(selected) >= bounds.REPORT_EVENTS_MAX:
+                if not events or events[-1].at_ms <= since_ms or len(selected) >= constants.REPORT_EVENTS_MAX:
                     continue
                 first = bisect_left(events, since_ms + 1, key=lambda event: event.at_ms)
-                selected += events[first : first + bounds.REPORT_EVENTS_MAX]
+                selected += events[first : first + constants.REPORT_EVENTS_MAX]
                 if first:  # otherwise the earlier events were dropped and no node can send them
                     previous_ms[node] = events[first - 1].at_ms
         return EventBatch(tuple(selected), previous_ms)
@@ -159,7 +159,7 @@ class EventLog:
         with self._lock:
             file, new_events = self._file, self._unwritten
             self._unwritten = []
-            needs_rewrite = self._line_count + len(new_events) > bounds.EVENTS_FILE_LINES_MAX
+            needs_rewrite = self._line_count + len(new_events) > constants.EVENTS_FILE_LINES_MAX
             events_to_write = (
                 [event for events in self._events.values() for event in events] if needs_rewrite else new_events
             )
@@ -236,7 +236,7 @@ def read_events(file: Path) -> tuple[list[ClusterEvent], int | None]:
 
 def _parse_event_line(line: bytes) -> ClusterEvent | None:
     """Parses one line of an event file. Returns None if the line is corrupt."""
-    if len(line) > bounds.EVENT_LINE_BYTES_MAX:
+    if len(line) > constants.EVENT_LINE_BYTES_MAX:
         return None
     try:
         item = json.loads(line)
@@ -283,7 +283,7 @@ class EarlyEventBuffer:
         buffer is full."""
         with self._lock:
             self._events.append(_BufferedEarlyEvent(event, wall_ms, at_s))
-            del self._events[: -bounds.EARLY_EVENTS_MAX]
+            del self._events[: -constants.EARLY_EVENTS_MAX]
             self.has_unwritten = self._file is not None
 
     def __len__(self) -> int:

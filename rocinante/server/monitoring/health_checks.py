@@ -16,8 +16,9 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from rocinante import protocol_texts
+from rocinante import error_fragments
 from rocinante.formats.agents import AgentState, AgentView
+from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.formats.health import (
     BACKEND_GROWN,
     Alert,
@@ -26,10 +27,9 @@ from rocinante.formats.health import (
     HealthSummary,
     sort_by_severity,
 )
-from rocinante.formats.links import LinkState, LinkView
 from rocinante.limits import LINK_SKEW_MS_MAX
 from rocinante.server.interfaces import NodeStatus, PeerView
-from rocinante.server.monitoring import bounds
+from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.alert_catalog import (
     ALERT_DEFINITIONS,
     MEMBER_SILENT,
@@ -81,10 +81,10 @@ class LoadWindow:
     def add(self, at_s: float, metrics: Mapping[str, float], ticks_skipped: int) -> None:
         samples = self._samples
         samples.append(_LoadSample(at_s, metrics.get("sync_ms", 0.0), metrics["lag_entries"], ticks_skipped))
-        while len(samples) > 1 and at_s - samples[1].at_s >= bounds.LOAD_WINDOW_S:
+        while len(samples) > 1 and at_s - samples[1].at_s >= constants.LOAD_WINDOW_S:
             samples.popleft()
         elapsed_s = at_s - samples[0].at_s
-        if elapsed_s >= bounds.LOAD_WINDOW_S:
+        if elapsed_s >= constants.LOAD_WINDOW_S:
             skipped = (ticks_skipped - samples[0].ticks_skipped) / elapsed_s
             _, *in_window = samples  # the first sample covers the time before the window
             self.current = SustainedLoad(
@@ -110,8 +110,8 @@ def check_node(
         return alerts  # the alarm already includes the remedy
     if status.role == "not_ready":
         reason = status.not_ready_reason or "not ready"
-        level = HealthLevel.WARN if reason.startswith(protocol_texts.STARTING) else HealthLevel.BAD
-        advice = {"advice": "re-enable gRPC"} if reason == protocol_texts.GRPC_DISABLED else {}
+        level = HealthLevel.WARN if reason.startswith(error_fragments.STARTING) else HealthLevel.BAD
+        advice = {"advice": "re-enable gRPC"} if reason == error_fragments.GRPC_DISABLED else {}
         text = f"{name} is not participating in the cluster ({reason})"
         return [create_alert("not-ready", name, text, level=level, **advice), *alerts]
     if not status.leader:
@@ -155,7 +155,7 @@ def is_transient(alert: Alert, now_ms: int) -> bool:
 
     This applies to a recent loss of the leader: a new one is usually elected before the peers read the report. A start
     time of 0 means that the node has just started and does not know it."""
-    return alert.kind == NO_LEADER and (not alert.since_ms or now_ms - alert.since_ms < bounds.ELECTION_GRACE_MS)
+    return alert.kind == NO_LEADER and (not alert.since_ms or now_ms - alert.since_ms < constants.ELECTION_GRACE_MS)
 
 
 def is_recordable(alert: Alert, uptime_ms: int) -> bool:
@@ -163,24 +163,24 @@ def is_recordable(alert: Alert, uptime_ms: int) -> bool:
 
     A backend surge is not, because it outlasts the leader that reports it. Neither is a normal startup, or a peer that
     a recently started node has never heard from, because the first connection can take many seconds on a busy host."""
-    is_connecting = alert.kind == MEMBER_SILENT and not alert.since_ms and uptime_ms < bounds.CONNECT_GRACE_MS
+    is_connecting = alert.kind == MEMBER_SILENT and not alert.since_ms and uptime_ms < constants.CONNECT_GRACE_MS
     return alert.kind not in (BACKEND_GROWN, STARTING) and not is_connecting
 
 
 def _is_awaiting_first_contact(status: NodeStatus, peer: PeerView) -> bool:
     """Returns whether this node has just started and has not heard from `peer` yet, so the peer may still be
     healthy."""
-    return not peer.connected and peer.heard_ms < 0 and status.uptime_ms < bounds.STARTUP_GRACE_MS
+    return not peer.connected and peer.heard_ms < 0 and status.uptime_ms < constants.STARTUP_GRACE_MS
 
 
 def _check_node_load(name: str, load: SustainedLoad) -> list[Alert]:
     alerts = []
-    if load.sync_ms > bounds.SYNC_MS_MAX:
+    if load.sync_ms > constants.SYNC_MS_MAX:
         text = f"{name} has a slow disk: a synced write takes {load.sync_ms:.0f} ms"
         alerts.append(create_alert("disk-slow", name, text))
-    if load.ticks_skipped > bounds.TICKS_SKIPPED_MAX:
+    if load.ticks_skipped > constants.TICKS_SKIPPED_MAX:
         alerts.append(create_alert("processor-short", name, f"{name} is slow: it is not getting enough CPU time"))
-    if load.lag_entries > bounds.LAG_ENTRIES_MAX:
+    if load.lag_entries > constants.LAG_ENTRIES_MAX:
         alerts.append(create_alert("behind", name, f"{name} is {load.lag_entries:,.0f} log entries behind"))
     return alerts
 
@@ -256,7 +256,7 @@ def _check_outbound_link(link: LinkView, local_datacenter: str) -> list[Alert]:
 
 def _is_lagging(state: LinkState, lag_ms: int) -> bool:
     """Returns whether the replication lag of a working link exceeds the alert threshold."""
-    return lag_ms > (bounds.LINK_SYNC_LAG_MS_MAX if state is LinkState.SYNCING else bounds.LINK_LAG_MS_MAX)
+    return lag_ms > (constants.LINK_SYNC_LAG_MS_MAX if state is LinkState.SYNCING else constants.LINK_LAG_MS_MAX)
 
 
 def check_agents(agents: Iterable[AgentView], reporting_elsewhere: Iterable[int], now_ms: int) -> list[Alert]:
@@ -274,7 +274,7 @@ def check_agents(agents: Iterable[AgentView], reporting_elsewhere: Iterable[int]
         elif agent.state is AgentState.NOT_READY:
             text = f"agent {name} is not ready: {agent.problem or 'no reason reported'}"
             alerts.append(create_alert("agent-not-ready", name, text))
-        elif agent.lag_ms > bounds.AGENT_LAG_MS_MAX:
+        elif agent.lag_ms > constants.AGENT_LAG_MS_MAX:
             text = f"the cluster is accepting writes from agent {name} too slowly or not at all"
             alerts.append(create_alert("agent-behind", name, text))
         elif _has_low_failover_coverage(agent):
@@ -284,9 +284,9 @@ def check_agents(agents: Iterable[AgentView], reporting_elsewhere: Iterable[int]
 
 
 def _has_low_failover_coverage(agent: AgentView) -> bool:
-    if agent.coverage is None or agent.up_ms < bounds.COVERAGE_WARMUP_MS:
+    if agent.coverage is None or agent.up_ms < constants.COVERAGE_WARMUP_MS:
         return False
-    return agent.coverage < bounds.COVERAGE_MIN
+    return agent.coverage < constants.COVERAGE_MIN
 
 
 def merge_alerts(
@@ -354,7 +354,7 @@ def _check_reachability(
     for subject, observers in reports_by_subject.items():
         worst = max(observers.values(), key=lambda alert: alert.level.rank)
         reachable_from = [name for name in alerts_by_node if name not in observers and name != subject]
-        if reachable_from and worst.since_ms < now_ms - bounds.PARTITION_CONFIRM_MS:
+        if reachable_from and worst.since_ms < now_ms - constants.PARTITION_CONFIRM_MS:
             text = (
                 f"{subject} is unreachable from {_join_names(observers)}, but reachable from "
                 f"{_join_names(reachable_from)}"
@@ -406,7 +406,7 @@ def _join_names(names: Iterable[str]) -> str:
 
 
 RESOLVE_DELAY_MS: Final = dict.fromkeys(
-    ("link-down", "link-behind", "link-out-down", "link-out-behind", "link-clock-skew"), bounds.LINK_RESOLVE_DELAY_MS
+    ("link-down", "link-behind", "link-out-down", "link-out-behind", "link-clock-skew"), constants.LINK_RESOLVE_DELAY_MS
 )
 """How long an alert must be absent before it is resolved, by kind. Other kinds are resolved immediately."""
 

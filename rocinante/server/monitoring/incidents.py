@@ -8,9 +8,9 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
-from rocinante import protocol_texts
+from rocinante import error_fragments
 from rocinante.formats.health import Alert, ClusterEvent, HealthLevel, Incident, IncidentEpisode, incident_from_event
-from rocinante.server.monitoring import bounds
+from rocinante.server.monitoring import constants
 
 _DIGITS: Final = re.compile(r"\d+")
 
@@ -24,7 +24,7 @@ def alert_key(item: Alert | ClusterEvent) -> tuple[str, str, str]:
     return (
         item.kind,
         item.subject,
-        _DIGITS.sub("", item.text.removeprefix(protocol_texts.ALARM_OVER)) if is_alarm else "",
+        _DIGITS.sub("", item.text.removeprefix(error_fragments.ALARM_OVER)) if is_alarm else "",
     )
 
 
@@ -69,7 +69,7 @@ class IncidentTimeline:
             self._incidents.append(incident_from_event(event))
         else:
             index = self._latest_index.get(key)
-            if index is None or event.at_ms - self._incidents[index].to_ms > bounds.RECURRENCE_WINDOW_MS:
+            if index is None or event.at_ms - self._incidents[index].to_ms > constants.RECURRENCE_WINDOW_MS:
                 self._latest_index[key] = len(self._incidents)
                 self._incidents.append(incident_from_event(event))
             # Reported by a second node or by a new leader.

@@ -18,6 +18,7 @@ from types import MappingProxyType
 from typing import Final
 
 from rocinante.formats.agents import AgentState
+from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.formats.health import (
     BUSIEST_BACKEND,
     FLOW_DATA_KINDS,
@@ -31,10 +32,9 @@ from rocinante.formats.health import (
     TrafficView,
     metrics_by_name,
 )
-from rocinante.formats.links import LinkState, LinkView
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import NodePort, NodeStatus
-from rocinante.server.monitoring import bounds
+from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.alert_catalog import create_alert
 from rocinante.server.monitoring.anomalies import AnomalyDetector, BackendSurge
 from rocinante.server.monitoring.event_log import EarlyEventBuffer, EventLog, deduplicate_events, replace_file
@@ -179,14 +179,14 @@ class ClusterMonitor:
         if (
             fingerprint != self._fingerprint
             or is_active
-            or now_s - self._last_check_at[1] >= bounds.IDLE_CHECK_INTERVAL_S
+            or now_s - self._last_check_at[1] >= constants.IDLE_CHECK_INTERVAL_S
         ):
             self._fingerprint = fingerprint
             self.run_checks()
 
     @property
     def _was_recently_queried(self) -> bool:
-        return self._env.monotonic() - self._last_query_s < bounds.ACTIVE_AFTER_QUERY_S
+        return self._env.monotonic() - self._last_query_s < constants.ACTIVE_AFTER_QUERY_S
 
     def run_checks(self) -> None:
         """Collects metrics, evaluates alerts, records events, and prepares the report for the peers. Logs errors
@@ -208,7 +208,7 @@ class ClusterMonitor:
         self._is_peer_watched = any(report.watched for report in peer_reports.values() if report is not None)
         self._store_reports(peer_reports)
         if self._node.state.time_corrections and self._cluster_ms():
-            self._events.drop_events_after(now_ms + bounds.EVENT_AHEAD_MS_MAX)
+            self._events.drop_events_after(now_ms + constants.EVENT_AHEAD_MS_MAX)
         self._record_queued_events()
         self._record_status_changes(status, counts)
         own_alerts = self._evaluate_own_alerts(status, now_ms)
@@ -227,7 +227,7 @@ class ClusterMonitor:
         now_ms, now_s = self._node.now_ms(), self._env.monotonic()
         before_ms, before_s = self._last_check_at
         jump_ms = now_ms - before_ms - int(1000 * (now_s - before_s))
-        if before_ms and abs(jump_ms) > bounds.CLOCK_JUMP_MS:
+        if before_ms and abs(jump_ms) > constants.CLOCK_JUMP_MS:
             self._own_tracker.shift_timestamps(jump_ms)
             self._external_tracker.shift_timestamps(jump_ms)
         self._last_check_at = now_ms, now_s
@@ -244,7 +244,7 @@ class ClusterMonitor:
             if cached is None or cached[0] != peer.report:
                 cached = self._report_cache[peer.member.id] = peer.report, decode_report(peer.report), now_s
             _, report, received_s = cached
-            is_stale = peer.is_report_overdue or now_s - received_s > bounds.REPORT_STALE_S
+            is_stale = peer.is_report_overdue or now_s - received_s > constants.REPORT_STALE_S
             reports[peer.member.id] = mark_report_stale(peer.member.name, report) if is_stale and report else report
         return reports
 
@@ -298,7 +298,7 @@ class ClusterMonitor:
         """Returns whether a peer has events of this node's previous runs that are missing locally and may still
         arrive."""
         known_ms = self._events.latest_timestamps().get(self._node_id, 0)
-        is_waiting = self._env.monotonic() - self._start_s < bounds.OWN_EVENTS_WAIT_S
+        is_waiting = self._env.monotonic() - self._start_s < constants.OWN_EVENTS_WAIT_S
         return is_waiting and any(report.latest_event_ms.get(self._node_id, 0) > known_ms for report in reports)
 
     def _record_queued_events(self) -> None:
@@ -360,7 +360,7 @@ class ClusterMonitor:
 
         Only the leader records events for links and agents, but every node tracks when it first saw each alert. A node
         that has just started records nothing, because it has not found its leader and peers yet."""
-        if status.uptime_ms < bounds.STARTUP_GRACE_MS:
+        if status.uptime_ms < constants.STARTUP_GRACE_MS:
             return
         transitions = self._own_tracker.update(
             (alert for alert in own_alerts if is_recordable(alert, status.uptime_ms)), now_ms
@@ -445,7 +445,7 @@ class ClusterMonitor:
         nothing else."""
         if self._directory is None:
             return
-        is_due = self._env.monotonic() - self._saved_at >= bounds.HISTORY_SAVE_S
+        is_due = self._env.monotonic() - self._saved_at >= constants.HISTORY_SAVE_S
         if (
             is_due or self._events.has_unwritten_events or self._early_events.has_unwritten
         ) and not self._save_lock.locked():

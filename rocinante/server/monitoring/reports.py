@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError, Message
 from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass
 from rocinante.formats.health import Alert, ClusterEvent
 from rocinante.pb.v1 import monitoring_pb2 as pb
-from rocinante.server.monitoring import bounds
+from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.event_log import EMPTY_BATCH, EventBatch
 
 
@@ -47,12 +47,12 @@ def encode_report(report: HealthReport) -> bytes:
         figures=report.metrics,
         before=[pb.EventsKnown(node=node, at_ms=at_ms) for node, at_ms in report.event_batch.previous_ms.items()],
         known=[pb.EventsKnown(node=node, at_ms=at_ms) for node, at_ms in report.latest_event_ms.items()],
-        silent_agents=list(report.silent_agents)[: bounds.REPORT_AGENTS_MAX],
+        silent_agents=list(report.silent_agents)[: constants.REPORT_AGENTS_MAX],
         now_ms=report.now_ms,
         watched=report.watched,
     )
-    remaining_bytes = bounds.REPORT_BYTES_MAX - message.ByteSize()
-    alerts = (dataclass_to_message(pb.Concern, item) for item in report.alerts[: bounds.REPORT_ALERTS_MAX])
+    remaining_bytes = constants.REPORT_BYTES_MAX - message.ByteSize()
+    alerts = (dataclass_to_message(pb.Concern, item) for item in report.alerts[: constants.REPORT_ALERTS_MAX])
     remaining_bytes -= _append_within_limit(message.concerns, alerts, remaining_bytes)
     _append_within_limit(
         message.events, (dataclass_to_message(pb.Event, item) for item in report.event_batch.events), remaining_bytes
@@ -75,14 +75,14 @@ def _append_within_limit(repeated: Any, messages: Iterable[Message], capacity: i
 
 def decode_report(encoded: bytes) -> HealthReport | None:
     """Decodes a health report. Returns None if it is empty, too large or malformed."""
-    if not encoded or len(encoded) > bounds.REPORT_BYTES_MAX:
+    if not encoded or len(encoded) > constants.REPORT_BYTES_MAX:
         return None
     try:
         message = pb.NodeReport.FromString(encoded)
     except DecodeError:
         return None
     return HealthReport(
-        alerts=tuple(message_to_dataclass(Alert, item) for item in message.concerns[: bounds.REPORT_ALERTS_MAX]),
+        alerts=tuple(message_to_dataclass(Alert, item) for item in message.concerns[: constants.REPORT_ALERTS_MAX]),
         metrics=tuple(value if math.isfinite(value) else math.nan for value in message.figures),
         event_batch=EventBatch(
             tuple(message_to_dataclass(ClusterEvent, item) for item in message.events),
@@ -97,5 +97,5 @@ def decode_report(encoded: bytes) -> HealthReport | None:
 
 def truncate_text(text: str) -> str:
     """Truncates a long alert or event text, so that a report with many alarms stays within its size limit."""
-    length_max = bounds.TEXT_CHARACTERS_MAX
+    length_max = constants.TEXT_CHARACTERS_MAX
     return text if len(text) <= length_max else f"{text[: length_max - 1]}…"

@@ -10,8 +10,8 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from rocinante.formats.datacenter_links import LinkView
 from rocinante.formats.health import NODE_METRIC_NAMES
-from rocinante.formats.links import LinkView
 from rocinante.server.interfaces import NodeStatus
 
 _PAGE_BYTES: Final = resource.getpagesize()

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from rocinante.errors import InvalidArgument
 from rocinante.formats.health import NODE_METRIC_NAMES, NODE_METRICS, MetricSeries
-from rocinante.server.monitoring import bounds
+from rocinante.server.monitoring import constants
 
 logger = logging.getLogger(__name__)
 _FORMAT_VERSION: Final = 1
@@ -36,7 +36,7 @@ class MetricsHistory:
         with self._lock:
             rings = self._nodes.get(node)
             if rings is None:
-                if len(self._nodes) >= bounds.HISTORY_NODES_MAX:
+                if len(self._nodes) >= constants.HISTORY_NODES_MAX:
                     del self._nodes[min(self._nodes, key=lambda node_id: self._nodes[node_id].last_ms)]
                 rings = self._nodes[node] = NodeMetricRings()
             rings.add(now_ms, values)

@@ -12,7 +12,7 @@ from typing import Final
 from rocinante import log_queue
 from rocinante.errors import EXIT_STORAGE, EXIT_TEMPORARY, StorageError
 from rocinante.raft.types import LostEntries
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.storage import is_disk_full, is_resource_exhausted, is_transient_error
 from rocinante.storage.types import KeyStoreError
 
@@ -37,7 +37,7 @@ def run_failure_callbacks(error: Exception) -> None:
     if _failure_callbacks:
         thread = threading.Thread(target=run_callbacks, name="last-words", daemon=True)
         thread.start()
-        thread.join(bounds.FAILURE_NOTIFY_TIMEOUT_S)
+        thread.join(constants.FAILURE_NOTIFY_TIMEOUT_S)
 
 
 def abort_process(error: Exception) -> None:

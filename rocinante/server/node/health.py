@@ -22,10 +22,10 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rocinante.error_fragments import Alarm
 from rocinante.errors import ResourceExhausted, RocinanteError
-from rocinante.protocol_texts import Alarm
 from rocinante.raft.types import NONE
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.state.command import CommandKind
 
 if TYPE_CHECKING:
@@ -126,7 +126,8 @@ class CanaryRequest:
         # A leader with a full disk rejects writes immediately. That condition has its own alarm, and reads must
         # continue.
         is_rejected = (
-            isinstance(error, ResourceExhausted) and self._monotonic() - self.sent_at < bounds.CANARY_REJECTION_WINDOW_S
+            isinstance(error, ResourceExhausted)
+            and self._monotonic() - self.sent_at < constants.CANARY_REJECTION_WINDOW_S
         )
         if error is None or is_rejected:
             self.succeeded += 1
@@ -213,7 +214,7 @@ class HealthMonitor:
 
     @property
     def _stall_timeout_s(self) -> float:
-        return max(bounds.STALL_S_MIN, self._admission.config.timers.request_timeout_ms / 1000)
+        return max(constants.STALL_S_MIN, self._admission.config.timers.request_timeout_ms / 1000)
 
     def register_activities(self, directory: str, servers: Iterable[MonitoredActivity] = ()) -> None:
         """Registers the activities to monitor. `directory` is the location of the log, and `servers` are the activities
@@ -257,7 +258,7 @@ class HealthMonitor:
         while not self._stopped.wait(self._poll_interval_s()):
             try:
                 self._try_first_read()
-                if self._monotonic() - self._checked_at >= bounds.HEALTH_INTERVAL_S:
+                if self._monotonic() - self._checked_at >= constants.HEALTH_INTERVAL_S:
                     self.check()
             except RocinanteError as error:
                 logger.debug("health check: %s", error)  # the ingress queue is full, so the event loop has stalled
@@ -266,7 +267,7 @@ class HealthMonitor:
 
     def _poll_interval_s(self) -> float:
         is_starting = (self.awaits_first_read and self._admission.enabled) or any(self._first_read_state)
-        return bounds.FIRST_READ_POLL_S if is_starting else bounds.HEALTH_INTERVAL_S
+        return constants.FIRST_READ_POLL_S if is_starting else constants.HEALTH_INTERVAL_S
 
     def _try_first_read(self) -> None:
         """Sends the first canary read as soon as there is a leader. Notifies the peers if the read takes more than one
@@ -282,7 +283,7 @@ class HealthMonitor:
         """Samples all activities, publishes the verdict, and sends the canaries that are due."""
         now = self._monotonic()
         # Cap the elapsed time: no activity could make progress while the entire process was paused.
-        elapsed_s, was_paused = min(now - self._checked_at, bounds.HEALTH_STEP_MAX_S), self._was_paused(now)
+        elapsed_s, was_paused = min(now - self._checked_at, constants.HEALTH_STEP_MAX_S), self._was_paused(now)
         is_admitted = not self._admission.rejection_reason
         has_leader = is_admitted and self._admission.leader != NONE
         self._track_failed_writes()
@@ -290,7 +291,7 @@ class HealthMonitor:
             self._reads_before_start = self._read_canary.succeeded
         if not has_leader:
             self._read_canary.is_pending = True  # a read would fail without a leader
-        elif self._read_canary.is_pending or now - self._read_canary.sent_at >= bounds.CANARY_READ_INTERVAL_S:
+        elif self._read_canary.is_pending or now - self._read_canary.sent_at >= constants.CANARY_READ_INTERVAL_S:
             self._read_canary.send()
         self._has_joined = is_admitted and (self._has_joined or has_leader)
         for detector in self._detectors:
@@ -307,7 +308,7 @@ class HealthMonitor:
             stalled = [detector for detector in stalled if detector.activity.scope is not ProgressDependency.CLUSTER]
         self._leaderless_verdict = self._build_verdict(stalled)
         self._report_verdict(self._leaderless_verdict)
-        if has_leader and self._write_detector.waited_s >= bounds.CANARY_WRITE_AFTER_S:
+        if has_leader and self._write_detector.waited_s >= constants.CANARY_WRITE_AFTER_S:
             # Run on the driver, because the proposer's lock may be the cause of the stall.
             self._replica.ingress.put_callback(self._write_canary.send)
         self._probe_idle_disk(now)
@@ -331,13 +332,13 @@ class HealthMonitor:
             or self._admission.rejection_reason
         ):
             self._last_sync_count, self._synced_at = replica.wal_writer.write_count, now
-        elif now - self._synced_at >= bounds.CANARY_SYNC_AFTER_S:
+        elif now - self._synced_at >= constants.CANARY_SYNC_AFTER_S:
             self._synced_at = now
             replica.ingress.put_callback(replica.driver.core.request_sync)
 
     def _build_verdict(self, stalled: list[StallDetector]) -> HealthVerdict:
         stall_timeout_s = self._stall_timeout_s
-        liveness_timeout_s = bounds.STALL_LIVENESS_FACTOR * stall_timeout_s
+        liveness_timeout_s = constants.STALL_LIVENESS_FACTOR * stall_timeout_s
         local = (
             detector
             for detector in stalled

@@ -20,6 +20,7 @@ from rocinante.net.tls import TlsManager
 from rocinante.raft.options import RaftOptions
 from rocinante.raft.types import NONE
 from rocinante.server.auth.policy_store import PolicyStore
+from rocinante.server.datacenter_links import LinkDialer, LinkManager
 from rocinante.server.interfaces import (
     ClusterMember,
     LogEntrySummary,
@@ -30,9 +31,8 @@ from rocinante.server.interfaces import (
     SessionRequestId,
     SnapshotInfo,
 )
-from rocinante.server.links import LinkDialer, LinkManager
 from rocinante.server.monitoring import ClusterMonitor
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.bootstrap import DEFAULT_DEPENDENCIES, NodeDependencies, StartupState
 from rocinante.server.node.consensus.log_view import describe_last_entries
 from rocinante.server.node.consensus.recovery import BOOTSTRAP_INDEX
@@ -174,7 +174,7 @@ class Node:
         """Notifies the peers that this node is exiting because of a disk failure, and records the failure on disk if
         that is still possible."""
         self.monitor.record_disk_failure(str(error))
-        self.replica.broadcast_info_and_wait(bounds.FAILURE_NOTIFY_TIMEOUT_S)
+        self.replica.broadcast_info_and_wait(constants.FAILURE_NOTIFY_TIMEOUT_S)
         self.monitor.save()
 
     def drain(self, timeout_s: float) -> None:

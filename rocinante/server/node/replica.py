@@ -13,7 +13,7 @@ from concurrent.futures import Future
 from functools import partial
 from math import inf
 
-from rocinante import limits, protocol_texts
+from rocinante import error_fragments, limits
 from rocinante.config import NodeConfig
 from rocinante.errors import OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.net.dial import DialFunction
@@ -21,10 +21,10 @@ from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
 from rocinante.raft.types import RaftRole
 from rocinante.server.auth.policy_store import PolicyStore
+from rocinante.server.datacenter_links import LinkManager
 from rocinante.server.interfaces import ReadPoint
-from rocinante.server.links import LinkManager
 from rocinante.server.monitoring import ClusterMonitor
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.bootstrap import NodeDependencies, StartupState, create_raft_core, member_from_config
 from rocinante.server.node.consensus.cluster_version import ClusterVersionUpgrader
 from rocinante.server.node.consensus.drain import DrainController
@@ -42,7 +42,7 @@ from rocinante.server.node.requests.proposer import Proposer
 from rocinante.server.node.requests.quotas import QuotaManager
 from rocinante.server.node.requests.read_index import AppliedIndexTracker, PendingRead, ReadCoordinator
 from rocinante.state.command import CommandKind, encode_framed_command
-from rocinante.state.links.commands import encode_link_time
+from rocinante.state.datacenter_links.commands import encode_link_time
 from rocinante.state.versions import LATEST_CLUSTER_VERSION
 from rocinante.version import PROTOCOL_VERSION, __version__
 
@@ -151,7 +151,9 @@ class Replica:
             die=deps.on_fatal_error,
         )
         if tail_entries := [
-            entry for entry in startup_state.loaded.entries[-bounds.LOG_TAIL_ENTRIES_MAX :] if not entry.evicted_bytes
+            entry
+            for entry in startup_state.loaded.entries[-constants.LOG_TAIL_ENTRIES_MAX :]
+            if not entry.evicted_bytes
         ]:
             self.driver.log_tail.add(tail_entries)
         self.driver.on_peer_time = self._clock.observe_peer
@@ -249,7 +251,7 @@ class Replica:
         role, term or leader changes."""
         status = published.status
         if self._log_conflict.check_for_conflict():
-            self.switch.fail_pending_requests(f"{protocol_texts.NOT_READY}: {self.admission.log_conflict}")
+            self.switch.fail_pending_requests(f"{error_fragments.NOT_READY}: {self.admission.log_conflict}")
         if status.role is RaftRole.LEADER and not self._clock.first_sync_ms:
             # After a full cluster outage, writes must not be stamped with the time at which the cluster stopped.
             self._clock.advance_as_leader()
@@ -330,7 +332,7 @@ class Replica:
         return {
             peer: info.links
             if (info := self.transport.get_node_info(peer))
-            and self.transport.ms_since_contact(peer) <= bounds.PEER_REPORT_TTL_MS
+            and self.transport.ms_since_contact(peer) <= constants.PEER_REPORT_TTL_MS
             else b""
             for peer in peers
         }

@@ -18,7 +18,7 @@ from rocinante.raft.status import RaftStatus
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.interfaces import ClusterMember, PeerView
 from rocinante.server.monitoring.stats import NodeCounters
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
 from rocinante.server.node.maintenance.housekeeping import Housekeeping
 from rocinante.server.node.persistence.snapshotter import Snapshotter
@@ -218,8 +218,8 @@ class AgentRegistry:
             self._reports.pop(view.instance, None)
             self._reports[view.instance] = view, now_s
             while (
-                len(self._reports) > bounds.AGENTS_MAX
-                or now_s - self._oldest_report_time_s() > bounds.AGENT_REPORT_TTL_S
+                len(self._reports) > constants.AGENTS_MAX
+                or now_s - self._oldest_report_time_s() > constants.AGENT_REPORT_TTL_S
             ):
                 del self._reports[next(iter(self._reports))]
 

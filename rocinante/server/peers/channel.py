@@ -31,7 +31,7 @@ from rocinante.net.scheduler import get_scheduler
 from rocinante.net.tokens import TokenStore, bearer_metadata
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.server.interfaces import ClusterMember
-from rocinante.server.peers import bounds
+from rocinante.server.peers import constants
 from rocinante.server.peers.codec import EncodedMessage, encode_batch
 
 logger = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ METADATA_NOT_MEMBER: Final = "rocinante-not-a-member-at"
 """The gRPC metadata key on the rejection of a non-member. Its value is the log index at which the rejecting node knows
 that the sender is not a member."""
 
-KEEPALIVE: Final = KeepaliveOptions(bounds.PEER_KEEPALIVE_S, bounds.PEER_KEEPALIVE_TIMEOUT_S)
+KEEPALIVE: Final = KeepaliveOptions(constants.PEER_KEEPALIVE_S, constants.PEER_KEEPALIVE_TIMEOUT_S)
 _REJECTION_STATUSES: Final = (GrpcStatus.FAILED_PRECONDITION, GrpcStatus.UNAUTHENTICATED, GrpcStatus.PERMISSION_DENIED)
 
 
@@ -75,7 +75,7 @@ class PeerChannel:
         self.hello = hello
         self._policy_store = policy_store or TokenStore()
         self._dial = dial
-        self.dial_timeout_s: Callable[[], float] = lambda: bounds.PEER_DIAL_TIMEOUT_S
+        self.dial_timeout_s: Callable[[], float] = lambda: constants.PEER_DIAL_TIMEOUT_S
         self._on_change = on_change
         self._on_peer_exit = on_peer_exit
         self._on_not_member = on_not_member
@@ -139,14 +139,14 @@ class PeerChannel:
                 self._log_error_once(connect_error)
                 self._last_error = connect_error
                 await self._probe_peer_exit()
-            max_delay_s = bounds.PEER_REJECTED_REDIAL_S if self._rejected else bounds.PEER_REDIAL_MS_MAX / 1000
+            max_delay_s = constants.PEER_REJECTED_REDIAL_S if self._rejected else constants.PEER_REDIAL_MS_MAX / 1000
             await asyncio.sleep(random.uniform(0.5, 1.0) * max_delay_s)
 
     def _log_error_once(self, connect_error: str) -> None:
         """Logs each distinct connection error only once until the peer reconnects.
 
         The channel retries several times per second, and the errors often alternate."""
-        if connect_error not in self._logged_errors and len(self._logged_errors) < bounds.PEER_LOGGED_ERRORS_MAX:
+        if connect_error not in self._logged_errors and len(self._logged_errors) < constants.PEER_LOGGED_ERRORS_MAX:
             self._logged_errors.add(connect_error)
             logger.info("%s channel to %s (%s): %s", self.kind, self.peer.name, self.peer.endpoint, connect_error)
 
@@ -219,10 +219,10 @@ class PeerChannel:
             peer_ip = self.peer.address
         if self._on_peer_exit is None or not self.connect_count or not peer_ip or self._exit_reported:
             return
-        for delay_s in (0.0, *bounds.PEER_EXIT_PROBE_DELAYS_S):
+        for delay_s in (0.0, *constants.PEER_EXIT_PROBE_DELAYS_S):
             await asyncio.sleep(delay_s)
             try:
-                async with asyncio.timeout(bounds.PEER_EXIT_PROBE_TIMEOUT_S):
+                async with asyncio.timeout(constants.PEER_EXIT_PROBE_TIMEOUT_S):
                     _, writer = await asyncio.open_connection(peer_ip, self.peer.port)
             except ConnectionRefusedError:
                 self._exit_reported = True
@@ -240,7 +240,7 @@ class PeerChannel:
         # Delay the log message. Otherwise a peer that is not ready or rejects this node would flood the log with
         # connects and disconnects.
         self._stable_timer = asyncio.get_running_loop().call_later(
-            bounds.PEER_STABLE_CONNECTION_S, self._on_stream_stable
+            constants.PEER_STABLE_CONNECTION_S, self._on_stream_stable
         )
         self._on_change()
 
@@ -295,7 +295,7 @@ class PeerChannel:
                 self._flush_scheduled = True
                 self._call.wait_writable().add_done_callback(self._flush_outbox)
                 return
-            chunks = encode_batch(self.outbox.take(bounds.PEER_BATCH_BYTES_MAX))
+            chunks = encode_batch(self.outbox.take(constants.PEER_BATCH_BYTES_MAX))
             self._call.write_nowait(*chunks)
             self._sent_batches += 1
             self._bytes += sum(map(len, chunks))

@@ -23,7 +23,7 @@ from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import Message, MessageType
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import ClusterMember
-from rocinante.server.peers import bounds
+from rocinante.server.peers import constants
 from rocinante.server.peers.channel import KEEPALIVE, PeerChannel, PeerOutbox
 from rocinante.server.peers.codec import EncodedMessage, encode_config, encode_frame, encode_message
 from rocinante.storage.types import SnapshotFile, SnapshotReader
@@ -52,11 +52,11 @@ class PeerReportTimer:
         self._arrived_at = now
 
     def is_overdue(self, now: float) -> bool:
-        is_backlog = self._arrived_at is not None and self._arrived_at - self._resumed_at < bounds.REPORT_BACKLOG_S
+        is_backlog = self._arrived_at is not None and self._arrived_at - self._resumed_at < constants.REPORT_BACKLOG_S
         return is_backlog or self._has_timed_out(now)
 
     def _has_timed_out(self, now: float) -> bool:
-        return self._arrived_at is not None and (now - self._arrived_at) * 1000 > bounds.PEER_CONTACT_TIMEOUT_MS
+        return self._arrived_at is not None and (now - self._arrived_at) * 1000 > constants.PEER_CONTACT_TIMEOUT_MS
 
 
 @dataclass(slots=True)
@@ -131,7 +131,7 @@ class PeerTransport:
 
     def _create_peer_connection(self, member: ClusterMember) -> _PeerConnection:
         def create_channel(kind: str, messages_max: int) -> PeerChannel:
-            outbox = PeerOutbox(messages_max=messages_max, bytes_max=bounds.PEER_QUEUE_BYTES_MAX)
+            outbox = PeerOutbox(messages_max=messages_max, bytes_max=constants.PEER_QUEUE_BYTES_MAX)
             on_peer_exit = self.on_disconnect if kind == "heartbeat" else None
             on_not_member = partial(self.on_not_member, member.id)
             hello = self._build_hello_message(member.id, kind)
@@ -139,13 +139,13 @@ class PeerTransport:
                 kind, member, hello, outbox, self.on_change, on_peer_exit, on_not_member, self._policy_store, self._dial
             )
 
-        append = create_channel("append", bounds.PEER_QUEUE_MESSAGES_MAX)
-        heartbeat = create_channel("heartbeat", bounds.PEER_HEARTBEAT_QUEUE_MESSAGES_MAX)
+        append = create_channel("append", constants.PEER_QUEUE_MESSAGES_MAX)
+        heartbeat = create_channel("heartbeat", constants.PEER_HEARTBEAT_QUEUE_MESSAGES_MAX)
         append.dial_timeout_s = heartbeat.dial_timeout_s = self._get_dial_timeout_s
         return _PeerConnection(member, append, heartbeat, channels=(append, heartbeat))
 
     def _get_dial_timeout_s(self) -> float:
-        return max(bounds.PEER_DIAL_TIMEOUT_S, self.election_ms() / 1000)
+        return max(constants.PEER_DIAL_TIMEOUT_S, self.election_ms() / 1000)
 
     def _build_hello_message(self, to: int, channel: str) -> pb.Hello:
         return pb.Hello(
@@ -270,7 +270,7 @@ class PeerTransport:
         link = self._list_channels.get(peer_id)
         if link is None or not all(channel.outbox.is_open for channel in link.channels):
             return False
-        return 0 <= self.ms_since_contact(peer_id) <= bounds.PEER_CONTACT_TIMEOUT_MS
+        return 0 <= self.ms_since_contact(peer_id) <= constants.PEER_CONTACT_TIMEOUT_MS
 
     def get_connect_error(self, peer_id: int) -> str:
         """Returns a human-readable reason why this node cannot connect to a peer, or "" if it is connected or the
@@ -329,7 +329,7 @@ class SnapshotTransfer:
     Appends and heartbeats continue on their own channels. `on_done(ok)` is called exactly once, on the transfer's
     thread."""
 
-    dial_timeout_s: float = bounds.PEER_DIAL_TIMEOUT_S
+    dial_timeout_s: float = constants.PEER_DIAL_TIMEOUT_S
 
     def __init__(
         self,

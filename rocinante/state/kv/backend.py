@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.native.ordered_store import BulkScanner
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv.index import BlockKeyCounter, BlockKeyCounts, KeyIndex
 from rocinante.state.kv.overlay import KeyOverlay
 from rocinante.state.kv.records import get_common_scan_end
@@ -163,7 +163,7 @@ class KeyBackend:
 
         With `skip_values`, values may be `UNREAD`. Scans at most `keys_max` keys, including deleted ones (0 means
         `KV_CHUNK_KEYS`)."""
-        keys_max = keys_max or bounds.KV_CHUNK_KEYS
+        keys_max = keys_max or constants.KV_CHUNK_KEYS
         with lock:
             recent, last_key = self.overlay.read_chunk(span, revision, keys_max)
             below, flushed_revision = self._base, self.flushed_revision
@@ -177,7 +177,7 @@ class KeyBackend:
             for pair in loaded_pairs:
                 pairs.append(pair)
                 value_bytes += len(pair[1].value or b"")
-                if value_bytes > bounds.KV_CHUNK_BYTES:
+                if value_bytes > constants.KV_CHUNK_BYTES:
                     last_key = pair[0]
                     break
         return pairs, None if last_key is None else KeySpan(last_key, span.end, includes_start=False)
@@ -187,7 +187,7 @@ class KeyBackend:
     ) -> tuple[list[tuple[bytes, list[Version]]], KeySpan | None]:
         """Returns the first keys of a range, each with all versions that are still needed at `revision` after a
         compaction at `compacted`, and the remaining range. Values may be `UNREAD`."""
-        keys_max = bounds.KV_CHUNK_KEYS
+        keys_max = constants.KV_CHUNK_KEYS
         with lock:
             # A compaction may remove a tombstone from memory before it is flushed, in which case the disk still has the
             # key. However, only the disk has all versions that an older compaction retained.

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from rocinante.limits import MIB
 from rocinante.native.ordered_store import BulkScanner, OrderedKeyValueStore
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv.backend import EMPTY_BASE, DiskReference, KeyBackend
 from rocinante.state.kv.index import BlockKeyCounter, RecentKeyIndex
 from rocinante.state.kv.overlay import KeyOverlay
@@ -201,7 +201,7 @@ class DiskBackend(KeyBackend):
     def is_flush_due(self) -> bool:
         """Returns whether enough changes are queued to justify a flush. A small batch costs almost as much as a large
         one."""
-        return self.flush_queue.size_bytes >= bounds.KV_WRITE_BATCH_BYTES // 4 or self._reloader is not None
+        return self.flush_queue.size_bytes >= constants.KV_WRITE_BATCH_BYTES // 4 or self._reloader is not None
 
     def compact_step(self) -> bool:
         """Runs one step of the on-disk compaction. Returns whether there was any work."""

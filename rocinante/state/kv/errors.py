@@ -14,7 +14,7 @@ from rocinante.errors import (
     ResourceExhausted,
     RocinanteError,
 )
-from rocinante.state import bounds
+from rocinante.state import constants
 
 empty_key: Final = partial(InvalidArgument, "", "etcdserver: key is not provided")
 key_not_found: Final = partial(InvalidArgument, "", "etcdserver: key not found")
@@ -31,7 +31,7 @@ compacted: Final = partial(OutOfRange, "etcdserver: mvcc: required revision has 
 future_revision: Final = partial(OutOfRange, "etcdserver: mvcc: required revision is a future revision")
 response_too_large: Final = partial(
     ResourceExhausted,
-    f"the answer would have more than {bounds.RANGE_RESPONSE_BYTES_MAX} bytes: page through it with limit",
+    f"the answer would have more than {constants.RANGE_RESPONSE_BYTES_MAX} bytes: page through it with limit",
 )
 
 

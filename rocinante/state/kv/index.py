@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from sortedcontainers import SortedList
 
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv.versions import FROM_KEY, KeySpan, Version, VersionChange, get_main_revision, version_at
 
 _SPARSE_DIVISOR: Final = 16
@@ -34,7 +34,7 @@ class BlockKeyCounts(NamedTuple):
 
 def split_into_blocks(keys: Sequence[bytes]) -> BlockKeyCounts:
     """Splits sorted live keys into blocks. Accesses only one key per block."""
-    step = bounds.KV_BLOCK_KEYS // 2
+    step = constants.KV_BLOCK_KEYS // 2
     starts = range(0, len(keys), step)
     return BlockKeyCounts([keys[index] for index in starts], [min(step, len(keys) - index) for index in starts])
 
@@ -308,14 +308,14 @@ class BlockKeyCounter:
                 else len(keys)
             )
             self._key_counts[index] += sign * (end - start)
-            if self._key_counts[index] > bounds.KV_BLOCK_KEYS:
+            if self._key_counts[index] > constants.KV_BLOCK_KEYS:
                 self._oversized.add(self._start_keys[index])
             start = end
         self._total += sign * len(keys)
 
     def append_key(self, key: bytes) -> None:
         """Counts a key that sorts after all existing keys. Used while loading a snapshot."""
-        if self._key_counts[-1] >= bounds.KV_BLOCK_KEYS // 2:
+        if self._key_counts[-1] >= constants.KV_BLOCK_KEYS // 2:
             self._start_keys.append(key)
             self._key_counts.append(0)
         self._key_counts[-1] += 1
@@ -331,7 +331,7 @@ class BlockKeyCounter:
             if (
                 index < len(self._start_keys)
                 and self._start_keys[index] == start_key
-                and self._key_counts[index] > bounds.KV_BLOCK_KEYS
+                and self._key_counts[index] > constants.KV_BLOCK_KEYS
             ):
                 return KeySpan(start_key or b"\0", self._get_block_end(index))
         return None
@@ -339,7 +339,7 @@ class BlockKeyCounter:
     def split_block(self, block: KeySpan, keys: Sequence[bytes]) -> None:
         """Splits an oversized block. `keys` must be all of its live keys, in order."""
         index = bisect_right(self._start_keys, block.start) - 1 if block.start != b"\0" else 0
-        step = bounds.KV_BLOCK_KEYS // 2
+        step = constants.KV_BLOCK_KEYS // 2
         starts = range(0, len(keys), step)
         start_keys = [self._start_keys[index], *(keys[start] for start in starts[1:])]
         self._start_keys[index : index + 1] = start_keys
@@ -348,11 +348,11 @@ class BlockKeyCounter:
     def merge_sparse_blocks(self) -> None:
         """Merges adjacent blocks if most blocks have few keys. Afterward, any two adjacent blocks together hold more
         than half a block, so repeated calls have no work to do."""
-        if self._total * _SPARSE_DIVISOR >= len(self._start_keys) * bounds.KV_BLOCK_KEYS:
+        if self._total * _SPARSE_DIVISOR >= len(self._start_keys) * constants.KV_BLOCK_KEYS:
             return
         start_keys, merged = self._start_keys[:1], self._key_counts[:1]
         for start_key, key_count in zip(self._start_keys[1:], self._key_counts[1:], strict=True):
-            if merged[-1] + key_count <= bounds.KV_BLOCK_KEYS // 2:
+            if merged[-1] + key_count <= constants.KV_BLOCK_KEYS // 2:
                 merged[-1] += key_count
             else:
                 start_keys.append(start_key)

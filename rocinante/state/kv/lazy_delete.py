@@ -17,7 +17,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv.backend import KeyBackend
 from rocinante.state.kv.index import RecentKeyIndex
 from rocinante.state.kv.overlay import KeyOverlay
@@ -220,7 +220,7 @@ class DeferredDeletion:
         if revision < self.revision:
             return self.base.get_chunk(span, revision, lock, skip_values=skip_values, keys_max=keys_max)
         with lock:
-            recent, last_key = self._overlay.read_chunk(span, revision, keys_max or bounds.KV_CHUNK_KEYS)
+            recent, last_key = self._overlay.read_chunk(span, revision, keys_max or constants.KV_CHUNK_KEYS)
             hidden, parts = self._hidden, self._visible_spans(span)
         older: list[VersionPair] = []
         for part in parts:

@@ -14,7 +14,7 @@ from itertools import repeat
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.events import KvChangeRun, KvChanges, RevisionEvents
 from rocinante.state.kv import errors
 from rocinante.state.kv.backend import KeyBackend
@@ -162,9 +162,9 @@ class KvStore:
         if not range_end:
             return self.delete_if_present([key])
         span = KeySpan(key, range_end)
-        if self.keys.count_upper_bound(span) > bounds.KV_SYNC_DELETE_KEYS_MAX and self._can_defer(span):
+        if self.keys.count_upper_bound(span) > constants.KV_SYNC_DELETE_KEYS_MAX and self._can_defer(span):
             count = self.keys.count(span, self.read_revision, NO_LOCK)
-            if count is not None and count > bounds.KV_SYNC_DELETE_KEYS_MAX:
+            if count is not None and count > constants.KV_SYNC_DELETE_KEYS_MAX:
                 self._begin_deferred_deletion(count).hide_range(span, count)
                 return count
         with unlocked or NO_LOCK:
@@ -185,7 +185,7 @@ class KvStore:
         """Returns whether the current write can defer the deletion of `span`."""
         if (
             self._deferred_deletions is not None
-            and self._deferred_deletions.hidden_range_count >= bounds.KV_DEFERRED_DELETIONS_MAX
+            and self._deferred_deletions.hidden_range_count >= constants.KV_DEFERRED_DELETIONS_MAX
         ):
             return False
         return not any(map(span.contains, self._previous_versions))
@@ -196,8 +196,8 @@ class KvStore:
         if self._deferred_deletions is None:
             if self._changes:  # these changes also reach the backend in steps
                 self.keys.rollback(self._changes)
-            while len(self.deferred_deletions) >= bounds.KV_DEFERRED_DELETIONS_MAX:
-                self._run_deletion_step(bounds.KV_DELETE_STEP_KEYS, NO_LOCK, NO_LOCK)
+            while len(self.deferred_deletions) >= constants.KV_DEFERRED_DELETIONS_MAX:
+                self._run_deletion_step(constants.KV_DELETE_STEP_KEYS, NO_LOCK, NO_LOCK)
             self.keys = self._deferred_deletions = DeferredDeletion(self.keys, self.revision + 1)
             if self._changes:
                 self.keys.extend(self._changes)
@@ -206,7 +206,7 @@ class KvStore:
 
     def delete_existing(self, keys: list[bytes], unlocked: AbstractContextManager[object] = NO_LOCK) -> int:
         """Deletes `keys`, which must exist and be sorted. The current write must not change anything else."""
-        if len(keys) > bounds.KV_SYNC_DELETE_KEYS_MAX:
+        if len(keys) > constants.KV_SYNC_DELETE_KEYS_MAX:
             self._begin_deferred_deletion(len(keys)).hide_keys(keys)
             return len(keys)
         with unlocked:
@@ -328,11 +328,11 @@ class KvStore:
         """Applies one step of a deferred deletion and returns whether one was pending.
 
         May be called from any thread that holds no state machine lock. Does not affect the result of any read."""
-        return self._run_deletion_step(bounds.KV_DELETE_STEP_KEYS, *self.locks)
+        return self._run_deletion_step(constants.KV_DELETE_STEP_KEYS, *self.locks)
 
     def finish_deletions(self) -> None:
         """Completes all deferred deletions so that `base_backend` is up to date. Must be called between writes."""
-        while self._run_deletion_step(bounds.KV_DELETE_STEP_KEYS, NO_LOCK, NO_LOCK):
+        while self._run_deletion_step(constants.KV_DELETE_STEP_KEYS, NO_LOCK, NO_LOCK):
             pass
 
     def _run_deletion_step(self, changes_max: int, lock: StateLock, apply_lock: StateLock) -> bool:
@@ -394,7 +394,7 @@ class KvStore:
         never finish while each log entry makes thousands of changes."""
         appended, self._changes_since_step = 2 * self._changes_since_step, 0
         if isinstance(self.keys, DeferredDeletion):
-            pressure = self.keys.pending_bytes // bounds.KV_WRITE_BATCH_BYTES  # large puts can outpace the deletion
+            pressure = self.keys.pending_bytes // constants.KV_WRITE_BATCH_BYTES  # large puts can outpace the deletion
             if not pressure and self.base_backend.may_block:
                 return True  # `run_deletion_step` reads the keys without the lock
             return self._run_deletion_step(
@@ -437,7 +437,7 @@ class KvStore:
         self.revision += revisions
         if self.compacted < self.revision:
             self.compact(self.revision)
-        while self.compact_step(bounds.KV_COMPACT_STEP_CHANGES):
+        while self.compact_step(constants.KV_COMPACT_STEP_CHANGES):
             pass
 
 

@@ -16,7 +16,7 @@ from typing import Final
 from rocinante.errors import OutcomeUnknown, ResourceExhausted, RocinanteError
 from rocinante.formats import protobuf_wire
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv.mvcc import KvStore
 from rocinante.state.kv.validation import DELETE, PUT, RANGE, TxnOperation, iter_operations
 from rocinante.state.kv.versions import KeySpan, Version, VersionPair, add_key_values, merge_storage_layers
@@ -47,7 +47,7 @@ def should_defer_prev_kv(store: KvStore, request: DeletingRequest) -> bool:
             if any(map(span.contains, puts)):
                 return False
             count += store.keys.count_upper_bound(span)
-    return count > bounds.KV_SYNC_PREV_KV_KEYS_MAX
+    return count > constants.KV_SYNC_PREV_KV_KEYS_MAX
 
 
 def requests_range_prev_kv(request: rpc_pb2.TxnRequest) -> bool:
@@ -216,9 +216,9 @@ def _merge_recent_changes(
 def _encode_pairs(pairs: list[VersionPair]) -> Iterator[bytes]:
     """Encodes pairs in chunks that concatenate to one DeleteRangeResponse. Encoding blocks all other threads, and
     encoding everything in one call would take tens of milliseconds."""
-    for start in range(0, len(pairs), bounds.KV_CHUNK_KEYS):
+    for start in range(0, len(pairs), constants.KV_CHUNK_KEYS):
         part = rpc_pb2.DeleteRangeResponse()
-        add_key_values(part, pairs[start : start + bounds.KV_CHUNK_KEYS])
+        add_key_values(part, pairs[start : start + constants.KV_CHUNK_KEYS])
         yield part.SerializeToString()
 
 

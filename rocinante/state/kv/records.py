@@ -38,7 +38,7 @@ from rocinante.native.records import (
     encode_descending_position,
     encode_index_key_prefix,
 )
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv.versions import (
     FROM_KEY,
     UNREAD,
@@ -246,7 +246,7 @@ class RecordStore:
         for count, change in enumerate(self._iter_changes(first, last, changes_max)):
             key, (main, *_, value, _), _ = change
             if not revisions or revisions[-1][0] != main:
-                if count >= changes_max or size > bounds.KV_CHUNK_BYTES:
+                if count >= changes_max or size > constants.KV_CHUNK_BYTES:
                     return revisions, False
                 revisions.append((main, []))
             revisions[-1][1].append(change)

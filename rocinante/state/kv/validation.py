@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv import errors
 from rocinante.state.versions import ClusterVersion
 
@@ -64,7 +64,7 @@ def check_compact_request(request: rpc_pb2.CompactionRequest) -> None:
 def check_txn_request(request: rpc_pb2.TxnRequest, cluster_version: ClusterVersion) -> None:
     """Validates a transaction's keys, sizes, operation count and nesting depth, and checks that no key is written
     twice."""
-    for branch in _check_txn_operations(request, cluster_version, limits.TXN_OPERATIONS_MAX, bounds.TXN_DEPTH_MAX):
+    for branch in _check_txn_operations(request, cluster_version, limits.TXN_OPERATIONS_MAX, constants.TXN_DEPTH_MAX):
         _check_duplicate_keys(branch)
 
 
@@ -127,7 +127,7 @@ def _check_txn_branch(
                 branch.deletes.append((delete.key, delete.range_end))
             case "request_txn":
                 if depth_max <= 1:
-                    raise InvalidArgument("request_txn", f"nested more than {bounds.TXN_DEPTH_MAX} deep")
+                    raise InvalidArgument("request_txn", f"nested more than {constants.TXN_DEPTH_MAX} deep")
                 branch.nested.append(
                     _check_txn_operations(operation.request_txn, cluster_version, operations_max, depth_max - 1)
                 )

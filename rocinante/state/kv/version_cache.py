@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from rocinante import native
 from rocinante.native.ordered_store import OrderedKeyValueStore
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv.overlay import KeyOverlay
 from rocinante.state.kv.records import RecordStore
 from rocinante.state.kv.versions import FROM_KEY, UNREAD, KeySpan, Version, VersionChange, VersionPair
@@ -97,7 +97,7 @@ class VersionCacheWarmer:
     def read_batch(self, flushed_revision: int) -> CacheWarmupBatch:
         """Reads the latest versions of the next batch of keys. `flushed_revision` is the last revision on disk."""
         assert self._rest is not None
-        pairs, is_complete = self._records.scan_versions(self._rest, flushed_revision, bounds.KV_CACHE_WARMUP_KEYS)
+        pairs, is_complete = self._records.scan_versions(self._rest, flushed_revision, constants.KV_CACHE_WARMUP_KEYS)
         return CacheWarmupBatch(
             flushed_revision, pairs, None if is_complete else KeySpan(pairs[-1][0], FROM_KEY, includes_start=False)
         )
@@ -134,7 +134,7 @@ class KeyReloader:
     def load_batch(self, flushed_revision: int) -> bool:
         """Loads the next batch of versions and returns whether any remain up to `flushed_revision`, the last revision
         on disk."""
-        batch = list(islice(self._versions, bounds.KV_SWEEP_CHANGES))
+        batch = list(islice(self._versions, constants.KV_SWEEP_CHANGES))
         for key, version in batch:
             self._add_version(key, version)
         if not batch:

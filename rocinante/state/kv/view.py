@@ -16,7 +16,7 @@ from typing import Final
 
 from rocinante.errors import ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.events import KvChanges
 from rocinante.state.kv import errors
 from rocinante.state.kv.mvcc import KvStore, build_events
@@ -40,7 +40,7 @@ class KvView:
     def __init__(self, store: KvStore, lock: AbstractContextManager[object] = NO_LOCK) -> None:
         self._store = store
         self._lock = lock
-        self.budget_bytes = bounds.RANGE_RESPONSE_BYTES_MAX
+        self.budget_bytes = constants.RANGE_RESPONSE_BYTES_MAX
         """Bytes remaining in the response size limit of the current request."""
 
     @property
@@ -93,12 +93,12 @@ class KvView:
         Unless `allow_oversized` is set, raises ResourceExhausted as soon as the keys would exceed the response size
         limit even without their values."""
         pairs: list[VersionPair] = []
-        keys_max = min(limit, bounds.KV_CHUNK_KEYS)
+        keys_max = min(limit, constants.KV_CHUNK_KEYS)
         for chunk in self.iter_chunks(key, range_end, revision, skip_values=skip_values, keys_max=keys_max):
             pairs += chunk
             if 0 < limit <= len(pairs):
                 return pairs[:limit]
-            if not allow_oversized and len(pairs) * _KEY_VALUE_OVERHEAD_BYTES > bounds.RANGE_RESPONSE_BYTES_MAX:
+            if not allow_oversized and len(pairs) * _KEY_VALUE_OVERHEAD_BYTES > constants.RANGE_RESPONSE_BYTES_MAX:
                 raise errors.response_too_large()
         return pairs
 
@@ -161,7 +161,7 @@ def read_range(view: KvView, request: rpc_pb2.RangeRequest, *, allow_truncation:
     response.header.revision = view.revision
     allow_truncation = allow_truncation and is_plain_range_scan(request)
     if allow_truncation:
-        view.budget_bytes = bounds.RANGE_TRUNCATE_BYTES
+        view.budget_bytes = constants.RANGE_TRUNCATE_BYTES
     pairs, keys_only = select_range_pairs(view, request, response), request.keys_only
     included: list[VersionPair] = []
     try:
@@ -233,7 +233,7 @@ def _sort_by_value(view: KvView, pairs: list[VersionPair], request: rpc_pb2.Rang
     memory."""
     is_limited = 0 < request.limit < len(pairs)
     loaded: list[VersionPair] = []
-    size, size_max = 0, bounds.RANGE_RESPONSE_BYTES_MAX
+    size, size_max = 0, constants.RANGE_RESPONSE_BYTES_MAX
     for pair in view.iter_with_values(pairs):
         loaded.append(pair)
         size += len(pair[1].value or b"")
@@ -317,8 +317,8 @@ class LargeRangeReader:
         keys_only = self._request.keys_only
         pairs = list(islice(self._pairs, self._chunk_keys))
         chunk = encode_key_values(pairs if keys_only else list(self._view.iter_with_values(pairs)), keys_only=keys_only)
-        target_keys = self._chunk_keys * bounds.RANGE_CHUNK_BYTES // max(1, len(chunk))
-        self._chunk_keys = max(1, min(target_keys, 2 * self._chunk_keys, bounds.KV_CHUNK_KEYS))
+        target_keys = self._chunk_keys * constants.RANGE_CHUNK_BYTES // max(1, len(chunk))
+        self._chunk_keys = max(1, min(target_keys, 2 * self._chunk_keys, constants.KV_CHUNK_KEYS))
         return chunk
 
 
@@ -381,7 +381,7 @@ def read_changed_keys(store: KvStore, after: int, until: int) -> dict[bytes, Ver
     while has_more and next_revision <= until:
         # Every revision has at least one change, so this limit stops before the revision after `until`, which may
         # delete a million keys.
-        changes_max = min(until - next_revision + 1, bounds.KV_EVENTS_PAGE_CHANGES_MAX)
+        changes_max = min(until - next_revision + 1, constants.KV_EVENTS_PAGE_CHANGES_MAX)
         revisions, has_more = backend.read_changes(next_revision, changes_max, lock)
         for main, changes in revisions:
             changed.update([(key, version) for key, version, _ in changes])

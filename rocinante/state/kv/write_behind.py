@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from rocinante.limits import MIB
 from rocinante.native.ordered_store import Item
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv.records import RecordStore, encode_batches
 from rocinante.state.kv.versions import VersionChange, VersionPair
 
@@ -70,7 +70,7 @@ class FlushQueue:
     def add(self, revision: int, changes: list[VersionChange], size_bytes: int) -> None:
         self.added_bytes += size_bytes
         self._queue.append((revision, changes, size_bytes))
-        if self.size_bytes >= bounds.KV_WRITE_BATCH_BYTES:
+        if self.size_bytes >= constants.KV_WRITE_BATCH_BYTES:
             self._wake()
 
     def flush_step(self) -> bool:
@@ -97,8 +97,8 @@ class FlushQueue:
         queue_items = size = 0
         while (
             queue_items < len(queue)
-            and len(batch_changes) < bounds.KV_WRITE_CHANGES
-            and size < bounds.KV_WRITE_BATCH_BYTES
+            and len(batch_changes) < constants.KV_WRITE_CHANGES
+            and size < constants.KV_WRITE_BATCH_BYTES
         ):
             _, changes, item_bytes = queue[queue_items]
             batch_changes += changes
@@ -107,7 +107,7 @@ class FlushQueue:
         if not queue_items:
             return None
         self._in_flight_bytes, self._parts_written = size, 0
-        last_revision, parts_max = batch_changes[-1].version.main, bounds.KV_WRITE_CHANGES
+        last_revision, parts_max = batch_changes[-1].version.main, constants.KV_WRITE_CHANGES
         return _FlushBatch(
             queue_items,
             last_revision,
@@ -117,7 +117,7 @@ class FlushQueue:
         )
 
     def _write_changes(self, changes: Sequence[VersionChange]) -> None:
-        for items in encode_batches(changes, bounds.KV_WRITE_CHANGES):
+        for items in encode_batches(changes, constants.KV_WRITE_CHANGES):
             self._records.store.write(items)
 
     def has_unflushed(self, revision: int) -> bool:
@@ -148,7 +148,7 @@ class FlushQueue:
         """Buffers changes loaded from a snapshot and writes them in batches. They may belong to any revisions."""
         self._loading += changes
         self.added_bytes += size_bytes
-        if self.size_bytes >= bounds.KV_WRITE_BATCH_BYTES or len(self._loading) >= bounds.KV_WRITE_CHANGES:
+        if self.size_bytes >= constants.KV_WRITE_BATCH_BYTES or len(self._loading) >= constants.KV_WRITE_CHANGES:
             self.flush_snapshot_changes()
 
     def flush_snapshot_changes(self) -> None:
@@ -202,7 +202,7 @@ class DiskCompactor:
         if self.compacted_revision >= allowed and self._purged_before >= purge_limit:
             return False
         self._pass_limits = (allowed, purge_limit)
-        self._cursor = self._records.compact_batch(self._cursor, allowed, purge_limit, bounds.KV_SWEEP_CHANGES)
+        self._cursor = self._records.compact_batch(self._cursor, allowed, purge_limit, constants.KV_SWEEP_CHANGES)
         self.freed_bytes = self._records.read_freed_bytes()
         if not self._cursor:
             self.compacted_revision, self._purged_before, self._pass_limits = allowed, purge_limit, None

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv.mvcc import KvStore
 from rocinante.state.kv.versions import NO_LOCK, KeySpan, StateLock
 from rocinante.state.replicated_keys.keys import ReplicatedKeys
@@ -77,19 +77,21 @@ def build_write_frames(
         if prefix not in prefixes:
             continue
         frame = ReplicatedKeyFrame(ReplicatedKeyFrameKind.WRITES, prefix, entries, writers, floor=floor)
-        if len(entries) > bounds.LINK_DELETE_BATCH_KEYS and all(entry.value is None for entry in entries):
+        if len(entries) > constants.LINK_DELETE_BATCH_KEYS and all(entry.value is None for entry in entries):
             backlog.add(map(partial(_frame_with_entries, frame), _split_entries(entries)))
         elif entries:
             frames.append(_frame_with_entries(frame, entries))
         if deferred is not None:
-            backlog.add(map(partial(_frame_with_entries, frame), deferred.iter_batches(bounds.LINK_DELETE_BATCH_KEYS)))
+            backlog.add(
+                map(partial(_frame_with_entries, frame), deferred.iter_batches(constants.LINK_DELETE_BATCH_KEYS))
+            )
         merge_writer_progress(seen, {prefix: sequences})
     return frames
 
 
 def _split_entries(entries: Sequence[ReplicatedKeyEntry]) -> Iterator[Sequence[ReplicatedKeyEntry]]:
-    for start in range(0, len(entries), bounds.LINK_DELETE_BATCH_KEYS):
-        yield entries[start : start + bounds.LINK_DELETE_BATCH_KEYS]
+    for start in range(0, len(entries), constants.LINK_DELETE_BATCH_KEYS):
+        yield entries[start : start + constants.LINK_DELETE_BATCH_KEYS]
 
 
 def _frame_with_entries(frame: ReplicatedKeyFrame, entries: Sequence[ReplicatedKeyEntry]) -> ReplicatedKeyFrame:
@@ -152,7 +154,10 @@ class PrefixSyncReader:
         """Returns the next chunk of the full sync, or None at the end. `index` is the last applied log index."""
         prefix_state = self._prefix_state
         if self._tombstones:
-            batch, self._tombstones = self._tombstones[: bounds.KV_CHUNK_KEYS], self._tombstones[bounds.KV_CHUNK_KEYS :]
+            batch, self._tombstones = (
+                self._tombstones[: constants.KV_CHUNK_KEYS],
+                self._tombstones[constants.KV_CHUNK_KEYS :],
+            )
             deletions = [ReplicatedKeyEntry(key, unpack_stamp(packed), None) for key, packed in batch]
             names = self._keys.get_datacenters(entry.stamp.writer for entry in deletions)
             return KeySyncChunk(

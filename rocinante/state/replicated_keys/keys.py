@@ -15,7 +15,7 @@ from copy import copy
 from typing import Final, NamedTuple
 
 from rocinante import limits
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.events import KvChanges
 from rocinante.state.kv.lazy_delete import DeferredDeletion
 from rocinante.state.kv.mvcc import KvStore
@@ -88,7 +88,7 @@ class ReplicatedKeys:
         self.prefix_states: dict[bytes, ReplicatedPrefixState] = {}
         self.prefixes: tuple[bytes, ...] = ()
         """The replicated prefixes, sorted. None of them is a prefix of another."""
-        self.conflicts: deque[WriteConflict] = deque(maxlen=bounds.LINK_CONFLICTS_MAX)
+        self.conflicts: deque[WriteConflict] = deque(maxlen=constants.LINK_CONFLICTS_MAX)
         self.conflict_counts: dict[str, int] = {}
         """Total number of conflicts, by the datacenter of the incoming write."""
         self._outbox: list[ReplicatedKeyWrites] = []
@@ -296,7 +296,7 @@ class ReplicatedKeys:
 
     @property
     def _tombstones_max(self) -> int:
-        return bounds.LINK_TOMBSTONES_MAX // len(self.prefix_states)
+        return constants.LINK_TOMBSTONES_MAX // len(self.prefix_states)
 
     def _stamp_changes(
         self, last_changes: Iterable[VersionChange], now_ms: int, parts: Mapping[bytes, BulkDeletionPart]
@@ -393,7 +393,7 @@ class ReplicatedKeys:
     def _register_writers(self, names: Mapping[int, str]) -> bool:
         """Registers new writers and their datacenters. Returns False if that would exceed the writer limit."""
         new = {writer: name for writer, name in names.items() if writer not in self.writer_datacenters}
-        if len(self.writer_datacenters) + len(new) > bounds.LINK_WRITERS_MAX:
+        if len(self.writer_datacenters) + len(new) > constants.LINK_WRITERS_MAX:
             return False
         self.writer_datacenters |= new
         return True
@@ -482,7 +482,7 @@ class ReplicatedKeys:
         return ConflictSide(
             self.writer_datacenters[stamp.writer],
             stamp.ms,
-            (value or b"")[: bounds.LINK_CONFLICT_VALUE_BYTES_MAX],
+            (value or b"")[: constants.LINK_CONFLICT_VALUE_BYTES_MAX],
             size,
         )
 

@@ -7,7 +7,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.replicated_keys.keys import ConflictSide, ReplicatedKeys, WriteConflict
 from rocinante.state.replicated_keys.prefix import BulkTombstones, ReplicatedPrefixState
 from rocinante.state.replicated_keys.writes import unpack_stamp
@@ -124,7 +124,7 @@ class ReplicatedKeysLoader:
         (seen_ms,) = _U64.unpack_from(payload, offset)
         won, offset = _read_conflict_side(payload, offset + _U64.size)
         lost, offset = _read_conflict_side(payload, offset)
-        if offset != len(payload) or len(self._keys.conflicts) == bounds.LINK_CONFLICTS_MAX:
+        if offset != len(payload) or len(self._keys.conflicts) == constants.LINK_CONFLICTS_MAX:
             raise ValueError("conflict record has an invalid length, or there are too many conflicts")
         self._keys.conflicts.append(WriteConflict(key, seen_ms, won, lost))
 

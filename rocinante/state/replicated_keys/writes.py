@@ -4,7 +4,7 @@ two writes to a key is later, and whether the writer of one had seen the other.
 A *writer* is a cluster, identified by its incarnation: the number that it was assigned when it was created or restored.
 Each writer numbers its own writes, so a *write ID* is the pair (writer, sequence number).
 
-The payload of a change of kind KEYS (`state/links/commands.py`) is one frame, big endian:
+The payload of a change of kind KEYS (`state/datacenter_links/commands.py`) is one frame, big endian:
 
     u8 kind | u16 length | prefix | u16 length | first | u16 length | stop | u64 floor | u16 writers
     | (u64 writer | u64 seen | u8 length | datacenter)… | entries

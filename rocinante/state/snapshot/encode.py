@@ -32,6 +32,7 @@ from rocinante.state.kv.revision_scan import (
 from rocinante.state.kv.versions import StateLock, VersionPair
 from rocinante.state.leases import RENEWED_LAYOUT, UPTIME_LAYOUT, encode_lease_records, encode_outages
 from rocinante.state.replicated_keys.snapshot_format import encode_key_sections
+from rocinante.state.replicated_state import ReplicatedState
 from rocinante.state.snapshot.format import (
     VERSION,
     VERSION_OLDEST,
@@ -41,12 +42,11 @@ from rocinante.state.snapshot.format import (
     parse_sections,
     rechunk,
 )
-from rocinante.state.state import ReplicatedState
-from rocinante.state.sticks.tables import freeze_tables
+from rocinante.state.stick_tables.store import freeze_tables
 from rocinante.state.versions import FIRST_CLUSTER_VERSION, decode_cluster_version, encode_cluster_version
+from rocinante.tables.datacenter_links import LinkImportState
 from rocinante.tables.flow_commands import KEY_LENGTHS, decode_origin, encode_origin, encode_prefixed_bytes
 from rocinante.tables.link_history import EpochHistory, encode_history, encode_positions
-from rocinante.tables.links import LinkImportState
 from rocinante.tables.rows import FrozenRowView, RowChunk
 from rocinante.tables.tombstones import FrozenTombstoneLog
 

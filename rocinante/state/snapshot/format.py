@@ -14,7 +14,7 @@ from enum import IntEnum
 from typing import Final
 
 from rocinante.native import crc32
-from rocinante.state import bounds
+from rocinante.state import constants
 
 MAGIC: Final = b"RSTATE"
 VERSION: Final = 3
@@ -239,6 +239,6 @@ def _check_content_header(content: bytearray) -> None:
 
 def _parse_section_length(header: bytes, section_label: str) -> int:
     length: int = _SECTION_HEADER.unpack(header)[1]
-    if length > bounds.STATE_SECTION_BYTES_MAX:
+    if length > constants.STATE_SECTION_BYTES_MAX:
         raise SnapshotError(f"snapshot: {section_label} is corrupt: its length of {length} bytes exceeds the limit")
     return length

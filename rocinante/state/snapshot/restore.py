@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 
 from rocinante.errors import InvalidArgument
 from rocinante.flows.batch import SLOT_BYTES
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.auth_store import decode_auth_header, decode_auth_records
 from rocinante.state.command import decode_outcome
 from rocinante.state.etcd_alarms import ALARM_LAYOUT
@@ -21,18 +21,18 @@ from rocinante.state.kv.index import BlockKeyCounts
 from rocinante.state.kv.versions import Version
 from rocinante.state.leases import LEASE_LAYOUT, RENEWED_LAYOUT, UPTIME_LAYOUT, Lease, load_leader_outages
 from rocinante.state.replicated_keys.snapshot_format import ReplicatedKeysLoader
+from rocinante.state.replicated_state import ReplicatedState
 from rocinante.state.sessions import SavedOutcome, SavedSession, SessionTable
 from rocinante.state.snapshot import encode
 from rocinante.state.snapshot.format import SnapshotError, Tag, find_section_loaders, parse_sections
-from rocinante.state.state import ReplicatedState
-from rocinante.state.sticks.tables import decode_section_header
+from rocinante.state.stick_tables.store import decode_section_header
 from rocinante.state.versions import decode_cluster_version, get_cluster_version
-from rocinante.tables import bounds as table_bounds
+from rocinante.tables import constants as table_constants
+from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
 from rocinante.tables.duplicates import DuplicateFlowCounter
 from rocinante.tables.flow_commands import KEY_LENGTHS, decode_origin, decode_prefixed_bytes
 from rocinante.tables.flow_rows import ROWS_MAX, FlowTable
 from rocinante.tables.link_history import EpochPosition, decode_history, decode_positions
-from rocinante.tables.links import LinkImportState, LinkPosition
 from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RowChunk, RowStore
 
 _TAGS_AFTER_META: Final = frozenset(tag for tag in Tag if tag > Tag.END) - {Tag.MARKS, Tag.STICK}
@@ -327,7 +327,7 @@ class _StateBuilder:
         origin = payload[1:origin_end].decode()
         if len(payload) != origin_end + 1 or not 1 <= payload[-1] <= len(KEY_LENGTHS):
             raise SnapshotError("snapshot: a flow table header is truncated or has an invalid store count")
-        if origin <= self._origin or len(self._state.tables.tables) >= table_bounds.FLOW_ORIGINS_MAX:
+        if origin <= self._origin or len(self._state.tables.tables) >= table_constants.FLOW_ORIGINS_MAX:
             raise SnapshotError(
                 f"snapshot: the flow table of origin {origin!r} is out of order or exceeds the limit on origins"
             )
@@ -428,8 +428,8 @@ class _StateBuilder:
             )
         if self._sticks_remaining > 0:
             raise SnapshotError(f"snapshot: {self._sticks_remaining} stick tables are missing")
-        if len(self._sessions) > bounds.SESSIONS_MAX:
+        if len(self._sessions) > constants.SESSIONS_MAX:
             raise SnapshotError(
-                f"snapshot: {len(self._sessions)} client sessions exceed the limit of {bounds.SESSIONS_MAX}"
+                f"snapshot: {len(self._sessions)} client sessions exceed the limit of {constants.SESSIONS_MAX}"
             )
         self._ended = True

@@ -29,9 +29,9 @@ from rocinante.agents.control_client import send_control_request
 from rocinante.agents.errors import AgentError
 from rocinante.client import Client
 from rocinante.errors import Unavailable
-from rocinante.formats.links import LinkState, LinkView
+from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.limits import MIB
-from rocinante.tools.bench.bounds import (
+from rocinante.tools.bench.constants import (
     BENCH_FILL_TIMEOUT_S,
     BENCH_READY_TIMEOUT_S,
     BENCH_STOP_TIMEOUT_S,

@@ -27,14 +27,14 @@ from numpy.typing import NDArray
 
 from rocinante.client import Client, EventKind, FlowChange, PutFlowsResult
 from rocinante.errors import OutOfRange, RocinanteError
-from rocinante.tools.bench import bounds, options
-from rocinante.tools.bench.bounds import (
+from rocinante.tools.bench import constants, options
+from rocinante.tools.bench.clusters import LocalCluster
+from rocinante.tools.bench.constants import (
     BENCH_POLL_S,
     BENCH_READY_TIMEOUT_S,
     BENCH_WATCH_DRAIN_TIMEOUT_S,
     BENCH_WRITE_TIMEOUT_S,
 )
-from rocinante.tools.bench.clusters import LocalCluster
 from rocinante.tools.bench.flows import FlowLoadPlan, with_current_times
 from rocinante.tools.bench.harness import BenchContext
 from rocinante.tools.bench.options import BenchOption, duration_option
@@ -198,7 +198,7 @@ class _FailoverRound:
 
 def failover(
     run: BenchContext,
-    rounds: Annotated[int, BenchOption("Number of times to kill the leader.", 1, bounds.BENCH_ROUNDS_MAX)] = 10,
+    rounds: Annotated[int, BenchOption("Number of times to kill the leader.", 1, constants.BENCH_ROUNDS_MAX)] = 10,
     rate: Annotated[
         float, BenchOption("Updates per second. The rate is maintained even if responses are slow.", 1, 1e9)
     ] = 100_000,

@@ -20,8 +20,8 @@ import numpy as np
 from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.pb.v1 import flow_pb2
-from rocinante.tools.bench import bounds
-from rocinante.tools.bench.bounds import check_range
+from rocinante.tools.bench import constants
+from rocinante.tools.bench.constants import check_range
 from rocinante.tools.bench.load import CallFailed, CallStats, LoadChannel, open_channels, run_closed_loop, run_open_loop
 from rocinante.tools.bench.payloads import (
     BatchEncoding,
@@ -73,12 +73,12 @@ class FlowLoadPlan:
 
     def __post_init__(self) -> None:
         check_range("batch", self.batch, 1, limits.FLOW_BATCH_RECORDS_MAX)
-        check_range("writers", self.writers, 1, bounds.BENCH_CLIENTS_MAX)
-        check_range("in-flight", self.in_flight, 1, bounds.BENCH_IN_FLIGHT_MAX)
+        check_range("writers", self.writers, 1, constants.BENCH_CLIENTS_MAX)
+        check_range("in-flight", self.in_flight, 1, constants.BENCH_IN_FLIGHT_MAX)
         if self.rate is not None:
             check_range("rate", self.rate, 1, 1e9)
-        check_range("table", self.table, 0, bounds.BENCH_TABLE_MAX)
-        check_range("processes", self.processes, 1, min(self.writers, bounds.BENCH_PROCESSES_MAX))
+        check_range("table", self.table, 0, constants.BENCH_TABLE_MAX)
+        check_range("processes", self.processes, 1, min(self.writers, constants.BENCH_PROCESSES_MAX))
         check_range("timeout", self.timeout, 0.001, limits.REQUEST_TIMEOUT_S_MAX)
         if self.updates and self.table < self.batch:
             raise InvalidArgument(
@@ -115,7 +115,9 @@ class FlowLoadPlan:
     def create_worker_pool(self, seconds: float = 0.0) -> WorkerPool:
         """Returns a worker pool that executes this plan. Its processes prepare enough requests for `seconds` of
         load."""
-        rate = self.rate or min(bounds.BENCH_PREPARED_RECORDS_PER_S, bounds.BENCH_PREPARED_BATCHES_PER_S * self.batch)
+        rate = self.rate or min(
+            constants.BENCH_PREPARED_RECORDS_PER_S, constants.BENCH_PREPARED_BATCHES_PER_S * self.batch
+        )
         plan = replace(with_current_times(self), prepare=self.prepare or int(rate * seconds))
         return WorkerPool("load process", [partial(send_batches, plan, number) for number in range(self.processes)])
 
@@ -127,7 +129,7 @@ class FlowLoadPlan:
 def with_current_times(plan: FlowLoadPlan) -> FlowLoadPlan:
     """Returns a copy of the plan whose records have the current time as their update time and expire in one hour."""
     now_ms = time.time_ns() // 1_000_000
-    return replace(plan, updated_ms=now_ms, deadline_ms=now_ms + bounds.BENCH_FLOW_TTL_MS)
+    return replace(plan, updated_ms=now_ms, deadline_ms=now_ms + constants.BENCH_FLOW_TTL_MS)
 
 
 @dataclass(slots=True)
@@ -170,10 +172,10 @@ async def send_batches(plan: FlowLoadPlan, number: int, control: WorkerJobContro
             with suppress(CallFailed):
                 if await put_batch(channel, number, due_s):
                     return True
-            await asyncio.sleep(bounds.BENCH_ERROR_PAUSE_S)
+            await asyncio.sleep(constants.BENCH_ERROR_PAUSE_S)
         return False
 
-    batch_count = bounds.BENCH_FLOWS_MAX if plan.records is None else -(-plan.records // plan.batch)
+    batch_count = constants.BENCH_FLOWS_MAX if plan.records is None else -(-plan.records // plan.batch)
     numbers, report_progress = (
         control.iter_until_stopped(range(number, batch_count, plan.processes)),
         partial(control.report_progress, unit_size=plan.batch),

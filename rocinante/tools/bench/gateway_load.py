@@ -20,7 +20,7 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from rocinante.agents.conntrack.bounds import REQUESTS_PER_SEND
+from rocinante.agents.conntrack.constants import REQUESTS_PER_SEND
 from rocinante.agents.conntrack.ctnetlink import ConntrackEventReader, CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.netlink_requests import encode_create, encode_update

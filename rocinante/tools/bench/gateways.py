@@ -19,7 +19,7 @@ from typing import Annotated, Final
 import psutil
 
 from rocinante.agents.control_client import send_control_request
-from rocinante.tools.bench.bounds import BENCH_FILL_TIMEOUT_S, BENCH_POLL_S, check_range
+from rocinante.tools.bench.constants import BENCH_FILL_TIMEOUT_S, BENCH_POLL_S, check_range
 from rocinante.tools.bench.gateway_load import ARRIVAL_TIMEOUT_S
 from rocinante.tools.bench.harness import BenchContext
 from rocinante.tools.bench.options import BenchOption

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 from rocinante import limits
 from rocinante.client import Client, FlowSelection
 from rocinante.errors import FailedPrecondition, InvalidArgument, RocinanteError, Unavailable
-from rocinante.tools.bench import bounds
+from rocinante.tools.bench import constants
 from rocinante.tools.bench.clusters import LocalCluster
 from rocinante.tools.bench.flows import FlowCallStats, FlowLoadPlan, FlowStageResult
 from rocinante.tools.bench.payloads import FlowKind
@@ -65,7 +65,7 @@ class BenchContext:
             ):
                 yield bench
             return
-        warning = f"cleanup failed, flows in zone {bounds.BENCH_ZONE} may remain for up to an hour"
+        warning = f"cleanup failed, flows in zone {constants.BENCH_ZONE} may remain for up to an hour"
         with self.connect(self.endpoints()) as bench, self.cleanup_on_exit(bench.delete_flows, warning, keep=keep):
             yield bench
 
@@ -124,7 +124,7 @@ class MeasuredCluster:
 
     def delete_flows(self) -> None:
         self.progress("deleting the benchmark flows")
-        self.client.flows.delete_where(FlowSelection(zone=bounds.BENCH_ZONE))
+        self.client.flows.delete_where(FlowSelection(zone=constants.BENCH_ZONE))
         self.flow_counts.clear()
 
     @property
@@ -145,9 +145,9 @@ class MeasuredCluster:
         existing = self.flow_counts.get(kind, 0)
         if existing >= flows:
             return
-        batch = min(bounds.BENCH_FILL_BATCH_RECORDS, flows - existing)
+        batch = min(constants.BENCH_FILL_BATCH_RECORDS, flows - existing)
         plan = FlowLoadPlan(
-            kind=kind, batch=batch, in_flight=bounds.BENCH_FILL_IN_FLIGHT, first=existing, records=flows - existing
+            kind=kind, batch=batch, in_flight=constants.BENCH_FILL_IN_FLIGHT, first=existing, records=flows - existing
         )
         activity = f"{flows:,} flows"
         written = self.write_all_records(plan, activity)
@@ -171,7 +171,7 @@ class MeasuredCluster:
         ).create_worker_pool() as pool:
             pool.start_jobs()
             stats: FlowCallStats = pool.merged_result(
-                progress_reporter(self.progress, activity, count=plan.records), bounds.BENCH_FILL_TIMEOUT_S
+                progress_reporter(self.progress, activity, count=plan.records), constants.BENCH_FILL_TIMEOUT_S
             )
         return stats
 
@@ -179,11 +179,13 @@ class MeasuredCluster:
         """Waits until all nodes are idle, so that background work after preloading (mostly snapshots) is not
         measured."""
         started_s, before = time.monotonic(), self.nodes.scrape_all()
-        while (elapsed_s := time.monotonic() - started_s) < bounds.BENCH_IDLE_WAIT_MAX_S:
-            self.progress(f"{activity}: waiting for the nodes to become idle", elapsed_s, bounds.BENCH_IDLE_WAIT_MAX_S)
-            time.sleep(bounds.BENCH_IDLE_POLL_S)
+        while (elapsed_s := time.monotonic() - started_s) < constants.BENCH_IDLE_WAIT_MAX_S:
+            self.progress(
+                f"{activity}: waiting for the nodes to become idle", elapsed_s, constants.BENCH_IDLE_WAIT_MAX_S
+            )
+            time.sleep(constants.BENCH_IDLE_POLL_S)
             after = self.nodes.scrape_all()
-            if all(node.cpu_share <= bounds.BENCH_IDLE_CPU_SHARE for node in diff_metrics(before, after)):
+            if all(node.cpu_share <= constants.BENCH_IDLE_CPU_SHARE for node in diff_metrics(before, after)):
                 return
             before = after
 
@@ -218,7 +220,7 @@ class MeasuredCluster:
             pool.start_jobs()
             interval, written = self.run_load(load, activity, seconds, warm_up, plan.timeout)
             pool.stop(written.last_index)
-            return interval, written, pool.results(timeout_s=2 * bounds.BENCH_WATCH_DRAIN_TIMEOUT_S)
+            return interval, written, pool.results(timeout_s=2 * constants.BENCH_WATCH_DRAIN_TIMEOUT_S)
 
     def measure(self, pool: WorkerPool, activity: str, seconds: float, warm_up: float) -> MeasuredInterval:
         """Lets a running worker pool warm up, then collects node metrics over `seconds` and returns that interval."""

@@ -15,8 +15,8 @@ from rocinante import limits
 from rocinante.client import Client, txn
 from rocinante.errors import InvalidArgument
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.tools.bench import bounds
-from rocinante.tools.bench.bounds import check_range
+from rocinante.tools.bench import constants
+from rocinante.tools.bench.constants import check_range
 from rocinante.tools.bench.harness import BenchContext, ProgressCallback, progress_reporter
 from rocinante.tools.bench.load import CallStats, LoadChannel, iter_call_numbers, open_channels, run_closed_loop
 from rocinante.tools.bench.options import DEFAULT_DURATION_S, BenchOption, IntList, duration_option
@@ -49,13 +49,15 @@ class KvLoadPlan:
     ] = None
     count: Annotated[
         int | None,
-        BenchOption("End each stage after this many calls instead of after a fixed time.", 1, bounds.BENCH_CALLS_MAX),
+        BenchOption(
+            "End each stage after this many calls instead of after a fixed time.", 1, constants.BENCH_CALLS_MAX
+        ),
     ] = None
     key_bytes: Annotated[int, BenchOption("Key size in bytes.", names="--key-size")] = 32
     value_bytes: Annotated[
         int, BenchOption("Value size in bytes.", 0, limits.VALUE_BYTES_MAX, names="--value-size")
     ] = 100
-    keys: Annotated[int, BenchOption("Number of distinct keys.", 1, bounds.BENCH_KEYS_MAX)] = 1_000
+    keys: Annotated[int, BenchOption("Number of distinct keys.", 1, constants.BENCH_KEYS_MAX)] = 1_000
     get_percent: Annotated[int, BenchOption("Percentage of gets in a mixed load.", 0, 100)] = 50
     serializable: Annotated[
         bool,
@@ -65,7 +67,7 @@ class KvLoadPlan:
         ),
     ] = False
     warm_up: Annotated[float, duration_option("Warm-up time before each stage is measured.", 0)] = 1.0
-    processes: Annotated[int, BenchOption("Number of load generator processes.", 1, bounds.BENCH_PROCESSES_MAX)] = 1
+    processes: Annotated[int, BenchOption("Number of load generator processes.", 1, constants.BENCH_PROCESSES_MAX)] = 1
     clients: int = 1
     endpoints: tuple[str, ...] = ()
     """IP:PORT of the nodes over which the clients are distributed."""
@@ -77,13 +79,13 @@ class KvLoadPlan:
             raise InvalidArgument(
                 "seconds", "cannot be combined with --count: specify either a duration or a number of calls"
             )
-        check_range("clients", self.clients, 1, bounds.BENCH_CLIENTS_MAX)
+        check_range("clients", self.clients, 1, constants.BENCH_CLIENTS_MAX)
         check_range("key-size", self.key_bytes, len(self.prefix) + len(str(self.keys)), limits.KEY_BYTES_MAX)
 
     @property
     def max_duration_s(self) -> float:
         """The maximum duration of the stage."""
-        return self.seconds or (DEFAULT_DURATION_S if self.count is None else bounds.BENCH_SECONDS_MAX)
+        return self.seconds or (DEFAULT_DURATION_S if self.count is None else constants.BENCH_SECONDS_MAX)
 
     def make_key(self, number: int) -> bytes:
         """Returns the key with the given sequence number, padded to `key_bytes`."""
@@ -118,7 +120,7 @@ async def run_clients(plan: KvLoadPlan, number: int, control: WorkerJobControl) 
     send_call = {KvOperation.PUT: send_put, KvOperation.GET: send_get, KvOperation.MIXED: get_or_put}[plan.operation]
     control.wait_for_start()
     await run_closed_loop(CallStats(), send_call, iter_call_numbers(plan.warm_up), channels, clients)
-    max_calls = split_evenly(plan.count or bounds.BENCH_CALLS_MAX, number, plan.processes)
+    max_calls = split_evenly(plan.count or constants.BENCH_CALLS_MAX, number, plan.processes)
     await run_closed_loop(
         calls, send_call, iter_call_numbers(plan.max_duration_s, max_calls), channels, clients, control.report_progress
     )

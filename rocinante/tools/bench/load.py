@@ -29,7 +29,7 @@ from rocinante.net.codes import GrpcStatus
 from rocinante.net.dial import dial
 from rocinante.net.tls import TlsManager, resolve_client_tls_files
 from rocinante.net.tokens import env_token_metadata
-from rocinante.tools.bench.bounds import BENCH_CALLS_MAX, BENCH_ERROR_PAUSE_S, BENCH_OPEN_LOOP_IN_FLIGHT_MAX
+from rocinante.tools.bench.constants import BENCH_CALLS_MAX, BENCH_ERROR_PAUSE_S, BENCH_OPEN_LOOP_IN_FLIGHT_MAX
 from rocinante.tools.bench.stats import LatencySummary, MeasuredInterval, summarize_latency
 
 ResponseT = TypeVar("ResponseT")

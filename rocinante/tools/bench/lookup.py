@@ -16,7 +16,7 @@ import numpy as np
 from rocinante import limits
 from rocinante.errors import Unavailable
 from rocinante.pb.v1 import flow_pb2
-from rocinante.tools.bench import bounds, options
+from rocinante.tools.bench import constants, options
 from rocinante.tools.bench.harness import BenchContext
 from rocinante.tools.bench.load import CallStats, LoadChannel, open_channels, run_closed_loop
 from rocinante.tools.bench.options import DEFAULT_DURATION_S, BenchOption
@@ -44,12 +44,12 @@ class LookupLoadPlan:
     batch: Annotated[int, BenchOption("Number of keys per lookup.", 1, limits.FLOW_LOOKUP_KEYS_MAX)] = 1_000
     clients: Annotated[
         int,
-        BenchOption("Number of concurrent lookups per load process.", 1, bounds.BENCH_IN_FLIGHT_MAX),
+        BenchOption("Number of concurrent lookups per load process.", 1, constants.BENCH_IN_FLIGHT_MAX),
     ] = 4
-    processes: Annotated[int, BenchOption("Number of load generator processes.", 1, bounds.BENCH_PROCESSES_MAX)] = 1
+    processes: Annotated[int, BenchOption("Number of load generator processes.", 1, constants.BENCH_PROCESSES_MAX)] = 1
     kind: options.KindOption = FlowKind.IPV4
     table: Annotated[
-        int, BenchOption("Number of flows to preload before the measurement.", 1, bounds.BENCH_TABLE_MAX)
+        int, BenchOption("Number of flows to preload before the measurement.", 1, constants.BENCH_TABLE_MAX)
     ] = 1_000_000
     misses: Annotated[int, BenchOption("Percentage of keys that are not in the table.", 0, 100)] = 0
     linearizable: Annotated[
@@ -92,7 +92,7 @@ def _prepare_requests(plan: LookupLoadPlan, seed: int) -> list[tuple[bytes, int]
     for _ in range(_PREPARED_REQUESTS):
         numbers = rng.integers(0, plan.table, plan.batch)
         missing = rng.random(plan.batch) < plan.misses / 100
-        numbers[missing] += bounds.BENCH_FLOWS_MAX // 2
+        numbers[missing] += constants.BENCH_FLOWS_MAX // 2
         request = flow_pb2.GetFlowsRequest(packed_keys=generator.pack_keys(numbers), consistency=consistency)
         requests.append((request.SerializeToString(), int((~missing).sum())))
     return requests

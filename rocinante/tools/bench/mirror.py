@@ -23,7 +23,7 @@ from rocinante.client import Client, FlowSelection
 from rocinante.errors import Unavailable
 from rocinante.flows import unpack_key
 from rocinante.limits import REQUEST_TIMEOUT_S_MAX
-from rocinante.tools.bench import bounds, options
+from rocinante.tools.bench import constants, options
 from rocinante.tools.bench.clusters import RedisServer
 from rocinante.tools.bench.flows import FlowCallStats, FlowLoadPlan
 from rocinante.tools.bench.harness import BenchContext, MeasuredCluster
@@ -34,7 +34,7 @@ from rocinante.tools.bench.worker_pool import WorkerJobControl, WorkerPool
 from rocinante.tools.dev.layout import ADDRESS
 
 T = TypeVar("T")
-_BENCH_FLOWS: Final = FlowSelection(zone=bounds.BENCH_ZONE)
+_BENCH_FLOWS: Final = FlowSelection(zone=constants.BENCH_ZONE)
 _REDIS_BATCH: Final = 1_000
 """Number of records per Redis write."""
 
@@ -48,7 +48,7 @@ def time_lookups(endpoints: tuple[str, ...], table: int, seconds: float, control
     def time_call_us(get: Callable[[Any], object]) -> float:
         return round(1e6 * time_per_call_s(get, flows, seconds, prepare=unpack_key), 3)
 
-    with Client(endpoints, timeout_s=bounds.BENCH_START_TIMEOUT_S) as client:
+    with Client(endpoints, timeout_s=constants.BENCH_START_TIMEOUT_S) as client:
         # Open a throwaway mirror first to exclude import time from the results.
         client.flows.mirror(FlowSelection(zone=0, port=1)).close()
         rss_before, started_s = process.memory_info().rss, time.monotonic()
@@ -59,7 +59,7 @@ def time_lookups(endpoints: tuple[str, ...], table: int, seconds: float, control
             results["backend_us"] = time_call_us(lambda flow: mirror.get(flow).backend)  # type: ignore[union-attr]
             columns = ("backend", "backend_port")
             call_s = time_per_call_s(lambda chunk: mirror.get_columns(chunk, columns), keys, seconds, 1)
-            results["columns_per_second"] = round(bounds.BENCH_COLUMN_KEYS / call_s)
+            results["columns_per_second"] = round(constants.BENCH_COLUMN_KEYS / call_s)
             control.wait_for_start()
             results["get_while_updated_us"] = time_call_us(mirror.get)
         with client.flows.mirror(_BENCH_FLOWS, bytes_max=1 << 40, shared=True) as mirror:
@@ -72,7 +72,7 @@ def random_keys(flows: int) -> tuple[list[bytes], list[bytes]]:
     keys."""
     generator = BatchGenerator(FlowKind.IPV4, 1)
     rng, width = np.random.default_rng(1), generator.key_bytes
-    keys = [generator.pack_keys(rng.integers(0, flows, bounds.BENCH_COLUMN_KEYS)) for _ in range(20)]
+    keys = [generator.pack_keys(rng.integers(0, flows, constants.BENCH_COLUMN_KEYS)) for _ in range(20)]
     return keys, [chunk[offset : offset + width] for chunk in keys for offset in range(0, len(chunk), width)]
 
 
@@ -80,7 +80,7 @@ def time_per_call_s(
     function: Callable[[Any], object],
     arguments: Sequence[T],
     seconds: float,
-    calls: int = bounds.BENCH_CALLS_PER_SAMPLE,
+    calls: int = constants.BENCH_CALLS_PER_SAMPLE,
     prepare: Callable[[T], Any] | None = None,
 ) -> float:
     """Returns the time per call of `function` in seconds, as the median over many short samples. The median discards
@@ -116,14 +116,14 @@ def run_mirror(endpoints: tuple[str, ...], shared: bool, control: WorkerJobContr
     job until it reaches the log index in the parent's stop message."""
     timeline = MirrorTimeline()
     with (
-        Client(endpoints, timeout_s=bounds.BENCH_START_TIMEOUT_S) as client,
+        Client(endpoints, timeout_s=constants.BENCH_START_TIMEOUT_S) as client,
         client.flows.mirror(_BENCH_FLOWS, shared=shared, columns_only=not shared) as mirror,
     ):
         control.wait_for_start()
         cpu_start_s, index = time.process_time(), mirror.index
         while not control.stopping.is_set() or index < (control.stop_value or 0):
             try:
-                index = mirror.wait(index + 1, timeout_s=bounds.BENCH_MIRROR_WAIT_S)
+                index = mirror.wait(index + 1, timeout_s=constants.BENCH_MIRROR_WAIT_S)
             except Unavailable:
                 continue  # no write arrived before the timeout
             timeline.seen_s.append(time.monotonic())
@@ -184,9 +184,9 @@ def _measure_lookups(bench: MeasuredCluster, plan: FlowLoadPlan, seconds: float)
 
 def mirror(
     run: BenchContext,
-    flows: Annotated[int, BenchOption("Number of flows in the table.", 1_000, bounds.BENCH_TABLE_MAX)] = 1_000_000,
+    flows: Annotated[int, BenchOption("Number of flows in the table.", 1_000, constants.BENCH_TABLE_MAX)] = 1_000_000,
     processes: Annotated[
-        int, BenchOption("Number of processes that mirror the table.", 1, bounds.BENCH_PROCESSES_MAX)
+        int, BenchOption("Number of processes that mirror the table.", 1, constants.BENCH_PROCESSES_MAX)
     ] = 50,
     rate: options.RateOption = 50_000,
     batch: options.BatchOption = 1_000,
@@ -206,7 +206,7 @@ def mirror(
     """
     timeout = run.timeout_s or REQUEST_TIMEOUT_S_MAX
     plan = FlowLoadPlan(
-        batch=batch, rate=rate, updates=True, table=min(flows, bounds.BENCH_MIRRORED_FLOWS), timeout=timeout
+        batch=batch, rate=rate, updates=True, table=min(flows, constants.BENCH_MIRRORED_FLOWS), timeout=timeout
     )
     with run.open_cluster(force_local=own_cluster, keep=keep) as bench:
         private, shared = (
@@ -256,5 +256,5 @@ def _measure_redis_get_us(directory: Path, flows: int, seconds: float) -> float:
             starts = range(HEADER_BYTES, len(batch), generator.record_bytes)
             rows = [batch[offset : offset + generator.record_bytes] for offset in starts]
             client.mset({row[: generator.key_bytes]: row[generator.key_bytes :] for row in rows})
-        keys = random_keys(flows)[1][: bounds.BENCH_COLUMN_KEYS]
+        keys = random_keys(flows)[1][: constants.BENCH_COLUMN_KEYS]
         return round(1e6 * time_per_call_s(client.get, keys, seconds), 3)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Annotated, Final, NamedTuple
 
-from rocinante.tools.bench import bounds
+from rocinante.tools.bench import constants
 from rocinante.tools.bench.payloads import BatchEncoding, FlowKind
 
 DEFAULT_DURATION_S: Final = 10.0
@@ -25,7 +25,7 @@ class BenchOption(NamedTuple):
     """Whether the option takes a duration such as 500ms or 2m."""
 
 
-def duration_option(help_text: str, minimum: float = 0.1, maximum: float = bounds.BENCH_SECONDS_MAX) -> BenchOption:
+def duration_option(help_text: str, minimum: float = 0.1, maximum: float = constants.BENCH_SECONDS_MAX) -> BenchOption:
     """Declares an option that takes a duration and passes it on in seconds."""
     return BenchOption(help_text, minimum, maximum, is_duration=True)
 
@@ -44,6 +44,6 @@ KindOption = Annotated[FlowKind, BenchOption("Flow type: ipv4, ipv6, or variable
 EncodingOption = Annotated[
     BatchEncoding, BenchOption("Batch encoding: packed (as sent by the Python client's writer) or plain.")
 ]
-FlowsOption = Annotated[int, BenchOption("Number of flows in the table.", 1, bounds.BENCH_TABLE_MAX)]
+FlowsOption = Annotated[int, BenchOption("Number of flows in the table.", 1, constants.BENCH_TABLE_MAX)]
 BatchOption = Annotated[int, BenchOption("Number of records per batch.")]
 RateOption = Annotated[float, BenchOption("Updates per second.", 1, 1e9)]

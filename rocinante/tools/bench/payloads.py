@@ -22,7 +22,7 @@ from rocinante.flows.columnar import column_base_offset, is_packed
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, WRITER_PACK_RECORDS_MIN
 from rocinante.pb.v1 import flow_pb2
-from rocinante.tools.bench.bounds import (
+from rocinante.tools.bench.constants import (
     BENCH_FLOWS_MAX,
     BENCH_PREPARED_BATCHES_MAX,
     BENCH_PREPARED_BYTES_MAX,

@@ -24,7 +24,6 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final
 
-from rocinante.tools.bench.bounds import BENCH_READY_TIMEOUT_S, BENCH_SECONDS_MAX
 from rocinante.tools.bench.clusters import (
     AgentProcess,
     LocalCluster,
@@ -33,6 +32,7 @@ from rocinante.tools.bench.clusters import (
     allocate_port,
     create_datacenters,
 )
+from rocinante.tools.bench.constants import BENCH_READY_TIMEOUT_S, BENCH_SECONDS_MAX
 from rocinante.tools.bench.harness import BenchContext, require_program
 from rocinante.tools.bench.load import CallStats
 from rocinante.tools.bench.options import DEFAULT_DURATION_S, BenchOption, duration_option

@@ -20,7 +20,7 @@ from typing import Annotated, Any, Final
 import numpy as np
 
 from rocinante.errors import Unavailable
-from rocinante.tools.bench import bounds, options
+from rocinante.tools.bench import constants, options
 from rocinante.tools.bench.clusters import LocalCluster
 from rocinante.tools.bench.flows import FlowCallStats, FlowLoadPlan
 from rocinante.tools.bench.harness import BenchContext, MeasuredCluster
@@ -44,7 +44,7 @@ _LOAD_AFTER_S: Final = 1.0
 def restart(
     run: BenchContext,
     flows: options.FlowsOption = 1_000_000,
-    rounds: Annotated[int, BenchOption("Number of times to restart a follower.", 1, bounds.BENCH_ROUNDS_MAX)] = 3,
+    rounds: Annotated[int, BenchOption("Number of times to restart a follower.", 1, constants.BENCH_ROUNDS_MAX)] = 3,
     kill: Annotated[bool, BenchOption("Kill the follower with SIGKILL instead of stopping it gracefully.")] = False,
     kind: options.KindOption = FlowKind.IPV4,
 ) -> BenchReport:
@@ -134,7 +134,7 @@ def _read_memory_bytes(bench: MeasuredCluster, cluster: LocalCluster, name: str)
 def snapshot(
     run: BenchContext,
     flows: options.FlowsOption = 1_000_000,
-    rounds: Annotated[int, BenchOption("Number of snapshots to take.", 1, bounds.BENCH_ROUNDS_MAX)] = 3,
+    rounds: Annotated[int, BenchOption("Number of snapshots to take.", 1, constants.BENCH_ROUNDS_MAX)] = 3,
     rate: Annotated[float, BenchOption("Updates per second during the snapshots.", 1, 1e9)] = 20_000,
     batch: Annotated[int, BenchOption("Number of records per batch. Small batches reveal short stalls.")] = 100,
     kind: options.KindOption = FlowKind.IPV4,
@@ -157,14 +157,14 @@ def snapshot(
             run.progress(f"snapshot {number + 1} of {rounds}", number, rounds)
             leader = cluster.wait_for_leader()
             load = replace(plan, endpoints=(cluster.nodes[leader].endpoint,)).create_worker_pool(
-                bounds.BENCH_READY_TIMEOUT_S
+                constants.BENCH_READY_TIMEOUT_S
             )
             with load as pool:
                 pool.start_jobs()
                 pool.run_for(_LOAD_BEFORE_S)
                 started_s = time.monotonic()
                 snapshot_info = bench.client.admin.snapshot(
-                    endpoint=cluster.nodes[leader].endpoint, timeout_s=bounds.BENCH_READY_TIMEOUT_S
+                    endpoint=cluster.nodes[leader].endpoint, timeout_s=constants.BENCH_READY_TIMEOUT_S
                 )
                 during = MeasuredInterval(started_s, time.monotonic(), [])
                 pool.run_for(_LOAD_AFTER_S)

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 
 from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument
-from rocinante.tools.bench import bounds, options
+from rocinante.tools.bench import constants, options
 from rocinante.tools.bench.flows import FlowLoadPlan
 from rocinante.tools.bench.harness import BenchContext
 from rocinante.tools.bench.options import DEFAULT_DURATION_S, BenchOption, FloatList, IntList, duration_option
@@ -78,7 +78,7 @@ def flows(
             sorted(table), batch, writers, in_flight, rate or [None]
         )
     ]
-    bounds.check_range("stages", len(plans), 1, bounds.BENCH_STAGES_MAX)
+    constants.check_range("stages", len(plans), 1, constants.BENCH_STAGES_MAX)
     stages = []
     with run.open_cluster(force_local=own_cluster, keep=keep) as bench:
         for plan in plans:

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState, encode_batch
 from rocinante.flows.batch import HEADER_BYTES, KEY_DTYPES
 from rocinante.flows.key import KEY_V4_BYTES
-from rocinante.tools.bench.bounds import BENCH_FLOWS_MAX
+from rocinante.tools.bench.constants import BENCH_FLOWS_MAX
 
 SEED: Final = 20_261
 SERVICE_SLOTS: Final = 1_024

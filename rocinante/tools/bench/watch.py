@@ -17,8 +17,8 @@ import numpy as np
 
 from rocinante.client import Client, EventKind, FlowWatch
 from rocinante.limits import REQUEST_TIMEOUT_S_MAX
-from rocinante.tools.bench import bounds, options
-from rocinante.tools.bench.bounds import BENCH_POLL_S, BENCH_WATCH_DRAIN_TIMEOUT_S
+from rocinante.tools.bench import constants, options
+from rocinante.tools.bench.constants import BENCH_POLL_S, BENCH_WATCH_DRAIN_TIMEOUT_S
 from rocinante.tools.bench.flows import FlowLoadPlan
 from rocinante.tools.bench.harness import BenchContext
 from rocinante.tools.bench.options import DEFAULT_DURATION_S, BenchOption
@@ -106,7 +106,7 @@ def watch(
         BenchOption(
             "Number of watcher processes, distributed over the nodes. Each watches all flows.",
             1,
-            bounds.BENCH_PROCESSES_MAX,
+            constants.BENCH_PROCESSES_MAX,
         ),
     ] = 4,
     rate: options.RateOption = 100_000,

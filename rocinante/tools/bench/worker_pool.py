@@ -28,7 +28,7 @@ from typing import Any, Final, Self
 import uvloop
 
 from rocinante.errors import RocinanteError, Unavailable
-from rocinante.tools.bench import bounds
+from rocinante.tools.bench import constants
 
 PROGRESS_INTERVAL_S: Final = 0.1
 _FORKSERVER_JOBS_MIN: Final = 16
@@ -60,8 +60,8 @@ class ChildProcessOwner(ABC):
 def wait_until(
     condition: Callable[[], object],
     description: str | Callable[[], str],
-    pause_s: float = bounds.BENCH_POLL_S,
-    timeout_s: float = bounds.BENCH_READY_TIMEOUT_S,
+    pause_s: float = constants.BENCH_POLL_S,
+    timeout_s: float = constants.BENCH_READY_TIMEOUT_S,
 ) -> float:
     """Polls until `condition` is true and returns the monotonic time at that point.
 
@@ -165,7 +165,7 @@ class WorkerPool(ChildProcessOwner):
             process.start()
             child_end.close()
             self._workers.append(_WorkerProcess(process, parent_end))
-        deadline_s = time.monotonic() + bounds.BENCH_START_TIMEOUT_S
+        deadline_s = time.monotonic() + constants.BENCH_START_TIMEOUT_S
         while not all(worker.ready for worker in self._workers):
             if time.monotonic() > deadline_s:
                 raise Unavailable("timed out waiting for a load process to connect")
@@ -219,7 +219,7 @@ class WorkerPool(ChildProcessOwner):
     def finish(self, timeout_s: float) -> Any:
         """Stops the workers and returns their merged result. `timeout_s` is the timeout of the load's calls."""
         self.stop()
-        return self.merged_result(timeout_s=timeout_s + bounds.BENCH_START_TIMEOUT_S)
+        return self.merged_result(timeout_s=timeout_s + constants.BENCH_START_TIMEOUT_S)
 
     def _receive_messages(self) -> None:
         waiting = {worker.pipe: worker for worker in self._workers if not worker.done}

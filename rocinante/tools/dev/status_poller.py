@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import httpx
 
-from rocinante.formats.links import LinkView, link_from_json
+from rocinante.formats.datacenter_links import LinkView, link_from_json
 
 STATUS_INTERVAL_S: Final = 0.5
 STATUS_TIMEOUT_S: Final = 1.0

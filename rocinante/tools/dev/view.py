@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from rocinante.formats.links import LinkView
+from rocinante.formats.datacenter_links import LinkView
 from rocinante.tools.dev.process import ProcessState
 from rocinante.tools.dev.status_poller import PolledNodeStatus
 

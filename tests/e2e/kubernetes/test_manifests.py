@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from rocinante.config import load_config
-from rocinante.kubernetes import bounds
+from rocinante.kubernetes import constants
 from tests.e2e.kubernetes import kustomize
 from tests.e2e.kubernetes.kustomize import MANIFESTS_DIR
 
@@ -130,7 +130,7 @@ def test_grace_period_covers_leave_and_shutdown() -> None:
     pods = next(item for _, item in load_manifests() if item["kind"] == "StatefulSet")
     assert (
         _pod_spec(pods)["terminationGracePeriodSeconds"]
-        > bounds.LEAVE_TIMEOUT_S + bounds.DRAIN_TIMEOUT_S + bounds.STOP_TIMEOUT_S
+        > constants.LEAVE_TIMEOUT_S + constants.DRAIN_TIMEOUT_S + constants.STOP_TIMEOUT_S
     )
 
 

@@ -9,7 +9,7 @@ import time
 from typing import Final
 
 from rocinante.config import load_config
-from rocinante.config.bounds import CONFIG_PROBLEMS_MAX
+from rocinante.config.constants import CONFIG_PROBLEMS_MAX
 from rocinante.errors import ConfigError
 from tests.fuzz.targets import FuzzTarget
 from tests.fuzz.targets.storage import scratch_directory

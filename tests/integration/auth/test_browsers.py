@@ -10,7 +10,7 @@ import pytest
 
 from rocinante.net.tokens import TokenSet, bearer_header
 from rocinante.server.api.rest import RestServer
-from rocinante.server.auth import bounds
+from rocinante.server.auth import constants
 from rocinante.server.auth.browser_sessions import BrowserSessionManager
 from rocinante.server.auth.policy import hash_token
 from tests.integration.auth.principals import ADMIN, TOKENS, make_policy_store
@@ -124,12 +124,12 @@ def test_session_cookie_is_portable_expiring_and_unforgeable(monkeypatch: pytest
     for forged in ("", "x", cookie[:-4], cookie[:50] + cookie[50:].swapcase(), cookie.swapcase(), "é"):
         assert first_node.find_session(policy, forged) is None
     now_s = time.time()
-    monkeypatch.setattr(time, "time", lambda: now_s + bounds.SESSION_RENEW_AFTER_S + 1)
+    monkeypatch.setattr(time, "time", lambda: now_s + constants.SESSION_RENEW_AFTER_S + 1)
     aging = first_node.find_session(policy, cookie)
     assert aging is not None
     assert aging.needs_renewal
     renewed = first_node.renew_cookie(policy, cookie)
-    monkeypatch.setattr(time, "time", lambda: now_s + bounds.SESSION_TIMEOUT_S + 1)
+    monkeypatch.setattr(time, "time", lambda: now_s + constants.SESSION_TIMEOUT_S + 1)
     assert first_node.find_session(policy, cookie) is None
     assert first_node.find_session(policy, renewed) is not None
     first_node.revoke_session(policy, renewed)

@@ -13,7 +13,7 @@ from typing import Any, Final
 import pytest
 
 from rocinante.client import Client, FlowSelection
-from rocinante.tools.bench.bounds import BENCH_ZONE
+from rocinante.tools.bench.constants import BENCH_ZONE
 from tests.benchmarks.goals import GOALS
 from tests.support.cluster import Cluster
 

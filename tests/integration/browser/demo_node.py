@@ -15,7 +15,7 @@ from rocinante.formats.health import NODE_METRIC_NAMES, Alert, HealthLevel
 from rocinante.identity import server_id
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.ratelimit import REJECTIONS_TABLE, RejectionTracker, compute_key_digest, get_window_id
-from rocinante.server.api.handlers.sticks import build_put_body
+from rocinante.server.api.handlers.stick_tables import build_put_body
 from rocinante.server.interfaces import ClusterMember, NodeStatus, PeerView
 from rocinante.server.monitoring.reports import HealthReport, encode_report
 from rocinante.state.command import CommandKind

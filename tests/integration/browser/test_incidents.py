@@ -13,7 +13,7 @@ from rocinante.flows import Backend
 from rocinante.formats.agents import AGENT_SILENT_MS, AgentView
 from rocinante.formats.health import Alert, HealthLevel
 from rocinante.server.interfaces import LinkState, LinkView
-from rocinante.server.monitoring import bounds, health_checks
+from rocinante.server.monitoring import constants, health_checks
 from rocinante.server.monitoring.alert_catalog import alert_from_alarm
 from tests.integration.browser.demo_node import FLOW_COUNT, XSS_PAYLOAD, DemoNode, make_flood, make_flows
 from tests.integration.browser.pages import DemoPage
@@ -135,7 +135,7 @@ GET_CRITICAL_NODES = (
 def test_overview_explains_common_incidents(page: DemoPage, monkeypatch: pytest.MonkeyPatch) -> None:
     """The overview must show each incident's impact on users, its duration, the preceding events and the next step."""
     monkeypatch.setattr(health_checks, "RESOLVE_DELAY_MS", {})
-    page.node._started_s -= bounds.STARTUP_GRACE_MS
+    page.node._started_s -= constants.STARTUP_GRACE_MS
     page.node.advance_minutes(12)
     page.open()
     page.wait_text("anomalies-sub", "No backend, service or client has doubled or halved its flow count")

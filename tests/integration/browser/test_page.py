@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 def test_overview_shows_nodes_and_their_load(page: DemoPage, monkeypatch: pytest.MonkeyPatch) -> None:
     """The web UI must work without an event stream, so that any number of tabs can be open."""
-    monkeypatch.setattr("rocinante.server.api.rest.bounds.REST_LONG_LIVED_CONNECTIONS_MAX", 0)
+    monkeypatch.setattr("rocinante.server.api.rest.constants.REST_LONG_LIVED_CONNECTIONS_MAX", 0)
     page.open()
     page.wait_text("health-text", "Healthy: node1 is the leader in term 2, 3 of 3 nodes connected.")
     page.wait_until(lambda: page.count(".node") == 3, "three nodes")

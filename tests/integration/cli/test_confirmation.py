@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from rocinante.client import Client
-from rocinante.formats.links import LinkAction, LinkState, LinkView
+from rocinante.formats.datacenter_links import LinkAction, LinkState, LinkView
 from rocinante.sticks import KeyType, StickTable
 from rocinante.sticks.batch import StickEntry
 from tests.integration.cli.runner import TUPLE_OPTIONS, CliResult, RunCli

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from rocinante.errors import FailedPrecondition
-from rocinante.formats.links import (
+from rocinante.formats.datacenter_links import (
     KeyConflict,
     KeyConflicts,
     KeyWrite,

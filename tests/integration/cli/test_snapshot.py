@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from rocinante.cli.bounds import RESTORE_SKIP
+from rocinante.cli.constants import RESTORE_SKIP
 from rocinante.client import Client
 from rocinante.client.cluster import BackupStream
 from rocinante.config import load_config

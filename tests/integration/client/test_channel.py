@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from rocinante.client import Client, EventKind
-from rocinante.client.bounds import CLIENT_IDLE_TIMEOUT_S, CLIENT_STREAMS_MAX
 from rocinante.client.channel import ClientCall, ClientChannel
+from rocinante.client.constants import CLIENT_IDLE_TIMEOUT_S, CLIENT_STREAMS_MAX
 from rocinante.client.streams import ResumableWatch
 from rocinante.errors import OutcomeUnknown
 from rocinante.flows import FlowRecord, FlowTuple

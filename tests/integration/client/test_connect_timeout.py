@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from rocinante.client import Client
-from rocinante.client.bounds import CLIENT_CONNECT_TIMEOUT_S
 from rocinante.client.channel import ClientChannel
+from rocinante.client.constants import CLIENT_CONNECT_TIMEOUT_S
 from rocinante.client.retry import AttemptFailed
 from tests.integration.client.servers import WAIT_TIMEOUT_S, in_process_cluster
 

@@ -18,7 +18,7 @@ from rocinante.client.mirror.table import MirrorTable
 from rocinante.errors import Closed, FailedPrecondition, InvalidArgument, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import Backend, FlowColumns, FlowFilter, FlowRecord, FlowTuple, TcpState, encode_batch, encode_keys
 from rocinante.pb.v1 import flow_pb2
-from rocinante.server.api.grpc.bounds import FLOW_WATCH_RESPONSE_BYTES_MAX
+from rocinante.server.api.grpc.constants import FLOW_WATCH_RESPONSE_BYTES_MAX
 from tests.integration.client.flow_helpers import FULL_RECORD, NOW_MS, sorted_rows, tcp_record, write_to_node
 from tests.integration.client.servers import SHORT_TIMEOUT_S, WAIT_TIMEOUT_S, InProcessCluster
 from tests.support.forwarder import Network
@@ -373,7 +373,7 @@ def test_flow_mirror_enforces_memory_limit(client: Client, monkeypatch: pytest.M
         client.flows.mirror(bytes_max=10_000)
     with pytest.raises(InvalidArgument, match="bytes_max: is 0"):
         client.flows.mirror(bytes_max=0)
-    monkeypatch.setattr("rocinante.client.bounds.MIRROR_OVERFLOW_RETRY_S", 0.01)
+    monkeypatch.setattr("rocinante.client.constants.MIRROR_OVERFLOW_RETRY_S", 0.01)
     with client.flows.mirror(FlowSelection(address="192.0.2.1"), bytes_max=10_000) as mirror:
         extra_records = [
             FlowRecord(FlowTuple.from_text("tcp", f"192.0.2.1:{port}", "192.0.2.9:1")) for port in range(1, 100)

@@ -10,7 +10,7 @@ import pytest
 
 from rocinante.client import Client, FlowChange, FlowSelection, FlowWatch, log_watch
 from rocinante.flows import FlowRecord, FlowTuple
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from tests.integration.client.flow_helpers import flow_number, source_ports, tcp_record, write_to_node
 from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 from tests.support.polling import wait_until
@@ -55,7 +55,7 @@ def test_idle_flow_watch_resumes_from_progress_index(single_node: InProcessClust
 
 
 @pytest.mark.parametrize(
-    "records_max", [bounds.FLOW_WATCH_RECORDS_MAX, 700], ids=["same chunk size", "different chunk size"]
+    "records_max", [constants.FLOW_WATCH_RECORDS_MAX, 700], ids=["same chunk size", "different chunk size"]
 )
 def test_flow_watch_resumes_within_large_change(
     single_node: InProcessCluster, client: Client, monkeypatch: pytest.MonkeyPatch, records_max: int
@@ -67,7 +67,7 @@ def test_flow_watch_resumes_within_large_change(
         received = [next(changes)]
         assert changes.index < index
         single_node.stop_server(0)
-        monkeypatch.setattr(bounds, "FLOW_WATCH_RECORDS_MAX", records_max)
+        monkeypatch.setattr(constants, "FLOW_WATCH_RECORDS_MAX", records_max)
         single_node.start_server(0)
         while sum(len(change.flows) for change in received) < LARGE_WRITE_FLOWS:
             received.append(next(changes))
@@ -79,7 +79,7 @@ def test_flow_watch_resumes_within_large_change(
 
 
 def test_watch_index_excludes_partially_read_write(single_node: InProcessCluster, client: Client) -> None:
-    records = [tcp_record(number) for number in range(3 * bounds.FLOW_WATCH_RECORDS_MAX)]
+    records = [tcp_record(number) for number in range(3 * constants.FLOW_WATCH_RECORDS_MAX)]
     with client.flows.watch(from_index=write_to_node(single_node, tcp_record(1))) as changes:
         write_to_node(single_node, *records)
         assert len(next(changes).flows) < len(records)

@@ -15,10 +15,10 @@ import pytest
 
 from rocinante.client import Client, aio, limits_sync
 from rocinante.client.connection import Connection
-from rocinante.client.sticks import STICK_PUT
+from rocinante.client.stick_tables import STICK_PUT
 from rocinante.errors import InvalidArgument, NotFound, Unavailable
 from rocinante.pb.v1 import stick_pb2
-from rocinante.ratelimit import COUNTS_TABLE, REJECTIONS_TABLE, bounds, compute_key_digest, get_window_id
+from rocinante.ratelimit import COUNTS_TABLE, REJECTIONS_TABLE, compute_key_digest, constants, get_window_id
 from rocinante.ratelimit.entries import encode_count, make_entry_key
 from rocinante.sticks import StickEntry, table_bytes
 from rocinante.sticks.batch import decode_stick_columns, encode_pairs
@@ -236,7 +236,7 @@ def test_yearly_counts_are_renewed_before_expiry(client: Client, monkeypatch: py
     window = get_window_id(YEAR_S, client.limits.now_ms())
     key = make_entry_key(window, compute_key_digest(b"login", b"ann"), b"longgone")
     client.sticks.put(COUNTS_TABLE, [StickEntry(key, encode_count(60, 0), 3_600_000)])
-    monkeypatch.setattr(bounds, "RENEWAL_THRESHOLD_MS", 7_200_000)  # the current year may be about to end
+    monkeypatch.setattr(constants, "RENEWAL_THRESHOLD_MS", 7_200_000)  # the current year may be about to end
     client.limits.wait()
     assert client.limits.take("login", "ann", limit=100, window_s=YEAR_S, units=0).left == 40
     wait_until(lambda: (client.sticks.get(COUNTS_TABLE.name, key.hex())[0].left_ms or 0) > 3_600_000)

@@ -15,7 +15,7 @@ from rocinante.client import (
     RestClient,
 )
 from rocinante.errors import InvalidArgument, NotFound, OutcomeUnknown
-from rocinante.formats.links import LinkDone
+from rocinante.formats.datacenter_links import LinkDone
 from tests.integration.client.servers import InProcessCluster
 
 pytestmark = pytest.mark.slow

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rocinante.client.bounds import CLIENT_BACKOFF_S, CLIENT_BACKOFF_S_MAX
+from rocinante.client.constants import CLIENT_BACKOFF_S, CLIENT_BACKOFF_S_MAX
 from rocinante.client.endpoints import EndpointSelector
 from rocinante.client.retry import (
     AttemptFailed,

@@ -260,7 +260,7 @@ def test_shared_mirror_reports_insufficient_space(
         allocate(descriptor, first, size)
 
     monkeypatch.setattr(os, "posix_fallocate", limited_fallocate)
-    monkeypatch.setattr("rocinante.client.bounds.MIRROR_OVERFLOW_RETRY_S", 0.01)
+    monkeypatch.setattr("rocinante.client.constants.MIRROR_OVERFLOW_RETRY_S", 0.01)
     client.flows.put([tcp_record(number) for number in range(5000)])
     with pytest.raises(
         ResourceExhausted, match=r"not enough space for the shared mirror in .* \(No space left on device\)"

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from rocinante.client import Client, EventKind
-from rocinante.client.sticks import StickChange
+from rocinante.client.stick_tables import StickChange
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfRange
 from rocinante.pb.v1.stick_pb2 import StickBatch
-from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.stick import split_batches
+from rocinante.server.api.grpc import constants
+from rocinante.server.api.grpc.stick_table import split_batches
 from rocinante.state.versions import FIRST_CLUSTER_VERSION
 from rocinante.sticks import TYPES, Column, KeyType, Rate, StickTable, encode_data
-from rocinante.sticks import bounds as stick_bounds
+from rocinante.sticks import constants as stick_constants
 from rocinante.sticks.batch import StickEntry
 from tests.integration.client.servers import InProcessCluster
 
@@ -79,7 +79,7 @@ def test_keys_match_displayed_and_typed_forms(client: Client) -> None:
 
 def test_list_and_clear_by_server(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rocinante.limits.FLOW_DELETE_CALL_S", 0.0)  # forces a separate call for each step
-    monkeypatch.setattr("rocinante.server.api.handlers.sticks._CLEAR_STEP_ENTRIES", 300)
+    monkeypatch.setattr("rocinante.server.api.handlers.stick_tables._CLEAR_STEP_ENTRIES", 300)
     for source in ("", "lb1"):
         entries = [
             StickEntry(number.to_bytes(4), make_entry("0.0.0.0", f"s{number % 3}").data) for number in range(1200)
@@ -141,7 +141,7 @@ def test_snapshot_can_include_cleared_entries(client: Client) -> None:
 
 
 def test_large_log_entry_spans_several_responses(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "STICK_WATCH_RESPONSE_BYTES_MAX", 1)
+    monkeypatch.setattr(constants, "STICK_WATCH_RESPONSE_BYTES_MAX", 1)
     for source in ("lb1", "lb2", "lb3"):
         written = client.sticks.put(WEB, [make_entry("192.0.2.1", "s1")], source=source)
     with client.sticks.watch(from_index=written.index) as changes:
@@ -160,7 +160,7 @@ def test_large_log_entry_spans_several_responses(client: Client, monkeypatch: py
 
 
 def test_large_put_is_split_into_batches(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stick_bounds, "BATCH_ENTRIES_MAX", 600)
+    monkeypatch.setattr(stick_constants, "BATCH_ENTRIES_MAX", 600)
     ids = StickTable("ids", KeyType.INT, 4, 0, (Column(TYPES[0]),))
     entries = [StickEntry(number.to_bytes(4), b"\x01") for number in range(700)]
     assert client.sticks.put(ids, entries).entries == 700

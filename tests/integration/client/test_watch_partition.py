@@ -12,7 +12,7 @@ from typing import Final
 import pytest
 
 from rocinante.client import Client, streams
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.sticks import TYPES, Column, KeyType, StickTable
 from rocinante.sticks.batch import StickEntry
 from tests.integration.client.flow_helpers import flow_number, tcp_record
@@ -116,8 +116,8 @@ def test_watches_leave_isolated_node(
 def test_watch_waits_while_cluster_is_leaderless(three_nodes: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The watch tries one node after another, beyond the client's timeout, and receives the changes that each node
     has."""
-    monkeypatch.setattr(bounds, "NO_LEADER_TIMEOUT_S", 0.3)
-    monkeypatch.setattr(bounds, "STREAM_CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(constants, "NO_LEADER_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(constants, "STREAM_CHECK_INTERVAL_S", 0.05)
     monkeypatch.setattr(streams, "_HEALTHY_AFTER_S", 0.1)
     opened: list[str] = []
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 import pytest
 
 from rocinante.cli.dev import LiveDevView, PlainDevView
-from rocinante.formats.links import LinkState, LinkView
+from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.tools.dev.launcher import can_capture_packets
 from rocinante.tools.dev.line_editor import CommandInput
 from rocinante.tools.dev.process import ProcessState

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from rocinante.pb.v1 import link_pb2 as pb
+from rocinante.server.api.grpc.datacenter_link import LINK_PROTOCOL_VERSION, DatacenterLinkService
 from rocinante.server.api.grpc.futures import FutureBridge
-from rocinante.server.api.grpc.link import LINK_PROTOCOL_VERSION, DatacenterLinkService
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.server.interfaces import ReadPoint
 from tests.support.local_node import LocalNode

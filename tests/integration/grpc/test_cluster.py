@@ -10,7 +10,7 @@ import pytest
 from rocinante.identity import server_id
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import admin_pb2, cluster_pb2
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.state.machine import StateMachine
 from tests.integration.grpc.raw_client import WAIT_S, RawGrpcClient
@@ -145,7 +145,7 @@ def test_log_returns_most_recent_entries(grpc_client: RawGrpcClient) -> None:
     for _ in range(30):
         put(grpc_client)
     response = grpc_client.call(ADMIN + "Log", admin_pb2.LogRequest(), admin_pb2.LogResponse)
-    assert len(response.entries) == bounds.LOG_LINES_DEFAULT
+    assert len(response.entries) == constants.LOG_LINES_DEFAULT
     response = grpc_client.call(ADMIN + "Log", admin_pb2.LogRequest(last=2, committed=True), admin_pb2.LogResponse)
     assert [list(entry.commands) for entry in response.entries] == [["kv_put"], ["kv_put"]]
     assert [entry.index for entry in response.entries] == [31, 32]

@@ -37,8 +37,8 @@ for_each_write = pytest.mark.parametrize(("method", "request_"), WRITES, ids=[na
 
 @pytest.fixture(autouse=True)
 def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rocinante.server.api.grpc.bounds.NO_LEADER_TIMEOUT_S", 0.2)
-    monkeypatch.setattr("rocinante.server.api.grpc.bounds.STREAM_CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr("rocinante.server.api.grpc.constants.NO_LEADER_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("rocinante.server.api.grpc.constants.STREAM_CHECK_INTERVAL_S", 0.05)
 
 
 @pytest.mark.slow
@@ -148,7 +148,7 @@ def test_require_leader_watch_closes_after_leader_loss(
 def test_require_leader_watch_survives_election(
     grpc_client: RawGrpcClient, node: LocalNode, require_leader_watch: WatchClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rocinante.server.api.grpc.bounds.NO_LEADER_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("rocinante.server.api.grpc.constants.NO_LEADER_TIMEOUT_S", 60.0)
     require_leader_watch.create(key=b"k")
     leader, node.leader = node.leader, 0
     election_timer = threading.Timer(0.3, setattr, (node, "leader", leader))

@@ -16,7 +16,7 @@ from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcSharedResources
 from rocinante.server.api.handlers.flows import INLINE_RECORDS_MAX
 from rocinante.state.command import CommandKind
-from rocinante.tables import bounds
+from rocinante.tables import constants
 from rocinante.tables.flow_commands import encode_put
 from tests.integration.grpc.flow_calls import (
     DELETE,
@@ -291,7 +291,7 @@ def test_ipv4_mapped_addresses_are_normalized_in_all_requests(grpc_client: RawGr
 def test_delete_all_with_session_spans_multiple_commands(
     grpc_client: RawGrpcClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounds, "FLOW_EXPIRE_ROWS_MAX", 10)
+    monkeypatch.setattr(constants, "FLOW_EXPIRE_ROWS_MAX", 10)
     put_batch(grpc_client, *(make_record(number) for number in range(1, 36)))
     session = [("rocinante-session", f"{7:016x}"), ("rocinante-seq", "1")]
     request = pb.DeleteFlowsRequest(all=True)

@@ -9,7 +9,7 @@ import pytest
 from rocinante.flows import FlowRecord, decode_batch, encode_batch, packed
 from rocinante.formats import flow_messages
 from rocinante.pb.v1 import flow_pb2 as pb
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.state.command import CommandKind
 from rocinante.tables.flow_commands import RowRange, encode_expire
@@ -147,8 +147,8 @@ def test_origin_filter_keeps_batches_intact(grpc_client: RawGrpcClient, node: Lo
 def test_large_batch_is_split_into_resumable_chunks(
     grpc_client: RawGrpcClient, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounds, "FLOW_WATCH_RECORDS_MAX", 10)
-    monkeypatch.setattr(bounds, "FLOW_WATCH_RESPONSE_BYTES_MAX", 1000)
+    monkeypatch.setattr(constants, "FLOW_WATCH_RECORDS_MAX", 10)
+    monkeypatch.setattr(constants, "FLOW_WATCH_RESPONSE_BYTES_MAX", 1000)
     before = put_batch(grpc_client, make_record(1)).index
     watch = FlowWatchClient(grpc_client, pieces=True)
     written = put_batch(grpc_client, *(make_record(number) for number in range(1, 36))).index
@@ -161,8 +161,8 @@ def test_large_batch_is_split_into_resumable_chunks(
 
 def test_batch_is_not_split_unless_requested(grpc_client: RawGrpcClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients that resume after the index of their last event would miss the rest of a split batch."""
-    monkeypatch.setattr(bounds, "FLOW_WATCH_RECORDS_MAX", 10)
-    monkeypatch.setattr(bounds, "FLOW_WATCH_RESPONSE_BYTES_MAX", 1000)
+    monkeypatch.setattr(constants, "FLOW_WATCH_RECORDS_MAX", 10)
+    monkeypatch.setattr(constants, "FLOW_WATCH_RESPONSE_BYTES_MAX", 1000)
     watch = FlowWatchClient(grpc_client)
     for count in (35, 20):
         written = put_batch(grpc_client, *(make_record(number) for number in range(1, count + 1))).index

@@ -13,7 +13,7 @@ import pytest
 from rocinante.client import Client
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.grpc.server import GrpcServer
-from rocinante.state import bounds
+from rocinante.state import constants
 from tests.integration.grpc.kv_calls import RANGE, get, put
 from tests.integration.grpc.raw_client import RawGrpcClient
 from tests.integration.rest.harness import serve_rest
@@ -28,9 +28,9 @@ TRUNCATED_KEYS = 10
 def stored(grpc_client: RawGrpcClient, monkeypatch: pytest.MonkeyPatch) -> dict[bytes, bytes]:
     """Stores the test keys and lowers the limits: a response with five or more keys counts as large, and a truncated
     response has ten keys."""
-    monkeypatch.setattr(bounds, "RANGE_RESPONSE_BYTES_MAX", 5 * VALUE_BYTES)
-    monkeypatch.setattr(bounds, "RANGE_TRUNCATE_BYTES", (TRUNCATED_KEYS + 1) * VALUE_BYTES)
-    monkeypatch.setattr(bounds, "RANGE_CHUNK_BYTES", 3 * VALUE_BYTES)
+    monkeypatch.setattr(constants, "RANGE_RESPONSE_BYTES_MAX", 5 * VALUE_BYTES)
+    monkeypatch.setattr(constants, "RANGE_TRUNCATE_BYTES", (TRUNCATED_KEYS + 1) * VALUE_BYTES)
+    monkeypatch.setattr(constants, "RANGE_CHUNK_BYTES", 3 * VALUE_BYTES)
     values = {b"k%02d" % number: bytes([number]) * VALUE_BYTES for number in range(KEY_COUNT)}
     for key, value in values.items():
         put(grpc_client, key, value)

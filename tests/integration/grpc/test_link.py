@@ -17,11 +17,11 @@ from rocinante.flows.batch import decode_batch
 from rocinante.flows.columnar import unpacked
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.server.api.grpc.link import DatacenterLinkService
+from rocinante.server.api.grpc.datacenter_link import DatacenterLinkService
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.command import CommandKind
-from rocinante.state.links.commands import (
+from rocinante.state.datacenter_links.commands import (
     KEYS_KIND,
     STICKS_KIND,
     LinkImportFlags,
@@ -35,14 +35,14 @@ from rocinante.state.links.commands import (
     iter_changes,
 )
 from rocinante.state.replicated_keys.writes import ReplicatedKeyFrameKind, decode_key_frame
-from rocinante.state.sticks.commands import StickTableChange
-from rocinante.state.sticks.commands import encode_stick_put as encode_stick_put
-from rocinante.state.sticks.link_codec import decode_change
+from rocinante.state.stick_tables.commands import StickTableChange
+from rocinante.state.stick_tables.commands import encode_stick_put as encode_stick_put
+from rocinante.state.stick_tables.link_codec import decode_change
 from rocinante.sticks import KeyType, StickTable, table_bytes
 from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
+from rocinante.tables.datacenter_links import LinkPosition
 from rocinante.tables.events import FlowChangeKind, FlowChanges
 from rocinante.tables.flow_commands import encode_put
-from rocinante.tables.links import LinkPosition
 from tests.integration.grpc.fake_puller import pull_first_response, pull_responses
 from tests.support.local_node import LocalNode
 
@@ -130,9 +130,9 @@ def is_live(response: pb.PullResponse) -> bool:
 
 def test_large_delete_is_chunked_without_delaying_flows(monkeypatch: pytest.MonkeyPatch) -> None:
     """If the link fails partway through, the subscriber still resumes from its old position."""
-    monkeypatch.setattr(bounds, "KV_SYNC_DELETE_KEYS_MAX", 0)
-    monkeypatch.setattr(bounds, "LINK_BULK_KEYS", 1)
-    monkeypatch.setattr(bounds, "LINK_DELETE_BATCH_KEYS", 4)
+    monkeypatch.setattr(constants, "KV_SYNC_DELETE_KEYS_MAX", 0)
+    monkeypatch.setattr(constants, "LINK_BULK_KEYS", 1)
+    monkeypatch.setattr(constants, "LINK_DELETE_BATCH_KEYS", 4)
     with LocalNode() as node:
         node.propose(CommandKind.LINK_KEYS, encode_link_keys("dc1", (b"k",))).result(30)
         node.propose(CommandKind.LINK_INCARNATION, encode_incarnation(7)).result(30)

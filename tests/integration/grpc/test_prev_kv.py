@@ -11,7 +11,7 @@ import pytest
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.pb.v1 import cluster_pb2
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.command import AppliedEntry
 from rocinante.state.kv.prev_kv import PrevKvReader
 from rocinante.state.machine import StateMachine
@@ -48,9 +48,9 @@ for_each_delete_form = pytest.mark.parametrize("send_delete", [delete, delete_in
 
 @pytest.fixture(autouse=True)
 def low_key_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "KV_SYNC_PREV_KV_KEYS_MAX", 2)
-    monkeypatch.setattr(bounds, "KV_SYNC_DELETE_KEYS_MAX", 2)
-    monkeypatch.setattr(bounds, "KV_DELETE_STEP_KEYS", 1)
+    monkeypatch.setattr(constants, "KV_SYNC_PREV_KV_KEYS_MAX", 2)
+    monkeypatch.setattr(constants, "KV_SYNC_DELETE_KEYS_MAX", 2)
+    monkeypatch.setattr(constants, "KV_DELETE_STEP_KEYS", 1)
 
 
 @pytest.fixture(params=["memory", "disk"])
@@ -190,7 +190,7 @@ def test_delete_with_oversized_prev_kvs_is_rejected(
 ) -> None:
     """A retry gets the same error, so the delete is never applied after the client saw it rejected."""
     with monkeypatch.context() as patch:
-        patch.setattr(bounds, "RANGE_RESPONSE_BYTES_MAX", 100)
+        patch.setattr(constants, "RANGE_RESPONSE_BYTES_MAX", 100)
         assert expect_delete_error(grpc_client, send_delete, session).code == "RESOURCE_EXHAUSTED"
         assert expect_delete_error(grpc_client, send_delete).code == "RESOURCE_EXHAUSTED"
     assert expect_delete_error(grpc_client, send_delete, session).code == "RESOURCE_EXHAUSTED"
@@ -210,7 +210,7 @@ def test_retry_ignores_keys_written_later(
     for key in KEYS:
         put(grpc_client, key, bytes(1000))
     assert send_delete(grpc_client, session) == first
-    monkeypatch.setattr(bounds, "RANGE_RESPONSE_BYTES_MAX", 1000)
+    monkeypatch.setattr(constants, "RANGE_RESPONSE_BYTES_MAX", 1000)
     assert send_delete(grpc_client, session) == first
     assert get(grpc_client, b"k", range_end=b"l", count_only=True).count == len(KEYS)
 

@@ -22,7 +22,7 @@ from grpc_reflection.v1alpha import reflection_pb2
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 from rocinante import limits
-from rocinante.net import bounds
+from rocinante.net import constants
 from rocinante.net.tokens import bearer_header
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext
@@ -242,7 +242,7 @@ def test_oversized_message_is_rejected_without_disconnect(grpc_client: RawGrpcCl
 @either_transport
 def test_oversized_metadata_is_rejected_without_disconnect(grpc_client: RawGrpcClient) -> None:
     rejected = grpc_client.expect_error(
-        PUT, pb.PutRequest(key=b"k"), metadata=[("x", "y" * 4 * bounds.METADATA_BYTES_MAX)]
+        PUT, pb.PutRequest(key=b"k"), metadata=[("x", "y" * 4 * constants.METADATA_BYTES_MAX)]
     )
     assert rejected.code == "RESOURCE_EXHAUSTED"
     grpc_client.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)

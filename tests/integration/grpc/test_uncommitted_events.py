@@ -14,11 +14,11 @@ from rocinante.formats import flow_messages
 from rocinante.pb.v1 import flow_pb2, stick_pb2
 from rocinante.ratelimit import COUNTS_TABLE
 from rocinante.server.api import grpc
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.log_watch import UncommittedChangePublisher
-from rocinante.server.api.grpc.stick import _StickTableWatchStream
+from rocinante.server.api.grpc.stick_table import _StickTableWatchStream
 from rocinante.state.events import AppliedEvents
-from rocinante.state.sticks.commands import StickTableChange
+from rocinante.state.stick_tables.commands import StickTableChange
 from tests.integration.grpc.flow_calls import PUT, make_record, put_batch
 from tests.integration.grpc.flow_watch_client import FlowWatchClient
 from tests.integration.grpc.raw_client import WAIT_S, RawGrpcClient
@@ -213,7 +213,7 @@ def test_large_or_invalid_puts_skip_uncommitted_delivery(grpc_client: RawGrpcCli
     watch = FlowWatchClient(grpc_client, batches=True, early=True)
     truncated = flow_pb2.PutFlowsRequest(batch=encode_batch([make_record(1)])[0][:-1], early=True)
     assert grpc_client.expect_error(PUT, truncated).code == "INVALID_ARGUMENT"
-    write = start_uncommitted_put(grpc_client, node, *range(2, 2 + bounds.FLOW_UNCOMMITTED_BYTES_MAX // 80))
+    write = start_uncommitted_put(grpc_client, node, *range(2, 2 + constants.FLOW_UNCOMMITTED_BYTES_MAX // 80))
     node.be_normal()
     write.result(WAIT_S)
     assert not get_only_event(watch.next()).early

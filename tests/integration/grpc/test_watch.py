@@ -12,11 +12,11 @@ from rocinante import limits
 from rocinante.errors import StorageError
 from rocinante.pb.etcd import kv_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.etcd.watch import COMPACTED
 from rocinante.server.api.grpc.etcd.watcher import WatcherIndex
 from rocinante.server.api.grpc.server import GrpcServer
-from rocinante.server.node import bounds as node_bounds
+from rocinante.server.node import constants as node_constants
 from rocinante.state.events import KvChanges
 from tests.integration.grpc.raw_client import WAIT_S, RawGrpcClient, parse_rpc_error
 from tests.integration.grpc.transports import either_transport
@@ -37,7 +37,7 @@ def watch_client(
     if request.param == "skip unmatched changes":
         monkeypatch.setattr("rocinante.server.api.grpc.etcd.watch.get_ident", lambda: 0)
     if request.param == "park idle streams":
-        monkeypatch.setattr(bounds, "WATCH_PARKING_STREAMS_MIN", 1)
+        monkeypatch.setattr(constants, "WATCH_PARKING_STREAMS_MIN", 1)
     client = WatchClient(grpc_client)
     yield client
     client.end()
@@ -70,7 +70,7 @@ def test_history_and_live_events_are_contiguous(grpc_client: RawGrpcClient, watc
 def test_parked_streams_read_only_matching_events(
     grpc_client: RawGrpcClient, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounds, "WATCH_PARKING_STREAMS_MIN", 2)
+    monkeypatch.setattr(constants, "WATCH_PARKING_STREAMS_MIN", 2)
     key_watch, prefix_watch = WatchClient(grpc_client), WatchClient(grpc_client)
     key_watch.create(key=b"k")
     prefix_watch.create(key=b"p/", range_end=b"p0")
@@ -116,7 +116,7 @@ def test_event_is_delivered_after_transient_read_error(
 def test_long_history_is_paginated(
     grpc_client: RawGrpcClient, watch_client: WatchClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounds, "WATCH_PAGE_EVENTS_MAX", 7)
+    monkeypatch.setattr(constants, "WATCH_PAGE_EVENTS_MAX", 7)
     for number in range(50):
         put(grpc_client, b"k%d" % number)
     watch_client.create(key=b"k", range_end=b"l", start_revision=1)
@@ -127,7 +127,7 @@ def test_long_history_is_paginated(
 def test_large_revision_is_fragmented_only_on_request(
     grpc_client: RawGrpcClient, watch_client: WatchClient, monkeypatch: pytest.MonkeyPatch, fragment: bool
 ) -> None:
-    monkeypatch.setattr(bounds, "WATCH_RESPONSE_BYTES_MAX", 1000)
+    monkeypatch.setattr(constants, "WATCH_RESPONSE_BYTES_MAX", 1000)
     watch_client.create(key=b"k", range_end=b"l", fragment=fragment)
     operations = [pb.RequestOp(request_put=pb.PutRequest(key=b"k%d" % n, value=bytes(400))) for n in range(5)]
     grpc_client.call("/etcdserverpb.KV/Txn", pb.TxnRequest(success=operations), pb.TxnResponse)
@@ -222,7 +222,7 @@ def test_idle_watch_gets_progress_before_history_expires(
     other_puts: int,
     compacted: bool,
 ) -> None:
-    monkeypatch.setattr("rocinante.server.api.grpc.bounds.WATCH_IDLE_REVISIONS_MAX", 10)
+    monkeypatch.setattr("rocinante.server.api.grpc.constants.WATCH_IDLE_REVISIONS_MAX", 10)
     watch_client.create(key=b"k", progress_notify=True)
     last = [put(grpc_client, b"other") for _ in range(other_puts)][-1]
     if compacted:
@@ -234,7 +234,7 @@ def test_idle_watch_gets_progress_before_history_expires(
 def test_progress_notify_is_periodic_when_idle(
     grpc_client: RawGrpcClient, watch_client: WatchClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounds, "WATCH_PROGRESS_INTERVAL_S", 0.05)
+    monkeypatch.setattr(constants, "WATCH_PROGRESS_INTERVAL_S", 0.05)
     put(grpc_client, b"k")
     watch_client.create(key=b"k", progress_notify=True)
     for _ in range(2):
@@ -248,7 +248,7 @@ def test_header_revision_never_skips_undelivered_events(
     grpc_client: RawGrpcClient, watch_client: WatchClient, monkeypatch: pytest.MonkeyPatch, live: bool, inline: int
 ) -> None:
     """Some clients resume after the header's revision, so it must not be ahead of the events."""
-    monkeypatch.setattr(bounds, "WATCH_RESPONSE_BYTES_MAX", 1000)
+    monkeypatch.setattr(constants, "WATCH_RESPONSE_BYTES_MAX", 1000)
     monkeypatch.setattr("rocinante.server.api.grpc.etcd.watch._INLINE_BYTES_MAX", inline)
     monkeypatch.setattr("rocinante.server.api.grpc.etcd.watch._PAGE_BYTES_MAX", 2000)
     watch_client.create(key=b"k") if live else None
@@ -326,7 +326,7 @@ def test_half_closed_stream_still_receives_events(
     for _ in range(2):
         revision = put(grpc_client, b"k")
         assert watch_client.events(1) == [(PUT_TYPE, revision, b"k")]
-    assert node.watchers == 1 + (bounds.WATCH_PARKING_STREAMS_MIN == 1)  # parking uses a node watch of its own
+    assert node.watchers == 1 + (constants.WATCH_PARKING_STREAMS_MIN == 1)  # parking uses a node watch of its own
 
 
 def test_half_closed_stream_without_watches_ends(
@@ -356,6 +356,6 @@ def test_client_disconnect_releases_watchers(node: LocalNode, server: GrpcServer
 def test_watch_is_rejected_at_watcher_limit(
     grpc_client: RawGrpcClient, watch_client: WatchClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_bounds, "WATCHERS_MAX", 0)
+    monkeypatch.setattr(node_constants, "WATCHERS_MAX", 0)
     rejected = watch_client.create(key=b"k")
     assert (rejected.canceled, rejected.cancel_reason) == (True, "too many watchers: the limit is 0")

@@ -10,7 +10,7 @@ import pytest
 
 from rocinante.errors import Unavailable
 from rocinante.pb.v1 import flow_pb2, stick_pb2
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.futures import WakeupEvent
 from rocinante.server.api.grpc.streams import CAN_FAIL_OVER, LeaderLossMonitor
 from tests.integration.grpc.raw_client import RawGrpcClient, parse_rpc_error
@@ -25,8 +25,8 @@ TABLE_WATCHES = {
 
 @pytest.fixture(autouse=True)
 def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "NO_LEADER_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(bounds, "STREAM_CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(constants, "NO_LEADER_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(constants, "STREAM_CHECK_INTERVAL_S", 0.05)
 
 
 @pytest.mark.parametrize("path", TABLE_WATCHES)
@@ -75,7 +75,7 @@ def test_leader_loss_timeout_restarts_per_loss_and_watch() -> None:
 
         waiter = asyncio.create_task(monitor.wait_idle(WakeupEvent(), None, (CAN_FAIL_OVER,)))
         await asyncio.sleep(0)
-        step_s = 0.6 * bounds.NO_LEADER_TIMEOUT_S
+        step_s = 0.6 * constants.NO_LEADER_TIMEOUT_S
         for leader_known in (True, False, True, False):
             assert await is_still_waiting(leader_known=leader_known, after_s=step_s)
         assert not await is_still_waiting(leader_known=False, after_s=step_s)

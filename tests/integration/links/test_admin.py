@@ -8,14 +8,14 @@ from collections.abc import Iterator
 import pytest
 
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
-from rocinante.formats.links import LinkAction, LinkState, LinkView
-from rocinante.server.links import admin
-from rocinante.server.links.admin import execute_link_action
+from rocinante.formats.datacenter_links import LinkAction, LinkState, LinkView
+from rocinante.server.datacenter_links import admin
+from rocinante.server.datacenter_links.admin import execute_link_action
 from rocinante.state.command import CommandKind
-from rocinante.state.links.commands import LinkImportFlags, encode_link_flow_changes, encode_link_import
-from rocinante.tables import bounds
+from rocinante.state.datacenter_links.commands import LinkImportFlags, encode_link_flow_changes, encode_link_import
+from rocinante.tables import constants
+from rocinante.tables.datacenter_links import LinkPosition
 from rocinante.tables.events import FlowChangeKind, FlowChanges
-from rocinante.tables.links import LinkPosition
 from tests.support.local_node import LocalNode
 
 FLOW_COUNT = 300
@@ -67,7 +67,7 @@ def test_large_table_action_reports_remaining_per_step(
 ) -> None:
     asyncio.run(execute_link_action(node, "dc1", "dc3", LinkAction.FORGET))
     monkeypatch.setattr(admin, "ACTION_STEP_S", 0.0)
-    monkeypatch.setattr(bounds, "FLOW_EXPIRE_ROWS_MAX", 100)
+    monkeypatch.setattr(constants, "FLOW_EXPIRE_ROWS_MAX", 100)
     steps = [asyncio.run(execute_link_action(node, "dc1", "dc2", action))]
     needs_full_sync = node.state.imports["dc2"].link_position == LinkPosition()
     assert needs_full_sync == (action is LinkAction.FORGET), (

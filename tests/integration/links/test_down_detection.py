@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rocinante.server.links.puller import PullStreamResult, StreamFailureCounter
+from rocinante.server.datacenter_links.stream_consumer import PullStreamResult, StreamFailureCounter
 
 DISCONNECTED = PullStreamResult("Stream removed", disconnected=True)
 

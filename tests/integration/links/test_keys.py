@@ -8,7 +8,7 @@ import pytest
 
 from rocinante.client import Client, EventKind
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds
+from rocinante.state import constants
 from tests.support.datacenters import Datacenters, list_origin_flows
 from tests.support.link_data import make_flow
 from tests.support.polling import wait_until
@@ -79,7 +79,7 @@ def count_bulk_keys(client: Client) -> int:
 
 def test_bulk_deletion_replicates_despite_node_crash(linked_pair: Datacenters) -> None:
     dc1, dc2 = linked_pair.clients("dc1"), linked_pair.clients("dc2")
-    key_count = bounds.LINK_BULK_KEYS + 1000
+    key_count = constants.LINK_BULK_KEYS + 1000
     for first in range(0, key_count, 100):
         txn = rpc_pb2.TxnRequest()
         for number in range(first, min(first + 100, key_count)):

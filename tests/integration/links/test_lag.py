@@ -6,15 +6,15 @@ import time
 
 import pytest
 
-from rocinante.formats.links import LinkState
+from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1.link_pb2 import PullResponse
-from rocinante.server.links.progress import (
+from rocinante.server.datacenter_links.progress import (
     LIVENESS_TIMEOUT_S,
     InboundLinkMetrics,
     source_watermark_ms,
     stored_replica_age_ms,
 )
-from rocinante.tables.links import LinkImportState, LinkPosition
+from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import asyncio
 from dataclasses import replace
 from typing import Any
 
-from rocinante.server.links import LinkDialer, LinkManager
+from rocinante.server.datacenter_links import LinkDialer, LinkManager
 from tests.integration.links.sample_config import CONFIG, SOURCE
 from tests.support.local_node import LocalNode
 

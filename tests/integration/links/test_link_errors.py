@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from rocinante.client import Client
-from rocinante.formats.links import LinkState, LinkView
+from rocinante.formats.datacenter_links import LinkState, LinkView
 from tests.support.cluster import ADDRESS, Cluster
 
 pytestmark = pytest.mark.slow

@@ -14,12 +14,12 @@ from rocinante.config import ClusterConfig, DatacenterConfig, NodeConfig
 from rocinante.errors import RocinanteError, Unavailable
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.pb.v1 import link_pb2 as pb
+from rocinante.server.datacenter_links.dialer import LinkDialer
+from rocinante.server.datacenter_links.progress import InboundLinkMetrics
+from rocinante.server.datacenter_links.stream_consumer import PULL_METHOD, LinkPuller
 from rocinante.server.interfaces import ProposalOutcome
-from rocinante.server.links.dialer import LinkDialer
-from rocinante.server.links.progress import InboundLinkMetrics
-from rocinante.server.links.puller import PULL_METHOD, LinkPuller
 from rocinante.state.command import CommandKind
-from rocinante.state.links.commands import (
+from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
     LinkSetAction,
     decode_link_import,
@@ -28,11 +28,11 @@ from rocinante.state.links.commands import (
     encode_link_set,
     encode_stick_changes,
 )
-from rocinante.state.sticks.commands import StickTableChange
+from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.sticks import KeyType, StickTable, table_bytes
 from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
+from rocinante.tables.datacenter_links import LinkPosition
 from rocinante.tables.events import FlowChangeKind, FlowChanges
-from rocinante.tables.links import LinkPosition
 from tests.support.local_node import LocalNode
 
 CONFIG = ClusterConfig("test", (NodeConfig("node1", "127.0.0.1", 35001, 8001),))

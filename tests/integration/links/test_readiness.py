@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from rocinante.formats.links import LinkState, LinkView
-from rocinante.server.links.subscribers import InitialSyncTracker
+from rocinante.formats.datacenter_links import LinkState, LinkView
+from rocinante.server.datacenter_links.subscribers import InitialSyncTracker
 
 DC2 = LinkView("dc2", "dc2")
 HOLD_S = 120

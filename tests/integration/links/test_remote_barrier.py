@@ -10,11 +10,11 @@ import pytest
 
 from rocinante.config import ClusterConfig, DatacenterConfig, NodeConfig
 from rocinante.errors import Unavailable
-from rocinante.formats.links import LinkState, LinkView
+from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.server.links.dialer import REACHED_METHOD, LinkDialer, ReplicationWaiter
+from rocinante.server.datacenter_links.dialer import REACHED_METHOD, LinkDialer, ReplicationWaiter
 from rocinante.state.command import CommandKind
-from rocinante.state.links.commands import encode_incarnation
+from rocinante.state.datacenter_links.commands import encode_incarnation
 from tests.support.local_node import LocalNode
 
 VIEW = LinkView("dc2", "dc2", LinkState.LIVE, out_state=LinkState.LIVE)

@@ -12,8 +12,8 @@ from rocinante.errors import Unavailable
 from rocinante.net.client import CallFailed
 from rocinante.net.codes import GrpcStatus
 from rocinante.pb.v1 import link_pb2 as pb
+from rocinante.server.datacenter_links.dialer import LEADER_METADATA_KEY, LinkDialer, ReplicationWaiter
 from rocinante.server.interfaces import NodePort, RemoteLogPosition
-from rocinante.server.links.dialer import LEADER_METADATA_KEY, LinkDialer, ReplicationWaiter
 
 pytestmark = pytest.mark.slow
 

@@ -9,12 +9,12 @@ from typing import Any, Final
 
 import pytest
 
-from rocinante.formats.links import LinkState
+from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
+from rocinante.server.datacenter_links.dialer import LinkDialer
+from rocinante.server.datacenter_links.progress import InboundLinkMetrics
+from rocinante.server.datacenter_links.stream_consumer import LinkPuller
 from rocinante.server.interfaces import ProposalOutcome, ReadPoint
-from rocinante.server.links.dialer import LinkDialer
-from rocinante.server.links.progress import InboundLinkMetrics
-from rocinante.server.links.puller import LinkPuller
 from tests.integration.links.sample_config import CONFIG, SOURCE
 from tests.support.local_node import LocalNode
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
-from rocinante.formats.links import LinkState, LinkView
-from rocinante.server.links.subscribers import LogIndexTimeline, SubscriberRegistry
+from rocinante.formats.datacenter_links import LinkState, LinkView
+from rocinante.server.datacenter_links.subscribers import LogIndexTimeline, SubscriberRegistry
 
 VIEW = LinkView("dc2", "dc2")
 

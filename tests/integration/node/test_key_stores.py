@@ -30,7 +30,7 @@ from rocinante.state.kv.backend import BackendFactory
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.storage import NodeIdentity, open_disk_engine
-from rocinante.storage import bounds as storage_bounds
+from rocinante.storage import constants as storage_constants
 from rocinante.storage.directory import KEYS_FORMAT, SEGMENTS_FORMAT
 from tests.compatibility.released import extract_release
 from tests.integration.node.helpers import FAST_TIMERS
@@ -136,7 +136,7 @@ def test_offline_read_handles_keys_outgrowing_cache(tmp_path: Path, monkeypatch:
             client.admin.snapshot()
             client.kv.put("other", "")
         cluster.kill(1)
-        monkeypatch.setattr(storage_bounds, "KEYS_CACHE_BYTES", KEYS * (VALUE_BYTES + 150))
+        monkeypatch.setattr(storage_constants, "KEYS_CACHE_BYTES", KEYS * (VALUE_BYTES + 150))
         with open_stopped_node(cluster.nodes[1].data, lambda _done, _total: None) as stopped_node:
             state = stopped_node.state
             assert state.disk_keys is not None

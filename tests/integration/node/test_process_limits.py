@@ -12,7 +12,7 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.errors import EXIT_TEMPORARY
-from rocinante.net.bounds import DESCRIPTORS_MIN
+from rocinante.net.constants import DESCRIPTORS_MIN
 from tests.integration.node.helpers import FAST_TIMERS, send_rest
 from tests.support.cluster import ADDRESS, Cluster
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from rocinante.client import Client
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from tests.integration.node.helpers import (
     FAST_TIMERS,
     ConcurrentWriters,
@@ -139,7 +139,7 @@ def test_removed_node_can_be_added_again(tmp_path: Path, wiped: bool) -> None:
         wait_log(cluster, 3, "this node was added to the cluster again", offset)
         # If the node had treated the removal as final, it would leave within the linger period.
         rejoined_offset = log_size(cluster, 3)
-        cluster.wait_until(lambda: _uptime_s(cluster) > bounds.REMOVED_LINGER_S + 2, "the linger period passes")
+        cluster.wait_until(lambda: _uptime_s(cluster) > constants.REMOVED_LINGER_S + 2, "the linger period passes")
         assert "removed" not in log_since(cluster, 3, rejoined_offset)
         assert cluster.status(3)["role"] != "not_ready"
         cluster.wait_equal_digests()

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from rocinante.errors import ResourceExhausted, Unavailable
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.requests.admission import Promise
 from rocinante.server.node.requests.read_index import AppliedIndexTracker
 from tests.integration.node.helpers import FAST_TIMERS, get_metrics, other_nodes, send_rest, wait_drained
@@ -92,7 +92,7 @@ def test_applied_index_fails_and_removes_expired_waiters() -> None:
 
 def test_applied_index_limits_number_of_waiters() -> None:
     applied = AppliedIndexTracker()
-    for _ in range(bounds.APPLIED_WAITS_MAX):
+    for _ in range(constants.APPLIED_WAITS_MAX):
         applied.wait(1, NO_DEADLINE_S)
     with pytest.raises(ResourceExhausted, match="too many requests are waiting for a log index"):
         applied.wait(1, NO_DEADLINE_S)

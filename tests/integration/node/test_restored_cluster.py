@@ -16,7 +16,7 @@ from typing import Any
 import grpc
 import pytest
 
-from rocinante.cli.bounds import RESTORE_SKIP
+from rocinante.cli.constants import RESTORE_SKIP
 from rocinante.client import Client
 from rocinante.errors import OutOfRange
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch

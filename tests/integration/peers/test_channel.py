@@ -17,7 +17,7 @@ from rocinante.net.client import CallFailed
 from rocinante.net.codes import GrpcStatus
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.server.interfaces import ClusterMember
-from rocinante.server.peers import bounds
+from rocinante.server.peers import constants
 from rocinante.server.peers.channel import EXCHANGE_METHOD, PeerChannel, PeerOutbox
 from rocinante.server.peers.codec import EncodedMessage
 from tests.integration.node.helpers import FAST_TIMERS
@@ -74,7 +74,9 @@ async def run_reconnect_scenario(
         problems.extend(record.getMessage() for record in caplog.records)
         peer.accepts = True
         await peer.wait_for_streams(1)
-        await asyncio.sleep(bounds.PEER_STABLE_CONNECTION_S * 2)  # a fixed delay, to check that the stream stays open
+        await asyncio.sleep(
+            constants.PEER_STABLE_CONNECTION_S * 2
+        )  # a fixed delay, to check that the stream stays open
         connected.append(caplog.records[-1].getMessage())
         await server.stop(0)
     finally:

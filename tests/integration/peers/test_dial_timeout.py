@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 import pytest
 
 from rocinante.server.interfaces import ClusterMember
-from rocinante.server.peers import bounds
+from rocinante.server.peers import constants
 from rocinante.server.peers.transport import PeerTransport
 
 
@@ -16,7 +16,7 @@ from rocinante.server.peers.transport import PeerTransport
 def test_dial_timeout_follows_election_timeout(
     monkeypatch: pytest.MonkeyPatch, election_ms: int, completes: bool
 ) -> None:
-    monkeypatch.setattr(bounds, "PEER_DIAL_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(constants, "PEER_DIAL_TIMEOUT_S", 0.0)
     completed = []
 
     async def slow_dial(endpoint: str, **_options: Any) -> NoReturn:

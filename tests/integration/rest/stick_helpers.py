@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rocinante.server.api.handlers.sticks import build_put_body
+from rocinante.server.api.handlers.stick_tables import build_put_body
 from rocinante.state.command import CommandKind
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, Value, encode_data, table_bytes
 from rocinante.sticks.batch import StickEntry, encode_entries

@@ -18,7 +18,7 @@ import pytest
 
 from rocinante import limits
 from rocinante.net.listen import FileDescriptorBudget
-from rocinante.server.api.rest import RestServer, bounds
+from rocinante.server.api.rest import RestServer, constants
 from tests.integration.rest.harness import NO_TLS, RestHarness, serve_rest
 from tests.support.local_node import LocalNode
 from tests.support.polling import wait_until
@@ -30,9 +30,9 @@ SLOW_HEADER = b"GET /livez HTTP/1.1\r\nHost: local"
 
 @pytest.fixture(autouse=True)
 def lower_connection_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "REST_CONNECTIONS_MAX", CONNECTIONS_MAX)
-    monkeypatch.setattr(bounds, "REST_SPARE_CONNECTIONS_MAX", 5)
-    monkeypatch.setattr(bounds, "REST_TIMEOUT_CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(constants, "REST_CONNECTIONS_MAX", CONNECTIONS_MAX)
+    monkeypatch.setattr(constants, "REST_SPARE_CONNECTIONS_MAX", 5)
+    monkeypatch.setattr(constants, "REST_TIMEOUT_CHECK_INTERVAL_S", 0.01)
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ def test_health_responds_above_connection_limit(rest: RestHarness, exit_stack: E
 def test_idle_connection_is_evicted_for_new_request(
     rest: RestHarness, exit_stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounds, "REST_IDLE_BEFORE_EVICTION_S", 0)
+    monkeypatch.setattr(constants, "REST_IDLE_BEFORE_EVICTION_S", 0)
     first, *_ = open_connections(rest, exit_stack, CONNECTIONS_MAX)
     assert get_on_new_connection(rest, "/v1/kv").status_code == 200
     assert first.recv(1) == b""
@@ -89,11 +89,11 @@ def test_request_gets_429_without_idle_connection(rest: RestHarness, exit_stack:
 
 
 def test_health_responds_while_all_workers_are_busy(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "REST_CONNECTIONS_MAX", 512)
+    monkeypatch.setattr(constants, "REST_CONNECTIONS_MAX", 512)
     rest.node.be_slow()
     threads = 8
     headers = {"Rocinante-Timeout-Ms": "60000"}
-    monkeypatch.setattr(bounds, "REST_SLOT_WAIT_S", 60)  # Requests without a consensus slot wait too.
+    monkeypatch.setattr(constants, "REST_SLOT_WAIT_S", 60)  # Requests without a consensus slot wait too.
 
     def put(_: int) -> int:
         url = f"http://127.0.0.1:{rest.server.port}/v1/kv/k"
@@ -122,8 +122,8 @@ VALUE_BYTES = 512 * limits.KIB
 def test_incomplete_request_times_out(
     rest: RestHarness, exit_stack: ExitStack, sent: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounds, "REST_REQUEST_TIMEOUT_S", 0)
-    monkeypatch.setattr(bounds, "REST_IDLE_TIMEOUT_S", 1000 if sent else 0)
+    monkeypatch.setattr(constants, "REST_REQUEST_TIMEOUT_S", 0)
+    monkeypatch.setattr(constants, "REST_IDLE_TIMEOUT_S", 1000 if sent else 0)
     (connection,) = open_connections(rest, exit_stack, 1, sent)
     assert connection.recv(100) == b""
     assert rest.node.state.keys_count() == 0
@@ -132,7 +132,7 @@ def test_incomplete_request_times_out(
 def test_trickled_bytes_do_not_extend_request_timeout(
     rest: RestHarness, exit_stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounds, "REST_REQUEST_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(constants, "REST_REQUEST_TIMEOUT_S", 0.3)
     (connection,) = open_connections(rest, exit_stack, 1, SLOW_HEADER)
     with suppress(ConnectionError):
         wait_until(lambda: connection.send(b"x") and is_closed_by_server(connection))
@@ -157,15 +157,15 @@ def test_stalled_reader_is_disconnected(
         rest.json("PUT", f"/v1/kv/{number}", content=b"v" * VALUE_BYTES)
     rest.http.close()
     connection = open_slow_reader(rest, exit_stack, b"GET /v1/kv HTTP/1.1\r\nHost: localhost\r\n\r\n")
-    monkeypatch.setattr(bounds, "REST_CONNECTIONS_MAX", 1)
+    monkeypatch.setattr(constants, "REST_CONNECTIONS_MAX", 1)
     assert get_on_new_connection(rest, "/v1/kv/0").status_code == 429
-    monkeypatch.setattr(bounds, "REST_STALL_TIMEOUT_S", 0)
+    monkeypatch.setattr(constants, "REST_STALL_TIMEOUT_S", 0)
     wait_until(lambda: get_on_new_connection(rest, "/v1/kv/0").status_code == 200)
     assert len(connection.makefile("rb").read()) < 25 * VALUE_BYTES
 
 
 def test_stalled_readers_do_not_block_threads(rest: RestHarness, exit_stack: ExitStack) -> None:
-    for _ in range(bounds.REST_URGENT_THREADS + 1):
+    for _ in range(constants.REST_URGENT_THREADS + 1):
         open_slow_reader(rest, exit_stack, 1000 * b"GET /metrics HTTP/1.1\r\n\r\n")
     assert get_on_new_connection(rest, "/livez").status_code == 200
 
@@ -185,8 +185,8 @@ def test_connection_with_active_request_stays_open(
     before = rest.node.proposals
     (connection,) = open_connections(rest, exit_stack, 1, SLOW_BODY + b"67890")
     wait_until(lambda: rest.node.proposals > before)
-    monkeypatch.setattr(bounds, "REST_REQUEST_TIMEOUT_S", 0)
-    monkeypatch.setattr(bounds, "REST_IDLE_TIMEOUT_S", 0)
+    monkeypatch.setattr(constants, "REST_REQUEST_TIMEOUT_S", 0)
+    monkeypatch.setattr(constants, "REST_IDLE_TIMEOUT_S", 0)
     (idle,) = open_connections(rest, exit_stack, 1)
     assert idle.recv(1) == b""
     rest.node.be_normal()
@@ -200,8 +200,8 @@ def test_queued_request_is_dropped_on_client_disconnect(
     def has_queue_depth(count: int) -> bool:
         return f"rocinante_rest_queue_depth {count}.0" in get_on_new_connection(rest, "/metrics").text
 
-    monkeypatch.setattr(bounds, "REST_CONNECTIONS_MAX", 512)
-    monkeypatch.setattr(bounds, "REST_SLOT_WAIT_S", 60)
+    monkeypatch.setattr(constants, "REST_CONNECTIONS_MAX", 512)
+    monkeypatch.setattr(constants, "REST_SLOT_WAIT_S", 60)
     rest.node.be_slow()
     open_connections(rest, exit_stack, 8 + 1, SLOW_BODY + b"67890")
     wait_until(lambda: has_queue_depth(1))
@@ -219,11 +219,11 @@ def test_requests_share_pool_connections_without_free_descriptors(
 ) -> None:
     assert rest.http.get("/v1/kv").status_code == 200
     monkeypatch.setattr(FileDescriptorBudget, "next_free_fd", 2**30)
-    monkeypatch.setattr(bounds, "REST_SLOT_WAIT_S", 30)
+    monkeypatch.setattr(constants, "REST_SLOT_WAIT_S", 30)
     connections = open_connections(rest, exit_stack, 10, SLOW_BODY + b"67890")
     assert {connection.recv(12) for connection in connections} == {b"HTTP/1.1 200"}
     assert get_on_new_connection(rest, "/livez").status_code == 200
-    monkeypatch.setattr(bounds, "REST_SLOT_WAIT_S", 0)
+    monkeypatch.setattr(constants, "REST_SLOT_WAIT_S", 0)
     assert rest.http.post("/v3/watch").json()["code"] == 14, (
         "the response must be UNAVAILABLE, so that the client tries another node"
     )

@@ -17,7 +17,7 @@ import pytest
 
 from rocinante import limits
 from rocinante.server.api.grpc.server import GrpcServer
-from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest import constants
 from tests.integration.rest.harness import NO_TLS, serve_rest
 from tests.support.local_node import LocalNode
 from tests.support.polling import wait_until
@@ -125,10 +125,10 @@ def test_disconnect_before_first_response_releases_stream_slot(gateway_url: str)
 
 
 def test_watches_do_not_count_against_connection_limit(gateway_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "REST_CONNECTIONS_MAX", 5)
-    monkeypatch.setattr(bounds, "REST_LONG_LIVED_CONNECTIONS_MAX", 10)
+    monkeypatch.setattr(constants, "REST_CONNECTIONS_MAX", 5)
+    monkeypatch.setattr(constants, "REST_LONG_LIVED_CONNECTIONS_MAX", 10)
     # A connection can be evicted as soon as its request completes.
-    monkeypatch.setattr(bounds, "REST_IDLE_BEFORE_EVICTION_S", 0)
+    monkeypatch.setattr(constants, "REST_IDLE_BEFORE_EVICTION_S", 0)
     assert post(gateway_url, "lease/grant", ID=7, TTL=60).status_code == 200
     with ExitStack() as open_streams:
         http = open_streams.enter_context(httpx.Client(timeout=30, verify=NO_TLS, limits=httpx.Limits()))
@@ -139,8 +139,8 @@ def test_watches_do_not_count_against_connection_limit(gateway_url: str, monkeyp
 
         assert [open_watch() for _ in range(10)] == 10 * [200]
         assert post(gateway_url, "kv/put", key=b64("k")).status_code == 200
-        monkeypatch.setattr(bounds, "REST_CONNECTIONS_MAX", 0)
-        monkeypatch.setattr(bounds, "REST_IDLE_BEFORE_EVICTION_S", 60)
+        monkeypatch.setattr(constants, "REST_CONNECTIONS_MAX", 0)
+        monkeypatch.setattr(constants, "REST_IDLE_BEFORE_EVICTION_S", 60)
         assert post(gateway_url, "kv/put", key=b64("k")).json()["code"] == 14, (
             "the response must be UNAVAILABLE, so that the client tries another node"
         )
@@ -151,8 +151,8 @@ def test_watch_threads_start_on_demand_and_exit(gateway_url: str, monkeypatch: p
     def count_workers() -> int:
         return sum(thread.name.startswith("waitress") for thread in threading.enumerate())
 
-    monkeypatch.setattr(bounds, "REST_TIMEOUT_CHECK_INTERVAL_S", 0.01)
-    before, watches_max = count_workers(), bounds.REST_LONG_LIVED_CONNECTIONS_MAX
+    monkeypatch.setattr(constants, "REST_TIMEOUT_CHECK_INTERVAL_S", 0.01)
+    before, watches_max = count_workers(), constants.REST_LONG_LIVED_CONNECTIONS_MAX
     with ExitStack() as stack:
         watches = []
         for _ in range(watches_max):
@@ -163,7 +163,7 @@ def test_watch_threads_start_on_demand_and_exit(gateway_url: str, monkeypatch: p
         assert count_workers() == before + watches_max
         assert post(gateway_url, "kv/put", key=b64("k")).status_code == 200
         assert all(json.loads(response.readline())["result"]["events"] for response in watches)
-    monkeypatch.setattr(bounds, "REST_IDLE_TIMEOUT_S", 0)
+    monkeypatch.setattr(constants, "REST_IDLE_TIMEOUT_S", 0)
     wait_until(lambda: count_workers() <= before)
 
 

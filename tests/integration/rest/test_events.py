@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rocinante.net.tokens import bearer_header
-from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.context import RestContext, RestServerState
 from rocinante.server.api.rest.events import EventStream, EventSubscription
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
@@ -84,11 +84,11 @@ def test_stream_without_matching_events_can_resume(rest: RestHarness) -> None:
 
 
 def test_large_batch_has_id_only_on_last_part(rest: RestHarness) -> None:
-    count = bounds.REST_EVENT_FLOWS_MAX + 10
+    count = constants.REST_EVENT_FLOWS_MAX + 10
     with open_event_stream(rest, "types=flow") as stream:
         rest.json("POST", "/v1/flows", json=[make_flow_json(port=port) for port in range(1, count + 1)])
         first, second = next(stream), next(stream)
-    assert [len(part.data["flows"]) for part in (first, second)] == [bounds.REST_EVENT_FLOWS_MAX, 10]
+    assert [len(part.data["flows"]) for part in (first, second)] == [constants.REST_EVENT_FLOWS_MAX, 10]
     assert first.id == ""
     assert second.id
 

@@ -8,7 +8,7 @@ from rocinante import limits
 from rocinante.client.rest import RestClient
 from rocinante.server.api.handlers import flows
 from rocinante.state.command import CommandKind
-from rocinante.tables import bounds
+from rocinante.tables import constants
 from tests.integration.rest.flow_helpers import make_flow_json
 from tests.integration.rest.harness import RestHarness, fail_one_proposal
 
@@ -18,7 +18,7 @@ def write_flows(rest: RestHarness, *flows: object, origin: str = "") -> None:
 
 
 def test_delete_continues_from_cursor(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "FLOW_EXPIRE_ROWS_MAX", 10)
+    monkeypatch.setattr(constants, "FLOW_EXPIRE_ROWS_MAX", 10)
     monkeypatch.setattr(limits, "FLOW_DELETE_CALL_S", 0.0)
     write_flows(rest, *(make_flow_json(f"192.0.2.{number}") for number in range(1, 36)))
     assert [page["deleted"] for page in rest.pages("DELETE", "/v1/flows", state="NONE")] == [10, 10, 10, 5]

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.context import RestServerState
 from rocinante.server.api.rest.flows import _extract_flow_list
 from tests.integration.rest.flow_helpers import FULL_FLOW, make_flow_json
@@ -129,13 +129,13 @@ def test_invalid_query_names_parameter(shared: RestHarness, path: str, expected:
 
 
 def test_oversized_body_is_rejected(shared: RestHarness) -> None:
-    body = b" " * (bounds.REST_BODY_BYTES_MAX + 1)
+    body = b" " * (constants.REST_BODY_BYTES_MAX + 1)
     assert "body: is larger than" in shared.error("POST", "/v1/flows", 413, headers=JSON_HEADERS, content=body)
 
 
 def test_client_sending_full_body_first_receives_413(rest: RestHarness) -> None:
     connection = HTTPConnection("127.0.0.1", rest.server.port, timeout=30)
-    connection.request("POST", "/v1/flows", body=b" " * (bounds.REST_BODY_BYTES_MAX * 4), headers=JSON_HEADERS)
+    connection.request("POST", "/v1/flows", body=b" " * (constants.REST_BODY_BYTES_MAX * 4), headers=JSON_HEADERS)
     response = connection.getresponse()
     assert (response.status, b"body: is larger than" in response.read()) == (413, True)
     connection.close()
@@ -156,7 +156,7 @@ def test_post_accepts_list_response_and_ignores_nulls(rest: RestHarness) -> None
 @pytest.mark.parametrize("prefix", [b"{", b'{"total":', b'{"flows":'])
 def test_extract_flow_list_passes_through_other_bodies(prefix: bytes) -> None:
     """The body is so long that a search from every offset would not finish."""
-    body = prefix + b" " * (bounds.REST_BODY_BYTES_MAX - len(prefix))
+    body = prefix + b" " * (constants.REST_BODY_BYTES_MAX - len(prefix))
     assert _extract_flow_list(body) is body
 
 

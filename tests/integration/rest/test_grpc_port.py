@@ -19,7 +19,7 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.limits import VALUE_BYTES_MAX
-from rocinante.net import bounds
+from rocinante.net import constants
 from rocinante.net.tls import TlsManager, create_client_context
 from rocinante.net.tokens import TokenSet
 from rocinante.server.api.grpc.server import GrpcServer
@@ -102,7 +102,7 @@ def test_protocol_detection_handles_slow_and_idle_clients(servers: ServerPair, m
         for byte in b"POST /livez HTTP/1.0\r\n\r\n":
             slow.send(bytes((byte,)))
         assert slow.recv(100).startswith(b"HTTP/1.0 405 "), "a leading `P` could also start the HTTP/2 preface"
-    monkeypatch.setattr(bounds, "KEEPALIVE_IDLE_S", 0.1)
+    monkeypatch.setattr(constants, "KEEPALIVE_IDLE_S", 0.1)
     with ExitStack() as stack:
         for prefix in (b"", b"PO"):
             connection = stack.enter_context(socket.create_connection(("127.0.0.1", servers.grpc_port), timeout=60))
@@ -232,7 +232,7 @@ def test_allowed_hosts_include_node_hostname() -> None:
 def test_half_close_keeps_pipelined_requests(
     servers: ServerPair, port_attribute: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rocinante.server.api.rest.bounds.REST_IDLE_BEFORE_EVICTION_S", 60)
+    monkeypatch.setattr("rocinante.server.api.rest.constants.REST_IDLE_BEFORE_EVICTION_S", 60)
     requests = [(b"PUT /v1/kv/%d" % number, b"v") for number in range(3)]
     requests += [(b"POST /v3/lease/grant", b'{"ID": 7, "TTL": 60}'), (b"POST /v3/lease/keepalive", b'{"ID": 7}')]
     form = b"%s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s"

@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from rocinante import limits
-from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.app import RestApp
 from rocinante.server.api.rest.login import CERT_NAMES_KEY
 from tests.integration.rest.harness import NO_TLS, RestHarness, serve_rest
@@ -91,7 +91,7 @@ def test_head_response_has_no_body(shared: RestHarness, path: bytes) -> None:
 
 def test_100_continue_is_sent_only_for_acceptable_body(shared: RestHarness) -> None:
     head = PUT + b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n"
-    assert parse_statuses(exchange(shared, head % bounds.REST_BODY_BYTES_MAX)) == [413]
+    assert parse_statuses(exchange(shared, head % constants.REST_BODY_BYTES_MAX)) == [413]
     with connect(shared) as connection:
         connection.sendall(head % 1)
         assert connection.recv(100) == b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -100,7 +100,7 @@ def test_100_continue_is_sent_only_for_acceptable_body(shared: RestHarness) -> N
 
 
 def test_half_closed_client_receives_response(shared: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "REST_IDLE_BEFORE_EVICTION_S", 30)
+    monkeypatch.setattr(constants, "REST_IDLE_BEFORE_EVICTION_S", 30)
     with connect(shared) as connection, connection.makefile("rb") as responses:
         connection.sendall(NOT_FOUND_REQUEST)
         connection.shutdown(socket.SHUT_WR)
@@ -115,8 +115,8 @@ def test_half_close_keeps_slow_write(rest: RestHarness, monkeypatch: pytest.Monk
         connection.sendall(PUT + b"\r\n")
         wait_until(lambda: rest.node.proposals > before)
         connection.shutdown(socket.SHUT_WR)
-        monkeypatch.setattr(bounds, "REST_IDLE_BEFORE_EVICTION_S", 0)
-        monkeypatch.setattr(bounds, "REST_IDLE_TIMEOUT_S", 0)
+        monkeypatch.setattr(constants, "REST_IDLE_BEFORE_EVICTION_S", 0)
+        monkeypatch.setattr(constants, "REST_IDLE_TIMEOUT_S", 0)
         assert exchange(rest, b"") == b"", "the listener must have checked its timeouts"
         rest.node.be_normal()
         response = responses.read()
@@ -179,7 +179,7 @@ def test_large_bodies_share_memory_limit(rest: RestHarness, monkeypatch: pytest.
         return rest.http.put("/v1/kv/k", content=bytes(size)).status_code
 
     size = limits.VALUE_BYTES_MAX
-    monkeypatch.setattr(bounds, "REST_LARGE_BODIES_BYTES_MAX", size)
+    monkeypatch.setattr(constants, "REST_LARGE_BODIES_BYTES_MAX", size)
     assert [put(size), put(size)] == [200, 200], "a finished request releases its memory"
     rest.node.be_slow()
     before = rest.node.proposals

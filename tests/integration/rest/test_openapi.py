@@ -10,7 +10,7 @@ import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from rocinante.formats.agents import AgentView
-from rocinante.formats.links import KeyConflict, KeyConflicts, KeyWrite
+from rocinante.formats.datacenter_links import KeyConflict, KeyConflicts, KeyWrite
 from rocinante.server.api.rest.openapi import build_document
 from rocinante.server.api.rest.routing import all_routes
 from rocinante.server.auth.permissions import PUBLIC

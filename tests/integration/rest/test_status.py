@@ -15,7 +15,7 @@ import pytest
 
 from rocinante.errors import ResourceExhausted
 from rocinante.identity import format_id, server_id
-from rocinante.server.api.rest import RestServer, bounds
+from rocinante.server.api.rest import RestServer, constants
 from rocinante.server.api.rest.server import count_consensus_slots
 from rocinante.server.interfaces import ClusterMember, NodeStatus, PeerView
 from tests.integration.rest.harness import NO_TLS, RestHarness, serve_rest
@@ -238,11 +238,11 @@ def test_wrong_method_returns_405_with_allow_header(shared: RestHarness, method:
 MALFORMED = [
     (b"NONSENSE\r\n\r\n", 400),
     (b"GET / HTTP/1.1\r\nbad header\r\n\r\n", 400),
-    (b"GET / HTTP/1.1\r\nX: " + b"x" * bounds.REST_HEADER_BYTES_MAX + b"\r\n\r\n", 431),
+    (b"GET / HTTP/1.1\r\nX: " + b"x" * constants.REST_HEADER_BYTES_MAX + b"\r\n\r\n", 431),
     (b"POST /v1/flows HTTP/1.1\r\nContent-Length: -5\r\n\r\n", 400),
     (b"POST /v1/flows HTTP/1.1\r\nTransfer-Encoding: gzip\r\n\r\n", 501),
     (b"POST /v1/flows HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n", 400),
-    (b"POST /v1/flows HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % (bounds.REST_BODY_BYTES_MAX + 1), 413),
+    (b"POST /v1/flows HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % (constants.REST_BODY_BYTES_MAX + 1), 413),
     (b"POST /v1/admin/stop HTTP/1.1\r\nContent-Length: 99999999999\r\n\r\n", 413),
 ]
 
@@ -276,7 +276,7 @@ def test_threads_are_named_and_exit_on_stop() -> None:
         server = RestServer(node, host="127.0.0.1", port=0, threads=5)
         server.start()
         names = Counter(thread.name.rstrip("0123456789") for thread in server_threads() - before)
-        threads = 5 + bounds.REST_URGENT_THREADS
+        threads = 5 + constants.REST_URGENT_THREADS
         assert names == {"rest": 1, "rest-pool": 2, "waitress-": threads}
         assert httpx.get(f"http://127.0.0.1:{server.port}/livez", verify=NO_TLS).status_code == 200
         server.stop()
@@ -359,7 +359,7 @@ def as_follower(status: NodeStatus, **leader: object) -> NodeStatus:
     [
         (lambda status: status, ""),
         (as_follower, ""),
-        (lambda status: as_follower(status, commit=status.applied + bounds.CAUGHT_UP_LAG_ENTRIES_MAX), ""),
+        (lambda status: as_follower(status, commit=status.applied + constants.CAUGHT_UP_LAG_ENTRIES_MAX), ""),
         (lambda status: as_follower(status, commit=status.applied + 2_000), "2000 entries behind the leader"),
         (lambda status: as_follower(status, version=""), "the leader has not reported its commit index yet"),
         (lambda status: replace(status, recovering=True), "the node started without data and does not vote yet"),

@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 import pytest
 
-from rocinante.server.api.handlers.sticks import build_clear_bodies
+from rocinante.server.api.handlers.stick_tables import build_clear_bodies
 from rocinante.state.command import CommandKind
 from rocinante.sticks import TYPES, Column, KeyType, Rate, StickTable
 from rocinante.sticks.batch import StickEntry
@@ -78,7 +78,7 @@ def test_entries_are_paginated_filtered_summed_and_cleared(rest: RestHarness) ->
 
 def test_clear_by_server_removes_its_entries(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rocinante.limits.FLOW_DELETE_CALL_S", 0.0)
-    monkeypatch.setattr("rocinante.server.api.handlers.sticks._CLEAR_STEP_ENTRIES", 2)
+    monkeypatch.setattr("rocinante.server.api.handlers.stick_tables._CLEAR_STEP_ENTRIES", 2)
     names = ("s1", "s\udcff1", "s1", "s\udcff1", "s1", "s1")
     put_entries(rest, WEB_TABLE, *[make_entry(f"192.0.2.{n}", server_key=name) for n, name in enumerate(names)])
     (item, _) = rest.json("GET", f"{WEB_TABLE_PATH}?server=s%5Cxff1")["entries"]
@@ -91,7 +91,7 @@ def test_clear_by_server_removes_its_entries(rest: RestHarness, monkeypatch: pyt
 
 
 def test_interrupted_clear_reports_progress(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rocinante.server.api.handlers.sticks._CLEAR_STEP_ENTRIES", 2)
+    monkeypatch.setattr("rocinante.server.api.handlers.stick_tables._CLEAR_STEP_ENTRIES", 2)
     put_entries(rest, WEB_TABLE, *[make_entry(f"192.0.2.{n}", server_key="s1") for n in range(5)])
     fail_one_proposal(rest, monkeypatch, CommandKind.STICK_CLEAR)
     first = rest.json("DELETE", f"{WEB_TABLE_PATH}?server=s1")

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from rocinante.server.api.grpc.server import GrpcServer
-from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest import constants
 from tests.integration.rest.harness import RestHarness, serve_rest
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
@@ -71,7 +71,7 @@ def assert_only_streams_rejected(rest: RestHarness, reason: str) -> None:
 
 @pytest.mark.slow
 def test_watches_and_event_streams_share_one_limit(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "REST_LONG_LIVED_CONNECTIONS_MAX", 40)
+    monkeypatch.setattr(constants, "REST_LONG_LIVED_CONNECTIONS_MAX", 40)
     with ExitStack() as stack:
         streams = [open_stream(stack, rest.server.port, request) for request in 20 * [WATCH, EVENTS]]
         assert {stream.status for stream in streams} == {200}
@@ -88,7 +88,7 @@ def test_watches_and_event_streams_share_one_limit(rest: RestHarness, monkeypatc
 def test_streams_leave_thread_headroom(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     def start_limited(function: Callable[[], None], arguments: tuple[()]) -> int:
         started.append(function)
-        if len(started) > bounds.REST_ON_DEMAND_POOL_THREADS + bounds.REST_THREAD_HEADROOM:
+        if len(started) > constants.REST_ON_DEMAND_POOL_THREADS + constants.REST_THREAD_HEADROOM:
             raise RuntimeError("can't start new thread")
         return start(function, arguments)
 
@@ -98,7 +98,7 @@ def test_streams_leave_thread_headroom(rest: RestHarness, monkeypatch: pytest.Mo
         patch.setattr(_thread, "start_new_thread", start_limited)
         assert_only_streams_rejected(rest, "cannot start a thread")
     assert set(threading.enumerate()) <= before
-    monkeypatch.setattr(bounds, "REST_POOL_RETRY_S", 0)
+    monkeypatch.setattr(constants, "REST_POOL_RETRY_S", 0)
     with ExitStack() as stack:
         assert open_stream(stack, rest.server.port, WATCH).status == 200
 

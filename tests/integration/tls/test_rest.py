@@ -12,7 +12,7 @@ import pytest
 from rocinante.limits import MIB, VALUE_BYTES_MAX
 from rocinante.net.tls import TlsManager, create_client_context
 from rocinante.net.tokens import TokenSet
-from rocinante.server.api.rest import RestServer, bounds
+from rocinante.server.api.rest import RestServer, constants
 from rocinante.server.auth.permissions import GrantedPermission, PermissionKind
 from rocinante.server.auth.policy import CallerEntry
 from rocinante.server.auth.policy_store import PolicyStore
@@ -78,7 +78,7 @@ def test_large_response_completes_before_close(port: int, authority: Certificate
         for number in range(8):
             assert admin.put(f"/v1/kv/{number}", content=bytes(MIB)).status_code == 200
         response = admin.get("/v1/kv", headers={"Connection": "close"})
-        assert len(response.content) == int(response.headers["content-length"]) > bounds.REST_SEND_BUFFER_BYTES_MAX
+        assert len(response.content) == int(response.headers["content-length"]) > constants.REST_SEND_BUFFER_BYTES_MAX
 
 
 def test_events_are_streamed_immediately(port: int, authority: CertificateAuthority) -> None:
@@ -124,9 +124,9 @@ CLOSING_REQUESTS = {
 def test_server_closes_finished_and_stalled_connections(
     server: RestServer, authority: CertificateAuthority, sent: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounds, "REST_LINGER_S", 0)
-    monkeypatch.setattr(bounds, "REST_REQUEST_TIMEOUT_S", 0)
-    monkeypatch.setattr(bounds, "REST_IDLE_TIMEOUT_S", 1000 if sent else 1)
+    monkeypatch.setattr(constants, "REST_LINGER_S", 0)
+    monkeypatch.setattr(constants, "REST_REQUEST_TIMEOUT_S", 0)
+    monkeypatch.setattr(constants, "REST_IDLE_TIMEOUT_S", 1000 if sent else 1)
     context = create_client_context(authority.files("other", addresses=()))
     with (
         socket.create_connection(("127.0.0.1", server.port), timeout=30) as tcp_socket,

@@ -10,7 +10,7 @@ from typing import Final
 
 from rocinante.config import NodeConfig
 from rocinante.flows import FlowTuple, times_ms
-from rocinante.formats.links import LinkAction, LinkState
+from rocinante.formats.datacenter_links import LinkAction, LinkState
 from rocinante.state.machine import StateMachine
 from tests.sim.cluster.barrier_checks import BarrierChecker
 from tests.sim.cluster.cluster import Cluster

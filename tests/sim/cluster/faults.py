@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from rocinante.errors import DataDirectoryError, ResourceExhausted
-from rocinante.formats.links import LinkAction
+from rocinante.formats.datacenter_links import LinkAction
 from rocinante.server.node.consensus.driver import RaftDriver
 from tests.sim.cluster.restore import create_backup
 from tests.sim.scheduler import Scheduler

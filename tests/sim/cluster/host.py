@@ -13,7 +13,7 @@ from rocinante.raft.core import Raft
 from rocinante.raft.types import MembershipConfig, RaftRole
 from rocinante.server.node.bootstrap import load_node_storage
 from rocinante.server.node.node import Node
-from rocinante.server.peers import bounds as peers_bounds
+from rocinante.server.peers import constants as peers_constants
 from rocinante.storage import load_payloads
 from tests.sim.cluster.components import build_node_dependencies
 from tests.sim.cluster.disk import SimStorage
@@ -137,7 +137,7 @@ class Host:
             return True
         del self.accepted_peers[peer.id]
         self.redial_at[peer.id] = (
-            self.scheduler.now + peers_bounds.PEER_REJECTED_REDIAL_S * self.scheduler.random.uniform(0.5, 1.0)
+            self.scheduler.now + peers_constants.PEER_REJECTED_REDIAL_S * self.scheduler.random.uniform(0.5, 1.0)
         )
         transport = peer.node.replica.transport
         assert isinstance(transport, SimTransport)

@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
 from rocinante.flows import iter_pairs, times_ms, unpacked, validate_batch
 from rocinante.state.command import CommandKind
-from rocinante.state.events import AppliedEvents
-from rocinante.state.links.commands import (
+from rocinante.state.datacenter_links.commands import (
     LinkImportCommand,
     LinkImportFlags,
     LinkSetAction,
@@ -21,10 +20,11 @@ from rocinante.state.links.commands import (
     decode_link_set,
     iter_changes,
 )
+from rocinante.state.events import AppliedEvents
 from rocinante.state.machine import StateMachine
+from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
 from rocinante.tables.events import FlowChangeKind
 from rocinante.tables.flow_commands import decode_expire
-from rocinante.tables.links import LinkImportState, LinkPosition
 from tests.sim.cluster.key_invariants import KeyInvariants, VersionGraph
 from tests.sim.scheduler import Scheduler, SimulationFailure
 

@@ -18,7 +18,7 @@ from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import Message
 from rocinante.server.interfaces import ClusterMember
 from rocinante.server.peers import PeerTransport
-from rocinante.server.peers import bounds as peers_bounds
+from rocinante.server.peers import constants as peers_constants
 from rocinante.server.peers.codec import EncodedMessage, MalformedPeerMessage, decode_batch
 from rocinante.storage.types import SnapshotFile, SnapshotReader
 from tests.sim.scheduler import Scheduler, current_host
@@ -185,7 +185,9 @@ class SimChannel:
         if scheduler.now < self._next_dial_s:
             return False
         self._connection = None
-        self._next_dial_s = scheduler.now + peers_bounds.PEER_REDIAL_MS_MAX / 1000 * scheduler.random.uniform(0.5, 1.0)
+        self._next_dial_s = scheduler.now + peers_constants.PEER_REDIAL_MS_MAX / 1000 * scheduler.random.uniform(
+            0.5, 1.0
+        )
         resolved = name_service.resolve(self._name)
         if resolved is None:
             return False

@@ -17,7 +17,7 @@ from tests.sim.cluster.datacenters import MultiDatacenterScenario
 from tests.sim.cluster.network import with_host_names
 from tests.sim.cluster.params import generate_linked_params, generate_params
 from tests.sim.scheduler import Scheduler, SimulationFailure
-from tests.support.bounds import find_limit_module
+from tests.support.limits import find_limit_module
 
 STICK_CLIENTS: Final = 2
 LEASE_CLIENTS: Final = 3
@@ -45,7 +45,7 @@ INCREMENTAL_DELETE_BOUNDS: Final = {
     "LINK_DELETE_BATCH_KEYS": 1,
 }
 """Bounds that make every range deletion take the path for large deletions. Used in every second run with links."""
-_LINKS_LOGGER: Final = logging.getLogger("rocinante.server.links")
+_LINKS_LOGGER: Final = logging.getLogger("rocinante.server.datacenter_links")
 _NULL_HANDLER: Final = logging.NullHandler()
 """Without a handler, Python would print the log records to stderr."""
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from rocinante.state.command import CommandKind
-from rocinante.state.sticks.commands import (
+from rocinante.state.stick_tables.commands import (
     decode_stick_clear,
     decode_stick_expire,
     decode_stick_put,

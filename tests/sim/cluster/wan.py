@@ -1,7 +1,7 @@
 """A simulated WAN between datacenters, with gRPC streams over links that can be slow, lossy or partitioned.
 
 A stream is ordered and reliable, so packet loss only causes delay. It breaks when the process at either end exits or
-after a long partition. Requests are served by the real `server/api/grpc/link.py`, without the gRPC layer."""
+after a long partition. Requests are served by the real `server/api/grpc/datacenter_link.py`, without the gRPC layer."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from rocinante.errors import RocinanteError
 from rocinante.net import codes
 from rocinante.net.dial import CallFailed
 from rocinante.pb.v1 import link_pb2 as pb
+from rocinante.server.api.grpc.datacenter_link import DatacenterLinkService
 from rocinante.server.api.grpc.futures import FutureBridge
-from rocinante.server.api.grpc.link import DatacenterLinkService
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.server.interfaces import ReadPoint
 from tests.sim.scheduler import Scheduler, current_host

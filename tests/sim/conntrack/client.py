@@ -12,7 +12,7 @@ from rocinante.client import FlowChange, FlowsFound, PutFlowsResult
 from rocinante.errors import OutcomeUnknown, Unavailable
 from rocinante.flows import BatchKind, FlowRecord
 from rocinante.pb.v1 import flow_pb2
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from tests.sim.scheduler import ScheduledHost, Scheduler
 
 from .fake_cluster import FakeFlowCluster, encode_batches, parse_batch_info
@@ -94,7 +94,7 @@ class FakeClusterClient:
         future: Future[PutFlowsResult] = Future()
         count = parse_batch_info(flows).count
         deadline, synced_until = self._scheduler.now + TIMEOUT_S, self._get_synced_until()
-        must_forward = self._uncommitted is not None and len(flows) <= bounds.FLOW_UNCOMMITTED_BYTES_MAX
+        must_forward = self._uncommitted is not None and len(flows) <= constants.FLOW_UNCOMMITTED_BYTES_MAX
 
         def write() -> None:
             nonlocal must_forward

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from rocinante.agents.conntrack.bounds import ENDED_FLOW_TIMEOUT_S
+from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, read_cut_time_ms, read_extensions

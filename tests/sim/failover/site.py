@@ -13,9 +13,9 @@ from typing import Any, Final, TypeVar
 
 from rocinante.config import ClusterConfig, DatacenterConfig, FlowOptions, LinkOptions, NodeConfig, TimerOptions
 from rocinante.flows import FlowRecord
-from rocinante.formats.links import LinkAction, LinkView
+from rocinante.formats.datacenter_links import LinkAction, LinkView
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.server.api.handlers import flows, sticks
+from rocinante.server.api.handlers import flows, stick_tables
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.server.interfaces import ProposalOutcome, ReadPoint
 from rocinante.server.monitoring.health_checks import check_links
@@ -193,11 +193,13 @@ class Site:
     def put_stick(self, key: bytes, version: int) -> int:
         """Writes a stick entry. `version` must be below 240, so that its varint is one byte."""
         batch = encode_entries([StickEntry(key, bytes([version]), None)])
-        return int(self._run_request(lambda ctx: sticks.put(ctx, table_bytes(STICK_TABLE), "", "", batch)).index)
+        return int(self._run_request(lambda ctx: stick_tables.put(ctx, table_bytes(STICK_TABLE), "", "", batch)).index)
 
     def clear_stick(self, key: bytes) -> int:
         return int(
-            self._run_request(lambda ctx: sticks.clear(ctx, STICK_TABLE.name, str(int.from_bytes(key)), None)).index
+            self._run_request(
+                lambda ctx: stick_tables.clear(ctx, STICK_TABLE.name, str(int.from_bytes(key)), None)
+            ).index
         )
 
     def confirm(self, other: str, index: int, on_confirmed: Callable[[], None]) -> None:

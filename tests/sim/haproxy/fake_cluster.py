@@ -2,7 +2,7 @@
 links to other datacenters.
 
 If two datacenters write the same entry, the greater stamp wins in both. Clears are stamped in the future, as in
-`rocinante/state/sticks/rows.py`."""
+`rocinante/state/stick_tables/rows.py`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
-from rocinante.agents.haproxy.bounds import FALLBACK_TTL_MS, WATCH_RETRY_DELAY_S
 from rocinante.agents.haproxy.cluster import ChangeListener, StickWriteBatch, WatchedTableChange
+from rocinante.agents.haproxy.constants import FALLBACK_TTL_MS, WATCH_RETRY_DELAY_S
 from rocinante.client import EventKind
 from rocinante.errors import Unavailable
-from rocinante.state.sticks.rows import CLEAR_STAMP_STEP_US, future_stamp_threshold, next_clear_stamp
+from rocinante.state.stick_tables.rows import CLEAR_STAMP_STEP_US, future_stamp_threshold, next_clear_stamp
 from rocinante.sticks import StickTable, decode_data
 from tests.sim.scheduler import Scheduler
 

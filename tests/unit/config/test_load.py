@@ -24,8 +24,8 @@ from rocinante.config import (
     StorageEngine,
     StorageOptions,
     TimerOptions,
-    bounds,
     check_token_file,
+    constants,
     load_config,
 )
 from rocinante.config.model import FlowTimeouts, GrpcOptions, LogLevel, LogOptions, RestOptions, RotationOptions
@@ -254,7 +254,7 @@ artifact:
 
 def test_errors_beyond_limit_are_counted(tmp_path: Path) -> None:
     errors = load_errors(tmp_path, yaml_with_options(*(f"k{i}: 1" for i in range(150))))
-    assert len(errors) == bounds.CONFIG_PROBLEMS_MAX + 1
+    assert len(errors) == constants.CONFIG_PROBLEMS_MAX + 1
     assert errors[-1] == " and 50 more errors"
 
 
@@ -263,7 +263,7 @@ def test_errors_beyond_limit_are_counted(tmp_path: Path) -> None:
     [
         (lambda path: path / "none.yaml", "cannot be read: No such file or directory"),
         (lambda path: path, "cannot be read: Is a directory"),
-        (lambda path: write_config(path, b" " * (bounds.CONFIG_FILE_BYTES_MAX + 1)), "is larger than 262144 bytes"),
+        (lambda path: write_config(path, b" " * (constants.CONFIG_FILE_BYTES_MAX + 1)), "is larger than 262144 bytes"),
     ],
     ids=["missing", "directory", "too large"],
 )
@@ -424,5 +424,5 @@ def test_pod_extends_file_with_merge_keys(tmp_path: Path) -> None:
 def test_merge_keys_count_toward_size_limit(tmp_path: Path) -> None:
     keys = ", ".join(f"k{n}: 1" for n in range(200))
     (error,) = load_errors(tmp_path, f"a: &a {{{keys}}}\nb: [{'{<<: *a}, ' * 200}]")
-    assert f"more than {bounds.CONFIG_YAML_VALUES_MAX} values" in error
+    assert f"more than {constants.CONFIG_YAML_VALUES_MAX} values" in error
     assert load_errors(tmp_path, "artifact: &a {<<: *a}")

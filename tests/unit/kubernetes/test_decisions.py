@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from rocinante.errors import EXIT_STORAGE
-from rocinante.kubernetes import PodSupervisor, bounds
+from rocinante.kubernetes import PodSupervisor, constants
 from rocinante.kubernetes.membership import MembershipState
 
 
@@ -73,7 +73,7 @@ def test_only_initial_pods_bootstrap_new_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_founder: bool, bootstrapped: bool, has_data: bool, joins: bool
 ) -> None:
     """`--join` has no effect on a node that has data."""
-    monkeypatch.setattr(bounds, "POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(constants, "POLL_INTERVAL_S", 0.01)
     cluster = FakeCluster(bootstrapped=bootstrapped, leaderless_polls=3)
     pod = make_supervisor(
         cluster,

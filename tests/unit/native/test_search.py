@@ -10,7 +10,7 @@ import pytest
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
-from rocinante.tables import bounds
+from rocinante.tables import constants
 from rocinante.tables.flow_commands import encode_put
 from tests.support.native_backends import compare_backends
 from tests.unit.state.harness import Driver
@@ -52,8 +52,8 @@ def list_keys(machine: StateMachine, flow_filter: FlowFilter) -> list[bytes]:
 
 
 def test_backends_agree_with_filter_semantics(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "FLOW_CHUNK_RECORDS", 5)
-    monkeypatch.setattr(bounds, "FLOW_SEARCH_ROWS", 60)
+    monkeypatch.setattr(constants, "FLOW_CHUNK_RECORDS", 5)
+    monkeypatch.setattr(constants, "FLOW_SEARCH_ROWS", 60)
     rng = random.Random(3)
     driver = Driver()
     for batch in encode_batch([random_record(rng) for _ in range(300)]):

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from rocinante.limits import GRPC_METADATA_BYTES_MAX
-from rocinante.net import bounds
+from rocinante.net import constants
 from rocinante.net.client import GrpcClientProtocol
 from rocinante.net.dial import dial
 from rocinante.net.http2 import FatalConnectionError
@@ -99,7 +99,7 @@ def test_deferred_client_is_accepted_or_closed() -> None:
                 assert await is_closed(reader)
             server.accept_policy = AcceptPolicy.DEFER
             async with deferred_go_client(server, port) as (reader, writer):
-                writer.write(bytes(bounds.DEFERRED_CLIENT_BYTES_MAX))
+                writer.write(bytes(constants.DEFERRED_CLIENT_BYTES_MAX))
                 assert await is_closed(reader)
             async with deferred_go_client(server, port):
                 pass

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rocinante import limits
-from rocinante.net import bounds
+from rocinante.net import constants
 from rocinante.net.client_connection import ClientConnection
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import (
@@ -166,7 +166,7 @@ def test_stalled_server_applies_backpressure() -> None:
     for _ in range(8):
         pair.client.send(stream, message)
         received += [event for event in pair.pump()[1] if isinstance(event, MessageReceived)]
-    assert len(received) <= bounds.STREAM_WINDOW_BYTES // len(message)
+    assert len(received) <= constants.STREAM_WINDOW_BYTES // len(message)
     assert pair.client.stream_unsent_bytes(stream) > 0
     for _ in range(8):
         for event in received[:]:
@@ -178,7 +178,7 @@ def test_stalled_server_applies_backpressure() -> None:
 
 def test_message_larger_than_window_is_delivered() -> None:
     pair = ConnectionPair()
-    message = bytes(range(256)) * (bounds.CONNECTION_WINDOW_BYTES // 256 + 10)
+    message = bytes(range(256)) * (constants.CONNECTION_WINDOW_BYTES // 256 + 10)
     stream = pair.client.start_call(PATH)
     pair.client.send(stream, message, last=True)
     (event,) = [event for event in pair.pump()[1] if isinstance(event, MessageReceived)]
@@ -419,7 +419,7 @@ def test_pings_during_large_response_are_allowed() -> None:
         pair.client._http2.ping()
         pings += 1
         pair.server_options.receive(pair.client.data_to_send(), 0)
-    assert pings > bounds.PING_STRIKES_MAX + 1
+    assert pings > constants.PING_STRIKES_MAX + 1
 
 
 def test_server_may_ping_after_each_request() -> None:
@@ -431,12 +431,12 @@ def test_server_may_ping_after_each_request() -> None:
         pair.client.receive(pair.server_options.data_to_send(), 0)
         pair.server_options.receive(pair.client.data_to_send(), 0)
 
-    for _ in range(3 * bounds.OVERHEAD_FRAMES_BURST):
+    for _ in range(3 * constants.OVERHEAD_FRAMES_BURST):
         stream = pair.client.start_call(PATH)
         pair.client.send(stream, b"", last=True)
         pair.server_options.receive(pair.client.data_to_send(), 0)
         ping_client()
-    assert flood_until_error(ping_client, 2 * bounds.OVERHEAD_FRAMES_BURST) == "too many pings"
+    assert flood_until_error(ping_client, 2 * constants.OVERHEAD_FRAMES_BURST) == "too many pings"
 
 
 def flood_until_error(flood: Callable[[], None], times: int) -> str:
@@ -465,9 +465,9 @@ def test_settings_and_empty_frame_floods_close_connection() -> None:
 
 
 def test_rapid_reset_flood_closes_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "RESETS_BURST", 100)
+    monkeypatch.setattr(constants, "RESETS_BURST", 100)
     # The library uses its own clock; a low rate also works on slow hosts.
-    monkeypatch.setattr(bounds, "RESETS_PER_S", 1)
+    monkeypatch.setattr(constants, "RESETS_PER_S", 1)
     pair = ConnectionPair()
     for _ in range(1_000):
         stream = pair.client.start_call(PATH)
@@ -511,7 +511,7 @@ def test_closed_connection_is_freed_without_gc() -> None:
 
 def test_status_follows_response_of_any_size() -> None:
     """The client has not half-closed, so the server resets the stream. The reset must follow the status."""
-    for size in range(bounds.SOCKET_HIGH_WATER_BYTES - 1_200, bounds.SOCKET_HIGH_WATER_BYTES + 100, 25):
+    for size in range(constants.SOCKET_HIGH_WATER_BYTES - 1_200, constants.SOCKET_HIGH_WATER_BYTES + 100, 25):
         pair = ConnectionPair()
         stream = pair.client.start_call(PATH)
         pair.client.send(stream, b"question")

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from rocinante import limits
-from rocinante.net import bounds
+from rocinante.net import constants
 from rocinante.net.client import CallFailed, GrpcClientProtocol
 from rocinante.net.client_connection import ClientConnection
 from rocinante.net.dial import allow_local_port_reuse, dial
@@ -127,7 +127,7 @@ def test_slow_reader_applies_backpressure() -> None:
             while previous_bytes != echo.sent_bytes or not previous_bytes:
                 previous_bytes = echo.sent_bytes
                 await asyncio.sleep(0.1)
-            assert echo.sent_bytes < bounds.STREAM_WINDOW_BYTES + 30 * limits.MIB
+            assert echo.sent_bytes < constants.STREAM_WINDOW_BYTES + 30 * limits.MIB
             while echo.sent_bytes == previous_bytes:
                 assert await call.read() == bytes(1_000_000)
 

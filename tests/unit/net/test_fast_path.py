@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from rocinante.net.bounds import STREAM_WINDOW_BYTES
 from rocinante.net.client_connection import ClientConnection
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallEnded, CallStarted, ClientHalfClosed, MessageReceived
+from rocinante.net.constants import STREAM_WINDOW_BYTES
 from rocinante.net.server_connection import FastPathConnection
 
 METHOD = "/shop.Limits/Ask"

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from rocinante import limits
-from rocinante.net import bounds
+from rocinante.net import constants
 from rocinante.net.client_connection import ClientConnection
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallEnded, ConnectionEvent, MessageReceived
@@ -66,7 +66,7 @@ def test_stalled_client_applies_backpressure() -> None:
             while previous_bytes != echo.sent_bytes or not previous_bytes:  # wait until the server stops sending
                 previous_bytes = echo.sent_bytes
                 await asyncio.sleep(0.1)
-            assert echo.sent_bytes < bounds.STREAM_WINDOW_BYTES + 30 * limits.MIB
+            assert echo.sent_bytes < constants.STREAM_WINDOW_BYTES + 30 * limits.MIB
             other = client.connection.start_call("/echo")
             client.connection.send(other, b"x", last=True)
             assert await client.wait_for_status(other) is GrpcStatus.OK
@@ -83,9 +83,9 @@ def test_pending_requests_do_not_exhaust_connection_window() -> None:
     async def scenario() -> None:
         async with running_echo_server() as (_, _, port):
             client = await ManualClient.dial(port)
-            for _ in range(2 * bounds.CONNECTION_WINDOW_BYTES // bounds.STREAM_WINDOW_BYTES):
+            for _ in range(2 * constants.CONNECTION_WINDOW_BYTES // constants.STREAM_WINDOW_BYTES):
                 sleeping = client.connection.start_call("/sleep")
-                client.connection.send(sleeping, bytes(bounds.STREAM_WINDOW_BYTES - 100))
+                client.connection.send(sleeping, bytes(constants.STREAM_WINDOW_BYTES - 100))
                 client.connection.half_close(sleeping)
             other = client.connection.start_call("/echo")
             client.connection.send(other, b"x", last=True)
@@ -96,13 +96,13 @@ def test_pending_requests_do_not_exhaust_connection_window() -> None:
 
 
 def test_calls_are_rejected_while_responses_are_unread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "UNSENT_BYTES_MAX", 2 * limits.MIB)
+    monkeypatch.setattr(constants, "UNSENT_BYTES_MAX", 2 * limits.MIB)
 
     async def scenario() -> None:
         async with running_echo_server() as (server, _, port):
             client = await ManualClient.dial(port)
             with monkeypatch.context() as patch:
-                patch.setattr(bounds, "STREAM_WINDOW_BYTES", 0)
+                patch.setattr(constants, "STREAM_WINDOW_BYTES", 0)
                 client.connection = ClientConnection(0, "x")
             for _ in range(3):
                 client.connection.send(client.connection.start_call("/echo"), bytes(limits.MIB), last=True)
@@ -229,7 +229,7 @@ def test_unary_call_requires_exactly_one_request() -> None:
 
 @pytest.fixture
 def low_connection_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(constants, "CONNECTIONS_MAX", 2)
 
 
 def test_connections_over_limit_are_closed(low_connection_limit: None) -> None:

@@ -11,13 +11,13 @@ import pytest
 from rocinante.ratelimit import (
     RejectionTracker,
     WindowClock,
-    bounds,
     compute_key_digest,
+    constants,
     decode_rejection,
     get_window_id,
     merge_rejections,
 )
-from rocinante.ratelimit.bounds import REMOTE_CLOCK_PERIOD_MS
+from rocinante.ratelimit.constants import REMOTE_CLOCK_PERIOD_MS
 
 START_MS = 1_800_000_000_000
 
@@ -113,7 +113,7 @@ def record_rejection(tracker: RejectionTracker, key: str, units: int = 1) -> Non
 
 
 def test_new_limited_key_is_published_at_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "REJECTED_KEYS_MAX", 3)
+    monkeypatch.setattr(constants, "REJECTED_KEYS_MAX", 3)
     tracker = RejectionTracker(b"12345678", "lb1")
     for key in ("ann", "bob", "cid"):
         record_rejection(tracker, key)
@@ -138,7 +138,7 @@ def test_lost_limited_keys_are_republished_once() -> None:
 
 
 def test_limited_keys_beyond_publish_limit_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "REJECTED_KEYS_PUBLISHED_MAX", 1)
+    monkeypatch.setattr(constants, "REJECTED_KEYS_PUBLISHED_MAX", 1)
     tracker = RejectionTracker(b"12345678", "lb1")
     record_rejection(tracker, "ann")
     assert publish_limited(tracker) == {"ann": 1}
@@ -152,10 +152,10 @@ def test_limited_keys_beyond_publish_limit_are_dropped(monkeypatch: pytest.Monke
 def test_long_limited_key_is_truncated(key: str | bytes) -> None:
     tracker = RejectionTracker(b"12345678", "lb1")
     tracker.record_rejection(YEAR, compute_key_digest(b"login", b"long"), "login", key, 5, 1)
-    assert publish_limited(tracker) == {"é" * bounds.DISPLAY_CHARACTERS_MAX + "…": 1}
+    assert publish_limited(tracker) == {"é" * constants.DISPLAY_CHARACTERS_MAX + "…": 1}
 
 
 def test_rejected_units_are_capped_at_limit_max() -> None:
     tracker = RejectionTracker(b"12345678", "lb1")
     record_rejection(tracker, "ann", 2**64 - 1)
-    assert publish_limited(tracker) == {"ann": bounds.LIMIT_MAX}
+    assert publish_limited(tracker) == {"ann": constants.LIMIT_MAX}

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from rocinante.ratelimit import (
     LimitCounts,
-    bounds,
     compute_key_digest,
+    constants,
     find_digests_for_text,
     get_window_end_ms,
     get_window_id,
@@ -233,7 +233,7 @@ def test_already_used_units_count_beyond_limit() -> None:
     (batch,) = counts.encode_batches(counts.begin_publish()[1], NOW_MS, entries_max=9)
     other = LimitCounts(b"another1")
     other.remote_counts.apply_entries(batch.keys, batch.data, NOW_MS)
-    assert other.take(WINDOW, KEYS[1], bounds.LIMIT_MAX, 1)[0] is False
+    assert other.take(WINDOW, KEYS[1], constants.LIMIT_MAX, 1)[0] is False
 
 
 def test_forked_child_counts_parent_units_once() -> None:
@@ -269,7 +269,7 @@ def test_key_count_is_bounded_and_windows_expire() -> None:
     assert counts.key_count == 100
     assert counts.uncounted_units == 50
     assert not counts.take(WINDOW, compute_key_digest(b"", b"7"), 1, 1)[0], "tracked keys must still be limited"
-    counts.expire_windows(get_window_end_ms(WINDOW) + bounds.WINDOW_RETENTION_MS)
+    counts.expire_windows(get_window_end_ms(WINDOW) + constants.WINDOW_RETENTION_MS)
     assert counts.key_count == counts.unpublished_key_count == 0
     assert not counts.free_expired_shards()
     assert counts.take(WINDOW + 1, compute_key_digest(b"", b"149"), 1, 1) == (True, 1)
@@ -285,7 +285,7 @@ def test_expired_windows_are_freed_incrementally() -> None:
     assert not counts.free_expired_shards()
     for number in range(25_000):
         counts.take(WINDOW, compute_key_digest(b"", b"%d" % number), 1, 1)
-    counts.expire_windows(get_window_end_ms(WINDOW) + bounds.WINDOW_RETENTION_MS)
+    counts.expire_windows(get_window_end_ms(WINDOW) + constants.WINDOW_RETENTION_MS)
     assert [counts.free_expired_shards() for _ in range(3)] == [True, True, False]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv import index, mvcc
 
 
@@ -12,12 +12,12 @@ from rocinante.state.kv import index, mvcc
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shrinks the chunk and batch sizes so that tests often cross their boundaries."""
     for name in ("KV_CHUNK_KEYS", "KV_BLOCK_KEYS"):
-        monkeypatch.setattr(bounds, name, 4)
+        monkeypatch.setattr(constants, name, 4)
     for name in ("KV_WRITE_CHANGES", "KV_SWEEP_CHANGES", "KV_CACHE_WARMUP_KEYS"):
-        monkeypatch.setattr(bounds, name, 3)
-    monkeypatch.setattr(bounds, "KV_WRITE_BATCH_BYTES", 600)
-    monkeypatch.setattr(bounds, "KV_DELETE_STEP_KEYS", 2)
-    monkeypatch.setattr(bounds, "KV_SYNC_DELETE_KEYS_MAX", 1)
+        monkeypatch.setattr(constants, name, 3)
+    monkeypatch.setattr(constants, "KV_WRITE_BATCH_BYTES", 600)
+    monkeypatch.setattr(constants, "KV_DELETE_STEP_KEYS", 2)
+    monkeypatch.setattr(constants, "KV_SYNC_DELETE_KEYS_MAX", 1)
     monkeypatch.setattr(mvcc, "_DELETE_STEP_KEYS_MIN", 1)
     monkeypatch.setattr(index, "_RUN_CHANGES", 5)
     monkeypatch.setattr(index, "_MERGE_BATCH_KEYS", 2)

@@ -7,9 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
 from rocinante.state.command import AppliedEntry, CommandKind
-from rocinante.state.delete_by_filter import FilteredFlowDeletion
-from rocinante.state.events import AppliedEvents
-from rocinante.state.links.commands import (
+from rocinante.state.datacenter_links.commands import (
     FlowExportChunk,
     LinkImportFlags,
     encode_incarnation,
@@ -17,12 +15,14 @@ from rocinante.state.links.commands import (
     encode_link_import,
     encode_link_sweep,
 )
-from rocinante.state.links.reads import coalesce_flow_changes
+from rocinante.state.datacenter_links.export import coalesce_flow_changes
+from rocinante.state.delete_by_filter import FilteredFlowDeletion
+from rocinante.state.events import AppliedEvents
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
+from rocinante.tables.datacenter_links import FULL_SYNC_PART_MAX, LinkImportState, LinkPosition
 from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
 from rocinante.tables.flow_commands import encode_delete, encode_put
-from rocinante.tables.links import FULL_SYNC_PART_MAX, LinkImportState, LinkPosition
 from tests.unit.state.harness import Driver
 
 

@@ -1,6 +1,7 @@
 """Simulates key replication between datacenters, each represented by one state machine.
 
-The links advance one step at a time and mirror `server/api/grpc/link_export.py` and `server/links/puller.py`."""
+The links advance one step at a time and mirror `server/api/grpc/link_export.py` and
+`server/datacenter_links/stream_consumer.py`."""
 
 from __future__ import annotations
 
@@ -9,7 +10,7 @@ from random import Random
 
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state.command import CommandKind
-from rocinante.state.links.commands import (
+from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
     encode_incarnation,
     encode_key_changes,
@@ -26,7 +27,7 @@ from rocinante.state.replicated_keys.export import (
 )
 from rocinante.state.replicated_keys.writes import ReplicatedKeyFrame, ReplicatedKeyWrites
 from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
-from rocinante.tables.links import LinkPosition
+from rocinante.tables.datacenter_links import LinkPosition
 from tests.unit.state.harness import snapshot_chunks
 from tests.unit.state.link_helpers import Cluster, link_position
 

@@ -15,8 +15,7 @@ from rocinante.pb.etcd import auth_pb2, rpc_pb2
 from rocinante.state import command
 from rocinante.state.auth_store import encode_auth_request
 from rocinante.state.command import CommandKind, wrap_with_auth_revision
-from rocinante.state.leases import UptimeProposal, encode_lease_grant, encode_lease_ids, encode_uptime
-from rocinante.state.links.commands import (
+from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
     LinkSetAction,
     encode_incarnation,
@@ -26,10 +25,11 @@ from rocinante.state.links.commands import (
     encode_link_sweep,
     encode_link_takeover,
 )
+from rocinante.state.leases import UptimeProposal, encode_lease_grant, encode_lease_ids, encode_uptime
 from rocinante.state.machine import StateMachine
+from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
 from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
 from rocinante.tables.flow_commands import RowRange, encode_delete, encode_delete_where, encode_expire, encode_put
-from rocinante.tables.links import LinkImportState, LinkPosition
 from tests.unit.state.requests import RequestGenerator
 
 

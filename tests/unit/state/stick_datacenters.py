@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from rocinante.state.sticks.commands import StickTableChange
-from rocinante.tables.links import LinkPosition
+from rocinante.state.stick_tables.commands import StickTableChange
+from rocinante.tables.datacenter_links import LinkPosition
 from tests.unit.state.harness import Driver
 from tests.unit.state.link_helpers import import_changes, link_position
 from tests.unit.state.stick_helpers import TABLES, new_driver

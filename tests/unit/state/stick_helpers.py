@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
-from rocinante.state.sticks.commands import (
+from rocinante.state.stick_tables.commands import (
     StickTableClear,
     StickTableExpire,
     encode_stick_clear,

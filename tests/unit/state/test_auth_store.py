@@ -7,7 +7,7 @@ import pytest
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.pb.etcd import auth_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.auth_store import AuthStore, AuthUser, KeyGrant, encode_auth_request
 from rocinante.state.command import CommandKind, wrap_with_auth_revision
 from tests.unit.state.harness import Driver, copy_machine, state_digest, upgrade_driver
@@ -67,9 +67,9 @@ def test_auth_change_requires_hashed_password() -> None:
 
 def test_user_role_and_grant_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     driver = driver_with_users()
-    monkeypatch.setattr(bounds, "USERS_MAX", 2)
-    monkeypatch.setattr(bounds, "ROLES_MAX", 1)
-    monkeypatch.setattr(bounds, "ROLE_GRANTS_MAX", 2)
+    monkeypatch.setattr(constants, "USERS_MAX", 2)
+    monkeypatch.setattr(constants, "ROLES_MAX", 1)
+    monkeypatch.setattr(constants, "ROLE_GRANTS_MAX", 2)
     for request, message in (
         (pb.AuthUserAddRequest(name="b", hashedPassword="h"), "2 users"),
         (pb.AuthRoleAddRequest(name="s"), "1 roles"),

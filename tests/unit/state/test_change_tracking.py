@@ -12,7 +12,7 @@ from rocinante.errors import OutOfRange
 from rocinante.flows import times_ms
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
-from rocinante.tables import bounds
+from rocinante.tables import constants
 from rocinante.tables.flow_commands import RowRange, encode_expire
 from rocinante.tables.mmap_array import changed_since
 from tests.unit.state.harness import copy_machine, snapshot_chunks, state_digest
@@ -127,8 +127,8 @@ def test_incremental_sync_reports_expiry_after_shortened_deadline() -> None:
 
 
 def test_changes_are_unavailable_beyond_tombstone_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "TOMBSTONES_MIN", 30)
-    monkeypatch.setattr(bounds, "TOMBSTONE_CHUNK_BYTES", 10)
+    monkeypatch.setattr(constants, "TOMBSTONES_MIN", 30)
+    monkeypatch.setattr(constants, "TOMBSTONE_CHUNK_BYTES", 10)
     source, _, link = synced_clusters()
     machine, start_index = source.machine, link_position(link.replica).index
     for number in range(40):
@@ -148,7 +148,7 @@ def test_changes_are_unavailable_beyond_tombstone_limit(monkeypatch: pytest.Monk
 @pytest.mark.parametrize("seed", range(4))
 def test_incremental_sync_converges_under_concurrent_writes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "FLOW_BATCH_ROWS", 8)
-    monkeypatch.setattr(bounds, "TOMBSTONE_CHUNK_BYTES", 900)
+    monkeypatch.setattr(constants, "TOMBSTONE_CHUNK_BYTES", 900)
     rng, now_ms = random.Random(seed), 0
     source, replica, link = synced_clusters(*range(150))
 

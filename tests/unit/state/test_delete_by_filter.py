@@ -11,7 +11,7 @@ from rocinante.flows import FlowFilter, FlowRecord, FlowTuple
 from rocinante.state.command import CommandKind
 from rocinante.state.delete_by_filter import FilteredFlowDeletion
 from rocinante.state.machine import StateMachine
-from rocinante.tables import bounds
+from rocinante.tables import constants
 from rocinante.tables.events import FlowChangeKind
 from rocinante.tables.flow_commands import RowRange, encode_delete_where
 from tests.unit.state.harness import Driver, copy_machine, state_digest
@@ -57,7 +57,7 @@ def list_flow_keys(machine: StateMachine) -> set[tuple[str, bytes]]:
 def test_deletion_removes_exactly_matching_flows(
     conditions: dict[str, object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounds, "FLOW_EXPIRE_ROWS_MAX", 64)
+    monkeypatch.setattr(constants, "FLOW_EXPIRE_ROWS_MAX", 64)
     driver, rng = Driver(), random.Random(7)
     records = [
         flow(
@@ -115,7 +115,7 @@ def test_deletion_reports_keys_to_watchers() -> None:
 
 
 def test_deletion_resumes_from_cursor_on_another_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "FLOW_EXPIRE_ROWS_MAX", 50)
+    monkeypatch.setattr(constants, "FLOW_EXPIRE_ROWS_MAX", 50)
     driver = Driver()
     put(driver, "dc1", *(flow(number) for number in range(1, 400)))
     deletion = FilteredFlowDeletion(driver.machine, FlowFilter())
@@ -138,7 +138,7 @@ def test_deletion_resumes_from_cursor_on_another_node(monkeypatch: pytest.Monkey
         (b"", "rows"),
         (encode_delete_where(RowRange("dc1", 17, 0, 1), FlowFilter()), "rows"),
         (encode_delete_where(RowRange("dc1", 16, 3, 3), FlowFilter()), "rows"),
-        (encode_delete_where(RowRange("dc1", 16, 0, bounds.FLOW_EXPIRE_ROWS_MAX + 1), FlowFilter()), "rows"),
+        (encode_delete_where(RowRange("dc1", 16, 0, constants.FLOW_EXPIRE_ROWS_MAX + 1), FlowFilter()), "rows"),
         (encode_delete_where(RowRange("dc1", 16, 0, 1), FlowFilter())[:-1], "filter"),
         (encode_delete_where(RowRange("dc1", 16, 0, 1), FlowFilter()) + b"x", "filter"),
         (encode_delete_where(RowRange("dc1", 16, 0, 1), FlowFilter())[:10], "origin"),

@@ -9,12 +9,12 @@ import pytest
 
 from rocinante.errors import RocinanteError
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.command import encode_outcome
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import FrozenState
 from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
-from tests.support.bounds import find_limit_module
+from tests.support.limits import find_limit_module
 from tests.support.native_backends import use_backend
 from tests.unit.state.harness import copy_machine, state_digest
 from tests.unit.state.scenario import EntryGenerator
@@ -77,7 +77,7 @@ def test_replicas_stay_identical_across_snapshots_and_restores(seed: int, cluste
         if rng.random() < 0.05:
             with use_backend("fallback"):
                 restored = copy_machine(restored)
-        if rng.random() < 0.1 and len(frozen_states) < bounds.FROZEN_STATES_MAX - 1:
+        if rng.random() < 0.1 and len(frozen_states) < constants.FROZEN_STATES_MAX - 1:
             frozen_states.append((busy.freeze(), state_digest(reference)))
         if frozen_states and rng.random() < 0.1:
             frozen, expected_digest = frozen_states.pop(rng.randrange(len(frozen_states)))

@@ -17,8 +17,9 @@ from rocinante import native
 from rocinante.native.records import encode_descending_position
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory, KeyStoreWriter
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.command import CommandKind
+from rocinante.state.datacenter_links.commands import encode_link_keys
 from rocinante.state.kv import index, records
 from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.kv.index import BlockKeyCounter, split_into_blocks
@@ -26,7 +27,6 @@ from rocinante.state.kv.records import RecordStore
 from rocinante.state.kv.versions import NO_LOCK, KeySpan, Version, VersionChange, versions_between
 from rocinante.state.kv.view import PinnedKvView
 from rocinante.state.leases import encode_lease_grant
-from rocinante.state.links.commands import encode_link_keys
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import inline_key_versions
 from rocinante.state.versions import encode_cluster_version
@@ -80,7 +80,7 @@ def test_deferred_deletion_replicates_like_immediate_deletion(
     seed: int, bulk_keys: int, stores: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only some of the keys are replicated. The digest covers their write stamps."""
-    monkeypatch.setattr(bounds, "LINK_BULK_KEYS", bulk_keys)
+    monkeypatch.setattr(constants, "LINK_BULK_KEYS", bulk_keys)
     pair = MachinePair(stores, 4000, Random(seed))
     pair.call_both("do", CommandKind.LINK_KEYS, encode_link_keys("here", (b"b", b"k39")))
     run_deferred_deletions(pair)
@@ -103,7 +103,7 @@ def test_log_replay_restores_state_after_power_loss(
 ) -> None:
     """Any subset of the unsynced writes may survive the power loss, even a non-contiguous one."""
     random, stores = Random(seed), MemoryKeyStoreManager()
-    monkeypatch.setattr(bounds, "LINK_BULK_KEYS", 1)
+    monkeypatch.setattr(constants, "LINK_BULK_KEYS", 1)
     pair = MachinePair(stores, cache_bytes, random)
     if seed:
         pair.call_both("do", CommandKind.LINK_KEYS, encode_link_keys("here", (b"b", b"k")))
@@ -291,7 +291,7 @@ def test_keys_of_small_leases_are_verified_in_batches() -> None:
 @pytest.mark.parametrize("on_disk", [False, True])
 def test_history_eviction_keeps_pace_with_writes(monkeypatch: pytest.MonkeyPatch, on_disk: bool) -> None:
     """This also holds if each entry has more changes than one step removes."""
-    monkeypatch.setattr(bounds, "KV_COMPACT_STEP_CHANGES", 4)
+    monkeypatch.setattr(constants, "KV_COMPACT_STEP_CHANGES", 4)
     driver = Driver(new_disk_machine(DiskKeyStoreFactory(MemoryKeyStoreManager(), 0)) if on_disk else None)
     request = rpc_pb2.TxnRequest()
     for number in range(20):
@@ -350,7 +350,7 @@ def test_replaced_store_is_removed_after_last_reader(tmp_path: Path) -> None:
 def test_sparse_blocks_are_merged_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node checks for sparse blocks after each entry. If it found the same ones again, a large table that lost most
     of its keys would slow down every write."""
-    monkeypatch.setattr(bounds, "KV_BLOCK_KEYS", 64)
+    monkeypatch.setattr(constants, "KV_BLOCK_KEYS", 64)
     keys = [b"%05d" % number for number in range(3200)]
     fences = BlockKeyCounter(split_into_blocks(keys))
     for number, key in enumerate(keys):
@@ -416,7 +416,7 @@ def test_snapshot_includes_deletion_evicted_before_flush() -> None:
 
 def test_flushing_large_deletion_causes_no_backpressure(monkeypatch: pytest.MonkeyPatch) -> None:
     """The deletion is a single revision, so it reaches the disk entirely or not at all."""
-    monkeypatch.setattr(bounds, "KV_UNWRITTEN_BYTES_MAX", 4_000)
+    monkeypatch.setattr(constants, "KV_UNWRITTEN_BYTES_MAX", 4_000)
     stores = MemoryKeyStoreManager()
     source = DiskKeyStoreFactory(stores, 0)
     driver = Driver(new_disk_machine(source))

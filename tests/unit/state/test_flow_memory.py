@@ -8,7 +8,7 @@ import pytest
 from rocinante.errors import ResourceExhausted
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
 from rocinante.state.command import CommandKind
-from rocinante.tables import bounds
+from rocinante.tables import constants
 from rocinante.tables.flow_commands import encode_delete, encode_put
 from tests.unit.state.harness import Driver, copy_machine
 from tests.unit.state.link_helpers import delete_where, put
@@ -48,7 +48,7 @@ def test_memory_accounting_matches_documentation() -> None:
 
 
 def test_overflow_storage_has_deterministic_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "FLOW_OVERFLOW_BYTES_MAX", 2_000)
+    monkeypatch.setattr(constants, "FLOW_OVERFLOW_BYTES_MAX", 2_000)
     driver = Driver()
     put(driver, "dc1", flow(1, data=b"x" * 900))
     with pytest.raises(ResourceExhausted, match="application data"):
@@ -88,7 +88,7 @@ def test_emptied_table_releases_memory_in_steps() -> None:
     put(driver, "dc1", flow(1))
     frozen.close()
     steps = list(driver.machine.release_memory())
-    assert max(steps) <= bounds.FLOW_RELEASE_STEP_BYTES
+    assert max(steps) <= constants.FLOW_RELEASE_STEP_BYTES
     assert sum(steps) > 8 * 65_536 * 100
     assert peak_rss - psutil.Process().memory_info().rss > 30 * MIB
     assert list(driver.machine.release_memory()) == []

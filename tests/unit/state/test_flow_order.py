@@ -9,7 +9,7 @@ import pytest
 
 from rocinante.flows import encode_batch, packed, times_ms
 from rocinante.state.command import CommandKind
-from rocinante.state.links.commands import encode_incarnation
+from rocinante.state.datacenter_links.commands import encode_incarnation
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import encode_cluster_version
 from rocinante.tables.events import FlowChanges

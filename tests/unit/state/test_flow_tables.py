@@ -11,7 +11,7 @@ from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, decode_batch, encode_batch, packed, unpack_record
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
-from rocinante.tables import bounds
+from rocinante.tables import constants
 from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
 from rocinante.tables.flow_commands import RowRange, encode_delete, encode_expire, encode_put
 from rocinante.tables.flow_reads import RemovalScanPage
@@ -174,7 +174,7 @@ def test_expiry_scan_pages_through_all_origins() -> None:
 
 
 def test_list_returns_stable_flows_once_during_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "FLOW_CHUNK_RECORDS", 7)
+    monkeypatch.setattr(constants, "FLOW_CHUNK_RECORDS", 7)
     rng = random.Random(5)
     driver = Driver()
     for origin in ("dc1", "dc2"):
@@ -199,8 +199,8 @@ def test_list_returns_stable_flows_once_during_writes(monkeypatch: pytest.Monkey
 
 def test_list_page_limits_scanned_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     for bound, value in (("FLOW_CHUNK_RECORDS", 50), ("FLOW_SEARCH_ROWS", 50), ("FLOW_SEARCH_ROWS_PER_RECORD", 1)):
-        monkeypatch.setattr(bounds, bound, value)
-    monkeypatch.setattr(bounds, "FLOW_SCAN_RECORDS_MAX", 100)
+        monkeypatch.setattr(constants, bound, value)
+    monkeypatch.setattr(constants, "FLOW_SCAN_RECORDS_MAX", 100)
     driver = Driver()
     put(driver, "dc1", *(flow(number) for number in range(350)))
     no_match = FlowFilter.parse(port=[9])
@@ -253,7 +253,7 @@ BATCH = encode_batch([flow(1)])[0]
         (CommandKind.FLOW_EXPIRE, b"\0\0", "rows"),
         (CommandKind.FLOW_EXPIRE, encode_expire(1, RowRange("dc1", 17, 0, 1)), "rows"),
         (CommandKind.FLOW_EXPIRE, encode_expire(1, RowRange("dc1", 16, 5, 5)), "rows"),
-        (CommandKind.FLOW_EXPIRE, encode_expire(1, RowRange("dc1", 16, 0, bounds.FLOW_EXPIRE_ROWS_MAX + 1)), "rows"),
+        (CommandKind.FLOW_EXPIRE, encode_expire(1, RowRange("dc1", 16, 0, constants.FLOW_EXPIRE_ROWS_MAX + 1)), "rows"),
         (CommandKind.FLOW_EXPIRE, encode_expire(1, RowRange("dc1", 16, 0, 1)) + b"x", "rows"),
         (CommandKind.FLOW_EXPIRE, encode_expire(1, RowRange("dc1", 16, 0, 1))[:-1], "origin"),
         (CommandKind.CLOCK, b"1", "now"),
@@ -269,7 +269,7 @@ def test_malformed_command_names_field(kind: CommandKind, body: bytes, field: st
 
 
 def test_origin_and_record_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "FLOW_ORIGINS_MAX", 2)
+    monkeypatch.setattr(constants, "FLOW_ORIGINS_MAX", 2)
     monkeypatch.setattr(limits, "FLOW_RECORDS_MAX", 10)
     driver = Driver()
     put(driver, "dc1", flow(1))

@@ -12,7 +12,7 @@ from rocinante.formats.protobuf_wire import encode_varint
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import command
 from rocinante.state.command import CommandKind, decode_outcome, encode_outcome
-from rocinante.state.links.commands import (
+from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
     LinkSetAction,
     encode_ended_flows_change,
@@ -34,13 +34,18 @@ from rocinante.state.replicated_keys.writes import (
     ReplicatedKeyFrameKind,
     WriteStamp,
 )
-from rocinante.state.sticks.commands import StickTableChange, StickTableClear, StickTableExpire, encode_stick_clear
-from rocinante.state.sticks.commands import encode_stick_expire as encode_stick_expire
-from rocinante.state.sticks.commands import encode_stick_put as encode_stick_put
+from rocinante.state.stick_tables.commands import (
+    StickTableChange,
+    StickTableClear,
+    StickTableExpire,
+    encode_stick_clear,
+)
+from rocinante.state.stick_tables.commands import encode_stick_expire as encode_stick_expire
+from rocinante.state.stick_tables.commands import encode_stick_put as encode_stick_put
 from rocinante.sticks import table_bytes
 from rocinante.sticks.batch import StickEntry, encode_entries
+from rocinante.tables.datacenter_links import LinkPosition
 from rocinante.tables.flow_commands import RowRange, encode_delete, encode_expire, encode_put
-from rocinante.tables.links import LinkPosition
 from tests.unit.state.harness import Driver, snapshot_chunks, state_digest
 from tests.unit.state.link_helpers import delete_changes, flow, import_changes, put, put_changes
 from tests.unit.state.link_helpers import new_cluster as new_driver

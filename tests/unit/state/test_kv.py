@@ -12,7 +12,7 @@ import pytest
 from rocinante import limits
 from rocinante.errors import InvalidArgument, OutOfRange, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv.overlay import ChangeLog
 from rocinante.state.kv.validation import check_put_request, check_range_request, check_txn_request, txn_is_readonly
 from rocinante.state.kv.versions import Version, VersionChange, add_key_values
@@ -39,13 +39,13 @@ def test_size_and_depth_errors_name_field() -> None:
     key, value = bytes(limits.KEY_BYTES_MAX), bytes(limits.VALUE_BYTES_MAX)
     check_put_request(rpc_pb2.PutRequest(key=key, value=value), LATEST_CLUSTER_VERSION)
     check_range_request(rpc_pb2.RangeRequest(key=key, range_end=key))
-    check_txn_request(nested_txn(bounds.TXN_DEPTH_MAX), LATEST_CLUSTER_VERSION)
+    check_txn_request(nested_txn(constants.TXN_DEPTH_MAX), LATEST_CLUSTER_VERSION)
     checks: list[tuple[Callable[[], None], str]] = [
         (lambda: check_put_request(rpc_pb2.PutRequest(key=key + b"x"), LATEST_CLUSTER_VERSION), "key"),
         (lambda: check_put_request(rpc_pb2.PutRequest(key=b"a", value=value + b"x"), LATEST_CLUSTER_VERSION), "value"),
         (lambda: check_range_request(rpc_pb2.RangeRequest(key=b"a", range_end=key + b"x")), "range_end"),
         (lambda: check_range_request(rpc_pb2.RangeRequest(key=b"a", sort_order=7)), ""),  # type: ignore[arg-type]
-        (lambda: check_txn_request(nested_txn(bounds.TXN_DEPTH_MAX + 1), LATEST_CLUSTER_VERSION), "request_txn"),
+        (lambda: check_txn_request(nested_txn(constants.TXN_DEPTH_MAX + 1), LATEST_CLUSTER_VERSION), "request_txn"),
         (
             lambda: check_txn_request(
                 rpc_pb2.TxnRequest(compare=[rpc_pb2.Compare(key=key + b"x")]), LATEST_CLUSTER_VERSION
@@ -70,7 +70,7 @@ def test_read_only_transaction_is_detected() -> None:
 
 
 def test_oversized_response_is_rejected_with_advice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "RANGE_RESPONSE_BYTES_MAX", 3000)
+    monkeypatch.setattr(constants, "RANGE_RESPONSE_BYTES_MAX", 3000)
     driver = Driver()
     for number in range(5):
         driver.put(b"%d" % number, bytes(1000))
@@ -103,7 +103,7 @@ def key_versions(driver: Driver) -> list[tuple[bytes, int]]:
 
 def test_repeated_compaction_leaves_no_garbage(monkeypatch: pytest.MonkeyPatch) -> None:
     """Covers a sweep that the next compaction overtakes, including tombstones at exactly the compacted revision."""
-    monkeypatch.setattr(bounds, "KV_COMPACT_STEP_CHANGES", 2)
+    monkeypatch.setattr(constants, "KV_COMPACT_STEP_CHANGES", 2)
     driver = Driver()
     for number in range(200):
         driver.put(b"%d" % (number % 7))
@@ -123,7 +123,7 @@ def test_repeated_compaction_leaves_no_garbage(monkeypatch: pytest.MonkeyPatch) 
 def test_compaction_removes_versions_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds even if all versions belong to one key: a counter can be written a million times between two
     compactions."""
-    monkeypatch.setattr(bounds, "KV_COMPACT_STEP_CHANGES", 5)
+    monkeypatch.setattr(constants, "KV_COMPACT_STEP_CHANGES", 5)
     driver = Driver()
     for _ in range(500):
         driver.put(b"counter", b"value")
@@ -174,7 +174,7 @@ def test_history_starts_at_compacted_revision() -> None:
 
 
 def test_large_range_reads_one_revision_during_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "KV_CHUNK_KEYS", 10)
+    monkeypatch.setattr(constants, "KV_CHUNK_KEYS", 10)
     driver = Driver()
     for number in range(300):
         driver.put(b"%03d" % number, b"same")

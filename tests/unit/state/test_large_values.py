@@ -7,7 +7,7 @@ import pytest
 from rocinante.errors import ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.kv.versions import FROM_KEY, NO_LOCK, KeySpan
 from tests.support.memory_store import MemoryKeyStore, MemoryKeyStoreManager
@@ -28,8 +28,8 @@ class LargeValueTable:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.values_read = 0
-        monkeypatch.setattr(bounds, "KV_CHUNK_BYTES", READ_BYTES_MAX, raising=False)
-        monkeypatch.setattr(bounds, "RANGE_RESPONSE_BYTES_MAX", READ_BYTES_MAX)
+        monkeypatch.setattr(constants, "KV_CHUNK_BYTES", READ_BYTES_MAX, raising=False)
+        monkeypatch.setattr(constants, "RANGE_RESPONSE_BYTES_MAX", READ_BYTES_MAX)
         self.driver = Driver(new_disk_machine(DiskKeyStoreFactory(MemoryKeyStoreManager(), 0)))
         for number in range(KEY_COUNT):
             self.driver.put(b"k%03d" % number, make_value(number))

@@ -9,7 +9,7 @@ from itertools import count
 
 import pytest
 
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv.mvcc import KvStore
 from rocinante.state.kv.versions import NO_LOCK, KeySpan, VersionChange
 from rocinante.state.machine import StateMachine
@@ -18,8 +18,8 @@ from tests.unit.state.harness import Driver, InterleavingLock
 
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "KV_SYNC_DELETE_KEYS_MAX", 20)
-    monkeypatch.setattr(bounds, "KV_DELETE_STEP_KEYS", 3)
+    monkeypatch.setattr(constants, "KV_SYNC_DELETE_KEYS_MAX", 20)
+    monkeypatch.setattr(constants, "KV_DELETE_STEP_KEYS", 3)
 
 
 def driver_with_keys(keys: int) -> Driver:
@@ -56,7 +56,7 @@ def test_key_count_is_consistent_during_deletion_step(monkeypatch: pytest.Monkey
 
 def test_pending_deletions_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise, reads would become progressively slower."""
-    monkeypatch.setattr(bounds, "KV_DEFERRED_DELETIONS_MAX", 2)
+    monkeypatch.setattr(constants, "KV_DEFERRED_DELETIONS_MAX", 2)
     driver, depths = driver_with_keys(300), set()
     for number in range(10):
         assert driver.delete(b"k%02d" % (3 * number), b"k%02d" % (3 * number + 3)).deleted == 30

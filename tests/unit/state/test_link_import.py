@@ -16,7 +16,7 @@ from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, RocinanteError
 from rocinante.flows import FlowFilter, encode_batch, packed, times_ms
 from rocinante.state.command import CommandKind
-from rocinante.state.links.commands import (
+from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
     encode_incarnation,
     encode_link_flow_changes,
@@ -24,9 +24,9 @@ from rocinante.state.links.commands import (
     sanitize_changes,
 )
 from rocinante.state.machine import StateMachine
+from rocinante.tables.datacenter_links import FULL_SYNC_PART_MAX, LinkImportState, LinkPosition
 from rocinante.tables.events import FlowChangeKind, FlowChanges
 from rocinante.tables.flow_commands import RowRange, encode_expire, encode_put
-from rocinante.tables.links import FULL_SYNC_PART_MAX, LinkImportState, LinkPosition
 from tests.unit.state.harness import Driver, snapshot_chunks, state_digest
 from tests.unit.state.link_helpers import (
     Cluster,
@@ -178,7 +178,7 @@ def test_cluster_version_1_rejects_link_commands(kind: CommandKind) -> None:
 
 def test_table_is_exported_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "FLOW_BATCH_ROWS", 16)
-    monkeypatch.setattr("rocinante.state.links.reads.EXPORT_OVERFLOW_BYTES", 400)
+    monkeypatch.setattr("rocinante.state.datacenter_links.export.EXPORT_OVERFLOW_BYTES", 400)
     source, local = new_cluster(), new_cluster()
     put(source, "dc1", *(flow(number) for number in range(100)))
     put(source, "dc1", *(flow(number, backend_name="x" * 50) for number in range(30, 50)))

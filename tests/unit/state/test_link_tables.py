@@ -15,7 +15,7 @@ from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.flows import FlowFilter, FlowRecord, unpack_record
 from rocinante.flows.record import U64_MAX
 from rocinante.state.command import CommandKind
-from rocinante.state.links.commands import (
+from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
     LinkSetAction,
     encode_incarnation,
@@ -26,8 +26,8 @@ from rocinante.state.links.commands import (
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import FrozenState
 from rocinante.state.snapshot.format import SnapshotError
+from rocinante.tables.datacenter_links import LinkPosition
 from rocinante.tables.flow_commands import RowRange, encode_delete, encode_expire
-from rocinante.tables.links import LinkPosition
 from tests.unit.state.harness import copy_machine, snapshot_chunks, state_digest
 from tests.unit.state.link_helpers import (
     Cluster,

@@ -13,7 +13,7 @@ from rocinante.flows.batch import KEY_DTYPES, build_fixed_batch
 from rocinante.flows.columnar import is_packed
 from rocinante.flows.key import KEY_V6_BYTES
 from rocinante.flows.value import WIDE_BYTES
-from rocinante.state.links.reads import coalesce_flow_changes
+from rocinante.state.datacenter_links.export import coalesce_flow_changes
 from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
 from rocinante.tables.flow_rows import parse_batch
 from rocinante.tools.bench.flows import FlowLoadPlan, with_current_times

@@ -12,7 +12,7 @@ import pytest
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv import mvcc
 from rocinante.state.kv.backend import KeyBackend
 from rocinante.state.kv.prev_kv import (
@@ -37,9 +37,9 @@ EACH_STORE = pytest.mark.parametrize("cache_bytes", [None, 0, 3000, 1_000_000])
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (("KV_CHUNK_KEYS", 3), ("KV_BLOCK_KEYS", 4), ("KV_DELETE_STEP_KEYS", 5)):
-        monkeypatch.setattr(bounds, name, value)
-    monkeypatch.setattr(bounds, "KV_SYNC_PREV_KV_KEYS_MAX", 2)
-    monkeypatch.setattr(bounds, "KV_SYNC_DELETE_KEYS_MAX", 4)
+        monkeypatch.setattr(constants, name, value)
+    monkeypatch.setattr(constants, "KV_SYNC_PREV_KV_KEYS_MAX", 2)
+    monkeypatch.setattr(constants, "KV_SYNC_DELETE_KEYS_MAX", 4)
     monkeypatch.setattr(mvcc, "_DELETE_STEP_KEYS_MIN", 5)
 
 
@@ -150,7 +150,7 @@ def test_oversized_prev_kvs_are_rejected(monkeypatch: pytest.MonkeyPatch, cache_
     driver = driver_with_keys(cache_bytes)
     with closing(driver.machine.kv_deleted_values(DELETE_ALL)) as deleted:
         assert deleted.read_before_write()
-        monkeypatch.setattr(bounds, "RANGE_RESPONSE_BYTES_MAX", 1000)
+        monkeypatch.setattr(constants, "RANGE_RESPONSE_BYTES_MAX", 1000)
         driver.put(b"00", b"others")
         with pytest.raises(OutcomeUnknown):  # the values have become too large since the first read
             deleted.get_encoded_prev_kvs(execute(driver, strip_range_prev_kv(DELETE_ALL)))
@@ -184,4 +184,4 @@ def test_deletion_scans_few_keys_per_step(monkeypatch: pytest.MonkeyPatch, cache
         max_scanned, steps = max(max_scanned, keys_scanned), steps + 1
         driver.put(b"other")
     assert steps > 3
-    assert max_scanned <= 2 * (bounds.KV_BLOCK_KEYS + bounds.KV_DELETE_STEP_KEYS)
+    assert max_scanned <= 2 * (constants.KV_BLOCK_KEYS + constants.KV_DELETE_STEP_KEYS)

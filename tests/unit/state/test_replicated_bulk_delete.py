@@ -9,11 +9,11 @@ import pytest
 
 from rocinante.errors import OutOfRange
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.command import AppliedEntry, CommandKind
+from rocinante.state.datacenter_links.commands import encode_incarnation, encode_link_keys
 from rocinante.state.kv import mvcc
 from rocinante.state.leases import encode_lease_grant
-from rocinante.state.links.commands import encode_incarnation, encode_link_keys
 from rocinante.state.machine import StateMachine
 from rocinante.state.replicated_keys.keys import DELETED_SIZE
 from rocinante.state.versions import encode_cluster_version
@@ -34,10 +34,10 @@ NEVER = 1 << 30
 
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "LINK_BULK_KEYS", 1)
-    monkeypatch.setattr(bounds, "LINK_DELETE_BATCH_KEYS", 2)
-    monkeypatch.setattr(bounds, "KV_SYNC_DELETE_KEYS_MAX", 0)
-    monkeypatch.setattr(bounds, "KV_DELETE_STEP_KEYS", 1)
+    monkeypatch.setattr(constants, "LINK_BULK_KEYS", 1)
+    monkeypatch.setattr(constants, "LINK_DELETE_BATCH_KEYS", 2)
+    monkeypatch.setattr(constants, "KV_SYNC_DELETE_KEYS_MAX", 0)
+    monkeypatch.setattr(constants, "KV_DELETE_STEP_KEYS", 1)
     monkeypatch.setattr(mvcc, "_DELETE_STEP_KEYS_MIN", 1)
 
 
@@ -60,9 +60,9 @@ class TwoNodeDatacenter(Datacenter):
             self.twin = copy_machine(self.machine)
         applied = super().apply_entry(*commands)
         self.deferred += self.machine.is_deleting
-        bounds.KV_SYNC_DELETE_KEYS_MAX = NEVER  # type: ignore[misc]  # `small_steps` restores it
+        constants.KV_SYNC_DELETE_KEYS_MAX = NEVER  # type: ignore[misc]  # `small_steps` restores it
         self._applied_pairs.append((applied, self.twin.apply(applied.index, 1, self.log[-1])))
-        bounds.KV_SYNC_DELETE_KEYS_MAX = 0  # type: ignore[misc]
+        constants.KV_SYNC_DELETE_KEYS_MAX = 0  # type: ignore[misc]
         for _ in range(self._rng.choice((0, 0, 0, 1, 3))):
             self.machine.run_deletion_step()
         if self._rng.random() < 0.05:
@@ -82,8 +82,8 @@ class TwoNodeDatacenter(Datacenter):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_replicas_converge_regardless_of_step_timing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "LINK_TOMBSTONES_MAX", Random(seed).choice([1, 5, 1000]))
-    monkeypatch.setattr(bounds, "KV_CHUNK_KEYS", 2)
+    monkeypatch.setattr(constants, "LINK_TOMBSTONES_MAX", Random(seed).choice([1, 5, 1000]))
+    monkeypatch.setattr(constants, "KV_CHUNK_KEYS", 2)
     rng = Random(seed)
     datacenters = [TwoNodeDatacenter(name, rng) for name in ("dc1", "dc2", "dc3")]
     links = hub_links(*datacenters) if seed % 3 == 0 else mesh_links(*datacenters)
@@ -149,7 +149,7 @@ def test_full_sync_includes_pending_deletions() -> None:
 
 def test_evicted_tombstones_use_their_latest_timestamp(monkeypatch: pytest.MonkeyPatch) -> None:
     """A key was written with a clock that was ahead, so its deletion has an even later timestamp."""
-    monkeypatch.setattr(bounds, "LINK_TOMBSTONES_MAX", 2)
+    monkeypatch.setattr(constants, "LINK_TOMBSTONES_MAX", 2)
     one, two, offline = datacenters = [Datacenter(name) for name in ("dc1", "dc2", "dc3")]
     links = mesh_links(*datacenters)
     two.set_link_time(9000)
@@ -204,7 +204,7 @@ def test_lease_revocation_stamps_keys_in_steps() -> None:
 
 
 def test_old_bulk_tombstones_are_evicted_beyond_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "LINK_TOMBSTONES_MAX", 10)
+    monkeypatch.setattr(constants, "LINK_TOMBSTONES_MAX", 10)
     datacenter = Datacenter("dc1")
     bulk_counts = []
     for _ in range(5):
@@ -233,7 +233,7 @@ def test_older_cluster_version_stamps_deletions_immediately() -> None:
     """This matches the behavior of nodes that run an older release."""
     digests = []
     for sync_delete_max in (0, NEVER):
-        bounds.KV_SYNC_DELETE_KEYS_MAX = sync_delete_max  # type: ignore[misc]  # `small_steps` restores it
+        constants.KV_SYNC_DELETE_KEYS_MAX = sync_delete_max  # type: ignore[misc]  # `small_steps` restores it
         driver = Driver()
         driver.machine.upgrade_cluster_version(next(driver._indexes), 1, encode_cluster_version(2))
         driver.do(CommandKind.LINK_KEYS, encode_link_keys("dc1", (PREFIX,)))

@@ -9,10 +9,10 @@ import pytest
 
 from rocinante import limits
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.command import CommandKind
+from rocinante.state.datacenter_links.commands import KEYS_KIND, encode_key_changes, encode_link_keys
 from rocinante.state.leases import UptimeProposal, encode_lease_grant, encode_uptime
-from rocinante.state.links.commands import KEYS_KIND, encode_key_changes, encode_link_keys
 from rocinante.state.machine import StateMachine
 from rocinante.state.replicated_keys.keys import ConflictSide
 from rocinante.state.replicated_keys.writes import (
@@ -44,8 +44,8 @@ def three_datacenters() -> tuple[Datacenter, Datacenter, Datacenter]:
 @pytest.mark.parametrize("seed", range(60))
 def test_three_datacenters_converge(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Runs random writes, deletions, clock changes, disconnects and outages, with a low limit on tombstones."""
-    monkeypatch.setattr(bounds, "LINK_TOMBSTONES_MAX", random.Random(seed).choice([1, 3, 1000]))
-    monkeypatch.setattr(bounds, "KV_CHUNK_KEYS", 2)
+    monkeypatch.setattr(constants, "LINK_TOMBSTONES_MAX", random.Random(seed).choice([1, 3, 1000]))
+    monkeypatch.setattr(constants, "KV_CHUNK_KEYS", 2)
     rng = random.Random(seed)
     datacenters = three_datacenters()
     links = hub_links(*datacenters) if seed % 3 == 0 else mesh_links(*datacenters)
@@ -127,7 +127,7 @@ def test_rewrite_wins_over_deletion_inferred_from_sync(
 ) -> None:
     """The key is deleted during the full sync of another origin. The datacenter that deletes it has a clock that is
     ahead."""
-    monkeypatch.setattr(bounds, "KV_CHUNK_KEYS", 2)
+    monkeypatch.setattr(constants, "KV_CHUNK_KEYS", 2)
     one, middle, other = datacenters = three_datacenters()
     links = hub_links(*datacenters)
     for name in (b"k/0", b"k/1", b"k/2"):
@@ -154,7 +154,7 @@ def test_rewrite_wins_over_deletion_inferred_from_sync(
 @pytest.mark.parametrize("tombstones_max", [0, 1, 1000])
 def test_deleted_keys_stay_deleted_after_long_outage(tombstones_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds even if the tombstones were evicted and the offline datacenter has written since."""
-    monkeypatch.setattr(bounds, "LINK_TOMBSTONES_MAX", tombstones_max)
+    monkeypatch.setattr(constants, "LINK_TOMBSTONES_MAX", tombstones_max)
     one, two, offline = datacenters = three_datacenters()
     links = mesh_links(*datacenters)
     for number in range(20):
@@ -181,7 +181,7 @@ def test_deleted_keys_stay_deleted_after_long_outage(tombstones_max: int, monkey
 
 
 def test_empty_or_interrupted_listing_deletes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "KV_CHUNK_KEYS", 2)
+    monkeypatch.setattr(constants, "KV_CHUNK_KEYS", 2)
     one, two, _ = datacenters = three_datacenters()
     links = mesh_links(*datacenters)
     for number in range(10):
@@ -255,7 +255,7 @@ def test_transaction_replicates_as_single_revision() -> None:
 def test_unreplicated_keys_are_deleted_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """The same transaction may put a replicated key. Replicated keys are deleted immediately, since each needs a write
     stamp."""
-    monkeypatch.setattr(bounds, "KV_SYNC_DELETE_KEYS_MAX", 20)
+    monkeypatch.setattr(constants, "KV_SYNC_DELETE_KEYS_MAX", 20)
     one, two, _ = three_datacenters()
     link = KeyLink(two, one)
     link.finish()

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from rocinante import limits
 from rocinante.errors import InvalidArgument, OutOfRange, RocinanteError, SessionExpired
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.command import CommandKind
 from rocinante.state.sessions import SessionTable
 from tests.unit.state.harness import Driver, copy_machine, state_digest
@@ -132,7 +132,7 @@ def test_session_window_is_limited(driver: Driver, monkeypatch: pytest.MonkeyPat
 
 
 def test_total_result_size_is_limited(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "SESSION_RESULT_BYTES_MAX", 5000)
+    monkeypatch.setattr(constants, "SESSION_RESULT_BYTES_MAX", 5000)
     driver.do(CommandKind.SESSION_OPEN, session=2)
     driver.put(b"a", bytes(1000))
     for seq in range(1, 4):
@@ -148,7 +148,7 @@ def test_total_result_size_is_limited(driver: Driver, monkeypatch: pytest.Monkey
 
 
 def test_retry_fails_if_result_was_too_large(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "SESSION_SINGLE_RESULT_BYTES_MAX", 500)
+    monkeypatch.setattr(constants, "SESSION_SINGLE_RESULT_BYTES_MAX", 500)
     driver.put(b"a", bytes(1000))
     driver.do(CommandKind.KV_PUT, encode_put(b"a", b"new", prev_kv=True), SESSION, 1)
     with pytest.raises(SessionExpired, match="was carried out"):
@@ -157,7 +157,7 @@ def test_retry_fails_if_result_was_too_large(driver: Driver, monkeypatch: pytest
 
 
 def test_session_limit_evicts_least_recently_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "SESSIONS_MAX", 3)
+    monkeypatch.setattr(constants, "SESSIONS_MAX", 3)
     driver = Driver()
     for session in (1, 2, 3):
         driver.do(CommandKind.SESSION_OPEN, session=session)
@@ -190,8 +190,8 @@ def test_each_command_executes_at_most_once(data: st.DataObject) -> None:
     and a successful retry returns the original result."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "SESSION_WINDOW_MAX", 4)
-        patch.setattr(bounds, "SESSION_RESULT_BYTES_MAX", 8 * 200)
-        patch.setattr(bounds, "SESSIONS_MAX", 2)
+        patch.setattr(constants, "SESSION_RESULT_BYTES_MAX", 8 * 200)
+        patch.setattr(constants, "SESSIONS_MAX", 2)
         driver = Driver()
         results: dict[tuple[int, int], object] = {}
         generation = dict.fromkeys((1, 2, 3), 0)
@@ -250,7 +250,7 @@ def test_active_session_survives_large_clock_jumps() -> None:
 @pytest.mark.parametrize("seed", range(10))
 def test_batched_outcomes_are_cached_like_single_ones(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SESSION_WINDOW_MAX", 8)
-    monkeypatch.setattr(bounds, "SESSION_RESULT_BYTES_MAX", 30 * bounds.SESSION_OUTCOME_OVERHEAD_BYTES)
+    monkeypatch.setattr(constants, "SESSION_RESULT_BYTES_MAX", 30 * constants.SESSION_OUTCOME_OVERHEAD_BYTES)
     rng, batched, single = Random(seed), SessionTable(), SessionTable()
     paths_taken = set()
     for now_ms in range(1000):

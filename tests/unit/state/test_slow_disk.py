@@ -9,11 +9,11 @@ import pytest
 
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.command import CommandKind
+from rocinante.state.datacenter_links.commands import encode_link_keys
 from rocinante.state.kv import mvcc
 from rocinante.state.leases import encode_lease_grant
-from rocinante.state.links.commands import encode_link_keys
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import encode_cluster_version
 from tests.support.memory_store import MemoryKeyStore, MemoryKeyStoreManager
@@ -113,8 +113,8 @@ def deleting_driver(machine: StateMachine, monkeypatch: pytest.MonkeyPatch) -> D
     """Returns a driver that is deleting most keys in steps, as it would for a million keys.
 
     Request it before `disk_reads`, because the deletion itself counts the keys."""
-    monkeypatch.setattr(bounds, "KV_SYNC_DELETE_KEYS_MAX", 1)
-    monkeypatch.setattr(bounds, "LINK_BULK_KEYS", 1)
+    monkeypatch.setattr(constants, "KV_SYNC_DELETE_KEYS_MAX", 1)
+    monkeypatch.setattr(constants, "LINK_BULK_KEYS", 1)
     monkeypatch.setattr(mvcc, "_DELETE_STEP_KEYS_MIN", 1)
     driver = Driver(machine)
     driver.put(b"z")

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from rocinante.errors import ResourceExhausted
 from rocinante.flows import FlowFilter
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.format import VERSION_OLDEST, SnapshotError, frame_sections
@@ -70,7 +70,7 @@ def test_chunk_size_does_not_affect_content(chunk_bytes: int) -> None:
 
 
 def test_snapshot_is_consistent_during_concurrent_apply(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "KV_CHUNK_KEYS", 16)
+    monkeypatch.setattr(constants, "KV_CHUNK_KEYS", 16)
     driver = Driver()
     for number in range(500):
         driver.put(b"key %03d" % number, b"old")
@@ -106,7 +106,7 @@ def test_snapshot_is_consistent_during_concurrent_apply(monkeypatch: pytest.Monk
 
 def test_freezes_are_limited_and_close_is_idempotent() -> None:
     machine = populated_machine(entries=50)
-    frozen_states = [machine.freeze() for _ in range(bounds.FROZEN_STATES_MAX)]
+    frozen_states = [machine.freeze() for _ in range(constants.FROZEN_STATES_MAX)]
     with pytest.raises(ResourceExhausted):
         machine.freeze()
     frozen_states[0].close()

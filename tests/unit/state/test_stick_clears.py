@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rocinante.errors import InvalidArgument
-from rocinante.state.sticks import bounds
-from rocinante.state.sticks.reads import filter_rows_by_server
-from rocinante.state.sticks.rows import StickTableRows
+from rocinante.state.stick_tables import constants
+from rocinante.state.stick_tables.reads import filter_rows_by_server
+from rocinante.state.stick_tables.rows import StickTableRows
 from rocinante.sticks import TYPES, Column, KeyType, Rate, Shape, StickError, StickTable, decode_data, encode_data
 from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
 from rocinante.sticks.values import StickEntryFilter
@@ -75,7 +75,7 @@ def test_in_flight_remote_write_stays_cleared() -> None:
     clear(local.driver, TABLE.name, KEY, now_ms=NOW_MS + 1_000)
     local.record_local_changes()
     cleared = max_stamp(local.driver)
-    late_ms = NOW_MS + bounds.CLEAR_AHEAD_MS // 2
+    late_ms = NOW_MS + constants.CLEAR_AHEAD_MS // 2
     put(remote.driver, TABLE, OLD, seen=FIRST_STAMP, now_ms=late_ms)
     remote.record_local_changes()
     put(remote.driver, TABLE, OTHER, seen=FIRST_STAMP, now_ms=late_ms)
@@ -99,7 +99,7 @@ def test_repeated_clears_do_not_advance_table_stamps() -> None:
     assert max_stamp(node) == FIRST_STAMP + 1
     put(node, TABLE, NEW)
     ahead_ms = max_stamp(node) // 1000 - NOW_MS
-    assert bounds.CLEAR_AHEAD_MS < ahead_ms < 4 * bounds.CLEAR_AHEAD_MS
+    assert constants.CLEAR_AHEAD_MS < ahead_ms < 4 * constants.CLEAR_AHEAD_MS
 
 
 def test_cluster_version_2_lacks_clear_protection() -> None:
@@ -117,7 +117,7 @@ def test_starting_agent_receives_active_clears() -> None:
     put(node, TABLE, OLD)
     clear(node, TABLE.name, KEY)
     cleared = max_stamp(node)
-    late_ms = NOW_MS + bounds.CLEAR_AHEAD_MS - 20_000
+    late_ms = NOW_MS + constants.CLEAR_AHEAD_MS - 20_000
     put(node, TABLE, NEW, seen=cleared, now_ms=late_ms)
     changes = node.machine.list_stick_entries(TABLE.name, None, 10, b"", late_ms, cleared=True).changes
     entries = [entry for change in changes for entry in decode_stick_columns(change.batch).entries()]
@@ -132,7 +132,7 @@ def test_late_remote_clear_still_blocks_stale_write() -> None:
     remote.import_next(local, NOW_MS, 1, 0)
     clear(local.driver, TABLE.name, KEY, now_ms=NOW_MS + 1_000)
     local.record_local_changes()
-    late_ms = NOW_MS + bounds.CLEAR_AHEAD_MS * 3 // 4
+    late_ms = NOW_MS + constants.CLEAR_AHEAD_MS * 3 // 4
     remote.import_next(local, late_ms, 9, 0)
     put(remote.driver, TABLE, OLD, seen=FIRST_STAMP, now_ms=late_ms, expected_count=0)
     put(remote.driver, TABLE, OTHER, seen=FIRST_STAMP, now_ms=late_ms + 10)

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from rocinante.state.links.commands import encode_stick_changes, iter_changes
-from rocinante.state.sticks import bounds
-from rocinante.state.sticks.commands import StickTableChange
-from rocinante.state.sticks.link_codec import decode_change
+from rocinante.state.datacenter_links.commands import encode_stick_changes, iter_changes
+from rocinante.state.stick_tables import constants
+from rocinante.state.stick_tables.commands import StickTableChange
+from rocinante.state.stick_tables.link_codec import decode_change
 from rocinante.sticks.batch import StickEntry, decode_stick_columns
 from tests.unit.state.harness import Driver, copy_machine, state_digest
 from tests.unit.state.link_helpers import import_changes
@@ -214,11 +214,11 @@ def test_clear_tombstone_lasts_until_entries_expire() -> None:
     assert clear(local.driver, TABLE.name, now_ms=NOW_MS + 3) == 3
     local.full_sync(remote, NOW_MS + 4)
     assert list_entries(local.driver.machine, NOW_MS) == {}
-    ends_ms = NOW_MS + TABLE.expire_ms + bounds.TOMBSTONE_GRACE_MS
+    ends_ms = NOW_MS + TABLE.expire_ms + constants.TOMBSTONE_GRACE_MS
     expire(local.driver, ends_ms - 1_000)
     assert local.driver.machine.list_stick_tables() != []
-    expire(local.driver, ends_ms + bounds.TABLE_IDLE_MS)
-    expire(local.driver, ends_ms + bounds.TABLE_IDLE_MS)
+    expire(local.driver, ends_ms + constants.TABLE_IDLE_MS)
+    expire(local.driver, ends_ms + constants.TABLE_IDLE_MS)
     assert local.driver.machine.list_stick_tables() == []
 
 

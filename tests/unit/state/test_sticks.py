@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.state.command import CommandKind
-from rocinante.state.sticks import bounds
-from rocinante.state.sticks.commands import StickTableClear, encode_stick_clear, encode_stick_put
+from rocinante.state.stick_tables import constants
+from rocinante.state.stick_tables.commands import StickTableClear, encode_stick_clear, encode_stick_put
 from rocinante.state.versions import encode_cluster_version
 from rocinante.sticks import KeyType, StickTable, table_bytes
 from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
@@ -195,8 +195,8 @@ def test_invalid_request_is_explained_and_changes_nothing() -> None:
 
 
 def test_table_and_entry_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "TABLES_MAX", 2)
-    monkeypatch.setattr(bounds, "ENTRIES_MAX", 3)
+    monkeypatch.setattr(constants, "TABLES_MAX", 2)
+    monkeypatch.setattr(constants, "ENTRIES_MAX", 3)
     node = new_driver()
     entry = StickEntry(b"\0\0\0\1", b"")
     put(node, TABLES[0], entry)
@@ -212,7 +212,7 @@ def test_overflow_limit_is_identical_after_restore(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Each entry uses 18 bytes in addition to its data."""
-    monkeypatch.setattr(bounds, "OUTSIDE_BYTES_MAX", 1_000)
+    monkeypatch.setattr(constants, "OUTSIDE_BYTES_MAX", 1_000)
     node, definition = new_driver(), table_bytes(TABLES[4])
 
     def write(target: Driver, number: int) -> None:
@@ -233,5 +233,5 @@ def test_idle_table_is_dropped() -> None:
     assert expire(node, NOW_MS + 1_000) == 1
     assert [(view.table, view.entries) for view in node.machine.list_stick_tables()] == [(TABLES[4], 0)]
     assert list(node.machine.release_memory())
-    expire(node, NOW_MS + bounds.TABLE_IDLE_MS)
+    expire(node, NOW_MS + constants.TABLE_IDLE_MS)
     assert node.machine.list_stick_tables() == []

@@ -9,7 +9,7 @@ from rocinante.flows import FlowRecord, FlowTuple, encode_batch, unpack_record
 from rocinante.flows.timeouts import NO_DEADLINE
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
-from rocinante.state.sticks import commands as stick_bodies
+from rocinante.state.stick_tables import commands as stick_bodies
 from rocinante.state.time_correction import CORRECTION_CLUSTER_VERSION, TimeCorrection, wrap_in_clock_fence
 from rocinante.state.versions import encode_cluster_version
 from rocinante.sticks import TYPES, Column, KeyType, StickTable

@@ -9,7 +9,7 @@ from unittest.mock import patch
 from rocinante.errors import RocinanteError
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.command import CommandKind
 from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.kv.versions import Version
@@ -59,7 +59,7 @@ class MachinePair:
     def call_both(self, method: str, *args: Any, **kwargs: Any) -> None:
         results = []
         for driver, sync_delete_max in ((self.memory, 1000), (self.disk, 1)):
-            with patch.object(bounds, "KV_SYNC_DELETE_KEYS_MAX", sync_delete_max):
+            with patch.object(constants, "KV_SYNC_DELETE_KEYS_MAX", sync_delete_max):
                 try:
                     results.append(getattr(driver, method)(*args, **kwargs))
                 except RocinanteError as error:

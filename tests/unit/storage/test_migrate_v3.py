@@ -13,7 +13,7 @@ import pytest
 
 from rocinante.errors import DirectoryUnavailableError
 from rocinante.raft.types import EntryKind, HardState, RaftEntry
-from rocinante.storage import LoadedLog, bounds, open_disk_engine
+from rocinante.storage import LoadedLog, constants, open_disk_engine
 from rocinante.storage.directory import SEGMENTS_FORMAT, LockedDataDirectory
 from rocinante.storage.migrate_v3 import migrate_log
 from tests.unit.storage.crash_fs import PowerLoss
@@ -133,6 +133,6 @@ def test_full_disk_keeps_legacy_log(tmp_path: Path) -> None:
 
 
 def test_long_log_is_migrated_in_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "LOG_COPY_BYTES", 10_000)
+    monkeypatch.setattr(constants, "LOG_COPY_BYTES", 10_000)
     path = create_legacy_directory(tmp_path / "data", make_entries(1, 3000), HardState(1, 1, 0))
     assert len(reload_log(path).entries) == 3000

@@ -14,7 +14,7 @@ import pytest
 
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.raft.types import HardState, RaftEntry, SnapshotMeta
-from rocinante.storage import LogWrite, SnapshotFile, bounds, load_payloads
+from rocinante.storage import LogWrite, SnapshotFile, constants, load_payloads
 from rocinante.storage.wal import SegmentLog
 from rocinante.storage.wal_format import HEADER_BYTES
 from tests.support.seeds import SEED
@@ -29,7 +29,7 @@ ENTRY_CACHE_BYTES: Final = 2000
 
 @pytest.fixture(autouse=True)
 def small_extents(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "LOG_EXTENT_BYTES", 1500)
+    monkeypatch.setattr(constants, "LOG_EXTENT_BYTES", 1500)
 
 
 class FakeSnapshotStore:

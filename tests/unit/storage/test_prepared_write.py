@@ -9,7 +9,7 @@ import pytest
 from rocinante.errors import StorageError
 from rocinante.raft.types import EntryKind, HardState, RaftEntry
 from rocinante.state.versions import encode_cluster_version
-from rocinante.storage import LogWrite, NodeStorage, bounds
+from rocinante.storage import LogWrite, NodeStorage, constants
 from rocinante.storage.wal import PreparedWalWrite
 
 from .helpers import append_entries, index_range, make_entries, make_snapshot_meta, open_and_load, reload_log
@@ -25,7 +25,7 @@ def test_only_small_appends_can_be_prepared(tmp_path: Path) -> None:
     engine, _ = open_and_load(tmp_path / "data")
     append_entries(engine, 1, 3)
     hard, version_entry = HardState(1, 1, 0), RaftEntry(4, 1, EntryKind.RULES, encode_cluster_version(2))
-    large = RaftEntry(4, 1, EntryKind.NORMAL, bytes(bounds.LOG_PREPARED_WRITE_BYTES))
+    large = RaftEntry(4, 1, EntryKind.NORMAL, bytes(constants.LOG_PREPARED_WRITE_BYTES))
     for write in (
         LogWrite(hard),
         LogWrite(hard, make_entries(3, 4, 2)),
@@ -53,13 +53,13 @@ def test_failed_prepared_write_rejects_later_writes(tmp_path: Path) -> None:
 def test_write_beyond_preallocation_cannot_be_prepared(tmp_path: Path) -> None:
     engine, _ = open_and_load(tmp_path / "data")
     append_entries(engine, 1, 1)
-    data, index = bytes(bounds.LOG_PREPARED_WRITE_BYTES // 2), 2
+    data, index = bytes(constants.LOG_PREPARED_WRITE_BYTES // 2), 2
     while (
         prepared := engine.log.prepare_write(LogWrite(None, (RaftEntry(index, 1, EntryKind.NORMAL, data),)))
     ) is not None:
         prepared.execute()
         index += 1
-    assert (index - 2) * len(data) <= bounds.LOG_PREALLOCATE_BYTES
+    assert (index - 2) * len(data) <= constants.LOG_PREALLOCATE_BYTES
     append_entries(engine, index, index)
     engine.close()
     assert index_range(reload_log(tmp_path / "data").entries) == (1, index)
@@ -67,7 +67,7 @@ def test_write_beyond_preallocation_cannot_be_prepared(tmp_path: Path) -> None:
 
 def test_small_writes_use_zero_filled_space(tmp_path: Path) -> None:
     engine, _ = open_and_load(tmp_path / "data")
-    sizes = [*[10_000] * 40, bounds.LOG_SMALL_WRITE_BYTES + 1, bounds.LOG_ZERO_FILL_BYTES, *[10_000] * 10]
+    sizes = [*[10_000] * 40, constants.LOG_SMALL_WRITE_BYTES + 1, constants.LOG_ZERO_FILL_BYTES, *[10_000] * 10]
     written = [RaftEntry(index, 1, EntryKind.NORMAL, bytes([index]) * size) for index, size in enumerate(sizes, 1)]
     persisted = []
     for entry in written:

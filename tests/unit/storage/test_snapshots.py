@@ -14,7 +14,7 @@ from zlib import crc32
 import pytest
 
 from rocinante.errors import DataDirectoryError, StorageError
-from rocinante.storage import NodeStorage, bounds, open_disk_engine, open_memory_engine
+from rocinante.storage import NodeStorage, constants, open_disk_engine, open_memory_engine
 from rocinante.storage.leveldb_log_format import encode_snapshot_meta
 from rocinante.storage.snapshots import FileSnapshotStore, FileSnapshotWriter, format_file_name
 from tests.unit.storage.helpers import (
@@ -113,7 +113,7 @@ def test_v1_snapshot_is_readable(tmp_path: Path) -> None:
 def test_large_snapshot_is_synced_incrementally(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the next WAL sync would have to wait for the entire snapshot."""
     engine, _ = open_and_load(tmp_path)
-    monkeypatch.setattr(bounds, "SNAPSHOT_SYNC_BYTES", 3000)
+    monkeypatch.setattr(constants, "SNAPSHOT_SYNC_BYTES", 3000)
     synced: list[int] = []
     real = os.write
 
@@ -167,7 +167,7 @@ def test_snapshot_write_falls_back_without_direct_io(tmp_path: Path, monkeypatch
 
 def test_failed_sync_aborts_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     engine, _ = open_and_load(tmp_path)
-    monkeypatch.setattr(bounds, "SNAPSHOT_SYNC_BYTES", 1000)
+    monkeypatch.setattr(constants, "SNAPSHOT_SYNC_BYTES", 1000)
 
     def write(*_: object) -> int:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
@@ -227,7 +227,7 @@ def test_open_reader_survives_pruning(tmp_path: Path) -> None:
 def test_large_snapshot_file_is_recycled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A file is not recycled while it is being read, or while it has another hard link, as in a backup made with
     links."""
-    monkeypatch.setattr(bounds, "SNAPSHOT_RECYCLE_BYTES_MIN", 1000)
+    monkeypatch.setattr(constants, "SNAPSHOT_RECYCLE_BYTES_MIN", 1000)
     engine, _ = open_and_load(tmp_path / "data")
     append_entries(engine, 1, 99)
     directory, linked = tmp_path / "data" / "snapshots", tmp_path / "linked"

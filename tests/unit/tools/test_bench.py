@@ -14,7 +14,7 @@ from rocinante.flows.columnar import is_packed
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, WRITER_PACK_RECORDS_MIN
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tools.bench import traffic
-from rocinante.tools.bench.bounds import BENCH_FLOWS_MAX
+from rocinante.tools.bench.constants import BENCH_FLOWS_MAX
 from rocinante.tools.bench.failover import FailoverWatchResult, count_changes
 from rocinante.tools.bench.load import CallStats
 from rocinante.tools.bench.payloads import (

@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager
 from itertools import count
 from typing import Concatenate, Final, ParamSpec, TypeVar
 
-from rocinante.client.bounds import MIRROR_READ_ATTEMPTS, MIRROR_UPDATE_PAUSE_S_MAX
+from rocinante.client.constants import MIRROR_READ_ATTEMPTS, MIRROR_UPDATE_PAUSE_S_MAX
 from rocinante.client.mirror.shared.header import (
     GENERATION_BITS,
     GENERATION_MASK,

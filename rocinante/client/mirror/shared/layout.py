@@ -31,7 +31,7 @@ from rocinante.client.mirror.shared.header import GENERATION_MASK, memory_barrie
 from rocinante.errors import ResourceExhausted
 from rocinante.flows.batch import SLOT_BYTES
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, MIB
-from rocinante.tables.bounds import FLOW_OVERFLOW_BYTES_MAX
+from rocinante.tables.constants import FLOW_OVERFLOW_BYTES_MAX
 from rocinante.tables.flow_rows import ROWS_MAX, FlowRowStore
 from rocinante.tables.mmap_array import I64, INDEX_PAGE_ROWS, INDEX_PAGE_WORDS, reserve_array
 from rocinante.tables.rows import ROW_OVERHEAD_BYTES

@@ -29,8 +29,8 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from rocinante.client import atfork, shutdown
-from rocinante.client.bounds import MIRROR_TAKEOVER_POLL_S
 from rocinante.client.connection import Connection
+from rocinante.client.constants import MIRROR_TAKEOVER_POLL_S
 from rocinante.client.flow_messages import Flow, FlowSelection, pack_flow_key, selection_to_pb
 from rocinante.client.mirror.base import (
     TRANSIENT_ERRORS,

@@ -32,7 +32,7 @@ from rocinante.net.metadata import Metadata
 from rocinante.net.server_call import IncomingCall, OutgoingMetadata
 from rocinante.net.tls import TlsManager
 from rocinante.net.tokens import token_from_metadata
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.futures import FutureBridge
 from rocinante.server.api.grpc.metrics import GrpcServerMetrics
 from rocinante.server.api.grpc.request import SizeCheck, reject_oversized
@@ -289,7 +289,7 @@ class EagerExecutor(ThreadPoolExecutor):
         """Cancels queued work and waits briefly for the idle threads to exit."""
         threads = [future.result() for future in self._started]
         self.shutdown(wait=False, cancel_futures=True)
-        deadline_s = time.monotonic() + bounds.GRPC_WORKER_JOIN_TIMEOUT_S
+        deadline_s = time.monotonic() + constants.GRPC_WORKER_JOIN_TIMEOUT_S
         for thread in threads:
             thread.join(max(0.0, deadline_s - time.monotonic()))
 
@@ -314,8 +314,8 @@ class GrpcSharedResources:
         self.leader = leader
         self.metrics = metrics
         self.now_s = asyncio.get_running_loop().time
-        self._workers = EagerExecutor(max_workers=bounds.GRPC_WORKERS_MAX, thread_name_prefix="grpc-worker")
-        self.readers = EagerExecutor(max_workers=bounds.GRPC_READERS_MAX, thread_name_prefix="grpc-reader")
+        self._workers = EagerExecutor(max_workers=constants.GRPC_WORKERS_MAX, thread_name_prefix="grpc-worker")
+        self.readers = EagerExecutor(max_workers=constants.GRPC_READERS_MAX, thread_name_prefix="grpc-reader")
         self._slow_worker = EagerExecutor(max_workers=1, thread_name_prefix="grpc-slow")
         self.streams = StreamRegistry()
         self.leader_loss = LeaderLossMonitor(leader.has_leader, self.now_s)
@@ -390,8 +390,8 @@ LEADER_METADATA_KEY = "rocinante-leader"
 
 
 class LeaderStatusCache:
-    """A cache of this node's status and its leader's address, at most `bounds.LEADER_CACHE_AGE_S_MAX` old. Used on the
-    event loop only."""
+    """A cache of this node's status and its leader's address, at most `constants.LEADER_CACHE_AGE_S_MAX` old. Used on
+    the event loop only."""
 
     def __init__(self, node: NodePort, now_s: Callable[[], float]) -> None:
         self._node = node
@@ -402,7 +402,7 @@ class LeaderStatusCache:
 
     def status(self) -> NodeStatus:
         now_s = self._now_s()
-        if self._status is None or now_s - self._read_at_s > bounds.LEADER_CACHE_AGE_S_MAX:
+        if self._status is None or now_s - self._read_at_s > constants.LEADER_CACHE_AGE_S_MAX:
             return self._refresh(now_s)
         return self._status
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from rocinante import limits, protocol_texts
+from rocinante import error_fragments, limits
 from rocinante.errors import InvalidArgument, Unavailable
 from rocinante.formats.agents import AgentView, validate_agent_report
 from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass
@@ -19,7 +19,7 @@ from rocinante.formats.health import ClusterEvent, Incident, metrics_to_message
 from rocinante.identity import format_endpoint
 from rocinante.pb.v1 import admin_pb2, monitoring_pb2
 from rocinante.pb.v1 import cluster_pb2 as pb
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod
 from rocinante.server.api.handlers import cluster
 from rocinante.server.auth.permissions import (
@@ -66,7 +66,7 @@ class ClusterService(GrpcService):
         response = self._build_members_response(0)
         if not response.members:
             raise Unavailable(
-                f"{protocol_texts.NOT_READY}: this node knows no members yet; it is waiting to be added to a cluster"
+                f"{error_fragments.NOT_READY}: this node knows no members yet; it is waiting to be added to a cluster"
             )
         return response
 
@@ -203,7 +203,7 @@ class AdminService(GrpcService):
     async def log(self, _ctx: GrpcContext, request: admin_pb2.LogRequest) -> admin_pb2.LogResponse:
         if request.last > limits.LOG_LINES_MAX:
             raise InvalidArgument("last", f"must be at most {limits.LOG_LINES_MAX}, not {request.last}")
-        lines = self._node.log(request.last or bounds.LOG_LINES_DEFAULT, committed=request.committed)
+        lines = self._node.log(request.last or constants.LOG_LINES_DEFAULT, committed=request.committed)
         entries = (
             admin_pb2.LogEntry(bytes=line.size_bytes, **_attributes_for_message(admin_pb2.LogEntry, line))
             for line in lines

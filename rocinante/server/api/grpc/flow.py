@@ -16,7 +16,7 @@ from rocinante.flows.key import KEY_V4_BYTES
 from rocinante.flows.matching import zones_in_key_array
 from rocinante.formats import flow_messages
 from rocinante.pb.v1 import flow_pb2 as pb
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, GrpcSharedResources, RpcMethod
 from rocinante.server.api.grpc.flow_watch import FlowWatchStream, FlowWatchView
 from rocinante.server.api.grpc.log_watch import UncommittedChangePublisher
@@ -123,7 +123,7 @@ class FlowService(GrpcService):
     def _publish_uncommitted(self, reader: str, body: bytes) -> AbstractContextManager[None]:
         """Returns a context manager that publishes the flows of a write to watches while the write is uncommitted.
         `body` is the body of its command."""
-        if len(body) > bounds.FLOW_UNCOMMITTED_BYTES_MAX:
+        if len(body) > constants.FLOW_UNCOMMITTED_BYTES_MAX:
             return nullcontext()
         origin, batch = decode_put(body)
         changes = (FlowChanges(FlowChangeKind.PUT, origin, batch),)
@@ -182,7 +182,7 @@ class FlowService(GrpcService):
             ctx,
             flow_messages.filter_from_message(request.filter),
             partial(_encode_flow_page, self._status().leader),
-            limit=request.limit or bounds.FLOW_LIST_RECORDS_DEFAULT,
+            limit=request.limit or constants.FLOW_LIST_RECORDS_DEFAULT,
             cursor=request.cursor,
             linearizable=wants_linearizable(request.consistency),
         )
@@ -193,7 +193,7 @@ class FlowService(GrpcService):
             flow_messages.filter_from_message(request.filter),
             partial(_encode_flow_page, self._status().leader),
             order=request.order,
-            limit=request.limit or bounds.FLOW_LIST_RECORDS_DEFAULT,
+            limit=request.limit or constants.FLOW_LIST_RECORDS_DEFAULT,
             linearizable=wants_linearizable(request.consistency),
         )
 

@@ -17,7 +17,7 @@ from rocinante.flows import FlowFilter, iter_pairs, unpack_record, validate_batc
 from rocinante.flows.matching import filter_batch, filter_keys
 from rocinante.formats import flow_messages, protobuf_wire
 from rocinante.pb.v1 import flow_pb2 as pb
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources
 from rocinante.server.api.grpc.log_watch import LogWatchStream
 from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX
@@ -53,7 +53,7 @@ class FlowWatchStream(LogWatchStream[AppliedEvents]):
         if view.batches:
             origin, batches, cursor = self._state.export_flow_batches(view.flow_filter, cursor, now_ms)
             return [EncodedFlowEvent.from_batch(index, origin, batch) for batch in batches], cursor
-        page = self._state.list_flows(view.flow_filter, bounds.FLOW_WATCH_RECORDS_MAX, cursor, now_ms)
+        page = self._state.list_flows(view.flow_filter, constants.FLOW_WATCH_RECORDS_MAX, cursor, now_ms)
         return view.encode_page(page.flows, index), page.cursor
 
     async def send_events(self, applied: list[AppliedEvents], sent_index: int) -> int:
@@ -160,7 +160,7 @@ class FlowWatchView:
             yield EncodedFlowEvent.from_batch(index, change.origin, batch, early=early)
             return
         pairs = iter_pairs(batch, validate_batch(batch, **size_limits))
-        while part := list(islice(pairs, bounds.FLOW_WATCH_RECORDS_MAX)):
+        while part := list(islice(pairs, constants.FLOW_WATCH_RECORDS_MAX)):
             flows = [flow_messages.record_to_message(unpack_record(key, value), change.origin) for key, value in part]
             yield EncodedFlowEvent.from_message(
                 pb.FlowEvent(index=index, origin=change.origin, flows=flows, early=early)
@@ -202,7 +202,7 @@ def pack_responses(
     *,
     split_entries: bool = True,
 ) -> Iterator[tuple[int, bytes]]:
-    """Packs log entries, given as (index, events), into responses of about `bounds.FLOW_WATCH_RESPONSE_BYTES_MAX`.
+    """Packs log entries, given as (index, events), into responses of about `constants.FLOW_WATCH_RESPONSE_BYTES_MAX`.
     Yields the index and the serialized form of each WatchFlowsResponse.
 
     Without `split_entries`, an entry of up to `_UNSPLIT_ENTRY_BYTES_MAX` stays in one response. The `index` of a
@@ -215,7 +215,7 @@ def pack_responses(
         return sent_index, b"".join((pb.WatchFlowsResponse(state=state, index=sent_index).SerializeToString(), *parts))
 
     for index, entry in events:
-        bytes_max = bounds.FLOW_WATCH_RESPONSE_BYTES_MAX
+        bytes_max = constants.FLOW_WATCH_RESPONSE_BYTES_MAX
         for event in entry:
             if size and size + event.size > bytes_max:
                 yield build_watch_response()

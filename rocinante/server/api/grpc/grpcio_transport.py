@@ -13,7 +13,7 @@ from urllib.parse import unquote
 import grpc
 
 from rocinante import limits
-from rocinante.net import bounds
+from rocinante.net import constants
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.listen import create_listening_socket, format_listen_address
 from rocinante.net.protocol_detect import AcceptPolicy
@@ -47,15 +47,15 @@ def channel_options() -> list[tuple[str, int]]:
         ("grpc.so_reuseport", 0),
         ("grpc.max_receive_message_length", limits.GRPC_MESSAGE_BYTES_MAX),
         ("grpc.max_send_message_length", limits.GRPC_MESSAGE_BYTES_MAX),
-        ("grpc.max_metadata_size", bounds.METADATA_BYTES_MAX),
-        ("grpc.max_concurrent_streams", bounds.CALLS_MAX),
-        ("grpc.keepalive_time_ms", int(bounds.KEEPALIVE_IDLE_S * 1000)),
-        ("grpc.keepalive_timeout_ms", int(bounds.KEEPALIVE_TIMEOUT_S * 1000)),
+        ("grpc.max_metadata_size", constants.METADATA_BYTES_MAX),
+        ("grpc.max_concurrent_streams", constants.CALLS_MAX),
+        ("grpc.keepalive_time_ms", int(constants.KEEPALIVE_IDLE_S * 1000)),
+        ("grpc.keepalive_timeout_ms", int(constants.KEEPALIVE_TIMEOUT_S * 1000)),
         # Without this option the timeout is one minute, regardless of `keepalive_timeout_ms`.
-        ("grpc.http2.ping_timeout_ms", int(bounds.KEEPALIVE_TIMEOUT_S * 1000)),
+        ("grpc.http2.ping_timeout_ms", int(constants.KEEPALIVE_TIMEOUT_S * 1000)),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
-        ("grpc.http2.min_ping_interval_without_data_ms", int(bounds.PING_INTERVAL_S_MIN * 1000)),
+        ("grpc.http2.min_ping_interval_without_data_ms", int(constants.PING_INTERVAL_S_MIN * 1000)),
     ]
 
 

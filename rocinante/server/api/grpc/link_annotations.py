@@ -7,11 +7,11 @@ import asyncio
 import math
 from typing import Final
 
-from rocinante.formats.links import LinkState
+from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcSharedResources
-from rocinante.state.links.digest import FlowDigest
-from rocinante.state.links.history_messages import positions_to_messages, replica_to_message
+from rocinante.state.datacenter_links.digest import FlowDigest
+from rocinante.state.datacenter_links.history_messages import positions_to_messages, replica_to_message
 from rocinante.tables.link_history import EpochHistory
 from rocinante.version import __version__
 
@@ -85,7 +85,7 @@ class PullResponseAnnotator:
 
 class ReplicaCheckpointProducer:
     """Produces the checkpoints and digests with which another datacenter verifies its replica, for one `Pull` stream
-    (`server/links/verification.py`)."""
+    (`server/datacenter_links/verification.py`)."""
 
     def __init__(self, shared: GrpcSharedResources, origin: str) -> None:
         self._state, self._origin = shared.node.state, origin

@@ -23,15 +23,15 @@ from typing import Final
 
 from rocinante.errors import OutOfRange, Unavailable
 from rocinante.flows import packed
-from rocinante.formats.links import LinkState
+from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources
 from rocinante.server.api.grpc.futures import WakeupEvent
 from rocinante.server.api.grpc.link_annotations import PullResponseAnnotator, ReplicaCheckpointProducer
 from rocinante.server.interfaces import LinkSubscriber, NodeWatch
-from rocinante.state.links.commands import encode_key_changes, encode_link_flow_changes
-from rocinante.state.links.history_messages import replica_from_message
-from rocinante.state.links.reads import coalesce_flow_changes
+from rocinante.state.datacenter_links.commands import encode_key_changes, encode_link_flow_changes
+from rocinante.state.datacenter_links.export import coalesce_flow_changes
+from rocinante.state.datacenter_links.history_messages import replica_from_message
 from rocinante.state.replicated_keys.export import (
     DeletionBacklog,
     WriterProgress,
@@ -39,10 +39,10 @@ from rocinante.state.replicated_keys.export import (
     merge_writer_progress,
 )
 from rocinante.state.replicated_keys.writes import ReplicatedKeyWrites
-from rocinante.state.sticks.commands import StickTableChange
+from rocinante.state.stick_tables.commands import StickTableChange
+from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
 from rocinante.tables.events import FlowChanges
 from rocinante.tables.link_history import EpochPosition, ReplicaInfo
-from rocinante.tables.links import LinkImportState, LinkPosition
 
 BATCH_BYTES_MAX: Final = 4 << 20
 """Approximate maximum size of the changes collected for one message. Only the last change of each flow is sent."""

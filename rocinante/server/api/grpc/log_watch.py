@@ -38,7 +38,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from rocinante.errors import OutOfRange
 from rocinante.net.scheduler import yield_cpu
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources
 from rocinante.server.api.grpc.futures import WakeupEvent
 from rocinante.server.interfaces import NodeWatch
@@ -74,7 +74,7 @@ class UncommittedChangeQueue(Generic[E]):
         if self._name not in ("", name) or (reader and reader == self._reader):
             return False
         was_sent = self._send_now(change)
-        if not was_sent and len(self._changes) < bounds.UNCOMMITTED_CHANGES_MAX:
+        if not was_sent and len(self._changes) < constants.UNCOMMITTED_CHANGES_MAX:
             self._changes[change_id] = change
             self._wake()
         return was_sent
@@ -177,12 +177,12 @@ class LogWatchStream(ABC, Generic[E]):
             if applied and (index := await self.send_events(applied, sent_index)) != sent_index:
                 sent_index, sent_at_s = index, clock()
             index, idle_s = source.index, clock() - sent_at_s
-            if index > sent_index and idle_s >= bounds.WATCH_IDLE_PROGRESS_S:
+            if index > sent_index and idle_s >= constants.WATCH_IDLE_PROGRESS_S:
                 await self._send_watch_state("EVENTS", index)
                 sent_index, sent_at_s = index, clock()
             elif not applied and not await self.send_uncommitted(sent_index):
                 self._idle_index = sent_index
-                timeout_s = bounds.WATCH_IDLE_PROGRESS_S - idle_s if index > sent_index else None
+                timeout_s = constants.WATCH_IDLE_PROGRESS_S - idle_s if index > sent_index else None
                 await self._shared.leader_loss.wait_idle(wake, timeout_s, self._ctx.metadata)
                 self._idle_index = None
 
@@ -205,7 +205,7 @@ class LogWatchStream(ABC, Generic[E]):
         """Reads the next pending events from the node watch, up to the size of one response."""
         pending: list[AppliedEvents] = []
         size = 0
-        while len(pending) < bounds.WATCH_DRAIN_ENTRIES_MAX and size < bounds.FLOW_WATCH_RESPONSE_BYTES_MAX:
+        while len(pending) < constants.WATCH_DRAIN_ENTRIES_MAX and size < constants.FLOW_WATCH_RESPONSE_BYTES_MAX:
             events = source.get(0.0)
             if events is None:
                 break

@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.text_format import MessageToString
 
-from rocinante import limits, protocol_texts
+from rocinante import error_fragments, limits
 from rocinante.errors import InvalidArgument, RocinanteError, Unauthenticated
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.server_call import IncomingCall, RequestStream
@@ -146,7 +146,7 @@ class GrpcRouter:
             shared.metrics.rejected_not_ready += 1
             call.finish(
                 GrpcStatus.UNAVAILABLE,
-                f"{protocol_texts.NOT_READY}: {self.not_ready_reason}",
+                f"{error_fragments.NOT_READY}: {self.not_ready_reason}",
                 shared.leader.fresh_leader_metadata(),
             )
         elif route is None:

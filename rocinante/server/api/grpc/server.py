@@ -22,15 +22,16 @@ from typing import Any, Final, NamedTuple
 
 import uvloop
 
-from rocinante import protocol_texts
-from rocinante.net.bounds import CALLS_MAX
+from rocinante import error_fragments
+from rocinante.net.constants import CALLS_MAX
 from rocinante.net.keepalive import next_check_time
 from rocinante.net.protocol_detect import AcceptPolicy
 from rocinante.net.server import AsyncGrpcServer, Http1Handler
 from rocinante.net.tls import TlsManager
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcSharedResources, LeaderStatusCache
 from rocinante.server.api.grpc.cluster import AdminService, ClusterService
+from rocinante.server.api.grpc.datacenter_link import DatacenterLinkService
 from rocinante.server.api.grpc.etcd.auth import AuthService
 from rocinante.server.api.grpc.etcd.kv import KvService
 from rocinante.server.api.grpc.etcd.lease import LeaseService
@@ -41,11 +42,10 @@ from rocinante.server.api.grpc.flow import FlowService
 from rocinante.server.api.grpc.futures import FutureBridge
 from rocinante.server.api.grpc.grpcio_transport import GrpcioServer
 from rocinante.server.api.grpc.health_reflection import HealthService, ReflectionService
-from rocinante.server.api.grpc.link import DatacenterLinkService
 from rocinante.server.api.grpc.local_transport import LocalRpcClient
 from rocinante.server.api.grpc.metrics import GrpcServerMetrics
 from rocinante.server.api.grpc.router import GrpcRouter, PeerHandlers
-from rocinante.server.api.grpc.stick import StickTableService
+from rocinante.server.api.grpc.stick_table import StickTableService
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.interfaces import NodePort
 
@@ -82,7 +82,7 @@ class _ServerRuntime(NamedTuple):
         if serving:
             self.shared.streams.open()
         else:
-            self.shared.streams.close(f"{protocol_texts.NOT_READY}: {self.router.not_ready_reason}")
+            self.shared.streams.close(f"{error_fragments.NOT_READY}: {self.router.not_ready_reason}")
         self.health.set_serving(serving)
 
 
@@ -147,16 +147,16 @@ class GrpcServer:
         )
         self._thread.start()
         try:
-            started.result(bounds.GRPC_START_TIMEOUT_S)
+            started.result(constants.GRPC_START_TIMEOUT_S)
         except BaseException:
-            self._thread.join(bounds.GRPC_START_TIMEOUT_S)
+            self._thread.join(constants.GRPC_START_TIMEOUT_S)
             self._thread = None
             raise
 
     def add_listen_address(self, host: str) -> None:
         """Starts listening on an additional address with the same port. Raises OSError."""
         listen_coro = self.running.server.add_listener(host, self.port)
-        asyncio.run_coroutine_threadsafe(listen_coro, self.loop).result(bounds.GRPC_START_TIMEOUT_S)
+        asyncio.run_coroutine_threadsafe(listen_coro, self.loop).result(constants.GRPC_START_TIMEOUT_S)
 
     def serve_http(self, http: Http1Handler) -> None:
         """Forwards HTTP/1 connections to the REST API from now on, so that one port serves both protocols, as in etcd.
@@ -196,7 +196,9 @@ class GrpcServer:
         async def drain_connections() -> None:
             running.health.set_serving(False)
             await running.server.evict_third_party_clients(
-                f"{protocol_texts.NOT_READY}: {reason}", notice_s=bounds.DRAIN_NOTICE_S, finish_s=bounds.DRAIN_GRACE_S
+                f"{error_fragments.NOT_READY}: {reason}",
+                notice_s=constants.DRAIN_NOTICE_S,
+                finish_s=constants.DRAIN_GRACE_S,
             )
 
         asyncio.run_coroutine_threadsafe(drain_connections(), running.loop).result()
@@ -264,7 +266,7 @@ class GrpcServer:
         state, now_s = self._node.state, asyncio.get_running_loop().time
         last_accounts = state.auth_store
         while True:
-            await asyncio.sleep(next_check_time(now_s(), bounds.STREAM_CHECK_INTERVAL_S) - now_s())
+            await asyncio.sleep(next_check_time(now_s(), constants.STREAM_CHECK_INTERVAL_S) - now_s())
             shared.leader_loss.check_leader()
             health.poll()
             if state.auth_store is not last_accounts:

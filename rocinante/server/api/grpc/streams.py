@@ -18,10 +18,10 @@ from collections.abc import Awaitable, Callable, Coroutine
 from math import inf
 from typing import Any, Final, Generic, TypeVar
 
-from rocinante import protocol_texts
+from rocinante import error_fragments
 from rocinante.errors import RocinanteError, Unavailable
 from rocinante.net.metadata import Metadata
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.futures import WakeupEvent
 
 T = TypeVar("T")
@@ -64,7 +64,7 @@ class StreamRegistry:
     def __init__(self) -> None:
         self._streams = _AbortableCalls[Callable[[], float]]()
         """The open streams, each with a function that returns how long its caller's permission remains valid."""
-        self._closed_reason = f"{protocol_texts.NOT_READY}: starting"
+        self._closed_reason = f"{error_fragments.NOT_READY}: starting"
 
     def open(self) -> None:
         """Allows new streams to start."""
@@ -133,7 +133,8 @@ class LeaderLossMonitor:
             is_aborted = self._idle_since_s.pop(wake, None) is None
         if is_aborted:
             raise Unavailable(
-                f"{protocol_texts.NO_LEADER} for {bounds.NO_LEADER_TIMEOUT_S:g} s: this node is not receiving changes"
+                f"{error_fragments.NO_LEADER} for {constants.NO_LEADER_TIMEOUT_S:g} s: "
+                "this node is not receiving changes"
             )
 
     def check_leader(self) -> None:
@@ -142,7 +143,7 @@ class LeaderLossMonitor:
         if not (self._waiting.calls or self._idle_since_s) or self._has_leader():
             self._leader_seen_s = now_s
             return
-        cutoff_s = now_s - bounds.NO_LEADER_TIMEOUT_S
+        cutoff_s = now_s - constants.NO_LEADER_TIMEOUT_S
         if self._leader_seen_s > cutoff_s:
             return
         for wake in [wake for wake, since_s in self._idle_since_s.items() if since_s <= cutoff_s]:

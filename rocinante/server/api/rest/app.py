@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import bottle
 
-from rocinante import protocol_texts
+from rocinante import error_fragments
 from rocinante.errors import (
     HTTP_STATUS,
     Code,
@@ -24,7 +24,7 @@ from rocinante.errors import (
     RocinanteError,
     Unauthenticated,
 )
-from rocinante.server.api.rest import bounds, login
+from rocinante.server.api.rest import constants, login
 from rocinante.server.api.rest.context import RestContext, RestServerState
 from rocinante.server.api.rest.http import JSON_TYPE, RestResponse
 from rocinante.server.api.rest.login import RequestCredentials, format_set_cookie
@@ -40,7 +40,7 @@ from rocinante.server.auth.audit import AuditRecord
 from rocinante.server.interfaces import NodeStatus
 
 logger = logging.getLogger(__name__)
-bottle.BaseRequest.MEMFILE_MAX = bounds.REST_BODY_BYTES_MAX
+bottle.BaseRequest.MEMFILE_MAX = constants.REST_BODY_BYTES_MAX
 BASIC_CHALLENGE: Final = 'Basic realm="Rocinante: any name, and the token", charset="UTF-8"'
 """The `WWW-Authenticate` challenge for clients such as `wget`, which send credentials only after a challenge."""
 BEARER_CHALLENGE: Final = 'Bearer realm="Rocinante"'
@@ -155,7 +155,7 @@ class RestApp:
             bottle.response.set_header("Allow", ", ".join(sorted(allowed | ({"HEAD"} if "GET" in allowed else set()))))
             message = f"method {bottle.request.method[:16]} is not allowed for {path}"
         elif status == 404:
-            message = f"{protocol_texts.NO_SUCH_PATH}{path}"
+            message = f"{error_fragments.NO_SUCH_PATH}{path}"
         else:
             message = "internal error; see the node's log for details"
             logger.error("%s %s failed in Bottle: %s", bottle.request.method, path, error.exception)

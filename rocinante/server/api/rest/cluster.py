@@ -18,14 +18,14 @@ from typing import Any, Final
 from rocinante import limits
 from rocinante.errors import InvalidArgument, NotFound
 from rocinante.formats.agents import agent_to_json
+from rocinante.formats.datacenter_links import LinkAction, conflict_to_json, link_to_json
 from rocinante.formats.dataclass_convert import dataclass_to_dict
 from rocinante.formats.health import NODE_METRIC_NAMES, ClusterEvent, Incident, event_to_json
-from rocinante.formats.links import LinkAction, conflict_to_json, link_to_json
 from rocinante.formats.snapshot_file import HEADER_BYTES, SavedSnapshot, encode_header
 from rocinante.identity import format_id, parse_id
 from rocinante.server.api.handlers import cluster
 from rocinante.server.api.handlers.context import parse_session_id
-from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.context import RestContext
 from rocinante.server.api.rest.http import (
     BYTES_TYPE,
@@ -70,7 +70,7 @@ routes, admin_routes, session_routes, link_routes, traffic_routes = map(
     RouteGroup, ("status", "admin", "sessions", "links", "flows")
 )
 LAST_ENTRIES: Final = int_param(
-    "last", 1, bounds.REST_LOG_LINES_MAX, bounds.REST_LOG_LINES_DEFAULT, "Number of log entries to return"
+    "last", 1, constants.REST_LOG_LINES_MAX, constants.REST_LOG_LINES_DEFAULT, "Number of log entries to return"
 )
 INDEX: Final = int_param("index", 0, 2**63 - 1, 0, "The log index to wait for, as returned by a write")
 WAIT_DATACENTER: Final = text_param(

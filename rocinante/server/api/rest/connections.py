@@ -18,7 +18,7 @@ from typing import Final, cast
 from rocinante.net.http1 import CONTINUE_RESPONSE, HttpRequestError
 from rocinante.net.listen import DESCRIPTOR_BUDGET
 from rocinante.net.tls import names_from_certificate
-from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.context import DISCONNECTED_KEY
 from rocinante.server.api.rest.login import CERT_NAMES_KEY
 from rocinante.server.api.rest.requests import IncomingRequest, RequestClass, encode_rejection, parse_request_head
@@ -81,18 +81,18 @@ class IncomingConnection(asyncio.Protocol):
         self._all_connections.add(self)
 
     def _exceeds_connection_limit(self) -> bool:
-        if (excess := len(self._all_connections) - bounds.REST_CONNECTIONS_MAX) < 0:
+        if (excess := len(self._all_connections) - constants.REST_CONNECTIONS_MAX) < 0:
             return False
         requests = (conn._running_request for conn in self._all_connections if conn._running_request)
         long_lived = sum(
             request.request_class in (RequestClass.LONG_LIVED, RequestClass.RENEWAL) for request in requests
         )
-        return excess >= min(long_lived, bounds.REST_LONG_LIVED_CONNECTIONS_MAX)
+        return excess >= min(long_lived, constants.REST_LONG_LIVED_CONNECTIONS_MAX)
 
     def _evict_connection(self, *, is_low_on_fds: bool) -> None:
         """Closes an idle or spare connection to admit this one. If `is_low_on_fds` is set, this connection uses a
         reserved file descriptor, so no regular connection is closed for it."""
-        idle_cutoff_s = monotonic() - bounds.REST_IDLE_BEFORE_EVICTION_S
+        idle_cutoff_s = monotonic() - constants.REST_IDLE_BEFORE_EVICTION_S
         idle = [
             conn
             for conn in self._all_connections
@@ -102,7 +102,7 @@ class IncomingConnection(asyncio.Protocol):
         if idle and not is_low_on_fds:
             min(idle, key=lambda conn: conn._state_since_s).close()
         elif len(spare) >= (
-            bounds.REST_LOW_FD_SPARE_CONNECTIONS_MAX if is_low_on_fds else bounds.REST_SPARE_CONNECTIONS_MAX
+            constants.REST_LOW_FD_SPARE_CONNECTIONS_MAX if is_low_on_fds else constants.REST_SPARE_CONNECTIONS_MAX
         ):
             min(spare, key=lambda conn: conn._state_since_s).close()
 
@@ -122,20 +122,20 @@ class IncomingConnection(asyncio.Protocol):
         if unsent < previous_unsent or (unsent and not previous_unsent):
             self._state_since_s = now_s
         if unsent:
-            timeout_s: float = bounds.REST_STALL_TIMEOUT_S
+            timeout_s: float = constants.REST_STALL_TIMEOUT_S
         elif self._running_request:
             timeout_s = inf
             if (
                 self._has_eof
-                and now_s - self._state_since_s > bounds.REST_IDLE_BEFORE_EVICTION_S
+                and now_s - self._state_since_s > constants.REST_IDLE_BEFORE_EVICTION_S
                 and self._pool_connection
                 and self._pool_connection.cancel_if_queued()
             ):
                 self._reject_request(HttpRequestError(429, "no worker thread is free on this node; try again later"))
         elif self._is_rejected:
-            timeout_s = bounds.REST_LINGER_S
+            timeout_s = constants.REST_LINGER_S
         else:
-            timeout_s = bounds.REST_REQUEST_TIMEOUT_S if self._has_partial_request else bounds.REST_IDLE_TIMEOUT_S
+            timeout_s = constants.REST_REQUEST_TIMEOUT_S if self._has_partial_request else constants.REST_IDLE_TIMEOUT_S
         if now_s - self._state_since_s > timeout_s:
             self.close()
 
@@ -178,7 +178,9 @@ class IncomingConnection(asyncio.Protocol):
         if self._has_eof:
             if not (self._running_request or self._is_write_paused):
                 self._transport.close()
-        elif (self._running_request or self._is_write_paused) and len(self._receive_buffer) > bounds.REST_RECEIVE_BYTES:
+        elif (self._running_request or self._is_write_paused) and len(
+            self._receive_buffer
+        ) > constants.REST_RECEIVE_BYTES:
             self._transport.pause_reading()
         else:
             self._transport.resume_reading()
@@ -214,7 +216,7 @@ class IncomingConnection(asyncio.Protocol):
             self._reject_request(rejection)
             return
         except OSError:
-            if monotonic() - self._state_since_s < bounds.REST_SLOT_WAIT_S:
+            if monotonic() - self._state_since_s < constants.REST_SLOT_WAIT_S:
                 asyncio.get_running_loop().call_later(_DISPATCH_RETRY_S, self._dispatch_request, request)
             else:
                 self._reject_request(HttpRequestError(429, _TOO_MANY_CONNECTIONS))

@@ -24,7 +24,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disa
 from rocinante import limits
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, Unavailable
 from rocinante.server.api.handlers.context import POLL_INTERVAL_S, SESSION_KEYS, parse_integer, parse_session_headers
-from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.http import JSON_TYPE, Json, QueryParams
 from rocinante.server.auth.browser_sessions import BrowserSessionManager
 from rocinante.server.auth.policy_store import PolicyStore
@@ -120,14 +120,14 @@ class RestServerState:
         self.event_streams: set[object] = set()
         self.event_encoding_lock = threading.Lock()
         """Held while a stream encodes events, so that only one stream competes with the driver for the GIL."""
-        self._download_slots = threading.BoundedSemaphore(bounds.REST_SNAPSHOT_DOWNLOADS_MAX)
+        self._download_slots = threading.BoundedSemaphore(constants.REST_SNAPSHOT_DOWNLOADS_MAX)
 
     @contextmanager
     def consensus_slot(self) -> Iterator[None]:
         """Holds one of the slots for requests that wait for consensus. Raises ResourceExhausted if none is
         available."""
         if not self._consensus_slots.acquire(blocking=False) and not (
-            self.node.status().leader and self._consensus_slots.acquire(timeout=bounds.REST_SLOT_WAIT_S)
+            self.node.status().leader and self._consensus_slots.acquire(timeout=constants.REST_SLOT_WAIT_S)
         ):
             self.metrics.rejected.labels("busy").inc()
             raise ResourceExhausted("too many requests are waiting for consensus on this node; try again later")
@@ -144,7 +144,7 @@ class RestServerState:
     def large_body_slot(self) -> Iterator[None]:
         """Holds the exclusive slot for converting a large body into a command. Raises ResourceExhausted if too many
         requests are waiting for it."""
-        if not self._large_body_slots.acquire(timeout=bounds.REST_SLOT_WAIT_S):
+        if not self._large_body_slots.acquire(timeout=constants.REST_SLOT_WAIT_S):
             self.metrics.rejected.labels("busy").inc()
             raise ResourceExhausted("too many large requests are queued on this node; try again later")
         try:
@@ -171,7 +171,7 @@ class RestServerState:
         if not self._download_slots.acquire(blocking=False):
             self.metrics.rejected.labels("streams").inc()
             raise ResourceExhausted(
-                f"{bounds.REST_SNAPSHOT_DOWNLOADS_MAX} snapshot downloads are running on this node; use another node"
+                f"{constants.REST_SNAPSHOT_DOWNLOADS_MAX} snapshot downloads are running on this node; use another node"
             )
         return self.open_stream(lambda: None, self._download_slots)
 
@@ -269,7 +269,7 @@ class RestContext:
 
     def body(self) -> bytes:
         """Returns the complete request body, which the server has already received and checked for size."""
-        content: bytes = self._environ["wsgi.input"].read(bounds.REST_BODY_BYTES_MAX)
+        content: bytes = self._environ["wsgi.input"].read(constants.REST_BODY_BYTES_MAX)
         return content
 
     def json_body(self) -> bytes:

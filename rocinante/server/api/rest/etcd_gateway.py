@@ -31,7 +31,7 @@ from google.protobuf.descriptor import FieldDescriptor, ServiceDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from rocinante import protocol_texts
+from rocinante import error_fragments
 from rocinante.errors import (
     HTTP_STATUS,
     Code,
@@ -324,7 +324,7 @@ def _call_grpc_method(ctx: RestContext, name: str) -> RestResponse:
     if method is None:
         raise NotFound(f"/v3/{name[:80]} is not a supported etcd method")
     if server.grpc_methods is None:
-        raise Unavailable(f"{protocol_texts.NOT_READY}: gRPC has not started")
+        raise Unavailable(f"{error_fragments.NOT_READY}: gRPC has not started")
     credentials, body = (
         LocalCaller(ctx.credentials.token, ctx.credentials.cert_names, ctx.credentials.address),
         ctx.body(),

@@ -36,11 +36,11 @@ from rocinante.flows.key import unmap_key
 from rocinante.flows.matching import filter_batch, filter_keys
 from rocinante.formats.flow_json import record_to_json
 from rocinante.formats.key_json import kv_to_json
-from rocinante.formats.stick_json import entry_data_to_json
+from rocinante.formats.stick_table_json import entry_data_to_json
 from rocinante.pb.etcd import kv_pb2
 from rocinante.server.api.handlers.cluster import may_read_all_flows
 from rocinante.server.api.handlers.context import parse_integer
-from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.cluster import build_status_payload
 from rocinante.server.api.rest.context import RestContext, wait_for_result
 from rocinante.server.api.rest.flows import FILTER
@@ -60,7 +60,7 @@ from rocinante.server.auth.permissions import ANY_PERMISSION, READ_STICKS
 from rocinante.server.auth.principal import Principal, prefix_range
 from rocinante.server.interfaces import NodeWatch
 from rocinante.state.events import AppliedEvents
-from rocinante.state.sticks.commands import StickTableChange
+from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.sticks.batch import decode_stick_columns
 from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
 
@@ -283,18 +283,18 @@ class EventStream:
             # A node that is not ready still sends role and status, but has no changes to count.
             with suppress(Unavailable):
                 self._watch = self._open_watch(0)
-        was_woken = self._wake_event.wait(bounds.REST_EVENT_POLL_S if self._is_index_sent else _PROGRESS_INTERVAL_S)
+        was_woken = self._wake_event.wait(constants.REST_EVENT_POLL_S if self._is_index_sent else _PROGRESS_INTERVAL_S)
         self._wake_event.clear()
         if self._watch is None:
             return
         yield from _iter_chunks_under_lock(self._read_changes(self._watch), self._server.event_encoding_lock)
-        excess_streams = len(self._server.event_streams) - bounds.REST_EVENT_STREAMS_UNPACED
+        excess_streams = len(self._server.event_streams) - constants.REST_EVENT_STREAMS_UNPACED
         if was_woken and excess_streams > 0 and not self._has_backlog:
-            self._server.closing.wait(excess_streams * bounds.REST_EVENT_PAUSE_PER_STREAM_S)
+            self._server.closing.wait(excess_streams * constants.REST_EVENT_PAUSE_PER_STREAM_S)
 
     def _read_changes(self, watch: NodeWatch) -> Iterator[bytes]:
         """Yields the available changes as encoded chunks, for at most one time slice."""
-        deadline_s, self._has_backlog = time.monotonic() + bounds.REST_EVENT_SLICE_S, False
+        deadline_s, self._has_backlog = time.monotonic() + constants.REST_EVENT_SLICE_S, False
         if self._should_close:  # the client may have lost its permissions during the wait
             return
         buffer = bytearray()
@@ -331,7 +331,7 @@ class EventStream:
             self._last_role = role
             if "role" in self._subscription.types:
                 yield _encode_event("role", role)
-        if "status" in self._subscription.types and now_s - self._last_status_s >= bounds.REST_EVENT_POLL_S:
+        if "status" in self._subscription.types and now_s - self._last_status_s >= constants.REST_EVENT_POLL_S:
             self._last_status_s = now_s
             yield _encode_event(
                 "status",
@@ -340,7 +340,7 @@ class EventStream:
                     "counts": self._counts,
                 },
             )
-        if now_s - self._last_write_s > bounds.REST_EVENT_HEARTBEAT_S:
+        if now_s - self._last_write_s > constants.REST_EVENT_HEARTBEAT_S:
             yield HEARTBEAT
 
     def _handle_slow_client(self, message: str) -> None:
@@ -425,12 +425,12 @@ def _flow_event_payloads(changes: FlowChanges, summary: bool) -> Iterator[dict[s
     elif changes.kind is FlowChangeKind.PUT:
         batch = changes.batch
         pairs = iter_pairs(batch, _validate_flow_batch(batch))
-        while chunk := list(islice(pairs, bounds.REST_EVENT_FLOWS_MAX)):
+        while chunk := list(islice(pairs, constants.REST_EVENT_FLOWS_MAX)):
             flows = [record_to_json(unpack_record(key, value), changes.origin) for key, value in chunk]
             yield base_fields | {"records": len(flows), "flows": flows}
     else:
         keys = iter(changes.keys)
-        while ids := [unmap_key(key).hex() for key in islice(keys, bounds.REST_EVENT_FLOWS_MAX)]:
+        while ids := [unmap_key(key).hex() for key in islice(keys, constants.REST_EVENT_FLOWS_MAX)]:
             yield base_fields | {"records": len(ids), "ids": ids}
 
 
@@ -443,7 +443,7 @@ def _stick_event_payloads(change: StickTableChange) -> Iterator[dict[str, Any]]:
         yield {"type": "clear"} | base_fields
         return
     entries = decode_stick_columns(change.batch).entries()
-    while chunk := list(islice(entries, bounds.REST_EVENT_FLOWS_MAX)):
+    while chunk := list(islice(entries, constants.REST_EVENT_FLOWS_MAX)):
         if deleted_keys := [table.key_text(entry.key) for entry in chunk if entry.is_gone]:
             yield {"type": "clear"} | base_fields | {"keys": deleted_keys}
         written = [

@@ -18,7 +18,7 @@ from rocinante.formats.agents import count_connected_gateways
 from rocinante.formats.duration import EXAMPLES, parse_duration
 from rocinante.formats.flow_json import count_to_json, record_from_json, record_to_json
 from rocinante.server.api.handlers import cluster, flow_updates, flows
-from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.context import RestContext
 from rocinante.server.api.rest.http import (
     BYTES_TYPE,
@@ -117,7 +117,7 @@ response, regardless of its length."""
 ID: Final = path_param("id", "The flow key in hex", FLOW_ID, pattern="(?!(?:count|cut)$)[^/]+")
 """The flow ID path parameter. It excludes `count` and `cut`, which are separate routes with one method each."""
 IDS: Final = list_param("id", FLOW_ID, "Flow keys in hex")
-LIMIT: Final = limit_param(limits.FLOW_LIST_RECORDS_MAX, bounds.REST_FLOWS_PAGE_DEFAULT)
+LIMIT: Final = limit_param(limits.FLOW_LIST_RECORDS_MAX, constants.REST_FLOWS_PAGE_DEFAULT)
 ORDER: Final = choice_param(
     "order",
     ORDERS,

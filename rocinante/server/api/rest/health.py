@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.context import RestContext
 from rocinante.server.api.rest.http import RestResponse, text_response
 from rocinante.server.api.rest.routing import STRING, OpenApiSpec, RouteGroup, flag_param, response_spec
@@ -129,7 +129,7 @@ def _check_caught_up(ctx: RestContext) -> ReadinessCheck:
     elif status.leader != status.id:
         if leader is None or not leader.version:
             reason = "the leader has not reported its commit index yet"
-        elif (lag := leader.commit - status.applied) > bounds.CAUGHT_UP_LAG_ENTRIES_MAX:
+        elif (lag := leader.commit - status.applied) > constants.CAUGHT_UP_LAG_ENTRIES_MAX:
             reason = f"{lag} entries behind the leader"
     return ReadinessCheck("caught up", not reason, reason)
 

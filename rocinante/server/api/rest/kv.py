@@ -17,7 +17,7 @@ from rocinante.formats.key_json import bytes_to_json, kv_to_json
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.api.handlers import keys
 from rocinante.server.api.handlers.context import parse_integer
-from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.context import RestContext
 from rocinante.server.api.rest.http import BYTES_TYPE, RestResponse, encode_cursor, json_response
 from rocinante.server.api.rest.openapi.builders import schema_ref
@@ -100,7 +100,7 @@ _SERIALIZABLE_FLAG: Final = flag_param(
 SERIALIZABLE: Final = RouteParameter(_SERIALIZABLE_FLAG.read, *_SERIALIZABLE_FLAG.specs, *TIMEOUT.specs)
 REVISION: Final = int_param("revision", 0, REVISION_MAX, 0, "Read at this past revision; 0 means the current revision")
 PREFIX: Final = text_param("prefix", "List only keys with this prefix")
-LIMIT: Final = limit_param(bounds.REST_KEYS_PAGE_MAX, bounds.REST_KEYS_PAGE_DEFAULT)
+LIMIT: Final = limit_param(constants.REST_KEYS_PAGE_MAX, constants.REST_KEYS_PAGE_DEFAULT)
 KEYS_ONLY: Final = flag_param("keys_only", "Omit the values")
 DELIMITER: Final = text_param(
     "delimiter", "Group keys that contain this delimiter after the prefix into folders, such as `/`"

@@ -21,7 +21,7 @@ import uvloop
 from rocinante.net.listen import SocketAcceptor
 from rocinante.net.tls import TlsManager, describe_tls_error
 from rocinante.net.tls_mux import TlsDetectingAcceptor
-from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.connections import IncomingConnection
 from rocinante.server.api.rest.security import error_body
 from rocinante.server.api.rest.workers import RestWorkers
@@ -103,7 +103,7 @@ class RestListener:
 
     def _run_periodic_checks(self) -> None:
         self.check_count += 1
-        self._next_check = self._loop.call_later(bounds.REST_TIMEOUT_CHECK_INTERVAL_S, self._run_periodic_checks)
+        self._next_check = self._loop.call_later(constants.REST_TIMEOUT_CHECK_INTERVAL_S, self._run_periodic_checks)
         for connection in list(self._connections):
             connection.check_timeouts(monotonic())
         self._workers.trim_idle(monotonic())
@@ -118,7 +118,8 @@ class RestListener:
                     None,
                     ssl=self._tls.web,
                     ssl_handshake_timeout=_TLS_HANDSHAKE_TIMEOUT_S,
-                    ssl_shutdown_timeout=bounds.REST_IDLE_TIMEOUT_S,  # lets a slow client read the end of its response
+                    # Lets a slow client read the end of its response.
+                    ssl_shutdown_timeout=constants.REST_IDLE_TIMEOUT_S,
                 )
             except ssl.SSLError as error:
                 logger.debug("TLS error on the connection from %s: %s", peer[0], describe_tls_error(error))

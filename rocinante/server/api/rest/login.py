@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from rocinante import protocol_texts
+from rocinante import error_fragments
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, Unauthenticated
 from rocinante.identity import format_id
 from rocinante.net.tokens import token_from_header
@@ -13,7 +13,7 @@ from rocinante.server.api.rest.context import RestContext, RestServerState
 from rocinante.server.api.rest.http import JsonObject, RestResponse, json_response
 from rocinante.server.api.rest.routing import STRING, JsonBody, RouteGroup, path_param, response_spec
 from rocinante.server.api.rest.static import FILE_RESPONSES, file_response
-from rocinante.server.auth import bounds
+from rocinante.server.auth import constants
 from rocinante.server.auth.permissions import ADMIN, ANY_PERMISSION, PUBLIC, WRITE_FLOWS, WRITE_KEYS, WRITE_STICKS
 from rocinante.server.auth.policy import BY_TOKEN, UNKNOWN_TOKEN, hash_token
 from rocinante.server.auth.principal import Principal
@@ -71,7 +71,7 @@ def cookie_name(server: RestServerState) -> str:
 
 def format_set_cookie(server: RestServerState, value: str, *, is_secure: bool) -> str:
     """Builds the value of the `Set-Cookie` header. An empty `value` makes the browser delete the cookie."""
-    max_age_s = int(bounds.SESSION_TIMEOUT_S) if value else 0
+    max_age_s = int(constants.SESSION_TIMEOUT_S) if value else 0
     secure = "; Secure" if is_secure else ""
     return f"{cookie_name(server)}={value}; Max-Age={max_age_s}; Path=/; HttpOnly; SameSite=Strict{secure}"
 
@@ -114,7 +114,7 @@ def login_file(ctx: RestContext) -> RestResponse:
     """Serves a static asset of the login page."""
     name = ctx[FILE]
     if name not in _LOGIN_ASSETS:
-        raise NotFound(f"{protocol_texts.NO_SUCH_PATH}/login/{name[:200]}")
+        raise NotFound(f"{error_fragments.NO_SUCH_PATH}/login/{name[:200]}")
     return file_response(ctx.server.login_root, _LOGIN_ASSETS[name])
 
 

@@ -25,7 +25,7 @@ from rocinante.net.http1 import (
     HttpRequestError,
     split_request_head,
 )
-from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.etcd_gateway import (
     GATEWAY_PREFIX,
     GatewayCallKind,
@@ -73,10 +73,13 @@ class BodyMemoryLimiter:
     def track_body(self, body: IO[bytes]) -> None:
         """Records the current size of a body, which counts against the limit until it is closed. Raises `Refused` if
         the limit is exceeded."""
-        if (size := body.tell()) <= bounds.REST_BODY_MEMORY_BYTES_MAX:
+        if (size := body.tell()) <= constants.REST_BODY_MEMORY_BYTES_MAX:
             return
         self._sizes[body] = size
-        if sum(size for buffer, size in self._sizes.items() if not buffer.closed) > bounds.REST_LARGE_BODIES_BYTES_MAX:
+        if (
+            sum(size for buffer, size in self._sizes.items() if not buffer.closed)
+            > constants.REST_LARGE_BODIES_BYTES_MAX
+        ):
             raise HttpRequestError(429, "this node is receiving too many large requests; try again later")
 
 
@@ -119,11 +122,13 @@ class IncomingRequest:
     @property
     def body_bytes_max(self) -> int:
         if self.http.method == "POST" and self.path == "/v1/flows":
-            return bounds.REST_BODY_BYTES_MAX
+            return constants.REST_BODY_BYTES_MAX
         if self.path.startswith("/v1/kv/"):
             return limits.VALUE_BYTES_MAX
         return (
-            bounds.REST_GATEWAY_BODY_BYTES_MAX if self.path.startswith(GATEWAY_PREFIX) else bounds.REST_JSON_BYTES_MAX
+            constants.REST_GATEWAY_BODY_BYTES_MAX
+            if self.path.startswith(GATEWAY_PREFIX)
+            else constants.REST_JSON_BYTES_MAX
         )
 
     def feed_body(self, data: bytes, limiter: BodyMemoryLimiter) -> tuple[bytes, bool]:
@@ -141,7 +146,7 @@ class IncomingRequest:
 def parse_request_head(data: bytes) -> tuple[IncomingRequest | None, bytes]:
     """Parses a request head from the start of `data`. Returns the request, or None if the head is incomplete, and the
     remaining bytes. Raises `Refused` if the head is rejected."""
-    http, rest = split_request_head(data, bounds.REST_HEADER_BYTES_MAX)
+    http, rest = split_request_head(data, constants.REST_HEADER_BYTES_MAX)
     return None if http is None else IncomingRequest(http), rest
 
 

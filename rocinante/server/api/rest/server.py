@@ -10,7 +10,7 @@ from typing import Any
 from rocinante import limits
 from rocinante.net.listen import create_listening_socket
 from rocinante.net.tls import TlsManager
-from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.app import RestApp
 from rocinante.server.api.rest.context import RestServerState
 from rocinante.server.api.rest.listener import RestListener
@@ -24,7 +24,7 @@ from rocinante.server.interfaces import LocalRpcPort, NodePort
 def count_consensus_slots(threads: int) -> int:
     """Returns how many of the worker threads may wait for consensus. A quarter of them, up to `REST_THREADS_RESERVED`,
     are held back."""
-    return threads - min(bounds.REST_THREADS_RESERVED, threads // 4)
+    return threads - min(constants.REST_THREADS_RESERVED, threads // 4)
 
 
 def _bind(host: str, port: int) -> socket.socket:
@@ -149,7 +149,7 @@ class RestServer:
             raise
         return sockets
 
-    def stop(self, grace_s: float = bounds.REST_STOP_TIMEOUT_S) -> None:
+    def stop(self, grace_s: float = constants.REST_STOP_TIMEOUT_S) -> None:
         """Stops accepting connections, closes the event streams, gives running requests up to `grace_s` seconds to
         finish, and shuts down. Safe to call twice."""
         listener, self._listener = self._listener, None

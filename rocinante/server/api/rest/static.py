@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import bottle
 
-from rocinante import protocol_texts
+from rocinante import error_fragments
 from rocinante.errors import NotFound
 from rocinante.server.api.rest.context import RestContext
 from rocinante.server.api.rest.http import RestResponse
@@ -119,7 +119,7 @@ def _serve_ui_file(ctx: RestContext, name: str) -> RestResponse:
     except (OSError, ValueError):
         is_inside = False
     if not is_inside:
-        raise NotFound(f"{protocol_texts.NO_SUCH_PATH}/{name[:200]}")
+        raise NotFound(f"{error_fragments.NO_SUCH_PATH}/{name[:200]}")
     return file_response(root, str(path.relative_to(root)))
 
 
@@ -129,7 +129,7 @@ def _serve_manual_page(wwwroot: Path | None, file: str) -> RestResponse:
     preferred_root = wwwroot / MANUAL_DIR if wwwroot is not None else REPOSITORY / MANUAL_DIR
     root = preferred_root if preferred_root.is_dir() else REPOSITORY / MANUAL_DIR
     if not (root / name).is_file():
-        raise NotFound(f"{protocol_texts.NO_SUCH_PATH}/{file[:200]}")
+        raise NotFound(f"{error_fragments.NO_SUCH_PATH}/{file[:200]}")
     response = file_response(root, name)
     response.content_type = "text/plain; charset=utf-8"
     return response

@@ -34,7 +34,7 @@ import waitress
 from rocinante import limits
 from rocinante.net.http1 import HttpRequestError
 from rocinante.net.listen import DESCRIPTOR_BUDGET
-from rocinante.server.api.rest import bounds
+from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.requests import TICKET_HEADER, BodyMemoryLimiter, RequestClass
 
 logger = logging.getLogger(__name__)
@@ -165,7 +165,7 @@ class PoolConnection:
 
     def _on_readable(self) -> None:
         try:
-            data = self._socket.recv(bounds.REST_RECEIVE_BYTES)
+            data = self._socket.recv(constants.REST_RECEIVE_BYTES)
         except BlockingIOError:
             return
         except OSError:
@@ -211,8 +211,8 @@ class RestWorkers:
         """Starts the general and urgent pools. `count_rejection` is called for each rejected stream or lock request."""
         self._application, self._count_rejection = application, count_rejection
         self.body_limiter = BodyMemoryLimiter()
-        self.general = WaitressPool(application, threads, bounds.REST_SEND_BUFFER_BYTES_MAX)
-        self._urgent = WaitressPool(application, bounds.REST_URGENT_THREADS, bounds.REST_SEND_BUFFER_BYTES_MAX)
+        self.general = WaitressPool(application, threads, constants.REST_SEND_BUFFER_BYTES_MAX)
+        self._urgent = WaitressPool(application, constants.REST_URGENT_THREADS, constants.REST_SEND_BUFFER_BYTES_MAX)
         self._on_demand_pools: list[WaitressPool] = []
         self._thread_limit_hit_at_s = -inf
 
@@ -240,7 +240,7 @@ class RestWorkers:
             for pool in self._on_demand_pools
             for connection in pool.busy
         )
-        if streams >= bounds.REST_LONG_LIVED_CONNECTIONS_MAX:
+        if streams >= constants.REST_LONG_LIVED_CONNECTIONS_MAX:
             reason = f"{streams} watches, event streams and lock requests are open on this node"
         elif pool := self._find_or_start_pool(RequestClass.LONG_LIVED):
             return pool
@@ -252,15 +252,15 @@ class RestWorkers:
     def _find_or_start_pool(self, request_class: RequestClass) -> WaitressPool | None:
         """Returns an on-demand pool with a free thread, or None if none can be started. Raises OSError."""
         for pool in self._on_demand_pools:
-            if len(pool.busy) < bounds.REST_ON_DEMAND_POOL_THREADS:
+            if len(pool.busy) < constants.REST_ON_DEMAND_POOL_THREADS:
                 return pool
-        if time.monotonic() - self._thread_limit_hit_at_s < bounds.REST_POOL_RETRY_S:
+        if time.monotonic() - self._thread_limit_hit_at_s < constants.REST_POOL_RETRY_S:
             return None
         _check_fd_reserve(request_class)
         try:
-            _check_thread_capacity(bounds.REST_ON_DEMAND_POOL_THREADS + 1 + bounds.REST_THREAD_HEADROOM)
+            _check_thread_capacity(constants.REST_ON_DEMAND_POOL_THREADS + 1 + constants.REST_THREAD_HEADROOM)
             pool = WaitressPool(
-                self._application, bounds.REST_ON_DEMAND_POOL_THREADS, bounds.REST_STREAM_BUFFER_BYTES_MAX
+                self._application, constants.REST_ON_DEMAND_POOL_THREADS, constants.REST_STREAM_BUFFER_BYTES_MAX
             )
         except RuntimeError:
             self._thread_limit_hit_at_s = time.monotonic()
@@ -275,13 +275,13 @@ class RestWorkers:
         """Closes surplus idle connections and at most one unused pool. Also keeps a connection open to each permanent
         pool, in case file descriptors become scarce."""
         for pool in (self.general, self._urgent, *self._on_demand_pools):
-            for connection in pool.idle[: -bounds.REST_IDLE_POOL_CONNECTIONS_MAX]:
+            for connection in pool.idle[: -constants.REST_IDLE_POOL_CONNECTIONS_MAX]:
                 connection.close()
         with suppress(OSError):
             self.get_connection(RequestClass.URGENT)
             self.get_connection(RequestClass.GENERAL)
         for pool in self._on_demand_pools:
-            if not pool.busy and now_s - pool.last_used_s > bounds.REST_IDLE_TIMEOUT_S:
+            if not pool.busy and now_s - pool.last_used_s > constants.REST_IDLE_TIMEOUT_S:
                 self._on_demand_pools.remove(pool)
                 pool.close()
                 return

@@ -19,11 +19,11 @@ from concurrent.futures import Future
 from math import inf
 from typing import TYPE_CHECKING
 
-from rocinante import limits, protocol_texts
+from rocinante import error_fragments, limits
 from rocinante.net.protocol_detect import AcceptPolicy
 from rocinante.raft.types import NONE
 from rocinante.server.interfaces import ReadPoint
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.consensus.driver import RaftDriver
 from rocinante.server.node.consensus.leadership import LeadershipManager
 from rocinante.server.node.consensus.membership import MembershipManager
@@ -93,7 +93,7 @@ class DrainController:
         server, conflict = self.server, self._admission.log_conflict
         if conflict and not self._is_halted and server is not None and server.is_serving:
             self._is_halted = True
-            server.close_streams(f"{protocol_texts.NOT_READY}: {conflict}")
+            server.close_streams(f"{error_fragments.NOT_READY}: {conflict}")
             threading.Thread(target=server.drain_clients, args=(conflict,), name="grpc-switch", daemon=True).start()
         if server is None or not server.is_serving or self._admission.rejection_reason:
             self._accepts_clients, self._leaderless_since = False, None
@@ -102,7 +102,7 @@ class DrainController:
             return
         if leader == NONE:
             self._leaderless_since = now if self._leaderless_since is None else self._leaderless_since
-            can_serve = now - self._leaderless_since >= bounds.LEADERLESS_ACCEPT_AFTER_S
+            can_serve = now - self._leaderless_since >= constants.LEADERLESS_ACCEPT_AFTER_S
         else:
             can_serve = self._probe_read is not None and self._probe_read.exception() is None
             self._probe_read = None if can_serve else self._reader.read(self._admission.deadline())
@@ -114,7 +114,7 @@ class DrainController:
         """Transfers leadership and redirects clients to other nodes, while still serving their pending requests. Blocks
         the calling thread."""
         try:
-            self._leadership.transfer_and_wait(bounds.DRAIN_TRANSFER_TIMEOUT_S)
+            self._leadership.transfer_and_wait(constants.DRAIN_TRANSFER_TIMEOUT_S)
             if self.server is not None:
                 self.server.drain_clients(self._admission.drain_reason)
         finally:
@@ -128,7 +128,7 @@ class DrainController:
             if enabled == self._admission.enabled:
                 return
             if not enabled:
-                self._admission.drain_reason = protocol_texts.GRPC_DISABLED
+                self._admission.drain_reason = error_fragments.GRPC_DISABLED
             self._admission.enabled = enabled
         threading.Thread(target=self._apply_grpc_setting, args=(enabled,), name="grpc-switch", daemon=True).start()
 
@@ -140,7 +140,7 @@ class DrainController:
             if self._admission.enabled != enabled or self._admission.stopping.is_set():
                 return
             if not enabled:
-                self._deactivate_core(protocol_texts.GRPC_DISABLED)
+                self._deactivate_core(error_fragments.GRPC_DISABLED)
                 return
             if self.removal_complete:
                 return
@@ -157,7 +157,7 @@ class DrainController:
         def deactivate_core() -> None:
             self._driver.core.set_not_ready()
             self._transport.pause()
-            self.fail_pending_requests(f"{protocol_texts.NOT_READY}: {reason}")
+            self.fail_pending_requests(f"{error_fragments.NOT_READY}: {reason}")
 
         self._ingress.put_callback(deactivate_core)
         if self.server is not None:
@@ -187,11 +187,11 @@ class DrainController:
             return sum(pending_counts) > 0
 
         deadline_s = self._monotonic() + timeout_s
-        reads_deadline_s = min(deadline_s, self._monotonic() + bounds.DRAIN_READS_S)
+        reads_deadline_s = min(deadline_s, self._monotonic() + constants.DRAIN_READS_S)
         while (self._proposer.pending_count and self._monotonic() < deadline_s) or (
             self._monotonic() < reads_deadline_s and has_pending_reads()
         ):
-            time.sleep(bounds.DRAIN_POLL_S)
+            time.sleep(constants.DRAIN_POLL_S)
 
     def on_removed(self) -> None:
         """Handles this node's removal from the cluster. Runs on the driver's thread.
@@ -201,11 +201,11 @@ class DrainController:
         and added again also sees its old removal while it catches up with the log, before it reaches the addition."""
         if not self._admission.removed:
             if self.server is not None and self._admission.replayed.is_set():
-                self._admission.drain_reason = f"the node was {protocol_texts.REMOVED}"
+                self._admission.drain_reason = f"the node was {error_fragments.REMOVED}"
                 threading.Thread(target=self.redirect_clients, name="grpc-switch", daemon=True).start()
             self._admission.removed = True
             logger.warning("this node was removed from the cluster and no longer serves requests")
-            self._driver.call_later(bounds.REMOVED_LINGER_S, self._maybe_complete_removal)
+            self._driver.call_later(constants.REMOVED_LINGER_S, self._maybe_complete_removal)
 
     def on_readded(self) -> None:
         """Cancels a pending removal because this node is in the configuration again. Runs on the driver's thread."""
@@ -224,10 +224,10 @@ class DrainController:
             if self._membership.is_known(status.id):
                 self.on_readded()
             else:
-                self._driver.call_later(bounds.REMOVED_LINGER_S, self._maybe_complete_removal)
+                self._driver.call_later(constants.REMOVED_LINGER_S, self._maybe_complete_removal)
             return
         if not self._membership.is_removal_confirmed():
-            self._driver.call_later(bounds.REMOVED_LINGER_S, self._maybe_complete_removal)
+            self._driver.call_later(constants.REMOVED_LINGER_S, self._maybe_complete_removal)
             return
         self.removal_complete = True
-        self._deactivate_core(f"the node was {protocol_texts.REMOVED}")
+        self._deactivate_core(f"the node was {error_fragments.REMOVED}")

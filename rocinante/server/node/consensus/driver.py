@@ -21,7 +21,7 @@ from rocinante.raft.core import Raft
 from rocinante.raft.status import RaftStatus
 from rocinante.raft.types import NONE, EntryKind, Message, MessageType, RaftEntry, RaftRole, Ready, SnapshotMeta
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.consensus.leadership import FastFailover
 from rocinante.server.node.consensus.log_view import LogTail
 from rocinante.server.node.consensus.membership import MembershipManager
@@ -419,7 +419,7 @@ class RaftDriver:
                 batch.configs[entry.index] = (config, self._membership.apply_change(entry, config))
         self._deferred_batches.append(batch)
         can_defer = self._pending_acks.inflight_count and self.core.role is RaftRole.FOLLOWER and not batch.configs
-        if not can_defer or batch.size_bytes > bounds.APPLY_INLINE_VALUES_BYTES:
+        if not can_defer or batch.size_bytes > constants.APPLY_INLINE_VALUES_BYTES:
             self._apply_deferred_entries()
 
     def on_client_waiting(self) -> None:
@@ -469,7 +469,7 @@ class RaftDriver:
         # Only a leader may publish less often, because a follower's status also records its last leader contact. The
         # latest commit index must have been published first.
         can_delay_publish = is_idle and is_leader and self.published.status.commit == core.log.commit
-        self._publish_delay_s = bounds.DRIVER_IDLE_SLEEP_S if can_delay_publish else 0.0
+        self._publish_delay_s = constants.DRIVER_IDLE_SLEEP_S if can_delay_publish else 0.0
         self.ticker.schedule_wakeup(is_idle=is_idle)
 
     @property
@@ -495,7 +495,7 @@ class RaftDriver:
         core = self.core
         self.published = published = PublishedStatus(core.status(), now)
         if now >= self._next_sweep:
-            self._next_sweep = now + bounds.DRIVER_SWEEP_MS / 1000
+            self._next_sweep = now + constants.DRIVER_SWEEP_MS / 1000
             self._proposer.sweep(now)
             self._reader.sweep(now)
         if leadership_state != self._leadership_state:

@@ -9,12 +9,12 @@ from functools import partial
 from random import Random
 from typing import NamedTuple
 
-from rocinante import protocol_texts
+from rocinante import error_fragments
 from rocinante.errors import FailedPrecondition, NotFound, OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
 from rocinante.raft.types import NONE, Message, MessageType, RaftError, RaftRole
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.consensus.membership import MembershipManager
 from rocinante.server.node.requests.admission import AdmissionControl, IngressQueue, Promise, fail_future
 from rocinante.server.peers import PeerTransport
@@ -83,7 +83,7 @@ class LeadershipManager:
                 fail_future(result, error)
                 return
             self._pending_transfers.append(
-                _PendingTransfer(result, leader, to, self._monotonic() + bounds.TRANSFER_TIMEOUT_S)
+                _PendingTransfer(result, leader, to, self._monotonic() + constants.TRANSFER_TIMEOUT_S)
             )
 
         self._ingress.put_callback(start_transfer)
@@ -106,7 +106,7 @@ class LeadershipManager:
                     transfer.future.set_result(leader)
             elif now >= transfer.deadline:
                 target_name = self._membership.get_member_name(transfer.to) if transfer.to else "another node"
-                time_limit = f"within {bounds.TRANSFER_TIMEOUT_S:g} s"
+                time_limit = f"within {constants.TRANSFER_TIMEOUT_S:g} s"
                 fail_future(
                     transfer.future, OutcomeUnknown(f"leadership was not transferred to {target_name} {time_limit}")
                 )
@@ -165,7 +165,7 @@ class LeadershipManager:
             self.record_event(f"{local_name} is transferring leadership to {target_name}")
             return
         if core.leader == NONE:
-            raise Unavailable(f"{protocol_texts.NO_LEADER} is known, so leadership cannot be transferred")
+            raise Unavailable(f"{error_fragments.NO_LEADER} is known, so leadership cannot be transferred")
         frame = pb.PeerMessage(transfer=pb.TransferRequest(to=to))
         if not self._transport.send_frame(core.leader, frame, urgent=True):
             raise Unavailable("the leader is unreachable from this node", leader=core.leader)
@@ -226,12 +226,12 @@ class FastFailover:
         if is_due and not core.log.is_up_to_date(message.log_index, message.log_term):
             core.forget_leader()
             self._campaign_pending = False
-            self._campaign_later(0, bounds.FAILOVER_CAMPAIGNS_MAX)
+            self._campaign_later(0, constants.FAILOVER_CAMPAIGNS_MAX)
 
     def _campaign_later(self, rank: int, attempt: int) -> None:
         """Schedules a campaign with a random delay, plus one step for each of the `rank` followers that go first."""
-        delay_ms = self._rng.uniform(bounds.FAILOVER_DELAY_MS_MIN, bounds.FAILOVER_DELAY_MS_MAX)
-        delay_ms += rank * bounds.FAILOVER_DELAY_STEP_MS
+        delay_ms = self._rng.uniform(constants.FAILOVER_DELAY_MS_MIN, constants.FAILOVER_DELAY_MS_MAX)
+        delay_ms += rank * constants.FAILOVER_DELAY_STEP_MS
         self._call_later(delay_ms / 1000, partial(self._campaign_if_leaderless, rank, attempt, self._core.term))
 
     def _campaign_if_leaderless(self, rank: int, attempt: int, term: int) -> None:
@@ -246,5 +246,5 @@ class FastFailover:
         if core.term == term:
             self._campaign_pending = False
             self._campaign()
-        if attempt < bounds.FAILOVER_CAMPAIGNS_MAX:
+        if attempt < constants.FAILOVER_CAMPAIGNS_MAX:
             self._campaign_later(rank + len(core.config.voters), attempt + 1)

@@ -13,7 +13,7 @@ import logging
 from pathlib import Path
 from typing import Final
 
-from rocinante.protocol_texts import Alarm
+from rocinante.error_fragments import Alarm
 from rocinante.raft.core import Raft
 from rocinante.server.node.requests.admission import AdmissionControl
 from rocinante.storage.snapshots import write_file_atomically

@@ -16,17 +16,22 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.raft.membership import decode_change
 from rocinante.raft.types import EntryKind, InvalidChange, RaftEntry
 from rocinante.server.interfaces import LogEntrySummary
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.state import command, etcd_alarms
 from rocinante.state.auth_store import decode_auth_request
 from rocinante.state.command import CommandKind, LogCommand
+from rocinante.state.datacenter_links.commands import (
+    decode_link_import,
+    decode_link_keys,
+    decode_link_set,
+    decode_link_takeover,
+)
+from rocinante.state.datacenter_links.recovery import FlowRecoveryStep
 from rocinante.state.flow_update import decode_flow_update
 from rocinante.state.leases import decode_lease_grant, decode_lease_ids, decode_uptime
-from rocinante.state.links.commands import decode_link_import, decode_link_keys, decode_link_set, decode_link_takeover
-from rocinante.state.links.recovery import FlowRecoveryStep
-from rocinante.state.sticks.commands import decode_stick_clear, decode_table_definition
-from rocinante.state.sticks.commands import decode_stick_expire as read_expire_stick
-from rocinante.state.sticks.commands import decode_stick_put as read_put_stick
+from rocinante.state.stick_tables.commands import decode_stick_clear, decode_table_definition
+from rocinante.state.stick_tables.commands import decode_stick_expire as read_expire_stick
+from rocinante.state.stick_tables.commands import decode_stick_put as read_put_stick
 from rocinante.state.time_correction import TimeCorrection, decode_clock_fence
 from rocinante.sticks.batch import get_batch_entry_count
 from rocinante.tables.flow_commands import (
@@ -297,8 +302,8 @@ class LogTail:
         for entry in entries:
             buffer.append(entry)
             self._bytes += len(entry.data)
-        while len(buffer) > bounds.LOG_TAIL_ENTRIES_MAX or (
-            self._bytes > bounds.LOG_TAIL_BYTES_MAX and len(buffer) > 1
+        while len(buffer) > constants.LOG_TAIL_ENTRIES_MAX or (
+            self._bytes > constants.LOG_TAIL_BYTES_MAX and len(buffer) > 1
         ):
             self._bytes -= len(buffer.popleft().data)
 

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from rocinante import limits, protocol_texts
+from rocinante import error_fragments, limits
 from rocinante.errors import AlreadyExists, FailedPrecondition, NotFound, StorageError, Unavailable
 from rocinante.identity import format_id, is_ip
 from rocinante.raft.core import Raft
@@ -24,7 +24,7 @@ from rocinante.raft.types import (
     SnapshotMeta,
 )
 from rocinante.server.interfaces import ClusterMember
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.persistence.apply import RestoreRequest
 from rocinante.server.node.persistence.snapshot_stream import (
     decode_members,
@@ -225,7 +225,7 @@ class MembershipManager:
         if node_id not in self._config.members:
             raise NotFound(f"id: {format_id(node_id)} is not a member")
         if node_id not in self._config.learners:
-            raise FailedPrecondition(f"{self.get_member_name(node_id)} {protocol_texts.ALREADY_VOTER}")
+            raise FailedPrecondition(f"{self.get_member_name(node_id)} {error_fragments.ALREADY_VOTER}")
         peer = core.status().peers.get(node_id)
         if core.role is RaftRole.LEADER and (
             peer is None or not peer.is_active or self._is_learner_lagging(core, peer.match)
@@ -250,7 +250,7 @@ class MembershipManager:
 
     @staticmethod
     def _is_learner_lagging(core: Raft, match: int) -> bool:
-        return core.log.last_index - match > bounds.PROMOTE_LAG_ENTRIES_MAX
+        return core.log.last_index - match > constants.PROMOTE_LAG_ENTRIES_MAX
 
     def propose_remove(self, core: Raft, node_id: int) -> tuple[int, int]:
         if node_id not in self._config.members:

@@ -30,14 +30,14 @@ from rocinante.raft.core import Raft
 from rocinante.raft.membership import decode_change
 from rocinante.raft.types import EntryKind, Message, MessageType, RaftRole, SnapshotMeta
 from rocinante.server.interfaces import ClusterMember
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.consensus.membership import MembershipManager
 from rocinante.server.node.fatal import abort_process
 from rocinante.server.node.persistence.snapshot_stream import SnapshotValidator, decode_members
 from rocinante.server.node.requests.admission import IngressQueue
 from rocinante.server.node.requests.read_index import AppliedIndexTracker
 from rocinante.server.peers import MalformedPeerMessage, PeerTransport, decode_message
-from rocinante.server.peers import bounds as peers_bounds
+from rocinante.server.peers import constants as peers_constants
 from rocinante.server.peers.channel import EXCHANGE_METHOD, METADATA_NOT_MEMBER
 from rocinante.server.peers.codec import decode_batch, decode_config
 from rocinante.server.peers.transport import INSTALL_SNAPSHOT_METHOD
@@ -155,7 +155,7 @@ class PeerService:
         """Counts and logs the rejection of a peer. Repeated rejections for the same reason are logged only once."""
         self.rejected_count += 1
         if self._logged_rejections.get(sender) != reason:
-            if len(self._logged_rejections) >= peers_bounds.PEER_LOGGED_ERRORS_MAX:
+            if len(self._logged_rejections) >= peers_constants.PEER_LOGGED_ERRORS_MAX:
                 self._logged_rejections.clear()
             self._logged_rejections[sender] = reason
             logger.warning("rejected peer %s: %s", format_id(sender), reason)
@@ -415,22 +415,22 @@ def _validate_forward(forward: pb.Forward) -> None:
     The request becomes one log entry, which must fit in a peer message. A larger entry would block the cluster
     permanently."""
     commands = forward.commands
-    if not 1 <= len(commands) <= bounds.ENTRY_COMMANDS_MAX:
+    if not 1 <= len(commands) <= constants.ENTRY_COMMANDS_MAX:
         raise MalformedPeerMessage(
-            f"forward.commands: got {len(commands)} commands, expected 1 to {bounds.ENTRY_COMMANDS_MAX}"
+            f"forward.commands: got {len(commands)} commands, expected 1 to {constants.ENTRY_COMMANDS_MAX}"
         )
     sizes = [len(encoded_command) for encoded_command in commands]
     if min(sizes) < command.HEADER_BYTES:
         raise MalformedPeerMessage(f"forward.commands: {min(sizes)} bytes is too short for a command")
-    bytes_max = bounds.COMMAND_BYTES_MAX if len(sizes) == 1 else bounds.ENTRY_BYTES_MAX
+    bytes_max = constants.COMMAND_BYTES_MAX if len(sizes) == 1 else constants.ENTRY_BYTES_MAX
     if sum(sizes) > bytes_max:
         raise MalformedPeerMessage(f"forward.commands: {sum(sizes)} bytes exceed the limit of {bytes_max}")
 
 
 def _check_text_length(field: str, text: str) -> None:
-    if len(text) > bounds.PEER_TEXT_CHARACTERS_MAX:
+    if len(text) > constants.PEER_TEXT_CHARACTERS_MAX:
         raise MalformedPeerMessage(
-            f"{field}: {len(text)} characters exceed the limit of {bounds.PEER_TEXT_CHARACTERS_MAX}"
+            f"{field}: {len(text)} characters exceed the limit of {constants.PEER_TEXT_CHARACTERS_MAX}"
         )
 
 
@@ -462,7 +462,7 @@ class UnknownPeerTracker:
             matches_id = False
         if matches_id:
             self._members[hello.sender] = ClusterMember(hello.sender, hello.name, hello.address, hello.port, 0)
-            while len(self._members) > bounds.UNKNOWN_PEERS_MAX:
+            while len(self._members) > constants.UNKNOWN_PEERS_MAX:
                 evicted_id = next(iter(self._members))
                 del self._members[evicted_id]
                 self._commits.pop(evicted_id, None)

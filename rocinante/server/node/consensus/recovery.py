@@ -21,9 +21,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from rocinante.error_fragments import Alarm
 from rocinante.errors import StorageError
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.protocol_texts import Alarm
 from rocinante.raft.core import Raft
 from rocinante.raft.types import Message, MessageType
 from rocinante.storage.snapshots import sync_directory, write_file_atomically

@@ -18,7 +18,7 @@ from typing import Final
 
 from rocinante.raft.core import Raft
 from rocinante.raft.types import RaftRole
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 
 _TIMEOUT_S_MIN: Final = 0.002
 _TIMEOUT_FACTOR: Final = 3
@@ -76,7 +76,7 @@ class SlowFollowerDetector:
             return
         self._has_deferred_peers = core.role_state.has_deferred_peers
         # Larger entries would skew the average.
-        if self._has_deferred_peers or log.uncommitted_bytes <= bounds.DEFERRED_APPEND_BYTES_MAX:
+        if self._has_deferred_peers or log.uncommitted_bytes <= constants.DEFERRED_APPEND_BYTES_MAX:
             self._awaited_index, self._term, self._wait_start_s, self._sent_to_all = (
                 log.last_index,
                 core.term,

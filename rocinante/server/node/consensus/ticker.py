@@ -14,7 +14,7 @@ from typing import Final
 from rocinante.config import ClusterConfig
 from rocinante.raft.core import Raft
 from rocinante.raft.options import LeaderRotationPolicy, RaftOptions
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 
 _IDLE_SLEEP_S_MAX: Final = 0.5
 """The maximum time between driver iterations. Liveness checks rely on the driver running at least this often."""
@@ -64,9 +64,9 @@ class RaftTicker:
         if now < self.next_tick_at:
             return False
         due_ticks = self._elapsed_ticks(now)
-        if due_ticks > bounds.DRIVER_TICKS_MAX:
-            self.skipped_ticks += due_ticks - bounds.DRIVER_TICKS_MAX
-            due_ticks = bounds.DRIVER_TICKS_MAX
+        if due_ticks > constants.DRIVER_TICKS_MAX:
+            self.skipped_ticks += due_ticks - constants.DRIVER_TICKS_MAX
+            due_ticks = constants.DRIVER_TICKS_MAX
             self.next_tick_at = now + self._tick_s
         else:
             self.next_tick_at += due_ticks * self._tick_s
@@ -119,9 +119,9 @@ def build_raft_options(config: ClusterConfig) -> RaftOptions:
         election_ticks=to_ticks(timers.election_ms),
         heartbeat_ticks=to_ticks(timers.heartbeat_ms),
         lazy_commit=True,
-        max_late_bytes=bounds.DEFERRED_APPEND_BYTES_MAX,
+        max_late_bytes=constants.DEFERRED_APPEND_BYTES_MAX,
         frugal_reads=True,
-        spare_heartbeats=timers.election_ms >= bounds.HEARTBEAT_SKIP_THRESHOLD * timers.heartbeat_ms,
+        spare_heartbeats=timers.election_ms >= constants.HEARTBEAT_SKIP_THRESHOLD * timers.heartbeat_ms,
         rotation=LeaderRotationPolicy(rotation.mode),
         rotation_min_ticks=to_ticks(rotation.min_seconds * 1000),
         rotation_max_ticks=to_ticks(rotation.max_seconds * 1000),

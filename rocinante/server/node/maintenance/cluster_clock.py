@@ -40,8 +40,8 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from rocinante.protocol_texts import Alarm
-from rocinante.server.node import bounds
+from rocinante.error_fragments import Alarm
+from rocinante.server.node import constants
 from rocinante.state.time_correction import TimeCorrection
 
 logger = logging.getLogger(__name__)
@@ -114,8 +114,8 @@ class ClusterClock:
 
     def _is_downtime(self, now_ms: int, wall_ms: int) -> bool:
         """Returns whether a full cluster outage can explain why the wall clock is ahead of the cluster time."""
-        is_plausible = wall_ms - now_ms <= bounds.CLOCK_PLAUSIBLE_OFFSET_MS
-        return wall_ms > now_ms and (is_plausible or self._restored or now_ms < bounds.CLOCK_EARLIEST_MS)
+        is_plausible = wall_ms - now_ms <= constants.CLOCK_PLAUSIBLE_OFFSET_MS
+        return wall_ms > now_ms and (is_plausible or self._restored or now_ms < constants.CLOCK_EARLIEST_MS)
 
     def wall_clock_correction(self) -> TimeCorrection:
         """Returns the correction that sets the cluster time to this host's wall clock."""
@@ -125,11 +125,11 @@ class ClusterClock:
         """Returns the correction that a leader applies without operator action, or None if none is due."""
         correction = self.wall_clock_correction()
         if (
-            abs(correction.step_ms) <= bounds.CLOCK_JUMP_THRESHOLD_MS
-            or correction.correct_ms < bounds.CLOCK_EARLIEST_MS
+            abs(correction.step_ms) <= constants.CLOCK_JUMP_THRESHOLD_MS
+            or correction.correct_ms < constants.CLOCK_EARLIEST_MS
         ):
             return None
-        return correction if self._restored or correction.wrong_ms < bounds.CLOCK_EARLIEST_MS else None
+        return correction if self._restored or correction.wrong_ms < constants.CLOCK_EARLIEST_MS else None
 
     def synchronized_time_ms(self) -> int:
         """Returns the cluster time, or 0 until this process has received it from a leader or has become the leader."""
@@ -171,8 +171,8 @@ class ClusterClock:
                 # A leader keeps the time that it proposed, which is ahead of the applied one.
                 if self._last_leader_update_ms is None:
                     self._restored = False
-                    drift_ms = (now_monotonic_ms - self._base[1]) * bounds.CLOCK_DRIFT_PER_MILLE // 1000
-                    is_slightly_ahead = 0 < now_ms - replicated_ms <= bounds.CLOCK_JUMP_THRESHOLD_MS
+                    drift_ms = (now_monotonic_ms - self._base[1]) * constants.CLOCK_DRIFT_PER_MILLE // 1000
+                    is_slightly_ahead = 0 < now_ms - replicated_ms <= constants.CLOCK_JUMP_THRESHOLD_MS
                     base_ms = max(replicated_ms, now_ms - drift_ms) if is_slightly_ahead else replicated_ms
                     self._base, self._floor_ms = (base_ms, now_monotonic_ms), max(now_ms, base_ms)
                     return
@@ -199,7 +199,7 @@ class ClusterClock:
         with self._lock:
             self._last_leader_update_ms = None
             now_monotonic_ms = self._monotonic_ms()
-            wait_ms = bounds.CLOCK_INTERVAL_MS // (2 if self._is_leader_time_current else 1)
+            wait_ms = constants.CLOCK_INTERVAL_MS // (2 if self._is_leader_time_current else 1)
             if self._has_leader_time and now_monotonic_ms - self._leader_time_received_at_ms >= wait_ms:
                 self._check_wall_clock_offset(
                     self._wall_ms() - self._cluster_time_at(now_monotonic_ms), now_monotonic_ms
@@ -215,7 +215,7 @@ class ClusterClock:
             is_first_update, self._last_leader_update_ms = self._last_leader_update_ms is None, now_monotonic_ms
             offset_ms = wall_ms - now_ms
             if is_first_update and not self._has_leader_time and self._is_downtime(now_ms, wall_ms):
-                if self._base[0] and offset_ms > bounds.CLOCK_JUMP_THRESHOLD_MS:
+                if self._base[0] and offset_ms > constants.CLOCK_JUMP_THRESHOLD_MS:
                     logger.log(
                         logging.WARNING if offset_ms > _DAY_MS else logging.INFO,
                         "cluster time is %s behind this host's clock after a period without a leader; "
@@ -224,7 +224,7 @@ class ClusterClock:
                     )
                 now_ms, offset_ms = wall_ms, 0
             self._has_leader_time = True
-            self._restored = self._restored and offset_ms < -bounds.CLOCK_JUMP_THRESHOLD_MS
+            self._restored = self._restored and offset_ms < -constants.CLOCK_JUMP_THRESHOLD_MS
             self.first_sync_ms = self.first_sync_ms or now_ms
             follow_wall_clock = self._check_wall_clock_offset(offset_ms, now_monotonic_ms)
             self._log_correction(offset_ms)
@@ -234,7 +234,7 @@ class ClusterClock:
 
     def _log_correction(self, offset_ms: int) -> None:
         """Logs a message when the clock starts correcting an offset that is too small for an alarm."""
-        is_correcting = bounds.CLOCK_SLEW_OFFSET_MAX_MS < abs(offset_ms) <= bounds.CLOCK_JUMP_THRESHOLD_MS
+        is_correcting = constants.CLOCK_SLEW_OFFSET_MAX_MS < abs(offset_ms) <= constants.CLOCK_JUMP_THRESHOLD_MS
         if is_correcting and not self._is_correcting:
             direction, speed = ("behind", "twice") if offset_ms > 0 else ("ahead of", "half")
             logger.info(
@@ -248,7 +248,7 @@ class ClusterClock:
     def _check_wall_clock_offset(self, offset_ms: int, now_monotonic_ms: int) -> bool:
         """Updates the clock alarm and returns whether to follow the wall clock, which is the case if its offset is
         small, or large but stable."""
-        if abs(offset_ms) <= bounds.CLOCK_JUMP_THRESHOLD_MS:
+        if abs(offset_ms) <= constants.CLOCK_JUMP_THRESHOLD_MS:
             if self._jump_ms:
                 logger.info(f"{Alarm.CLOCK_OFF} close to the cluster time again")
             self._jump_ms, self.alarm = 0, ""
@@ -257,14 +257,14 @@ class ClusterClock:
         is_new_jump = (
             not self._jump_ms
             or directed_offset_ms < 0
-            or directed_offset_ms > abs(self._jump_ms) + bounds.CLOCK_SLEW_OFFSET_MAX_MS
+            or directed_offset_ms > abs(self._jump_ms) + constants.CLOCK_SLEW_OFFSET_MAX_MS
         )
         if is_new_jump:
             self.jumps += 1
             self._jumped_at_ms = now_monotonic_ms
         self._jump_ms = offset_ms
-        remaining_ms = self._jumped_at_ms + bounds.CLOCK_HOLD_MS - now_monotonic_ms
-        is_plausible = abs(offset_ms) <= bounds.CLOCK_PLAUSIBLE_OFFSET_MS
+        remaining_ms = self._jumped_at_ms + constants.CLOCK_HOLD_MS - now_monotonic_ms
+        is_plausible = abs(offset_ms) <= constants.CLOCK_PLAUSIBLE_OFFSET_MS
         alarm = self._format_cluster_alarm(offset_ms) or _format_host_alarm(
             offset_ms, remaining_ms if is_plausible else None
         )
@@ -277,8 +277,8 @@ class ClusterClock:
         """Returns the alarm for an incorrect cluster time, or "" if this host's clock is known to be the incorrect
         one."""
         peers = self.peer_offsets()
-        agreeing = sum(abs(peer_offset_ms - offset_ms) <= bounds.CLOCK_JUMP_THRESHOLD_MS for peer_offset_ms in peers)
-        if self._wall_ms() < bounds.CLOCK_EARLIEST_MS or 2 * (agreeing + 1) <= len(peers) + 1:
+        agreeing = sum(abs(peer_offset_ms - offset_ms) <= constants.CLOCK_JUMP_THRESHOLD_MS for peer_offset_ms in peers)
+        if self._wall_ms() < constants.CLOCK_EARLIEST_MS or 2 * (agreeing + 1) <= len(peers) + 1:
             return ""
         prefix = Alarm.TIME_BEHIND if offset_ms > 0 else f"{Alarm.TIME_AHEAD} of"
         reference_clocks = f"the clocks of {agreeing + 1} nodes" if agreeing else "the clock of this host"
@@ -310,8 +310,8 @@ def _compute_adjustment_ms(offset_ms: int, elapsed_ms: int, *, follow_wall_clock
     """Returns how far to move the cluster time toward the wall clock after `elapsed_ms`, in milliseconds."""
     if not follow_wall_clock:
         return 0
-    if abs(offset_ms) <= bounds.CLOCK_SLEW_OFFSET_MAX_MS:
-        max_step_ms = elapsed_ms * bounds.CLOCK_SLEW_PERCENT // 100
+    if abs(offset_ms) <= constants.CLOCK_SLEW_OFFSET_MAX_MS:
+        max_step_ms = elapsed_ms * constants.CLOCK_SLEW_PERCENT // 100
         return max(-max_step_ms, min(max_step_ms, offset_ms))
     return min(offset_ms, elapsed_ms) if offset_ms > 0 else max(offset_ms, -(elapsed_ms // 2))
 

@@ -14,13 +14,13 @@ from rocinante import limits
 from rocinante.config import FlowOptions
 from rocinante.flows.timeouts import TimeoutTable
 from rocinante.server.interfaces import ProposalOutcome
-from rocinante.server.node import bounds
-from rocinante.state.bounds import LEASE_LEADERLESS_GAP_MS
+from rocinante.server.node import constants
 from rocinante.state.command import CommandKind
+from rocinante.state.constants import LEASE_LEADERLESS_GAP_MS
 from rocinante.state.leases import UptimeProposal, encode_lease_ids, encode_uptime
 from rocinante.state.machine import StateMachine
-from rocinante.state.sticks.commands import StickTableExpire, encode_stick_expire
-from rocinante.state.sticks.tables import StickExpiryRange
+from rocinante.state.stick_tables.commands import StickTableExpire, encode_stick_expire
+from rocinante.state.stick_tables.store import StickExpiryRange
 from rocinante.tables.flow_commands import encode_expire as encode_expire_flows
 
 _LEASES_PER_COMMAND_MAX: Final = 2_000
@@ -77,7 +77,7 @@ class FlowExpiry(_ExpiryTask):
     def step(self, now_ms: int) -> None:
         """Scans a bounded part of the flow tables and proposes the removal of expired flows."""
         rows_scanned, self.is_scan_incomplete = 0, True
-        while rows_scanned < bounds.EXPIRE_SCAN_ROWS:
+        while rows_scanned < constants.EXPIRE_SCAN_ROWS:
             if self._has_command_in_flight:
                 return
             page = self._state.scan_expired_flows(now_ms, self._cursor, rows_max=limits.EXPIRE_ROWS)
@@ -123,7 +123,7 @@ class UptimeCounter(_ExpiryTask):
             return
         lease_count = self._state.leases_count()
         expired = self._state.find_expired_leases(int(self._uptime_ms), _LEASES_PER_COMMAND_MAX) if lease_count else []
-        interval_ms = bounds.UPTIME_INTERVAL_MS if lease_count else bounds.CLOCK_INTERVAL_MS
+        interval_ms = constants.UPTIME_INTERVAL_MS if lease_count else constants.CLOCK_INTERVAL_MS
         is_proposal_due = is_new_term or self._uptime_ms - self._proposed_uptime_ms >= interval_ms
         if not (
             expired
@@ -145,7 +145,7 @@ class UptimeCounter(_ExpiryTask):
         if is_new_term:
             self._term, self._uptime_ms = term, float(self._state.uptime_ms)
         else:
-            self._uptime_ms += min((now - self._last_check_at) * 1000, bounds.UPTIME_STEP_MAX_MS)
+            self._uptime_ms += min((now - self._last_check_at) * 1000, constants.UPTIME_STEP_MAX_MS)
         self._last_check_at = now
         return is_new_term
 

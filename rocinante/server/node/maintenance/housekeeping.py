@@ -17,7 +17,7 @@ from rocinante.errors import RocinanteError
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import ProposalOutcome
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
 from rocinante.server.node.maintenance.expiry import FlowExpiry, LeaseExpiry, StickTableExpiry, UptimeCounter
 from rocinante.state import time_correction
@@ -107,11 +107,11 @@ class Housekeeping:
 
     def next_delay_s(self) -> float:
         """Returns the number of seconds until the next housekeeping iteration."""
-        interval_s = bounds.EXPIRE_INTERVAL_MS / 1000
+        interval_s = constants.EXPIRE_INTERVAL_MS / 1000
         now = self._monotonic()
         self._next_round_at = self._next_round_at or now + interval_s
         poll_s = (
-            bounds.UPTIME_POLL_MS / 1000 if self._is_leader() and self._uptime.needs_frequent_checks else interval_s
+            constants.UPTIME_POLL_MS / 1000 if self._is_leader() and self._uptime.needs_frequent_checks else interval_s
         )
         return max(0.0, min(self._next_round_at - now, poll_s))
 
@@ -122,7 +122,7 @@ class Housekeeping:
         now = self._monotonic()
         self._corrections = self._clock.corrections
         if now >= self._next_round_at:
-            self._next_round_at = now + bounds.EXPIRE_INTERVAL_MS / 1000
+            self._next_round_at = now + constants.EXPIRE_INTERVAL_MS / 1000
             self.run_round()
         elif self._is_time_due and self._is_leader():
             self._run_leader_tasks()
@@ -153,7 +153,7 @@ class Housekeeping:
         for released in self._state.release_memory():
             self.released_bytes += released
             self.steps += 1
-            if self._pause(bounds.FLOW_RELEASE_PAUSE_S):
+            if self._pause(constants.FLOW_RELEASE_PAUSE_S):
                 return
 
     def _pause(self, wait_s: float) -> bool:
@@ -173,7 +173,7 @@ class Housekeeping:
         lease_count = self._state.leases_count()
         # At cluster version 2, each node evaluates lease renewals against its own copy of the cluster time.
         needs_frequent_clock = lease_count and not self._state.cluster_version.expires_by_uptime
-        interval_ms = bounds.LEASE_CLOCK_INTERVAL_MS if needs_frequent_clock else bounds.CLOCK_INTERVAL_MS
+        interval_ms = constants.LEASE_CLOCK_INTERVAL_MS if needs_frequent_clock else constants.CLOCK_INTERVAL_MS
         if (now >= self._time_proposed_at + interval_ms / 1000 or not self._has_proposed_time) and (
             lease_count or self._state.sessions_count()
         ):
@@ -188,7 +188,7 @@ class Housekeeping:
     def _compact_keys(self) -> None:
         """Compacts old key revisions, so that a steady stream of writes does not exhaust memory."""
         keep, revision = self._keep_revisions(), self._state.revision
-        if keep and revision - self._state.compacted_revision > keep * (1 + bounds.KEEP_REVISIONS_SLACK):
+        if keep and revision - self._state.compacted_revision > keep * (1 + constants.KEEP_REVISIONS_SLACK):
             request = rpc_pb2.CompactionRequest(revision=revision - keep)
             self._propose_command(CommandKind.KV_COMPACT, request.SerializeToString())
 
@@ -197,7 +197,7 @@ class Housekeeping:
         leaves time for writes."""
         if not (
             self.flow_expiry.is_scan_incomplete
-            and self._pause(min(self._last_expiry_duration_s, bounds.EXPIRE_PAUSE_MAX_S))
+            and self._pause(min(self._last_expiry_duration_s, constants.EXPIRE_PAUSE_MAX_S))
         ):
             self.flow_expiry.step(self._clock.now_ms())
 

@@ -20,7 +20,7 @@ from rocinante import native
 from rocinante.errors import RocinanteError, Unavailable
 from rocinante.raft.types import EntryKind, MembershipConfig, RaftEntry, SnapshotMeta
 from rocinante.server.interfaces import ClusterMember, ReadPoint
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.fatal import abort_on_error
 from rocinante.server.node.persistence.key_writer import KeyStoreWriter
 from rocinante.server.node.persistence.snapshot_stream import split_snapshot
@@ -156,9 +156,9 @@ class ApplyWorker:
         The leader sends nothing while it applies them, so they must be fast. A command of a few bytes may delete a
         million keys, whereas a few puts take negligible time regardless of their value size. A failed comparison may
         read one value from disk."""
-        if item.size_bytes <= bounds.APPLY_INLINE_BYTES:
+        if item.size_bytes <= constants.APPLY_INLINE_BYTES:
             return self.state.keys_count() <= _INLINE_DELETE_KEYS_MAX or _DELETE_KINDS.isdisjoint(_command_kinds(item))
-        if item.size_bytes > bounds.APPLY_INLINE_VALUES_BYTES:
+        if item.size_bytes > constants.APPLY_INLINE_VALUES_BYTES:
             return False
         kinds = list(islice(_command_kinds(item), _INLINE_PUTS_MAX + 1))
         return len(kinds) <= _INLINE_PUTS_MAX and _PUT_KINDS.issuperset(kinds)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from rocinante.errors import Unavailable
 from rocinante.raft.core import Raft
 from rocinante.raft.types import SnapshotMeta
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.persistence.wal_writer import WalWriter
 from rocinante.server.node.requests.admission import AdmissionControl, IngressQueue
 from rocinante.server.node.requests.quotas import QuotaManager
@@ -43,7 +43,9 @@ class LogCompactor:
         load this snapshot."""
         keys = self._state.disk_keys
         size = file.size_bytes + (0 if keys is None else keys.size_bytes)
-        catch_up_bytes = max(bounds.COMPACT_CATCH_UP_BYTES_MIN, int(min(1.0, self._quotas.max_log_ratio(size)) * size))
+        catch_up_bytes = max(
+            constants.COMPACT_CATCH_UP_BYTES_MIN, int(min(1.0, self._quotas.max_log_ratio(size)) * size)
+        )
         self._ingress.put_callback(lambda: self._start_compaction(file.meta, catch_up_bytes, on_done))
 
     def _start_compaction(self, snapshot: SnapshotMeta, catch_up_bytes: int, on_done: Callable[[bool], None]) -> None:
@@ -56,7 +58,7 @@ class LogCompactor:
         keep_from = max(1, snapshot.index + 1 - self._admission.config.storage.keep_entries)
         if snapshot.index <= core.log.last_index:
             keep_from = max(
-                keep_from, core.log.find_first_index_within(snapshot.index, bounds.COMPACT_RETAIN_BYTES_MAX)
+                keep_from, core.log.find_first_index_within(snapshot.index, constants.COMPACT_RETAIN_BYTES_MAX)
             )
             first_needed_index = max(
                 core.role_state.compactable_index + 1, core.log.find_first_index_within(snapshot.index, catch_up_bytes)
@@ -78,7 +80,7 @@ class LogCompactor:
         The disk is compacted afterward, so that no reader looks there for deleted entries. At the end, calls `on_done`
         with whether this snapshot is the newest known one."""
         core = self._core
-        step_index = min(last_index, core.log.find_last_index_within(bounds.COMPACT_STEP_BYTES))
+        step_index = min(last_index, core.log.find_last_index_within(constants.COMPACT_STEP_BYTES))
         if step_index >= last_index or not core.compact(step_index, snapshot):
             on_done(core.compact(last_index, snapshot))
             return

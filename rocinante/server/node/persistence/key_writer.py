@@ -24,7 +24,7 @@ from rocinante.native.ordered_store import OrderedKeyValueStore
 from rocinante.runtime_env import SYSTEM_ENV
 from rocinante.server.node.fatal import abort_on_error, abort_process
 from rocinante.server.node.persistence.wal_writer import LATENCY_BUCKETS_S
-from rocinante.state import bounds
+from rocinante.state import constants
 from rocinante.state.kv.backend import DiskReference, KeyBackend
 from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.machine import StateMachine
@@ -203,7 +203,7 @@ class KeyStoreWriter:
     @property
     def is_backlogged(self) -> bool:
         keys = self._state.disk_keys
-        return keys is not None and keys.flush_queue.queued_bytes > bounds.KV_UNWRITTEN_BYTES_MAX // 2
+        return keys is not None and keys.flush_queue.queued_bytes > constants.KV_UNWRITTEN_BYTES_MAX // 2
 
     def apply_backpressure(self, size_bytes: int) -> None:
         """Blocks while the write backlog is over its limit. Call it before applying an entry of `size_bytes`.
@@ -219,7 +219,7 @@ class KeyStoreWriter:
             self._pending_delay_s = 0.0
         while (
             (keys := self._state.disk_keys) is not None
-            and keys.flush_queue.queued_bytes > bounds.KV_UNWRITTEN_BYTES_MAX
+            and keys.flush_queue.queued_bytes > constants.KV_UNWRITTEN_BYTES_MAX
             and not self._stopped.is_set()
         ):
             self._stopped.wait(_THROTTLE_STEP_S)

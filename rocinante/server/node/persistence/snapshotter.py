@@ -18,12 +18,12 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 from rocinante.config import StorageOptions
+from rocinante.error_fragments import Alarm
 from rocinante.errors import ResourceExhausted, RocinanteError, StorageError, Unavailable
-from rocinante.protocol_texts import Alarm
 from rocinante.raft.types import SnapshotMeta
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import SnapshotInfo
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.fatal import abort_on_error
 from rocinante.server.node.persistence.apply import ApplyCallback, ApplyWorker
 from rocinante.server.node.persistence.snapshot_stream import (
@@ -114,7 +114,7 @@ class Snapshotter:
         self._key_bytes_at_snapshot = self._revision_at_snapshot = 0
         """Cumulative bytes of key writes, and the key revision, at the time of the last snapshot."""
         self._record_key_write_baseline()
-        self._head_start_bytes = int(head_start * bounds.SNAPSHOT_AFTER_KEY_BYTES)
+        self._head_start_bytes = int(head_start * constants.SNAPSHOT_AFTER_KEY_BYTES)
         """Key bytes that count as already written toward the first snapshot."""
         self._last_snapshot_bytes = max((file.size_bytes for file in store.list()[-1:]), default=0)
         """Size of the last snapshot, whether taken by this node or by the leader."""
@@ -182,12 +182,13 @@ class Snapshotter:
         size, latest_files = self._min_snapshot_bytes(), self._store.list()[-1:]
         entries = self._apply_worker.applied - sum(file.meta.index for file in latest_files)
         has_many_entries = (
-            entries >= bounds.FINAL_SNAPSHOT_ENTRIES_MIN and entries * bounds.ENTRY_REPLAY_COST_BYTES >= size
+            entries >= constants.FINAL_SNAPSHOT_ENTRIES_MIN and entries * constants.ENTRY_REPLAY_COST_BYTES >= size
         )
         has_many_key_lookups = (
-            not keys.is_fully_in_memory and self._key_bytes_since_snapshot(keys) >= bounds.FINAL_SNAPSHOT_KEY_BYTES_MIN
+            not keys.is_fully_in_memory
+            and self._key_bytes_since_snapshot(keys) >= constants.FINAL_SNAPSHOT_KEY_BYTES_MIN
         )
-        return has_many_entries or (has_many_key_lookups and size <= bounds.SNAPSHOT_SMALL_STATE_BYTES)
+        return has_many_entries or (has_many_key_lookups and size <= constants.SNAPSHOT_SMALL_STATE_BYTES)
 
     def _compute_digest_async(self, snapshot: SnapshotFile, result: Future[SnapshotInfo]) -> None:
         """Computes the snapshot's digest on a separate thread, because it includes the on-disk keys and may take
@@ -259,13 +260,13 @@ class Snapshotter:
         )
         if not is_over_threshold and (
             keys is None
-            or self._key_bytes_since_snapshot(keys) + self._head_start_bytes < bounds.SNAPSHOT_AFTER_KEY_BYTES
+            or self._key_bytes_since_snapshot(keys) + self._head_start_bytes < constants.SNAPSHOT_AFTER_KEY_BYTES
         ):
             return False
-        log_cost_bytes = self._bytes_since_snapshot + self._entries_since_snapshot * bounds.ENTRY_REPLAY_COST_BYTES
+        log_cost_bytes = self._bytes_since_snapshot + self._entries_since_snapshot * constants.ENTRY_REPLAY_COST_BYTES
         size = self._min_snapshot_bytes()
         return (
-            is_over_threshold and size <= bounds.SNAPSHOT_SMALL_STATE_BYTES
+            is_over_threshold and size <= constants.SNAPSHOT_SMALL_STATE_BYTES
         ) or log_cost_bytes >= self._max_log_ratio(size) * size
 
     def _record_key_write_baseline(self) -> None:
@@ -279,7 +280,7 @@ class Snapshotter:
         """Returns the bytes of key writes since the last snapshot, plus a cost for each change whose key a restart
         would have to look up on disk."""
         changes = 0 if keys.is_fully_in_memory else self._apply_worker.state.revision - self._revision_at_snapshot
-        return keys.flush_queue.added_bytes - self._key_bytes_at_snapshot + changes * bounds.KEY_REPLAY_COST_BYTES
+        return keys.flush_queue.added_bytes - self._key_bytes_at_snapshot + changes * constants.KEY_REPLAY_COST_BYTES
 
     def _min_snapshot_bytes(self) -> int:
         """Returns a lower bound for the size of the next snapshot. It exceeds the size of the last one if the flow
@@ -332,7 +333,7 @@ class Snapshotter:
     def _next_job(self) -> _SnapshotJob | None:
         while self.alarm:
             try:
-                return self._jobs.get(timeout=bounds.SNAPSHOT_RETRY_S)
+                return self._jobs.get(timeout=constants.SNAPSHOT_RETRY_S)
             except Empty:
                 self.schedule_snapshot()
         return self._jobs.get()
@@ -367,7 +368,7 @@ class Snapshotter:
         if needs_digest:
             file = self._store.ensure_digest(file)
         self._last_snapshot_bytes = file.size_bytes
-        self._store.prune(bounds.SNAPSHOTS_RETAINED)
+        self._store.prune(constants.SNAPSHOTS_RETAINED)
         self.snapshots_taken += 1
         self.last_duration_s = self._env.monotonic() - started_at
         logger.info("saved snapshot at index %d: %d bytes in %.2f s", meta.index, file.size_bytes, self.last_duration_s)
@@ -387,9 +388,9 @@ class Snapshotter:
         """Pauses after a time slice of work to leave CPU and disk bandwidth for writes. Returns the start time of the
         current slice."""
         worked_s = self._env.monotonic() - slice_started_at
-        if worked_s < bounds.SNAPSHOT_TIME_SLICE_S:
+        if worked_s < constants.SNAPSHOT_TIME_SLICE_S:
             return slice_started_at
-        self._stopped.wait(min(worked_s, bounds.SNAPSHOT_PAUSE_MAX_S))
+        self._stopped.wait(min(worked_s, constants.SNAPSHOT_PAUSE_MAX_S))
         return self._env.monotonic()
 
     def _resolve_compacted_requests(self, index: int) -> None:

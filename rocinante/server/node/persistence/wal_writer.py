@@ -19,7 +19,7 @@ from rocinante import native
 from rocinante.formats.histogram import Histogram
 from rocinante.raft.types import Ready, SnapshotMeta
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.fatal import abort_on_error
 from rocinante.storage.engine import LogStore
 from rocinante.storage.types import LogWrite
@@ -117,7 +117,7 @@ class WalWriter:
 
     @property
     def is_full(self) -> bool:
-        return len(self._queue) >= bounds.WAL_QUEUE_LENGTH_MAX
+        return len(self._queue) >= constants.WAL_QUEUE_LENGTH_MAX
 
     def put(self, ready: Ready) -> None:
         """Queues a `Ready` for writing, or hands it directly to the idle writer thread. Runs on the driver thread."""
@@ -157,7 +157,7 @@ class WalWriter:
         if not self._queue:
             self._wait_for_work()
         ready_batches: list[Ready] = []
-        while self._queue and len(ready_batches) < bounds.WAL_QUEUE_LENGTH_MAX:
+        while self._queue and len(ready_batches) < constants.WAL_QUEUE_LENGTH_MAX:
             item = self._queue.popleft()
             if isinstance(item, Ready):
                 ready_batches.append(item)

@@ -15,7 +15,7 @@ from queue import Empty, SimpleQueue
 from typing import Final
 
 from rocinante.errors import OutOfRange, ResourceExhausted, Unavailable
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.state.events import AppliedEvents
 
 _INDEX_KEY: Final = attrgetter("index")
@@ -118,7 +118,7 @@ class WatchHub:
         self.published_index = 0
         """All events up to this log index have been published."""
         self.is_closed = False
-        self.entries_max = bounds.WATCH_HISTORY_ENTRIES_MAX
+        self.entries_max = constants.WATCH_HISTORY_ENTRIES_MAX
         self._last_watches_started = 0
         self._active_until_s = 0.0
         self.watches_started = 0
@@ -153,7 +153,7 @@ class WatchHub:
             self.history.append(events)
             self.history_bytes += events.size_bytes
             self.published_index = events.index
-            if len(self.history) > self.entries_max or self.history_bytes > bounds.WATCH_HISTORY_BYTES_MAX:
+            if len(self.history) > self.entries_max or self.history_bytes > constants.WATCH_HISTORY_BYTES_MAX:
                 self._evict_oldest()
             watchers = list(self.watchers)
         for watcher in watchers:
@@ -164,7 +164,7 @@ class WatchHub:
         because one large entry may displace all others. A watcher whose position is evicted receives an error on its
         next read."""
         for _ in range(min(EVICTION_BATCH_MAX, len(self.history) - 1)):
-            if len(self.history) <= self.entries_max and self.history_bytes <= bounds.WATCH_HISTORY_BYTES_MAX:
+            if len(self.history) <= self.entries_max and self.history_bytes <= constants.WATCH_HISTORY_BYTES_MAX:
                 break
             evicted = self.history.popleft()
             self.history_bytes -= evicted.size_bytes
@@ -196,8 +196,8 @@ class WatchHub:
         with self.lock:
             if self.is_closed:
                 raise Unavailable("the node is stopping")
-            if self.count >= bounds.WATCHERS_MAX:
-                raise ResourceExhausted(f"too many watchers: the limit is {bounds.WATCHERS_MAX}")
+            if self.count >= constants.WATCHERS_MAX:
+                raise ResourceExhausted(f"too many watchers: the limit is {constants.WATCHERS_MAX}")
             if from_index > applied:
                 raise OutOfRange(f"from_index: {from_index} is in the future; the node's applied index is {applied}")
             if from_index and from_index < self._complete_after_index:

@@ -15,14 +15,14 @@ from random import Random
 from threading import Condition, RLock
 from typing import Any, Final, Protocol, TypeVar
 
-from rocinante import limits, protocol_texts
+from rocinante import error_fragments, limits
 from rocinante.config import ClusterConfig
 from rocinante.errors import Unavailable
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import NONE, Message, MessageType
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import ProposalOutcome
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.peers.codec import EncodedMessage
 from rocinante.state.command import FRAME_OVERHEAD_BYTES, CommandKind, encode_framed_command
 
@@ -128,10 +128,10 @@ class AdmissionControl:
             return self.log_conflict
         if not self.replayed.is_set():
             # Check this before `removed`: the log may contain this node's removal, followed by its readmission.
-            return f"{protocol_texts.STARTING}: replaying the log"
+            return f"{error_fragments.STARTING}: replaying the log"
         if self.removed:
-            return f"the node was {protocol_texts.REMOVED}"
-        return "" if self.enabled else protocol_texts.GRPC_DISABLED
+            return f"the node was {error_fragments.REMOVED}"
+        return "" if self.enabled else error_fragments.GRPC_DISABLED
 
     def deadline(self, timeout_s: float | None = None) -> float:
         """Returns the monotonic deadline for a request that starts now."""
@@ -143,18 +143,18 @@ class AdmissionControl:
     @property
     def forward_retry_s(self) -> float:
         """Time after which a follower resends a forwarded command that has no outcome yet."""
-        return max(bounds.FORWARD_RETRY_S, self.config.timers.election_ms / 1000)
+        return max(constants.FORWARD_RETRY_S, self.config.timers.election_ms / 1000)
 
     @property
     def read_retry_s(self) -> float:
         """Time after which a follower resends an unanswered ReadIndex request."""
-        return max(bounds.READ_RETRY_S, self.config.timers.election_ms / 2000)
+        return max(constants.READ_RETRY_S, self.config.timers.election_ms / 2000)
 
     def admit(self, timeout_s: float | None = None) -> float:
         """Admits a client request and returns its deadline. Raises `Unavailable` if the node is not accepting requests.
         A draining node still accepts them."""
         if (self.log_conflict or not self.drain_reason) and (reason := self.rejection_reason):
-            raise Unavailable(f"{protocol_texts.NOT_READY}: {reason}", leader=self.leader)
+            raise Unavailable(f"{error_fragments.NOT_READY}: {reason}", leader=self.leader)
         return self.deadline(timeout_s)
 
 
@@ -259,7 +259,7 @@ class IngressQueue:
     def put_messages(self, messages: list[Message], frames: list[tuple[int, pb.PeerMessage]]) -> None:
         """Queues messages from a peer. Drops them if the queue is full, which is safe because Raft retransmits."""
         with self._lock:
-            free_slots = bounds.INGRESS_MESSAGES_MAX - len(self._work.messages) - len(self._work.frames)
+            free_slots = constants.INGRESS_MESSAGES_MAX - len(self._work.messages) - len(self._work.frames)
             if len(messages) + len(frames) > free_slots:
                 self.messages_dropped += len(messages) + len(frames)
                 return
@@ -282,7 +282,7 @@ class IngressQueue:
         """Queues `callback` to run on the driver thread. Raises `Unavailable` if too many callbacks are queued, which
         indicates that the driver has stalled."""
         with self._lock:
-            if len(self._work.callbacks) >= bounds.INGRESS_MESSAGES_MAX:
+            if len(self._work.callbacks) >= constants.INGRESS_MESSAGES_MAX:
                 raise Unavailable("the node is overloaded: its driver queue is full")
             self._work.callbacks.append(callback)
         self.wake()

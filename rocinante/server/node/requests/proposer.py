@@ -25,7 +25,7 @@ from rocinante.raft.core import Raft
 from rocinante.raft.types import NONE, ProposalDropped, RaftRole
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import ProposalOutcome, SessionRequestId
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.requests.admission import (
     AdmissionControl,
     NodeSession,
@@ -334,7 +334,7 @@ class Proposer:
     def _back_off(self, reason: str, *, exhausted: bool = False) -> None:
         """Records a rejection on all queued proposals and backs off, leaving them queued. Without the backoff, each new
         request would rescan the entire queue."""
-        self._backoff_until = self._monotonic() + bounds.REJECTION_BACKOFF_S
+        self._backoff_until = self._monotonic() + constants.REJECTION_BACKOFF_S
         for proposal in self._queue:
             proposal.rejection_reason, proposal.is_resource_exhausted = reason, exhausted
 
@@ -363,7 +363,7 @@ class Proposer:
             proposal = self._queue[0]
             size += proposal.size_bytes
             commands += proposal.command_count
-            is_full = size > bounds.ENTRY_BYTES_MAX or commands > bounds.ENTRY_COMMANDS_MAX
+            is_full = size > constants.ENTRY_BYTES_MAX or commands > constants.ENTRY_COMMANDS_MAX
             if batch and (is_full or (is_leader_full and self._frees_space(proposal) != self._frees_space(batch[0]))):
                 break
             self._queue.popleft()
@@ -375,13 +375,13 @@ class Proposer:
     def _should_wait_for_batch(self, in_flight: int, in_flight_max: int) -> bool:
         """Returns whether to wait for more proposals (group commit), which is the case if the queue is small and enough
         entries are in flight. A response triggers the next driver iteration."""
-        return in_flight >= in_flight_max and self._queued_bytes < bounds.GROUP_COMMIT_BYTES
+        return in_flight >= in_flight_max and self._queued_bytes < constants.GROUP_COMMIT_BYTES
 
     def _append_queued_proposals(self) -> None:
         log = self._core.log
         while (
             self._queue
-            and not self._should_wait_for_batch(log.last_index - log.commit, bounds.GROUP_COMMIT_ENTRIES)
+            and not self._should_wait_for_batch(log.last_index - log.commit, constants.GROUP_COMMIT_ENTRIES)
             and (batch := self._next_batch())
         ):
             try:
@@ -399,7 +399,7 @@ class Proposer:
                 proposal.attempts += 1
 
     def _forward_queued_proposals(self, leader: int) -> None:
-        while not self._should_wait_for_batch(self._count_inflight_forwards(), bounds.GROUP_COMMIT_FORWARDS) and (
+        while not self._should_wait_for_batch(self._count_inflight_forwards(), constants.GROUP_COMMIT_FORWARDS) and (
             batch := self._next_batch()
         ):
             commands = [command.strip_length_prefix(frame) for proposal in batch for frame in proposal.frames]
@@ -412,7 +412,7 @@ class Proposer:
             for proposal in batch:
                 proposal.attempts += 1
             self._forwards[self._forward_number] = _PendingForward(self._monotonic(), batch)
-            while len(self._forwards) > bounds.FORWARDS_TRACKED_MAX:
+            while len(self._forwards) > constants.FORWARDS_TRACKED_MAX:
                 del self._forwards[next(iter(self._forwards))]
         self._wake_after_oldest_forward()
 
@@ -469,7 +469,7 @@ class Proposer:
             )
             if dropped.exhausted and not proposal.attempts and proposal not in retryable:
                 self.abort_proposal(proposal, "the leader is out of space")
-        self._backoff_until = self._monotonic() + bounds.REJECTION_BACKOFF_S
+        self._backoff_until = self._monotonic() + constants.REJECTION_BACKOFF_S
         self._requeue_at_front([proposal for proposal in batch if not proposal.future.done()])
 
     def _frees_space(self, proposal: Proposal) -> bool:

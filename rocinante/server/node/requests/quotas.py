@@ -13,20 +13,20 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rocinante import limits
+from rocinante.error_fragments import Alarm
 from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError
 from rocinante.flows import PAIRS, BatchKind, FlowError, unpacked_bytes
 from rocinante.flows.batch import peek_header
 from rocinante.native.fallback.batches import COMPRESSION_RATIO_MAX
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.protocol_texts import Alarm
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.requests.admission import AdmissionControl
 from rocinante.state import command
 from rocinante.state.command import CommandKind
 from rocinante.state.etcd_alarms import NO_SPACE_ERROR
 from rocinante.state.flow_update import ExistenceCondition, decode_flow_update
 from rocinante.state.machine import StateMachine
-from rocinante.state.sticks.bounds import ENTRIES_MAX as STICK_ENTRIES_MAX
+from rocinante.state.stick_tables.constants import ENTRIES_MAX as STICK_ENTRIES_MAX
 from rocinante.storage import NodeStorage
 from rocinante.tables.flow_commands import decode_put
 from rocinante.tables.rows import OVERFLOW_OVERHEAD_BYTES, ROW_OVERHEAD_BYTES
@@ -188,7 +188,7 @@ class QuotaManager:
             usage = f"{used} of {limit} {unit} ({option})"
             if used >= limit:
                 alarms.append(f"{full}: {usage}; new ones are rejected")
-            elif used >= limit * bounds.QUOTA_ALARM_RATIO:
+            elif used >= limit * constants.QUOTA_ALARM_RATIO:
                 alarms.append(f"{nearly_full}: {usage}")
             if used >= limit and full is Alarm.KEYS_FULL:
                 rejections.update(dict.fromkeys(_KEY_WRITE_KINDS, NO_SPACE_ERROR))
@@ -204,8 +204,8 @@ class QuotaManager:
         if self._engine.log.entry_cache_bytes is None or (
             self._available_bytes is not None and self._available_bytes < state_bytes
         ):
-            return bounds.SNAPSHOT_LOG_RATIO_LOW_SPACE
-        return bounds.SNAPSHOT_LOG_RATIO
+            return constants.SNAPSHOT_LOG_RATIO_LOW_SPACE
+        return constants.SNAPSHOT_LOG_RATIO
 
     def _check_disk_quota(self) -> str:
         free_bytes, reserve = self._engine.disk_free_bytes(), self._admission.config.storage.disk_reserve_bytes
@@ -215,8 +215,8 @@ class QuotaManager:
             return ""
         usage = f"{free_bytes >> 20} MiB free, {reserve >> 20} MiB reserved"
         if free_bytes >= reserve:
-            inodes, total_inodes = self._engine.disk_inodes() or (bounds.INODES_RESERVED, 0)
-            reserve = min(bounds.INODES_RESERVED, total_inodes // 10)
+            inodes, total_inodes = self._engine.disk_inodes() or (constants.INODES_RESERVED, 0)
+            reserve = min(constants.INODES_RESERVED, total_inodes // 10)
             self._is_disk_full = inodes < reserve // 2
             if inodes >= reserve:
                 return ""

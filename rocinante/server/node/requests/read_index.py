@@ -24,7 +24,7 @@ from rocinante.raft.core import Raft
 from rocinante.raft.types import NONE, RaftRole, ReadNotPossible, ReadState
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import ReadPoint
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.requests.admission import AdmissionControl, PeerFrameSender, Promise, fail_future
 
 
@@ -56,9 +56,9 @@ class AppliedIndexTracker:
     def wait(self, index: int, deadline: float) -> Future[ReadPoint]:
         """Returns a future that resolves when this node has applied `index`, or fails with `Unavailable` at `deadline`.
         Raises `ResourceExhausted` if `APPLIED_WAITS_MAX` requests are already waiting."""
-        if len(self._waiting) >= bounds.APPLIED_WAITS_MAX:
+        if len(self._waiting) >= constants.APPLIED_WAITS_MAX:
             raise ResourceExhausted(
-                f"too many requests are waiting for a log index (limit {bounds.APPLIED_WAITS_MAX}); retry later"
+                f"too many requests are waiting for a log index (limit {constants.APPLIED_WAITS_MAX}); retry later"
             )
         read = PendingRead(deadline)
         self.resolve_at(index, [read])
@@ -154,7 +154,7 @@ class ReadCoordinator:
     def read(self, deadline: float) -> Future[ReadPoint]:
         """Starts a linearizable read and returns a future that resolves when the state may be read. Raises
         `ResourceExhausted` if too many reads are pending."""
-        if len(self._incoming) >= bounds.INGRESS_READS_MAX:
+        if len(self._incoming) >= constants.INGRESS_READS_MAX:
             self.rejected_count += 1
             raise ResourceExhausted("too many pending reads; retry shortly")
         read = PendingRead(deadline)
@@ -171,7 +171,7 @@ class ReadCoordinator:
             self._backoff_until = 0.0
             self._requeue_rounds(list(self._sent_at))
         self._drain_incoming_reads()
-        if not self._queued or len(self._sent_at) >= bounds.READ_ROUNDS_MAX:
+        if not self._queued or len(self._sent_at) >= constants.READ_ROUNDS_MAX:
             return
         now = self._monotonic()
         if now < self._backoff_until:
@@ -221,7 +221,7 @@ class ReadCoordinator:
         return context
 
     def _back_off(self, reason: str, now: float) -> None:
-        self._backoff_until = now + bounds.REJECTION_BACKOFF_S
+        self._backoff_until = now + constants.REJECTION_BACKOFF_S
         for read in self._queued:
             read.rejection_reason = reason
 
@@ -258,7 +258,7 @@ class ReadCoordinator:
 
     def handle_request(self, sender: int, request: pb.ReadRequest) -> None:
         """Starts a ReadIndex round on behalf of a follower."""
-        if len(self._follower_round) >= bounds.READ_ROUNDS_MAX:
+        if len(self._follower_round) >= constants.READ_ROUNDS_MAX:
             self._send_rejection(sender, request.context, "too many pending reads on the leader")
             return
         context = self._allocate_round_id()
@@ -281,7 +281,7 @@ class ReadCoordinator:
         self._requeue_rounds([response.context])
         for read in reads:
             read.rejection_reason = f"the leader rejected the read: {response.refused}"
-        self._backoff_until = self._monotonic() + bounds.REJECTION_BACKOFF_S
+        self._backoff_until = self._monotonic() + constants.REJECTION_BACKOFF_S
 
     def sweep(self, now: float) -> None:
         """Fails timed-out reads and resends unanswered requests. The driver calls it periodically."""

@@ -23,7 +23,7 @@ import pytest
 from rocinante import limits
 from rocinante.agents import writer
 from rocinante.agents.clock import HostClock
-from rocinante.agents.conntrack import audit, bounds, ctnetlink, packet_hold
+from rocinante.agents.conntrack import audit, constants, ctnetlink, packet_hold
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
 from rocinante.agents.conntrack.convert import entry_to_record
 from rocinante.agents.conntrack.ctnetlink import ConntrackEventReader, ConntrackTableDumper, CtnetlinkClient
@@ -88,8 +88,8 @@ class AgentThread:
 
 @pytest.fixture(autouse=True)
 def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "SCAN_INTERVAL_S", 0.2)
-    monkeypatch.setattr(bounds, "FINAL_FLUSH_S", 0.5)
+    monkeypatch.setattr(constants, "SCAN_INTERVAL_S", 0.2)
+    monkeypatch.setattr(constants, "FINAL_FLUSH_S", 0.5)
     monkeypatch.setattr(audit, "AUDIT_SETTLED_S", 0.0)
 
 
@@ -309,7 +309,7 @@ def test_rescan_recovers_events_lost_to_overflow(
 ) -> None:
     monkeypatch.setattr(ctnetlink, "EVENTS_BUFFER_BYTES", 4_096)
     with run_agent(flow_server, tmp_path) as agent:
-        monkeypatch.setattr(bounds, "SCAN_INTERVAL_S", 1000.0)
+        monkeypatch.setattr(constants, "SCAN_INTERVAL_S", 1000.0)
         wait_until(lambda: agent.gateway._scan_at > time.monotonic() + 500, "the long scan interval takes effect")
         external_client.create(make_entries(2_000))
         wait_until(lambda: agent.overruns, "the event buffer overflows")
@@ -386,7 +386,7 @@ def test_flows_are_written_after_cluster_regains_capacity(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(bounds, "CLUSTER_FULL_BACKOFF_S", 0.2)
+    monkeypatch.setattr(constants, "CLUSTER_FULL_BACKOFF_S", 0.2)
     monkeypatch.setattr(writer, "AGENT_RETRY_PAUSE_S_MAX", 0.2)
     monkeypatch.setattr(limits, "FLOW_RECORDS_MAX", 6)
     with run_agent(flow_server, tmp_path, timeout_s=0.5) as agent:

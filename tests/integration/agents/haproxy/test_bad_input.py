@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.protocol import HEARTBEAT, StickFrameType, encode_frame, encode_table_definition
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, table_bytes, varint
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
@@ -54,7 +54,7 @@ def test_invalid_table_is_ignored_and_logged(agent: AgentRunner, log_lines: list
 def test_tables_over_limit_are_ignored_and_logged(
     agent: AgentRunner, log_lines: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rocinante.agents.haproxy.bounds.ANNOUNCED_TABLES_MAX", 1)
+    monkeypatch.setattr("rocinante.agents.haproxy.constants.ANNOUNCED_TABLES_MAX", 1)
     extra_definitions = [
         encode_table_definition(number, table_bytes(COUNTERS._replace(name=f"more{number}"))) for number in (8, 9)
     ]
@@ -104,7 +104,7 @@ def test_invalid_handshake_closes_connection(agent: AgentRunner, log_lines: list
 def test_stalled_reader_is_disconnected_without_blocking_others(
     agent: AgentRunner, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, log_lines: list[str]
 ) -> None:
-    monkeypatch.setattr(bounds, "RECEIVE_TIMEOUT_S", 1.5)
+    monkeypatch.setattr(constants, "RECEIVE_TIMEOUT_S", 1.5)
     wide = COUNTERS._replace(name="wide", columns=(Column(TYPES[23], 100),))
     with FakeHaproxy(agent.port, buffer_bytes=4_096) as stalled, connect_haproxy(agent, "lb2") as good:
         assert stalled.is_accepted()

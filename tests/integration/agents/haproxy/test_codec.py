@@ -15,8 +15,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante.agents.haproxy.bounds import FALLBACK_TTL_MS
 from rocinante.agents.haproxy.cluster import ClientStickBackend, WatchedTableChange
+from rocinante.agents.haproxy.constants import FALLBACK_TTL_MS
 from rocinante.agents.haproxy.entry_codec import ServerNameDecoder, ServerNameEncoder, get_entry_layout
 from rocinante.agents.haproxy.peer import HaproxyPeer
 from rocinante.agents.haproxy.protocol import (
@@ -34,7 +34,7 @@ from rocinante.agents.haproxy.protocol import (
 from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.agents.haproxy.update_sender import UpdateSender
 from rocinante.client import Client, EventKind
-from rocinante.client.sticks import StickChange, decode_stick_changes
+from rocinante.client.stick_tables import StickChange, decode_stick_changes
 from rocinante.pb.v1 import stick_pb2
 from rocinante.ratelimit import COUNTS_TABLE
 from rocinante.sticks import (

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from rocinante.agents.control_client import send_control_request
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
 from tests.integration.agents.haproxy.processes import (
     RATE_LIMIT_CONFIG,
@@ -104,7 +104,7 @@ def test_missing_haproxy_is_reported_without_blocking_startup(
     """HAProxy uses the configuration from the manual, on a host with a different name."""
     agent = stack.enter_context(AgentRunner(MemoryCluster(), control=tmp_path / "control"))
     assert agent.metrics.reported_health().ready, "within the grace period"
-    monkeypatch.setattr(bounds, "DISCONNECTED_GRACE_S", 0.3)
+    monkeypatch.setattr(constants, "DISCONNECTED_GRACE_S", 0.3)
 
     def is_reported() -> bool:
         return bool(agent.health_reports) and agent.health_reports[-1].problem.startswith("no HAProxy connected")

@@ -7,7 +7,7 @@ from concurrent.futures import Future
 
 import pytest
 
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.cluster import StickWriteBatch
 from rocinante.agents.haproxy.protocol import RESYNC_REQUEST, StickFrameType, encode_frame, encode_table_definition
 from rocinante.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, ResourceExhausted, Unavailable
@@ -42,7 +42,7 @@ def test_batch_with_lost_response_is_not_rewritten(
     agent: AgentRunner, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, change_arrives_first: bool
 ) -> None:
     """The cluster applied the batch and publishes its changes, and then another writer modifies the entry."""
-    monkeypatch.setattr(bounds, "WRITE_RETRY_DELAY_S", 0.5)
+    monkeypatch.setattr(constants, "WRITE_RETRY_DELAY_S", 0.5)
     cluster.lost_response_error = OutcomeUnknown("the leader failed")
     if not change_arrives_first:
         cluster.watch_paused.set()
@@ -62,8 +62,8 @@ def test_batch_with_lost_response_is_not_rewritten(
 
 @pytest.mark.slow
 def test_rejected_write_is_retried_after_delay(cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "WRITE_RETRY_DELAY_S", WAIT_S)
-    monkeypatch.setattr("rocinante.agents.haproxy.bounds.FINAL_FLUSH_S", 0.0)
+    monkeypatch.setattr(constants, "WRITE_RETRY_DELAY_S", WAIT_S)
+    monkeypatch.setattr("rocinante.agents.haproxy.constants.FINAL_FLUSH_S", 0.0)
     cluster.reject_error = PermissionDenied("access denied")
     with AgentRunner(cluster) as agent, connect_haproxy(agent) as lb1:
 
@@ -103,7 +103,7 @@ def test_table_over_quota_does_not_block_others(
     retry_delay_s: float,
 ) -> None:
     """The agent skips the table and retries it after a delay."""
-    monkeypatch.setattr(bounds, "QUOTA_RETRY_DELAY_S", retry_delay_s)
+    monkeypatch.setattr(constants, "QUOTA_RETRY_DELAY_S", retry_delay_s)
     surplus = COUNTERS._replace(name="surplus")
     put, rejected_batches = cluster.put, list[StickWriteBatch]()
 
@@ -133,7 +133,7 @@ def test_table_over_quota_does_not_block_others(
 def test_pending_entries_are_bounded(
     agent: AgentRunner, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounds, "PENDING_ENTRIES_MAX", 1_000)
+    monkeypatch.setattr(constants, "PENDING_ENTRIES_MAX", 1_000)
     cluster.reject_error = Unavailable("no node is reachable")
     with connect_haproxy(agent) as lb1:
 
@@ -165,4 +165,4 @@ def test_entries_without_expiry_get_one_week_ttl(agent: AgentRunner, cluster: Me
         lb1.send(encode_table_definition(7, table_bytes(no_expiry_table)) + update)
         assert lb1.read_ack() == 1
         assert lb2.read_updates() == {5: 9}
-    assert cluster.last_ttls_ms == [bounds.FALLBACK_TTL_MS]
+    assert cluster.last_ttls_ms == [constants.FALLBACK_TTL_MS]

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.peer import get_local_location, is_same_location
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
 from tests.integration.agents.haproxy.fake_peer import COUNTERS, FakeHaproxy, connect_haproxy
@@ -26,7 +26,7 @@ def test_agent_name_mismatch_closes_connection(cluster: MemoryCluster, log_lines
 def test_duplicate_peer_name_is_logged(
     agent: AgentRunner, monkeypatch: pytest.MonkeyPatch, log_lines: list[str]
 ) -> None:
-    monkeypatch.setattr(bounds, "DUPLICATE_NAME_GRACE_S", 0.1)
+    monkeypatch.setattr(constants, "DUPLICATE_NAME_GRACE_S", 0.1)
     with connect_haproxy(agent, pid=1), connect_haproxy(agent, pid=2):
         wait_until(lambda: any("use the name lb1" in line for line in log_lines), "the duplicate name is logged")
 
@@ -37,7 +37,7 @@ def test_duplicate_peer_name_is_logged_across_agents(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, log_lines: list[str], other_host: str
 ) -> None:
     """In containers, the processes also have the same PID. Shared tables are not affected."""
-    monkeypatch.setattr(bounds, "DUPLICATE_NAME_GRACE_S", 0.1)
+    monkeypatch.setattr(constants, "DUPLICATE_NAME_GRACE_S", 0.1)
     summed_table = COUNTERS._replace(name="counted")
     sums = {"counted": "everywhere"}
     with (
@@ -91,7 +91,7 @@ def test_duplicate_peers_with_different_agent_names_are_logged(
         second.push({1: 10})
         wait_until(lambda: peer.expected_push is None, "the push confirms that it is one HAProxy")
         assert not log_lines
-        monkeypatch.setattr(bounds, "DUPLICATE_NAME_GRACE_S", 0.1)
+        monkeypatch.setattr(constants, "DUPLICATE_NAME_GRACE_S", 0.1)
         first.push({2: 10})
         wait_until(
             lambda: any("lb1 and have the same process ID" in line for line in log_lines),

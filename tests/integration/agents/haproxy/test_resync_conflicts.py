@@ -7,8 +7,8 @@ from typing import Final
 
 import pytest
 
-from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.bounds import RELOAD_WINDOW_S
+from rocinante.agents.haproxy import constants
+from rocinante.agents.haproxy.constants import RELOAD_WINDOW_S
 from rocinante.agents.haproxy.entry_codec import get_entry_layout
 from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyPeerRegistry, HaproxyStartupKind
 from rocinante.agents.haproxy.protocol import AnnouncedTable, PushedUpdates
@@ -207,8 +207,8 @@ def test_peer_may_have_restarted_until_tables_compared() -> None:
 @pytest.mark.slow
 def test_process_after_unresponsive_predecessor_counts_as_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     """The host crashed or the network failed, so the connection of the previous process was never closed."""
-    monkeypatch.setattr(bounds, "ABANDONED_AFTER_S", 0.0)
-    monkeypatch.setattr(bounds, "RELOAD_WINDOW_S", float("-inf"))
+    monkeypatch.setattr(constants, "ABANDONED_AFTER_S", 0.0)
+    monkeypatch.setattr(constants, "RELOAD_WINDOW_S", float("-inf"))
     cluster = MemoryCluster()
     with AgentRunner(cluster, sums={COUNTERS.name: "everywhere"}) as agent, FakeHaproxy(agent.port) as old:
         assert old.is_accepted()

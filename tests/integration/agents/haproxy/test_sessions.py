@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.protocol import (
     RESYNC_CONFIRM,
     RESYNC_FINISHED,
@@ -120,7 +120,7 @@ def test_new_process_resync_writes_only_newer_entries(agent: AgentRunner, cluste
 def test_resync_request_repeats_after_disconnect_or_learning(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounds, "RESYNC_AFTER_IDLE_S", 0.1)
+    monkeypatch.setattr(constants, "RESYNC_AFTER_IDLE_S", 0.1)
     with AgentRunner(cluster, sums={"web": "everywhere"}) as agent:
         with FakeHaproxy(agent.port) as lb1:
             assert lb1.is_accepted()
@@ -142,7 +142,7 @@ def test_resync_request_repeats_after_disconnect_or_learning(
 
 
 def test_partial_resync_is_requested_again(agent: AgentRunner, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "RESYNC_RETRY_DELAY_S", 0.1)
+    monkeypatch.setattr(constants, "RESYNC_RETRY_DELAY_S", 0.1)
     with FakeHaproxy(agent.port) as lb1:
         assert lb1.is_accepted()
         wait_until(lb1.resync_requested, "the agent requests a resync")
@@ -155,7 +155,7 @@ def test_partial_resync_is_requested_again(agent: AgentRunner, monkeypatch: pyte
 def test_ignored_resync_request_does_not_block_pushes(
     agent: AgentRunner, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounds, "RESYNC_IDLE_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(constants, "RESYNC_IDLE_TIMEOUT_S", 0.3)
     with FakeHaproxy(agent.port) as lb1:
         assert lb1.is_accepted()
         lb1.push({1: 10})
@@ -195,7 +195,7 @@ def test_stale_entries_from_reload_handover_are_corrected(
 ) -> None:
     """The entries were cleared or overwritten after the old process used them. HAProxy reports a partial resync, so the
     agent requests another one."""
-    monkeypatch.setattr(bounds, "RESYNC_RETRY_DELAY_S", 0.1)
+    monkeypatch.setattr(constants, "RESYNC_RETRY_DELAY_S", 0.1)
     cluster.write(COUNTERS, {b"\0\0\0\1": b"\x01", b"\0\0\0\2": b"\x02", b"\0\0\0\3": b"\x03"})
     cluster.write(COUNTERS, {b"\0\0\0\1": None})
     with FakeHaproxy(agent.port) as lb1:

@@ -16,7 +16,7 @@ import pytest
 from typer.testing import CliRunner
 
 from rocinante.agents.errors import AgentError
-from rocinante.agents.haproxy import bounds
+from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.agent import HaproxyAgent, HaproxyAgentOptions
 from rocinante.agents.haproxy.cluster import ClientStickBackend
 from rocinante.agents.progress import ProgressPrinter
@@ -128,7 +128,7 @@ def test_restarted_agent_does_not_trust_unsynchronized_haproxy(cluster: MemoryCl
 def test_agent_exits_if_port_in_use(agent: AgentRunner, cluster: MemoryCluster) -> None:
     """The agent must exit even if the cluster sends more changes than its queue can hold."""
     other = MemoryCluster()
-    for number in range(2 * bounds.QUEUED_CHANGES_MAX):
+    for number in range(2 * constants.QUEUED_CHANGES_MAX):
         other.write(COUNTERS._replace(name=f"t{number}"), {b"\0\0\0\1": b"\x01"})
     with pytest.raises(AgentError, match="in use"):
         AgentDriver(

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.agents.haproxy import bounds, table_limit_workaround
+from rocinante.agents.haproxy import constants, table_limit_workaround
 from rocinante.agents.haproxy.protocol import (
     RESYNC_CONFIRM,
     RESYNC_FINISHED,
@@ -112,7 +112,7 @@ def test_workaround_skips_duplicates_and_stops_after_confirm(
 def test_new_process_first_update_is_not_duplicate(monkeypatch: pytest.MonkeyPatch) -> None:
     """In a container, the new process has the same name and PID as the previous one, which had pushed one update."""
     monkeypatch.setattr(table_limit_workaround, "_STALL_TIMEOUT_S", 0.1)
-    monkeypatch.setattr(bounds, "RELOAD_WINDOW_S", float("-inf"))
+    monkeypatch.setattr(constants, "RELOAD_WINDOW_S", float("-inf"))
     table = TABLES_PER_SCAN + 1
     with AgentRunner(MemoryCluster()) as agent:
         with FakeHaproxy(agent.port) as old:

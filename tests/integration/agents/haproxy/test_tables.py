@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.agents.haproxy.bounds import TABLE_IDLE_TIMEOUT_MS
+from rocinante.agents.haproxy.constants import TABLE_IDLE_TIMEOUT_MS
 from rocinante.agents.haproxy.peer import HaproxyPeer
 from rocinante.agents.haproxy.tables import SumTableAggregator, TableReplica, TableReplicaRegistry
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, decode_data, encode_data
@@ -15,7 +15,7 @@ A, B, C = b"\0\0\0a", b"\0\0\0b", b"\0\0\0c"
 
 
 def test_changed_keys_beyond_history_come_from_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rocinante.agents.haproxy.bounds.CHANGED_KEYS_MAX", 2)
+    monkeypatch.setattr("rocinante.agents.haproxy.constants.CHANGED_KEYS_MAX", 2)
     replica = TableReplica(COUNTERS)
     for key in (A, B, A, C, B):
         replica.put([key], [b"\1"], 0, None)
@@ -45,7 +45,7 @@ def test_expired_entries_and_idle_tables_are_removed() -> None:
 
 
 def test_sweep_visits_tables_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rocinante.agents.haproxy.bounds.SWEEP_ENTRIES", 2)
+    monkeypatch.setattr("rocinante.agents.haproxy.constants.SWEEP_ENTRIES", 2)
     tables = TableReplicaRegistry({})
     replicas = [tables.get_or_create(COUNTERS._replace(name=name), "") for name in "abc"]
     for replica, keys in zip(replicas, ([A, B], [A], [A, B, C]), strict=True):

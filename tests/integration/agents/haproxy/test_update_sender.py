@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.bounds import RESYNC_DURATION_MAX_MS, UNCOMMITTED_ENTRIES_MAX
+from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.cluster import WatchedTableChange
+from rocinante.agents.haproxy.constants import RESYNC_DURATION_MAX_MS, UNCOMMITTED_ENTRIES_MAX
 from rocinante.agents.haproxy.peer import HaproxyPeer
 from rocinante.agents.haproxy.protocol import (
     RESYNC_FINISHED,
@@ -33,7 +33,7 @@ ALL_ENTRIES = {A: b"\2", B: b"\2", C: b"\2"}
 
 
 def test_unsent_updates_count_as_concurrent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "SEND_BATCH_ENTRIES", 1)
+    monkeypatch.setattr(constants, "SEND_BATCH_ENTRIES", 1)
     replica, peer = TableReplica(COUNTERS), HaproxyPeer("lb1", "1")
     sender = UpdateSender(peer, timed=True)
     replica.put([A, B], [b"\1", b"\1"], 0, None)
@@ -59,7 +59,7 @@ def test_entry_with_very_long_ttl_is_sent() -> None:
 
 def test_long_resync_finishes_early_and_remainder_follows(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise HAProxy would close the connection and request another full resync."""
-    monkeypatch.setattr(bounds, "SEND_BATCH_ENTRIES", 1)
+    monkeypatch.setattr(constants, "SEND_BATCH_ENTRIES", 1)
     replica, peer = TableReplica(COUNTERS), HaproxyPeer("lb1", "1")
     replica.put([A, B, C], [b"\1", b"\1", b"\1"], 0, None)
     sender = UpdateSender(peer, timed=True)
@@ -197,7 +197,7 @@ def test_table_clear_removes_uncommitted_entries(lb1: FakeHaproxy, cluster: Memo
 def test_uncommitted_entry_is_reverted_after_timeout(
     lb1: FakeHaproxy, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rocinante.agents.haproxy.bounds.COMMIT_TIMEOUT_MS", 10)
+    monkeypatch.setattr("rocinante.agents.haproxy.constants.COMMIT_TIMEOUT_MS", 10)
     publish_uncommitted(cluster, (1, 2), (2, 2))
     assert lb1.read_updates() == {1: 2, 2: 2}
     assert lb1.read_updates() == {1: 1, 2: 0}

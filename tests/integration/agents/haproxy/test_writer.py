@@ -11,7 +11,7 @@ from rocinante.agents.haproxy.cluster import ChangeListener, StickWriteBatch
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
 from rocinante.agents.haproxy.peer import HaproxyPeer, strip_agent_suffix
 from rocinante.agents.haproxy.writer import PendingUpdateBatch, StickTableWriter, StickWriterGroup
-from rocinante.state.sticks.rows import next_clear_stamp
+from rocinante.state.stick_tables.rows import next_clear_stamp
 from tests.integration.agents.haproxy.fake_peer import COUNTERS
 
 KEY_1, KEY_2, KEY_3 = b"\0\0\0\1", b"\0\0\0\2", b"\0\0\0\3"

@@ -13,7 +13,7 @@ from typing import Any, cast
 import pytest
 
 from rocinante.agents.errors import AgentError
-from rocinante.agents.ratelimit import bounds, config_reload
+from rocinante.agents.ratelimit import config_reload, constants
 from rocinante.agents.ratelimit.config import load_rules
 from rocinante.agents.ratelimit.config_reload import load_rules_in_subprocess, run_in_time_slices
 from rocinante.agents.ratelimit.metrics import RatelimitCounters
@@ -60,7 +60,7 @@ def test_rule_metrics_exist_before_first_hit(path: Path, monkeypatch: pytest.Mon
     asyncio.run(run_in_time_slices(decider.replace_rules(load_rules([path]))))
     assert set(counters.rules) == {("shop", rule) for rule in ("user", "user_ann", "free", "code_404")}
     assert decider.rules.count == 7
-    monkeypatch.setattr(bounds, "PREALLOCATED_METRICS_MAX", 6)
+    monkeypatch.setattr(constants, "PREALLOCATED_METRICS_MAX", 6)
     over_capacity = RatelimitCounters()
     RatelimitDecider(no_client, decider.rules, over_capacity)
     assert not over_capacity.rules, "the capacity is reserved for rules that are hit"

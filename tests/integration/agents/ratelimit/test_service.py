@@ -16,7 +16,7 @@ from typing import Any, cast
 import grpc
 import pytest
 
-from rocinante.agents.ratelimit import bounds
+from rocinante.agents.ratelimit import constants
 from rocinante.agents.ratelimit.config import load_rules
 from rocinante.agents.ratelimit.metrics import RatelimitCounters
 from rocinante.agents.ratelimit.rules import LimitDefinition, TimeUnit
@@ -290,7 +290,7 @@ def test_long_key_counts_fully_but_displays_truncated(service: ServiceRunner) ->
     key = "user=" + "é" * 100_000
     assert [service.send_request(key).overall_code for _ in range(4)] == [OK, OK, OK, OVER]
     assert service.send_request(f"{key}e").overall_code == OK, "this is a different key"
-    assert len(service.limits.rejections[-1][1]) <= 4 * bounds.DISPLAY_BYTES_MAX
+    assert len(service.limits.rejections[-1][1]) <= 4 * constants.DISPLAY_BYTES_MAX
 
 
 def test_near_limit_hits_are_counted(service: ServiceRunner) -> None:
@@ -382,7 +382,7 @@ def test_repeated_header_counts_equal_values_once(service: ServiceRunner) -> Non
 
 
 def test_repeated_header_over_value_limit_is_rejected(service: ServiceRunner) -> None:
-    values = [str(n) for n in range(bounds.HEADER_VALUES_MAX + 1)]
+    values = [str(n) for n in range(constants.HEADER_VALUES_MAX + 1)]
     assert status_with_headers(service, "/auth/shop?user=@x-user", *values[1:]) == 200
     assert status_with_headers(service, "/auth/shop?user=@x-user", *values) == 403
     assert status_with_headers(service, "/limit/shop?user=@x-user", *values) == 400

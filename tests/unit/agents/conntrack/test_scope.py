@@ -10,7 +10,7 @@ import pytest
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.audit import ClusterProbe
-from rocinante.agents.conntrack.bounds import PROBE_INTERVAL_S, PROBE_TIMEOUT_S
+from rocinante.agents.conntrack.constants import PROBE_INTERVAL_S, PROBE_TIMEOUT_S
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
 from rocinante.agents.conntrack.installer import FlowInstaller

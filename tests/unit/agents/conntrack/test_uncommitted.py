@@ -9,7 +9,7 @@ from typing import cast
 import pytest
 
 from rocinante.agents.conntrack.audit import FlowAuditor
-from rocinante.agents.conntrack.bounds import ENDED_FLOW_TIMEOUT_S
+from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S
 from rocinante.agents.conntrack.convert import encode_records, entry_to_record, get_batch_kind
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry

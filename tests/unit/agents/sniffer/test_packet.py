@@ -7,8 +7,8 @@ import struct
 
 import pytest
 
-from rocinante.agents.sniffer.bounds import DEDUP_PACKETS_MAX
 from rocinante.agents.sniffer.capture import PacketDeduplicator
+from rocinante.agents.sniffer.constants import DEDUP_PACKETS_MAX
 from rocinante.agents.sniffer.packet import LINK_LAYERS, CapturedPacket, MalformedPacket, UnsupportedPacket, get_decoder
 from rocinante.agents.sniffer.sniffer import ClusterEndpointResolver
 from rocinante.flows import format_endpoint

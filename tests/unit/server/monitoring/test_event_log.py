@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from rocinante.formats.health import Alert, ClusterEvent, HealthLevel
-from rocinante.server.monitoring import bounds
+from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.event_log import EventBatch, EventLog, deduplicate_events
 from rocinante.server.monitoring.reports import HealthReport, decode_report, encode_report
 
@@ -38,7 +38,7 @@ def test_event_timestamps_are_unique_per_node() -> None:
 
 def test_events_propagate_through_intermediate_node() -> None:
     log1, log2, log3 = (EventLog(number) for number in (1, 2, 3))
-    for at_ms in range(1, 3 * bounds.REPORT_EVENTS_MAX):
+    for at_ms in range(1, 3 * constants.REPORT_EVENTS_MAX):
         log3.record(make_event(3, at_ms))
     exchange_reports(log2, log3)
     log2.record(make_event(2, 5))
@@ -48,7 +48,7 @@ def test_events_propagate_through_intermediate_node() -> None:
         exchange_reports(log1, log2)  # node 1 never receives a report from node 3 directly
         rounds += 1
         assert rounds < 10
-    assert len(log1.events_since(0)) == 3 * bounds.REPORT_EVENTS_MAX
+    assert len(log1.events_since(0)) == 3 * constants.REPORT_EVENTS_MAX
     assert log1.events_missing_from_peers([log2.latest_timestamps(), log3.latest_timestamps()]) == EventBatch()
 
 
@@ -83,8 +83,8 @@ def test_reload_restores_events_and_skips_torn_line(tmp_path: Path) -> None:
 
 
 def test_file_and_memory_size_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "EVENTS_MAX", 20)
-    monkeypatch.setattr(bounds, "EVENTS_FILE_LINES_MAX", 40)
+    monkeypatch.setattr(constants, "EVENTS_MAX", 20)
+    monkeypatch.setattr(constants, "EVENTS_FILE_LINES_MAX", 40)
     log = EventLog(1)
     log.attach_file(tmp_path / "events")
     for at_ms in range(1, 100):
@@ -154,8 +154,8 @@ def test_log_without_file_buffers_no_writes() -> None:
 
 def test_long_events_are_split_across_reports() -> None:
     """An oversized report is discarded, so its sender would never appear to report again."""
-    current, lagging, text = EventLog(1), EventLog(2), "ü" * bounds.TEXT_CHARACTERS_MAX
-    for at_ms in range(1, bounds.REPORT_EVENTS_MAX + 1):
+    current, lagging, text = EventLog(1), EventLog(2), "ü" * constants.TEXT_CHARACTERS_MAX
+    for at_ms in range(1, constants.REPORT_EVENTS_MAX + 1):
         current.record(make_event(1, at_ms, text))
     alerts = tuple(Alert("alarm", HealthLevel.WARN, f"node{number}", text) for number in range(20))
     for _ in range(10):

@@ -9,7 +9,7 @@ import pytest
 
 from rocinante.formats.health import BACKEND_GROWN
 from rocinante.server.interfaces import LinkState, LinkView
-from rocinante.server.monitoring import bounds
+from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.anomalies import BackendSurge
 from rocinante.server.monitoring.health_checks import check_links
 from tests.support.local_node import LocalNode
@@ -37,7 +37,7 @@ def test_unreached_peer_is_recorded_after_grace_period(tmp_path: Path, monkeypat
     with LocalNode() as node:
         status, monitor = replace(node.status(), peers=(unreached_peer,)), host.start_monitor(node, tmp_path)
         host.sync_cluster_time()
-        for uptime_ms, is_recorded in ((bounds.STARTUP_GRACE_MS, False), (bounds.CONNECT_GRACE_MS, True)):
+        for uptime_ms, is_recorded in ((constants.STARTUP_GRACE_MS, False), (constants.CONNECT_GRACE_MS, True)):
             monkeypatch.setattr(node, "status", lambda uptime_ms=uptime_ms: replace(status, uptime_ms=uptime_ms))
             monitor.run_checks()
             assert "node2 is not responding" in monitor.health_summary().text

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from rocinante.error_fragments import Alarm
 from rocinante.formats.agents import AGENT_SILENT_MS, AgentView
 from rocinante.formats.health import BACKEND_GROWN, Alert, HealthLevel, HealthSummary
-from rocinante.protocol_texts import Alarm
 from rocinante.server.interfaces import ClusterMember, LinkState, LinkView, NodeStatus, PeerView
 from rocinante.server.monitoring.alert_catalog import ALERT_DEFINITIONS, alert_from_alarm
 from rocinante.server.monitoring.health_checks import (

@@ -10,7 +10,7 @@ import pytest
 from rocinante.formats.health import ClusterEvent, HealthLevel
 from rocinante.runtime_env import RuntimeEnv
 from rocinante.server.interfaces import LinkState, LinkView
-from rocinante.server.monitoring import ClusterMonitor, bounds
+from rocinante.server.monitoring import ClusterMonitor, constants
 from rocinante.server.monitoring.event_log import EventBatch
 from rocinante.server.monitoring.reports import HealthReport, decode_report
 from tests.support.local_node import LocalNode
@@ -25,7 +25,7 @@ class FakeClock:
 
 
 def skip_startup_grace(node: LocalNode) -> None:
-    node._started_s -= bounds.STARTUP_GRACE_MS
+    node._started_s -= constants.STARTUP_GRACE_MS
 
 
 def test_link_downtime_survives_leader_change() -> None:
@@ -88,9 +88,9 @@ def test_no_leader_reported_after_election_grace_period(monkeypatch: pytest.Monk
 
         assert reported_alert_kinds() == []
         assert "there is no leader" in monitor.health_summary().text
-        host.elapsed_s += bounds.STARTUP_GRACE_MS / 1000
+        host.elapsed_s += constants.STARTUP_GRACE_MS / 1000
         assert reported_alert_kinds() == []
-        host.elapsed_s += bounds.ELECTION_GRACE_MS / 1000
+        host.elapsed_s += constants.ELECTION_GRACE_MS / 1000
         assert reported_alert_kinds() == ["no-leader"]
 
 
@@ -117,7 +117,7 @@ def test_stale_peer_report_makes_health_unknown(monkeypatch: pytest.MonkeyPatch)
             return monitor.health_summary().level
 
         assert receive_report(1) is HealthLevel.GOOD
-        time.now_s += bounds.REPORT_STALE_S + 1
+        time.now_s += constants.REPORT_STALE_S + 1
         assert receive_report(1) is HealthLevel.UNKNOWN
         assert "node2" in monitor.health_summary().text
         assert receive_report(2) is HealthLevel.GOOD

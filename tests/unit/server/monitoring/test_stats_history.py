@@ -10,7 +10,7 @@ import pytest
 
 from rocinante.errors import InvalidArgument
 from rocinante.formats.health import NODE_METRIC_NAMES
-from rocinante.server.monitoring import bounds
+from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.event_log import replace_file
 from rocinante.server.monitoring.stats_history import COARSE, FINE, MetricsHistory
 
@@ -65,9 +65,9 @@ def test_history_reloads_and_ignores_truncated_file(tmp_path: Path) -> None:
 
 def test_history_size_is_limited_with_many_nodes() -> None:
     history = MetricsHistory()
-    for node in range(2 * bounds.HISTORY_NODES_MAX):
+    for node in range(2 * constants.HISTORY_NODES_MAX):
         history.add(node, START_MS, [1.0])
-    assert len(history.encode()) < bounds.HISTORY_NODES_MAX * 170_000
+    assert len(history.encode()) < constants.HISTORY_NODES_MAX * 170_000
 
 
 def test_unknown_metric_name_is_rejected() -> None:

@@ -6,13 +6,13 @@ import logging
 
 import pytest
 
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
 
 EPOCH_MS = 1_800_000_000_000
 HOUR_MS = 3_600_000
 YEAR_MS = 365 * 24 * HOUR_MS
-HOLD_MS = bounds.CLOCK_HOLD_MS
+HOLD_MS = constants.CLOCK_HOLD_MS
 
 
 class SimulatedHost:
@@ -108,11 +108,11 @@ def test_cluster_time_runs_between_half_and_double_speed(jump_ms: int) -> None:
     host = make_leader()
     host.jumped_ms += jump_ms
     before = host.now
-    while abs(host.clock.offset_ms) > bounds.CLOCK_SLEW_OFFSET_MAX_MS:
+    while abs(host.clock.offset_ms) > constants.CLOCK_SLEW_OFFSET_MAX_MS:
         now = host.advance(1_000)
         assert 500 <= now - before <= 2_000
         before = now
-        assert host.clock.alarm or abs(host.clock.offset_ms) < bounds.CLOCK_JUMP_THRESHOLD_MS
+        assert host.clock.alarm or abs(host.clock.offset_ms) < constants.CLOCK_JUMP_THRESHOLD_MS
     host.advance(2_000)
     assert not host.clock.alarm
 
@@ -301,7 +301,7 @@ def test_leader_with_stale_time_converges_at_double_speed() -> None:
     assert host.advance(5_000) == 20_000, "at most double speed, so no flow expires before half of its timeout"
     assert not host.clock.alarm
     assert host.advance(5_000) == 28_100, "the last second is slewed"
-    host.jumped_ms += bounds.CLOCK_JUMP_THRESHOLD_MS + 1_000
+    host.jumped_ms += constants.CLOCK_JUMP_THRESHOLD_MS + 1_000
     assert host.advance(5_000) == 33_100, "a larger offset counts as a jump"
     assert host.clock.alarm
 

@@ -10,7 +10,7 @@ import pytest
 
 from rocinante.config import StorageOptions
 from rocinante.raft.leader import LeaderState
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.persistence.compaction import LogCompactor
 from rocinante.server.node.requests.admission import AdmissionControl
 from tests.fuzz.manual_node import CONFIG
@@ -55,7 +55,7 @@ def test_compaction_keeps_entries_for_lagging_follower(leader: InMemoryNode) -> 
 
 
 def test_retained_entries_are_limited_to_snapshot_size(leader: InMemoryNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "COMPACT_CATCH_UP_BYTES_MIN", 0)
+    monkeypatch.setattr(constants, "COMPACT_CATCH_UP_BYTES_MIN", 0)
     assert compact_log(leader, 20 * (ENTRY_BYTES + 24)) == leader.raft.log.last_index - 19
 
 

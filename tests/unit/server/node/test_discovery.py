@@ -16,7 +16,7 @@ from rocinante.config import ClaimError, ClusterConfig, NodeConfig, claim_node
 from rocinante.net.resolver import RESOLVER
 from rocinante.server.daemon import discovery, startup_probe
 from rocinante.server.daemon.discovery import LineageResponse, claim_node_with_retry, discover_lineage
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from tests.support import fake_resolver
 from tests.support.fake_resolver import FakeDns
 from tests.unit.config.helpers import loopback_config
@@ -92,7 +92,7 @@ def test_waiting_node_releases_address_owned_by_peer(monkeypatch: pytest.MonkeyP
             super().sleep(0)
 
     monkeypatch.setattr(startup_probe, "primary_addresses", lambda: ["127.0.0.1"])
-    monkeypatch.setattr(bounds, "ADDRESS_LOOKUP_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(constants, "ADDRESS_LOOKUP_TIMEOUT_S", 60.0)
     records = fake_resolver.install_fake_dns(monkeypatch)
     steps = ConnectingClock(records, {"node2": ("127.0.0.1",)}, {"node1": ("127.0.0.1",), "node2": ("127.0.0.2",)})
     monkeypatch.setattr(discovery, "time", steps)
@@ -142,8 +142,8 @@ def test_running_node_listens_on_new_hostname_address(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     records = fake_resolver.install_fake_dns(monkeypatch, node1="127.0.0.1")
-    monkeypatch.setattr(bounds, "ADDRESS_POLL_S", 0.0)
-    monkeypatch.setattr(bounds, "ADDRESS_LOOKUP_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(constants, "ADDRESS_POLL_S", 0.0)
+    monkeypatch.setattr(constants, "ADDRESS_LOOKUP_TIMEOUT_S", 60.0)
     grpc, rest = list[str](), list[str]()
 
     def open_rest(address: str) -> None:

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 from rocinante.raft.types import NONE, Message, MessageType, RaftRole
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.consensus.driver import RaftDriver
 from rocinante.server.node.consensus.leadership import FastFailover
 
 LAST_INDEX = 7
 ELECTION_TICKS = 50
-STEP_S = bounds.FAILOVER_DELAY_STEP_MS / 1000
-DELAY_MIN_S, DELAY_MAX_S = bounds.FAILOVER_DELAY_MS_MIN / 1000, bounds.FAILOVER_DELAY_MS_MAX / 1000
+STEP_S = constants.FAILOVER_DELAY_STEP_MS / 1000
+DELAY_MIN_S, DELAY_MAX_S = constants.FAILOVER_DELAY_MS_MIN / 1000, constants.FAILOVER_DELAY_MS_MAX / 1000
 
 
 class FakeLoop:
@@ -114,7 +114,7 @@ def test_campaign_retries_are_spaced_and_limited() -> None:
     driver, core, loop = make_follower(2, 1)
     driver.on_peer_exit(1)
     loop.run(60)
-    assert len(core.campaigns) == bounds.FAILOVER_CAMPAIGNS_MAX
+    assert len(core.campaigns) == constants.FAILOVER_CAMPAIGNS_MAX
     pauses = [later - earlier for earlier, later in zip(core.campaigns, core.campaigns[1:], strict=False)]
     assert min(pauses) > 3 * STEP_S, "the other followers must get their turns between retries"
 

@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from rocinante.errors import EXIT_STORAGE, StorageError
-from rocinante.server.node import bounds, fatal
+from rocinante.server.node import constants, fatal
 from rocinante.server.node.fatal import abort_process
 
 
@@ -36,7 +36,7 @@ def test_failure_callbacks_receive_error() -> None:
 
 
 def test_hanging_callback_does_not_block_exit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "FAILURE_NOTIFY_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(constants, "FAILURE_NOTIFY_TIMEOUT_S", 0.01)
     release = threading.Event()
 
     def wait(_error: Exception) -> None:

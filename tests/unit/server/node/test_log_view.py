@@ -6,11 +6,11 @@ import pytest
 
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
 from rocinante.raft.types import EntryKind, RaftEntry
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.consensus.log_view import LogTail, describe_entry
 from rocinante.state import command
 from rocinante.state.command import CommandKind
-from rocinante.state.links.commands import (
+from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
     LinkSetAction,
     encode_incarnation,
@@ -19,8 +19,8 @@ from rocinante.state.links.commands import (
     encode_link_sweep,
     encode_link_takeover,
 )
+from rocinante.tables.datacenter_links import LinkPosition
 from rocinante.tables.flow_commands import RowRange, encode_delete, encode_delete_where, encode_expire, encode_put
-from rocinante.tables.links import LinkPosition
 
 
 def describe_command(kind: CommandKind, body: bytes) -> str:
@@ -100,8 +100,8 @@ def make_entry(index: int, term: int = 1, size: int = 10) -> RaftEntry:
 
 
 def test_log_tail_is_bounded_and_follows_truncation(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "LOG_TAIL_ENTRIES_MAX", 4)
-    monkeypatch.setattr(bounds, "LOG_TAIL_BYTES_MAX", 100)
+    monkeypatch.setattr(constants, "LOG_TAIL_ENTRIES_MAX", 4)
+    monkeypatch.setattr(constants, "LOG_TAIL_BYTES_MAX", 100)
     tail = LogTail()
     tail.add([make_entry(index) for index in range(1, 7)])
     assert [item.index for item in tail.list_entries()] == [3, 4, 5, 6]

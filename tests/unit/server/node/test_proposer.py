@@ -18,7 +18,7 @@ from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
 from rocinante.raft.types import ProposalDropped
 from rocinante.server.interfaces import SessionRequestId
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.requests.admission import AdmissionControl, Proposal
 from rocinante.server.node.requests.proposer import Proposer
 from rocinante.server.node.requests.quotas import QuotaManager
@@ -153,7 +153,7 @@ def test_only_overdue_proposals_are_resent() -> None:
     between_s = time.monotonic()
     later = harness.add()
     harness.proposer.process_queue()
-    harness.proposer.sweep(between_s + bounds.FORWARD_RETRY_S)
+    harness.proposer.sweep(between_s + constants.FORWARD_RETRY_S)
     harness.proposer.process_queue()
     forwards = [list(frame.forward.commands) for _, frame in harness.frames]
     assert forwards == [encoded_commands(lost, aborted), encoded_commands(later), encoded_commands(lost)]

@@ -14,7 +14,7 @@ from rocinante.config.model import IngressLimits
 from rocinante.errors import ResourceExhausted
 from rocinante.flows import packed
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.server.node import bounds as node_bounds
+from rocinante.server.node import constants as node_constants
 from rocinante.server.node.requests.admission import AdmissionControl
 from rocinante.server.node.requests.quotas import QuotaManager
 from rocinante.state import command
@@ -154,7 +154,7 @@ def test_log_ratio_depends_on_free_disk_space(monkeypatch: pytest.MonkeyPatch) -
     def log_ratio(free_bytes: int | None) -> float:
         return make_quotas(free_bytes=free_bytes).max_log_ratio(limits.MIB)
 
-    assert log_ratio(None) == node_bounds.SNAPSHOT_LOG_RATIO_LOW_SPACE, "the whole log is in memory"
+    assert log_ratio(None) == node_constants.SNAPSHOT_LOG_RATIO_LOW_SPACE, "the whole log is in memory"
     monkeypatch.setattr(MemoryLog, "entry_cache_bytes", 64)
-    assert log_ratio(None) == log_ratio(RESERVE_BYTES + limits.MIB) == node_bounds.SNAPSHOT_LOG_RATIO
-    assert log_ratio(RESERVE_BYTES + limits.MIB - 1) == node_bounds.SNAPSHOT_LOG_RATIO_LOW_SPACE
+    assert log_ratio(None) == log_ratio(RESERVE_BYTES + limits.MIB) == node_constants.SNAPSHOT_LOG_RATIO
+    assert log_ratio(RESERVE_BYTES + limits.MIB - 1) == node_constants.SNAPSHOT_LOG_RATIO_LOW_SPACE

@@ -18,7 +18,7 @@ from rocinante.limits import MIB
 from rocinante.raft.types import MembershipConfig, SnapshotMeta
 from rocinante.runtime_env import RuntimeEnv
 from rocinante.server.interfaces import ClusterMember
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.bootstrap import member_from_config
 from rocinante.server.node.persistence.apply import ApplyCallback
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
@@ -197,7 +197,7 @@ def test_small_snapshot_without_keys_is_due_earlier(
     keys.is_in_snapshot = True
     flows_bytes = 0
     monkeypatch.setattr(unsaved.state, "get_flow_size_bytes", lambda: flows_bytes)
-    threshold = bounds.SNAPSHOT_AFTER_KEY_BYTES
+    threshold = constants.SNAPSHOT_AFTER_KEY_BYTES
     with run_snapshotter(unsaved, tmp_path / "data", compact_entries=1000, compact_bytes=10 * threshold) as (
         _,
         snapshotter,
@@ -249,13 +249,13 @@ def test_snapshot_pause_matches_work_time_within_limit(tmp_path: Path, monkeypat
         snapshotter._env = RuntimeEnv(monotonic=lambda: now_s)
         monkeypatch.setattr(snapshotter._stopped, "wait", record_pause)
         since = snapshotter._throttle(0.0)
-        now_s = bounds.SNAPSHOT_TIME_SLICE_S / 2
+        now_s = constants.SNAPSHOT_TIME_SLICE_S / 2
         assert snapshotter._throttle(since) == since == 0.0
-        now_s = bounds.SNAPSHOT_TIME_SLICE_S * 2
+        now_s = constants.SNAPSHOT_TIME_SLICE_S * 2
         assert snapshotter._throttle(since) == now_s
         now_s = 60.0
         assert snapshotter._throttle(since) == now_s
-    assert pauses == [bounds.SNAPSHOT_TIME_SLICE_S * 2, bounds.SNAPSHOT_PAUSE_MAX_S]
+    assert pauses == [constants.SNAPSHOT_TIME_SLICE_S * 2, constants.SNAPSHOT_PAUSE_MAX_S]
 
 
 @pytest.fixture

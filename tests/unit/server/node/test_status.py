@@ -11,7 +11,7 @@ from rocinante.formats.agents import AgentState, AgentView
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.server.api.rest.metrics import parse_sample
 from rocinante.server.interfaces import ClusterMember
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.status import AgentRegistry, _peer_metrics, build_peer_views
 from rocinante.server.peers.transport import PeerReportTimer
 
@@ -105,7 +105,7 @@ def test_agent_state_follows_reports_and_silence(agents: AgentRegistry) -> None:
     ]
     agents.record_exit(2)
     assert [view.host for view in agents.list_reports()] == ["b"]
-    set_time(40 + bounds.AGENT_REPORT_TTL_S)
+    set_time(40 + constants.AGENT_REPORT_TTL_S)
     agents.record_report(make_agent(3))
     assert [view.instance for view in agents.list_reports()] == [3]
 
@@ -121,7 +121,7 @@ def test_restarted_agent_replaces_silent_instance(agents: AgentRegistry) -> None
 
 
 def test_full_registry_evicts_oldest_agent(agents: AgentRegistry, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "AGENTS_MAX", 2)
+    monkeypatch.setattr(constants, "AGENTS_MAX", 2)
     for instance in (1, 2, 1, 3):
         agents.record_report(make_agent(instance, str(instance)))
     assert [view.instance for view in agents.list_reports()] == [1, 3], (

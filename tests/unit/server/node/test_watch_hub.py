@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 from rocinante.errors import OutOfRange, ResourceExhausted, Unavailable
-from rocinante.server.node import bounds
+from rocinante.server.node import constants
 from rocinante.server.node.persistence.watch import EVICTION_BATCH_MAX, WatchHub
 from rocinante.state.events import AppliedEvents
 
@@ -44,7 +44,7 @@ def test_new_watch_receives_no_past_events() -> None:
 def test_slow_watcher_continues_within_history() -> None:
     hub = make_hub(0)
     slow, fast = hub.watch(0, 1), hub.watch(0, 1)
-    for index in range(2, 2 + bounds.WATCH_HISTORY_ENTRIES_MAX):
+    for index in range(2, 2 + constants.WATCH_HISTORY_ENTRIES_MAX):
         hub.publish(make_events(index))
         assert fast.get(0) is not None
     assert (hub.fell_behind_count, hub.count) == (0, 2)
@@ -55,7 +55,7 @@ def test_slow_watcher_continues_within_history() -> None:
 def test_watcher_behind_history_fails_and_is_removed() -> None:
     hub = make_hub(0)
     slow, fast = hub.watch(0, 1), hub.watch(0, 1)
-    for index in range(2, 3 + bounds.WATCH_HISTORY_ENTRIES_MAX):
+    for index in range(2, 3 + constants.WATCH_HISTORY_ENTRIES_MAX):
         hub.publish(make_events(index))
         assert fast.get(0) is not None
     assert (hub.fell_behind_count, hub.count) == (1, 1)
@@ -67,22 +67,22 @@ def test_watcher_behind_history_fails_and_is_removed() -> None:
 def test_large_event_evicts_history_incrementally() -> None:
     """Otherwise the apply thread would have to free thousands of events at once."""
     hub = make_hub(100)
-    hub.publish(make_events(102, bounds.WATCH_HISTORY_BYTES_MAX))
+    hub.publish(make_events(102, constants.WATCH_HISTORY_BYTES_MAX))
     history_sizes = [len(hub.history)]
     for index in range(103, 203):
         hub.publish(make_events(index))
         history_sizes.append(len(hub.history))
     assert 0 < max(before - after for before, after in pairwise(history_sizes)) < EVICTION_BATCH_MAX
-    assert hub.history_bytes <= bounds.WATCH_HISTORY_BYTES_MAX
+    assert hub.history_bytes <= constants.WATCH_HISTORY_BYTES_MAX
 
 
 def test_history_holds_only_one_oversized_event() -> None:
     hub = make_hub(0)
     watch = hub.watch(0, 1)
-    hub.publish(make_events(2, bounds.WATCH_HISTORY_BYTES_MAX + 1))
+    hub.publish(make_events(2, constants.WATCH_HISTORY_BYTES_MAX + 1))
     assert watch.get(0) is not None
-    hub.publish(make_events(3, bounds.WATCH_HISTORY_BYTES_MAX // 2 + 1))
-    hub.publish(make_events(4, bounds.WATCH_HISTORY_BYTES_MAX // 2 + 1))
+    hub.publish(make_events(3, constants.WATCH_HISTORY_BYTES_MAX // 2 + 1))
+    hub.publish(make_events(4, constants.WATCH_HISTORY_BYTES_MAX // 2 + 1))
     with pytest.raises(OutOfRange, match="fell too far behind"):
         watch.get(0)
 
@@ -118,7 +118,7 @@ def test_watch_skips_events_at_its_start_index() -> None:
     ],
 )
 def test_watch_rejects_index_outside_history(case: str, from_index: int, message: str) -> None:
-    count = bounds.WATCH_HISTORY_ENTRIES_MAX + 100
+    count = constants.WATCH_HISTORY_ENTRIES_MAX + 100
     with pytest.raises(OutOfRange, match=message):
         make_hub(count).watch(from_index, count + 1)
 
@@ -126,7 +126,7 @@ def test_watch_rejects_index_outside_history(case: str, from_index: int, message
 def test_history_is_limited_in_bytes() -> None:
     hub = make_hub(0)
     for index in range(2, 12):
-        hub.publish(make_events(index, bounds.WATCH_HISTORY_BYTES_MAX // 4))
+        hub.publish(make_events(index, constants.WATCH_HISTORY_BYTES_MAX // 4))
     assert [hub.watch(from_index, 11) for from_index in (8, 9, 10)]
     with pytest.raises(OutOfRange):
         hub.watch(6, 11)
@@ -155,7 +155,7 @@ def test_shutdown_is_reported_after_pending_events() -> None:
 
 
 def test_watcher_count_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "WATCHERS_MAX", 2)
+    monkeypatch.setattr(constants, "WATCHERS_MAX", 2)
     hub = make_hub(0)
     first, _ = hub.watch(0, 1), hub.watch(0, 1)
     with pytest.raises(ResourceExhausted):

@@ -15,7 +15,7 @@ from typing import Final
 
 from rocinante import limits
 from rocinante.errors import RocinanteError, StorageError
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.etcd.watcher import EtcdWatcher, KeyWaiterIndex, is_arbitrary_range
 from rocinante.server.interfaces import NodePort, NodeWatch
 from rocinante.state.events import AppliedEvents
@@ -49,7 +49,7 @@ class IdleWatchStreamParker:
 
     def stream_closed(self) -> None:
         self._stream_count -= 1
-        if self._stream_count < bounds.WATCH_PARKING_STREAMS_MIN:
+        if self._stream_count < constants.WATCH_PARKING_STREAMS_MIN:
             self._stop_parking()
 
     def park(
@@ -57,7 +57,7 @@ class IdleWatchStreamParker:
     ) -> ParkedWatchStream | None:
         """Parks a stream if that is possible and worthwhile, and otherwise returns None. The caller must `resume` the
         stream before it reads from `source` again."""
-        if self._stream_count < bounds.WATCH_PARKING_STREAMS_MIN or any(map(is_arbitrary_range, watchers)):
+        if self._stream_count < constants.WATCH_PARKING_STREAMS_MIN or any(map(is_arbitrary_range, watchers)):
             return None
         if self._source is None:
             try:
@@ -98,7 +98,7 @@ class IdleWatchStreamParker:
     def _process_log_entries(self) -> None:
         self._is_scheduled = False
         try:
-            for _ in range(bounds.WATCH_DRAIN_ENTRIES_MAX):
+            for _ in range(constants.WATCH_DRAIN_ENTRIES_MAX):
                 if self._source is None or (events := self._source.get(0.0)) is None:
                     return
                 self._wake_affected_streams(events)

@@ -27,7 +27,7 @@ from rocinante.net.metadata import Metadata
 from rocinante.net.server_call import IncomingCall
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, RpcMethod, session_from_metadata
 from rocinante.server.api.grpc.etcd.service import (
     REQUIRE_LEADER_METADATA,
@@ -140,11 +140,11 @@ async def _write_chunk(ctx: GrpcContext, chunk: bytes) -> None:
     """Sends one chunk of a large Range response. Raises Unavailable if the client stalls, because the range's keys
     cannot be compacted during the transfer."""
     try:
-        async with asyncio.timeout(bounds.RANGE_STALL_TIMEOUT_S):
+        async with asyncio.timeout(constants.RANGE_STALL_TIMEOUT_S):
             await ctx.incoming.write_part(chunk)
     except TimeoutError:
         raise Unavailable(
-            f"the client has not read any of the response for {bounds.RANGE_STALL_TIMEOUT_S:g} s"
+            f"the client has not read any of the response for {constants.RANGE_STALL_TIMEOUT_S:g} s"
         ) from None
 
 

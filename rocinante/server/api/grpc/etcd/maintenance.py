@@ -12,10 +12,10 @@ from threading import Event
 from typing import Final
 from urllib.parse import urlsplit
 
+from rocinante.error_fragments import Alarm
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.protocol_texts import Alarm
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, RpcMethod
 from rocinante.server.api.grpc.etcd.service import EtcdService
 from rocinante.server.api.grpc.etcd.snapshot_db import EtcdSnapshotStream, compute_keys_hash
@@ -137,7 +137,7 @@ class MaintenanceService(EtcdService):
     async def snapshot(self, ctx: GrpcContext, _request: pb.SnapshotRequest) -> None:
         """Streams the keys as an etcd database file. Overwritten values are retained, on disk or in memory, until a
         slow client has read it."""
-        if self._active_snapshots >= bounds.ETCD_SNAPSHOTS_MAX:
+        if self._active_snapshots >= constants.ETCD_SNAPSHOTS_MAX:
             raise ResourceExhausted(
                 f"{self._active_snapshots} etcd snapshot downloads are already in progress: retry later"
             )

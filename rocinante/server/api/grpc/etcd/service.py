@@ -21,7 +21,7 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import Message
 
-from rocinante import protocol_texts
+from rocinante import error_fragments
 from rocinante.errors import Code, InvalidArgument, OutcomeUnknown, RocinanteError, Unauthenticated
 from rocinante.net.metadata import Metadata
 from rocinante.pb.etcd import rpc_pb2
@@ -94,7 +94,7 @@ class EtcdService(GrpcService):
 
 
 NO_LEADER: Final = "etcdserver: no leader"
-TIMED_OUT: Final = protocol_texts.ETCD_TIMED_OUT
+TIMED_OUT: Final = error_fragments.ETCD_TIMED_OUT
 LEADER_FAILED: Final = f"{TIMED_OUT}, possibly due to previous leader failure"
 REQUIRE_LEADER_METADATA: Final = ("hasleader", "true")
 ETCD_PATH_PREFIXES: Final = ("/etcdserverpb.", "/v3lockpb.", "/v3electionpb.")

@@ -21,7 +21,7 @@ from typing import Final
 from rocinante import limits
 from rocinante.errors import OutOfRange, ResourceExhausted, RocinanteError, StorageError, Unavailable
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, RpcMethod
 from rocinante.server.api.grpc.etcd.idle_watches import IdleWatchStreamParker, ParkedWatchStream
 from rocinante.server.api.grpc.etcd.service import NO_LEADER, EtcdService, fill_header, format_cancel_reason
@@ -103,7 +103,7 @@ class _EtcdWatchStream:
         self._state = shared.node.state
         self._loop = asyncio.get_running_loop()
         self._requests: asyncio.Queue[rpc_pb2.WatchRequest | RocinanteError | None] = asyncio.Queue(
-            bounds.WATCH_REQUESTS_MAX
+            constants.WATCH_REQUESTS_MAX
         )
         self._wake = WakeupEvent()
         self._thread_id = get_ident()
@@ -166,7 +166,7 @@ class _EtcdWatchStream:
             known_revision = min((watcher.known_revision for watcher in self._progress_watchers.values()), default=inf)
             self._is_idle, self._progress_due_revision = (
                 not self._is_progress_requested,
-                known_revision + bounds.WATCH_IDLE_REVISIONS_MAX,
+                known_revision + constants.WATCH_IDLE_REVISIONS_MAX,
             )
             parked = self._park()
             try:
@@ -183,7 +183,7 @@ class _EtcdWatchStream:
     def _park(self) -> ParkedWatchStream | None:
         """Parks the stream if only an event or a request can give it work. Returns None if it was not parked."""
         is_idle = self._is_idle and self._unsent_events is None and not (self._progress_watchers or self._wake.is_set)
-        if not is_idle or self._source is None or len(self._watchers) > bounds.WATCH_PARKING_WATCHES_MAX:
+        if not is_idle or self._source is None or len(self._watchers) > constants.WATCH_PARKING_WATCHES_MAX:
             return None
         parked = self._parker.park(self._source, list(self._watchers.values()), self._wake)
         self._is_idle = parked is None  # a paused source must not be read
@@ -225,7 +225,7 @@ class _EtcdWatchStream:
             await self._reject_watch(f"key: must be at most {limits.KEY_BYTES_MAX} bytes long")
         else:
             watcher.id = watcher.id or self._allocate_watch_id()
-            watcher.progress_due_s = self._loop.time() + bounds.WATCH_PROGRESS_INTERVAL_S
+            watcher.progress_due_s = self._loop.time() + constants.WATCH_PROGRESS_INTERVAL_S
             # Some clients (etcd3 on npm) resume after this revision, so a watch that starts in the history must not
             # report the store's current one.
             await self._send(WatchResponse(watch_id=watcher.id, created=True), watcher.known_revision)
@@ -334,7 +334,7 @@ class _EtcdWatchStream:
         watch was open before that page was read."""
         was_source_open = self._source is not None
         try:
-            query = watcher.next_revision, watcher.key, watcher.range_end, bounds.WATCH_PAGE_EVENTS_MAX
+            query = watcher.next_revision, watcher.key, watcher.range_end, constants.WATCH_PAGE_EVENTS_MAX
             page = await self._shared.read_keys(lambda: self._state.kv_events_since(*query), is_cheap=False)
         except OutOfRange:
             await self._cancel_watch(watcher, COMPACTED, self._state.compacted_revision)
@@ -363,7 +363,7 @@ class _EtcdWatchStream:
         try:
             # Read no more than can be sent at once, because events buffered here do not count toward the limit of the
             # node's queue.
-            while entry_count < bounds.WATCH_DRAIN_ENTRIES_MAX and size < bounds.WATCH_RESPONSE_BYTES_MAX:
+            while entry_count < constants.WATCH_DRAIN_ENTRIES_MAX and size < constants.WATCH_RESPONSE_BYTES_MAX:
                 events, self._unsent_events = self._unsent_events or source.get(0.0), None
                 if events is None:
                     break
@@ -377,7 +377,7 @@ class _EtcdWatchStream:
             return True
         if changes:
             await self._send_live_changes(changes, is_large=size > _INLINE_BYTES_MAX)
-        return entry_count == bounds.WATCH_DRAIN_ENTRIES_MAX or size >= bounds.WATCH_RESPONSE_BYTES_MAX
+        return entry_count == constants.WATCH_DRAIN_ENTRIES_MAX or size >= constants.WATCH_RESPONSE_BYTES_MAX
 
     async def _send_live_changes(self, changes: list[KvChanges], *, is_large: bool) -> None:
         up_to_revision = max(self._seen_revision, changes[-1].revision)
@@ -425,7 +425,7 @@ class _EtcdWatchStream:
             update, body = encoded
             await self._send(WatchResponse(), update.revision, body)
             watcher.mark_sent(update)
-            watcher.progress_due_s = self._loop.time() + bounds.WATCH_PROGRESS_INTERVAL_S
+            watcher.progress_due_s = self._loop.time() + constants.WATCH_PROGRESS_INTERVAL_S
             sent_bytes += len(body)
             if bytes_max is not None and sent_bytes > bytes_max and not update.fragment:
                 return update.revision == up_to_revision
@@ -447,7 +447,7 @@ class _EtcdWatchStream:
                 continue
             watcher.advance_to(self._seen_revision)
             if watcher.progress_due_s <= now_s or watcher.needs_progress(compacted):
-                watcher.progress_due_s = now_s + bounds.WATCH_PROGRESS_INTERVAL_S
+                watcher.progress_due_s = now_s + constants.WATCH_PROGRESS_INTERVAL_S
                 if watcher.start_revision <= self._seen_revision:
                     watcher.known_revision = watcher.next_revision - 1
                     await self._send(WatchResponse(watch_id=watcher.id), watcher.known_revision)

@@ -22,7 +22,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 from rocinante import limits
 from rocinante.errors import ResourceExhausted
 from rocinante.pb.etcd import kv_pb2, rpc_pb2
-from rocinante.server.api.grpc import bounds
+from rocinante.server.api.grpc import constants
 from rocinante.server.auth.principal import prefix_range
 from rocinante.state.events import KvChanges
 
@@ -87,11 +87,11 @@ class EtcdWatcher:
             if not events:
                 continue
             added_bytes = sum(event.ByteSize() for event in events)
-            if pending and size + added_bytes > bounds.WATCH_RESPONSE_BYTES_MAX:
+            if pending and size + added_bytes > constants.WATCH_RESPONSE_BYTES_MAX:
                 # Do not keep a reference to the events while the client reads.
                 update, pending, size = WatchUpdate(pending, pending[-1].kv.mod_revision), [], 0
                 yield update
-            if self.fragment and added_bytes > bounds.WATCH_RESPONSE_BYTES_MAX:
+            if self.fragment and added_bytes > constants.WATCH_RESPONSE_BYTES_MAX:
                 yield from _split_into_fragments(events)
             elif added_bytes > _REVISION_BYTES_MAX:
                 raise ResourceExhausted(
@@ -128,7 +128,9 @@ class EtcdWatcher:
         long time would resume from a revision that is compacted, or soon will be."""
         reached_revision = self.next_revision - 1
         unreported = reached_revision - self.known_revision
-        return unreported > 0 and (unreported >= bounds.WATCH_IDLE_REVISIONS_MAX or self.known_revision + 1 < compacted)
+        return unreported > 0 and (
+            unreported >= constants.WATCH_IDLE_REVISIONS_MAX or self.known_revision + 1 < compacted
+        )
 
 
 def _split_into_fragments(events: list[kv_pb2.Event]) -> Iterator[WatchUpdate]:
@@ -138,7 +140,7 @@ def _split_into_fragments(events: list[kv_pb2.Event]) -> Iterator[WatchUpdate]:
     size = 0
     for event in events:
         added_bytes = event.ByteSize()
-        if fragment_events and size + added_bytes > bounds.WATCH_RESPONSE_BYTES_MAX:
+        if fragment_events and size + added_bytes > constants.WATCH_RESPONSE_BYTES_MAX:
             yield WatchUpdate(fragment_events, revision, fragment=True)
             fragment_events, size = [], 0
         fragment_events.append(event)

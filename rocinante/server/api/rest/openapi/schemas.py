@@ -7,6 +7,7 @@ from typing import Final
 
 from rocinante.flows import TcpState
 from rocinante.formats.agents import AgentState, AgentView
+from rocinante.formats.datacenter_links import LinkView, to_camel_case
 from rocinante.formats.flow_json import COUNTER_FIELDS, FLAG_NAMES
 from rocinante.formats.health import (
     NODE_METRIC_NAMES,
@@ -19,7 +20,6 @@ from rocinante.formats.health import (
     TrafficAnomaly,
     TrafficView,
 )
-from rocinante.formats.links import LinkView, to_camel_case
 from rocinante.server.api.rest.openapi.builders import (
     ADDRESS,
     BOOLEAN,

@@ -1,0 +1,90 @@
+"""Fixed fragments of error and alarm messages, which clients and tools match against.
+
+Released clients and agents, the web UI and the Ansible roles base decisions on these strings, so they are part of the
+protocol and must not change. The rest of each message is for humans and may be reworded. New code should use an error
+code or a field instead. `tests/compatibility/test_error_fragments.py` pins the values.
+
+The errors that the state machine raises while it applies a command must not change either. Client sessions store them,
+so their full text is part of the replicated state and of its digest."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Final
+
+# Prefixes of error messages
+
+NOT_READY: Final = "not ready"
+NO_LEADER: Final = "no leader"
+"""If an error starts with `NOT_READY` or `NO_LEADER`, the request was not executed, even if the response names no
+leader."""
+ETCD_TIMED_OUT: Final = "etcdserver: request timed out"
+"""The outcome of a write without a session is unknown, although the status is UNAVAILABLE."""
+NO_SUCH_PATH: Final = "there is nothing at "
+"""Error prefix for an unknown REST route, followed by the path. Distinguishes it from a missing key or flow."""
+STICK_QUOTA: Final = ("table:", "batch:")
+"""Prefixes of RESOURCE_EXHAUSTED errors caused by stick table limits rather than load. The HAProxy agent does not
+retry."""
+
+# Substrings of error messages
+
+MESSAGE_TOO_LARGE: Final = "larger than max"
+"""gRPC's wording for a message above the size limit. A client does not retry."""
+ASKS_FOR_PAGES: Final = "page through"
+"""The response would be too large. A client retries only with a smaller page."""
+CACERT_OPTION: Final = "--cacert"
+"""UNAUTHENTICATED because TLS is required. The CLI then omits its hint about tokens."""
+ACCESS_EXPIRED: Final = "expired"
+"""UNAUTHENTICATED because a known token has expired. The login page shows only such messages verbatim."""
+ALREADY_VOTER: Final = "is a voter already"
+"""The Ansible role `membership` treats this failure of a promotion as success."""
+
+# Parts of `not_ready_reason` in a node's status
+
+STARTING: Final = "starting"
+"""Prefix of the reason while a node is starting. The health check reports a warning instead of a failure."""
+GRPC_DISABLED: Final = "gRPC is switched off"
+REMOVED: Final = "removed from the cluster"
+"""The Kubernetes pod supervisor detects the removal of its node by this substring."""
+
+# Prefixes of events
+
+ALARM_OVER: Final = "over: "
+"""Marks the end of an alarm. Events are stored on disk and exchanged between nodes."""
+
+
+class Alarm(StrEnum):
+    """The prefixes of a node's alarms. The status reports an alarm as plain text, and its prefix identifies it."""
+
+    DISK_STALLED = "the disk has stalled"
+    STALLED = "the node has stalled"
+    NOT_SERVING = "the node cannot serve requests"
+    DISK_FULL = "the disk is nearly full"
+    LOG_CONFLICT = "the committed log conflicts"
+    NO_SNAPSHOT = "no snapshot can be written"
+    ETCD_ALARM = "a client has activated etcd's alarm"
+    KEYS_FULL = "no room for more keys"
+    FLOWS_FULL = "no room for more flows"
+    STICKS_FULL = "no room for more stick tables' entries"
+    KEYS_NEARLY_FULL = "little room for more keys"
+    FLOWS_NEARLY_FULL = "little room for more flows"
+    STICKS_NEARLY_FULL = "little room for more stick tables' entries"
+    CONNECTIONS_FULL = "no room for more connections"
+    CLOCK_OFF = "the clock of this host is"
+    TIME_AHEAD = "the cluster's time is ahead"
+    TIME_BEHIND = "the cluster's time is behind"
+    CATCHING_UP = "started without data"
+    CONFIGURATION_REFUSED = "the configuration on the disk"
+    ACCESS_REFUSED = "the access files on the disk"
+    AUDIT_REFUSED = "the audit log on the disk"
+    CERTIFICATE_REFUSED = "new certificates are not taken"
+    CERTIFICATE_UNTRUSTED = "other nodes do not believe this one"
+    CERTIFICATE_EXPIRED = "the certificate has ended"
+    AUTHORITY_EXPIRED = "the authority has ended"
+    CERTIFICATE_EXPIRING = "the certificate ends in"
+    AUTHORITY_EXPIRING = "the authority ends in"
+
+    @classmethod
+    def from_message(cls, text: str) -> Alarm | None:
+        """Returns the alarm that `text` begins with, or None if it is unknown."""
+        return next((alarm for alarm in cls if text.startswith(alarm)), None)

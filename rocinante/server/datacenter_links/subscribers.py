@@ -1,0 +1,187 @@
+"""Tracks the datacenters that replicate from this node (subscribers) and their positions, and which datacenters have
+completed their initial sync to this one. Used on the event loop unless noted otherwise."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import Final
+
+from rocinante.formats.datacenter_links import LinkState, LinkView
+from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
+from rocinante.server.datacenter_links.progress import IDLE_LAG_THRESHOLD_S, LIVENESS_TIMEOUT_S
+
+_SAMPLES_MAX: Final = 4096
+"""Maximum number of samples of the last log index. At one sample per link status update, they cover about twenty
+minutes."""
+_RECONNECT_GRACE_S: Final = 1.0
+"""Grace period in which a disconnected subscriber is expected to reconnect, as it does after a leader change or a
+broken connection."""
+
+
+class LogIndexTimeline:
+    """Maps log indexes to approximate times, using one sample of the last log index per link status update."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[int, int]] = deque(maxlen=_SAMPLES_MAX)
+
+    def record_sample(self, index: int, now_ms: int) -> None:
+        if not self._samples or index > self._samples[-1][0]:
+            self._samples.append((index, now_ms))
+
+    def first_time_after(self, index: int) -> int:
+        """Returns the time of the first sample that includes an entry after `index`, or 0 if there is none.
+        Thread-safe."""
+        samples = list(self._samples)
+        position = bisect_right(samples, index, key=lambda sample: sample[0])
+        return samples[position][1] if position < len(samples) else 0
+
+
+class RemoteSubscriber:
+    """A remote datacenter that replicates from this node. Implements `rocinante.server.interfaces.LinkSubscriber`."""
+
+    def __init__(self, registry: SubscriberRegistry, datacenter: str, predecessor: RemoteSubscriber | None) -> None:
+        self._registry = registry
+        self.datacenter = datacenter
+        self.index: int = predecessor.index if predecessor else 0
+        """The last log index that this subscriber or its predecessor has acknowledged."""
+        self.last_ack_s: float = predecessor.last_ack_s if predecessor else registry.monotonic()
+        """The time at which the subscriber acknowledged `index`."""
+        self.is_live = False
+        """Whether the subscriber has acknowledged an index on this connection and is receiving changes as they
+        happen."""
+        self.disconnected_at_s = registry.monotonic()
+        self.is_ahead = False
+        self._sent_index = 0
+
+    def report_replica_ahead(self) -> None:
+        self.is_ahead = True
+
+    def record_sent(self, index: int) -> None:
+        self._sent_index = index
+        self.is_live = self.is_live and index > 0
+
+    def record_applied(self, index: int) -> None:
+        """Records that the subscriber has applied the log up to `index`. An index beyond the last one sent is ignored,
+        because it refers to an earlier log or predates a full sync."""
+        if 0 < index <= self._sent_index:
+            self.index, self.last_ack_s, self.is_live = index, self._registry.monotonic(), True
+
+    def close(self) -> None:
+        self._registry.remove(self)
+
+
+class SubscriberRegistry:
+    """The subscribers that replicate from this node. `on_change` is called when one connects or disconnects."""
+
+    def __init__(self, on_change: Callable[[], None] = lambda: None, env: RuntimeEnv = SYSTEM_ENV) -> None:
+        self._on_change = on_change
+        self.monotonic = env.monotonic
+        self._connected: list[RemoteSubscriber] = []
+        self._disconnected: dict[str, RemoteSubscriber] = {}
+        """The last subscriber of each datacenter that no longer replicates from this node."""
+
+    def add(self, datacenter: str) -> RemoteSubscriber:
+        subscriber = RemoteSubscriber(self, datacenter, self._disconnected.pop(datacenter, None))
+        self._connected.append(subscriber)
+        self._on_change()
+        return subscriber
+
+    def remove(self, subscriber: RemoteSubscriber) -> None:
+        if subscriber in self._connected:
+            self._connected.remove(subscriber)
+            subscriber.disconnected_at_s = self.monotonic()
+            self._disconnected[subscriber.datacenter] = subscriber
+            self._on_change()
+
+    @property
+    def disconnected_datacenters(self) -> Iterable[str]:
+        """The datacenters that no longer replicate from this node."""
+        return tuple(self._disconnected)
+
+    def forget_subscriber(self, datacenter: str) -> None:
+        """Discards the record of a datacenter that now replicates from another node. This node's metrics for it are
+        stale, and must not be reported if it later disconnects from that node."""
+        self._disconnected.pop(datacenter, None)
+
+    def add_outbound_status(
+        self, view: LinkView, index_times: LogIndexTimeline, last_index: int, now_ms: int
+    ) -> LinkView:
+        """Returns `view` with the state and lag of the outbound link filled in. Returns it unchanged if its datacenter
+        has not replicated from this node."""
+        subscriber = next(
+            (candidate for candidate in reversed(self._connected) if candidate.datacenter == view.datacenter), None
+        )
+        is_connected = subscriber is not None
+        subscriber = subscriber or self._disconnected.get(view.datacenter)
+        if subscriber is None:
+            return view
+        since_ms = index_times.first_time_after(subscriber.index) if subscriber.index else 0
+        lag_ms = max(0, now_ms - since_ms) if since_ms else 0
+        now = self.monotonic()
+        idle_s = now - subscriber.last_ack_s
+        if not (is_connected and subscriber.is_live) or idle_s > IDLE_LAG_THRESHOLD_S:
+            lag_ms = max(lag_ms, int(idle_s * 1000))
+        is_disconnected = not is_connected and now - subscriber.disconnected_at_s >= _RECONNECT_GRACE_S
+        is_down = is_disconnected or (subscriber.is_live and idle_s > LIVENESS_TIMEOUT_S)
+        return replace(
+            view,
+            out_state=LinkState.DOWN if is_down else LinkState.LIVE if subscriber.is_live else LinkState.SYNCING,
+            out_ahead=subscriber.is_ahead and not is_disconnected,
+            out_lag_ms=lag_ms,
+            out_lag_records=max(0, last_index - subscriber.index) if subscriber.index else 0,
+        )
+
+
+_CAUGHT_UP_LAG_MS: Final = 1000
+
+
+class InitialSyncTracker:
+    """Tracks which remote datacenters' flows have been received since the local datacenter started. A restarted site
+    waits for them before it announces routes.
+
+    `synced_datacenters` holds the datacenters that it no longer needs to wait for. `update` must be called
+    periodically.
+
+    The result applies to the whole datacenter: a node that restarts in a running cluster adopts the result of its
+    peers. A dead source does not block readiness indefinitely. It is ignored while its link is paused, and once it has
+    been down for `links.holdSeconds`, after which the expiry clock of its flows resumes."""
+
+    def __init__(self, now_s: float) -> None:
+        self.synced_datacenters: frozenset[str] = frozenset()
+        self._last_current_s = now_s
+
+    def update(
+        self,
+        now_s: float,
+        hold_s: float,
+        *,
+        is_current: bool,
+        views: Iterable[LinkView],
+        peer_views: Iterable[LinkView],
+    ) -> None:
+        """Updates the set of synced datacenters. `is_current` means that the cluster has a leader and this node has
+        caught up with it. `peer_views` are the link statuses reported by connected peers."""
+        if is_current:
+            self._last_current_s = now_s
+            self.synced_datacenters |= {view.datacenter for view in views if _is_sync_settled(view, hold_s)}
+            self.synced_datacenters |= {view.datacenter for view in peer_views if view.arrived}
+        elif now_s - self._last_current_s > hold_s:
+            # After this long without a leader, the datacenter is considered to have restarted.
+            self.synced_datacenters = frozenset()
+
+    def mark_synced(self, names: Iterable[str]) -> None:
+        """Marks datacenters as synced, so that readiness does not wait for their flows."""
+        self.synced_datacenters |= frozenset(names)
+
+
+def _is_sync_settled(view: LinkView, hold_s: float) -> bool:
+    """Returns whether readiness no longer needs to wait for the flows of a link."""
+    return (
+        view.state is LinkState.PAUSED
+        or (view.state is LinkState.LIVE and view.lag_ms <= _CAUGHT_UP_LAG_MS)
+        or (view.state is LinkState.DOWN and view.since_ms >= hold_s * 1000)
+        or (view.state is LinkState.LIVE and view.via != view.datacenter and view.lag_ms >= hold_s * 1000)
+    )

@@ -1,0 +1,452 @@
+"""Applies the LINK_* commands (`commands.py`), which import data from other datacenters. Each command either takes
+effect completely, or raises an error and changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import compress
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from rocinante import limits
+from rocinante.errors import InvalidArgument, ResourceExhausted
+from rocinante.flows import FlowError, times_ms, unpacked
+from rocinante.flows.batch import (
+    build_fixed_batch,
+    build_variable_batch,
+    build_variable_batches,
+    split_batch,
+    view_value_fields,
+)
+from rocinante.flows.record import U64_MAX
+from rocinante.state.datacenter_links.commands import (
+    KEYS_KIND,
+    OVER_KIND,
+    SOURCE_TIME_LAG_MS_MAX,
+    STICKS_KIND,
+    UPDATED_BYTES,
+    LinkImportCommand,
+    LinkImportFlags,
+    LinkSetAction,
+    decode_link_import,
+    decode_link_set,
+    decode_link_takeover,
+    iter_changes,
+)
+from rocinante.state.events import KvChanges
+from rocinante.state.flow_order import end_late_records
+from rocinante.state.replicated_keys.writes import ReplicatedKeyFrame, decode_key_frame
+from rocinante.state.replicated_state import ReplicatedState
+from rocinante.state.stick_tables import link_codec
+from rocinante.state.stick_tables.commands import StickTableChange
+from rocinante.tables import constants
+from rocinante.tables.datacenter_links import LinkImportState, LinkPosition, is_recovery_origin
+from rocinante.tables.events import FlowChangeKind, FlowChanges
+from rocinante.tables.flow_commands import KEY_LENGTHS, decode_final_row_range
+from rocinante.tables.flow_rows import (
+    ParsedFlowBatch,
+    add_saturating,
+    contains_keys,
+    find_live_rows,
+    group_by_key_length,
+    iter_batch_keys,
+    parse_batch,
+)
+from rocinante.tables.flows import FlowTables
+from rocinante.tables.link_history import EpochPosition
+from rocinante.tables.mmap_array import I64, U64
+from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RawArray, RowStore
+
+_TAKEOVER_BATCH_RECORDS: Final = 32_768
+"""Maximum number of flows per batch in a takeover. This many IPv6 flows just fit into one batch."""
+
+
+class _ImportedDeletions(NamedTuple):
+    """Flow deletions received over a link: keys of equal width, each with the timestamp of the deleted record."""
+
+    keys: RawArray
+    updated_ms: U64
+    is_over: bool
+    """Whether the flow ended in another origin (an OVER change), in which case this origin may have a newer record."""
+
+
+_ImportedChange = ParsedFlowBatch | _ImportedDeletions | ReplicatedKeyFrame | StickTableChange
+
+
+class LinkImportResult(NamedTuple):
+    """The result of a LINK_IMPORT command. If the link was not at the expected position, nothing changed and
+    `is_applied` is False."""
+
+    is_applied: bool = False
+    records: int = 0
+    """Number of flow records written."""
+    flows: Sequence[FlowChanges] = ()
+    keys: Sequence[KvChanges] = ()
+    sticks: Sequence[StickTableChange] = ()
+
+
+def apply_link_import(state: ReplicatedState, body: memoryview) -> LinkImportResult:
+    """Applies a LINK_IMPORT command, which carries changes from a linked origin. Raises InvalidArgument or
+    ResourceExhausted."""
+    command = decode_link_import(body, causal_links=state.cluster_version.causal_links)
+    tables, links, origin = state.tables, state.tables.links, command.origin
+    old_link = links.imports.get(origin, LinkImportState())
+    # A full sync that was requested before the replicated prefixes last changed would be missing keys.
+    starts_full_sync = command.flags & LinkImportFlags.FULL_SYNC_START and command.next_position.part
+    is_stale_sync = (
+        bool(starts_full_sync) and command.next_position.incarnation != state.replicated_keys.prefixes_changed_index
+    )
+    if old_link.paused or old_link.link_position != command.expected_position or is_stale_sync:
+        return LinkImportResult()
+    _check_link_limit(tables, origin)
+    valid_changes, rejected = _decode_changes(command.changes, origin)
+    batches = [change for change in valid_changes if isinstance(change, ParsedFlowBatch)]
+    tables.check_capacity(origin, batches)
+    sticks = [
+        change._replace(from_full_sync=command.next_position.part != 0, incarnation=command.next_position.incarnation)
+        for change in valid_changes
+        if isinstance(change, StickTableChange)
+    ]
+    if sticks:
+        link_codec.check_capacity(state.sticks, sticks)  # must come first, because it can raise
+    rejected_sticks, sticks = link_codec.merge_changes(state.sticks, sticks, command.local_ms)
+    if command.flags & LinkImportFlags.FULL_SYNC_START:
+        tables.mark_origin_for_sweep(origin)
+    changes: list[FlowChanges] = []
+    records, skipped = _import_flows(tables, command, valid_changes, changes)
+    rejected_keys, keys = _import_keys(
+        state, command, [change for change in valid_changes if isinstance(change, ReplicatedKeyFrame)]
+    )
+    source_ms, here_ms = command.source_ms, command.local_ms
+    is_clock_set_back = (
+        state.cluster_version.causal_links and 0 < source_ms < old_link.source_ms - SOURCE_TIME_LAG_MS_MAX
+    )
+    if (
+        old_link.link_position.incarnation == command.next_position.incarnation
+        and old_link.source_ms > source_ms
+        and not is_clock_set_back
+    ):
+        # Parts of a full sync can arrive out of order, and a restarted source can lag. Never move the source time
+        # backward, but still record the contact.
+        source_ms, here_ms = old_link.source_ms, max(here_ms, old_link.local_ms)
+    new_link = old_link._replace(
+        source=command.source,
+        link_position=command.next_position,
+        source_ms=source_ms,
+        local_ms=here_ms,
+        sweeping=bool(command.flags & LinkImportFlags.FULL_SYNC_DONE)
+        or (old_link.sweeping and not command.flags & LinkImportFlags.FULL_SYNC_START),
+        rejected=old_link.rejected + rejected + rejected_sticks + rejected_keys,
+    )
+    links.set(
+        origin, _with_source_state(new_link, command, skipped) if state.cluster_version.causal_links else new_link
+    )
+    return LinkImportResult(True, records, changes, keys, sticks)
+
+
+def _import_flows(
+    tables: FlowTables, command: LinkImportCommand, valid_changes: Sequence[_ImportedChange], changes: list[FlowChanges]
+) -> tuple[int, int]:
+    """Applies imported flow writes and deletions. Returns the numbers of written and skipped records."""
+    written = skipped = 0
+    for change in valid_changes:
+        if isinstance(change, _ImportedDeletions):
+            _apply_deletions(tables, command.origin, change, changes, is_causal=command.source_state.is_causal)
+        elif isinstance(change, ParsedFlowBatch):
+            is_full = 0 < command.source_state.flows_max <= tables.count_distinct()
+            batch = _without_new_flows(tables, command.origin, change) if is_full else change
+            skipped += change.info.count - (0 if batch is None else batch.info.count)
+            if batch is not None and command.source_state.is_recovering:
+                batch = _without_older_records(tables, command.origin, batch)
+            if batch is not None:
+                _write_imported_batch(tables, command.origin, batch, changes)
+                written += batch.info.count
+    return written, skipped
+
+
+def _import_keys(
+    state: ReplicatedState, command: LinkImportCommand, frames: Sequence[ReplicatedKeyFrame]
+) -> tuple[int, list[KvChanges]]:
+    now_ms = max(state.now_ms, state.replicated_keys.now_ms)
+    if not (state.cluster_version.causal_links and is_recovery_origin(command.origin)):
+        return state.replicated_keys.import_frames(frames, state.store, state.cluster_version, now_ms)
+    links = state.tables.links
+    fork = links.history.find_fork_point(links.imports.get(command.origin, LinkImportState()).replica_info)
+    return 0, [] if fork is None else state.replicated_keys.recover_lost_writes(
+        frames, state.cluster_version, fork.writer, fork.key_writes, now_ms
+    )
+
+
+def _with_source_state(imported: LinkImportState, command: LinkImportCommand, skipped: int) -> LinkImportState:
+    """Returns the link state updated with the replica's position, the clock skew and the number of skipped flows."""
+    epoch, skew_ms, *_, copy = command.source_state
+    epochs, position = imported.epochs, imported.position
+    skipped += 0 if command.flags & LinkImportFlags.FULL_SYNC_START else imported.skipped
+    incomplete = imported.incomplete and not command.flags & LinkImportFlags.FULL_SYNC_DONE
+    # Only now does the position advance past the skipped flows.
+    incomplete |= skipped > 0 and not command.next_position.part
+    if is_recovery_origin(command.origin):
+        *earlier, position = copy.history or (position,)
+        epochs, incomplete = (tuple(earlier), copy.incomplete) if copy.history else (epochs, imported.incomplete)
+    elif not command.next_position.part:
+        position = EpochPosition(epoch or command.next_position.incarnation, command.next_position.index)
+        epochs = copy.history if copy.history or command.flags & LinkImportFlags.FULL_SYNC_DONE else epochs
+    return imported._replace(epochs=epochs, position=position, skew_ms=skew_ms, skipped=skipped, incomplete=incomplete)
+
+
+def _without_new_flows(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> ParsedFlowBatch | None:
+    """Filters a batch down to the flows that already exist and need no extra capacity. Returns None if there are
+    none."""
+
+    def mask_known_flows(keys: RawArray, _updated_ms: RawArray) -> RawArray:
+        store = tables.get_store(origin, keys.dtype.itemsize)
+        known = contains_keys(tables.get_stores(), keys)
+        return known if store is None else known | (store.find(keys) >= 0)
+
+    return _filter_batch(batch, mask_known_flows)
+
+
+def _without_older_records(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> ParsedFlowBatch | None:
+    """Filters out the records of a recovering source that are older than the records in this replica, which the source
+    has not seen yet."""
+
+    def mask_current_records(keys: RawArray, updated_ms: RawArray) -> RawArray:
+        store, current = tables.get_store(origin, keys.dtype.itemsize), np.ones(len(keys), np.bool_)
+        if store is not None:
+            key_indexes, rows = find_live_rows(store, keys)
+            current[key_indexes] = updated_ms[key_indexes] >= store.get_updated_ms(rows)
+        return current
+
+    return _filter_batch(batch, mask_current_records)
+
+
+def _filter_batch(batch: ParsedFlowBatch, select: Callable[[RawArray, RawArray], RawArray]) -> ParsedFlowBatch | None:
+    """Returns a batch of the records that `select` chooses by key and timestamp, or None if it chooses none."""
+    if batch.pairs is not None:
+        pairs: list[tuple[bytes, bytes]] = []
+        for width, values in group_by_key_length(dict(batch.pairs)).items():
+            updated_ms = np.array([times_ms(value)[1] for value in values.values()], np.uint64)
+            pairs += compress(values.items(), select(np.frombuffer(b"".join(values), f"V{width}"), updated_ms))
+        return parse_batch(build_variable_batch(pairs)) if pairs else None
+    keys, slots = split_batch(unpacked(batch.raw_batch), batch.info.kind)
+    mask = select(keys, view_value_fields(slots)["updated_ms"])
+    return parse_batch(build_fixed_batch(keys[mask], slots[mask])) if mask.any() else None
+
+
+def apply_link_sweep(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChanges]]:
+    """Applies a LINK_SWEEP command, which deletes the stale (still marked) flow rows in a range after a full sync.
+    Returns (number of deleted records, changes)."""
+    rows = decode_final_row_range(body)
+    imported, changes = tables.links.imports.get(rows.origin), list[FlowChanges]()
+    store = tables.get_store(rows.origin, rows.key_bytes)
+    if imported is None or not imported.sweeping or store is None:
+        return 0, changes
+    # These records are merely missing at the source, and their flows have not ended. Older records in other origins are
+    # kept, so that a source that was reset does not end the flows of other datacenters.
+    return tables.delete_rows(
+        rows.origin, store, store.find_marked(rows.first, rows.stop), FlowChangeKind.DELETE, changes
+    ), changes
+
+
+def finish_completed_sweeps(tables: FlowTables) -> None:
+    """Clears the `sweeping` flag of each datacenter link that has no marked rows left. Runs after every log entry,
+    because any command can remove the last mark."""
+    links = tables.links
+    for origin, imported in links.imports.items():
+        if imported.sweeping and not tables.has_marked_rows(origin):
+            tables.clear_marks(origin)
+            links.set(origin, imported._replace(sweeping=False))
+
+
+def apply_link_set(tables: FlowTables, body: memoryview) -> int:
+    """Applies a LINK_SET command, which pauses, resumes, resyncs or removes a link. Returns 1 if the link state
+    changed, otherwise 0."""
+    action, origin = decode_link_set(body)
+    links = tables.links
+    old_link = links.imports.get(origin)
+    new_link = old_link
+    match action:
+        case LinkSetAction.PAUSE:
+            _check_link_limit(tables, origin)
+            new_link = (old_link or LinkImportState())._replace(paused=True)
+        case LinkSetAction.RESUME if old_link is not None:
+            new_link = old_link._replace(paused=False)
+        case LinkSetAction.RESYNC if old_link is not None:
+            new_link = old_link._replace(link_position=LinkPosition())
+        case LinkSetAction.DISCARD if not tables.causal_links:
+            raise InvalidArgument("action", "is none")
+        case LinkSetAction.DISCARD if old_link is not None:
+            new_link = old_link.without_replica()
+        case LinkSetAction.FORGET:
+            tables.clear_marks(origin)
+            new_link = None
+    if new_link == old_link:
+        return 0
+    links.set(origin, new_link)
+    return 1
+
+
+def apply_link_takeover(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChanges]]:
+    """Applies a LINK_TAKE command, which moves another origin's flows in a row range to the local origin. A flow is
+    skipped if its local record is at least as recent. Returns (number of moved records, changes)."""
+    rows, local_origin, deadline_shift_ms = decode_link_takeover(body)
+    tables.check_origin_writable(local_origin)
+    store, changes = tables.get_store(rows.origin, rows.key_bytes), list[FlowChanges]()
+    if store is None:
+        return 0, changes
+    live_rows = store.find_live(rows.first, rows.stop)
+    if rows.origin not in tables.links.imports and store.superseded_count:
+        tables.delete_rows(
+            rows.origin, store, store.find_superseded(rows.first, rows.stop), FlowChangeKind.DELETE, changes
+        )
+    if not live_rows.size:
+        return 0, changes
+    updated_ms: U64 = store.get_updated_ms(live_rows).astype(np.uint64)
+    rows_to_move = live_rows[~_has_current_local_record(tables, local_origin, store.keys[live_rows], updated_ms)]
+    batches = build_shifted_batches(store, rows_to_move, 1, deadline_shift_ms)
+    tables.check_capacity(local_origin, batches)
+    changes += [tables.write(local_origin, batch) for batch in batches]
+    # From cluster version 5 the replaced records are kept, as after any write. If they were ended, a third datacenter
+    # could receive the deletion before the new records.
+    if rows.origin not in tables.links.imports:
+        tables.delete_rows(rows.origin, store, live_rows, FlowChangeKind.DELETE, changes)
+    elif not tables.causal_links:
+        tables.supersede_rows(rows.origin, store, live_rows, add_saturating(updated_ms, 1), changes)
+    return len(rows_to_move), [change._replace(is_recovered=is_recovery_origin(rows.origin)) for change in changes]
+
+
+def _check_link_limit(tables: FlowTables, origin: str) -> None:
+    imports = tables.links.imports
+    if origin not in imports and len(imports) >= constants.FLOW_ORIGINS_MAX:
+        raise ResourceExhausted(f"origin: {constants.FLOW_ORIGINS_MAX} are linked already")
+
+
+# --- Imported changes
+
+
+def _decode_changes(changes: memoryview, origin: str) -> tuple[list[_ImportedChange], int]:
+    """Decodes imported changes. Returns the valid ones in order, and the number of invalid ones."""
+    valid_changes: list[_ImportedChange] = []
+    rejected = 0
+    for kind, content in iter_changes(changes):
+        change = None if content is None else _decode_change(kind, content, origin)
+        if change is None:
+            rejected += 1
+        else:
+            valid_changes.append(change)
+    return valid_changes, rejected
+
+
+def _decode_change(kind: int, content: memoryview, origin: str) -> _ImportedChange | None:
+    if kind in (KEYS_KIND, STICKS_KIND):
+        try:
+            return decode_key_frame(content) if kind == KEYS_KIND else link_codec.decode_change(content, origin)
+        except InvalidArgument:
+            return None
+    if kind == FlowChangeKind.PUT:
+        try:
+            return parse_batch(content)
+        except FlowError:
+            return None
+    width = content[0] if content else 0
+    count, rest = divmod(len(content) - 1, width + UPDATED_BYTES)
+    is_valid_kind = kind in (FlowChangeKind.DELETE, OVER_KIND) and width in KEY_LENGTHS
+    if not is_valid_kind or rest or not 0 < count <= limits.FLOW_BATCH_RECORDS_MAX:
+        return None
+    updated_ms = np.frombuffer(content, ">u8", count, 1 + width * count).astype(np.uint64)
+    return _ImportedDeletions(np.frombuffer(content, f"V{width}", count, 1), updated_ms, kind == OVER_KIND)
+
+
+def _apply_deletions(
+    tables: FlowTables, origin: str, deletions: _ImportedDeletions, changes: list[FlowChanges], *, is_causal: bool
+) -> None:
+    store = tables.get_store(origin, deletions.keys.dtype.itemsize)
+    keeps_tombstones = tables.causal_links and tables.entry.change_index is not None
+    if keeps_tombstones and (is_unknown := ~contains_keys(tables.get_stores(origin), deletions.keys)).any():
+        # Keep a tombstone, because an older record may still arrive from a third datacenter. Deletions in a recovered
+        # replica belong to the local origin, and are included in its next full sync.
+        owner, keys = origin.partition("@")[0], deletions.keys[is_unknown]
+        flows = sum(
+            owner_store.live for owner_store in tables.get_stores(owner) if owner_store.key_bytes == keys.dtype.itemsize
+        )
+        tables.tombstones.add_deletions(owner, keys, deletions.updated_ms[is_unknown], tables.entry, flows)
+    if store is not None and not deletions.is_over:
+        rows = store.find(deletions.keys)
+        key_indexes = np.flatnonzero(rows >= 0)
+        rows, first = np.unique(rows[key_indexes], return_index=True)
+        tables.delete_rows(
+            origin, store, rows, FlowChangeKind.DELETE, changes, deletions.updated_ms[key_indexes[first]]
+        )
+    # A recovering source may have lost its own older record, and then cannot send a deletion for it.
+    tables.end_older_records(
+        "" if deletions.is_over and is_causal else origin, deletions.keys, deletions.updated_ms, changes
+    )
+
+
+def _write_imported_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatch, changes: list[FlowChanges]) -> None:
+    """Writes an imported batch unchanged. If a record is older than the time at which its flow was marked `OVER`, the
+    row is marked `OVER` again afterward."""
+    ended_rows: list[tuple[RowStore, I64, U64]] = []
+    for keys in iter_batch_keys(batch):
+        store = tables.get_store(origin, keys.dtype.itemsize)
+        if store is not None and store.superseded_count:
+            rows = store.find(keys)
+            rows = np.unique(rows[rows >= 0])
+            rows = rows[store.states[rows] == SUPERSEDED]
+            ended_rows.append((store, rows, store.get_updated_ms(rows).astype(np.uint64)))
+    changes.append(tables.write(origin, batch))
+    for target_store, rows, updated_ms in ended_rows:
+        older = np.flatnonzero(target_store.get_updated_ms(rows) < updated_ms)
+        if older.size:
+            tables.supersede_rows(origin, target_store, rows[older], updated_ms[older], changes)
+    if tables.causal_links:
+        end_late_records(tables, origin, batch, changes)
+
+
+# --- Takeover
+
+
+def _has_current_local_record(tables: FlowTables, local_origin: str, keys: RawArray, updated_ms: U64) -> RawArray:
+    """Returns a mask of the records for which the local origin has a record that is at least as recent."""
+    is_current = np.zeros(len(keys), np.bool_)
+    store = tables.get_store(local_origin, keys.dtype.itemsize)
+    if store is not None:
+        rows = store.find(keys)
+        key_indexes = np.flatnonzero(rows >= 0)
+        is_current[key_indexes] = store.get_updated_ms(rows[key_indexes]) >= updated_ms[key_indexes]
+    return is_current
+
+
+def build_shifted_batches(
+    store: RowStore, rows: I64, timestamp_shift_ms: int, deadline_shift_ms: int
+) -> list[ParsedFlowBatch]:
+    """Encodes rows as batches to write to the local origin. Timestamps are advanced by `timestamp_shift_ms`. Deadlines
+    are advanced by `deadline_shift_ms`, the difference between the cluster time and the origin's time."""
+    parts = (rows[start : start + _TAKEOVER_BATCH_RECORDS] for start in range(0, len(rows), _TAKEOVER_BATCH_RECORDS))
+    return [
+        parse_batch(batch)
+        for part in parts
+        for batch in _encode_shifted_rows(store, part, timestamp_shift_ms, deadline_shift_ms)
+    ]
+
+
+def _encode_shifted_rows(store: RowStore, rows: I64, timestamp_shift_ms: int, deadline_shift_ms: int) -> list[bytes]:
+    outside = store.states[rows] == OVERFLOW
+    batches: list[bytes] = []
+    fixed = rows[~outside]
+    if fixed.size:
+        slots = store.slots[fixed]
+        value = view_value_fields(slots)
+        value["updated_ms"] = add_saturating(value["updated_ms"], timestamp_shift_ms)
+        has_deadline = value["deadline_ms"] != 0
+        value["deadline_ms"][has_deadline] = add_saturating(value["deadline_ms"][has_deadline], deadline_shift_ms)
+        batches.append(build_fixed_batch(store.keys[fixed], slots))
+    pairs: list[tuple[bytes, bytes]] = []
+    for row in rows[outside].tolist():
+        content = store.overflow[row]
+        deadline_ms, updated_ms = times_ms(content)
+        new_deadline_ms = min(deadline_ms + deadline_shift_ms, U64_MAX) if deadline_ms else 0
+        times = new_deadline_ms.to_bytes(8) + min(updated_ms + timestamp_shift_ms, U64_MAX).to_bytes(8)
+        pairs.append((store.keys[row].tobytes(), times + content[16:]))
+    return batches + build_variable_batches(pairs)

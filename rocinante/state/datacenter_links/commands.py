@@ -1,0 +1,387 @@
+"""Encodes and decodes the bodies of the LINK_* commands, which replicate data between datacenters. All numbers are big
+endian.
+
+    changes: (u8 kind | u32 length | payload)…       encoded by the source; LINK_IMPORT carries them unchanged
+        PUT     a flow batch as stored in the source's log, packed or not
+        DELETE  u8 key width | n keys | n × u64 updated_ms of the deleted record
+        3 OVER  same layout; older records of these flows in other origins have ended. Used for flows that moved to
+                this origin and ended before a subscriber in a full sync could receive them
+        4 KEYS  writes to replicated keys (state/replicated_keys/writes.py)
+        5 STICKS  writes to a stick table (state/stick_tables/link_codec.py)
+    LINK_IMPORT: u8 length | origin | u8 length | source | expected position | next position | u64 source time
+                 | u64 local time | u8 flags | [source state] | changes
+        position: u64 incarnation | u64 index | u32 part
+        source state (from cluster version 5, if flag 4 is set): u64 epoch | i64 skew_ms | u32 flows_max
+                 | u8 is_causal | u8 is_recovering | u8 incomplete | history
+
+The command that carries the data also advances the link's position, and takes effect only if the link is at the
+expected position. A duplicate command, or one from a deposed leader, therefore changes nothing."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+from enum import IntEnum, IntFlag
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from rocinante import limits
+from rocinante.errors import InvalidArgument
+from rocinante.flows import FlowError, check_records, validate_batch
+from rocinante.flows.batch import HEADER
+from rocinante.flows.columnar import parse_packed
+from rocinante.state.replicated_keys.writes import STAMP_MS_MAX, ReplicatedKeyFrame, decode_key_frame, encode_key_frame
+from rocinante.state.stick_tables.commands import StickTableChange
+from rocinante.state.stick_tables.link_codec import encode_change
+from rocinante.tables.datacenter_links import LinkPosition
+from rocinante.tables.events import FlowChangeKind, FlowChanges
+from rocinante.tables.flow_commands import (
+    RowRange,
+    decode_origin,
+    decode_row_range,
+    encode_origin,
+    encode_prefixed_bytes,
+    encode_row_range,
+)
+from rocinante.tables.link_history import ReplicaInfo, decode_positions, encode_positions
+
+_CHANGE_HEADER: Final = struct.Struct(">BI")
+_IMPORT_LAYOUT: Final = struct.Struct(">QQIQQIQQB")
+_U64: Final = struct.Struct(">Q")
+_SOURCE_STATE_LAYOUT: Final = struct.Struct(">QqI???")
+_HAS_SOURCE_STATE: Final = 4
+SOURCE_TIME_LAG_MS_MAX: Final = 60_000
+"""Maximum amount by which a source's time can lag its previously reported time. A larger lag means that its cluster
+time was set back (`state/time_correction.py`)."""
+UPDATED_BYTES: Final = 8
+OVER_KIND: Final = 3
+"""Change kind for flows that have ended in all origins (OVER). PUT and DELETE changes use the values of
+`FlowChange`."""
+KEYS_KIND: Final = 4
+"""Change kind for writes to replicated keys."""
+STICKS_KIND: Final = 5
+"""Change kind for writes to stick tables."""
+_LENGTH: Final = struct.Struct(">H")
+
+DEADLINE_SHIFT_MS_MAX: Final = 10 * 365 * 86_400_000
+"""Maximum amount by which a flow's deadline is shifted in a takeover (ten years)."""
+
+
+class LinkSourceState(NamedTuple):
+    """Information about the source datacenter that a LINK_IMPORT command carries from cluster version 5."""
+
+    epoch: int = 0
+    """Epoch of the link's next position, or 0 if the source has no epochs."""
+    skew_ms: int = 0
+    flows_max: int = 0
+    """Number of flows in the cluster at which new imported flows are skipped. 0 means no limit."""
+    is_causal: bool = False
+    """Whether the source orders its writes causally, so that none of its live records is older than a deletion."""
+    is_recovering: bool = False
+    """Whether the changes are new writes from a source that has not yet recovered its flows from this replica."""
+    replica: ReplicaInfo = ReplicaInfo()
+    """The source's earlier epochs, if they have changed. During a recovery, the replica that is being imported."""
+
+
+class LinkImportFlags(IntFlag):
+    """Flags of a LINK_IMPORT command that mark the start and end of a full sync."""
+
+    NONE = 0
+    FULL_SYNC_START = 1
+    """A full sync starts. All existing rows are marked for the later sweep."""
+    FULL_SYNC_DONE = 2
+    """The full sync is complete."""
+
+
+class LinkSetAction(IntEnum):
+    """The operations that a LINK_SET command can perform on a link."""
+
+    PAUSE = 1
+    RESUME = 2
+    RESYNC = 3
+    """Resets the link's position to (0, 0, 0), which forces a full sync."""
+    FORGET = 4
+    """Removes the link. Its flows are kept and become writable by any client."""
+    DISCARD = 5
+    """Like RESYNC, for a replica that is being dropped, so that its origin does not recover from it. Requires cluster
+    version 5."""
+
+
+class FlowExportChunk(NamedTuple):
+    """One chunk of an origin's flow table, exported to another datacenter. An empty `cursor` marks the last chunk."""
+
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is not used
+    """The applied log index at which the flows were read."""
+    now_ms: int
+    """The time against which the deadlines of these flows are checked."""
+    changes: bytes
+    records: int
+    cursor: bytes
+
+
+class LinkImportCommand(NamedTuple):
+    """The decoded body of a LINK_IMPORT command."""
+
+    origin: str
+    source: str
+    expected_position: LinkPosition
+    next_position: LinkPosition
+    source_ms: int
+    local_ms: int
+    flags: LinkImportFlags
+    changes: memoryview
+    source_state: LinkSourceState = LinkSourceState()
+
+
+# --- Encoding
+
+
+def encode_link_flow_changes(changes: Iterable[FlowChanges]) -> tuple[bytes, int]:
+    """Encodes flow writes and deletions for a link. Returns (data, number of records). Expirations are omitted, because
+    each datacenter expires flows independently."""
+    parts: list[bytes | memoryview] = []
+    records = 0
+    for change in changes:
+        if change.kind is FlowChangeKind.PUT:
+            parts += (_CHANGE_HEADER.pack(FlowChangeKind.PUT, len(change.raw_batch)), change.raw_batch)
+            records += int(HEADER.unpack_from(change.raw_batch)[-1])
+        elif change.kind is FlowChangeKind.DELETE:
+            parts.append(
+                _encode_deletions(
+                    FlowChangeKind.DELETE, change.keys.key_bytes, change.keys.packed, change.removal_times
+                )
+            )
+            records += len(change.keys)
+    return b"".join(parts), records
+
+
+def sanitize_changes(changes: bytes) -> bytes:
+    """Validates changes received from the network before they are written to the log. A flow batch with an invalid
+    record is replaced by an empty one, which counts as rejected when applied. For other changes, only the framing is
+    read."""
+    parts: list[bytes | memoryview] = []
+    offset = copied_until = 0
+    view = memoryview(changes)
+    for kind, content in iter_changes(view):
+        size = len(content) if content is not None else 0
+        if content is not None and kind == FlowChangeKind.PUT and not _is_valid_batch(content):
+            parts += (view[copied_until:offset], _CHANGE_HEADER.pack(kind, 0))
+            copied_until = offset + _CHANGE_HEADER.size + size
+        offset += _CHANGE_HEADER.size + size
+    return b"".join((*parts, view[copied_until:])) if parts else changes
+
+
+def has_key_puts(changes: bytes) -> bool:
+    """Returns whether the encoded changes write a value to any replicated key, as opposed to only deleting keys."""
+    for kind, content in iter_changes(memoryview(changes)):
+        if kind == KEYS_KIND and content:
+            try:
+                entries = decode_key_frame(content).entries
+            except InvalidArgument:
+                continue  # an invalid frame has no effect
+            if any(entry.value is not None for entry in entries):
+                return True
+    return False
+
+
+def _is_valid_batch(batch: memoryview) -> bool:
+    bounds = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
+    try:
+        columns = parse_packed(batch, **bounds)
+        if columns is not None:
+            return not columns.has_invalid_records()
+        check_records(
+            batch,
+            validate_batch(batch, **bounds),
+            backend_name_bytes_max=limits.FLOW_BACKEND_NAME_BYTES_MAX,
+            application_data_bytes_max=limits.FLOW_APPLICATION_DATA_BYTES_MAX,
+        )
+    except FlowError:
+        return False
+    return True
+
+
+def encode_ended_flows_change(key_bytes: int, keys: bytes, updated_ms: bytes) -> bytes:
+    """Encodes an OVER change, which ends the older records of these flows in all origins."""
+    return _encode_deletions(OVER_KIND, key_bytes, keys, updated_ms)
+
+
+def encode_key_changes(frames: Iterable[ReplicatedKeyFrame]) -> bytes:
+    """Encodes writes to replicated keys as KEYS changes."""
+    contents = map(encode_key_frame, frames)
+    return b"".join([_CHANGE_HEADER.pack(KEYS_KIND, len(content)) + content for content in contents])
+
+
+def encode_stick_changes(changes: Iterable[StickTableChange]) -> bytes:
+    """Encodes stick table writes as STICKS changes."""
+    contents = map(encode_change, changes)
+    return b"".join([_CHANGE_HEADER.pack(STICKS_KIND, len(content)) + content for content in contents])
+
+
+def _encode_deletions(kind: int, key_bytes: int, keys: bytes, updated_ms: bytes) -> bytes:
+    size = 1 + len(keys) + len(updated_ms)
+    return b"".join((_CHANGE_HEADER.pack(kind, size), bytes((key_bytes,)), keys, updated_ms))
+
+
+def encode_link_import(
+    origin: str,
+    source: str,
+    expected_position: LinkPosition,
+    next_position: LinkPosition,
+    *,
+    source_ms: int,
+    local_ms: int,
+    flags: LinkImportFlags,
+    changes: bytes,
+    source_state: LinkSourceState | None = None,
+) -> bytes:
+    """Encodes the body of a LINK_IMPORT command. The command returns 1, or 0 if the link was not at the expected
+    position."""
+    fixed = _IMPORT_LAYOUT.pack(
+        *expected_position, *next_position, source_ms, local_ms, flags | _HAS_SOURCE_STATE * bool(source_state)
+    )
+    if source_state is not None:
+        *numbers, replica = source_state
+        fixed += _SOURCE_STATE_LAYOUT.pack(*numbers, replica.incomplete) + encode_positions(replica.history)
+    return b"".join((encode_origin(origin), encode_origin(source), fixed, changes))
+
+
+def encode_incarnation(incarnation: int) -> bytes:
+    """Encodes the body of a LINK_INCARNATION command: `u64 incarnation`. The command has no effect if the cluster
+    already has an incarnation."""
+    return _U64.pack(incarnation)
+
+
+def encode_link_set(origin: str, action: LinkSetAction) -> bytes:
+    """Encodes the body of a LINK_SET command: `u8 action | u8 length | origin`."""
+    return bytes((action,)) + encode_origin(origin)
+
+
+def encode_link_keys(local_datacenter: str, prefixes: Iterable[bytes]) -> bytes:
+    """Encodes the body of a LINK_KEYS command: `u8 length | local datacenter | (u16 length | prefix)…`. The prefixes
+    must be sorted, and none may start with another."""
+    return encode_origin(local_datacenter) + b"".join(map(encode_prefixed_bytes, prefixes))
+
+
+def encode_link_time(now_ms: int) -> bytes:
+    """Encodes the body of a LINK_TIME command: `u64 now_ms`."""
+    return _U64.pack(now_ms)
+
+
+def encode_link_sweep(rows: RowRange) -> bytes:
+    """Encodes the body of a LINK_SWEEP command, which is a row range."""
+    return encode_row_range(rows)
+
+
+def encode_link_takeover(rows: RowRange, local_origin: str, deadline_shift_ms: int = 0) -> bytes:
+    """Encodes the body of a LINK_TAKE command: `row range | u8 length | local origin | u64 deadline shift (ms)`.
+
+    `deadline_shift_ms` is how far the cluster time is ahead of the origin's `Links.get_origin_time_ms`. Deadlines are
+    advanced by it, so that no flow expires early."""
+    return encode_row_range(rows) + encode_origin(local_origin) + _U64.pack(deadline_shift_ms)
+
+
+# --- Decoding. Each function raises InvalidArgument for a malformed body.
+
+
+def decode_link_import(body: memoryview, *, causal_links: bool = True) -> LinkImportCommand:
+    origin, offset = decode_origin(body, 0)
+    source, offset = decode_origin(body, offset)
+    if not origin or not source:
+        raise InvalidArgument("origin", "is empty, or the source's name is")
+    if len(body) < offset + _IMPORT_LAYOUT.size:
+        raise InvalidArgument("place", "is cut off")
+    numbers = _IMPORT_LAYOUT.unpack_from(body, offset)
+    expected_position, next_position, (source_ms, local_ms, flags) = (
+        LinkPosition(*numbers[:3]),
+        LinkPosition(*numbers[3:6]),
+        numbers[6:],
+    )
+    offset, source_state = offset + _IMPORT_LAYOUT.size, LinkSourceState()
+    if causal_links and flags & _HAS_SOURCE_STATE:
+        history, end = decode_positions(body, offset + _SOURCE_STATE_LAYOUT.size)
+        *numbers_and_flags, incomplete = _SOURCE_STATE_LAYOUT.unpack_from(body, offset)
+        source_state = LinkSourceState._make((*numbers_and_flags, ReplicaInfo(history, incomplete)))
+        offset, flags = end, flags - _HAS_SOURCE_STATE
+    if flags > LinkImportFlags.FULL_SYNC_START | LinkImportFlags.FULL_SYNC_DONE:
+        raise InvalidArgument("flags", f"{flags} are not known")
+    changes = body[offset:]
+    if (
+        next_position == expected_position
+        and (changes or flags)
+        and flags != LinkImportFlags.FULL_SYNC_START | LinkImportFlags.FULL_SYNC_DONE
+    ):
+        raise InvalidArgument("following", "is the place that is expected: it would be applied twice")
+    return LinkImportCommand(
+        origin,
+        source,
+        expected_position,
+        next_position,
+        source_ms,
+        local_ms,
+        LinkImportFlags(flags),
+        changes,
+        source_state,
+    )
+
+
+def iter_changes(changes: memoryview) -> Iterable[tuple[int, memoryview | None]]:
+    """Yields (kind, payload) for each encoded change. The payload is None if the remaining data is truncated."""
+    offset, end = 0, len(changes)
+    while offset < end:
+        if offset + _CHANGE_HEADER.size > end:
+            yield 0, None
+            return
+        kind, length = _CHANGE_HEADER.unpack_from(changes, offset)
+        offset += _CHANGE_HEADER.size + length
+        yield kind, changes[offset - length : offset] if offset <= end else None
+
+
+def decode_incarnation(body: memoryview) -> int:
+    incarnation: int = _U64.unpack(body)[0] if len(body) == _U64.size else 0
+    if not incarnation:
+        raise InvalidArgument("incarnation", f"is not a number of {_U64.size} bytes, or is 0")
+    return incarnation
+
+
+def decode_link_set(body: memoryview) -> tuple[LinkSetAction, str]:
+    if not body or body[0] not in LinkSetAction.__members__.values():
+        raise InvalidArgument("action", "is none")
+    origin, end = decode_origin(body, 1)
+    if not origin or end != len(body):
+        raise InvalidArgument("origin", "is empty, or something follows it")
+    return LinkSetAction(body[0]), origin
+
+
+def decode_link_keys(body: memoryview) -> tuple[str, tuple[bytes, ...]]:
+    local_datacenter, offset = decode_origin(body, 0)
+    prefixes: list[bytes] = []
+    while offset + _LENGTH.size <= len(body):
+        (length,) = _LENGTH.unpack_from(body, offset)
+        offset += _LENGTH.size + length
+        prefixes.append(bytes(body[offset - length : offset]))
+    if not local_datacenter or offset != len(body):
+        raise InvalidArgument("own", "is empty, or the prefixes are cut off")
+    if len(prefixes) > limits.LINK_PREFIXES_MAX or max(map(len, prefixes), default=0) > limits.KEY_BYTES_MAX:
+        raise InvalidArgument("prefixes", "are too many, or too long")
+    if any(next_prefix.startswith(prefix) or next_prefix < prefix for prefix, next_prefix in pairwise(prefixes)):
+        raise InvalidArgument("prefixes", "are not in order, or one begins with another")
+    return local_datacenter, tuple(prefixes)
+
+
+def decode_link_time(body: memoryview) -> int:
+    now_ms: int = _U64.unpack(body)[0] if len(body) == _U64.size else STAMP_MS_MAX + 1
+    if now_ms > STAMP_MS_MAX:
+        raise InvalidArgument("now_ms", "is none")
+    return now_ms
+
+
+def decode_link_takeover(body: bytes | memoryview) -> tuple[RowRange, str, int]:
+    rows, offset = decode_row_range(body)
+    local_origin, end = decode_origin(body, offset)
+    if not local_origin or local_origin == rows.origin or end + _U64.size != len(body):
+        raise InvalidArgument("own", "is empty, the same origin, or not followed by how much later")
+    deadline_shift_ms: int = _U64.unpack_from(body, end)[0]
+    if deadline_shift_ms > DEADLINE_SHIFT_MS_MAX:
+        raise InvalidArgument("later_ms", f"{deadline_shift_ms}; at most {DEADLINE_SHIFT_MS_MAX}")
+    return rows, local_origin, deadline_shift_ms

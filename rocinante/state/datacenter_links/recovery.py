@@ -1,0 +1,262 @@
+"""Recovers this datacenter's lost flows by merging another datacenter's replica of them into the local table
+(LINK_REWIND, LINK_RECOVER).
+
+Recovery is the same for an empty disk, a backup and an old volume snapshot. It runs once for each replica that this
+cluster's history does not cover (`tables/link_history.py`), in any order. The replica is imported under a temporary
+origin. A local record is *outdated* if the replica's history contains the write that created it. The replica then
+replaces the record, or deletes it if the replica lacks the flow. For all other records, the later timestamp wins.
+Recovered rows stay marked until they are written again, so that a more recent replica can replace them later.
+
+    LINK_REWIND:  u64 new incarnation | history of the replica
+    LINK_RECOVER: u8 step | u8 length | local origin | u8 length | temporary origin | u64 deadline shift (ms)
+                  | row range (except for FINISH)
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from rocinante.errors import FailedPrecondition, InvalidArgument
+from rocinante.state.datacenter_links.apply import build_shifted_batches
+from rocinante.state.datacenter_links.commands import DEADLINE_SHIFT_MS_MAX, decode_incarnation
+from rocinante.state.replicated_state import ReplicatedState
+from rocinante.tables.datacenter_links import LinkPosition, is_recovery_origin
+from rocinante.tables.events import FlowChangeKind, FlowChanges
+from rocinante.tables.flow_commands import (
+    RowRange,
+    decode_final_row_range,
+    decode_origin,
+    encode_origin,
+    encode_row_range,
+)
+from rocinante.tables.flow_rows import contains_keys, find_live_rows
+from rocinante.tables.flows import FlowTables
+from rocinante.tables.link_history import Epoch, EpochPosition, ReplicaInfo, decode_positions, encode_positions
+from rocinante.tables.mmap_array import I64, changed_since
+from rocinante.tables.rows import RawArray, RowStore
+
+_NUMBER_BYTES: Final = 8
+
+
+class FlowRecoveryStep(IntEnum):
+    """The steps of merging a replica into the local flow table with LINK_RECOVER commands."""
+
+    SWEEP = 1
+    """Deletes the outdated local records in a row range whose flow is missing from the replica."""
+    MERGE = 2
+    """Moves a row range of the replica into the local table."""
+    FINISH = 3
+    """Merges the replica's history into the local history, and removes the temporary origin."""
+
+
+def encode_link_rewind(incarnation: int, replica: ReplicaInfo) -> bytes:
+    return incarnation.to_bytes(_NUMBER_BYTES) + encode_positions(replica.history)
+
+
+def encode_link_recover(
+    step: FlowRecoveryStep,
+    local_origin: str,
+    temp_origin: str,
+    deadline_shift_ms: int = 0,
+    rows: RowRange | None = None,
+) -> bytes:
+    header = (
+        bytes((step,))
+        + encode_origin(local_origin)
+        + encode_origin(temp_origin)
+        + deadline_shift_ms.to_bytes(_NUMBER_BYTES)
+    )
+    return header if rows is None else header + encode_row_range(rows)
+
+
+def init_link_history(state: ReplicatedState, index: int) -> None:
+    """Initializes the link history on the upgrade to cluster version 5. The existing log becomes the first epoch, and
+    each replica's position is converted to an epoch position."""
+    links = state.tables.links
+    links.history = links.history._replace(current=links.incarnation)
+    end_log_epoch(state, index)
+    for origin, imported in links.imports.items():
+        if not imported.link_position.is_full_sync and not is_recovery_origin(origin):
+            links.set(origin, imported._replace(position=EpochPosition(*imported.link_position[:2])))
+
+
+def start_log_epoch(state: ReplicatedState, body: memoryview) -> int:
+    """Applies a LINK_EPOCH command, which starts a log epoch unless the current term already has one. Returns 1 if it
+    started one, otherwise 0."""
+    epoch_id, links = decode_incarnation(body), state.tables.links
+    if links.history.current:
+        return 0
+    links.history = links.history._replace(current=epoch_id)
+    return 1
+
+
+def end_log_epoch(state: ReplicatedState, last_index: int) -> None:
+    """Closes the current log epoch at `last_index`."""
+    links = state.tables.links
+    if links.history.current:
+        ended = Epoch(
+            links.history.current, last_index, links.incarnation, state.replicated_keys.write_sequence, is_local=True
+        )
+        links.history = links.history.with_epochs([ended])._replace(current=0)
+
+
+def apply_link_rewind(state: ReplicatedState, body: memoryview) -> int:
+    """Applies a LINK_REWIND command, which assigns a new incarnation if a replica shows that this cluster's log was
+    rewound. Returns 1 if it did, otherwise 0.
+
+    The old incarnation cannot be kept, because the lost part of the log already used its positions and key write
+    numbers."""
+    incarnation = decode_incarnation(body[:_NUMBER_BYTES])
+    replica, links = ReplicaInfo(decode_positions(body, _NUMBER_BYTES)[0]), state.tables.links
+    if any(position.epoch == links.history.current for position in replica.history):
+        end_log_epoch(state, state.index)
+    fork = links.history.find_fork_point(replica)
+    if fork is None or not links.incarnation or fork.writer != links.incarnation:
+        return 0
+    state.store.finish_deletions()
+    state.replicated_keys.switch_writer_after_rewind(incarnation, fork.key_writes)
+    links.history = links.history.with_epochs([Epoch(links.incarnation, fork.last)])
+    links.incarnation, links.last_key_change_index = incarnation, state.entry.index
+    for origin, imported in links.imports.items():  # a full sync restores the lost keys and stick entries
+        links.set(origin, imported._replace(link_position=LinkPosition()))
+    return 1
+
+
+def apply_link_recover(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChanges]]:
+    """Applies a LINK_RECOVER command, which is one step of recovering local flows from a remote replica. Returns
+    (number of local records deleted or written, changes)."""
+    local_origin, offset = decode_origin(body, 1)
+    temp_origin, offset = decode_origin(body, offset)
+    deadline_shift_ms = int.from_bytes(body[offset : offset + _NUMBER_BYTES])
+    if (
+        body[0] not in FlowRecoveryStep.__members__.values()
+        or not local_origin
+        or deadline_shift_ms > DEADLINE_SHIFT_MS_MAX
+    ):
+        raise InvalidArgument("step", "is unknown, or has an invalid origin or time")
+    tables.check_origin_writable(local_origin)
+    links = tables.links
+    imported = links.imports.get(temp_origin)
+    if imported is None or imported.link_position.part:
+        raise FailedPrecondition(f"the copy {temp_origin} has not arrived completely")
+    if body[0] == FlowRecoveryStep.FINISH:
+        links.history = links.history.merge_replica(imported.replica_info._replace(datacenter=imported.source))
+        tables.clear_marks(temp_origin)
+        links.set(temp_origin, None)
+        return 0, []
+    rows, changes = decode_final_row_range(body, offset + _NUMBER_BYTES), list[FlowChanges]()
+    if body[0] == FlowRecoveryStep.SWEEP:
+        count = _sweep_outdated_rows(tables, local_origin, temp_origin, rows, changes)
+    else:
+        count = _merge_replica_rows(tables, local_origin, temp_origin, rows, deadline_shift_ms, changes)
+    return count, [change._replace(is_recovered=True) for change in changes]
+
+
+def _sweep_outdated_rows(
+    tables: FlowTables, local_origin: str, temp_origin: str, row_range: RowRange, changes: list[FlowChanges]
+) -> int:
+    store, replica_store = (
+        tables.get_store(local_origin, row_range.key_bytes),
+        tables.get_store(temp_origin, row_range.key_bytes),
+    )
+    if store is None:
+        return 0
+    rows = store.find_live(row_range.first, row_range.stop)
+    rows = rows[_is_outdated(tables, temp_origin, store, rows)]
+    if replica_store is not None:
+        key_indexes, matched_rows = find_live_rows(replica_store, store.keys[rows])
+        rows = np.delete(rows, key_indexes[~replica_store.are_marked(matched_rows)])
+    return tables.delete_rows(local_origin, store, rows, FlowChangeKind.DELETE, changes)
+
+
+def _merge_replica_rows(
+    tables: FlowTables,
+    local_origin: str,
+    temp_origin: str,
+    row_range: RowRange,
+    deadline_shift_ms: int,
+    changes: list[FlowChanges],
+) -> int:
+    replica_store, store = (
+        tables.get_store(temp_origin, row_range.key_bytes),
+        tables.get_store(local_origin, row_range.key_bytes),
+    )
+    if replica_store is None:
+        return 0
+    live_rows = replica_store.find_live(row_range.first, row_range.stop)
+    rows = live_rows[~replica_store.are_marked(live_rows)]  # marked rows are left over from an earlier attempt
+    if store is not None:
+        key_indexes, matched_rows = find_live_rows(store, replica_store.keys[rows])
+        rows = np.delete(
+            rows,
+            key_indexes[
+                _local_record_wins(
+                    tables,
+                    local_origin,
+                    temp_origin,
+                    store,
+                    matched_rows,
+                    replica_store.get_updated_ms(rows[key_indexes]),
+                )
+            ],
+        )
+    batches = build_shifted_batches(replica_store, rows, 0, deadline_shift_ms)
+    tables.check_capacity(local_origin, batches)
+    changes += [tables.write(local_origin, batch) for batch in batches]
+    if rows.size:
+        store = tables.tables[local_origin].stores[row_range.key_bytes]
+        store.mark_rows(store.find(replica_store.keys[rows]))
+    ended = replica_store.find_superseded(row_range.first, row_range.stop)
+    _add_ended_tombstones(tables, local_origin, replica_store, ended)
+    tables.delete_rows(temp_origin, replica_store, np.concatenate((live_rows, ended)), FlowChangeKind.DELETE, changes)
+    return len(rows)
+
+
+def _local_record_wins(
+    tables: FlowTables, local_origin: str, temp_origin: str, store: RowStore, rows: I64, replica_ms: RawArray
+) -> NDArray[np.bool_]:
+    """Returns a mask of the local records that win over the replica's records of the same flows, whose timestamps are
+    `replica_ms`."""
+    local_ms = store.get_updated_ms(rows)
+    outdated = _is_outdated(tables, temp_origin, store, rows)
+    is_kept: NDArray[np.bool_] = (local_ms >= replica_ms) & ~outdated
+    # A write made during recovery can expire, be restored from one replica, and then appear outdated to the next. Its
+    # tombstone ends older records, as it would if the flow were not in the table (`flow_order.end_late_records`).
+    if (newer := np.flatnonzero(outdated & (local_ms > replica_ms))).size:
+        for _, key_indexes, tombstone_ms in tables.tombstones.find(
+            store.keys[rows[newer]], 0, lambda origin: origin == local_origin
+        ):
+            is_kept[newer[key_indexes]] = tombstone_ms > replica_ms[newer[key_indexes]]
+    return is_kept
+
+
+def _add_ended_tombstones(tables: FlowTables, local_origin: str, replica_store: RowStore, ended: I64) -> None:
+    """Adds local tombstones for the replica's flows that ended during its transfer. If they were merely missing from
+    the next full sync, subscribers would expose an older record from another origin until that origin's deletion
+    arrived."""
+    ended = ended[~contains_keys(tables.get_stores(local_origin), replica_store.keys[ended])]
+    if ended.size and tables.entry.change_index is not None:
+        flows = sum(
+            local_store.live
+            for local_store in tables.get_stores(local_origin)
+            if local_store.key_bytes == replica_store.key_bytes
+        )
+        tables.tombstones.add_deletions(
+            local_origin, replica_store.keys[ended], replica_store.get_updated_ms(ended), tables.entry, flows
+        )
+
+
+def _is_outdated(tables: FlowTables, temp_origin: str, store: RowStore, rows: I64) -> NDArray[np.bool_]:
+    history, replica = tables.links.history, tables.links.imports[temp_origin].replica_info
+    outdated = np.zeros(len(rows), np.bool_)
+    if replica.incomplete or not replica.history:
+        return outdated
+    if all(map(replica.covers_position, history.inherited)):
+        outdated |= store.are_marked(rows)
+    if (fork := history.find_fork_point(replica)) is not None:
+        outdated |= ~changed_since(store.change_indexes[rows], fork.last, tables.entry.index)
+    return outdated

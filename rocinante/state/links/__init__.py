@@ -1,4 +1,0 @@
-"""The state machine commands that import changes from other datacenters. The replicated link state is in
-`tables/links.py`."""
-
-__all__: list[str] = []
