@@ -66,7 +66,7 @@ _LAZY_EXPORTS: Final = {
     "client.mirror.table": "MirroredFlow",
     "client.mirror.key_mirror": "KeyMirror",
     "client.rest": "RestClient",
-    "client.sticks": "FoundStick StickChange StickPage StickTableInfo StickWatch",
+    "client.stick_tables": "FoundStick StickChange StickPage StickTableInfo StickWatch",
     "client.txn": "Txn",
     "client.types": (
         "CutFlowsResult DeleteFlowsResult DeleteProgress FlowChange FlowCount FlowCounts FlowEntry FlowPage LogEntry "
@@ -74,7 +74,7 @@ _LAZY_EXPORTS: Final = {
     ),
     "client.writer.pending": "BatchReport WriterCounters",
     "client.writer.writer": "FlowWriter",
-    "formats.links": "KeyConflict KeyConflicts KeyWrite LinkAction LinkDone LinkState LinkView",
+    "formats.datacenter_links": "KeyConflict KeyConflicts KeyWrite LinkAction LinkDone LinkState LinkView",
 }
 """The lazily imported names, by module. Flows need numpy and REST needs an HTTP library, and a program that only reads
 a key should not pay for either import."""

@@ -12,8 +12,8 @@ Shared infrastructure:
 
 Benchmarks:
 - throughput, lookup, watch, mirror, kv: a single cluster
-- failover, restart, link: clusters that lose nodes or have datacenter links
-- gateways, sticks, ratelimit: the agents
+- failover, restart, datacenter_link: clusters that lose nodes or have datacenter links
+- gateways, stick_tables, ratelimit: the agents
 
 All load is sent over gRPC, so the results are what any client would see."""
 

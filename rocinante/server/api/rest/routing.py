@@ -363,7 +363,7 @@ _ROUTE_MODULES: Final = [
     "cluster",
     "kv",
     "flows",
-    "sticks",
+    "stick_tables",
     "events",
 ]
 """The modules that define routes, in the order of the OpenAPI document."""
