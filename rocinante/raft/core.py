@@ -291,7 +291,8 @@ class Raft(NodeState):
             self.role_state.rotation.update_options(options)
 
     def propose(self, data: bytes, kind: EntryKind = EntryKind.NORMAL) -> tuple[int, int]:
-        """Appends `data` to the leader's log as a `NORMAL` or `RULES` entry, and returns its index and term.
+        """Appends `data` to the leader's log as a normal or cluster version upgrade (`RULES`) entry, and returns its
+        index and term.
 
         The proposal is committed if an entry with that index and term is applied. Raises `NotLeader`, or
         `ProposalDropped` if proposals are temporarily rejected."""
@@ -365,7 +366,8 @@ class Raft(NodeState):
     # --- output -------------------------------------------------------------------------------------------------
 
     def has_ready(self) -> bool:
-        """Returns whether there is pending work for `ready` to return."""
+        """Returns whether there are messages to send, state to persist or entries to apply, which `ready` would
+        return."""
         log = self.log
         return bool(
             self.outbox
@@ -421,7 +423,7 @@ class Raft(NodeState):
 
     @property
     def commit_waits_for_disk(self) -> bool:
-        """Whether an entry needs only the local disk write to be committed."""
+        """Whether the next commit is waiting only for this node's own log write to become durable."""
         return self.role_state.commit_waits_for_disk
 
     @property
@@ -436,7 +438,7 @@ class Raft(NodeState):
         return max(0, idle_count)
 
     def persisted(self, number: int) -> None:
-        """Reports that the writes of all Readys up to `number` are durable."""
+        """Reports that the disk writes of all `Ready` batches up to sequence number `number` are durable."""
         if number > self._ready_number:
             raise FatalInconsistency(
                 f"Ready {number} was reported as persisted, but only {self._ready_number} Readys were created"
@@ -451,11 +453,13 @@ class Raft(NodeState):
         self.role_state.on_persisted()
 
     def report_disk_progress(self) -> None:
-        """Reports that the disk has not stalled, because it completed work other than a Ready, such as a compaction."""
+        """Reports that the disk has not stalled, because it completed work other than a log write, such as a
+        compaction."""
         self.role_state.on_disk_progress()
 
     def request_sync(self) -> None:
-        """Forces the next Ready to write the hard state even if it is unchanged, as a health check of the disk."""
+        """Forces the next `Ready` batch to write the hard state even if it is unchanged, as a health check of the
+        disk."""
         self._unsaved_commit_ticks = self.options.election_ticks
 
     def applied_to(self, index: int) -> None:

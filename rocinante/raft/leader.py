@@ -99,7 +99,8 @@ class LeaderState(RoleState):
 
     @property
     def _heartbeat_interval_ticks(self) -> int:
-        """The current heartbeat interval in ticks. With `spare_heartbeats`, it doubles while the cluster is idle."""
+        """The current heartbeat interval in ticks. If the `spare_heartbeats` option is set, it doubles while the
+        cluster is idle."""
         options = self.node.options
         is_idle = (
             options.spare_heartbeats
@@ -355,7 +356,8 @@ class LeaderState(RoleState):
 
     @property
     def idle_ticks(self) -> int:
-        """The number of upcoming ticks that will have no effect. They end at the next heartbeat at the latest."""
+        """The number of upcoming clock ticks in which the leader has nothing to do, at most until the next
+        heartbeat."""
         node = self.node
         if self.rotation.ticks_until_rotation or self.rotation.in_progress or self.replication.has_unsent_updates:
             return 0

@@ -366,8 +366,8 @@ class RaftLog:
         return self.has_unsubmitted_writes or (self.has_entries_to_apply and self.applying_bytes < max_applying_bytes)
 
     def take_unsubmitted(self, number: int) -> tuple[SnapshotMeta | None, tuple[RaftEntry, ...]]:
-        """Returns the restored snapshot and the entries that write `number` must persist, and marks them as
-        submitted."""
+        """Returns the restored snapshot and the entries that have not been passed to the disk writer yet, and assigns
+        them to the write with sequence number `number`."""
         if not self.has_unsubmitted_writes:
             return None, ()
         snapshot = self.snapshot if self._unsubmitted_snapshot else None
@@ -378,7 +378,7 @@ class RaftLog:
         return snapshot, entries
 
     def mark_persisted(self, number: int) -> None:
-        """Records that all writes up to `number` are durable."""
+        """Records that all disk writes up to sequence number `number` are durable."""
         while self._inflight_writes and self._inflight_writes[0].number <= number:
             write = self._inflight_writes.popleft()
             self.persisted = max(self.persisted, write.last_index)

@@ -87,20 +87,21 @@ class RoleState(ABC):
 
     @property
     def has_deferred_peers(self) -> bool:
-        """Whether uncommitted entries were sent to only some peers and deferred for the others (see `max_late_bytes`).
+        """Whether the leader has sent uncommitted entries only to a quorum and is delaying them for the other peers
+        (see `max_late_bytes`).
 
         If the acknowledgments are slow, the caller should call `core.Raft.replicate_to_all`."""
         return False
 
     @property
     def commit_waits_for_disk(self) -> bool:
-        """Whether an entry needs only the local disk write to be committed."""
+        """Whether the next commit is waiting only for this node's own log write to become durable."""
         return False
 
     @property
     def deferrable_ack_index(self) -> int:
-        """An index whose acknowledgment changes nothing, so that append responses for it can wait until the next tick.
-        0 means that every response must be processed immediately."""
+        """The log index for which further append acknowledgments cannot advance the commit index, so that processing
+        them can wait until the next tick. 0 means that every response must be processed immediately."""
         return 0
 
     @property
@@ -116,7 +117,7 @@ class RoleState(ABC):
         return False
 
     def flush(self) -> None:
-        """Sends the messages that were batched for the next Ready."""
+        """Sends the Raft messages that this role has batched for the next `Ready`."""
         return
 
     def on_persisted(self) -> None:
@@ -124,7 +125,7 @@ class RoleState(ABC):
         return
 
     def on_disk_progress(self) -> None:
-        """Handles disk progress on work other than a Ready, such as a compaction."""
+        """Handles the completion of disk work other than a log write, such as a compaction."""
         return
 
     def on_applied(self) -> None:
@@ -158,7 +159,8 @@ class NotReadyState(RoleState):
 
     @property
     def idle_ticks(self) -> int:
-        """Always 0, because the caller must run on every tick while a node is starting or stopping."""
+        """The number of clock ticks that may be skipped. Always 0, because the caller must run on every tick while a
+        node is starting or stopping."""
         return 0
 
     def tick(self) -> None:

@@ -17,8 +17,8 @@ INDEX_MAX: Final = (1 << 64) - 1
 
 
 class VoteResult(IntEnum):
-    """The result of an election. The values are ordered so that the result of a joint vote is the minimum over both
-    halves."""
+    """The result of an election. The values are ordered so that the result in a joint configuration is the minimum over
+    the old and new voter sets."""
 
     LOST = 0
     PENDING = 1
@@ -58,8 +58,8 @@ def majority_commit_index(voters: Collection[int], matches: Mapping[int, int]) -
 
 
 def tally_joint_votes(config: MembershipConfig, votes: Mapping[int, bool]) -> VoteResult:
-    """Returns the election result under `config`. Winning requires a majority in both halves, and losing either half
-    loses the election."""
+    """Returns the election result under `config`. In a joint configuration, winning requires a majority of both the old
+    and the new voters, and losing either set loses the election."""
     incoming = tally_majority_votes(config.voters, votes)
     if not config.voters_outgoing:
         return incoming
@@ -67,7 +67,7 @@ def tally_joint_votes(config: MembershipConfig, votes: Mapping[int, bool]) -> Vo
 
 
 def joint_commit_index(config: MembershipConfig, matches: Mapping[int, int]) -> int:
-    """Returns the highest index stored by a majority in both halves of `config`."""
+    """Returns the highest index stored by a majority of both the old and the new voters in `config`."""
     incoming = majority_commit_index(config.voters, matches)
     if not config.voters_outgoing:
         return incoming

@@ -35,7 +35,8 @@ class ReadIndexQueue:
         self.count += 1
 
     def start_round(self, commit: int) -> None:
-        """Starts a heartbeat round for all unsent reads, with `commit` as their read index."""
+        """Starts a heartbeat round that confirms leadership for all newly queued reads, with `commit` as their read
+        index."""
         self._last_round += 1
         self._acks[self._node_id] = self._last_round
         self._rounds.append((self._last_round, commit, self.unsent))
@@ -63,7 +64,7 @@ class ReadIndexQueue:
         return read_states
 
     def fail_unsent(self) -> list[int]:
-        """Removes the reads whose round has not started, and returns their contexts."""
+        """Removes the reads whose leadership confirmation has not started, and returns their request contexts."""
         failed, self.unsent = self.unsent, []
         self.count -= len(failed)
         return failed

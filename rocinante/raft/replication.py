@@ -129,7 +129,8 @@ class ReplicationTracker:
             self.announced_persisted = peer.sent_commit = last_index
 
     def _select_deferred_peers(self) -> Sequence[PeerProgress]:
-        """Returns the peers that the quorum does not need, so that new entries can be deferred for them.
+        """Returns the peers that are not needed for a commit quorum, so that sending new entries to them can be
+        delayed.
 
         They receive the entries at the next tick, or once they lag by more than `max_late_bytes`. The quorum is filled
         first with peers that have a waiting client, and then with the fastest peers."""
@@ -218,8 +219,8 @@ class ReplicationTracker:
         return False
 
     def replicate_to_all(self, *, suspend_deferral: bool) -> None:
-        """Sends deferred entries now, because the preferred peers are slow. `suspend_deferral` also disables deferral
-        for one election timeout."""
+        """Sends new entries immediately to the peers that were left out of the commit quorum, because that quorum is
+        slow. `suspend_deferral` also stops leaving out peers for one election timeout."""
         if suspend_deferral:
             self.no_deferral_ticks = self.node.options.election_ticks
         self.schedule_broadcast()

@@ -22,7 +22,7 @@ from .options import LeaderRotationPolicy, RaftOptions
 
 
 class RotationAction(Enum):
-    """The rotation step that the leader must take after a tick."""
+    """What the leader must do after a tick to carry out a periodic leadership rotation."""
 
     NOTHING = auto()
     DRAIN = auto()
@@ -110,6 +110,7 @@ class LeaderRotation:
         )
 
     def start_drain(self) -> None:
-        """Starts the drain phase, in which requests are rejected. The hold phase follows."""
+        """Starts the first phase of a leader rotation, in which the leader rejects new requests. In the next phase, it
+        withholds heartbeats."""
         self.draining = True
         self._drain_ticks_remaining = self._options.election_ticks

@@ -87,7 +87,8 @@ class MembershipConfig:
 
     @property
     def members(self) -> frozenset[int]:
-        """The IDs of all members: the voters in both halves and the learners."""
+        """The IDs of all members: the voters, including the outgoing voters of a joint configuration, and the
+        learners."""
         return self.voters | self.voters_outgoing | self.learners | self.learners_next
 
 

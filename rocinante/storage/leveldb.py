@@ -247,8 +247,8 @@ class LevelDbKeyStore:
             raise self._report_error("write", error) from error
 
     def sync(self, marks: list[Item]) -> None:
-        """Flushes all previous writes to synced SSTables, then writes and flushes `marks`, which record the synced
-        revision.
+        """Flushes all previous writes to synced SSTables, then writes and flushes the records that store the synced
+        revision (`marks`).
 
         A synced write to LevelDB's own log is not sufficient, because a power failure may drop earlier writes from the
         middle of that log."""

@@ -136,7 +136,8 @@ class HighWaterMark:
         os.pwrite(self.descriptor, slot, offset)
 
     def encode_slot(self, sequence: int) -> tuple[int, bytes]:
-        """Returns the file offset and the encoded slot for a sequence number."""
+        """Returns the file offset and the checksummed record that store a sequence number. Writes alternate between two
+        slots."""
         body = _BODY.pack(_MAGIC, sequence)
         return SLOT_BYTES * (sequence & 1), body + _CRC.pack(crc32(body))
 

@@ -44,8 +44,8 @@ logger = logging.getLogger(__name__)
 def claim_node_with_retry(
     config: ClusterConfig, name: str | None, listen: tuple[str, ...] = (), tls: TlsManager | None = None
 ) -> NodeClaim:
-    """Claims a configured node for this process like `claim`, retrying on transient errors. Raises `ClaimError` only
-    for permanent ones. SIGTERM and SIGINT exit the process.
+    """Determines which configured node this process is and takes the exclusive lock to run as it, retrying on transient
+    errors. Raises `ClaimError` only for permanent ones. SIGTERM and SIGINT exit the process.
 
     While it waits, health probes are served if it is known which node this is: on the `listen` addresses, or else on
     the host's primary address."""
@@ -162,16 +162,16 @@ def _exit_on_signals() -> Iterator[None]:
 
 
 class LineageResponse(NamedTuple):
-    """One peer's response to a query for the cluster lineage, which identifies a cluster that was restored from a
-    backup."""
+    """One peer's response to a query for the restore ID (`lineage`), which identifies a cluster that was restored from
+    a backup."""
 
     name: str
     lineage: str
 
 
 def discover_lineage(config: ClusterConfig, own_node: NodeConfig, token: str, tls: TlsManager | None = None) -> str:
-    """Queries the other nodes for the lineage of the running cluster. Returns "" if no cluster is running or it was not
-    restored from a backup. This node authenticates with `token`.
+    """Queries the other nodes for the ID that the running cluster received when it was restored from a backup. Returns
+    "" if no cluster is running or it was not restored. This node authenticates with `token`.
 
     Raises `DirectoryUnavailableError` if the responses differ, which means that nodes from before and after a restore
     are both running. Also raises it if a node rejects the token, because the lineage would be unknown and a directory
@@ -236,8 +236,9 @@ def _is_resolvable(address: str) -> bool | None:
 def _query_lineage(
     config: ClusterConfig, peer: NodeConfig, token: str, tls: TlsManager | None
 ) -> LineageResponse | None:
-    """Queries one peer for its lineage. Returns None if it does not respond or belongs to another cluster. In the
-    latter case, the consensus layer rejects the peer later and reports the reason."""
+    """Queries one peer for the ID that its cluster received when it was restored from a backup. Returns None if it does
+    not respond or belongs to another cluster. In the latter case, the consensus layer rejects the peer later and
+    reports the reason."""
     connection = _create_connection(peer, tls)
     try:
         try:

@@ -18,8 +18,8 @@ HISTORY_PATH: Final = Path("/var/lib/rocinante-backup/history.json")
 def collect_backup_metrics(
     cluster: str, datacenter: str, timer_link: Path = TIMER_LINK, history_path: Path = HISTORY_PATH
 ) -> dict[str, float]:
-    """Returns the backup metrics in the format of `NodePort.metrics`. An unreadable history file counts as no
-    backup."""
+    """Returns the metrics of this host's scheduled backups, for the node's metrics endpoint. An unreadable history file
+    counts as no backup."""
     try:
         history = read_history(history_path)
     except (FailedPrecondition, OSError):

@@ -209,7 +209,7 @@ class HealthMonitor:
         return bool(self._detectors) and self._read_canary.succeeded == self._reads_before_start
 
     def _was_paused(self, now: float) -> bool:
-        """Returns whether the process was paused for so long that its earlier canary reads are no longer meaningful."""
+        """Returns whether the process was paused for so long that the results of its earlier probe reads are stale."""
         return now - self._checked_at > self._stall_timeout_s
 
     @property
@@ -217,8 +217,8 @@ class HealthMonitor:
         return max(constants.STALL_S_MIN, self._admission.config.timers.request_timeout_ms / 1000)
 
     def register_activities(self, directory: str, servers: Iterable[MonitoredActivity] = ()) -> None:
-        """Registers the activities to monitor. `directory` is the location of the log, and `servers` are the activities
-        outside the replica."""
+        """Registers the kinds of work to monitor for stalls. `directory` is the location of the log, and `servers` are
+        the activities outside the Raft replica."""
         driver, wal_writer, apply_worker = self._replica.driver, self._replica.wal_writer, self._replica.apply_worker
         local = [
             MonitoredActivity(
@@ -280,7 +280,8 @@ class HealthMonitor:
             self._on_change()
 
     def check(self) -> None:
-        """Samples all activities, publishes the verdict, and sends the canaries that are due."""
+        """Checks all monitored work for stalls, publishes the node's readiness and liveness, and sends the probe
+        requests that are due."""
         now = self._monotonic()
         # Cap the elapsed time: no activity could make progress while the entire process was paused.
         elapsed_s, was_paused = min(now - self._checked_at, constants.HEALTH_STEP_MAX_S), self._was_paused(now)
@@ -314,7 +315,8 @@ class HealthMonitor:
         self._probe_idle_disk(now)
 
     def _track_failed_writes(self) -> None:
-        """Keeps the write activity pending after client writes have timed out, until any write succeeds."""
+        """Keeps client writes marked as pending for stall detection after some have timed out, until any write
+        succeeds."""
         proposer = self._replica.proposer
         resolved, unknown = proposer.resolved_count, proposer.unknown_outcome_count
         if resolved != self._last_resolved_count:

@@ -1,5 +1,4 @@
-"""A cluster node: a log replica and its supporting components, exposed to the API services as
-`rocinante.server.interfaces.NodePort`.
+"""A cluster node: a Raft replica and its supporting components, behind the interface that the API services use.
 
 `Node` is constructed from the result of `load_node_storage`. `start` starts its threads. To shut it down, call `drain`,
 `leave` and `close`, in that order."""
@@ -62,8 +61,8 @@ from rocinante.state.time_correction import TimeCorrection
 
 
 class Node:
-    """A cluster node, consisting of the replica, datacenter links, monitoring and housekeeping. Implements
-    `NodePort`."""
+    """A cluster node, consisting of the Raft replica, replication links to other datacenters, monitoring and periodic
+    maintenance. Implements `NodePort`."""
 
     def __init__(
         self,
@@ -141,8 +140,9 @@ class Node:
         self.monitor.run_checks_if_due(self._monitored_state_fingerprint())
 
     def _monitored_state_fingerprint(self) -> object:
-        """Returns the values whose change should trigger an early monitor check. The length of each peer's report is
-        included because it grows when the peer reports an event or a problem."""
+        """Returns the status values, such as peer connectivity and alarms, whose change should trigger an early
+        monitoring check. The length of each peer's report is included because it grows when the peer reports an event
+        or a problem."""
         status, transport = self.replica.driver.published.status, self.replica.transport
         peers = [
             (peer, transport.is_connected(peer), len(info.report) if (info := transport.get_node_info(peer)) else 0)
@@ -154,7 +154,7 @@ class Node:
     # --- lifecycle
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Starts the node's threads. Raft, the links and gRPC share `loop`."""
+        """Starts the node's threads. Raft, cross-datacenter replication and gRPC share the event loop `loop`."""
         self.replica.start(loop)
         self.links.start(loop)
         self._housekeeping.start()

@@ -178,8 +178,7 @@ class Replica:
         quotas.request_snapshot = self.snapshotter.schedule_snapshot
 
     def _create_peer_services(self, startup_state: StartupState) -> None:
-        """Creates the service that handles requests from peers, and the switch that takes this node out of cluster
-        traffic."""
+        """Creates the gRPC service that handles requests from peers, and the controller that drains this node."""
         self._version_upgrade = ClusterVersionUpgrader(self._state, self.transport)
         self.receiver = PeerService(
             self.driver.core,
@@ -289,12 +288,13 @@ class Replica:
     # --- peers
 
     def broadcast_info(self) -> None:
-        """Schedules sending this node's progress and link state to all peers. Thread-safe."""
+        """Schedules sending this node's Raft progress and cross-datacenter replication state to all peers.
+        Thread-safe."""
         self.ingress.put_callback(self._send_node_info)
 
     def broadcast_info_and_wait(self, timeout_s: float) -> None:
-        """Sends this node's progress and link state to all peers and waits until the messages are written. Use it only
-        when the node is about to exit."""
+        """Sends this node's Raft progress and cross-datacenter replication state to all peers and waits until the
+        messages are written. Use it only when the node is about to exit."""
         # The loop flushes at the end of an iteration, so the no-op runs after the flush.
         for action in (self._send_node_info, lambda: None):
             self.driver.run_on_loop(action, timeout_s)
@@ -325,8 +325,8 @@ class Replica:
         self._version_upgrade.maybe_upgrade(core)
 
     def peer_replication_link_states(self) -> dict[int, bytes]:
-        """Returns the datacenter link state that each peer last reported, the leader's first. The state is empty for a
-        peer that has been unresponsive for `PEER_REPORT_TTL_MS`."""
+        """Returns the cross-datacenter replication state that each peer last reported, the leader's first. The state is
+        empty for a peer that has been unresponsive for `PEER_REPORT_TTL_MS`."""
         leader = self.driver.published.status.leader
         peers = sorted(self.transport.list_peer_ids(), key=lambda peer: peer != leader)
         return {
@@ -353,7 +353,7 @@ class Replica:
     # --- thread-safe request methods
 
     def read_stale(self) -> ReadPoint:
-        """Returns a read point for the local state, which may lag behind the leader's."""
+        """Returns the applied index and the time since the last leader contact, for a local read that may be stale."""
         published, tick_ms = self.driver.published, self.admission.config.timers.tick_ms
         return ReadPoint(self.applied.value, published.leader_contact_age_ms(self.env.monotonic(), tick_ms))
 

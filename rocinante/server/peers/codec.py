@@ -104,7 +104,7 @@ def encode_frame(frame: pb.PeerMessage) -> EncodedMessage:
 
 
 def encode_forward(commands: Iterable[bytes | memoryview], number: int) -> EncodedMessage:
-    """Encodes commands as a `Forward` message, copying them only once."""
+    """Encodes client commands as a `Forward` message from a follower to the leader, copying them only once."""
     parts: list[bytes | memoryview] = []
     for command in commands:
         parts += (_COMMANDS_TAG, encode_varint(len(command)), command)

@@ -306,7 +306,8 @@ class RaftDriver:
     # --- output: persist, send, apply
 
     def _process_readys(self) -> bool:
-        """Processes all pending Readys. Returns True if it stopped early because the WAL writer's queue is full."""
+        """Processes all pending `Ready` batches from the Raft core. Returns True if it stopped early because the WAL
+        writer's queue is full."""
         core = self.core
         while core.has_ready():
             if self._wal_writer.is_full:
@@ -315,7 +316,7 @@ class RaftDriver:
         return False
 
     def _process_ready(self, ready: Ready) -> None:
-        """Sends, persists and applies one Ready.
+        """Sends the messages, persists the state and applies the committed entries of one Raft `Ready` batch.
 
         Appends, heartbeats and other messages that promise nothing about the local disk are sent first, so that the
         followers write in parallel with the leader (dissertation, section 10.2.1). Votes and acknowledgments are sent
@@ -379,7 +380,8 @@ class RaftDriver:
             self.core.report_snapshot(to, ok=False)
 
     def on_wal_written(self, readys: list[Ready]) -> None:
-        """Reports that `readys` are durable, and wakes the driver if necessary. Runs on the WAL writer's thread."""
+        """Reports that the Raft `Ready` batches in `readys` are durable, and wakes the driver if necessary. Runs on the
+        WAL writer's thread."""
         if self._pending_acks.on_written(readys):
             self._call_threadsafe(self._wake_after_write)
 
@@ -423,8 +425,8 @@ class RaftDriver:
             self._apply_deferred_entries()
 
     def on_client_waiting(self) -> None:
-        """Schedules an iteration when a client starts waiting for entries to be applied, because those entries may be
-        deferred. May be called from any thread."""
+        """Wakes the driver loop when a client starts waiting for entries to be applied, because a follower may
+        otherwise delay applying them. May be called from any thread."""
         if get_ident() != self._thread_id or not self._in_iteration:  # otherwise the current iteration handles it
             self._schedule_iteration()
 
@@ -433,8 +435,8 @@ class RaftDriver:
             self._apply.submit(self._deferred_batches.pop(0))
 
     def _schedule_deferred_apply(self, is_tick: bool) -> None:
-        """Applies a follower's deferred entries after its responses were sent: on a tick, if enough have accumulated
-        and no write is in flight, or if a client is waiting."""
+        """Applies the committed entries that a follower has been batching, after its responses were sent: on a tick, if
+        enough have accumulated and no write is in flight, or if a client is waiting."""
         if self._deferred_batches and (
             is_tick
             or (self._is_deferred_apply_due and not self._pending_acks.inflight_count)

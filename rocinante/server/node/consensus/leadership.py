@@ -229,7 +229,8 @@ class FastFailover:
             self._campaign_later(0, constants.FAILOVER_CAMPAIGNS_MAX)
 
     def _campaign_later(self, rank: int, attempt: int) -> None:
-        """Schedules a campaign with a random delay, plus one step for each of the `rank` followers that go first."""
+        """Schedules an election after a random delay, plus a fixed interval for each of the `rank` followers that
+        should campaign first."""
         delay_ms = self._rng.uniform(constants.FAILOVER_DELAY_MS_MIN, constants.FAILOVER_DELAY_MS_MAX)
         delay_ms += rank * constants.FAILOVER_DELAY_STEP_MS
         self._call_later(delay_ms / 1000, partial(self._campaign_if_leaderless, rank, attempt, self._core.term))

@@ -29,7 +29,8 @@ class LogConflictGuard:
     thread."""
 
     def __init__(self, core: Raft, admission: AdmissionControl, directory: Path | None) -> None:
-        """Halts the core if `directory` contains a conflict marker. `directory` is None for an in-memory node."""
+        """Initializes the guard, and halts Raft if `directory` contains the marker file of an earlier log conflict.
+        `directory` is None for an in-memory node."""
         self._core, self._admission = core, admission
         self._marker_path = None if directory is None else directory / CONFLICT_MARKER_NAME
         if self._marker_path is not None and self._marker_path.exists():
@@ -38,8 +39,8 @@ class LogConflictGuard:
             self._raise_alarm()
 
     def check_for_conflict(self) -> bool:
-        """Raises the alarm and writes the marker if the core has detected a new log conflict. Returns whether it
-        has."""
+        """Raises the alarm and writes a marker file if Raft has newly detected that the committed log conflicts with
+        the leader's. Returns whether it has."""
         if not self._core.log_conflict or self._admission.log_conflict:
             return False
         self._raise_alarm()

@@ -126,8 +126,8 @@ class PeerService:
         return ""
 
     def find_non_member_index(self, sender: int) -> int:
-        """Returns the local applied index if the sender is known not to be a member as of that index, and otherwise
-        0."""
+        """Returns the local applied index if the sending peer is known not to be a cluster member as of that index, and
+        otherwise 0."""
         if self._membership.is_known(sender) or not self._unknown_peers.is_non_member(sender, self._applied.value):
             return 0
         if self._core.durable_state.commit < self._membership.last_change_index:

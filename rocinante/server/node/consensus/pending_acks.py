@@ -19,7 +19,8 @@ PreparedSend = Callable[[], bool]
 
 
 class PendingAcks:
-    """Tracks the Readys that are being written to the WAL, and the acknowledgments to send once they are durable."""
+    """Tracks the Raft `Ready` batches that are being written to the WAL, and the acknowledgments to send once they are
+    durable."""
 
     def __init__(self) -> None:
         self.inflight_count = 0
@@ -40,7 +41,8 @@ class PendingAcks:
         self.inflight_count += 1
 
     def prepare_acks(self, ready: Ready, prepare_send: Callable[[Message], PreparedSend | None]) -> None:
-        """Prepares a Ready's held messages for sending by the WAL writer, provided that all of them can be prepared.
+        """Prepares the acknowledgments of a Raft `Ready` batch so that the WAL writer thread can send them right after
+        the sync, provided that all of them can be prepared.
 
         If the write has already completed, the driver sends the messages instead."""
         sends: list[PreparedSend] = []
@@ -57,8 +59,8 @@ class PendingAcks:
         return bool(self._completed)
 
     def take_completed(self) -> Iterator[Ready]:
-        """Yields the Readys that have become durable, in order. Their `messages_after_persist` contain only the
-        messages that the driver still has to send."""
+        """Yields the Raft `Ready` batches that have become durable, in order. Their `messages_after_persist` contain
+        only the messages that the driver still has to send."""
         self._has_unsent = False
         while self._completed:
             for ready in self._completed.popleft():
@@ -78,8 +80,8 @@ class PendingAcks:
     # --- on the WAL writer's thread
 
     def on_written(self, readys: list[Ready]) -> bool:
-        """Sends the prepared acknowledgments for Readys that are now durable. Returns whether the driver must be
-        woken."""
+        """Sends the prepared acknowledgments for Raft `Ready` batches that are now durable. Returns whether the driver
+        must be woken."""
         send_results = [self._send_prepared_acks(ready) for ready in readys]
         self._completed.append(readys)
         if not all(send_results):

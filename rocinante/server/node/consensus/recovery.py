@@ -125,8 +125,8 @@ class DataLossRecovery:
         self._check_completion()
 
     def check_progress(self) -> None:
-        """Checks whether recovery is complete and the marker can be removed. Runs periodically and whenever the core
-        makes progress."""
+        """Checks whether the node has caught up after losing its data, so that its catch-up marker file can be removed.
+        Runs periodically and whenever the Raft core makes progress."""
         if self.active:
             self._check_completion()
         elif self._adopted_term:

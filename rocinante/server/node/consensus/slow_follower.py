@@ -32,8 +32,8 @@ _SMOOTHING_DIVISOR: Final = 8
 
 
 class SlowFollowerDetector:
-    """Sends deferred entries to all peers when the preferred followers are slow to acknowledge them. Used only on the
-    driver's thread."""
+    """Detects that the followers that receive new entries first are slow to acknowledge them, and then sends the
+    entries to all peers. Used only on the driver's thread."""
 
     def __init__(
         self,
@@ -95,8 +95,8 @@ class SlowFollowerDetector:
         self._call_later(delay_s, self._on_timer)
 
     def _on_timer(self) -> None:
-        """Sends the deferred entries to all peers if the awaited entry is overdue, and otherwise restarts the timer as
-        needed.
+        """Sends the pending entries to all peers if the entry being timed has not committed in time, and otherwise
+        restarts the timer as needed.
 
         The timer is not canceled on commit, because the next entry usually follows soon."""
         self._has_timer = False

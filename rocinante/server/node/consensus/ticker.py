@@ -49,7 +49,7 @@ class RaftTicker:
             self._timer.cancel()
 
     def count_idle_ticks(self, now: float) -> None:
-        """Advances the core by the idle ticks that have elapsed."""
+        """Advances Raft's logical clock by the elapsed ticks in which no timer was due."""
         if not self._idle_ticks:
             return
         elapsed_ticks = min(self._idle_ticks, self._elapsed_ticks(now))

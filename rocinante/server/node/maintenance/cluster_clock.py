@@ -122,7 +122,8 @@ class ClusterClock:
         return TimeCorrection(self.corrections, self.now_ms(), self._wall_ms())
 
     def automatic_correction(self) -> TimeCorrection | None:
-        """Returns the correction that a leader applies without operator action, or None if none is due."""
+        """Returns the adjustment of the cluster time that a leader applies without operator action, or None if none is
+        due."""
         correction = self.wall_clock_correction()
         if (
             abs(correction.step_ms) <= constants.CLOCK_JUMP_THRESHOLD_MS

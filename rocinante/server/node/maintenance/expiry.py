@@ -155,7 +155,7 @@ class LeaseExpiry(_ExpiryTask):
     this."""
 
     def update_as_follower(self, now_ms: int) -> None:
-        """Updates the state's lease deadline tracking without expiring any lease. Call it while this node is not the
+        """Updates the tracking of lease deadlines without expiring any lease. Call it while this node is not the
         leader."""
         self._state.find_expired_leases(now_ms, 0)
 

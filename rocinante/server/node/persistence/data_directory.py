@@ -42,7 +42,7 @@ class DataDirectoryChoice(NamedTuple):
     """Whether the path is derived from the node's name. False if the operator chose a different name."""
 
     def record_directory_name(self) -> None:
-        """Records that the node uses the directory under its current name. Raises `OSError`."""
+        """Records the node's current name in its data directory. Raises `OSError`."""
         if self.is_named_after_node and _recorded_name(self.path) != self.path.name:
             write_directory_name(self.path, self.path.name)
 
@@ -129,7 +129,7 @@ def choose_new_directory(config: ClusterConfig, node: NodeConfig, base: Path) ->
 
 
 def write_directory_name(directory: Path, name: str) -> None:
-    """Records the name under which a node uses the directory. Raises `OSError`."""
+    """Records in a data directory the name under which its node uses it. Raises `OSError`."""
     write_file_atomically(directory / DIRECTORY_NAME_FILE, os.fsencode(name) + b"\n")
 
 

@@ -46,8 +46,8 @@ class WalWriteHandoff:
         self._native.wake()
 
     def claim(self) -> WalWriteHandoff | None:
-        """Reserves the idle writer thread until `submit` or `release` is called, during which the caller may use the
-        log. Returns None if the thread is busy or does not accept direct writes."""
+        """Reserves the idle WAL writer thread until `submit` or `release` is called, during which the caller may use
+        the log. Returns None if the thread is busy or cannot accept writes that bypass its queue."""
         return self if self._native.claim() else None
 
     def release(self) -> None:

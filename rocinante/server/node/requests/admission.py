@@ -1,5 +1,5 @@
-"""Admission control and queuing for requests on their way to the driver, and the types that represent them until they
-complete.
+"""Admission control and queuing for requests on their way to the Raft driver thread, and the types that represent them
+until they complete.
 
 `IngressQueue` holds peer messages and callbacks to run on the driver thread, each with its own limit. The driver drains
 the queue in one step and handles messages first, so that a flood of proposals (`proposer.py`) cannot cost a leader its
@@ -201,8 +201,8 @@ class Proposal:
 
 
 class NodeSession:
-    """The node's own session, which provides request IDs for commands from clients without a session. It is not used
-    until it is open."""
+    """A client session that the node opens for itself, to assign deduplication IDs to commands from clients without a
+    session. It is not used until it is open."""
 
     def __init__(self, rng: Random) -> None:
         self.session = rng.getrandbits(64) or 1

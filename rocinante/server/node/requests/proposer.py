@@ -252,8 +252,8 @@ class Proposer:
     # --- node session
 
     def _ensure_request_ids(self, proposal: Proposal) -> bool:
-        """Assigns request IDs to a proposal that has none. Returns False if that is not possible because the node
-        session is not open yet."""
+        """Assigns deduplication IDs to a proposal that has none. Returns False if the node's internal client session,
+        which provides them, is not open yet."""
         if proposal.frames:
             return True
         with self._lock:
@@ -263,7 +263,8 @@ class Proposer:
             return self.node_session.is_open
 
     def _open_node_session(self) -> None:
-        """Proposes opening the node session. Call it only while a leader is known."""
+        """Proposes opening the node's internal client session, which provides deduplication IDs. Call it only while a
+        leader is known."""
         node_session = self.node_session
 
         def on_opened(future: Future[ProposalOutcome]) -> None:
@@ -281,7 +282,8 @@ class Proposer:
         future.add_done_callback(on_opened)
 
     def _replace_node_session(self, node_session: NodeSession) -> None:
-        """Replaces the given node session with a new one, unless it has already been replaced."""
+        """Replaces the node's internal client session with a new one, unless the given session has already been
+        replaced."""
         with self._lock:
             if node_session is self.node_session:
                 self.node_session = NodeSession(self._rng)
@@ -417,7 +419,8 @@ class Proposer:
         self._wake_after_oldest_forward()
 
     def _count_inflight_forwards(self) -> int:
-        """Discards completed forwards and returns the number that are still in flight."""
+        """Returns the number of proposal batches forwarded to the leader that are still in flight, and discards the
+        completed ones."""
         for number in [forward_number for forward_number, forward in self._forwards.items() if forward.is_done]:
             del self._forwards[number]
         return len(self._forwards)
@@ -448,8 +451,8 @@ class Proposer:
             self._send_frame(sender, pb.PeerMessage(dropped=response), urgent=True)
 
     def handle_forward_rejection(self, dropped: pb.ForwardDropped) -> None:
-        """Handles the leader's rejection of a forward. The commands were definitely not appended, so the attempt does
-        not count.
+        """Handles the leader's rejection of commands that this node forwarded. They were definitely not appended, so
+        the attempt does not count.
 
         If the leader is out of space, the commands fail, except for those that free space and were rejected only
         because of the others."""
@@ -509,8 +512,8 @@ class Proposer:
             self.abort_proposal(proposal)
 
     def sweep(self, now: float) -> None:
-        """Fails timed-out proposals and resends forwards that appear to be lost. The driver calls it periodically. A
-        leader has nothing to resend, because it appends to its own log."""
+        """Fails timed-out proposals, and resends those that were forwarded to the leader and appear to be lost. The
+        driver calls it periodically. A leader has nothing to resend, because it appends to its own log."""
         self._drain_incoming_proposals()
         self._abort_expired(now)
         if any(proposal.future.done() for proposal in chain(self._queue, self._awaiting_session)):

@@ -114,7 +114,7 @@ class QuotaManager:
         return ""
 
     def frees_space(self, kind: int, body: bytes | memoryview) -> bool:
-        """Returns whether a command is accepted even when there is no free space."""
+        """Returns whether a command, such as a deletion, is accepted even when storage is full."""
         try:
             if kind == CommandKind.AS_OF:
                 _, kind, body = command.unwrap_auth_revision(body)

@@ -198,7 +198,7 @@ class ReadCoordinator:
         return self._send_frame(self._core.leader, frame, urgent=True)
 
     def _retry_overdue_round(self, now: float) -> None:
-        """Resends the request of the newest overdue round. Its response also completes the earlier rounds."""
+        """Resends the newest overdue ReadIndex request. Its response also completes the earlier requests."""
         retry_s = self._admission.read_retry_s
         overdue = [context for context, (_, sent_at) in self._sent_at.items() if now - sent_at > retry_s]
         if not overdue:
@@ -248,7 +248,7 @@ class ReadCoordinator:
                 self._send_rejection(*follower_round, "leadership was lost")
 
     def _complete_rounds(self, context: int, index: int) -> None:
-        """Assigns the read index to the round `context` and to all earlier rounds."""
+        """Assigns the confirmed read index to the ReadIndex round with ID `context` and to all earlier rounds."""
         if context not in self._sent_at:
             return
         covered = list(takewhile(lambda earlier: earlier <= context, self._sent_at))
