@@ -64,7 +64,7 @@ def test_quick_fault_causes_no_violations(name: str, quick_results: dict[str, di
 
 
 def test_harness_detects_stale_read_mutant(tmp_path: Path) -> None:
-    mutant_option = ["--bug", "a node answers reads from what it has"]
+    mutant_option = ["--bug", "a node serves linearizable reads from stale local state"]
     with start_harness(tmp_path, *mutant_option, "--only", "leader-alone", "--nodes", "3", "--rounds", "5") as harness:
         output, _ = harness.communicate()
     assert harness.returncode == 1, output

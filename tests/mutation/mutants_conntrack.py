@@ -1,4 +1,4 @@
-"""Bugs in the agent of Linux gateways (rocinante/agents/conntrack): each broke the connections of somebody's users."""
+"""Mutants of the conntrack agent (rocinante/agents/conntrack). Each reproduces a bug that affected connections."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ _TESTS: Final = "tests/unit/agents/conntrack/"
 TAKE_OVERS: Final = (
     agent_mutant(
         "conntrack",
-        "old entries of a gateway keep their strict TCP windows when the traffic comes back",
-        "found here: a download stalls when the virtual address returns",
+        "existing entries keep strict TCP window tracking after a failback",
+        "found here: a download stalls when the virtual IP fails back",
         (
             "agents/conntrack/installer.py",
             "self._ctnetlink.set_liberal([entry for entry in entries if entry is not None])",
@@ -22,22 +22,22 @@ TAKE_OVERS: Final = (
     ),
     agent_mutant(
         "conntrack",
-        "an entry that the kernel has already is deleted and made anew",
-        "found here: connections through SYNPROXY die when the agent is restarted",
+        "an existing kernel entry is deleted and recreated instead of updated",
+        "found here: SYNPROXY connections break when the agent restarts",
         ("agents/conntrack/installer.py", "if existing[_IDENTITY_FIELDS] == entry[_IDENTITY_FIELDS]:", "if False:"),
         script=f"{_TESTS}test_installer.py::test_handshake_completed_elsewhere_is_updated",
     ),
     agent_mutant(
         "conntrack",
-        "the next event of a connection takes away by how much its sequence numbers are shifted",
-        "found here: connections through SYNPROXY and FTP break at a take-over",
+        "an event without extensions clears the connection's TCP sequence adjustment",
+        "found here: SYNPROXY and FTP connections break during a takeover",
         ("agents/conntrack/convert.py", "    return inherit_extension_fields(value, previous)\n", "    return value\n"),
         script=f"{_TESTS}test_convert.py::test_event_without_extensions_inherits_previous_ones",
     ),
     agent_mutant(
         "conntrack",
-        "a data connection that a helper of this kernel made gets another time-out",
-        "found here: a change of FTP's data connections ends in EBUSY half-way",
+        "the timeout of a data connection created by a local conntrack helper is overwritten",
+        "found here: updating FTP data connections fails partway with EBUSY",
         (
             "agents/conntrack/ctnetlink.py",
             "enumerate(entries) if entry.timeout_s <= _EXPIRING_TIMEOUT_S",
@@ -47,8 +47,8 @@ TAKE_OVERS: Final = (
     ),
     agent_mutant(
         "conntrack",
-        "after a take-over the kernel's own time-out replaces that of a policy",
-        "found here: a quiet call is lost",
+        "the kernel's default timeout replaces the policy timeout after a takeover",
+        "found here: an idle call is dropped",
         (
             "agents/conntrack/timeout_refresh.py",
             "return remaining_s if remaining_s > entry.timeout_s else 0",
@@ -58,8 +58,8 @@ TAKE_OVERS: Final = (
     ),
     agent_mutant(
         "conntrack",
-        "a restarted agent knows the time-out of a policy only after its second survey",
-        "found here: a quiet call is lost",
+        "a restarted agent restores a policy timeout only after its second table scan",
+        "found here: an idle call is dropped",
         ("agents/conntrack/local_flows.py", "if needs_write and remote_value is not None:", "if False:"),
         (
             "agents/conntrack/convert.py",
@@ -70,8 +70,8 @@ TAKE_OVERS: Final = (
     ),
     agent_mutant(
         "conntrack",
-        "each entry says its zone, also where the kernel has none",
-        "found here: a kernel without zones refuses every flow",
+        "netlink requests include a zone even if the kernel has no zone support",
+        "found here: a kernel without zone support rejects every flow",
         (
             "agents/conntrack/netlink_requests.py",
             "    if zone:\n        values += (zone,)\n",
@@ -86,8 +86,8 @@ TAKE_OVERS: Final = (
     ),
     agent_mutant(
         "conntrack",
-        "the host at the other end of a point-to-point link counts as the gateway itself",
-        "found here: its connections are not saved",
+        "the peer address of a point-to-point interface is treated as a local address",
+        "found here: the peer's connections are not replicated",
         ("agents/conntrack/addresses.py", "        attributes.pop(_ADDRESS, None)\n", "        pass\n"),
         script=f"{_TESTS}test_messages.py::test_peer_address_is_not_parsed_as_local[point-to-point link]",
     ),
@@ -95,8 +95,8 @@ TAKE_OVERS: Final = (
 ENDS: Final = (
     agent_mutant(
         "conntrack",
-        "sites with the same private addresses write the same flows, though each has a group",
-        "found here: the end of a connection at one site closes the other site's",
+        "flows of different gateway groups collide if they use the same private addresses",
+        "found here: closing a connection at one site also closes it at another",
         (
             "agents/conntrack/cluster_view.py",
             "return super().submit(rewrite_zone(flows, self._group_zone))",
@@ -106,8 +106,8 @@ ENDS: Final = (
     ),
     agent_mutant(
         "conntrack",
-        "a flush on the standby ends connections of the active gateway",
-        "found here: an idle connection dies 35 s after conntrack -F elsewhere",
+        "a conntrack flush on the standby closes the active gateway's connections",
+        "found here: an idle connection is dropped 35 s after conntrack -F on another gateway",
         (
             "agents/conntrack/local_flows.py",
             "return not self._is_standby or flow.epoch == self._epoch\n",
@@ -117,8 +117,8 @@ ENDS: Final = (
     ),
     agent_mutant(
         "conntrack",
-        "a connection that a program deleted counts as one whose time ran out",
-        "found here: what conntrack -D cut off is alive again at the next take-over",
+        "an explicitly deleted conntrack entry is treated as expired",
+        "found here: a connection deleted with conntrack -D reappears at the next takeover",
         (
             "agents/conntrack/local_flows.py",
             "self._removal_counts[_CAUSE_DELETED] += 1\n            self._handle_deleted_entry(flow, value)",
@@ -128,29 +128,29 @@ ENDS: Final = (
     ),
     agent_mutant(
         "conntrack",
-        "what ended while no agent ran is not ended in the cluster",
-        "found here: 50 connections that had ended come back as ESTABLISHED",
+        "connections that closed while the agent was down stay open in the cluster",
+        "found here: 50 closed connections reappear as ESTABLISHED",
         ("agents/conntrack/local_flows.py", "if times_ms(value)[0] - self.grace_ms > self.now_ms:", "if False:"),
         script=f"{_TESTS}test_teardown.py::test_flow_ended_during_agent_downtime_is_ended",
     ),
     agent_mutant(
         "conntrack",
-        "a new connection gets the state of an earlier one with the same ports",
-        "found here: after a take-over it ends within two minutes",
+        "a new connection inherits the state of an earlier one with the same tuple",
+        "found here: the connection expires within two minutes of a takeover",
         ("agents/conntrack/installer.py", "not is_tuple_reused(value, local_flow.value)", "True"),
         script="tests/sim/conntrack/test_vip_failover.py::test_port_reuse_after_close_survives_failover[on-takeover]",
     ),
     agent_mutant(
         "conntrack",
-        "a new connection with the ports of one that was cut off is taken for that one",
-        "found here: the cluster never gets it",
+        "a new connection that reuses the tuple of a cut connection is not replicated",
+        "found here: the connection is never written to the cluster",
         ("agents/conntrack/local_flows.py", "self.entries_to_recheck.append(entry)", "pass"),
         script="tests/sim/conntrack/test_vip_failover.py::test_port_reuse_after_cut_is_forwarded_and_written[2]",
     ),
     agent_mutant(
         "conntrack",
-        "an event without counters sets those of its record to 0",
-        "found here: the record of a connection of 5 MB falls to 0 bytes",
+        "an event without counters resets the flow's counters to 0",
+        "found here: a flow's byte count drops from 5 MB to 0",
         (
             "agents/conntrack/convert.py",
             "map(max, _COUNTERS.unpack_from(value, 24), _COUNTERS.unpack_from(previous, 24))",

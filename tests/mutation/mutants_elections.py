@@ -1,4 +1,4 @@
-"""Bugs in elections: votes, terms, pre-vote, check-quorum (rocinante/raft)."""
+"""Mutants of leader election: votes, terms, pre-vote and check-quorum (rocinante/raft)."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from tests.mutation.mutant import mutant
 
 ELECTIONS: Final = (
     mutant(
-        "a vote is told before it is durable",
+        "a vote response is sent before the vote is persisted",
         "PySyncObj #202",
         ("raft/node_state.py", "        MessageType.VOTE_RESPONSE,\n", ""),
         script="vote_answers_wait_for_the_disk",
     ),
     mutant(
-        "a vote that is given in a term already known is not written",
+        "a vote granted without a term change is not persisted",
         "PySyncObj #202",
         (
             "raft/core.py",
@@ -24,13 +24,13 @@ ELECTIONS: Final = (
         script="vote_in_a_known_term_is_written",
     ),
     mutant(
-        "a candidate asks for votes before its own is durable",
+        "a candidate requests votes before its own vote is persisted",
         "dissertation, 3.8",
         ("raft/node_state.py", "        MessageType.VOTE,\n", ""),
         script="vote_requests_wait_for_the_disk",
     ),
     mutant(
-        "a candidate counts its own vote before it is durable",
+        "a candidate counts its own vote before it is persisted",
         "dissertation, 3.8",
         (
             "raft/candidate.py",
@@ -41,13 +41,13 @@ ELECTIONS: Final = (
         script="own_vote_counts_when_it_is_durable",
     ),
     mutant(
-        "the vote is forgotten on a step down in the same term",
+        "stepping down in the same term clears the vote",
         "akka-raft #56, CCF #8094",
         ("raft/core.py", "        if term > self.term:\n", "        if term >= self.term:\n"),
         script="vote_is_kept_on_a_step_down_in_the_same_term",
     ),
     mutant(
-        "any log gets votes",
+        "votes are granted without checking that the candidate's log is up to date",
         "paper, 5.4.1",
         (
             "raft/log.py",
@@ -57,7 +57,7 @@ ELECTIONS: Final = (
         script="figure_7_who_can_be_elected",
     ),
     mutant(
-        "the longer log gets votes, whatever its last term",
+        "votes are granted by log length, ignoring the last term",
         "paper, 5.4.1",
         (
             "raft/log.py",
@@ -67,7 +67,7 @@ ELECTIONS: Final = (
         script="figure_7_who_can_be_elected",
     ),
     mutant(
-        "a voter that answers twice counts twice",
+        "duplicate vote responses are counted",
         "xraft #27",
         (
             "raft/candidate.py",
@@ -81,7 +81,7 @@ ELECTIONS: Final = (
         script="duplicate_and_old_votes_are_not_counted",
     ),
     mutant(
-        "votes of an earlier term count",
+        "vote responses from an earlier term are counted",
         "xraft #27",
         (
             "raft/core.py",
@@ -91,13 +91,13 @@ ELECTIONS: Final = (
         script="duplicate_and_old_votes_are_not_counted",
     ),
     mutant(
-        "half of the votes elect",
+        "exactly half of the votes wins an election",
         "paper, 5.2",
         ("raft/quorum.py", "quorum_size = size // 2 + 1", "quorum_size = (size + 1) // 2"),
         script="tables/vote",
     ),
     mutant(
-        "a stale pre-candidate is not told the term",
+        "a pre-vote request with a stale term is ignored instead of rejected",
         "etcd #8501",
         (
             "raft/core.py",
@@ -107,7 +107,7 @@ ELECTIONS: Final = (
         script="pre_vote_stale_term_is_unstuck",
     ),
     mutant(
-        "a pre-vote raises the term",
+        "a pre-vote request advances the receiver's term",
         "dissertation, 9.6",
         (
             "raft/core.py",
@@ -117,13 +117,13 @@ ELECTIONS: Final = (
         script="pre_vote_stale_log_does_not_raise_the_term",
     ),
     mutant(
-        "who hears a leader gives its vote away",
+        "a follower grants votes during the leader's lease",
         "dissertation, 4.2.3",
         ("raft/core.py", "if self.in_lease and not message.force:", "if False:"),
         script="check_quorum_lease_refuses_votes",
     ),
     mutant(
-        "heartbeats of a deposed leader hold off elections",
+        "heartbeats from a deposed leader reset the election timer",
         "openraft #2080",
         (
             "raft/core.py",
@@ -137,7 +137,7 @@ ELECTIONS: Final = (
         script="deposed_leader_does_not_hold_off_elections",
     ),
     mutant(
-        "a deposed leader is not told of the new term",
+        "a deposed leader is not notified of the new term",
         "etcd/raft, stuck candidate",
         (
             "raft/core.py",
@@ -147,13 +147,13 @@ ELECTIONS: Final = (
         script="stuck_candidate_is_freed_by_its_answer",
     ),
     mutant(
-        "a leader without a quorum goes on",
+        "a leader does not step down after losing quorum",
         "dissertation, 6.2",
         ("raft/leader.py", "if node.options.check_quorum and not self.replication.quorum_active():", "if False:"),
         script="check_quorum_leader_steps_down",
     ),
     mutant(
-        "a node that restores a snapshot campaigns",
+        "a node campaigns while it is restoring a snapshot",
         "etcd/raft, promotable",
         (
             "raft/node_state.py",

@@ -1,4 +1,4 @@
-"""Bugs in what a leader does for others: membership, reads, transfer (rocinante/raft)."""
+"""Mutants of membership changes, linearizable reads and leadership transfer (rocinante/raft)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.mutation.mutant import mutant
 
 MEMBERSHIP: Final = (
     mutant(
-        "a joint configuration commits by its new half alone",
+        "a joint configuration commits with only a majority of the incoming voters",
         "dissertation, 4.3",
         (
             "raft/quorum.py",
@@ -18,7 +18,7 @@ MEMBERSHIP: Final = (
         script="joint_needs_both_halves",
     ),
     mutant(
-        "a joint configuration elects by its new half alone",
+        "a joint configuration elects a leader with only a majority of the incoming voters",
         "dissertation, 4.3",
         (
             "raft/quorum.py",
@@ -28,7 +28,7 @@ MEMBERSHIP: Final = (
         script="joint_needs_both_halves",
     ),
     mutant(
-        "a learner counts for the majority",
+        "learners count toward the commit quorum",
         "dissertation, 4.2.1",
         (
             "raft/quorum.py",
@@ -38,7 +38,7 @@ MEMBERSHIP: Final = (
         script="tables/commit",
     ),
     mutant(
-        "two voters change in one simple change",
+        "two voters can change at once without joint consensus",
         "dissertation, 4.1",
         (
             "raft/membership.py",
@@ -55,7 +55,7 @@ MEMBERSHIP: Final = (
         script="tables/membership",
     ),
     mutant(
-        "a demoted voter loses its vote before the joint configuration is left",
+        "a demoted voter becomes a learner while the configuration is still joint",
         "etcd/raft, confchange_v2_replace_leader",
         ("raft/membership.py", "(staged if node in outgoing else learners).add(node)", "learners.add(node)"),
         (
@@ -66,7 +66,7 @@ MEMBERSHIP: Final = (
         script="tables/membership",
     ),
     mutant(
-        "a second change begins before the first is applied",
+        "a membership change is accepted before the previous one is applied",
         "dissertation, 4.1",
         (
             "raft/leader.py",
@@ -76,7 +76,7 @@ MEMBERSHIP: Final = (
         script="change_rules",
     ),
     mutant(
-        "a new leader changes the membership before its first commit",
+        "a new leader accepts a membership change before committing an entry in its term",
         "Ongaro 2015: two disjoint majorities",
         (
             "raft/leader.py",
@@ -86,7 +86,7 @@ MEMBERSHIP: Final = (
         script="change_waits_for_the_first_commit",
     ),
     mutant(
-        "a removed leader goes on leading",
+        "a leader does not step down after its removal from the cluster",
         "dissertation, 4.2.2",
         (
             "raft/leader.py",
@@ -96,7 +96,7 @@ MEMBERSHIP: Final = (
         script="change_remove_the_leader",
     ),
     mutant(
-        "a joint configuration is left again and again",
+        "leaving a joint configuration is proposed repeatedly",
         "etcd/raft, auto-leave once",
         (
             "raft/leader.py",
@@ -106,7 +106,7 @@ MEMBERSHIP: Final = (
         script="change_auto_leave_is_proposed_once",
     ),
     mutant(
-        "a node campaigns with a committed change that it has not applied",
+        "a node campaigns with a committed but unapplied membership change",
         "etcd/raft, hup",
         (
             "raft/core.py",
@@ -116,13 +116,13 @@ MEMBERSHIP: Final = (
         script="unapplied_change_keeps_from_campaigning",
     ),
     mutant(
-        "who loses the vote gets entries behind the one that takes it",
+        "a voter being removed receives entries that follow its removal entry",
         "found here (commit f245bb6)",
         ("raft/leader.py", "        if self.pending_removal_index:\n", "        if False:\n"),
         script="change_takes_no_votes_with_a_tail",
     ),
     mutant(
-        "a refused candidate is not told that its voter lost the vote",
+        "a candidate ignores the commit index in a vote rejection",
         "raft-rs, maybe_commit_by_vote; found here (seed 21019)",
         (
             "raft/candidate.py",
@@ -132,13 +132,13 @@ MEMBERSHIP: Final = (
         script="votes_tell_what_is_committed",
     ),
     mutant(
-        "a voter is not told by a request that others count",
+        "a voter ignores the commit index in a vote request",
         "raft-rs, maybe_commit_by_vote",
         ("raft/voting.py", "    learn_commit_index(node, message)\n    pre_vote", "    pre_vote"),
         script="votes_tell_what_is_committed",
     ),
     mutant(
-        "what is said to be committed is believed of another entry",
+        "the commit index in a vote message is accepted without checking the entry's term",
         "found here (in review)",
         (
             "raft/voting.py",
@@ -148,7 +148,7 @@ MEMBERSHIP: Final = (
         script="votes_tell_what_is_committed",
     ),
     mutant(
-        "a change that was applied is not written down soon",
+        "applying a membership change does not persist the commit index",
         "found here (seed 21019)",
         ("raft/core.py", "        if self._submitted_commit < entry.index:\n", "        if False:\n"),
         script="change_add_voter",
@@ -157,7 +157,7 @@ MEMBERSHIP: Final = (
 
 READS_AND_TRANSFER: Final = (
     mutant(
-        "a new leader reads before its first commit",
+        "a new leader serves reads before committing an entry in its term",
         "etcd #7331",
         (
             "raft/leader.py",
@@ -167,7 +167,7 @@ READS_AND_TRANSFER: Final = (
         script="reads_wait_for_the_first_commit",
     ),
     mutant(
-        "a leader reads without asking anybody",
+        "a leader serves reads without confirming its leadership with a quorum",
         "etcd #20418",
         (
             "raft/read_index.py",
@@ -177,7 +177,7 @@ READS_AND_TRANSFER: Final = (
         script="reads_from_before_a_pause_are_not_fresh",
     ),
     mutant(
-        "an answer to an earlier round confirms a later read",
+        "a heartbeat response from an earlier round confirms a later read",
         "etcd #20418",
         (
             "raft/read_index.py",
@@ -188,7 +188,7 @@ READS_AND_TRANSFER: Final = (
         script="reads_from_before_a_pause_are_not_fresh",
     ),
     mutant(
-        "reads are forgotten when leadership is lost",
+        "pending reads are dropped instead of failed when leadership is lost",
         "etcd/raft, reset",
         (
             "raft/leader.py",
@@ -198,7 +198,7 @@ READS_AND_TRANSFER: Final = (
         script="reads_fail_when_leadership_is_lost",
     ),
     mutant(
-        "a transfer that failed blocks the leader for ever",
+        "a leadership transfer that times out is never aborted",
         "dissertation, 3.10",
         (
             "raft/leader.py",
@@ -208,7 +208,7 @@ READS_AND_TRANSFER: Final = (
         script="transfer_is_given_up",
     ),
     mutant(
-        "a leader that hands over takes proposals",
+        "a leader accepts proposals during a leadership transfer",
         "dissertation, 3.10",
         (
             "raft/leader.py",
@@ -218,7 +218,7 @@ READS_AND_TRANSFER: Final = (
         script="transfer_to_an_up_to_date_voter",
     ),
     mutant(
-        "leadership goes to a learner",
+        "leadership can be transferred to a learner",
         "etcd/raft, transfer to a learner",
         (
             "raft/leader.py",

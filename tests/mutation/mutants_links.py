@@ -1,5 +1,5 @@
-"""Bugs in links between datacenters (rocinante/server/datacenter_links, services/link*.py, state/): each kind was
-shipped once."""
+"""Mutants of the replication links between datacenters (rocinante/server, rocinante/state, rocinante/tables). Each
+reproduces a kind of bug that has shipped before."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.mutation.mutant import Mutant, linked_mutant, mutant
 
 PLACES: Final = (
     linked_mutant(
-        "a source that was replaced or restored is read on from the old place",
+        "a link resumes from its old position after the source was replaced or restored",
         "cilium #32005, nats-server #6206, patroni #1749, kafka #22248, etcd #13271",
         (
             "server/api/grpc/link_export.py",
@@ -25,7 +25,7 @@ PLACES: Final = (
         script="tests/integration/grpc/test_link.py::test_position_from_other_incarnation_triggers_full_sync",
     ),
     linked_mutant(
-        "the place runs ahead of what was sent",
+        "the reported link position is ahead of the changes sent",
         "consul-replicate #29",
         (
             "server/api/grpc/link_export.py",
@@ -35,15 +35,15 @@ PLACES: Final = (
         seed=10,
     ),
     linked_mutant(
-        "a command from another place is taken",
-        "haproxy #1497: what came twice counted twice",
+        "a link import with an unexpected position is applied",
+        "haproxy #1497: duplicate updates were counted twice",
         ("state/datacenter_links/apply.py", "old_link.link_position != command.expected_position", "False"),
         script="tests/unit/state/test_link_import.py::test_duplicate_or_out_of_position_import_is_ignored",
     ),
 )
 TABLES: Final = (
     linked_mutant(
-        "a table that has only begun to come is taken for all there is",
+        "an incomplete full sync is treated as complete",
         "consul-replicate #82",
         (
             "state/datacenter_links/apply.py",
@@ -53,7 +53,7 @@ TABLES: Final = (
         script="tests/unit/state/test_link_tables.py::test_full_sync_sweeps_missing_flows_after_completion",
     ),
     linked_mutant(
-        "a source that begins empty is believed",
+        "a source that restarts empty is treated as authoritative",
         "cilium #26067",
         (
             "server/api/grpc/datacenter_link.py",
@@ -69,7 +69,7 @@ TABLES: Final = (
         script="tests/integration/grpc/test_link.py::test_hub_without_incarnation_rejects_other_subscribers",
     ),
     linked_mutant(
-        "a listing of keys is taken for all that there ever was",
+        "a full key sync deletes local keys that the source has never seen",
         "consul-replicate #82",
         (
             "state/replicated_keys/keys.py",
@@ -81,13 +81,13 @@ TABLES: Final = (
 )
 DELETIONS: Final = (
     linked_mutant(
-        "the source keeps a queue for who is away",
+        "the source retains tombstones without limit",
         "patroni #2949",
         ("tables/tombstones.py", "while log.count > count_max:", "while False:"),
         script="tests/unit/state/test_change_tracking.py::test_changes_are_unavailable_beyond_tombstone_limit",
     ),
     linked_mutant(
-        "deletions do not travel",
+        "flow deletions are not replicated over links",
         "cilium #24740, KeyDB #83",
         (
             "state/datacenter_links/commands.py",
@@ -97,19 +97,19 @@ DELETIONS: Final = (
         script="tests/unit/state/test_link_import.py::test_replica_converges_despite_lost_and_duplicated_imports",
     ),
     linked_mutant(
-        "the dead return when the record of their deletion is gone",
+        "deleted keys reappear after their tombstones are evicted",
         "cockroach #173238",
         ("state/replicated_keys/keys.py", " or prefix_state.seen.get(stamp.writer, 0) >= stamp.sequence:", ":"),
         script="tests/unit/state/test_replicated_keys.py::test_deleted_keys_stay_deleted_after_long_outage",
     ),
     linked_mutant(
-        "what comes back round a ring is taken for new",
+        "a datacenter's own write is reapplied when it returns through a ring of links",
         "pglogical #210, kafka #22079",
         ("state/replicated_keys/keys.py", "if stamp.writer == self.writer or prefix_state", "if prefix_state"),
         script="tests/unit/state/test_replicated_keys.py::test_deleted_keys_stay_deleted_after_long_outage",
     ),
     linked_mutant(
-        "at equal times each side keeps its own",
+        "conflicting writes with equal timestamps have no tiebreaker",
         "cockroach #168541",
         (
             "state/replicated_keys/writes.py",
@@ -121,8 +121,8 @@ DELETIONS: Final = (
 )
 LARGE: Final = (
     linked_mutant(
-        "a deletion that waits for its step is none yet",
-        "found here: a value that was deleted comes back in one datacenter alone",
+        "a remote write ignores a pending bulk deletion of its key",
+        "found here: a deleted value reappears in only one datacenter",
         (
             "state/replicated_keys/keys.py",
             "            if bulk is not None:\n                bulk.stamp_key(key)\n",
@@ -131,26 +131,26 @@ LARGE: Final = (
         script="tests/unit/state/test_replicated_bulk_delete.py::test_remote_write_is_ordered_against_pending_deletion",
     ),
     linked_mutant(
-        "a late step takes the stamp of a key that was written again",
-        "found here: nodes of one cluster differ",
+        "a delayed bulk deletion step removes the version stamp of a rewritten key",
+        "found here: the nodes of a cluster diverge",
         ("state/replicated_keys/prefix.py", " and key not in self._stamped_keys]", "]"),
         script="tests/unit/state/test_replicated_bulk_delete.py::test_replicas_converge_regardless_of_step_timing[0]",
     ),
     linked_mutant(
-        "a whole table lacks the deletions that wait for their steps",
-        "found here: a value that was deleted stays in the datacenter that was away",
+        "a full sync omits pending bulk deletions",
+        "found here: a deleted value remains in a datacenter that was disconnected",
         ("state/datacenter_links/export.py", "while self._state.store.run_deletion_step():", "while False:"),
         script="tests/unit/state/test_replicated_bulk_delete.py::test_full_sync_includes_pending_deletions",
     ),
     linked_mutant(
-        "a large deletion is forgotten as if it had been early",
-        "found here: datacenters differ after a clock was ahead",
+        "evicted bulk deletion tombstones do not use their latest timestamp",
+        "found here: datacenters diverge after a clock ran ahead",
         ("state/replicated_keys/keys.py", "        self.latest_ms = max(self.latest_ms, stamp.ms)\n", ""),
         script="tests/unit/state/test_replicated_bulk_delete.py::test_evicted_tombstones_use_their_latest_timestamp",
     ),
     linked_mutant(
-        "a cluster gets its name in the middle of a large deletion",
-        "found here: nodes of one cluster differ",
+        "the cluster incarnation is set before pending bulk deletions finish",
+        "found here: the nodes of a cluster diverge",
         (
             "state/applier.py",
             "        self._state.store.finish_deletions()\n        links.incarnation = incarnation\n",
@@ -159,8 +159,8 @@ LARGE: Final = (
         script="tests/unit/state/test_replicated_bulk_delete.py::test_incarnation_or_prefix_change_sees_all_stamps[48]",
     ),
     linked_mutant(
-        "the place is told before all deletions are",
-        "found here: after a break of the link, the rest of them never comes",
+        "the link position is sent before the last chunk of a bulk deletion",
+        "found here: the remaining deletions are lost if the link disconnects",
         (
             "server/api/grpc/link_export.py",
             "Response(mode=Response.CHANGED, now_ms=now_ms, changes=changes, records=records)",
@@ -171,7 +171,7 @@ LARGE: Final = (
 )
 TIME: Final = (
     linked_mutant(
-        "flows of another datacenter end by the time here",
+        "replicated flows expire by the local clock instead of the source's clock",
         "hazelcast #5457",
         (
             "tables/datacenter_links.py",
@@ -181,7 +181,7 @@ TIME: Final = (
         script="tests/unit/state/test_link_import.py::test_unresponsive_source_clock_pauses_for_hold_time",
     ),
     linked_mutant(
-        "the link does not come back when leadership does",
+        "a link does not restart when a node regains leadership",
         "consul #12295",
         (
             "server/datacenter_links/manager.py",
@@ -191,7 +191,7 @@ TIME: Final = (
         script="tests/integration/links/test_leader_change.py::test_puller_runs_only_while_leader",
     ),
     linked_mutant(
-        "a link is alive and idle",
+        "a stalled link stream never times out",
         "etcd #9569",
         (
             "server/datacenter_links/stream_consumer.py",
@@ -201,7 +201,7 @@ TIME: Final = (
         script="tests/integration/links/test_source_selection.py::test_puller_switches_away_from_unresponsive_node",
     ),
     linked_mutant(
-        "a lag looks healthy while nothing moves",
+        "the reported lag does not grow while a link is stalled",
         "milvus #46116, cloudnative-pg #2003",
         ("server/datacenter_links/progress.py", "(idle_ms if is_late else 0)", "0"),
         script="tests/integration/links/test_lag.py::test_lag_grows_when_unresponsive_but_not_idle",
@@ -210,13 +210,13 @@ TIME: Final = (
 
 
 def _failover_bug(name: str, seed: int, *patches: tuple[str, str, str]) -> Mutant:
-    """Reverts the fix of a fault of version 0.4.0. The failover oracle must find it."""
+    """Defines a mutant that reverts the fix for a bug in version 0.4.0. The failover oracle must detect it."""
     return mutant(name, "found here: version 0.4.0", *patches, seed=seed)._replace(simulator="failover")
 
 
 FAILOVER: Final = (
     _failover_bug(
-        "a full table rejects the deletions of a link",
+        "a full flow table rejects deletions received over a link",
         11,
         (
             "server/datacenter_links/stream_consumer.py",
@@ -225,12 +225,12 @@ FAILOVER: Final = (
         ),
     ),
     _failover_bug(
-        "a flow that was taken over counts twice",
+        "a flow is counted twice after a takeover",
         14,
         ("tables/flows.py", " - (self.duplicates.count if self.duplicates else 0)", ""),
     ),
     _failover_bug(
-        "only the first datacenter that responds is recovered from",
+        "recovery uses only the first datacenter that responds",
         14,
         (
             "state/datacenter_links/export.py",
@@ -239,7 +239,7 @@ FAILOVER: Final = (
         ),
     ),
     _failover_bug(
-        "flow writes are ordered by wall clocks",
+        "flow writes are ordered by wall clock instead of causally",
         2,
         ("state/flow_order.py", "if tables.causal_links and tables.links.imports:", "if False:"),
         ("flows/timeouts.py", "[missing_updated] = now_ms + ahead_ms", "[missing_updated] = now_ms"),
@@ -254,7 +254,7 @@ FAILOVER: Final = (
         ),
     ),
     _failover_bug(
-        "a recovery keeps the ended flows of a backup",
+        "recovery keeps flows from a backup that have since ended",
         2,
         ("state/datacenter_links/recovery.py", "        outdated |= store.are_marked(rows)\n", "        pass\n"),
         (

@@ -1,4 +1,4 @@
-"""Bugs in what the log is: replication, commit, snapshots (rocinante/raft)."""
+"""Mutants of log replication, commit rules and snapshot installation (rocinante/raft)."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from tests.mutation.mutant import mutant
 
 REPLICATION: Final = (
     mutant(
-        "an older term's entry is committed by counting",
+        "an entry from an earlier term is committed by counting replicas",
         "figure 8; PySyncObj #169, NATS #7955",
         ("raft/replication.py", "if index < self.term_start or not", "if not"),
         script="figure_8_older_terms_are_not_committed_by_counting",
     ),
     mutant(
-        "the leader counts itself before its disk has written",
+        "the leader counts its unpersisted entries toward the commit quorum",
         "etcd #14370",
         (
             "raft/replication.py",
@@ -24,7 +24,7 @@ REPLICATION: Final = (
         script="leader_counts_itself_when_its_disk_has_written",
     ),
     mutant(
-        "a node alone commits before its disk has written",
+        "a single-node cluster commits an entry before it is persisted",
         "etcd #14370",
         (
             "raft/leader.py",
@@ -37,7 +37,7 @@ REPLICATION: Final = (
         script="single_node_commits_after_persist",
     ),
     mutant(
-        "an append is acknowledged before it is durable",
+        "an append is acknowledged before it is persisted",
         "dissertation, 3.8",
         (
             "raft/follower.py",
@@ -47,7 +47,7 @@ REPLICATION: Final = (
         script="restart_forgets_what_was_not_written",
     ),
     mutant(
-        "the entry before the new ones is not compared",
+        "an append is accepted without checking the previous entry's term",
         "paper, 5.3",
         (
             "raft/follower.py",
@@ -57,7 +57,7 @@ REPLICATION: Final = (
         script="figure_7_probe_and_replicate",
     ),
     mutant(
-        "a late append erases good entries",
+        "a delayed append truncates matching entries",
         "WRaft #118",
         (
             "raft/log.py",
@@ -68,7 +68,7 @@ REPLICATION: Final = (
         script="late_append_erases_nothing",
     ),
     mutant(
-        "the commit index passes what the append confirmed",
+        "a follower commits past the last entry of an append",
         "figure 2, AppendEntries 5",
         (
             "raft/follower.py",
@@ -78,7 +78,7 @@ REPLICATION: Final = (
         script="commit_stays_within_the_append",
     ),
     mutant(
-        "a heartbeat commits all that the follower has",
+        "a heartbeat commits the follower's entire log",
         "etcd/raft, lagging_commit",
         (
             "raft/follower.py",
@@ -88,7 +88,7 @@ REPLICATION: Final = (
         script="commit_of_a_follower_never_goes_back",
     ),
     mutant(
-        "a heartbeat's commit index is not capped at what the peer holds",
+        "a heartbeat's commit index is not capped at the peer's match index",
         "etcd/raft, lagging_commit",
         ("raft/replication.py", "commit = min(peer.match, node.log.commit)", "commit = node.log.commit"),
         (
@@ -99,7 +99,7 @@ REPLICATION: Final = (
         script="lagging_commit_in_heartbeats",
     ),
     mutant(
-        "a read at the leader misses a write that a follower has confirmed",
+        "a read on the leader misses a write that a follower has already committed",
         "found here",
         (
             "raft/leader.py",
@@ -109,25 +109,25 @@ REPLICATION: Final = (
         script="follower_commits_what_the_leader_has_stored",
     ),
     mutant(
-        "a follower counts itself before its disk has written",
+        "a follower counts its unpersisted entries toward the commit quorum",
         "found here",
         ("raft/follower.py", "node.id: log.persisted}", "node.id: log.last_index}"),
         script="follower_commits_only_the_leaders_entries",
     ),
     mutant(
-        "a follower commits an older term's entry because the leader has one at that index",
+        "a follower commits an entry from an earlier term based on the leader's persisted index",
         "paper, 5.4.2",
         ("raft/follower.py", "and log.term(index) == node.term and", "and"),
         script="follower_commits_only_the_leaders_entries",
     ),
     mutant(
-        "half is a majority",
+        "exactly half of the voters can commit an entry",
         "paper, 5.3",
         ("raft/quorum.py", "return sorted_matches[size - size // 2 - 1]", "return sorted_matches[size // 2]"),
         script="tables/commit",
     ),
     mutant(
-        "match goes back with a late answer",
+        "a delayed append response decreases the match index",
         "PySyncObj #166",
         (
             "raft/progress.py",
@@ -137,20 +137,20 @@ REPLICATION: Final = (
         script="match_and_commit_never_go_back",
     ),
     mutant(
-        "commit goes back with a late append",
+        "a delayed append decreases the commit index",
         "PySyncObj #167",
         ("raft/log.py", "        if index <= self.commit:\n            return False\n", ""),
         ("raft/follower.py", "    if message.log_index < log.commit:\n", "    if False:\n"),
         script="commit_of_a_follower_never_goes_back",
     ),
     mutant(
-        "an old write's acknowledgement counts for a newer entry",
+        "the completion of a stale disk write marks a newer entry as persisted",
         "etcd/raft, async_storage_writes_append_aba_race",
         ("raft/log.py", "            write.last_index = min(write.last_index, index)\n", "            pass\n"),
         script="async_writes_aba_race",
     ),
     mutant(
-        "a leader applies what is not on its own disk",
+        "a leader applies entries that it has not persisted",
         "etcd/raft, async storage",
         (
             "raft/log.py",
@@ -161,13 +161,13 @@ REPLICATION: Final = (
         script="leader_applies_only_what_is_on_its_disk",
     ),
     mutant(
-        "appends that were lost are not noticed",
+        "lost appends are not detected",
         "etcd/raft, heartbeat_resp_recovers_from_probing",
         ("raft/replication.py", "        if may_have_lost_appends:\n", "        if False:\n"),
         script="heartbeat_answer_recovers_from_probing",
     ),
     mutant(
-        "the window does not pause a peer",
+        "a full in-flight window does not pause replication to a peer",
         "etcd/raft, replicate_pause",
         (
             "raft/progress.py",
@@ -177,7 +177,7 @@ REPLICATION: Final = (
         script="replicate_pause_window",
     ),
     mutant(
-        "a node that lost what it had acknowledged goes on",
+        "a node keeps running after losing acknowledged log entries",
         "etcd/raft, commitTo",
         (
             "raft/log.py",
@@ -189,7 +189,7 @@ REPLICATION: Final = (
         script="lost_log_is_fatal",
     ),
     mutant(
-        "a peer that refuses what it acknowledged is asked again at once",
+        "an append is retried immediately when a peer rejects entries that it had acknowledged",
         "found here (commit 72574ef)",
         (
             "raft/progress.py",
@@ -206,7 +206,7 @@ REPLICATION: Final = (
 
 SNAPSHOTS: Final = (
     mutant(
-        "an old snapshot erases a newer log",
+        "a stale snapshot replaces a newer log",
         "etcd #1763",
         ("raft/follower.py", "    if snapshot.index > log.commit:\n", "    if snapshot.index > log.applied:\n"),
         ("raft/follower.py", "        if log.matches(snapshot.index, snapshot.term):\n", "        if False:\n"),
@@ -218,13 +218,13 @@ SNAPSHOTS: Final = (
         script="old_snapshot_is_ignored",
     ),
     mutant(
-        "a snapshot erases what the log has behind it",
+        "a snapshot that matches the log discards the entries after it",
         "figure 13, step 6; etcd #1763",
         ("raft/follower.py", "        if log.matches(snapshot.index, snapshot.term):\n", "        if False:\n"),
         script="snapshot_fast_forwards_commit",
     ),
     mutant(
-        "a conflicting log is kept around a snapshot",
+        "a log that conflicts with a received snapshot is kept",
         "openraft #559",
         (
             "raft/follower.py",
@@ -234,7 +234,7 @@ SNAPSHOTS: Final = (
         script="snapshot_replaces_a_conflicting_log",
     ),
     mutant(
-        "a snapshot's end is not noticed",
+        "the leader ignores the completion of a snapshot transfer",
         "etcd/raft, snapshot_succeed_via_app_resp",
         (
             "raft/leader.py",
@@ -244,13 +244,13 @@ SNAPSHOTS: Final = (
         script="snapshot_report_ends_the_wait",
     ),
     mutant(
-        "a snapshot does not bring its configuration",
+        "a received snapshot's membership configuration is not applied",
         "dissertation, 5.1",
         ("raft/follower.py", "            node.apply_snapshot_config(snapshot.config)\n", ""),
         script="snapshot_configuration_replaces_the_old",
     ),
     mutant(
-        "a snapshot counts as applied before it is durable",
+        "a snapshot is marked as applied before it is persisted",
         "etcd/raft, async storage",
         (
             "raft/log.py",

@@ -1,4 +1,4 @@
-"""Bugs in what surrounds the core: disk, recovery, requests, sessions, snapshots. Tests and the simulator see them."""
+"""Mutants of the node outside the Raft core: persistence, recovery, request handling, sessions and snapshots."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.mutation.mutant import mutant
 
 DISK: Final = (
     mutant(
-        "term and vote are not written",
+        "the term and vote are not persisted",
         "PySyncObj #202",
         (
             "server/node/persistence/wal_writer.py",
@@ -18,7 +18,7 @@ DISK: Final = (
         seed=1,
     ),
     mutant(
-        "a write is acknowledged before it is synced",
+        "a WAL write is acknowledged before fsync",
         "etcd #14370",
         (
             "server/node/persistence/wal_writer.py",
@@ -28,14 +28,14 @@ DISK: Final = (
         seed=1,
     ),
     mutant(
-        "a conflicting suffix stays in the stored log",
+        "WAL replay keeps a conflicting log suffix",
         "paper, figure 2",
         ("storage/wal_replay.py", "            del self.entries[retained_count:]\n", "            pass\n"),
         ("storage/wal_replay.py", "len(self.entries) != self._total", "len(self.entries) < self._total"),
         script="tests/unit/storage/test_log.py::test_conflicting_suffix_is_replaced",
     ),
     mutant(
-        "a compaction drops entries that its snapshot does not hold",
+        "log compaction drops entries that the snapshot does not cover",
         "paper, figure 13",
         ("storage/wal.py", "first=max(state.first, keep_from)", "first=max(state.first, state.last + 1)"),
         seed=3,
@@ -44,14 +44,14 @@ DISK: Final = (
 
 RECOVERY: Final = (
     mutant(
-        "a wiped node votes at once under its old id",
+        "a wiped node votes immediately under its old ID",
         "reference: a wiped node votes again",
         ("server/node/consensus/recovery.py", "        self.active = active\n", "        self.active = False\n"),
         ("server/node/consensus/recovery.py", "        if active:\n            self._check_completion()\n", ""),
         script="tests/unit/server/node/test_recovery.py::test_wiped_node_neither_votes_nor_campaigns",
     ),
     mutant(
-        "a wiped node votes before it has what it may have acknowledged",
+        "a wiped node votes before recovering the entries that it may have acknowledged",
         "reference: a wiped node votes again",
         (
             "server/node/consensus/recovery.py",
@@ -61,13 +61,13 @@ RECOVERY: Final = (
         script="tests/unit/server/node/test_recovery.py::test_recovery_waits_for_leader_last_index",
     ),
     mutant(
-        "a wiped node votes a second time in the term in which it catches up",
+        "a wiped node can vote twice in the term in which it recovers",
         "reference: a wiped node votes again",
         ("server/node/consensus/recovery.py", "            core.vote_for_leader()\n", ""),
         script="tests/unit/server/node/test_recovery.py::test_recovered_node_durably_votes_for_leader",
     ),
     mutant(
-        "a wiped node asks too few what was committed",
+        "a wiped node queries too few voters for the commit index",
         "reference: a wiped node votes again",
         (
             "server/node/consensus/recovery.py",
@@ -80,14 +80,14 @@ RECOVERY: Final = (
 
 REQUESTS: Final = (
     mutant(
-        "what was tried is called certainly not done",
-        "Jepsen: a time-out is not a failure",
+        "a proposal that was already sent fails as not applied instead of outcome unknown",
+        "Jepsen: a timeout is not a failure",
         ("server/node/requests/proposer.py", "        if proposal.attempts:\n", "        if False:\n"),
         script="tests/unit/server/node/test_proposer.py::test_sent_proposal_fails_with_outcome_unknown",
     ),
     mutant(
-        "a change of leader is called a refusal",
-        "Jepsen: a time-out is not a failure",
+        "a leader change fails in-flight proposals as not applied",
+        "Jepsen: a timeout is not a failure",
         (
             "server/node/requests/proposer.py",
             "        self._requeue_at_front(retries)\n",
@@ -98,19 +98,19 @@ REQUESTS: Final = (
         script="tests/unit/server/node/test_proposer.py::test_leader_change_resends_proposal",
     ),
     mutant(
-        "a command of an ended session gets a new name whatever it was",
+        "a command of an expired session is retried under a new request ID even if it may have been applied",
         "a retried request is applied twice",
         ("server/node/requests/proposer.py", "        if proposal.attempts != 1:\n", "        if False:\n"),
         script="tests/unit/server/node/test_proposer.py::test_expired_node_session_retries_only_single_attempt",
     ),
     mutant(
-        "a node answers reads from what it has",
+        "a node serves linearizable reads from stale local state",
         "Jepsen: stale reads",
         ("server/node/node.py", "        if linearizable:\n", "        if False:\n"),
         seed=1,
     ),
     mutant(
-        "a follower reads before it has applied the read point",
+        "a follower serves a read before applying up to the read index",
         "dissertation, 6.4",
         (
             "server/node/requests/read_index.py",
@@ -120,8 +120,8 @@ REQUESTS: Final = (
         script="tests/unit/server/node/test_proposer.py::test_read_waits_until_index_is_applied",
     ),
     mutant(
-        "what is refused counts as tried no more, though another try may be in the log",
-        "Jepsen: a time-out is not a failure",
+        "one rejection clears all attempts of a proposal, although another may be in the log",
+        "Jepsen: a timeout is not a failure",
         (
             "server/node/requests/proposer.py",
             "            proposal.attempts -= 1\n",
@@ -146,19 +146,19 @@ STATE: Final = (
         script="tests/unit/state/test_sessions.py::test_each_command_executes_at_most_once",
     ),
     mutant(
-        "a retry whose result was forgotten is applied again",
+        "a retry is applied again after its cached result was discarded",
         "dissertation, 6.3",
         ("state/sessions.py", "        if seq < entry.floor:\n", "        if False:\n"),
         script="tests/unit/state/test_sessions.py::test_retry_of_acknowledged_command_is_rejected",
     ),
     mutant(
-        "snapshots forget what sessions had done",
+        "snapshots omit the cached results of sessions",
         "dissertation, 6.3",
         ("state/sessions.py", "        return sessions, outcomes\n", "        return sessions, []\n"),
         script="tests/unit/state/test_snapshot.py::test_restored_machine_returns_same_results",
     ),
     mutant(
-        "entries are applied again after a restart: a snapshot says that it is older than it is",
+        "a snapshot records too low an index, so entries are reapplied after a restart",
         "reference: entries applied again",
         (
             "server/node/persistence/snapshotter.py",
@@ -168,7 +168,7 @@ STATE: Final = (
         script="tests/unit/server/node/test_snapshotter.py::test_snapshot_records_membership_at_its_index",
     ),
     mutant(
-        "a snapshot's configuration is not that of its index",
+        "a snapshot's membership configuration does not match its index",
         "dissertation, 5.1",
         (
             "server/node/persistence/snapshotter.py",
