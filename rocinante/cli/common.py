@@ -140,7 +140,7 @@ class CliSettings:
 
     @contextmanager
     def connect(self) -> Iterator[Client]:
-        """Yields a client for a single command.
+        """Yields a cluster client that lasts for the duration of one CLI command.
 
         If no node is listening, the first request fails immediately unless --timeout is set. If the cluster has no
         leader, the error reports that as the cause."""
@@ -159,8 +159,8 @@ class CliSettings:
                 ) from None
 
     def reload_files(self) -> tuple[str, ...]:
-        """Reloads the access token and the configuration from disk and returns the endpoints. Raises InvalidArgument or
-        ConfigError."""
+        """Reloads the access token and the cluster configuration file from disk, and returns the node endpoints. Raises
+        InvalidArgument or ConfigError."""
         from rocinante.net.tokens import TOKEN_ENV_VAR, read_client_token
 
         if self.token_file is not None:

@@ -157,7 +157,7 @@ def _format_write_value(side: KeyWrite) -> str:
 
 
 def _has_remote_status(view: LinkView) -> bool:
-    """Returns whether the remote datacenter has reported the state of its replica."""
+    """Returns whether the remote datacenter has reported the state of its replica of this datacenter's data."""
     return view.out_state is not LinkState.STARTING
 
 

@@ -27,8 +27,8 @@ class _MatchedRule(NamedTuple):
 
 
 def fetch_usage(client: Client, name: str, key: str, files: Sequence[Path]) -> list[dict[str, Any]]:
-    """Returns a JSON document with the usage of each current window of a key. `files` are the agent's rule files.
-    Raises NotFound or ConfigError."""
+    """Returns a JSON document with a key's rate limit usage in each current time window. `files` are the rate limit
+    agent's rule files. Raises NotFound or ConfigError."""
     rule = _find_rule(name, key, files)
     used = {entry.window_s: entry.used for entry in client.limits.usage(name, rule.key if rule else key)}
     rejected = [entry for entry in client.limits.limited() if entry.name == name]
@@ -71,7 +71,8 @@ def _find_rule(name: str, key: str, files: Sequence[Path]) -> _MatchedRule | Non
 
 
 def build_no_usage_error(client: Client, command: str, name: str, key: str) -> NotFound:
-    """Returns the NotFound error for a key without a counter, suggesting a similar limit and key that have one."""
+    """Returns the NotFound error for a key that has no rate limit counter. The message suggests a similar limit name
+    and key that have a counter."""
     rejected = {(entry.name, entry.key) for entry in client.limits.limited()}
     names = sorted({known for known, _ in rejected})
     message = f"no usage recorded for {redact(name, key)[1]!r} under limit {name!r}"

@@ -137,6 +137,7 @@ class LazyRootGroup(ClusterCliGroup):
 
     @contextmanager
     def _command_listing_mode(self) -> Iterator[None]:
+        """Marks the group as listing its subcommands for help or shell completion, for the duration of the context."""
         self._is_listing = True
         try:
             yield
@@ -203,8 +204,8 @@ def root(
         bool, option("--version", "Show the version and exit.", callback=_show_version, is_eager=True)
     ] = False,
 ) -> None:
-    """Ensures that the context has a `CliSettings` object. The callbacks of the global options store their values in
-    it."""
+    """Initializes the root command's context with a `CliSettings` object, in which the global options store their
+    values."""
     if not isinstance(ctx.obj, CliSettings):
         ctx.obj = CliSettings()
 

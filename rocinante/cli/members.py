@@ -142,13 +142,14 @@ def move_member(
 
 
 def format_move_instructions(member: Member, host: str, port: int) -> str:
-    """Returns the instructions for completing a move on the member's host."""
+    """Returns the steps that the operator must perform on a member's host to complete a change of its address."""
     config_line = f"address: {host}" + (f", port: {port}" if port != member.port else "")
     return _MOVE_INSTRUCTIONS.format(name=escape_unprintable(member.name), place=config_line)
 
 
 def _check_move_is_safe(client: Client, member: Member, new_endpoint: str) -> None:
-    """Raises FailedPrecondition if moving the member would lose quorum or the cluster could not add it again."""
+    """Raises FailedPrecondition if changing the member's address would lose quorum, or if the cluster could not add the
+    member again."""
     status = client.cluster.status()
     if member.endpoint == new_endpoint:
         raise FailedPrecondition(f"{member.name} already has the address {new_endpoint}")

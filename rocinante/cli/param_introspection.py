@@ -38,8 +38,8 @@ def get_declaration(parameter: Any) -> ParameterDeclaration:
 
 
 def install_fast_conversion(parameters: Iterable[Any], function: Callable[..., Any] | None) -> None:
-    """Installs the fast value conversion on `parameters` and records `function` as their declaring function. Skips
-    parameters that already have one."""
+    """Replaces Typer's value conversion on `parameters` with a faster one for simple values, and records `function` as
+    the function that declares them. Skips parameters that were already patched."""
     for parameter in parameters:
         if not hasattr(parameter, "declared_by"):
             parameter.declared_by = function and unwrap(function)

@@ -115,8 +115,8 @@ def _build_pod_supervisor(
 def _prepare_config_file(
     config: Path, cluster_config: ClusterConfig, stateful_set: StatefulSetClient, address: str
 ) -> Path:
-    """Returns the configuration file for the node: the cluster's file if it lists this pod, otherwise a newly written
-    copy that includes the pod. Raises InvalidArgument."""
+    """Returns the node's configuration file: the shared cluster configuration if it lists this pod, otherwise a newly
+    written copy that adds the pod. Raises InvalidArgument."""
     from rocinante.identity import normalize_address
     from rocinante.kubernetes import add_nodes_to_yaml, find_unlisted_pods
 

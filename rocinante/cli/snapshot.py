@@ -377,7 +377,8 @@ def _select_nodes(config: Path, name: str | None) -> tuple[ClusterConfig, tuple[
 
 
 def _resolve_lineage_id(lineage: str | None, saved: SavedSnapshot, *, is_single_host: bool) -> str:
-    """Validates or generates the lineage, which distinguishes the new cluster from earlier ones with the same name.
+    """Validates or generates the lineage ID, a string that distinguishes a restored cluster from earlier clusters with
+    the same name.
 
     A lineage is generated only if `is_single_host` is true, because then no other host needs to know it."""
     timestamp = time.strftime("%Y-%m-%dT%H%M%SZ", time.gmtime())

@@ -202,8 +202,8 @@ def _print_status_table(first_status: Status, nodes: dict[str, Status | None]) -
 
 
 def _select_best_health_status(first_status: Status, nodes: dict[str, Status | None]) -> Status:
-    """Returns the status with the most complete health summary. That is the leader's, because it knows the most about
-    the other nodes, or else that of the first node that responded."""
+    """Returns the node status from which to take the cluster health summary: the leader's, which has the most
+    information about other nodes, or else that of the first node that responded."""
     return next(
         (
             node_status

@@ -16,7 +16,8 @@ _UNREADABLE: Final = "?"
 
 
 class DisplayStickEntry(NamedTuple):
-    """A stick table entry, or the sum of several entries, decoded for display."""
+    """A stick table entry decoded for display. It holds either one load balancer's values or their sum over several
+    load balancers."""
 
     table: StickTable
     key: bytes

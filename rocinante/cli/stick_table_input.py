@@ -65,8 +65,8 @@ def encode_key(table: StickTable, text: str) -> bytes:
 
 
 def to_lookup_text(table: StickTable, text: str) -> str:
-    """Returns the text to use for looking up a key in the cluster. A valid key is returned as typed, because its
-    escapes may match several keys. Raises StickError."""
+    """Returns the key text to send to the cluster for a stick table lookup. A valid key is returned unchanged, because
+    text with escape sequences may match several stored keys. Raises StickError."""
     try:
         table.key(text)
     except StickError:
@@ -103,8 +103,8 @@ def _parse_value(column: str, shape: Shape, text: str) -> ScalarValue:
 def build_table_definition(
     name: str, key_type: str | None, key: str, assignments: Sequence[ColumnAssignment], ttl_ms: int
 ) -> StickTable:
-    """Builds a table definition with the assigned columns. `key_type` may be None if the key is an IP address. Raises
-    InvalidArgument."""
+    """Builds a stick table definition with the columns named in the COLUMN=VALUE arguments. `key_type` may be None if
+    the key is an IP address. Raises InvalidArgument."""
     if key_type is None:
         if not is_ip(key):
             problem = f"is required because table {name!r} does not exist yet; for example, use --type string:32"
@@ -138,7 +138,8 @@ def format_table_definition(table: StickTable) -> str:
 def select_existing_table(
     tables: Sequence[StickTableInfo], key: str, assignments: Sequence[ColumnAssignment], ttl_ms: int
 ) -> StickTable:
-    """Returns the most recently written shared table definition that can store the entry. Raises InvalidArgument."""
+    """Returns the most recently written stick table definition in the cluster that can store the entry. Raises
+    InvalidArgument."""
     error = InvalidArgument(
         "table", "is summed, so its entries belong to individual load balancers: write to a shared table instead"
     )
@@ -173,8 +174,8 @@ def _check_entry_fits_table(table: StickTable, key: str, assignments: Sequence[C
 
 
 def apply_assignments(current_values: Mapping[str, Value], assignments: Sequence[ColumnAssignment]) -> dict[str, Value]:
-    """Returns an entry's values with the assignments applied. `current_values` must have a value for every column of
-    the table."""
+    """Returns a stick table entry's values after applying the COLUMN=VALUE arguments. `current_values` must have a
+    value for every column of the table."""
     values = dict(current_values)
     for column, index, item in assignments:
         old = values[column]

@@ -1,4 +1,5 @@
-"""Implements `rocinante flow del` and `flow cut`, and reports flows that were skipped or could not be cut."""
+"""Implements `rocinante flow del`, which deletes flow records, and `flow cut`, which terminates their connections on
+the gateways. Reports flows that were skipped or could not be terminated."""
 
 from __future__ import annotations
 
@@ -56,7 +57,8 @@ def delete_matching_flows(
 
 
 def _count_remote_flows(client: Client, query: FlowQuery) -> Counter[str]:
-    """Counts the matching flows of each origin other than the local datacenter."""
+    """Counts the matching flows that were replicated from other datacenters, grouped by the datacenter that owns
+    them."""
     origins = {entry.origin for entry in islice(query.iter_entries(client), _ORIGIN_SAMPLE_FLOWS)}
     if not origins:
         return Counter()
@@ -85,8 +87,8 @@ def _print_progress(progress: DeleteProgress) -> None:
 
 
 def report_cut_result(ctx: typer.Context, result: CutFlowsResult) -> None:
-    """Prints the result of `flow cut`. Raises Exit if records were marked but no gateway is connected to close the
-    connections."""
+    """Prints the result of `flow cut`, which terminates connections. Raises Exit if flows were marked for termination
+    but no gateway is connected to close them."""
     document = {"cut": result.cut, "index": result.index, "gateways": result.gateways}
     if result.cut and result.gateways == 0:
         print_result(ctx, document, f"{result.cut} {'record' if result.cut == 1 else 'records'} marked")

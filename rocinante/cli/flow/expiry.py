@@ -25,8 +25,8 @@ def _now_ms() -> int:
 
 
 class ExpiredFlowCounter:
-    """Counts written records that have already expired. Fetches the cluster time once, and only if a record has a
-    deadline."""
+    """Counts flow records that are already expired when they are written. Fetches the cluster time once, and only if a
+    record has an expiry deadline."""
 
     def __init__(self, client: Client) -> None:
         self._client = client

@@ -1,5 +1,5 @@
-"""Reads and writes the input of `rocinante flow put`: one flow from the options, or flows from a file or standard
-input, for which the options supply defaults.
+"""Parses the input of `rocinante flow put` and writes it to the cluster: either one flow from the command-line options,
+or flows from a file or standard input, with the options as defaults.
 
 Input is parsed as a stream. It may be the output of this CLI or the REST API, JSON from other programs, or the output
 of `conntrack -L`.
@@ -96,7 +96,8 @@ def read_records(source: IO[bytes], name: str, option_fields: dict[str, Any], no
 
 
 def _apply_defaults(flow: dict[str, Any], option_fields: dict[str, Any], now_ms: int) -> dict[str, Any]:
-    """Returns a flow with option values filled in for missing fields and for a deadline that has passed."""
+    """Returns a flow in which command-line option values replace missing fields and an expiry deadline that has already
+    passed."""
     flow_fields = {name: value for name, value in flow.items() if value is not None}
     deadline_ms = flow_fields.get("deadline_ms")
     if "deadline_ms" in option_fields and isinstance(deadline_ms, int) and deadline_ms <= now_ms:

@@ -46,7 +46,7 @@ DestinationOption = Annotated[
 
 
 def _parse_zone(text: str) -> int:
-    """Parses a zone number, or the name of a gateway group, which maps to its own zone."""
+    """Parses a conntrack zone, given as a number or as the name of a gateway group (each group has its own zone)."""
     if not text[:1].isalpha():
         return _parse_zone_number(text)
     from rocinante.flows import FlowError

@@ -63,7 +63,8 @@ class FlowQuery:
 
     @property
     def needs_client_filter(self) -> bool:
-        """Whether `selection` alone matches too many flows, so that the results must be filtered on the client."""
+        """Whether the server-side filter (`selection`) matches more flows than requested, so that the client must also
+        filter the results."""
         return bool(self.sources or self.destinations or self.either_endpoint)
 
     def with_origin(self, origin: str) -> FlowQuery:
@@ -110,8 +111,8 @@ class FlowQuery:
         )
 
     def filter_changes(self, watch: Iterable[FlowChange]) -> Iterator[FlowChange]:
-        """Yields the watch events that match the query. The key of a removed flow has no direction, so it may match in
-        either direction."""
+        """Yields the watch events that match the query. A removal event does not say which endpoint was the source, so
+        it matches in either direction."""
         for change in watch:
             if not (self.needs_client_filter and (change.flows or change.keys)):
                 yield change

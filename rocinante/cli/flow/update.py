@@ -134,8 +134,8 @@ def _parse_tuples(
     *,
     needs_direction: bool = False,
 ) -> list[FlowTuple]:
-    """Parses the flows on the command line into tuples. An ID has no direction, so it is rejected if `needs_direction`
-    is true."""
+    """Parses the flows on the command line into flow tuples. A flow ID does not distinguish source from destination, so
+    it is rejected if `needs_direction` is true."""
     tuples = []
     for flow in options.parse_flow_arguments(flows, protocol, source, destination, zone):
         if isinstance(flow, FlowTuple):
@@ -165,7 +165,8 @@ def _tuple_to_fields(flow: FlowTuple) -> dict[str, Any]:
 
 
 def _report_write_outcomes(ctx: typer.Context, results: Sequence[Sequence[FlowOutcome]]) -> None:
-    """Prints the live records of a write. Raises Exit unless every flow was written and is still live."""
+    """Prints the unexpired flow records that result from a write. Raises Exit if any flow was not written or has
+    already expired."""
     _print_write_outcomes(ctx, results)
     total = failed = missing = expired = 0
     for outcome in chain.from_iterable(results):

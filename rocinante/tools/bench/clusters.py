@@ -153,7 +153,8 @@ class LocalCluster(ChildProcessOwner):
         return leaders[0]
 
     def wait_for_live_link(self, datacenter: str) -> None:
-        """Waits until this cluster's replication link to `datacenter` is live."""
+        """Waits until this cluster's replication link to `datacenter` has caught up and is streaming changes (state
+        `live`)."""
         links: list[LinkView] = []
 
         def is_link_live() -> bool:
@@ -165,7 +166,8 @@ class LocalCluster(ChildProcessOwner):
 
 
 class ServiceProcess(ChildProcessOwner):
-    """A child process that is ready some time after it starts: by default, when its port accepts connections.
+    """A child process that runs a network service for a benchmark. By default, it is considered ready once its port
+    accepts connections.
 
     `command` holds the arguments for `program`, which defaults to the current Python interpreter."""
 

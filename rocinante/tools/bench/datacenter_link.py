@@ -88,15 +88,16 @@ class _LinkBenchmark:
             )
 
     def _next_marker_record(self) -> FlowRecord:
-        """Returns a record without a write marker (stamp) for one of a small set of marker flows outside the benchmark
-        zone."""
+        """Returns a probe record for one of a small set of flows outside the zone used by the benchmark load. It
+        carries no write timestamp."""
         self._marker_count += 1
         flow = FlowTuple.from_text("udp", f"198.51.100.{self._marker_count % 250}:1", "192.0.2.1:53")
         now_ms = time.time_ns() // 1_000_000
         return FlowRecord(flow, updated_ms=now_ms, deadline_ms=now_ms + constants.BENCH_FLOW_TTL_MS)
 
     def measure_throughput(self, plan: FlowLoadPlan) -> TransferResult:
-        """Writes all records of a plan at full speed and measures the time until the remote datacenter has them."""
+        """Writes all flow records of a load plan at full speed and measures the time until the remote datacenter has
+        received them."""
         written = self._bench.write_all_records(replace(plan, prepare=plan.records or 0), "link throughput")
         self.wait_replicated()
         elapsed_s, records = time.monotonic() - min(written.due_s), written.begun * plan.batch
@@ -105,7 +106,8 @@ class _LinkBenchmark:
         return _build_transfer_result(records, elapsed_s)
 
     def measure_write_latency(self, until: str) -> LatencySummary:
-        """Measures the latency of sequential single-record writes with the given `until` condition."""
+        """Measures the latency of sequential single-record writes. `until` specifies how far each write must be
+        replicated before it returns."""
         latencies_s = []
         for number in range(LATENCY_WARM_UP_WRITES + LATENCY_SAMPLES):
             self._bench.progress(f'until="{until}"', number, LATENCY_WARM_UP_WRITES + LATENCY_SAMPLES)

@@ -167,8 +167,8 @@ def count_changes(
     last_stamps: NDArray[np.int64],
     result: FailoverWatchResult,
 ) -> None:
-    """Adds the changes and duplicates in a watch stream to `result`. `last_stamps` holds the latest write marker
-    (stamp) of each flow and is updated in place."""
+    """Adds the number of flow changes and duplicates in a watch stream to `result`. `last_stamps` maps each flow to the
+    marker value that identifies its latest write, and is updated in place."""
     for change in changes:
         if change.kind is EventKind.PUT and change.batch:
             numbers, stamps = generator.parse_batch(change.batch)
@@ -269,8 +269,7 @@ def _run_failover_round(cluster: LocalCluster, load: WorkerPool, down_s: float) 
 def _count_lost_flows(
     cluster: LocalCluster, client: Client, generator: BatchGenerator, writer_result: FailoverWriterResult
 ) -> int:
-    """Returns the number of flows for which any node has an older write marker (stamp) than the last acknowledged
-    one."""
+    """Returns the number of flows whose last acknowledged write is missing on at least one node."""
     lost = np.zeros(len(writer_result.acknowledged), bool)
     index = max(cluster.applied_index(name) for name in cluster.nodes)
     for name, node in cluster.nodes.items():

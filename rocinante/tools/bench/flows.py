@@ -95,7 +95,7 @@ class FlowLoadPlan:
         return -(-self.table // self.batch)
 
     def create_batch_supply(self, *, request: bool = True) -> PrebuiltBatchSupply:
-        """Returns a `PrebuiltBatchSupply` that produces this plan's batches by sequence number.
+        """Returns a `PrebuiltBatchSupply` that provides the encoded flow batches of this load plan by sequence number.
 
         For updates, the last batch of a round wraps around to the first flows, and the batches repeat after
         `UPDATE_ROUNDS` rounds."""
@@ -151,7 +151,8 @@ class FlowCallStats(CallStats):
 
 
 async def send_batches(plan: FlowLoadPlan, number: int, control: WorkerJobControl) -> FlowCallStats:
-    """Sends one worker process's share of the plan's batches. Together, the processes send every batch once."""
+    """Sends one worker process's share of the flow batches in a load plan. Together, the workers send every batch
+    once."""
     calls, supply = FlowCallStats(), plan.create_batch_supply()
     writers = range(number, plan.writers, plan.processes)
     channels = await open_channels([plan.endpoints[writer % len(plan.endpoints)] for writer in writers], plan.timeout)

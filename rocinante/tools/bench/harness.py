@@ -165,7 +165,7 @@ class MeasuredCluster:
             return True
 
     def write_all_records(self, plan: FlowLoadPlan, activity: str) -> FlowCallStats:
-        """Sends all records of a plan to the leader at full speed."""
+        """Sends all flow records of a load plan to the leader at full speed."""
         with replace(
             plan, endpoints=(self.leader_endpoint,), timeout=limits.REQUEST_TIMEOUT_S_MAX
         ).create_worker_pool() as pool:
@@ -190,7 +190,8 @@ class MeasuredCluster:
             before = after
 
     def run_stage(self, plan: FlowLoadPlan, seconds: float, warm_up: float) -> FlowStageResult:
-        """Runs the plan's load for `seconds` after the warm-up and returns the results. May raise `Unavailable`."""
+        """Runs a flow write load for `seconds` after a warm-up, and returns the measurements. May raise
+        `Unavailable`."""
         plan = replace(plan, first=max(plan.first, self.flow_counts.get(plan.kind, 0)))
         interval, written = self.run_load(
             plan.create_worker_pool(warm_up + seconds), str(plan), seconds, warm_up, plan.timeout
@@ -203,8 +204,8 @@ class MeasuredCluster:
     def run_load(
         self, pool: WorkerPool, activity: str, seconds: float, warm_up: float, timeout_s: float
     ) -> tuple[MeasuredInterval, Any]:
-        """Runs the pool's load and returns the measured interval and the merged results of its workers. `timeout_s` is
-        the timeout of the load's calls."""
+        """Runs the load generators in a worker pool, and returns the measured time interval and their merged results.
+        `timeout_s` is the timeout of each request."""
         with pool:
             pool.start_jobs()
             return self.measure(pool, activity, seconds, warm_up), pool.finish(timeout_s)

@@ -37,7 +37,7 @@ class KvOperation(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class KvLoadPlan:
-    """The parameters of one key-value stage, in which each of `clients` has one call in flight.
+    """The parameters of one stage of the key-value benchmark, in which each of `clients` has one request in flight.
 
     The stage ends after `seconds` or after `count` calls, whichever is set. Construction raises `InvalidArgument` for
     an invalid option."""
@@ -84,7 +84,7 @@ class KvLoadPlan:
 
     @property
     def max_duration_s(self) -> float:
-        """The maximum duration of the stage."""
+        """The maximum duration of this benchmark stage, in seconds."""
         return self.seconds or (DEFAULT_DURATION_S if self.count is None else constants.BENCH_SECONDS_MAX)
 
     def make_key(self, number: int) -> bytes:
@@ -93,7 +93,7 @@ class KvLoadPlan:
 
 
 async def run_clients(plan: KvLoadPlan, number: int, control: WorkerJobControl) -> CallStats:
-    """Runs one worker process's share of the plan's calls and returns their statistics."""
+    """Sends one worker process's share of the key-value requests in a load plan, and returns their statistics."""
     calls, clients = CallStats(), split_evenly(plan.clients, number, plan.processes)
     rng = random.Random(number)
     random_index, values = rng.randrange, [os.urandom(plan.value_bytes) for _ in range(VALUE_COUNT)]

@@ -103,7 +103,8 @@ def time_per_call_s(
 
 @dataclass(slots=True)
 class MirrorTimeline:
-    """The times at which one mirror advanced, and the log indexes that it reached."""
+    """The times at which one in-process replica of the flow table (a mirror) applied updates, and the log index that it
+    reached each time."""
 
     seen_s: array[float] = field(default_factory=lambda: array("d"))
     indexes: array[int] = field(default_factory=lambda: array("q"))
@@ -150,7 +151,8 @@ def propagation_delays_s(
 def _measure_propagation(
     bench: MeasuredCluster, plan: FlowLoadPlan, processes: int, seconds: float, *, shared: bool
 ) -> dict[str, Any]:
-    """Measures how quickly writes reach many processes that have a private mirror each or share one."""
+    """Measures how quickly flow writes reach many processes that each keep a local replica of the flow table (a mirror)
+    or share one."""
     bench.preload_flows(plan.kind, plan.table)
     pool = WorkerPool(
         f"{'shared ' * shared}mirror process", [partial(run_mirror, bench.member_endpoints(), shared)] * processes

@@ -58,8 +58,8 @@ class BatchEncoding(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class BatchTemplate:
-    """A pre-encoded request or batch. Only the stamp, which identifies the write, remains to be filled in when it is
-    sent."""
+    """A pre-encoded flow batch or write request. Only the stamp, a marker value that identifies the write, is filled in
+    when it is sent."""
 
     content: bytearray
     offset: int
@@ -80,7 +80,7 @@ class BatchTemplate:
 
 
 def _view_mark_fields(content: bytearray, offset: int, stride: int) -> ByteArray:
-    """Returns a writable view of the `mark` fields in `content`, one row per record."""
+    """Returns a writable view of the conntrack mark field of each flow record in `content`, one row per record."""
     count = 1 + (len(content) - offset - _MARK_BYTES) // stride
     marks: ByteArray = np.ndarray((count, _MARK_BYTES), np.uint8, content, offset, (stride, 1))
     return marks
@@ -111,18 +111,18 @@ class BatchGenerator:
         self._header = b"RFB1" + bytes((1, kind_code, 0, 0)) + records.to_bytes(4, "big")
 
     def build_batch(self, first: int, stamp: int, wrap_at: int = BENCH_FLOWS_MAX) -> bytes:
-        """Returns an unpacked (plain) batch of consecutive flows that starts at number `first`. Flow numbers wrap
-        around to 0 at `wrap_at`."""
+        """Returns a batch of consecutive flows in the plain (unpacked) encoding, starting at flow number `first`. Flow
+        numbers wrap around to 0 at `wrap_at`."""
         return self._build_plain_template(first, wrap_at).with_stamp(stamp)
 
     def build_request(self, first: int, stamp: int, wrap_at: int = BENCH_FLOWS_MAX) -> bytes:
-        """Returns an encoded PutFlowsRequest with a stamped batch of consecutive flows that starts at number
-        `first`."""
+        """Returns an encoded PutFlowsRequest for consecutive flows, starting at flow number `first`. Each record
+        carries a marker value that identifies the write."""
         return self.build_template(first, wrap_at).with_stamp(stamp)
 
     def build_template(self, first: int, wrap_at: int = BENCH_FLOWS_MAX, *, request: bool = True) -> BatchTemplate:
-        """Returns an unstamped template of the request for the flows from number `first`, or of only its batch if
-        `request` is false."""
+        """Returns a pre-encoded write request for consecutive flows, starting at flow number `first`, with the write
+        marker still unset. If `request` is false, only the flow batch is encoded."""
         template = self._build_plain_template(first, wrap_at)
         if self.encoding is BatchEncoding.PACKED and self.records >= WRITER_PACK_RECORDS_MIN:
             packed_batch = packed(memoryview(template.content))
@@ -139,8 +139,8 @@ class BatchGenerator:
         return self._traffic.flow_keys(np.asarray(numbers, np.int64), self._zone).tobytes()
 
     def parse_batch(self, batch: bytes) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """Returns the flow numbers and the stamps (write markers) of the records in a plain batch that this generator
-        built."""
+        """Decodes an unpacked batch built by this generator. Returns each record's flow number and the marker value
+        that identifies its write."""
         records = np.frombuffer(batch, self._traffic.records.dtype, offset=HEADER_BYTES)
         return self._traffic.flow_numbers(records["key"]), records["mark"].astype(np.int64)
 
@@ -202,8 +202,8 @@ def _get_traffic_model(kind: FlowKind) -> TrafficModel:
 
 
 def read_stamp(batch: bytes, zone: int = BENCH_ZONE) -> tuple[int, int] | None:
-    """Returns the stamp (write marker) of the first record and the record count of a batch of any kind, or None if the
-    batch is not in the benchmark zone."""
+    """Returns the marker value that identifies the write of a batch's first record, and the batch's record count.
+    Returns None if the batch is not in the flow zone reserved for benchmarks."""
     offset = HEADER_BYTES
     key_bytes = _KEY_BYTES.get(batch[5], 0)
     if not key_bytes:
@@ -216,7 +216,8 @@ def read_stamp(batch: bytes, zone: int = BENCH_ZONE) -> tuple[int, int] | None:
 
 
 def time_to_stamp(time_s: float) -> int:
-    """Converts a `time.monotonic` value to a stamp in units of 10 µs. Stamps wrap around after about 12 hours."""
+    """Converts a `time.monotonic` value to the compact timestamp embedded in benchmark flow records. Its unit is 10 µs,
+    and it wraps around after about 12 hours."""
     return int(time_s * _STAMPS_PER_S) & _STAMP_MASK
 
 

@@ -82,7 +82,8 @@ class _RateLimitBenchmark:
         self._ports = [allocate_port() for _ in range(front_ends + 1)]
 
     def create_agent_front_end(self, cluster: LocalCluster, index: int) -> EnvoyProcess:
-        """Creates a front end whose agent uses `cluster` and is also the fallback for the next front end."""
+        """Creates an Envoy front end whose rate limit agent stores its counters in `cluster`. The agent also serves as
+        the fallback for the next front end."""
         options = ("--limits", str(self.limits_path), "--listen", f"{ADDRESS}:{self._ports[index]}")
         agent = AgentProcess(self.directory, "ratelimit", f"agent-{index}", cluster, *options)
         return EnvoyProcess(self.directory, f"envoy-{index}", (self._ports[index], self._ports[index - 1]), agent)
@@ -126,8 +127,8 @@ class _RateLimitBenchmark:
         }
 
     def measure_decisions(self, name: str, envoys: Sequence[EnvoyProcess]) -> None:
-        """Records the Envoys' decision latency so far, and measures how many decisions one service makes per CPU
-        second."""
+        """Records the rate limit check latency that the Envoys have observed so far, and measures how many checks one
+        rate limit service handles per CPU second."""
         self.decision_p99_ms[name] = max(envoy.decision_p99_ms() for envoy in envoys)
         service = envoys[0].service.child
         with WorkerPool("gRPC client", [partial(send_decision_load, envoys[0].service_port, self.seconds)]) as pool:

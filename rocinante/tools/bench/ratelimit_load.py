@@ -75,8 +75,8 @@ def _send_request(connection: socket.socket, request: bytes) -> str:
 
 
 async def send_decision_load(port: int, seconds: float, control: WorkerJobControl) -> CallStats:
-    """Requests decisions from a rate limit service as fast as it responds, without reaching any limit. Runs as a worker
-    job."""
+    """Sends rate limit checks to a rate limit service as fast as it responds, without exceeding any limit. Runs in a
+    worker process."""
     calls, requests = CallStats(), []
     for number in range(_USERS):
         request = pb.RateLimitRequest(domain=b"shop")

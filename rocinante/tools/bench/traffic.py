@@ -96,14 +96,14 @@ class TrafficModel:
         """The encoded sample records. Their times are relative: the latest update is `AGE_MS_MAX` after the epoch."""
 
     def copy_samples(self, rows: Array) -> Array:
-        """Returns copies of the template (sample) flow records at `rows`."""
+        """Returns copies of the pregenerated template flow records at the indexes `rows`."""
         copied = self.records.view(f"V{self.records.itemsize}")[rows]  # copy entire records rather than field by field
         records: Array = copied.view(self.records.dtype)
         return records
 
     def sample_rows(self, numbers: Array, write_numbers: Array) -> Array:
-        """Returns the index of the template (sample) flow for each record. Each further write of a flow uses a
-        different sample of the same service."""
+        """Returns the index of the pregenerated template record to use for each flow write. Successive writes of a flow
+        use different templates with the same destination service."""
         rows: Array = numbers & SERVICE_SLOTS - 1 | write_numbers & SAMPLE_COUNT - SERVICE_SLOTS
         return rows
 
@@ -143,8 +143,8 @@ class TrafficModel:
 
 
 def _generate_sample(row: int, *, is_ipv4: bool, with_backend_names: bool) -> FlowRecord:
-    """Generates the sample flow for `row`, as a load balancer would report it. All samples in the same slot share one
-    service."""
+    """Generates the template flow record at index `row`, as a load balancer would report it. Templates whose indexes
+    are equal modulo `SERVICE_SLOTS` share a destination service."""
     slot_rng, rng = Random(row % SERVICE_SLOTS), Random(SEED + row)
     ((_, protocol, port, is_balanced),) = slot_rng.choices(SERVICES, [share for share, *_ in SERVICES])
     (server,) = slot_rng.choices(SERVERS, [1 / rank for rank in SERVERS])

@@ -262,8 +262,8 @@ class DevLauncher:
                     self._run_node_command(command, node)
 
     def _max_node_arguments(self, arguments: Sequence[str]) -> int:
-        """Returns the maximum number of arguments that select a node. With several datacenters, `leader` also takes a
-        datacenter name."""
+        """Returns how many arguments an interactive command may use to select a node: two for `leader DATACENTER` if
+        there are several datacenters, otherwise one."""
         return 2 if self._forwarder is not None and arguments[:1] == [_LEADER] else 1
 
     def _run_node_command(self, command: str, node: _DevNode) -> None:
@@ -431,7 +431,8 @@ class DevLauncher:
 
 
 def _start_forwarder(routes: Sequence[ForwardedPort]) -> DatacenterLinkProxy:
-    """Starts a forwarder for `routes` and returns it. Raises `DevError` if a port is in use."""
+    """Starts the TCP proxy that relays `routes` between datacenters, and returns it. Raises `DevError` if a port is in
+    use."""
     forwarder = DatacenterLinkProxy(routes)
     try:
         forwarder.start()

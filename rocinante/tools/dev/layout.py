@@ -160,8 +160,8 @@ def _list_node_paths(directory: Path) -> list[Path]:
 
 
 def uses_default_ports(layouts: Sequence[NodeLayout], others: Sequence[NodeLayout] = ()) -> bool:
-    """Returns whether the `rocinante` command, which tries the first three default ports, reaches this cluster and none
-    of the nodes in `others` without options."""
+    """Returns whether the `rocinante` CLI, using only its three default ports, would connect to this cluster and not to
+    any node in `others`."""
     default_ports = range(GRPC_PORT, GRPC_PORT + _DEFAULT_PORT_COUNT)
     first_ports = [node_layout.port for node_layout in layouts[:_DEFAULT_PORT_COUNT]]
     return first_ports == list(default_ports[: len(first_ports)]) and not any(

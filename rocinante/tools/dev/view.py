@@ -29,7 +29,8 @@ DETAILED_HELP_MULTI_DC = (*DETAILED_HELP, "x dc1: cut or restore the links of dc
 
 @dataclass(frozen=True, slots=True)
 class NodeRow:
-    """A table row for one node, or for the sniffer, which has no URL or status."""
+    """A row of the `rocinante dev` status table. It describes a node, or the packet sniffer process, which has no URL
+    or node status."""
 
     name: str
     pid: int

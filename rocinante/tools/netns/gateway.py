@@ -143,8 +143,8 @@ class LabGateway:
         return f" {VIRTUAL_ADDRESSES[0]}/" in self.host.run("ip", "-4", "address", "show", "dev", "lan0")
 
     def start_keepalived(self, *, track_agent: bool = False) -> None:
-        """Starts keepalived. With `track_agent`, it prefers a gateway whose agent has the flows of the other
-        gateways."""
+        """Starts keepalived. With `track_agent`, VRRP prefers a gateway whose conntrack agent has replicated the other
+        gateways' connections."""
         config, priority = self.directory / "keepalived.conf", 150 - 20 * self.number
         check = _AGENT_CHECK_CONFIG.format(control=self.control_socket) if track_agent else ""
         track = " track_script {\n  has_the_flows\n }" if track_agent else ""

@@ -79,8 +79,8 @@ class GatewayLab:
         track_agent: bool = False,
         options: Sequence[str] = (),
     ) -> list[LabGateway]:
-        """Starts one gateway per datacenter argument and waits until they forward traffic. The first gateway gets the
-        virtual addresses.
+        """Starts one gateway in each of the given datacenters and waits until they forward traffic. The first gateway
+        holds the virtual IP addresses.
 
         If `keepalived` is false, keepalived is not started. With `track_agent`, keepalived checks whether the agent is
         ready."""
