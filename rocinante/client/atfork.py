@@ -1,4 +1,4 @@
-"""Fork safety for the client: resets client objects in a forked child and leaves the parent's untouched.
+"""Fork safety for the client: resets client objects in a forked child process without affecting the parent process.
 
 Every object that owns sessions, connections, threads, locks or random state is passed to `register`. In a forked child,
 its `after_fork` method runs before any other code. The child never closes the parent's resources (see
@@ -105,8 +105,8 @@ def register(instance: ForkAware) -> None:
 
 
 def prevent_finalization(instance: object) -> None:
-    """Leaks a reference to an object of the parent process, so that a forked child never finalizes it or anything it
-    refers to."""
+    """Leaks a reference to an object inherited from the parent process, so that a forked child never finalizes it or
+    anything it refers to."""
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(instance))
 
 

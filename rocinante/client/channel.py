@@ -148,8 +148,8 @@ class ClientChannel:
         atfork.register(self)
 
     def after_fork(self) -> None:
-        """Marks the channel as closed in a forked child. gevent's greenlets survive a fork and must not read from the
-        parent's connection."""
+        """Marks the channel as closed in a forked child process. gevent's greenlets survive a fork and must not read
+        from the parent process's connection."""
         self.is_closed = True
 
     @classmethod

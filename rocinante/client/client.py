@@ -71,8 +71,8 @@ class CommonClient(ClosingContext):
         self._connection.close()
 
     def links(self, *, timeout_s: float | None = None) -> tuple[LinkView, ...]:
-        """Returns the other configured datacenters and the status of the link to each. Any node can serve this
-        request."""
+        """Returns the other configured datacenters and the status of the replication link to each. Any node can serve
+        this request."""
         from rocinante.client.cluster import list_datacenter_links
 
         return list_datacenter_links(self._connection, timeout_s)
@@ -92,7 +92,7 @@ class CommonClient(ClosingContext):
         timeout_s: float | None = None,
         on_step: Callable[[LinkDone], None] | None = None,
     ) -> LinkDone:
-        """Performs an administrative action on the link to a datacenter.
+        """Performs an administrative action on the replication link to another datacenter.
 
         - `pause`, `resume`: pauses or resumes the link.
         - `resync`: repeats the full sync of the datacenter's table.

@@ -1,5 +1,6 @@
 """The cluster management APIs of the client: membership and node status (`client.cluster`), operations on a single node
-(`client.admin`), and links to other datacenters (`client.links`, `client.link_conflicts`, `client.control_link`)."""
+(`client.admin`), and replication links to other datacenters (`client.links`, `client.link_conflicts`,
+`client.control_link`)."""
 
 from __future__ import annotations
 
@@ -47,8 +48,8 @@ class ClusterClient:
         self._connection = connection
 
     def status(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Status:
-        """Returns the status of a node, including its view of its peers. Queries the node at `endpoint` or, by default,
-        any node that responds. Works without a leader."""
+        """Returns the status of a node, including the status of its peers. Queries the node at `endpoint` or, by
+        default, any node that responds. Works without a leader."""
         request = cluster_pb2.StatusRequest()
         if endpoint is None:
             return Status.from_pb(self._connection.read(STATUS, request, timeout_s))
@@ -315,8 +316,8 @@ def control_link(
     timeout_s: float | None,
     on_step: _ProgressCallback | None,
 ) -> LinkDone:
-    """Performs an action on the replication link to a datacenter, repeating the request until no flows remain or the
-    optional timeout expires. `on_step` receives the running totals.
+    """Sends an administrative command for the replication link to a datacenter. A command that processes flows in steps
+    is repeated until no flows remain or the optional timeout expires. `on_step` receives the running totals.
 
     Raises InvalidArgument, or OutcomeUnknown with the numbers of processed and remaining flows."""
     try:

@@ -78,13 +78,13 @@ class ClosingContext(ABC):
 
 
 class _ClosableWriter(Protocol):
-    """An object that must flush its writes before its connection closes."""
+    """A batching writer, such as a flow writer, that must flush its writes before the client's connection closes."""
 
     def close(self) -> None: ...
 
 
 class _StoppableMirror(Protocol):
-    """An object that stops following the cluster when its connection closes."""
+    """A mirror (local replica of cluster data) that must stop updating when the client's connection closes."""
 
     def end(self) -> None: ...
 
@@ -137,7 +137,8 @@ class Connection:
         return GrpcClientTransport(self.router, self._token, self._tls)
 
     def after_fork(self) -> None:
-        """Gives a forked child its own session and channels, without affecting the parent's."""
+        """Gives a forked child process its own client session and gRPC channels, without affecting those of the parent
+        process."""
         was_closed = self.caller.closed
         self._reset_state()
         if was_closed:
@@ -146,7 +147,8 @@ class Connection:
 
     @property
     def sees(self) -> str:
-        """A key that is equal for all clients that access the same cluster with the same permissions."""
+        """A key that identifies the data this client can access. It is equal for all clients of the same cluster with
+        the same permissions."""
         return repr((sorted(self._seeds), self._discover, self._token, self._tls))
 
     def close(self) -> None:

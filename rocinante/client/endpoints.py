@@ -57,7 +57,8 @@ def parse_endpoints(endpoints: str | Iterable[str] | None) -> tuple[str, ...]:
 
 @dataclass(slots=True)
 class _EndpointHealth:
-    """The consecutive failures of an endpoint and the end of its cooldown."""
+    """The number of consecutive failures of an endpoint, and the time until which other endpoints are preferred to
+    it."""
 
     failures: int = 0
     cooldown_until_s: float = 0.0
@@ -85,6 +86,7 @@ class EndpointSelector:
 
     @property
     def seeds(self) -> tuple[str, ...]:
+        """The endpoints that the client was configured with, as opposed to discovered ones."""
         return self._seeds
 
     @property
@@ -98,7 +100,7 @@ class EndpointSelector:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """All known endpoints, with the seeds first."""
+        """All known node endpoints, with the configured ones first."""
         with self._lock:
             return self._known_endpoints()
 

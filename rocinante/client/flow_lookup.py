@@ -1,4 +1,4 @@
-"""Bulk flow lookups: thousands of flows in one packed response, decoded as columns or as objects.
+"""Bulk flow lookups: thousands of flows in one binary response, decoded as column arrays or as objects.
 
 The encoding of the packed response is described in docs/internals/flow-format.md."""
 
@@ -33,7 +33,7 @@ _VARIABLE_WIDTH_FLAG: Final = 0x80
 
 
 def pack_keys(flows: bytes | FlowColumns | Flow | Iterable[Flow]) -> bytes:
-    """Returns the concatenated packed keys of flows, which must all have the same address family. Raises
+    """Returns the concatenated binary keys of flows, which must all have the same address family. Raises
     InvalidArgument."""
     if isinstance(flows, bytes):
         return flows
@@ -90,7 +90,7 @@ class FlowsFound:
 
     @property
     def rows(self) -> NDArray[np.intp]:
-        """The position in the request of each row of `columns`."""
+        """For each row of `columns`, the position of its flow in the lookup request."""
         tags = self._tags
         return np.flatnonzero((tags != 0) & (tags < _VARIABLE_WIDTH_FLAG))
 
@@ -100,8 +100,8 @@ class FlowsFound:
         return self.packed.origins[tag - 1] if tag else ""
 
     def columns(self) -> FlowColumns | None:
-        """Returns the fixed-width flows as columns in the order of `rows`, or None if there are none. Flows with names
-        or application data are available only through `entries`."""
+        """Returns the found flows as column arrays in the order of `rows`, or None if there are none. Variable-length
+        flows (with backend names or application data) are available only through `entries`."""
         return self._decode_or_raise(lambda: decode_columns(self.packed.batch)) if self.packed.batch else None
 
     def entries(self, numbers: Container[int] | None = None) -> tuple[FlowEntry | None, ...]:
@@ -123,7 +123,7 @@ class FlowsFound:
         return lambda number: self._decode_or_raise(lambda: decode_entry(number))
 
     def _pairs_by_position(self) -> list[tuple[bytes, bytes] | None]:
-        """The packed (key, value) pair of each requested flow in request order, with None for missing flows."""
+        """The binary (key, value) pair of each requested flow in request order, with None for missing flows."""
         fixed, variable = _iter_batch_pairs(self.packed.batch), _iter_batch_pairs(self.packed.variable)
         try:
             return [

@@ -72,7 +72,8 @@ class FlowSelection:
 
 
 class FlowConditions(TypedDict, total=False):
-    """The fields of `FlowSelection` except `origin`, as keyword arguments: `delete_where(backend="10.0.0.5:8443")`."""
+    """The flow filter conditions of `FlowSelection` except the owning datacenter (`origin`), as keyword arguments:
+    `delete_where(backend="10.0.0.5:8443")`."""
 
     address: Sequence[Address] | Address
     port: Sequence[int] | int
@@ -83,7 +84,7 @@ class FlowConditions(TypedDict, total=False):
 
 
 class AllConditions(FlowConditions, total=False):
-    """All fields of `FlowSelection`, as keyword arguments."""
+    """All flow filter conditions of `FlowSelection`, as keyword arguments."""
 
     origin: str
 
@@ -214,7 +215,7 @@ class ExpiredRecordCounter:
 
 
 def keys_of(flows: Flow | Iterable[Flow]) -> list[bytes]:
-    """Returns the packed keys of one or more flows. Raises InvalidArgument."""
+    """Returns the binary table keys of one or more flows. Raises InvalidArgument."""
     if isinstance(flows, Flow):
         return [pack_flow_key(flows, "flows")]
     if not isinstance(flows, Iterable):
@@ -227,7 +228,7 @@ def _type_name(value: object) -> str:
 
 
 def pack_flow_key(flow: Flow, field: str = "flow") -> bytes:
-    """Returns the packed key of a flow. Raises InvalidArgument."""
+    """Returns the binary table key of a flow. Raises InvalidArgument."""
     if isinstance(flow, FlowEntry):
         flow = flow.record
     if not isinstance(flow, Flow):

@@ -61,12 +61,12 @@ class FlowOutcome:
 
     @property
     def record(self) -> FlowRecord | None:
-        """The flow's live record after the write, or None if there is none."""
+        """The flow's unexpired record after the write, or None if there is none."""
         return None if self.entry is None else self.entry.record
 
     @property
     def backend(self) -> Backend | None:
-        """The backend of the flow's live record, or None if there is none."""
+        """The backend in the flow's unexpired record after the write, or None if there is none."""
         return None if self.entry is None else self.entry.backend
 
 
@@ -233,7 +233,7 @@ def _split_batch(encoded: bytes) -> Iterator[bytes]:
 
 
 def _create_record_decoder(response: flow_pb2.UpdateFlowsResponse) -> Callable[[int], FlowEntry | None]:
-    """Returns a function that decodes the live record at a given position of a response."""
+    """Returns a function that decodes the resulting flow record at a given position of an update response."""
     if results := response.results:  # only responses over REST use `results`
         return lambda number: entry_from_pb(results[number].flow) if results[number].HasField("flow") else None
     return FlowsFound(response.packed, response.index, 0).decoder()

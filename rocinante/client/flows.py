@@ -238,7 +238,7 @@ class CommonFlows:
         until: str = "committed",
         timeout_s: float | None = None,
     ) -> FlowOutcome | FlowOutcomes:
-        """Updates only the given `fields` of live records, for example ["tcp_state", "bytes_reply"].
+        """Updates only the given `fields` of unexpired flow records, for example ["tcp_state", "bytes_reply"].
 
         - `if_backend`: updates a record only if it has this backend.
         - `if_unassigned`: updates a record only if it has no backend address.
@@ -282,8 +282,8 @@ class CommonFlows:
         until: str = "committed",
         timeout_s: float | None = None,
     ) -> FlowOutcome | FlowOutcomes:
-        """Sets the deadline of live flows to the current cluster time plus `ttl`. The other arguments and the errors
-        are the same as for `update`."""
+        """Sets the expiry time of unexpired flows to the current cluster time plus `ttl`. The other arguments and the
+        errors are the same as for `update`."""
         request = build_update_request(
             origin=origin, if_present=if_backend is None, if_backend=if_backend, fields="deadline_ms", ttl=ttl or 0
         )
@@ -412,7 +412,8 @@ class CommonFlows:
     def delete(
         self, flows: Flow | Iterable[Flow], *, origin: str = "", timeout_s: float | None = None
     ) -> DeleteFlowsResult:
-        """Deletes one or more flows in all linked datacenters, regardless of which datacenter wrote them.
+        """Deletes one or more flows in all datacenters that replicate with this one, regardless of which datacenter
+        wrote them.
 
         `origin` is needed only for flows that were written to this cluster under a different origin. Flows that do not
         exist are not counted in the result."""
@@ -435,8 +436,8 @@ class CommonFlows:
         timeout_s: float | None = None,
         **conditions: Unpack[FlowConditions],
     ) -> DeleteFlowsResult:
-        """Deletes all selected flows of one origin: "" for the cluster's own datacenter, or "*" for all origins. The
-        flows of a linked datacenter are deleted only if `origin` names it.
+        """Deletes all selected flows that one datacenter owns. `origin` is "" for the cluster's own datacenter, or "*"
+        for all datacenters. Flows replicated from another datacenter are deleted only if `origin` names it.
 
         The deletion takes several requests. `timeout_s` applies to each, and `on_progress` is called after each. Flows
         written during the deletion may remain. If a request is retried, the flows that its earlier attempt deleted are
@@ -728,8 +729,8 @@ class FlowTableClient(CommonFlows):
 
 
 def _count_gateways(table: FlowTableClient, timeout_s: float | None) -> int | None:
-    """Returns the number of connected gateways, or None on failure. Errors are not raised because the records are
-    already written."""
+    """Returns the number of gateways whose conntrack agent is connected to the cluster, or None on failure. Errors are
+    not raised because the records that terminate the connections are already written."""
     try:
         return count_connected_gateways(ClusterClient(table._connection).agents(timeout_s=timeout_s))
     except RocinanteError:

@@ -1,5 +1,5 @@
 """Distributed rate limits (`client.limits`), enforced across all processes that use the cluster, on all hosts and in
-all linked datacenters.
+all datacenters that replicate with it.
 
     if client.limits.take("login", address, limit=100, window_s=60):
         ...
@@ -109,8 +109,8 @@ class RateLimitClient:
         connection.writers.add(self)
 
     def after_fork(self) -> None:
-        """Gives a forked child its own identity. From then on, the parent's counts are treated as those of another
-        process."""
+        """Gives a forked child process its own counter ID. From then on, the rate limit counts made before the fork are
+        treated as those of another process."""
         was_closed = self._exchange.is_closed
         atfork.prevent_finalization(self._exchange)
         self._lock = threading.Lock()
@@ -183,7 +183,7 @@ class RateLimitClient:
         self._exchange.wait(timeout_s)
 
     def limited(self, *, timeout_s: float | None = None) -> tuple[Limited, ...]:
-        """Returns the keys that were rate limited in the last few seconds, with the limit and the front ends that
+        """Returns the keys that were rate limited in the last few seconds, with the limit and the client processes that
         rejected them. Keys with the most rejections per second come first."""
         entries = self._exchange.sticks.list(REJECTIONS_TABLE.name, timeout_s=timeout_s)
         parsed = [decode_rejection(entry.data, entry.written_ms + entry.age_ms, entry.key) for entry in entries]
@@ -210,8 +210,8 @@ class RateLimitClient:
         return tuple(WindowUsage(*item) for item in sorted(used.items()))
 
     def _find_counters(self, name: str, key: str, timeout_s: float | None) -> tuple[list[tuple[int, bytes]], bool]:
-        """Returns the (window, digest) pairs under which a key is counted, and whether the key was rejected
-        recently."""
+        """Returns the (time window, key hash) pairs under which a rate limit key is counted, and whether the key was
+        rejected recently."""
         rejections = self._exchange.sticks.list(REJECTIONS_TABLE.name, timeout_s=timeout_s)
         rejected_digests = find_rejected_digests(((entry.key, entry.data) for entry in rejections), name, key)
         self.wait(timeout_s=timeout_s)
@@ -221,7 +221,8 @@ class RateLimitClient:
 
     @property
     def problem(self) -> RocinanteError | None:
-        """The error that currently prevents the exchange of counts, or None if the exchange is working."""
+        """The error that currently prevents exchanging rate limit counts with other processes, or None if there is
+        none."""
         return self._exchange.problem
 
     def close(self) -> None:
@@ -247,8 +248,8 @@ class RateLimitClient:
     def decide(
         self, window: int, digest: bytes, limit: int, units: int, already_used: bool = False
     ) -> tuple[bool, int]:
-        """Consumes units like `take`, given a precomputed window and key digest. Returns whether the units are within
-        the limit, and the resulting count."""
+        """Consumes units of a rate limit like `take`, given a precomputed time window and key hash. Returns whether the
+        units are within the limit, and the resulting count."""
         exchange = self._exchange
         with self._lock:
             result = self._counts.take(window, digest, limit, units, already_used)
@@ -260,8 +261,8 @@ class RateLimitClient:
         return result
 
     def credit(self, window: int, digest: bytes, units: int) -> tuple[int, int]:
-        """Refunds units like `refund`, given a precomputed window and key digest. Returns the number of units refunded
-        and the resulting count."""
+        """Refunds units of a rate limit like `refund`, given a precomputed time window and key hash. Returns the number
+        of units refunded and the resulting count."""
         with self._lock:
             result = self._counts.refund(window, digest, units)
         if self._exchange.due is not CountPublishUrgency.NOW:

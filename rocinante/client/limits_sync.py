@@ -114,7 +114,8 @@ class RateLimitCountWatcher(StreamingMirror):
             self._stream.close()
 
     def pop_renewals(self) -> list[EncodedCounts]:
-        """Removes and returns the counter entries whose TTL must be extended, grouped into batches."""
+        """Removes and returns the queued rate limit counter entries whose TTL must be extended, grouped into
+        batches."""
         entries, self._renewals = self._renewals, []
         batches = [entries[offset : offset + _BATCH_ENTRIES] for offset in range(0, len(entries), _BATCH_ENTRIES)]
         return [
@@ -202,8 +203,8 @@ class RateLimitCountWatcher(StreamingMirror):
                 self._publish()
 
     def _apply_clear(self, change: StickChange, others: RemoteCounts) -> None:
-        """Removes the rate limit counts of stick table entries that were cleared. A clear may be a repeat: a snapshot
-        includes old ones, and the cluster repeats a clear when it ignores a write that predates it."""
+        """Removes the rate limit counts whose stick table entries were cleared. The same clear event may arrive again:
+        a snapshot includes old ones, and the cluster resends one when it ignores a write that predates it."""
         is_live = others is self._counts.remote_counts
         with self._lock:
             is_new_clear = change.stamp > self.seen and (is_live or (self._is_loaded and not change.keys))
@@ -275,6 +276,7 @@ class CountExchange:
 
     @property
     def problem(self) -> RocinanteError | None:
+        """The error that currently prevents publishing or receiving rate limit counts, or None."""
         return self._put_error or self._capacity_error or self.reader.problem
 
     def schedule_publish(self, due: CountPublishUrgency = CountPublishUrgency.NOW) -> None:

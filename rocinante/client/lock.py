@@ -71,7 +71,7 @@ class _LockLease:
         threading.Thread(target=self._run_keepalive, name="lock", daemon=True).start()
 
     def after_fork(self) -> None:
-        """Disowns the lease in a forked child, because it still belongs to the parent."""
+        """Disowns the lease in a forked child process, because it still belongs to the parent process."""
         self._valid_until_s, self._is_inherited = -math.inf, True
 
     @property

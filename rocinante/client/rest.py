@@ -244,7 +244,7 @@ class RestClient(CommonClient):
         self.flows = RestFlows(self._connection)
 
     def status(self, *, timeout_s: float | None = None) -> dict[str, Any]:
-        """Returns the status of the node that responds, including its view of its peers (`GET /v1/status`). Works
+        """Returns the status of the node that responds, including the status of its peers (`GET /v1/status`). Works
         without a leader."""
         response: dict[str, Any] = self._connection.read(HTTP, Ask("GET", "/v1/status"), timeout_s)
         return response

@@ -356,7 +356,7 @@ class RestTransport:
         )
 
     def after_fork(self) -> None:
-        """Drops the parent's connection pools in a forked child, which opens its own connections on demand."""
+        """Drops the inherited connection pools in a forked child process, which opens its own connections on demand."""
         self._lock = threading.Lock()
         self._pool = self._previous_pool = None
 

@@ -171,7 +171,7 @@ def resolve_final_error(error: RocinanteError, *, outcome_unknown: bool) -> Roci
 
 
 class AttemptParams(NamedTuple):
-    """The parameters that a transport needs for one attempt."""
+    """The endpoint, timeout and request ID that a transport needs for one attempt of an RPC."""
 
     endpoint: str
     timeout_s: float

@@ -31,7 +31,8 @@ case."""
 
 
 class WriteRequestId(NamedTuple):
-    """The request ID and acknowledgment that are sent with one attempt of a write."""
+    """The request ID sent with one attempt of a write for deduplication, and the sequence number below which the
+    cluster may discard earlier results."""
 
     session: int
     seq: int
@@ -75,7 +76,8 @@ class InFlightWrite:
         self.seq = seq
 
     def ref(self) -> WriteRequestId:
-        """Returns the request ID and the current acknowledgment for the next attempt."""
+        """Returns the write's request ID for its next attempt, with the sequence number below which the cluster may
+        discard earlier results."""
         with self._sessions._condition:
             return WriteRequestId(self.session.id, self.seq, self.session.ack)
 

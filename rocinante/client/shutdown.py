@@ -77,7 +77,7 @@ def _run_hooks_and_exit(signum: int) -> None:
 
 
 def _reset_after_fork() -> None:
-    """Resets the exit state in a forked child, which has none of the parent's threads and must handle SIGTERM
+    """Resets the exit hook state in a forked child process, which inherits no threads and must handle SIGTERM
     itself."""
     global _is_exiting
     _is_exiting = False

@@ -79,13 +79,13 @@ class ResumableStream(Generic[R]):
         atfork.register(self)
 
     def after_fork(self) -> None:
-        """Closes the stream in a forked child without affecting the parent, where it continues."""
+        """Closes the stream in a forked child process. The stream continues in the parent process."""
         self._lock = threading.Lock()
         self._call = None
         self._closed = self._is_inherited = True
 
     def check_not_forked(self) -> None:
-        """Raises FailedPrecondition in a forked child, which cannot read its parent's stream."""
+        """Raises FailedPrecondition in a forked child process, which cannot read a stream opened before the fork."""
         if self._is_inherited:
             raise FailedPrecondition("this watch belongs to the parent process: start a new watch after the fork")
 

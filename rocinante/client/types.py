@@ -35,7 +35,7 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class FlowEntry:
-    """A flow as stored in the flow table: its record, origin and ID."""
+    """A flow as stored in the flow table: its record, the datacenter that owns it (`origin`) and its ID."""
 
     record: FlowRecord
     origin: str
@@ -63,7 +63,8 @@ class FlowPage:
 
 @dataclass(frozen=True, slots=True)
 class FlowCount:
-    """The number of flows in one group of `client.flows.count`. Fields that were not grouped by are None."""
+    """The number of flows with one backend or TCP state, as returned by `client.flows.count`. Fields that were not
+    grouped by are None."""
 
     flows: int
     tcp_state: TcpState | None
@@ -101,8 +102,8 @@ class FlowChange:
 
     @property
     def deleted(self) -> tuple[FlowTuple, ...]:
-        """The tuples of the flows that a DELETE or EXPIRE removed. They do not show which end initiated the
-        connection."""
+        """The address and port tuples of the flows that a DELETE or EXPIRE event removed. They do not show which end
+        initiated the connection."""
         from rocinante.flows import unpack_key
 
         return tuple(map(unpack_key, self.keys))
@@ -116,7 +117,7 @@ class FlowChange:
 
     @property
     def is_uncommitted(self) -> bool:
-        """Whether the change was delivered before its commit. Same as `is_early`."""
+        """Whether the change was delivered before Raft committed its log entry. Same as `is_early`."""
         return self.is_early
 
 
@@ -142,7 +143,7 @@ class DeleteFlowsResult:
 
 @dataclass(frozen=True, slots=True)
 class CutFlowsResult:
-    """The result of `client.flows.cut`."""
+    """The result of `client.flows.cut`, which terminates connections on all gateways."""
 
     cut: int
     """Number of flow records that were marked as cut."""
@@ -228,7 +229,7 @@ class PeerStatus:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """The status of a node, including its view of its peers."""
+    """The status of a node, including the status of its peers as it sees them."""
 
     id: int
     name: str

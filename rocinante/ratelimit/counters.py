@@ -59,7 +59,7 @@ class EncodedCounts(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _RemoteShard:
-    """The counts of other processes for one shard of a window's keys."""
+    """The rate limit counts of other processes for one shard of the keys in a time window."""
 
     sums: dict[bytes, int] = field(default_factory=dict)
     """Maps a key digest to the sum of its counts in all other processes."""
@@ -112,8 +112,8 @@ class RemoteCounts:
         return published_counts
 
     def apply_uncommitted_entries(self, keys: Sequence[bytes], data: Sequence[bytes], now_ms: int) -> None:
-        """Applies counter entries that are not committed yet. They can only increase a count; refunds take effect when
-        the entry is committed."""
+        """Applies rate limit counter entries that Raft has not committed yet. They can only increase a count; refunds
+        take effect when the entry is committed."""
         for _, shard, digest, identity, count, clears in self._decode_entries(keys, data, now_ms):
             known_count = shard.counts.get(identity, {}).get(digest, 0)
             if identity != self._identity and clears == shard.clears.get(digest, 0) and count > known_count:
@@ -122,8 +122,8 @@ class RemoteCounts:
     def _decode_entries(
         self, keys: Sequence[bytes], data: Sequence[bytes], now_ms: int
     ) -> Iterator[tuple[int, _RemoteShard, bytes, bytes, int, int]]:
-        """Yields (window, shard, digest, identity, count, clear count) for each valid entry whose window has not
-        ended."""
+        """Yields (time window, shard, key hash, process ID, count, reset count) for each valid counter entry whose
+        window has not ended."""
         current_window, shards = -1, None
         for key, entry_data in zip(keys, data, strict=True):
             window, digest, identity = split_entry_key(key)
@@ -160,7 +160,8 @@ class RemoteCounts:
             shard.sums[digest] = shard.sums.get(digest, 0) + count - previous
 
     def add_parent_count(self, identity: bytes, window: int, digest: bytes, count: int) -> None:
-        """Adds a count that the parent process made under its own identity before a fork."""
+        """Adds a rate limit count that the parent process made before it forked this process, under the parent's
+        counter ID."""
         shards = self._get_shards(window, 0)
         if shards is not None:
             self._set_count(shards[digest[0] & _SHARD_MASK], digest, identity, count)
@@ -178,12 +179,13 @@ class RemoteCounts:
         return 0 if shards is None else shards[digest[0] & _SHARD_MASK].sums.get(digest, 0)
 
     def get_clear_count(self, window: int, digest: bytes) -> int:
-        """Returns the number of times that a key has been cleared in a window."""
+        """Returns the number of times that a key's rate limit count has been reset in a time window."""
         shards = self.windows.get(window)
         return 0 if shards is None else shards[digest[0] & _SHARD_MASK].clears.get(digest, 0)
 
     def find_active_windows(self, digests: Collection[bytes], now_ms: int) -> list[tuple[int, bytes]]:
-        """Returns (window, digest) for each current window in which other processes have counts for these keys."""
+        """Returns (time window, key hash) for each current rate limit window in which other processes have counts for
+        these keys."""
         windows = [window for window in list(self.windows) if get_window_end_ms(window) > now_ms]
         return [(window, digest) for digest in digests for window in windows if self.get_total_count(window, digest)]
 
@@ -314,7 +316,8 @@ class LimitCounts:
         return units, used - units
 
     def find_active_windows(self, digests: Collection[bytes], now_ms: int) -> list[tuple[int, bytes]]:
-        """Returns (window, digest) for each current window in which any process has counts for these keys."""
+        """Returns (time window, key hash) for each current rate limit window in which any process has counts for these
+        keys."""
         windows = [window for window in list(self._windows) if get_window_end_ms(window) > now_ms]
         own_windows = [
             (window, digest) for digest in digests for window in windows if self._get_own_count(window, digest)
@@ -504,7 +507,8 @@ class LimitCounts:
         ) + sum(map(len, in_flight))
 
     def copy_for_child(self, identity: bytes) -> LimitCounts:
-        """Returns new counters for a forked child, which treats its parent's counts as those of another process."""
+        """Returns new rate limit counters for a forked child process, which treats the inherited counts as those of
+        another process."""
         child = LimitCounts(identity, self._keys_max)
         child.remote_counts.windows = self.remote_counts.windows
         for window, local_window in self._windows.items():

@@ -74,7 +74,8 @@ def make_entry_key(window: int, digest: bytes, identity: bytes) -> bytes:
 
 
 def split_entry_key(key: bytes) -> tuple[int, bytes, bytes]:
-    """Splits a counter entry's key into window, digest and identity."""
+    """Splits the key of a rate limit counter entry into its time window, key hash and the ID of the publishing
+    process."""
     return int.from_bytes(key[:WINDOW_ID_BYTES]), key[WINDOW_ID_BYTES:_IDENTITY_OFFSET], key[_IDENTITY_OFFSET:]
 
 
@@ -92,7 +93,8 @@ def make_clear_entry(window: int, digest: bytes, clears: int, now_ms: int) -> tu
 
 
 def decode_count(data: bytes) -> tuple[int, int]:
-    """Decodes a counter entry's data into its count and clear count. Raises StickError."""
+    """Decodes a rate limit counter entry's data into its count and the number of times the key was reset. Raises
+    StickError."""
     if len(data) == 2:  # fast path for two one-byte numbers
         return data[0], data[1]
     count, offset = read_varint(data, 0)

@@ -89,8 +89,8 @@ def extract_placeholder_digests(key: str) -> set[bytes]:
 def redact_entries(
     entries: Sequence[tuple[bytes, bytes]], digest: bytes, secret_keys: Container[bytes] = ()
 ) -> list[tuple[bytes, bytes]]:
-    """Replaces the secret values of a descriptor that is counted under `digest` with placeholders. `secret_keys` lists
-    descriptor keys whose values are known to be secret."""
+    """Replaces the secret values of an Envoy rate limit descriptor with placeholders. `digest` is the hash of its
+    counter, and `secret_keys` lists descriptor keys whose values are known to be secret."""
     return [
         (key, make_placeholder(digest).encode() if key in secret_keys or is_secret(key, value) else value)
         for key, value in entries

@@ -1,5 +1,5 @@
-"""Tracks recently rejected keys, with the limit and the front end that rejected them. Processes publish them in a
-separate stick table for display to operators."""
+"""Tracks keys that a rate limit recently rejected, with the limit and the rejecting process. Processes publish them in
+a separate stick table for display to operators."""
 
 from __future__ import annotations
 
@@ -174,7 +174,8 @@ class _RejectionTotal:
 
 
 def merge_rejections(rejections: Iterable[Limited]) -> list[Limited]:
-    """Sums the rejections of each key across front ends. The result is sorted by rejection rate, highest first."""
+    """Sums the rate limit rejections of each key across all reporting processes. The result is sorted by rejection
+    rate, highest first."""
     totals: dict[tuple[str, str, int], _RejectionTotal] = {}
     for item in rejections:
         total = totals.get((item.name, item.key, item.window_s))

@@ -46,8 +46,8 @@ class ConntrackOptions:
 
 
 class ConntrackAgent(Agent[ClientFlowCluster]):
-    """Connects a `Gateway` to the real kernel and cluster, to be run by `AgentDriver`. `log_line` receives messages for
-    the operator."""
+    """Connects the conntrack replication logic (`Gateway`) to the real kernel and cluster, to be run by `AgentDriver`.
+    `log_line` receives messages for the operator."""
 
     def __init__(
         self, cluster: ClientFlowCluster, options: ConntrackOptions, log_line: Callable[[str], None], clock: HostClock
@@ -74,6 +74,7 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
 
     @property
     def commands(self) -> Mapping[str, Callable[[], ControlResponse]]:
+        """The handlers of the agent's HTTP control commands, by method and path."""
         return {"POST /takeover": self._handle_takeover, "POST /release": self._handle_release}
 
     def collect_metrics(self) -> ConntrackMetrics:

@@ -1,5 +1,5 @@
-"""Restricts a gateway's view of the cluster to the flows of its group, and maps the group's zone to the kernel's
-conntrack zone.
+"""Isolates gateway groups (sets of gateways that share flows only with each other): hides the flows of other groups,
+and maps the zone that identifies a group in the cluster to the kernel's conntrack zone.
 
 The rest of the agent is unaware of groups. Written records get the group's zone, received records get the kernel's
 zone, and the flows of other groups are hidden. A gateway without a group sees all zones except those reserved for
@@ -27,7 +27,8 @@ _GROUP_ZONE_HIGH_BYTE_MIN: Final = GROUP_ZONES[0] >> 8
 
 
 class UngroupedClusterView(ClientFlowCluster):
-    """Cluster connection of a gateway without a group. Its watch hides the flows of all groups."""
+    """Cluster connection of a gateway that is not in a gateway group (a set of gateways that share flows only with each
+    other). Its watch hides the flows of all such groups."""
 
     uses_uncommitted = True
 
@@ -36,7 +37,7 @@ class UngroupedClusterView(ClientFlowCluster):
 
 
 class GroupClusterView(ClientFlowCluster):
-    """Cluster connection of a gateway that belongs to a group.
+    """Cluster connection of a gateway in a gateway group: a set of gateways that share flows only with each other.
 
     `group_zone` is the zone of the group's flows in the cluster (flows/key.py), and `kernel_zone` is their conntrack
     zone in the local kernel."""
@@ -110,13 +111,14 @@ def _is_in_group_zone(key: bytes) -> bool:
 
 
 def _may_contain_group_flows(batch: bytes) -> bool:
-    """Returns whether the batch may contain flows in a group zone. This cheap check is False for almost all batches."""
+    """Returns whether the batch may contain flows in a conntrack zone reserved for gateway groups (gateways that share
+    flows only with each other). This cheap check is False for almost all batches."""
     kind = peek_header(batch).kind
     return kind not in PAIRS or max(batch[HEADER_BYTES :: PAIRS[kind].size]) >= _GROUP_ZONE_HIGH_BYTE_MIN
 
 
 def rewrite_zone(batch: bytes, zone: int) -> bytes:
-    """Returns a copy of the batch in which every flow has the zone `zone`."""
+    """Returns a copy of an encoded flow batch in which every flow has the conntrack zone `zone`."""
     buffer, (kind, count) = bytearray(batch), peek_header(batch)
     if kind in PAIRS:
         for offset, byte in enumerate(zone.to_bytes(_ZONE_BYTES)):

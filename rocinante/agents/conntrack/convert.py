@@ -158,7 +158,7 @@ def merge_remote_record(value: bytes, remote_value: bytes) -> bytes:
 
 
 def inherit_extension_fields(value: bytes, previous: bytes) -> bytes:
-    """Copies the extension fields that only the previous value has into `value`.
+    """Copies the optional conntrack fields (extensions) that only the flow's previous record value has into `value`.
 
     Version 0.2.0 gateways write no extension fields. If they were dropped here, such a gateway and this one would
     overwrite each other's record indefinitely."""
@@ -205,15 +205,16 @@ def extend_established_deadline(
 
 
 def _keep_longer_timeout(extras: Extensions, previous_extras: Extensions) -> Extensions:
-    """Returns `extras` with the longer of the two policy timeouts. The kernel reports only the remaining time, so the
-    larger value is more accurate."""
+    """Returns the optional record fields `extras` with the longer of two nftables `ct timeout` policy timeouts. The
+    kernel reports only the remaining time, so the larger value is more accurate."""
     if ExtensionKind.TIMEOUT not in extras or ExtensionKind.TIMEOUT not in previous_extras:
         return extras
     return {**extras, ExtensionKind.TIMEOUT: max(extras[ExtensionKind.TIMEOUT], previous_extras[ExtensionKind.TIMEOUT])}
 
 
 def replace_extension_fields(value: bytes, extras: Extensions) -> bytes:
-    """Returns the value with its extension fields replaced by `extras`, in the layout that they require."""
+    """Returns a flow record value with its optional conntrack fields (extensions) replaced by `extras`, in the binary
+    layout that they require."""
     data = pack_extensions(extras)
     if not data:
         fields = list(WIDE_LAYOUT.unpack_from(value)) if len(value) > NARROW_BYTES else []
@@ -260,16 +261,16 @@ def state_differs(value: bytes, previous: bytes) -> bool:
 
 
 def has_same_forwarding(value: bytes, other: bytes) -> bool:
-    """Returns whether two records make a gateway handle packets identically, with the same mark, NAT mapping and
-    sequence number adjustments."""
+    """Returns whether two flow records make a gateway handle packets identically, with the same conntrack mark
+    (connmark), NAT mapping and TCP sequence number adjustments."""
     if value[_MARK_SLICE] == other[_MARK_SLICE] and value[_TUPLE_SLICE] == other[_TUPLE_SLICE]:
         return True
     return len(value) != len(other) and not _forwarding_differs(value, other)
 
 
 def _forwarding_differs(value: bytes, previous: bytes) -> bool:
-    """Returns whether the mark, NAT mapping or an extension field differs between two values, which may have different
-    layouts."""
+    """Returns whether the conntrack mark (connmark), NAT mapping or an optional field differs between two flow record
+    values, which may have different binary layouts."""
     if value[_MARK_SLICE] != previous[_MARK_SLICE] or _normalize_nat_fields(value) != _normalize_nat_fields(previous):
         return True
     previous_extras = read_extensions(previous)
@@ -338,7 +339,7 @@ def record_to_entry(key: bytes, value: bytes, now_ms: int) -> ConntrackEntry | N
 
 
 def get_batch_kind(key: bytes, value: bytes) -> BatchKind:
-    """Returns the batch kind that can hold a record with this key and value."""
+    """Returns the flow batch format (`BatchKind`) that can hold a record with this key and value."""
     if len(value) == NARROW_BYTES:
         return BatchKind.V4
     return BatchKind.V6 if len(value) == WIDE_BYTES and len(key) == KEY_V6.size else BatchKind.VARIABLE
@@ -355,7 +356,7 @@ class _RecordLike(Protocol):
 
 
 def encode_batches(flows: Iterable[RecordT]) -> Iterator[tuple[list[RecordT], bytes]]:
-    """Groups flows by batch kind, and yields each group with its encoded batch."""
+    """Groups flows by record format (`BatchKind`), and yields each group with its encoded batch."""
     flows_by_kind: dict[BatchKind, list[RecordT]] = {}
     for flow in flows:
         flows_by_kind.setdefault(get_batch_kind(flow.key, flow.value), []).append(flow)

@@ -254,8 +254,8 @@ class CtnetlinkClient:
         return self._submit_entries(dict(enumerate(entries)), self._encode_create)
 
     def change(self, entries: Sequence[ConntrackEntry]) -> dict[int, int]:
-        """Updates the state, timeout and mark of existing entries, and returns the errno of each rejected entry by
-        index.
+        """Updates the state, timeout and connmark of existing conntrack entries, and returns the errno of each rejected
+        entry by index.
 
         ENOENT means that the entry does not exist. EBUSY means that a local conntrack helper (FTP, SIP) created the
         entry, in which case its timeout is not shortened to the point where it would soon expire."""
@@ -273,8 +273,8 @@ class CtnetlinkClient:
         return {index: error for index, error in rejected.items() if error != errno.ENOSPC}
 
     def take_policy_timeout_entries(self) -> list[ConntrackEntry]:
-        """Returns the entries with a policy timeout that were created or updated since the last call (see
-        timeout_refresh.py)."""
+        """Returns the conntrack entries with a custom timeout (nftables `ct timeout` policy) that were created or
+        updated since the last call (see timeout_refresh.py)."""
         entries, self._policy_entries = self._policy_entries, []
         return entries
 

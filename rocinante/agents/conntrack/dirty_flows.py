@@ -86,7 +86,7 @@ class DirtyFlows:
         return len(self._flows)
 
     def set_role(self, role: GatewayRole, *, has_event_backlog: bool = False) -> None:
-        """Sets the role of this gateway.
+        """Sets this gateway's failover role, such as active or standby.
 
         `has_event_backlog` means that events from before the role change are still unread. The caller calls
         `mark_events_drained` after reading them."""
@@ -98,7 +98,7 @@ class DirtyFlows:
         self.role, self.is_sole_forwarder, self._is_standby = role, role.is_sole_forwarder, not role.ends_flows
 
     def mark_events_drained(self) -> None:
-        """Records that all events from before the last role change have been read."""
+        """Records that all conntrack events from before the gateway's last failover role change have been read."""
         self._events_epoch = self._epoch
 
     def is_forwarding(self, flow: LocalFlow) -> bool:
@@ -203,7 +203,8 @@ class DirtyFlows:
             flow.shift_timestamps(delta_ms, is_written=is_written)
 
     def is_end_pending(self, key: bytes) -> bool:
-        """Returns whether the flow has ended and its end record has not been written yet."""
+        """Returns whether the connection has ended and the record that reports this has not been written to the cluster
+        yet."""
         flow = self._ended.get(key)
         return flow is not None and times_ms(flow.value)[0] <= self.now_ms
 
@@ -241,8 +242,8 @@ class DirtyFlows:
         return True
 
     def handle_stale_end_record(self, key: bytes, end_record: bytes) -> bool:
-        """Returns whether `end_record` ends an earlier connection with the same tuple as the local flow. If it
-        overwrote the local flow's record, marks the flow dirty."""
+        """Returns whether `end_record`, the final record of a closed connection, belongs to an earlier connection with
+        the same tuple as the local flow. If it overwrote the local flow's record, queues the flow for rewriting."""
         (ended_ms, updated_ms), flow = times_ms(end_record), self._flows.get(key)
         if flow is None or not flow.is_created_after(ended_ms):
             return False
@@ -307,7 +308,8 @@ class DirtyFlows:
     def take_batches(
         self, limit: int, *, only_stored: bool = False, only_new: bool = False
     ) -> Iterator[tuple[list[LocalFlow], bytes]]:
-        """Dequeues up to `limit` flows for writing, and yields them with one encoded batch per batch kind.
+        """Dequeues up to `limit` flows for writing to the cluster, and yields them with one encoded batch per record
+        format.
 
         With `only_stored`, which is used while the cluster is full, only flows that already have a record are taken.
         With `only_new`, only connections that started on this gateway and were never written are taken."""

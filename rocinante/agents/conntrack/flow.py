@@ -69,7 +69,8 @@ class LocalFlow:
     have capacity for the flow."""
 
     def is_created_after(self, cut_ms: int) -> bool:
-        """Returns whether this connection started after an earlier one with the same tuple was cut at `cut_ms`.
+        """Returns whether this connection started after an earlier one with the same tuple was forcibly terminated at
+        `cut_ms`.
 
         Always returns False for a replica, because the gateway that wrote its record may not have received the cut. If
         the connection did start later, that gateway rewrites it."""

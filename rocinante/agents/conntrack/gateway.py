@@ -224,8 +224,8 @@ class Gateway:
         return timeout_s if self._reply_holder is None else min(timeout_s, self._reply_holder.poll_timeout_s)
 
     def drain(self, should_abort: Callable[[], bool] = lambda: False) -> None:
-        """Releases all held packets and flushes pending flows to the cluster before shutdown. Stops after a time limit,
-        or as soon as `should_abort()` returns True."""
+        """Releases all reply packets waiting in the NFQUEUE and flushes pending flows to the cluster before shutdown.
+        Stops after a time limit, or as soon as `should_abort()` returns True."""
         if self._reply_holder is not None:
             self._reply_holder.close()
         deadline = self._monotonic() + constants.FINAL_FLUSH_S
@@ -278,7 +278,8 @@ class Gateway:
             resource.close()
 
     def force_takeover(self, reason: str) -> int:
-        """Forces a takeover and blocks until all remote flows are installed. Returns the number of flows installed."""
+        """Makes this gateway active and blocks until the flows of other gateways are installed in the kernel. Returns
+        the number of flows installed."""
         self._update_clock()
         installed_before = self._ctnetlink.installed
         self.take_over(reason, forced=True)

@@ -188,8 +188,8 @@ class FlowInstaller:
         return None
 
     def end_uncommitted_flows(self, keys: Iterable[bytes]) -> None:
-        """Ends remote flows whose uncommitted writes have failed. If their packets now pass through this gateway,
-        queues them for writing instead."""
+        """Ends the flows that were received from other gateways before their Raft commit and were then never committed.
+        If their packets now pass through this gateway, queues them for writing instead."""
         for key in keys:
             if (local_flow := self._local_flows.get(key)) is None or self._local_flows.has_pending_write(local_flow):
                 continue

@@ -288,8 +288,8 @@ class LocalFlows(DirtyFlows):
             self._queue_window_check_disable(flow)
 
     def _is_created_after_cut(self, key: bytes, cut_record: bytes) -> bool:
-        """Returns whether a scanned entry was created after the given record cut (terminated) its connection, which
-        would have removed any older entry."""
+        """Returns whether a scanned conntrack entry was created after the given record forcibly terminated its
+        connection, which would have removed any older entry."""
         return (
             times_ms(cut_record)[1] <= self.last_full_scan_ms
             if self.had_cut_record is None
@@ -303,8 +303,8 @@ class LocalFlows(DirtyFlows):
             self.flows_to_set_liberal.append(flow)
 
     def on_queued_packet(self, entry: ConntrackEntry) -> bytes | None:
-        """Handles the entry of a queued reply packet. Returns the flow's key if the packet must be held, otherwise
-        None."""
+        """Handles the conntrack entry of a reply packet in the NFQUEUE. Returns the flow's key if the packet must wait
+        until the flow is committed to the cluster, otherwise None."""
         self.on_entry(entry)
         return None if self.is_committed(key := entry_to_record(entry, self.now_ms, 0)[0]) else key
 
@@ -335,8 +335,8 @@ class LocalFlows(DirtyFlows):
             self._handle_ended_entry(flow, value)
 
     def _handle_deleted_entry(self, flow: LocalFlow, value: bytes) -> None:
-        """Handles an entry that a process deleted, by cutting its connection on all gateways. `value` is its last known
-        state."""
+        """Handles a conntrack entry that a process deleted, by terminating its connection on all gateways. `value` is
+        its last known state."""
         is_new = flow.key in self._dirty
         if value[STATE_OFFSET] in CLOSED_STATES:
             self._handle_ended_entry(flow, value)
@@ -396,8 +396,8 @@ class LocalFlows(DirtyFlows):
         return not self._is_standby or flow.epoch == self._epoch
 
     def end_missing_flow(self, key: bytes, value: bytes) -> None:
-        """Queues the end record of a flow whose entry was removed while no agent was running. `value` is its current
-        record."""
+        """Queues the record that reports the end of a flow whose conntrack entry was removed while no agent was
+        running. `value` is its current record."""
         if times_ms(value)[0] - self.grace_ms > self.now_ms:  # otherwise it may simply have expired
             self._queue_final_record(
                 LocalFlow(key, value, self._scan_number, 0, self._epoch), make_end_record(value, self.now_ms)

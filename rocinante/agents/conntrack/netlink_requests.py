@@ -229,8 +229,8 @@ def _get_max_timeout_s(extras: bytes, default_s: int) -> int:
 
 
 def _append_extension_fields(message: bytes, extras: bytes, *, with_helper: bool = True) -> bytes:
-    """Appends the extension fields that the kernel accepts to a request. A helper can be assigned only to a new
-    entry."""
+    """Appends the optional conntrack attributes (extensions) that the kernel accepts to a request. A conntrack helper
+    can be assigned only to a new entry."""
     fields, attributes = unpack_extensions(extras), []
     if len(seqadj := fields.get(ExtensionKind.SEQ_ADJUST, b"")) == 24:
         attributes += [_encode_u32_triple(15, seqadj[:12]), _encode_u32_triple(16, seqadj[12:])]
@@ -262,8 +262,8 @@ def strip_conntrack_helper(entry: ConntrackEntry) -> ConntrackEntry | None:
 
 
 def encode_update(entry: ConntrackEntry, sequence: int, default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS) -> bytes:
-    """Encodes a request that updates the state, timeout, mark and sequence number adjustments of an existing entry. The
-    NAT mapping cannot be changed.
+    """Encodes a request that updates the state, timeout, connmark and TCP sequence number adjustments of an existing
+    conntrack entry. The NAT mapping cannot be changed.
 
     If a local helper (FTP, SIP) created the entry, the status must include `ConntrackStatus.EXPECTED`, or the kernel
     rejects the request."""

@@ -65,7 +65,8 @@ class ReplyPacketHolder:
         self._queue.accept_packets(to_release)
 
     def release_due_packets(self, *, release_all: bool) -> None:
-        """Releases the held packets whose flow is committed or whose deadline has passed."""
+        """Releases the reply packets waiting in the NFQUEUE whose flow is committed to the cluster or whose deadline
+        has passed."""
         if not self._held_packets:
             return
         now_s = self._monotonic()

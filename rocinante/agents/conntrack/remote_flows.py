@@ -62,8 +62,8 @@ class RemoteFlows:
         return self._previous_records or self._records
 
     def get(self, key: bytes) -> bytes | None:
-        """Returns the latest committed record of a flow, or else its uncommitted record. Also works during a full
-        sync."""
+        """Returns the latest committed record of a flow, or else a record received before its Raft commit. Also works
+        while all flows are being reloaded from the cluster."""
         if (
             (value := self.get_committed(key)) is None
             and self._uncommitted
@@ -176,8 +176,8 @@ class RemoteFlows:
         return list(remote_keys)
 
     def apply_uncommitted_batch(self, batch: bytes, now_ms: int, deadline_s: float) -> list[bytes]:
-        """Adds the unknown flows of an uncommitted batch, which must be committed by `deadline_s`, and returns their
-        keys."""
+        """Adds the unknown flows of a batch that was received before its Raft commit, and returns their keys. The batch
+        must be committed by `deadline_s`."""
         info = validate_batch(batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX)
         added_keys = []
         for key, value in iter_pairs(batch, info):
@@ -190,7 +190,8 @@ class RemoteFlows:
         return added_keys
 
     def take_timed_out_flows(self, now_s: float) -> list[bytes]:
-        """Removes the uncommitted flows whose commit deadline has passed, and returns their keys."""
+        """Removes the flows that were received before their Raft commit and were not committed in time, and returns
+        their keys."""
         timed_out = list(takewhile(lambda key: self._uncommitted[key][1] <= now_s, self._uncommitted))
         for key in timed_out:
             del self._uncommitted[key]
@@ -210,15 +211,15 @@ class RemoteFlows:
         return has_later
 
     def _supersede_cut_record(self, key: bytes, value: bytes) -> None:
-        """Retires the cut record of a flow if the received record `value` belongs to a later connection with the same
-        tuple."""
+        """Retires the record that forcibly terminated a flow, if the received record `value` belongs to a later
+        connection with the same tuple."""
         cut = self._cut_records.get(key)
         if cut is not None and cut[1] != value and _get_updated_ms(cut[1]) <= _get_updated_ms(value):
             self._superseded_cuts[key] = self._cut_records.pop(key)[1]
 
     def retain_local_record(self, key: bytes, value: bytes) -> None:
         """Retains this gateway's record of a flow whose entry was removed from the kernel, because the connection may
-        continue on another gateway or was cut."""
+        continue on another gateway or was forcibly terminated."""
         if read_cut_time_ms(value) is not None:
             self._cut_records[key] = _RETAINED_ORIGIN, value
         else:

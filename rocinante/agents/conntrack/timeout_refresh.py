@@ -32,7 +32,7 @@ _TCP: Final = 6
 
 @dataclass(slots=True, eq=False)
 class _TrackedEntry:
-    """A conntrack entry whose policy timeout the agent maintains."""
+    """A conntrack entry whose custom timeout (nftables `ct timeout` policy) the agent maintains."""
 
     entry: ConntrackEntry
     policy_s: int
@@ -43,8 +43,8 @@ class _TrackedEntry:
 
 
 class TimeoutRefresher:
-    """Periodically checks the entries that have a policy timeout, and restores that timeout. `default_timeouts_s` are
-    the kernel's default timeouts (entry.py)."""
+    """Periodically checks the conntrack entries that have a custom timeout (nftables `ct timeout` policy), and restores
+    that timeout. `default_timeouts_s` are the kernel's default timeouts (entry.py)."""
 
     def __init__(self, ctnetlink: CtnetlinkClient, default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS) -> None:
         self._ctnetlink, self._default_timeouts_s = ctnetlink, default_timeouts_s

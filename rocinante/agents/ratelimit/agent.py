@@ -176,8 +176,8 @@ class RatelimitAgent(Agent[Client]):
             client.close()
 
     def _wait_for_counters(self) -> None:
-        """Waits up to `wait_s` for the counters of the other front ends, so that starting an agent does not reset the
-        clients' limits."""
+        """Waits up to `wait_s` for the rate limit counters of the other processes, so that starting an agent does not
+        reset the clients' limits."""
         if self._options.wait_s <= 0:
             return
         try:

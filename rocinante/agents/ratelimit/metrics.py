@@ -37,7 +37,7 @@ class RuleCounters:
     given_back: int = 0
 
     def record_allowed(self, hits: int, near_excess: int) -> None:
-        """Records hits that were within the limit. `near_excess` is the amount by which the count across all front ends
+        """Records hits that were within the limit. `near_excess` is the amount by which the count across all processes
         exceeds the near-limit threshold."""
         self.total_hits += hits
         self.within_limit += hits

@@ -144,8 +144,8 @@ class TrackedFlow:
         self.packets_original, self.bytes_original, self.packets_reply, self.bytes_reply = merged
 
     def to_record(self, zone: int, clock_offset_ms: int = 0) -> FlowRecord:
-        """Builds the flow record to write. `clock_offset_ms` is how far the cluster's clock is ahead of the capture
-        clock."""
+        """Builds the flow record to write to the cluster. `clock_offset_ms` is how far the cluster's clock is ahead of
+        the packet capture timestamps."""
         self.written_ms = self.updated_ms + clock_offset_ms
         flags = (FlowFlag.SEEN_REPLY if self.is_bidirectional else 0) | (FlowFlag.ASSURED if self.assured else 0)
         record = FlowRecord(

@@ -161,12 +161,13 @@ class FlowAffinity(ClosingContext):
 
     @property
     def stats(self) -> AffinityStats:
-        """A snapshot of the affinity's counters and gauges."""
+        """A snapshot of the counters and gauges for this process's flow-to-backend assignments."""
         return self._table.stats(self._hits)
 
     @property
     def problem(self) -> RocinanteError | None:
-        """The error that currently prevents writes or mirror updates, or None if both are working."""
+        """The error that currently prevents writing backend assignments or updating their local replica, or None if
+        both are working."""
         if self._mirror_and_workers is None:
             return None
         mirror, workers = self._mirror_and_workers
@@ -208,7 +209,7 @@ class FlowAffinity(ClosingContext):
 
 
 def _parse_flow(flow: FlowTuple | str) -> tuple[FlowTuple, bytes]:
-    """Returns the tuple and the packed key of a flow. Raises InvalidArgument."""
+    """Returns the address and port tuple and the binary key of a flow. Raises InvalidArgument."""
     if isinstance(flow, str):
         try:
             flow = FlowTuple.from_text(flow)

@@ -1,4 +1,4 @@
-"""Per-flow state of a flow affinity, and its public conflict and statistics types."""
+"""Per-flow state of flow-to-backend assignments (flow affinity), and the public conflict and statistics types."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class AffinityConflict:
 
 @dataclass(frozen=True, slots=True)
 class AffinityStats:
-    """A snapshot of an affinity's counters, and of the gauges `flows` and `pending`."""
+    """A snapshot of the counters for flow-to-backend assignments, and of the gauges `flows` and `pending`."""
 
     hits: int
     """Number of lookups served from memory."""

@@ -38,8 +38,8 @@ _EVICTION_CANDIDATES: Final = 8
 
 
 class AssignmentTable:
-    """Table of flow-to-backend assignments and their queue of pending writes. Implements `MirrorListener` for the
-    affinity's mirror."""
+    """Table of flow-to-backend assignments and their queue of pending writes. As a `MirrorListener`, it receives
+    changes from the local replica of the cluster's flow table."""
 
     def __init__(self, ttl_s: float, flows_max: int) -> None:
         self._ttl_s, self._flows_max = ttl_s, flows_max
@@ -79,8 +79,8 @@ class AssignmentTable:
     # --- called by the application
 
     def touch_flow(self, key: bytes, flow: FlowTuple | bytes) -> FlowAssignment | None:
-        """Marks a flow as in use and returns its assignment, loading it from the mirror if necessary. Returns None if
-        the flow is unassigned."""
+        """Marks a flow as in use and returns its backend assignment, loading it from the local flow table replica if
+        necessary. Returns None if the flow is unassigned."""
         now_s = time.monotonic()
         with self._lock:
             assignment = self.assignments.get(key)
@@ -205,7 +205,8 @@ class AssignmentTable:
                 self.is_degraded = self.is_closed
 
     def on_released(self, batch: Sequence[FlowAssignment], index: int) -> None:
-        """Records that the deletions of these released flows were committed at the given log index."""
+        """Records that the cluster committed the deletion of these flows' backend assignments at the given log
+        index."""
         now_s = time.monotonic()
         with self._lock:
             for sent in batch:
@@ -294,8 +295,8 @@ class AssignmentTable:
     # --- called by the mirror thread
 
     def on_changed(self, keys: Iterable[bytes], *, is_deleted: bool) -> None:
-        """Marks the assignments of flows that the mirror reports as written, expired or deleted, so that they are
-        reconciled with the mirror."""
+        """Flags the assignments of flows that were written, expired or deleted in the local flow table replica, so that
+        they are reconciled with it."""
         for chunk in iter_batches(keys):
             with self._lock:
                 for assignment in filter(None, map(self.assignments.get, chunk)):
@@ -331,7 +332,7 @@ class AssignmentTable:
         return self.assignments.get(assignment.key) is assignment
 
     def _supersedes_mirror(self, assignment: FlowAssignment) -> bool:
-        """Returns whether the mirror has a record that this assignment supersedes."""
+        """Returns whether the local flow table replica has a record that this backend assignment supersedes."""
         is_ahead = assignment.phase is AssignmentPhase.PENDING or assignment.index > self._mirror_index
         return is_ahead and self.find_in_mirror(assignment.key) is not None
 
@@ -411,8 +412,8 @@ class AssignmentTable:
         self._confirm_backend(assignment, winner, self._mirror_index)
 
     def _resolve_from_mirror(self, assignment: FlowAssignment) -> None:
-        """Resolves a pending write from the mirror if the mirror already has a record that would make the write
-        fail."""
+        """Resolves a pending backend assignment from the local flow table replica, if that already has a record that
+        would make the write fail."""
         if (
             assignment.pending_release
             or assignment.index > self._mirror_index
@@ -428,8 +429,8 @@ class AssignmentTable:
             self._adopt_mirrored_flow(assignment, mirrored, winner)
 
     def _reconcile_with_mirror(self, assignment: FlowAssignment) -> None:
-        """Reconciles an assignment with a change reported by the mirror, deferring this until the mirror has caught
-        up."""
+        """Reconciles a backend assignment with a change in the local flow table replica, deferring this until the
+        replica has caught up."""
         if not assignment.is_changed:
             return
         if assignment.phase is AssignmentPhase.PENDING:
@@ -462,8 +463,8 @@ class AssignmentTable:
             self._drop_assignment(assignment)
 
     def _reclaim_flow(self, assignment: FlowAssignment, now_s: float) -> None:
-        """Queues a write that restores the backend of a flow whose record disappeared, once the mirror has had time to
-        report a deletion."""
+        """Queues a write that restores the backend of a flow whose record disappeared, once the local flow table
+        replica has had time to report a deletion."""
         if assignment.backend is None:
             return
         if assignment.is_changed and assignment.is_deleted:

@@ -1,4 +1,5 @@
-"""Flow mirror used by an affinity. It reports changed flow keys and its log position to a listener."""
+"""The local flow table replica (mirror) behind flow-to-backend assignments. It reports changed flow keys and its log
+position to a listener."""
 
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ from rocinante.pb.v1 import flow_pb2
 
 
 class MirrorListener(Protocol):
-    """Receives change notifications from an `AffinityMirror`, on the mirror's thread."""
+    """Receives change notifications from the local flow table replica (`AffinityMirror`), on the replica's thread."""
 
     def on_changed(self, keys: Iterable[bytes], *, is_deleted: bool) -> None:
         """Handles flows that were written, expired or deleted."""
@@ -33,7 +34,7 @@ class MirrorListener(Protocol):
 
 
 class AffinityMirror(LocalFlowMirror):
-    """A flow mirror that loads in the background and reports changes to a listener."""
+    """A local replica of the flow table that loads in the background and reports changes to a listener."""
 
     def __init__(
         self, connection: Connection, selection: FlowSelection | None, bytes_max: int, listener: MirrorListener

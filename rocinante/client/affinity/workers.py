@@ -1,4 +1,4 @@
-"""Background threads that write and renew the flows of an affinity.
+"""Background threads that write flow-to-backend assignments to the cluster and renew their TTLs.
 
 `affinity-write` sends pending writes. It keeps one batch in flight, which preserves the write order of each flow;
 claims that arrive in that time form the next batch. `affinity-renew` renews flows and calls `on_conflict`, so that
@@ -56,7 +56,7 @@ class AffinityFlowApi(Protocol):
 
 
 class AffinityWorkers:
-    """Runs the write and renewal threads of an affinity until its table is closed."""
+    """Runs the threads that write and renew flow-to-backend assignments until the `AssignmentTable` is closed."""
 
     def __init__(
         self,
@@ -175,8 +175,8 @@ class AffinityWorkers:
         return [partial(self._delete_flows, group) for group in families.values()]
 
     def _delete_flows(self, group: list[FlowAssignment]) -> None:
-        """Deletes released flows of one address family. A delayed release skips flows that have since been assigned
-        another backend."""
+        """Deletes the records of flows of one address family whose backend assignment was released. A delayed deletion
+        skips flows that have since been assigned another backend."""
         index, keys = 0, [assignment.key for assignment in group]
         releases = [assignment.release for assignment in group if assignment.release]
         if time.monotonic() - min(release.requested_s for release in releases) > self._timeout_s:
@@ -190,8 +190,8 @@ class AffinityWorkers:
         self._table.on_released(group, max(index, self._flows.delete(keys, timeout_s=_REQUEST_TIMEOUT_S).index))
 
     def _iter_write_requests(self, batch: Sequence[FlowAssignment]) -> Iterator[Callable[[], object]]:
-        """Yields one write request per expected backend. Evaluated lazily, because a flow's claim must be sent after
-        its release."""
+        """Yields one conditional write request per expected current backend. Evaluated lazily, because a flow's new
+        assignment must be sent after the deletion of its old one."""
         groups: dict[Backend | None, list[FlowAssignment]] = defaultdict(list)
         for assignment in batch:
             if assignment.choice is not None and not assignment.pending_release:

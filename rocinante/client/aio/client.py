@@ -88,7 +88,8 @@ class AsyncResourceOpener(Awaitable[C], Generic[C]):
 def wrap_mirror_factory(
     _mirror_type: Callable[..., C], method: Callable[Concatenate[Any, P], Any]
 ) -> Callable[Concatenate[Any, P], AsyncResourceOpener[C]]:
-    """Wraps a client method that blocks until a mirror is loaded as a method that returns an `AsyncResourceOpener`."""
+    """Wraps a client method that blocks until a mirror (local replica) is loaded, so that it returns an
+    `AsyncResourceOpener`."""
 
     def create_opener(self: AsyncWrapper, /, *args: P.args, **kwargs: P.kwargs) -> AsyncResourceOpener[C]:
         return AsyncResourceOpener(partial(method, self._wrapped, *args, **kwargs))
@@ -171,7 +172,7 @@ class AsyncLock(AsyncContextWrapper):
 
     @property
     def key(self) -> bytes:
-        """The key that represents the lock holder."""
+        """The key in the key-value store that represents this client's claim on the lock."""
         return self._wrapped.key
 
     @property
@@ -236,7 +237,8 @@ class FlowAffinity(AsyncContextWrapper):
         return self._wrapped.get(flow)
 
     async def get_or_assign(self, flow: FlowTuple | str, choose: affinity.BackendChooser) -> Backend:
-        """Returns the flow's backend, and claims `choose()` for a new flow. A known flow does not suspend the task."""
+        """Returns the flow's backend, and assigns the result of `choose()` to a new flow. A known flow does not suspend
+        the task."""
         if (backend := self._wrapped.get(flow)) is not None:
             return backend
         return await run_in_greenlet(self._wrapped._assign_backend, flow, choose)

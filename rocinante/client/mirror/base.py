@@ -66,8 +66,8 @@ class UnavailableTable:
 
 
 class ForkedTableProxy:
-    """Proxy for the mirror table in a forked child, which resumes mirroring on the first read. `inherited_table` is the
-    parent's table at the time of the fork."""
+    """Proxy for a mirror's table in a forked child process, which resumes replication on the first read.
+    `inherited_table` is the table at the time of the fork."""
 
     def __init__(self, resume_callback: Callable[[], Any], inherited_table: Any = None) -> None:
         self._resume_callback, self.inherited_table = resume_callback, inherited_table
@@ -115,8 +115,8 @@ class BaseMirror(ABC):
 
     @abstractmethod
     def _wait_for_position(self, position: int, timeout_s: float | None) -> int:
-        """Waits until the mirror is loaded and has reached `position`, and returns its current position. Raises
-        Unavailable with the cause."""
+        """Waits until the mirror is loaded and has reached the log index or revision `position`, and returns the one it
+        has reached. Raises Unavailable with the cause."""
 
     def _wait_for_initial_load(self, timeout_s: float | None) -> None:
         """Waits for the initial load, unless `timeout_s` is 0. On failure, closes the mirror and re-raises the
@@ -154,8 +154,8 @@ def validate_bytes_max(bytes_max: int) -> int:
 def make_timeout_error(
     target: int, reached: int | None, problem: RocinanteError | None, timeout_s: float
 ) -> RocinanteError:
-    """Returns the error for a wait on a mirror position that timed out. `reached` is None if the mirror is not
-    loaded."""
+    """Returns the error for a timed-out wait for a mirror to reach a log index or revision. `reached` is None if the
+    mirror is not loaded."""
     state = "is still not loaded" if reached is None else f"has not reached position {target} (currently at {reached})"
     cause = f": {problem.message}" if problem is not None else ""
     return Unavailable(f"the mirror {state} after {round(timeout_s, 2):g} s{cause}")
@@ -208,14 +208,14 @@ class StreamingMirror(BaseMirror):
 
     @abstractmethod
     def _fetch_cluster_position(self, timeout_s: float | None = None, *, is_once: bool = False) -> int:
-        """Fetches the cluster's current position with a linearizable read. If `is_once` is set, tries each node at most
-        once. Raises RocinanteError."""
+        """Fetches the cluster's current log index or revision with a linearizable read. If `is_once` is set, tries each
+        node at most once. Raises RocinanteError."""
 
     def _request_progress(self) -> None:
         """Requests a progress notification from the stream's node, for streams that do not send them automatically."""
 
     def _on_status_change(self) -> None:
-        """Handles a change in the mirror's age or error state. Does nothing by default."""
+        """Handles a change in the mirror's staleness or error state. Does nothing by default."""
 
     # --- lifecycle
 

@@ -240,8 +240,8 @@ class StreamingFlowMirror(StreamingMirror):
 
 
 def group_mergeable_events(events: Iterable[flow_pb2.FlowEvent]) -> Iterator[FlowEventList]:
-    """Groups consecutive batch events of the same kind and origin so that they can be applied as one batch. This helps
-    a lagging mirror catch up, because the cost per flow is much lower in a large batch."""
+    """Groups consecutive flow batch events of the same kind and source datacenter so that they can be applied as one
+    batch. This helps a lagging mirror catch up, because the cost per flow is much lower in a large batch."""
     group: FlowEventList = []
     size = 0
     for event in events:
@@ -265,7 +265,7 @@ def _get_merge_key(event: flow_pb2.FlowEvent) -> tuple[str, int] | None:
 
 
 def merge_batches(batches: list[bytes]) -> bytes:
-    """Concatenates batches of the same fixed-width kind into one batch."""
+    """Concatenates encoded flow batches with the same fixed-width record format into one batch."""
     if len(batches) == 1:
         return batches[0]
     return build_batch(

@@ -224,7 +224,8 @@ class MirrorTable(MirrorReadMixin):
         """The origin and its dict's `get` method if there is exactly one origin, which is the common case."""
 
     def after_fork(self) -> None:
-        """Replaces the lock in a forked child, because another thread of the parent may have held it."""
+        """Replaces the lock in a forked child process, because another thread may have held it at the time of the
+        fork."""
         self.lock = threading.Lock()
 
     @property

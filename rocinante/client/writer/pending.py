@@ -55,7 +55,7 @@ FlowInput = FlowRecord | Iterable[FlowRecord] | FlowColumns | bytes
 
 
 class PackedRecordGroup(NamedTuple):
-    """Validated, packed flow records of one batch kind, deduplicated to the last record of each flow."""
+    """Validated, binary-encoded flow records of one record format, deduplicated to the last record of each flow."""
 
     kind: BatchKind
     records: dict[bytes, bytes]
@@ -75,7 +75,8 @@ class PackedRecordGroup(NamedTuple):
 
 
 def pack_records(flows: FlowInput) -> list[PackedRecordGroup]:
-    """Validates and packs flow records, grouped by batch kind. Raises InvalidArgument naming the record and field.
+    """Validates and encodes flow records, grouped by record format (`BatchKind`). Raises InvalidArgument naming the
+    record and field.
 
     Every record is checked here so that an invalid one never fails a batch that contains other callers' records."""
     try:
@@ -89,8 +90,8 @@ def pack_records(flows: FlowInput) -> list[PackedRecordGroup]:
 
 
 def pack_single_record(record: FlowRecord) -> tuple[BatchKind, bytes, bytes]:
-    """Validates and packs one record, and returns its batch kind, key and value. The key is empty for a variable-length
-    record. Raises InvalidArgument."""
+    """Validates and encodes one flow record, and returns its record format (`BatchKind`), key and value. The key is
+    empty for a variable-length record. Raises InvalidArgument."""
     try:
         kind, packed_record = encode_record(record)
     except FlowError as error:
@@ -216,12 +217,13 @@ class RecordBuffer:
         return set(chain.from_iterable(self._records_by_kind.values()))
 
     def get_largest_batch_size(self) -> int:
-        """Returns the record count of the largest batch that could be built, which holds records of a single kind."""
+        """Returns the record count of the largest batch that could be built. A batch holds records of a single
+        format."""
         return max(map(len, self._records_by_kind.values()))
 
     def take_batch(self, records_max: int, bytes_max: int) -> OutgoingBatch | None:
-        """Removes the oldest records of one kind as the next batch, and marks their flows as in flight. Returns None if
-        no record can be sent."""
+        """Removes the oldest records of one record format as the next batch, and marks their flows as in flight.
+        Returns None if no record can be sent."""
         kinds = list(BatchKind)
         for step in range(len(kinds)):
             kind = kinds[(self._next_kind + step) % len(kinds)]
@@ -272,8 +274,8 @@ class RecordBuffer:
 
 @dataclass(frozen=True, slots=True)
 class BatchReport:
-    """The outcome of one batch, as passed to `on_batch`. If `error` is None, the batch was committed at log index
-    `index`."""
+    """The outcome of one batch sent by a flow writer, as passed to `on_batch`. If `error` is None, the batch was
+    committed at log index `index`."""
 
     index: int
     records: int
@@ -290,8 +292,8 @@ class BatchReport:
 
 @dataclass(slots=True)
 class WriterCounters:
-    """Cumulative counters of a flow writer. `records` counts all accepted records: those sent or buffered, plus
-    `coalesced`."""
+    """Cumulative counters of a flow writer. `records` counts all accepted records: those sent or buffered, plus those
+    replaced by a newer record of the same flow (`coalesced`)."""
 
     records: int = 0
     coalesced: int = 0

@@ -179,8 +179,8 @@ class FlowWriter(ClosingContext):
         """Serializes calls to the application's callbacks."""
 
     def after_fork(self) -> None:
-        """Resets the writer in a forked child, which starts with an empty buffer and its own session and threads. The
-        parent writes the records that were buffered at the fork."""
+        """Resets the writer in a forked child process, which starts with an empty buffer and its own session and
+        threads. The parent process writes the records that were buffered at the fork."""
         was_closed = self._is_closing
         self._reset_state()
         self._is_closing = self._is_stopped = was_closed
@@ -314,7 +314,8 @@ class FlowWriter(ClosingContext):
     # --- waiting for commits
 
     def barrier(self, until: str = "committed", *, timeout_s: float | None = None) -> PutFlowsResult:
-        """Waits until all earlier records are committed, and applied at the target given by `until`.
+        """Waits until all earlier records are committed, and applied on the nodes or in the datacenter that `until`
+        specifies.
 
         Raises the error of the first failed batch, including an earlier error that has not been reported yet. Also
         raises NotApplied, or OutcomeUnknown if the timeout expires first."""

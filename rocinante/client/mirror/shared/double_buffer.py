@@ -71,7 +71,7 @@ class TableBuffer(MirrorTable):
         retired_stores.clear()
 
     def _list_stores(self) -> list[tuple[str | None, SharedRowStore]]:
-        """Returns all row stores with their origins. The origin of a spare store is None."""
+        """Returns all row stores, each with the datacenter whose flows it holds, or None if the store is unused."""
         stores: list[tuple[str | None, SharedRowStore]] = [(None, store) for store in self._spare_stores]
         for table in self._tables.tables.values():
             stores += [(table.origin, store) for store in table.stores.values() if isinstance(store, SharedRowStore)]
@@ -86,7 +86,8 @@ class TableBuffer(MirrorTable):
         self._file.write_manifest(self._buffer_id, BufferManifest(self.index, stores))
 
     def load_manifest(self, manifest: BufferManifest) -> None:
-        """Restores the buffer from the manifest that another process left in the file."""
+        """Restores the buffer from the manifest (log index and row store counters) that another process left in the
+        shared file."""
         for number, key_bytes, origin, counts in manifest.stores:
             store = self._file.open_store(number, self._buffer_id, key_bytes)
             store.all_counts = counts
@@ -133,8 +134,8 @@ class SharedTableWriter:
     def take_over(
         cls, file: SharedTableFile, version: int, header: SharedHeader, flow_filter: FlowFilter
     ) -> SharedTableWriter:
-        """Takes over the table of an updater process that has exited. The active buffer is intact regardless of where
-        that process stopped. Raises ValueError."""
+        """Takes over the shared table from the process that updated it and has exited. The buffer that readers use is
+        intact regardless of where that process stopped. Raises ValueError."""
         table = cls(file, version >> GENERATION_BITS, header, flow_filter)
         table._generation = version & GENERATION_MASK
         file.begin_update(table._generation + 1 & GENERATION_MASK)
@@ -232,7 +233,7 @@ class Ipv4FastPath:
         self._index = attach_hash_index(layout.index_arrays, layout.secrets, manifest.counts[-_INDEX_COUNTER_COUNT:])
 
     def find(self, key: bytes) -> bytes | None:
-        """Returns the packed value for a key, None if the key is absent, or empty bytes if the value is not stored
+        """Returns the binary value for a flow key, None if the key is absent, or empty bytes if the value is not stored
         inline and needs the slow path."""
         row = self._index.find_one(key)
         if row < 0:
@@ -245,8 +246,8 @@ class Ipv4FastPath:
 
 
 class _VersionView:
-    """An immutable, thread-safe view of a shared table at one version. Its parts are built lazily, because there can be
-    hundreds of versions per second and most serve only one or two lookups."""
+    """An immutable, thread-safe snapshot of a shared flow table at one version. Its parts are built lazily, because
+    there can be hundreds of versions per second and most serve only one or two lookups."""
 
     __slots__ = ("_tables", "fast_path", "file", "manifest", "version")
 
@@ -318,7 +319,7 @@ class SharedTableReader(MirrorReadMixin):
         return self.find_newest_record(key)
 
     def _get_current_view(self) -> _VersionView:
-        """Returns a view of the currently published table version. Raises the mirror's error if no table is
+        """Returns a snapshot of the currently published table version. Raises the mirror's error if no table is
         published."""
         while True:
             version, cached = self._header.version, self._cached_view

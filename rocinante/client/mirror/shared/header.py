@@ -58,8 +58,8 @@ def memory_barrier() -> bool:
 
 
 class SharedHeader:
-    """The memory-mapped header page of a shared mirror. Only the updater process calls `publish_version` and
-    `publish_status`."""
+    """The memory-mapped header page of a flow table replica that processes share. Only the process that updates the
+    table calls `publish_version` and `publish_status`."""
 
     def __init__(self, file: IO[bytes]) -> None:
         """Allocates and maps the header page. Raises OSError, including when memory is exhausted."""
@@ -89,6 +89,8 @@ class SharedHeader:
 
     @property
     def error(self) -> RocinanteError | None:
+        """The error that currently prevents updates to the shared table, as published by the updating process, or
+        None."""
         if not self.words[_ERROR_INFO_WORD]:
             return None
         for _ in range(10):  # retry in case the error is being written concurrently
@@ -116,8 +118,8 @@ class SharedHeader:
         futex_wait(self._futex_address, change_count, timeout_s)
 
     def request_pause(self, seconds: float) -> None:
-        """Asks the updater to pause, on behalf of a reader whose lookups keep failing because the table changes too
-        fast."""
+        """Asks the process that updates the shared table to pause, on behalf of a reader whose lookups keep failing
+        because the table changes too fast."""
         self.words[_PAUSE_WORD] = time.monotonic_ns() + int(seconds * 1e9)
 
     # --- used by the updater process

@@ -127,8 +127,8 @@ class SharedRowStore(FlowRowStore):
 
     @property
     def all_counts(self) -> tuple[int, ...]:
-        """The size counters that the manifest stores: those of the overflow heap, followed by the row store's
-        `counts`."""
+        """The store's size counters as saved in the shared file: those of the heap for oversized values, followed by
+        the row store's `counts`."""
         return *self.overflow_values.counts, *self.counts
 
     @all_counts.setter
@@ -296,7 +296,8 @@ _BUFFER_COUNT: Final = 2
 
 
 class StoreManifest(NamedTuple):
-    """Manifest entry that describes one row store of a buffer."""
+    """The metadata that the shared file holds for one row store: its number, key length, datacenter and size
+    counters."""
 
     number: int
     """The number of the extent that holds the store."""
@@ -391,7 +392,7 @@ class SharedTableFile:
     # --- row stores
 
     def open_store(self, number: int, buffer_id: int, key_bytes: int) -> SharedRowStore:
-        """Returns the row store in an extent of a buffer, without loading its counters."""
+        """Returns the row store in a given file region (extent) of a buffer, without loading its size counters."""
         return SharedRowStore(
             key_bytes, number, self._map_extent(number, buffer_id), self._capacity, self._hash_secrets[key_bytes]
         )

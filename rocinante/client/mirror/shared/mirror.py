@@ -122,7 +122,7 @@ class SharedMirrorFiles:
         self._users_file.close()
 
     def after_fork(self) -> None:
-        """Closes the lock files in a forked child, because the locks belong to the parent."""
+        """Closes the lock files in a forked child process, because the locks belong to the parent process."""
         self._updater_lock_file.close()
         self._users_file.close()
 
@@ -248,7 +248,7 @@ class SharedMirrorUpdater(StreamingFlowMirror):
         return self._thread is None or not self._thread.is_alive()
 
     def after_fork(self) -> None:
-        """Disables the updater in a forked child, because it belongs to the parent."""
+        """Disables the updater in a forked child process, because it belongs to the parent process."""
         super().after_fork()
         self._closed_event.set()
         atfork.prevent_finalization(self._table)
@@ -321,7 +321,8 @@ class SharedFlowMirror(FlowMirror):
         self._table = UnavailableTable(self._get_read_error)
 
     def _run_standby_loop(self) -> None:
-        """Periodically tries to become the updater, and releases replaced tables. Runs on the `mirror-heir` thread."""
+        """Periodically tries to become the process that updates the shared table, and frees replaced tables. Runs on
+        the `mirror-heir` thread."""
         closed_event, table = self._closed_event, self._table
         rng = random.Random()  # jitter, so that workers started together do not poll at the same time
         while not closed_event.wait(MIRROR_TAKEOVER_POLL_S * rng.uniform(0.75, 1.25)) and not self.closed:
@@ -334,7 +335,8 @@ class SharedFlowMirror(FlowMirror):
             self.end()
 
     def after_fork(self) -> None:
-        """Detaches a forked child from the parent's locks. The child rejoins the shared mirror on first use."""
+        """Detaches a forked child process from the inherited file locks. The child rejoins the shared mirror on first
+        use."""
         self._lock, self._updater = threading.RLock(), None
         if not self.closed:
             self._files.after_fork()
