@@ -308,8 +308,8 @@ class ClusterConfig:
     links: LinkOptions = LinkOptions()
 
     def cluster_id(self, lineage: str = "") -> int:
-        """Returns the cluster ID. `lineage` distinguishes clusters that were restored under the same name
-        (identity.py)."""
+        """Returns the cluster ID, derived from the cluster and datacenter names. `lineage` is an identifier that
+        distinguishes clusters restored from a backup under the same name (identity.py)."""
         return cluster_id(self.name, self.datacenter, lineage)
 
     def data_directory(self, node: NodeConfig) -> Path:

@@ -66,7 +66,8 @@ def check_timers(cluster: ConfigSection, timers: model.TimerOptions, rotation: m
 def check_datacenter_links(
     cluster: ConfigSection, options: model.LinkOptions, local_name: str | None, remote_names: Sequence[str]
 ) -> None:
-    """Checks that `via` names a remote datacenter, and warns if link options are set without any remote datacenters."""
+    """Checks that the relay option `via` names a remote datacenter, and warns if replication options are set without
+    any remote datacenters."""
     section = cluster.get_section("links")
     if section is None:
         return

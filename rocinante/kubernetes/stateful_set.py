@@ -74,7 +74,8 @@ class StatefulSetClient:
             ) from None
 
     def fetch_replicas(self) -> ReplicaRange:
-        """Returns the desired replica range. If the StatefulSet itself is being deleted, every pod counts as kept."""
+        """Returns the range of pod ordinals that the StatefulSet should be running. If the StatefulSet itself is being
+        deleted, all pods remain cluster members."""
         resource = self._request("GET", f"apis/apps/v1/namespaces/{self._namespace}/statefulsets/{self.name}")
         if resource is None or resource.get("metadata", {}).get("deletionTimestamp"):
             return ReplicaRange(0, 0)

@@ -96,7 +96,8 @@ class OutgoingCall:
         self._protocol.flush_soon()
 
     def try_write_direct(self, message: bytes) -> bool:
-        """Sends a message as a direct frame (bypassing the HTTP/2 library), if possible, and returns whether it did.
+        """Tries to write a small message straight to the socket as an HTTP/2 extension frame, bypassing the HTTP/2
+        library. Returns whether it was sent.
 
         On False, nothing was sent and the caller must use a regular write. This happens if earlier messages of the call
         may still be queued, the socket is full, or the HTTP/2 library has pending data."""
@@ -220,7 +221,8 @@ class GrpcClientProtocol(GrpcProtocol[ClientConnection]):
             self.shared_socket.write(data, ends_mid_frame=ends_mid_frame)
 
     def enable_direct_frames(self) -> None:
-        """Creates the `SharedSocket` once the server allows direct frames, which bypass the HTTP/2 library."""
+        """Creates the `SharedSocket` once the server accepts small messages in extension frames that bypass the HTTP/2
+        library."""
         if self.shared_socket is None and self.transport is not None:
             self.shared_socket = create_shared_socket(self.loop, self.transport)
 

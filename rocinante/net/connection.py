@@ -147,7 +147,7 @@ class GrpcConnection(Http2EventListener):
         return len(self._streams)
 
     def release_window(self, stream: int, held_bytes: int) -> None:
-        """Grants the sender flow-control credit after a message was processed (`MessageReceived.held_bytes`).
+        """Grants the sender HTTP/2 flow-control credit for a message that has been processed.
 
         Bytes that a call still holds when it ends are released automatically."""
         state = self._streams.get(stream)
@@ -260,8 +260,8 @@ class GrpcConnection(Http2EventListener):
         return messages
 
     def _account_received_bytes(self, stream_id: int, stream: GrpcStreamState, size: int, *, has_messages: bool) -> int:
-        """Accounts for received data in flow control. Returns the bytes that are held until the new messages are
-        released."""
+        """Accounts for received data in HTTP/2 flow control. Returns the number of bytes whose credit is withheld until
+        the new messages have been processed."""
         if stream.remote_closed or not (has_messages or stream.unreleased_batches):
             # Backpressure is pointless after the last message. Also, a message may be larger than the window, so it
             # must be received in full if no earlier message is pending.

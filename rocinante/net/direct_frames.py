@@ -53,7 +53,8 @@ def encode_frame(stream: int, message: bytes) -> bytes:
 
 
 def decode_frame(frame: bytes) -> tuple[int, bytes]:
-    """Returns the stream ID and message of a direct frame. Raises `FatalConnectionError`."""
+    """Decodes an HTTP/2 extension frame that carries one gRPC message, and returns its stream ID and message. Raises
+    `FatalConnectionError`."""
     _, flags, stream = _HEADER.unpack_from(frame)
     if flags or not stream:
         raise FatalConnectionError(f"invalid direct frame: {len(frame)} bytes, stream {stream}, flags {flags}")
@@ -61,7 +62,8 @@ def decode_frame(frame: bytes) -> tuple[int, bytes]:
 
 
 def max_payload_bytes(metadata: Sequence[tuple[str, str | bytes]]) -> int:
-    """Returns the maximum direct frame payload that a call's initial metadata allows, or 0 if it allows none."""
+    """Returns the maximum size of a message that may be sent in an HTTP/2 extension frame, according to a call's
+    initial metadata, or 0 if none may."""
     if ALLOWED_METADATA not in metadata:
         return 0
     return LARGE_MESSAGE_BYTES_MAX if LARGE_FRAMES_METADATA in metadata else MESSAGE_BYTES_MAX

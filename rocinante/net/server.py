@@ -102,7 +102,8 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
             self._close_with_error(str(error))
 
     def _on_direct_frame(self, stream: int, message: bytes) -> None:
-        """Delivers a message that arrived as a direct frame. Raises `FatalConnectionError`."""
+        """Delivers a gRPC message that arrived in an extension frame, bypassing the HTTP/2 library. Raises
+        `FatalConnectionError`."""
         call = self.calls.get(stream)
         if call is None:
             return  # the call has just ended
@@ -384,7 +385,8 @@ class AsyncGrpcServer:
         self._check_timer = self.loop.call_at(next_check_time(now_s, _CHECK_INTERVAL_S), self._run_periodic_check)
 
     def set_accept_policy(self, accept_policy: AcceptPolicy) -> None:
-        """Sets the accept policy for third-party gRPC clients, and applies it to deferred connections."""
+        """Sets whether new connections from third-party gRPC clients are accepted, deferred or closed, and applies this
+        to the deferred connections."""
         self.accept_policy = accept_policy
         for detector in [detector for detector in self.detectors if detector.is_deferred]:
             detector.apply_accept_policy()

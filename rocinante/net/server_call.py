@@ -31,8 +31,8 @@ class RequestStream(ReceivedMessageQueue):
         self.has_direct_frames = False
 
     def allow_direct_frames(self) -> None:
-        """Allows the client to send direct frames (`direct_frames.py`), if it supports them. Call this only within
-        `for_each`."""
+        """Allows the client to send small messages in extension frames that bypass the HTTP/2 library
+        (`direct_frames.py`), if it supports them. Call this only within `for_each`."""
         if self._call.protocol.frame_splitter is not None:
             self.has_direct_frames = True
             self._call.send_initial_metadata((direct_frames.ALLOWED_METADATA, direct_frames.LARGE_FRAMES_METADATA))

@@ -234,14 +234,14 @@ class LinkSubscriber(Protocol):
     event loop."""
 
     def record_sent(self, index: int) -> None:
-        """Records that all entries up to `index` were sent to the subscriber. 0 means that a full sync is in
+        """Records that all log entries up to `index` were sent to the remote datacenter. 0 means that a full sync is in
         progress."""
 
     def record_applied(self, index: int) -> None:
-        """Records that the subscriber has applied all entries up to `index`."""
+        """Records that the remote datacenter has applied all log entries up to `index`."""
 
     def report_replica_ahead(self) -> None:
-        """Reports that the subscriber's replica has changes that this cluster has lost. The leader then recovers
+        """Reports that the remote datacenter's replica has changes that this cluster has lost. The leader then recovers
         them."""
 
     def close(self) -> None: ...
@@ -269,8 +269,8 @@ class LinksPort(Protocol):
     def wait_relayed_by_hub(
         self, hub: str, origin: str, point: RemoteLogPosition, *, timeout_s: float
     ) -> Future[RemoteLogPosition]:
-        """Finds the position in the hub's log that includes everything that the origin wrote up to `point` in its own
-        log. The future fails with Unavailable."""
+        """Finds the position in the log of `hub`, a relaying datacenter, that includes everything that the datacenter
+        `origin` wrote up to `point` in its own log. The future fails with Unavailable."""
 
     def first_write_after_ms(self, index: int) -> int:
         """Returns the approximate time (Unix ms) at which the first entry after `index` was applied on this node, or 0
@@ -284,8 +284,8 @@ class LinksPort(Protocol):
         """Returns the conflicts caused by concurrent writes to the same key in several datacenters."""
 
     def control(self, datacenter: str, action: LinkAction) -> Future[LinkDone]:
-        """Executes an administrative action on a link. Raises or fails with NotFound (unknown datacenter),
-        FailedPrecondition, Unavailable or OutcomeUnknown."""
+        """Executes an administrative action on the replication link to a datacenter. Raises or fails with NotFound
+        (unknown datacenter), FailedPrecondition, Unavailable or OutcomeUnknown."""
 
     def wait_remote_applied(self, datacenter: str, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:
         """Returns a future that completes when the leader of another datacenter has committed and applied this log up
@@ -296,7 +296,7 @@ class LinksPort(Protocol):
 
 
 class AgentsPort(Protocol):
-    """The registry of the agents that have reported to a node."""
+    """The registry of the agents (such as conntrack agents) that have reported their status to a node."""
 
     def record_report(self, view: AgentView) -> None: ...
 
@@ -309,8 +309,8 @@ class MonitorPort(Protocol):
     """The interface to this node's view of the cluster's health. No method requires consensus or waits."""
 
     def health_summary(self, *, with_flows: bool = True) -> HealthSummary:
-        """Returns all problems of nodes, links and agents, with a one-line summary. `with_flows` includes problems that
-        reveal information about flows."""
+        """Returns all problems of nodes, datacenter links and agents, with a one-line summary. `with_flows` includes
+        problems that reveal information about flows."""
 
     def max_backend_growth(self) -> float:
         """Returns the growth factor of the backend whose flow count has grown most compared with the previous hour.
@@ -325,19 +325,20 @@ class MonitorPort(Protocol):
         retained events. `with_flows` includes events that reveal information about flows."""
 
     def incidents(self, since_ms: int, limit: int, *, with_flows: bool = True) -> Sequence[Incident]:
-        """Returns the events grouped into incidents, ordered by their last change. Ongoing incidents come last."""
+        """Returns the cluster's events grouped into incidents, one per problem, ordered by their last change. Ongoing
+        incidents come last."""
 
     def history(self, span_ms: int, names: Sequence[str], points_max: int) -> MetricSeries:
         """Returns the time series of the named metrics for all nodes over the last `span_ms`. Raises
         InvalidArgument."""
 
     def links(self) -> tuple[LinkView, ...]:
-        """Returns the link statuses like `LinksPort.views`, adding the time since which a link has been down. A new
-        leader does not know that time, but the nodes' events record it."""
+        """Returns the status of the replication link to each other datacenter, including the time since which it has
+        been down. A new leader does not know that time, but the nodes' events record it."""
 
     def traffic(self, by: str) -> TrafficView:
-        """Returns the traffic grouped by `backend` or `service`. Takes about 0.2 s unless it was requested just
-        before."""
+        """Returns the flow counts and traffic of the busiest backends or services (`by` is `backend` or `service`).
+        Takes about 0.2 s unless it was requested just before."""
 
     def traffic_anomalies(self) -> AnomaliesView:
         """Returns the backends, services and clients whose flows differ most from those of the previous hour."""
@@ -416,8 +417,8 @@ class NodePort(Protocol):
         """Returns the correction that would set the cluster time to this host's clock."""
 
     def prepare_flows(self, batch: bytes | memoryview) -> bytes | memoryview:
-        """Prepares a validated batch for the log by filling in missing update times and deadlines. Takes about 5 ms for
-        65,536 records."""
+        """Prepares a validated batch of flow records for the Raft log by filling in missing update times and expiry
+        times. Takes about 5 ms for 65,536 records."""
 
     def read(self, *, linearizable: bool = True, timeout_s: float | None = None) -> Future[ReadPoint]:
         """Returns a future that completes when the state may be read: after a ReadIndex round if `linearizable` is set,

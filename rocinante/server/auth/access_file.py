@@ -64,8 +64,8 @@ class _PermissionExpiry(NamedTuple):
 
 
 def read_caller_entries(path: Path) -> tuple[CallerEntry, ...]:
-    """Reads the caller entries from the access file. Raises ConfigError with one line per error. Errors never quote
-    text that could be a token."""
+    """Reads the entries of the access file, each of which defines a caller and its permissions. Raises ConfigError with
+    one line per error. Errors never quote text that could be a token."""
     problems = ConfigDiagnostics(str(path))
     try:
         if path.stat().st_mode & stat.S_IWOTH:

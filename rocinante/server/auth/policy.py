@@ -61,7 +61,7 @@ def generate_token() -> str:
 
 @dataclass(frozen=True, slots=True)
 class CallerEntry:
-    """One caller entry in the access file."""
+    """One entry of the access file: a caller's name, credentials and permissions."""
 
     name: str
     """The caller's name. `anonymous` matches callers without a known token or certificate."""

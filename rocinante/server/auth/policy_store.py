@@ -43,7 +43,7 @@ class PolicyStore(TokenStore):
         self.replace_policy(tokens, self._callers)
 
     def replace_policy(self, tokens: TokenSet, callers: Sequence[CallerEntry]) -> None:
-        """Replaces the policy with one built from these tokens and caller entries."""
+        """Replaces the access policy with one built from these tokens and access file entries."""
         self._tokens, self._callers = tokens, callers
         self._policy = AccessPolicy(tokens, callers)
 

@@ -211,7 +211,8 @@ class Principal:
             self.check_zone(zone, write=write)
 
     def check_link(self, datacenter: str) -> None:
-        """Checks that the caller may act as the given datacenter on a link. Raises the same errors as `check`."""
+        """Checks that the caller may replicate from this cluster on behalf of the given datacenter. Raises the same
+        errors as `check`."""
         permission = GrantedPermission(PermissionKind.LINK, scope=datacenter)
         if not any(granted.covers(permission) for granted in self.permissions):
             raise self.permission_error(f"{PermissionKind.LINK}: {datacenter[: constants.QUOTED_CHARACTERS_MAX]}")

@@ -255,13 +255,13 @@ def _check_outbound_link(link: LinkView, local_datacenter: str) -> list[Alert]:
 
 
 def _is_lagging(state: LinkState, lag_ms: int) -> bool:
-    """Returns whether the replication lag of a working link exceeds the alert threshold."""
+    """Returns whether the replication lag to or from a connected datacenter exceeds the alert threshold."""
     return lag_ms > (constants.LINK_SYNC_LAG_MS_MAX if state is LinkState.SYNCING else constants.LINK_LAG_MS_MAX)
 
 
 def check_agents(agents: Iterable[AgentView], reporting_elsewhere: Iterable[int], now_ms: int) -> list[Alert]:
-    """Returns the alerts about agents. `reporting_elsewhere` lists the agents that report to another node but not to
-    this one."""
+    """Returns the alerts about the health of agents, such as conntrack agents. `reporting_elsewhere` lists the agents
+    that report to another node but not to this one."""
     elsewhere = set(reporting_elsewhere)
     alerts = []
     for agent in agents:
@@ -420,8 +420,8 @@ class AlertTransition(NamedTuple):
 
 
 class AlertTracker:
-    """Tracks when the alerts of one set start and when they are resolved. Owned by one thread; only `with_start_time`
-    and `held_alerts` may be called from other threads."""
+    """Tracks when alerts start and when they are resolved. Owned by one thread; only `with_start_time` and
+    `held_alerts` may be called from other threads."""
 
     def __init__(self) -> None:
         self._active: dict[tuple[str, str, str], Alert] = {}
@@ -454,7 +454,8 @@ class AlertTracker:
         return now_ms - self._seen_ms[key] < RESOLVE_DELAY_MS.get(key[0], 0)
 
     def held_alerts(self, current: Iterable[Alert]) -> list[Alert]:
-        """Returns the alerts that are absent from `current` but whose resolve delay has not passed yet. Thread-safe."""
+        """Returns the alerts that are absent from `current` but cleared too recently to count as resolved.
+        Thread-safe."""
         current_keys = set(map(alert_key, current))
         held_alerts = [
             alert for key, alert in self._active.items() if key not in current_keys and key[0] in RESOLVE_DELAY_MS
@@ -472,8 +473,8 @@ class AlertTracker:
         return tuple(self._active.values())
 
     def with_start_time(self, alert: Alert) -> Alert:
-        """Returns the alert with the earliest start time that this node knows. For example, a new leader has only just
-        tried a link that may have been down for much longer."""
+        """Returns the alert with the earliest start time that this node knows. For example, a datacenter may have been
+        unreachable for much longer than a new leader has been trying to connect."""
         tracked = self._active.get(alert_key(alert))
         if tracked is None or 0 < alert.since_ms <= tracked.since_ms:
             return alert

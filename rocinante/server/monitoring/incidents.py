@@ -29,13 +29,13 @@ def alert_key(item: Alert | ClusterEvent) -> tuple[str, str, str]:
 
 
 def _with_end_time(incident: Incident, to_ms: int) -> Incident:
-    """Returns the incident with its end time, and that of its last episode, set to `to_ms`."""
+    """Returns the incident with its end time, and that of its latest occurrence, set to `to_ms`."""
     last_episode = [replace(episode, to_ms=to_ms) for episode in incident.episodes[-1:]]
     return replace(incident, to_ms=to_ms, episodes=(*incident.episodes[:-1], *last_episode))
 
 
 def _with_new_episode(incident: Incident, at_ms: int) -> Incident:
-    """Returns the incident with a new episode that starts at `at_ms`."""
+    """Returns the incident with a new occurrence of its alert, which starts at `at_ms`."""
     earlier = incident.episodes or (IncidentEpisode(incident.from_ms, incident.to_ms),)
     return replace(incident, to_ms=at_ms, times=incident.times + 1, episodes=(*earlier, IncidentEpisode(at_ms, at_ms)))
 

@@ -170,8 +170,8 @@ class ClusterMonitor:
     # --- periodic checks
 
     def run_checks_if_due(self, fingerprint: object) -> None:
-        """Runs the health checks if `fingerprint` has changed or there was a recent health query. Otherwise they run
-        only occasionally, so that an idle node uses almost no CPU.
+        """Runs the health checks if `fingerprint`, a summary of the node's state, has changed or there was a recent
+        health query. Otherwise they run only occasionally, so that an idle node uses almost no CPU.
 
         `fingerprint` covers the node's role, leader, peers and alarms."""
         now_s = self._env.monotonic()
@@ -274,7 +274,8 @@ class ClusterMonitor:
             self._flush_early_events(now_ms)
 
     def _flush_early_events(self, now_ms: int) -> None:
-        """Timestamps the buffered early events and moves them to the event log."""
+        """Timestamps the events that were buffered until the cluster time was known, and moves them to the event
+        log."""
         for event in self._early_events.drain(now_ms, self._env.monotonic(), self._start_s):
             self._events.record(event)
 

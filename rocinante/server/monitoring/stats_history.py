@@ -32,7 +32,8 @@ class MetricsHistory:
         self._nodes: dict[int, NodeMetricRings] = {}
 
     def add(self, node: int, now_ms: int, values: Sequence[float]) -> None:
-        """Records the metric values that a node has just collected, given in the order of `FIGURES`."""
+        """Records the metric values that a node has just collected, given in the fixed order of the metric
+        definitions."""
         with self._lock:
             rings = self._nodes.get(node)
             if rings is None:
@@ -226,7 +227,7 @@ class NodeMetricRings:
 
     @property
     def last_ms(self) -> int:
-        """The end time of the latest stored step."""
+        """The end time (ms) of the latest time step for which metrics are stored."""
         return max(int(ring.steps.max() + 1) * ring.resolution.step_ms for ring in self.rings)
 
 

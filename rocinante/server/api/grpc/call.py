@@ -166,7 +166,8 @@ class GrpcContext:
 
     @property
     def session(self) -> SessionRequestId | None:
-        """The client session that the call's metadata specifies, if any. Raises InvalidArgument."""
+        """The client session (for deduplicating retried writes) that the call's metadata specifies, if any. Raises
+        InvalidArgument."""
         if isinstance(self._session, bool):
             self._session = session_from_metadata(self.metadata)
         return self._session
@@ -213,7 +214,7 @@ class GrpcContext:
         return shared.bridge.wait(shared.node.read(linearizable=linearizable, timeout_s=self.timeout_s()))
 
     async def wait(self, future: Future[T], *, is_long_running: bool = False) -> T:
-        """Waits for a node operation that has no timeout of its own.
+        """Waits for the future of a node operation that has no timeout of its own.
 
         The wait ends at the client's deadline or at the limit for all calls, whichever comes first. With
         `is_long_running`, the operation may take minutes and only the client's deadline applies."""
@@ -338,7 +339,7 @@ class GrpcSharedResources:
         return await asyncio.get_running_loop().run_in_executor(self._workers, partial(work, *arguments))
 
     async def read_keys(self, work: Callable[[], T], *, is_cheap: bool = True) -> T:
-        """Runs a function that reads keys, on a reader thread if the disk is slow.
+        """Runs a function that reads from the key-value store, on a reader thread if the disk is slow.
 
         Every key read of a call must use this method or check `key_reads_may_block` itself, so that the event loop
         never blocks on a slow disk. `is_cheap` means that the read takes less than about a millisecond if the keys are

@@ -1,5 +1,5 @@
 """The rocinante.v1.Link service: the replication methods that other datacenters call, and the methods with which
-operators inspect and control links."""
+operators inspect and control replication between datacenters."""
 
 from __future__ import annotations
 
@@ -64,8 +64,8 @@ class DatacenterLinkService(GrpcService):
             await asyncio.gather(receive_task, return_exceptions=True)
 
     def _check_subscriber(self, cluster: str, datacenter: str) -> None:
-        """Checks that the calling datacenter can be linked to this one. Raises FailedPrecondition with instructions
-        otherwise."""
+        """Checks that the calling datacenter may replicate with this one: the cluster names must match and the
+        datacenter names must differ. Raises FailedPrecondition with instructions otherwise."""
         status = self._shared.leader.status()
         if cluster != status.cluster:
             raise FailedPrecondition(
@@ -126,8 +126,8 @@ class DatacenterLinkService(GrpcService):
         )
 
     async def _wait_until_replicated(self, origin: str, has_arrived: Callable[[], bool], timeout_s: float) -> None:
-        """Waits until `has_arrived` reports that an origin's changes have been replicated here. Raises
-        FailedPrecondition or Unavailable."""
+        """Waits until `has_arrived` reports that the changes written in the datacenter `origin` have been replicated
+        here. Raises FailedPrecondition or Unavailable."""
         if has_arrived():
             return
         node_watch = self._node.watch(0)
@@ -162,8 +162,8 @@ class DatacenterLinkService(GrpcService):
         return imported.link_position.index >= point.index and not (imported.incomplete or imported.sweeping)
 
     def _check_link_available(self, datacenter: str) -> None:
-        """Raises FailedPrecondition if no link from `datacenter` is configured, and Unavailable if the link is not
-        delivering changes."""
+        """Raises FailedPrecondition if no replication link from `datacenter` is configured, and Unavailable if the link
+        is not delivering changes."""
         view = next((view for view in self._node.links.views() if view.datacenter == datacenter), None)
         if view is None:
             raise FailedPrecondition(f"datacenters: {datacenter!r:.80} is not in this datacenter's configuration")

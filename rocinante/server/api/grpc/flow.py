@@ -121,7 +121,7 @@ class FlowService(GrpcService):
         )
 
     def _publish_uncommitted(self, reader: str, body: bytes) -> AbstractContextManager[None]:
-        """Returns a context manager that publishes the flows of a write to watches while the write is uncommitted.
+        """Returns a context manager that sends the flows of a write to watch streams before Raft commits the write.
         `body` is the body of its command."""
         if len(body) > constants.FLOW_UNCOMMITTED_BYTES_MAX:
             return nullcontext()
@@ -256,7 +256,8 @@ def flow_entry_to_message(entry: StoredFlow) -> pb.FlowRecord:
 
 
 def _unpack_update_response(packed: pb.UpdateFlowsResponse) -> pb.UpdateFlowsResponse:
-    """Converts a packed update response to one that lists each result as an object."""
+    """Converts an UpdateFlows response from the compact binary batch format to a list with one result message per
+    flow."""
     results = [
         pb.UpdateFlowsResponse.Result(applied=bool(applied), flow=flow_entry_to_message(entry) if entry else None)
         for applied, entry in zip(packed.applied, flow_updates.iter_live_entries(packed), strict=True)

@@ -78,8 +78,9 @@ class FlowWatchStream(LogWatchStream[AppliedEvents]):
     def _merge_events(
         self, applied: list[AppliedEvents], uncommitted: list[AppliedEvents], sent_index: int
     ) -> Iterator[tuple[int, Iterator[EncodedFlowEvent]]]:
-        """Yields the events of each log entry, together with the index up to which the client is then up to date. The
-        `uncommitted` entries are merged in log order and do not advance the index."""
+        """Yields the flow events of each log entry, together with the log index up to which the client is then up to
+        date. Writes that Raft has not committed yet (`uncommitted`) are merged in log order and do not advance the
+        index."""
         for entry, is_uncommitted in merge(
             ((entry, False) for entry in applied if entry.flows),
             ((entry, True) for entry in uncommitted),
@@ -122,7 +123,7 @@ class EncodedFlowEvent:
 
 @dataclass(frozen=True)
 class FlowWatchView:
-    """The filter and output format (batches or objects) of a flow watch."""
+    """Filters and encodes the events of a flow watch, as binary batches or as one message per flow."""
 
     flow_filter: FlowFilter
     batches: bool
@@ -181,7 +182,7 @@ class FlowWatchView:
         yield EncodedFlowEvent.from_message(event)
 
     def encode_page(self, entries: Sequence[StoredFlow], index: int) -> list[EncodedFlowEvent]:
-        """Encodes a page of the flow table as events with flow objects, in the same format as a write."""
+        """Encodes a page of the flow table as watch events with one message per flow, in the same format as a write."""
         by_origin: dict[str, list[StoredFlow]] = {}
         for entry in entries:
             by_origin.setdefault(entry.origin, []).append(entry)
@@ -202,7 +203,7 @@ def pack_responses(
     *,
     split_entries: bool = True,
 ) -> Iterator[tuple[int, bytes]]:
-    """Packs log entries, given as (index, events), into responses of about `constants.FLOW_WATCH_RESPONSE_BYTES_MAX`.
+    """Groups log entries, given as (index, events), into responses of about `constants.FLOW_WATCH_RESPONSE_BYTES_MAX`.
     Yields the index and the serialized form of each WatchFlowsResponse.
 
     Without `split_entries`, an entry of up to `_UNSPLIT_ENTRY_BYTES_MAX` stays in one response. The `index` of a

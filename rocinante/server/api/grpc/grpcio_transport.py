@@ -182,10 +182,12 @@ class GrpcioServer:
         await self._server.start()
 
     def set_accept_policy(self, _policy: AcceptPolicy) -> None:
-        """Ignores the accept policy, because grpcio accepts every connection immediately."""
+        """Ignores the policy for accepting or deferring new connections, because grpcio accepts every connection
+        immediately."""
 
     async def evict_third_party_clients(self, _reason: str, *, notice_s: float, finish_s: float) -> None:
-        """Skips draining, because grpcio can only drain connections when it stops, and then includes those of peers."""
+        """Does nothing, because grpcio cannot drain only some clients: it drains connections only when it stops, and
+        then includes those of peer nodes."""
 
     async def stop(self, grace_s: float) -> None:
         """Stops accepting calls, gives in-flight calls up to `grace_s` seconds to finish, cancels the rest, and closes

@@ -1,5 +1,6 @@
-"""Adds metadata about the source datacenter to link messages: its epoch history, its clock, the timestamp echo for
-measuring the round-trip time, and the digests with which the subscriber verifies its replica."""
+"""Adds metadata about the sending datacenter to cross-datacenter replication messages: the history of its log, its
+clock, the timestamp echo for measuring the round-trip time, and the digests with which the receiver verifies its
+replica."""
 
 from __future__ import annotations
 
@@ -24,7 +25,8 @@ _REPORTED_STATES: Final = (LinkState.PAUSED, LinkState.DOWN, LinkState.REFUSED)
 
 
 class PullResponseAnnotator:
-    """Adds the source datacenter's version, epoch, clock and link status to the responses of one `Pull` stream."""
+    """Adds the sending datacenter's version, log epoch, clock and replication status to the responses of one
+    cross-datacenter `Pull` stream."""
 
     def __init__(self, shared: GrpcSharedResources, request: pb.PullRequest) -> None:
         self._shared, self._node, self._state = shared, shared.node, shared.node.state
@@ -61,8 +63,9 @@ class PullResponseAnnotator:
         response.clock_ms = max(0, self._node.now_ms() + (imported.skew_ms if imported else 0))
 
     async def _add_epoch(self, response: pb.PullResponse) -> None:
-        """Adds the current log epoch to a response. Waits for a new leader to start its epoch, which it does
-        immediately if the cluster has links."""
+        """Adds the current log epoch, which lets the receiver detect a rolled-back log, to a replication response.
+        Waits for a new leader to start its epoch, which it does immediately if the cluster replicates with other
+        datacenters."""
         state = self._state
         while state.cluster_version.causal_links and not state.links.history.current and self._node.links.views():
             await asyncio.sleep(_EPOCH_POLL_S)
@@ -94,15 +97,16 @@ class ReplicaCheckpointProducer:
         self._task: asyncio.Task[None] | None = None
 
     def pending_index(self, now_ms: int) -> int:
-        """Returns the log index at which the stream must stop for a checkpoint, or 0 if none is pending."""
+        """Returns the log index at which the replication stream must pause for a replica verification checkpoint, or 0
+        if none is pending."""
         if self.is_requested and self._digest is None:
             self.is_requested = False
             self._digest = self._state.flows_digest(self._origin, now_ms + _EXPIRY_MARGIN_MS)
         return self._digest.index if self._digest is not None and self._task is None else 0
 
     def annotate(self, response: pb.PullResponse, last_change_index: int) -> None:
-        """Adds a checkpoint or a completed digest to a response that carries a position. `last_change_index` is the
-        index of the last change sent."""
+        """Adds a replica verification checkpoint or a completed digest to a replication response that carries a log
+        position. `last_change_index` is the index of the last change sent."""
         digest = self._digest
         if digest is None or response.place.index < digest.index:
             return

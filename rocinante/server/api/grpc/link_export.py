@@ -1,4 +1,4 @@
-"""Streams one origin's flows, stick tables and replicated keys to another datacenter.
+"""Streams the flows, stick tables and replicated keys that were written in one datacenter to another datacenter.
 
 A stream carries the changes after a position in this cluster's log. If the event history does not reach back to that
 position, the stream starts with an incremental sync, which sends each changed flow once. If the changed flows are not
@@ -71,7 +71,7 @@ Step = pb.LinkStep
 
 @dataclass(slots=True)
 class _LinkChangeBatch:
-    """The changes collected for one link message."""
+    """The flow, key and stick table changes collected for one replication message to another datacenter."""
 
     flows: list[FlowChanges] = field(default_factory=list)
     invalidated: list[FlowChanges] = field(default_factory=list)
@@ -89,8 +89,8 @@ class _LinkChangeBatch:
 
 
 def _get_recovery_replica_info(shared: GrpcSharedResources, request: pb.PullRequest) -> ReplicaInfo:
-    """Returns the state of the subscriber's replica of this datacenter's flows, or an empty one if this datacenter
-    cannot recover from it."""
+    """Returns the state of the remote datacenter's replica of this datacenter's flows, or an empty state if lost flows
+    cannot be recovered from that replica."""
     node, replica = shared.node, replica_from_message(request.copy, request.datacenter)
     is_linked = any(view.datacenter == request.datacenter for view in node.links.views())
     # It was at cluster version 5 before the rollback.
@@ -99,8 +99,8 @@ def _get_recovery_replica_info(shared: GrpcSharedResources, request: pb.PullRequ
 
 
 class LinkExporter:
-    """The sending side of one `Pull` stream, which replicates changes to another datacenter. `run` continues until the
-    subscriber disconnects."""
+    """The sending side of one `Pull` stream, which replicates changes to another datacenter. `run` continues until that
+    datacenter disconnects."""
 
     def __init__(
         self,
@@ -151,15 +151,15 @@ class LinkExporter:
         sent."""
 
     def handle_request(self, request: pb.PullRequest) -> None:
-        """Handles a follow-up request from the subscriber, which acknowledges a position and may ask for
-        verification."""
+        """Handles a follow-up request from the receiving datacenter, which acknowledges a log position and may ask to
+        verify its replica."""
         self._subscriber.record_applied(request.place.index)
         self._annotator.record_pull_request(request)
         self._checkpoints.is_requested |= request.verify
 
     async def run(self, position: pb.LinkPlace, step: pb.LinkStep) -> None:
-        """Streams changes from `position` until the subscriber disconnects. `step` is the progress of a sync that was
-        interrupted at that position."""
+        """Streams changes from the log `position` until the receiving datacenter disconnects. `step` is the progress of
+        a table transfer that was interrupted at that position."""
         if is_ahead := not self._state.covers_replica(self._replica):
             self._subscriber.report_replica_ahead()
         is_recovering = self._is_local_origin and (is_ahead or not self._incarnation)
@@ -195,8 +195,8 @@ class LinkExporter:
             self._checkpoints.close()
 
     def _check_relayed_replica(self) -> None:
-        """Raises Unavailable if this hub's replica, which may come from an outdated disk, would replace a better one at
-        the subscriber."""
+        """Raises Unavailable if the replica that this datacenter relays for another one is incomplete or older than the
+        receiver's, for example because it comes from an outdated disk."""
         imported = self._state.imports[self._origin]
         views = [view for view in self._node.links.views() if view.datacenter == self._origin]
         is_current = any(
@@ -206,7 +206,7 @@ class LinkExporter:
             raise Unavailable(f"the hub's replica of {self._origin} is incomplete or older than the subscriber's")
 
     def _replace_node_watch(self, source: NodeWatch | None) -> None:
-        """Closes the current node watch, if any, and reads further changes from `source`."""
+        """Closes the current subscription to applied log entries, if any, and reads further changes from `source`."""
         if self._source is not None:
             self._source.close()
         self._source = source
@@ -214,7 +214,7 @@ class LinkExporter:
             source.on_events(self._wake)
 
     async def _open_watch_at(self, position: pb.LinkPlace) -> NodeWatch | None:
-        """Opens a node watch for the changes after `position`, or returns None if this node does not have them.
+        """Subscribes to the applied log entries after `position`. Returns None if this node does not have them.
 
         Also returns None if the subscriber has a partial table. It must get the rest as rows, because these changes
         would restore old versions."""
@@ -258,8 +258,8 @@ class LinkExporter:
     # --- full and incremental sync
 
     async def _run_table_sync(self, step: pb.LinkStep) -> int:
-        """Sends the remainder of a full or incremental table sync to another datacenter. Returns the index at which the
-        subscriber's replica is complete."""
+        """Sends the remainder of a full or incremental table transfer to another datacenter. Returns the log index at
+        which that datacenter's replica is complete."""
         self._subscriber.record_sent(0)
         self._mode = Response.CHANGED if step.base else Response.TABLE
         while True:
@@ -269,7 +269,8 @@ class LinkExporter:
             step = Step(incarnation=step.incarnation, base=step.base, since=step.index)
 
     async def _send_sync_rows(self, step: pb.LinkStep) -> None:
-        """Sends the remaining rows of a sync pass: first the stick table entries, then the flows."""
+        """Sends the remaining rows of a table transfer to another datacenter: first the stick table entries, then the
+        flows."""
         self._resume_watch(step)
         while step.stage == Step.STICKS:
             position = (step.definition, step.source, step.row) if step.definition else None
@@ -295,8 +296,8 @@ class LinkExporter:
             await self._send_sync_chunk(step, flows.changes, flows.records, now_ms)
 
     def _resume_watch(self, step: pb.LinkStep) -> None:
-        """Opens a node watch after the last change sent, or at the current index for a new pass. Sets `step.behind` if
-        the history is too short."""
+        """Subscribes to the log entries after the last change sent to the other datacenter, or from the current index
+        when a table scan starts. Sets `step.behind` if those entries are no longer retained."""
         if step.behind:
             return
         try:
@@ -307,8 +308,8 @@ class LinkExporter:
             step.index = source.index
 
     async def _send_changes_up_to(self, step: pb.LinkStep, index: int) -> bool:
-        """Sends the changes up to an index that is already applied. Returns whether the history reached back far
-        enough."""
+        """Sends the other datacenter the changes up to a log index that is already applied. Returns False if they are
+        no longer retained."""
         while not step.behind and (source := self._source) is not None and source.index < index:
             try:
                 batch = self._collect_changes(source, index)
@@ -323,8 +324,8 @@ class LinkExporter:
         return not step.behind
 
     async def _send_sync_chunk(self, step: pb.LinkStep, changes: bytes, records: int = 0, now_ms: int = 0) -> None:
-        """Sends one chunk of a sync. Skips an empty chunk, which results if flows have only ended, because an empty
-        message would start a new sync."""
+        """Sends one chunk of a table transfer to another datacenter. Skips an empty chunk, which results if flows have
+        only ended, because an empty message would start a new transfer."""
         if changes:
             now_ms, step.epoch = now_ms or self._origin_now_ms(), self._state.links.history.current
             await self._send_pull_response(
@@ -332,8 +333,8 @@ class LinkExporter:
             )
 
     async def _finish_sync_pass(self, step: pb.LinkStep) -> int:
-        """Finishes a sync pass by sending the keys and the index up to which the subscriber is now complete. Returns
-        that index, or 0 if another pass is needed."""
+        """Finishes one scan of a table transfer by sending the replicated keys and the log index up to which the
+        receiver's replica is complete. Returns that index, or 0 if another scan is needed."""
         if step.behind:
             return 0
         if not step.base or self._state.keys_changed_index > step.base:
@@ -357,7 +358,8 @@ class LinkExporter:
         return index
 
     async def _send_keys(self, step: pb.LinkStep, prefix: bytes) -> None:
-        """Sends all keys under a prefix. Stops early if the history no longer reaches back far enough."""
+        """Sends all keys under a prefix to the other datacenter. Stops early if the concurrent changes are no longer
+        retained in the event history."""
         table = await self._shared.read_keys(partial(self._state.start_key_export, prefix), is_cheap=False)
         read = partial(self._state.next_key_chunk, table)
         merge_writer_progress(self._seen, {prefix: table.seen})
@@ -388,8 +390,8 @@ class LinkExporter:
         return bool(self._state.incarnation) and self._state.covers_replica(self._replica)
 
     def _sync_complete_index(self) -> int:
-        """Returns the applied index at which a sync is complete. Raises Unavailable if this cluster has only some of
-        the other datacenter's flows, or never received any."""
+        """Returns the applied log index at which a table transfer to another datacenter is complete. Raises Unavailable
+        if this cluster has only some of the requested datacenter's flows, or never received any."""
         index, position = self._state.link_position(self._origin)
         if not (self._is_local_origin or self._is_restoring_origin) and (position.part or position == LinkPosition()):
             raise self._incomplete_replica_error()
@@ -401,7 +403,8 @@ class LinkExporter:
     # --- live changes
 
     async def _stream_live_changes(self, sent_index: int) -> None:
-        """Streams changes as they are applied. `sent_index` is the index up to which the subscriber is up to date."""
+        """Streams changes to the other datacenter as they are applied. `sent_index` is the log index up to which it is
+        up to date."""
         assert self._source is not None
         source = self._source
         while True:
@@ -442,14 +445,15 @@ class LinkExporter:
         return b"" if frame is None else encode_key_changes([frame])
 
     async def _send_lost_entries(self, batch: _LinkChangeBatch) -> None:
-        """Sends the subscriber's own lost stick table entries in a separate message, because the subscriber must
-        forward them to the other datacenters."""
+        """Sends back the stick table entries that the receiving datacenter wrote and then lost. They need a separate
+        message, because the receiver must forward them to the other datacenters."""
         changes = self._state.encode_stick_updates(batch.lost_sticks, self._node.now_ms())
         batch.lost_sticks = []
         await self._send_pull_response(Response(mode=Response.CHANGED, now_ms=self._origin_now_ms(), changes=changes))
 
     async def _send_with_position(self, index: int, now_ms: int, changes: bytes, records: int) -> None:
-        """Sends changes together with the position up to which they bring the subscriber up to date."""
+        """Sends changes to the other datacenter, together with the log position up to which they bring its replica up
+        to date."""
         self._subscriber.record_sent(index)
         head_index = self._state.position.index
         since_ms = self._node.links.first_write_after_ms(index) if head_index > index else 0
@@ -461,16 +465,16 @@ class LinkExporter:
         await self._send_pull_response(response)
 
     def _origin_now_ms(self) -> int:
-        """Returns this node's estimate of the time against which the origin's flows expire. Raises Unavailable without
-        recent contact to the leader."""
+        """Returns this node's estimate of the current time in the datacenter that wrote the flows, against which they
+        expire. Raises Unavailable without recent contact to the leader."""
         point = self._node.read(linearizable=False).result(0)
         if not 0 <= point.age_ms <= _LEADER_CONTACT_AGE_MS_MAX:
             raise Unavailable("the source node has had no recent contact with its leader")
         return self._state.origin_now_ms(self._origin, self._node.now_ms() - point.age_ms)
 
     def _collect_changes(self, source: NodeWatch, last_index: int = 0) -> _LinkChangeBatch:
-        """Collects the origin's next changes from the watch, in log order. `last_index` is the last entry to read, or 0
-        for no limit."""
+        """Collects the next changes to replicate from the watch on applied log entries, in log order. `last_index` is
+        the last entry to read, or 0 for no limit."""
         batch = _LinkChangeBatch()
         while batch.size < BATCH_BYTES_MAX and (not last_index or source.index < last_index):
             events = source.get(0.0)
@@ -514,7 +518,7 @@ class LinkExporter:
         return writes._replace(entries=entries, seen=seen) if entries or seen else None
 
     def _is_lost_write(self, datacenter: str, incarnation: int) -> bool:
-        """Returns whether the subscriber made this write in an earlier incarnation, that is, before it was restored or
+        """Returns whether the receiving datacenter made this write itself before it was restored from a backup or
         restarted without data."""
         return (
             bool(self._subscriber_datacenter)

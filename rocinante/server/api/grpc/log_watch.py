@@ -46,7 +46,7 @@ from rocinante.state.events import AppliedEvents
 
 
 class UncommittedChange(Protocol):
-    """A change that is published to watches before its write is committed."""
+    """A table change that is sent to watch streams before Raft has committed its write."""
 
     @property
     def index(self) -> int:
@@ -57,10 +57,10 @@ E = TypeVar("E", bound=UncommittedChange)
 
 
 class UncommittedChangeQueue(Generic[E]):
-    """The uncommitted changes that one watch has not sent yet."""
+    """Queues the table changes that one watch stream has yet to send ahead of their Raft commit."""
 
     def __init__(self, name: str, wake: WakeupEvent, send_now: Callable[[E], bool], reader: str = "") -> None:
-        """Creates the queue of a watch.
+        """Creates the queue of changes that a watch stream sends ahead of their Raft commit.
 
         `name` selects a stick table or, for flows, a datacenter, and "" selects all. `send_now` tries to send a change
         immediately and returns False if it must be queued. `reader` is the field of that name in
@@ -69,8 +69,8 @@ class UncommittedChangeQueue(Generic[E]):
         self._changes: dict[int, E] = {}
 
     def add(self, change_id: int, name: str, change: E, reader: str) -> bool:
-        """Sends a matching change immediately if possible, and otherwise queues it if there is space. Returns whether
-        it was sent immediately."""
+        """Sends a change that matches the watch's filter immediately if possible, and otherwise queues it if there is
+        space. Returns whether it was sent immediately."""
         if self._name not in ("", name) or (reader and reader == self._reader):
             return False
         was_sent = self._send_now(change)
@@ -88,7 +88,7 @@ class UncommittedChangeQueue(Generic[E]):
 
 
 class UncommittedChangePublisher(Generic[E]):
-    """Publishes the uncommitted changes of one kind of table to the watches that subscribed to them. Used on the
+    """Publishes changes of one kind of table to the subscribed watch streams before Raft commits them. Used on the
     server's event loop."""
 
     def __init__(self) -> None:
@@ -121,13 +121,14 @@ class UncommittedChangePublisher(Generic[E]):
 
 
 class LogWatchStream(ABC, Generic[E]):
-    """Base class for one watch stream that follows the log. `response_type` is the type of its messages."""
+    """Base class for a gRPC watch stream that sends the changes of applied Raft log entries. `response_type` is the
+    type of its messages."""
 
     response_type: type[Any]
 
     def __init__(self, shared: GrpcSharedResources, ctx: GrpcContext, name: str, reader: str = "") -> None:
-        """Creates the stream. `name` and `reader` filter uncommitted changes, as described for
-        `UncommittedChangeQueue`."""
+        """Creates the watch stream. `name` and `reader` filter the changes that are sent ahead of their Raft commit, as
+        described for `UncommittedChangeQueue`."""
         self._shared, self._ctx, self._state = shared, ctx, shared.node.state
         self._wake = WakeupEvent()
         self.uncommitted = UncommittedChangeQueue[E](name, self._wake, self._send_now, reader)
@@ -187,15 +188,16 @@ class LogWatchStream(ABC, Generic[E]):
                 self._idle_index = None
 
     async def send_uncommitted(self, sent_index: int) -> bool:
-        """Sends the queued uncommitted changes, which must follow all committed ones. Returns whether there were
-        any."""
+        """Sends the queued changes that Raft has not committed yet, which must follow all committed ones. Returns
+        whether there were any."""
         changes = self.uncommitted.pop_all()
         for response in self.encode_uncommitted(changes, sent_index):
             await self._ctx.write_bytes(response)
         return bool(changes)
 
     def _send_now(self, change: E) -> bool:
-        """Sends an uncommitted change immediately if nothing has to precede it. Returns whether it was sent."""
+        """Sends a change to the client ahead of its Raft commit, if no other change has to precede it. Returns whether
+        it was sent."""
         if self._idle_index is None or self._wake.is_set:
             return False
         return all(map(self._ctx.write_now, self.encode_uncommitted([change], self._idle_index)))
@@ -219,7 +221,8 @@ class LogWatchStream(ABC, Generic[E]):
 
     @abstractmethod
     def encode_uncommitted(self, changes: list[E], sent_index: int) -> Iterable[bytes]:
-        """Encodes uncommitted changes as responses. `sent_index` is the last index that the client has received."""
+        """Encodes changes that Raft has not committed yet as watch responses. `sent_index` is the last log index that
+        the client has received."""
 
     @abstractmethod
     async def send_events(self, applied: list[AppliedEvents], sent_index: int) -> int:

@@ -182,8 +182,8 @@ class GrpcServer:
         return self._running is not None and self._running.router.is_serving
 
     def set_accept_policy(self, accept_policy: AcceptPolicy) -> None:
-        """Sets the accept policy for connections from third-party clients. Must be called on the server's event
-        loop."""
+        """Sets whether new connections from clients other than Rocinante's own are accepted, deferred or closed. Must
+        be called on the server's event loop."""
         if self._running is not None:
             self._running.server.set_accept_policy(accept_policy)
 

@@ -74,8 +74,9 @@ async def close_session(ctx: RequestContext, session_id: int) -> ProposalOutcome
 
 
 async def wait_applied(ctx: RequestContext, index: int, *, datacenter: str, timeout_s: float) -> int:
-    """Waits until this node has applied a log index, or until another `datacenter` has applied that write. Returns the
-    index applied there. Raises Unavailable on timeout and NotFound for an unknown datacenter."""
+    """Waits until this node has applied a log index, or until the write at that index has been replicated to another
+    `datacenter`. Returns the index applied there. Raises Unavailable on timeout and NotFound for an unknown
+    datacenter."""
     node = ctx.node
     if datacenter and datacenter != ctx.datacenter:
         start_wait = partial(node.links.wait_remote_applied, datacenter, index, timeout_s=timeout_s)

@@ -73,7 +73,7 @@ class RequestContext(Protocol):
         less than about a millisecond."""
 
     def prepare_command(self, work: Callable[[], T]) -> Awaitable[T]:
-        """Runs work that turns a large request into a command. Like `offload`, it does not block the event loop."""
+        """Runs the work that converts a large request into a Raft command, without blocking the event loop."""
 
 
 async def wait_for_cluster_version(ctx: RequestContext, version: int) -> bool:

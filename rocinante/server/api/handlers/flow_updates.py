@@ -45,7 +45,7 @@ async def update(
     origin: str = "",
     field_name: str = "batch",
 ) -> pb.UpdateFlowsResponse:
-    """Writes the flow records whose condition holds, in a single command.
+    """Writes the flow records that satisfy the request's condition, such as `if_absent`, in a single Raft command.
 
     The arguments other than `options` are the same as for `flows.put`. The response has `applied` and `packed` set.
     Raises FailedPrecondition until all nodes support the command."""
@@ -65,7 +65,7 @@ async def update(
 
 
 def iter_live_entries(response: pb.UpdateFlowsResponse) -> Iterator[StoredFlow | None]:
-    """Yields the live record of each flow in the update request, or None for a flow that has none."""
+    """Yields the currently stored record of each flow in an UpdateFlows response, or None for a flow that has none."""
     packed = response.packed
     fixed, variable = _iter_batch_records(packed.batch), _iter_batch_records(packed.variable)
     for marker in packed.found:

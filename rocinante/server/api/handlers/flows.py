@@ -1,4 +1,4 @@
-"""Request handlers that write, read and delete flows, and that cut connections.
+"""Request handlers that write, read and delete flows, and that terminate their connections (`flow cut`).
 
 A read passes its result to `build_response`, which creates the API's response and may run on another thread. An invalid
 request raises InvalidArgument."""
@@ -158,8 +158,8 @@ async def get(
     linearizable: bool,
     origin: str = "",
 ) -> T:
-    """Looks up flows by key, and returns them in the order of the keys. If several origins have a flow, the newest
-    record wins."""
+    """Looks up flows by key, and returns them in the order of the keys. If several datacenters have a record of a flow,
+    the newest one wins."""
     _check_key_count(keys)
     ctx.principal.check_zones(lambda: zones_in_keys(keys))
     point = await ctx.read(linearizable=linearizable)
@@ -296,7 +296,7 @@ class FlowDeleteResult(NamedTuple):
 
 
 def _resolve_delete_origin(ctx: RequestContext, origin: str) -> str:
-    """Returns the origin whose flows a deletion removes, or "" for all origins."""
+    """Returns the datacenter whose flows a deletion removes, or "" for all datacenters."""
     target_origin = "" if origin == _ALL_ORIGINS else origin or ctx.datacenter
     encode_origin(target_origin)
     return target_origin
@@ -366,7 +366,8 @@ async def delete_where(
 
 
 class FlowCutResult(NamedTuple):
-    """The result of cutting connections. The field names must match those of the API response."""
+    """The result of a request to terminate connections (`flow cut`). The field names must match those of the API
+    response."""
 
     cut: int
     index: int  # type: ignore[assignment]  # hides tuple.index
@@ -377,7 +378,7 @@ class FlowCutResult(NamedTuple):
 async def cut(
     ctx: RequestContext, keys: Sequence[bytes], flow_filter: FlowFilter, *, cursor: bytes, match_all: bool
 ) -> FlowCutResult:
-    """Cuts the connections with the given keys, or all that match a filter.
+    """Terminates the connections with the given flow keys, or all that match a filter.
 
     If time runs out, or the node rejects a command after earlier ones succeeded, the result has a cursor with which the
     next request continues. `match_all` confirms that the request is meant to cut all connections."""
@@ -417,7 +418,7 @@ async def cut(
 def _iter_pages_to_cut(
     ctx: RequestContext, keys: Sequence[bytes], flow_filter: FlowFilter, cursor: bytes
 ) -> Iterator[tuple[Sequence[StoredFlow], bytes]]:
-    """Yields pages of the flows to cut, each with the cursor of the next page."""
+    """Yields pages of the flows whose connections are to be terminated, each with the cursor of the next page."""
     state, now_ms = ctx.node.state, ctx.node.now_ms()
     if keys:
         yield [entry for entry in state.get_flows(keys, now_ms) if entry is not None], b""

@@ -74,7 +74,7 @@ async def validate_put(ctx: RequestContext, request: pb.PutRequest) -> None:
 
 
 async def put(ctx: RequestContext, request: pb.PutRequest, body: bytes = b"") -> ProposalOutcome:
-    """Writes a key. The result of the outcome is a PutResponse."""
+    """Writes a key. Returns the outcome of the Raft proposal, whose result is a PutResponse."""
     await validate_put(ctx, request)
     return await ctx.propose(CommandKind.KV_PUT, body or request.SerializeToString())
 
@@ -85,7 +85,8 @@ merges them into the response."""
 
 
 async def delete(ctx: RequestContext, request: pb.DeleteRangeRequest, body: bytes = b"") -> OutcomeWithValues:
-    """Deletes a key or a range of keys. The result of the outcome is a DeleteRangeResponse."""
+    """Deletes a key or a range of keys. Returns the outcome of the Raft proposal, whose result is a
+    DeleteRangeResponse."""
     check_delete_request(request)
     check_delete_permissions(ctx.principal, request)
     body = body or request.SerializeToString()
@@ -121,7 +122,8 @@ async def _write_with_prev_values(
 
 
 async def transact(ctx: RequestContext, request: pb.TxnRequest, body: bytes = b"") -> OutcomeWithValues:
-    """Executes a transaction that may contain writes. The result of the outcome is a TxnResponse."""
+    """Executes a transaction that may contain writes. Returns the outcome of the Raft proposal, whose result is a
+    TxnResponse."""
     state = ctx.node.state
     if (
         state.cluster_version.number < _LARGE_VALUE_CLUSTER_VERSION
@@ -140,8 +142,8 @@ async def transact(ctx: RequestContext, request: pb.TxnRequest, body: bytes = b"
 
 
 async def authorize(ctx: RequestContext, principal: Principal, check: Callable[[Principal], None]) -> None:
-    """Runs a permission check for a principal, as a key read unless it is an administrator. Access to a lease requires
-    access to its keys, which may have to be read from disk."""
+    """Runs a permission check for a caller. Unless the caller is an administrator, the check runs where it may block on
+    the disk, because access to a lease requires reading and checking its keys."""
     if principal.is_admin:
         check(principal)
     else:

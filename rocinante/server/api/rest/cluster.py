@@ -114,7 +114,7 @@ def peers(ctx: RestContext) -> JsonObject:
 
 @routes("GET /v1/agents", ANY_PERMISSION, responses=response_spec("All known agents", "Agents"))
 def agents(ctx: RestContext) -> JsonObject:
-    """Lists the agents of the cluster, based on their latest reports to this node."""
+    """Lists the agents of the cluster, such as conntrack agents, based on their latest status reports to this node."""
     return {"agents": [agent_to_json(view) for view in ctx.node.agents.list_reports()]}
 
 
@@ -272,7 +272,7 @@ SESSION: Final = path_param("session", "The session ID returned by POST /v1/sess
     responses=response_spec("The ID of the new session", "Session", status=201),
 )
 def open_session(ctx: RestContext) -> RestResponse:
-    """Opens a client session."""
+    """Opens a client session, which ensures that a retried write is applied only once."""
     session = ctx.run_synchronously(cluster.open_session(ctx))
     payload = {"session": format_id(session.number), "idle_ms_max": limits.SESSION_IDLE_MS_MAX}
     return json_response(payload, 201, index=session.index)
@@ -303,7 +303,7 @@ LINK_ACTION_RESPONSE: Final = response_spec("The result of the action", "LinkDon
 
 @link_routes("GET /v1/links", ANY_PERMISSION, responses=response_spec("All links", "Links"))
 def links(ctx: RestContext) -> JsonObject:
-    """Lists the links to other datacenters."""
+    """Lists the replication links to other datacenters and their status."""
     return {"datacenter": ctx.datacenter, "links": [link_to_json(view) for view in ctx.node.monitor.links()]}
 
 
@@ -329,7 +329,8 @@ def key_conflicts(ctx: RestContext) -> JsonObject:
     errors=(404,),
 )
 def control_link(ctx: RestContext) -> RestResponse:
-    """Pauses or resumes a link, or resyncs, takes over or deletes the replica of the remote datacenter's flows.
+    """Pauses or resumes replication from a remote datacenter, or resyncs, takes over or deletes the local replica of
+    its flows.
 
     `resync` starts a full sync, `takeover` transfers ownership of the flows to this datacenter, and `forget` deletes
     the replica. `takeover` does not pause the link."""

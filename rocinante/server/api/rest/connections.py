@@ -241,7 +241,7 @@ class IncomingConnection(asyncio.Protocol):
             self._transport.write_eof()
 
     def _finish_request(self) -> None:
-        """Releases the body and the pool connection of the current request."""
+        """Releases the body of the current request and its connection to the worker pool."""
         if (request := self._running_request or self._partial_request) and request.body:
             request.body.data.close()
         if self._pool_connection is not None:

@@ -124,8 +124,8 @@ class RestServerState:
 
     @contextmanager
     def consensus_slot(self) -> Iterator[None]:
-        """Holds one of the slots for requests that wait for consensus. Raises ResourceExhausted if none is
-        available."""
+        """Reserves one of the limited slots for requests that wait for Raft consensus. Raises ResourceExhausted if none
+        is available."""
         if not self._consensus_slots.acquire(blocking=False) and not (
             self.node.status().leader and self._consensus_slots.acquire(timeout=constants.REST_SLOT_WAIT_S)
         ):
@@ -137,13 +137,14 @@ class RestServerState:
             self._consensus_slots.release()
 
     def body_slot(self, body: bytes) -> AbstractContextManager[None]:
-        """Returns the context manager to hold while parsing `body`. It is a no-op unless the body is large."""
+        """Returns a context manager that lets only one large request body be parsed at a time. It is a no-op unless
+        `body` is large."""
         return self.large_body_slot() if len(body) > LARGE_BODY_BYTES else nullcontext()
 
     @contextmanager
     def large_body_slot(self) -> Iterator[None]:
-        """Holds the exclusive slot for converting a large body into a command. Raises ResourceExhausted if too many
-        requests are waiting for it."""
+        """Acquires the exclusive right to convert a large request body into a Raft command. Raises ResourceExhausted if
+        too many requests are waiting for it."""
         if not self._large_body_slots.acquire(timeout=constants.REST_SLOT_WAIT_S):
             self.metrics.rejected.labels("busy").inc()
             raise ResourceExhausted("too many large requests are queued on this node; try again later")

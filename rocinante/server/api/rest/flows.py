@@ -462,7 +462,7 @@ def delete_flow(ctx: RestContext) -> RestResponse:
 
 @routes("POST /v1/flows/cut", WRITE_FLOWS, IDS, CUT_FILTER, CUT_ALL, CURSOR, TIMEOUT, responses=CUT_RESPONSE)
 def cut_flows(ctx: RestContext) -> RestResponse:
-    """Cuts connections on all gateways, selected by flow ID or by filter.
+    """Terminates connections on all gateways (routers that run the conntrack agent), selected by flow ID or by filter.
 
     Repeat with the returned cursor until it is empty. New connections are not affected."""
     ctx.query.reject_blank(("id",))

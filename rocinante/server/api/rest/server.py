@@ -22,8 +22,8 @@ from rocinante.server.interfaces import LocalRpcPort, NodePort
 
 
 def count_consensus_slots(threads: int) -> int:
-    """Returns how many of the worker threads may wait for consensus. A quarter of them, up to `REST_THREADS_RESERVED`,
-    are held back."""
+    """Returns how many of the worker threads may wait for Raft consensus at once. A quarter of them, up to
+    `REST_THREADS_RESERVED`, are reserved for other requests."""
     return threads - min(constants.REST_THREADS_RESERVED, threads // 4)
 
 

@@ -208,7 +208,8 @@ class RestWorkers:
     """Manages all waitress pools of one REST server and assigns requests to them."""
 
     def __init__(self, application: Application, threads: int, count_rejection: Callable[[], None]) -> None:
-        """Starts the general and urgent pools. `count_rejection` is called for each rejected stream or lock request."""
+        """Starts the worker pools for general requests and for health and status requests. `count_rejection` is called
+        for each rejected stream or lock request."""
         self._application, self._count_rejection = application, count_rejection
         self.body_limiter = BodyMemoryLimiter()
         self.general = WaitressPool(application, threads, constants.REST_SEND_BUFFER_BYTES_MAX)

@@ -1,5 +1,5 @@
-"""Parks idle watch streams, so that the cost of a log entry does not depend on the number of streams that it does not
-affect.
+"""Suspends idle etcd watch streams, so that the cost of a log entry does not depend on the number of streams that it
+does not affect.
 
 Normally a stream reads every log entry to find its events, which is too slow for hundreds of streams. When many are
 open, an idle stream is therefore *parked*: its node watch is paused, and one shared watch looks up the changed keys in
@@ -55,8 +55,8 @@ class IdleWatchStreamParker:
     def park(
         self, source: NodeWatch, watchers: Sequence[EtcdWatcher], wake: Callable[[], None]
     ) -> ParkedWatchStream | None:
-        """Parks a stream if that is possible and worthwhile, and otherwise returns None. The caller must `resume` the
-        stream before it reads from `source` again."""
+        """Suspends an idle watch stream until one of its keys changes. Returns None if that is not possible or
+        worthwhile. The caller must `resume` the stream before it reads from `source` again."""
         if self._stream_count < constants.WATCH_PARKING_STREAMS_MIN or any(map(is_arbitrary_range, watchers)):
             return None
         if self._source is None:
@@ -76,8 +76,8 @@ class IdleWatchStreamParker:
         return stream
 
     def resume(self, stream: ParkedWatchStream) -> None:
-        """Resumes a parked stream's watch after the entries that the shared watch has processed. A second call has no
-        effect."""
+        """Resumes a suspended watch stream, skipping the log entries that were already checked and do not affect it. A
+        second call has no effect."""
         if stream not in self._parked:
             return
         self._parked.remove(stream)

@@ -38,7 +38,8 @@ def _changed_keys(events: AppliedEvents) -> list[bytes]:
 
 
 class KeyChangeNotifier:
-    """Notifies waiting lock and election calls of key changes through one shared node watch. Used on the event loop."""
+    """Notifies waiting lock and election calls of key changes through one shared subscription to applied log entries.
+    Used on the event loop."""
 
     def __init__(self, shared: GrpcSharedResources) -> None:
         self._shared = shared
@@ -155,7 +156,8 @@ class _WaitQueueService(EtcdService):
         return outcome.result  # type: ignore[return-value]
 
     async def _wait_until_first(self, ctx: GrpcContext, name: bytes, entry: WaitQueueEntry) -> None:
-        """Waits until all older keys in the queue are deleted.
+        """Waits until the caller is first in the wait queue of a lock or election, that is, until all older keys in it
+        are deleted.
 
         If the caller disconnects first, a key that this call created is deleted. Raises FailedPrecondition if the
         caller's own key disappears during the wait."""

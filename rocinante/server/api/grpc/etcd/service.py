@@ -66,7 +66,7 @@ class EtcdService(GrpcService):
     def _run_honoring_hasleader(
         self, ctx: GrpcContext, work: Callable[[], Awaitable[T]], error_message: str
     ) -> Awaitable[T]:
-        """Runs `work`, honoring the call's `hasleader` metadata.
+        """Runs `work`. If the call has etcd's `hasleader` metadata, it fails when the cluster has no leader.
 
         If the call requires a leader, this raises `EtcdUnavailable` immediately if there is none, or with
         `error_message` if the leader is lost for some time during the call."""
@@ -138,13 +138,13 @@ def format_cancel_reason(error: RocinanteError) -> str:
 
 
 def translate_read_error(_metadata: Metadata, error: RocinanteError) -> RocinanteError:
-    """Converts an unknown outcome to etcd's timeout error, for read-only or idempotent requests."""
+    """Converts an OutcomeUnknown error to etcd's timeout error, for read-only or idempotent requests."""
     return EtcdUnavailable(TIMED_OUT) if isinstance(error, OutcomeUnknown) else error
 
 
 def translate_write_error(metadata: Metadata, error: RocinanteError) -> RocinanteError:
-    """Converts an unknown outcome of a write to etcd's timeout error, unless the metadata specifies a client
-    session."""
+    """Converts the OutcomeUnknown error of a write to etcd's timeout error, unless the call uses a client session,
+    which makes retries safe."""
     return (
         translate_read_error(metadata, error)
         if isinstance(error, OutcomeUnknown) and session_from_metadata(metadata) is None

@@ -181,7 +181,8 @@ class _EtcdWatchStream:
         return True
 
     def _park(self) -> ParkedWatchStream | None:
-        """Parks the stream if only an event or a request can give it work. Returns None if it was not parked."""
+        """Suspends the watch stream if only a key change or a client request can give it work. Returns None if it was
+        not suspended."""
         is_idle = self._is_idle and self._unsent_events is None and not (self._progress_watchers or self._wake.is_set)
         if not is_idle or self._source is None or len(self._watchers) > constants.WATCH_PARKING_WATCHES_MAX:
             return None
@@ -297,7 +298,7 @@ class _EtcdWatchStream:
             self._seen_revision = self._state.revision
 
     def _on_events(self) -> None:
-        """Wakes the stream when the node watch has events. Safe to call from any thread.
+        """Wakes the watch stream when newly applied log entries have events. Safe to call from any thread.
 
         Small entries are applied on the event loop's thread. In that case, changes that match no watch of this stream
         are skipped here without a wakeup. This matters for a Kubernetes API server, which has one stream per kind of
@@ -330,8 +331,8 @@ class _EtcdWatchStream:
         return has_skipped and self._seen_revision < self._progress_due_revision
 
     async def _catch_up(self, watcher: EtcdWatcher) -> None:
-        """Sends one page of the history to a watch. After the last page the watch becomes live, provided that the node
-        watch was open before that page was read."""
+        """Sends one page of past key changes to a watch that is catching up. After the last page the watch switches to
+        live events, provided that the stream had subscribed to them before that page was read."""
         was_source_open = self._source is not None
         try:
             query = watcher.next_revision, watcher.key, watcher.range_end, constants.WATCH_PAGE_EVENTS_MAX
@@ -354,7 +355,7 @@ class _EtcdWatchStream:
                 raise Unavailable(error.message) from None
 
     async def _drain_live_events(self) -> bool:
-        """Sends the pending events of the node watch. Returns whether more may be pending."""
+        """Sends the pending events of newly applied log entries to the watches. Returns whether more may be pending."""
         source = self._source
         if source is None:
             return False
