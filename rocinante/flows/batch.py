@@ -198,20 +198,21 @@ def peek_header(batch: Buffer) -> BatchHeader:
 
 
 def build_fixed_batch(keys: RawArray, values: RawArray) -> bytes:
-    """Builds a fixed-kind batch from non-empty arrays of packed keys and values, whose widths must match that kind."""
+    """Builds a batch of fixed-width flow records from non-empty arrays of binary keys and values, whose widths must
+    match the batch kind."""
     kind = BatchKind.V6 if keys.dtype.itemsize == KEY_V6_BYTES else BatchKind.V4
     return build_batch(kind, len(keys), (join_payload(keys, values),))
 
 
 def build_variable_batch(pairs: Sequence[tuple[bytes, bytes]]) -> bytes:
-    """Builds a variable-kind batch from (key, wide value) pairs. There must be at least one, and all must fit in one
-    batch."""
+    """Builds a batch of variable-length flow records from (key, value) pairs, with values in the IPv6 layout. There
+    must be at least one, and all must fit in one batch."""
     return build_batch(BatchKind.VARIABLE, len(pairs), [frame_key_value(key, value) for key, value in pairs])
 
 
 def build_variable_batches(pairs: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
-    """Builds variable-kind batches from any number of (key, wide value) pairs. Each batch has at most `RECORDS_MAX`
-    records and `BYTES_MAX` bytes."""
+    """Builds batches of variable-length flow records from any number of (key, value) pairs, with values in the IPv6
+    layout. Each batch has at most `RECORDS_MAX` records and `BYTES_MAX` bytes."""
     frames = [frame_key_value(key, value) for key, value in pairs]
     return [
         build_batch(BatchKind.VARIABLE, len(chunk), chunk)
@@ -260,7 +261,7 @@ def validate_batch(batch: Buffer, *, records_max: int, bytes_max: int) -> BatchI
 
 
 def iter_pairs(batch: Buffer, info: BatchInfo) -> Iterator[tuple[bytes, bytes]]:
-    """Iterates over the (key, value) pairs of a validated batch. Raises FlowError if a variable-kind batch has a
+    """Iterates over the (key, value) pairs of a validated batch. Raises FlowError if a variable-length record has a
     malformed frame."""
     if info.kind in PAIRS:
         return PAIRS[info.kind].iter_unpack(memoryview(batch)[HEADER_BYTES:])
@@ -341,7 +342,7 @@ def payload(batch: Buffer) -> memoryview:
 
 
 def split_batch(batch: Buffer, kind: BatchKind) -> tuple[RawArray, RawArray]:
-    """Returns the packed keys and packed values of a valid fixed-kind batch, as zero-copy views."""
+    """Returns the binary keys and values of a valid batch of fixed-width flow records, as zero-copy views."""
     return split_payload(payload(batch), KEY_V6_BYTES if kind is BatchKind.V6 else KEY_V4_BYTES)
 
 
@@ -367,8 +368,8 @@ SLOT_BYTES: Final = batch_dtypes.SLOT_BYTES
 
 
 def split_payload(payload: bytes | memoryview, key_bytes: int) -> tuple[RawArray, RawArray]:
-    """Splits the payload of a fixed-kind batch into zero-copy views of its keys and values. The length must be a
-    multiple of the record width."""
+    """Splits the payload of a batch of fixed-width flow records into zero-copy views of its keys and values. The length
+    must be a multiple of the record width."""
     width = key_bytes + SLOT_BYTES[key_bytes]
     records = np.frombuffer(payload, np.dtype([("key", f"V{key_bytes}"), ("value", f"V{SLOT_BYTES[key_bytes]}")]))
     if records.dtype.itemsize != width:
@@ -377,8 +378,8 @@ def split_payload(payload: bytes | memoryview, key_bytes: int) -> tuple[RawArray
 
 
 def join_payload(keys: RawArray, values: RawArray) -> bytes:
-    """Interleaves packed keys and values into the payload of a fixed-kind batch. This is the inverse of
-    `split_payload`."""
+    """Interleaves binary flow keys and values into the payload of a batch of fixed-width records. This is the inverse
+    of `split_payload`."""
     records = np.empty(len(keys), np.dtype([("key", keys.dtype), ("value", values.dtype)]))
     records["key"], records["value"] = keys, values
     return records.tobytes()

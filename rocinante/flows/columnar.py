@@ -1,4 +1,4 @@
-"""The packed batch kinds: a compressed, columnar encoding of fixed-kind flow batches.
+"""A compressed, columnar encoding of batches of fixed-width flow records. Such a batch is called packed.
 
 The format is big-endian and specified in docs/internals/flow-format.md:
 
@@ -42,12 +42,12 @@ _KIND_OFFSET: Final = 5
 
 
 def is_packed(batch: Buffer) -> bool:
-    """Returns whether the batch header declares a packed kind."""
+    """Returns whether the header of a flow batch declares the compressed columnar encoding."""
     return len(batch) >= HEADER_BYTES and batch[:4] == MAGIC and batch[_KIND_OFFSET] in PACKED_KINDS
 
 
 def packed(batch: Buffer) -> Buffer:
-    """Packs a valid fixed-kind batch.
+    """Converts a valid batch of fixed-width flow records to the compressed columnar encoding.
 
     Returns the batch itself if it is of another kind, if packing would not make it smaller, or if the compression ratio
     would exceed `COMPRESSION_RATIO_MAX`."""
@@ -55,7 +55,8 @@ def packed(batch: Buffer) -> Buffer:
 
 
 def unpacked(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int = BYTES_MAX) -> Buffer:
-    """Converts a packed batch to a fixed-kind batch. Any other batch is returned unchanged, without validation.
+    """Converts a compressed columnar flow batch to fixed-width records. Any other batch is returned unchanged, without
+    validation.
 
     Raises FlowError if the packed encoding is not canonical, or if the result would exceed `records_max` records or
     `bytes_max` bytes. Does not validate the contents of the records."""
@@ -64,7 +65,7 @@ def unpacked(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int = 
 
 
 def parse_packed(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int = BYTES_MAX) -> PackedBatch | None:
-    """Validates the encoding of a packed batch and returns it as a `PackedBatch`.
+    """Validates the encoding of a compressed columnar flow batch and returns it as a `PackedBatch`.
 
     Returns None for any other kind of batch, without validating it. Raises the same errors as `unpacked`."""
     if not is_packed(batch):
@@ -83,7 +84,7 @@ def parse_packed(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: in
 
 
 class PackedBatch:
-    """A packed flow batch whose encoding has been validated by `parse_packed`."""
+    """A compressed columnar flow batch whose encoding has been validated by `parse_packed`."""
 
     __slots__ = ("count", "key_bytes", "kind", "packed")
 
@@ -93,7 +94,7 @@ class PackedBatch:
         self.key_bytes = FIXED_KINDS[self.kind]
 
     def unpack_keys(self) -> NDArray[Any]:
-        """Returns the keys of all records as an array of packed keys."""
+        """Returns the keys of all records as an array of binary flow keys."""
         key_array = np.empty(self.count, f"V{self.key_bytes}")
         native.compiled.unpack_keys(self.packed, key_array)
         return key_array
@@ -104,24 +105,25 @@ class PackedBatch:
         return native.compiled.has_invalid_records(self.packed)
 
     def unpack(self) -> Buffer:
-        """Returns the equivalent fixed-kind batch."""
+        """Returns the equivalent batch of fixed-width flow records."""
         return native.compiled.unpack(self.packed)
 
 
 def column_min(batch: Buffer, field: str) -> int:
-    """Returns the minimum value of a field across all records of a valid packed batch."""
+    """Returns the minimum value of a field across all records of a valid columnar flow batch."""
     return _find_column(batch, field).base
 
 
 def column_constant(batch: Buffer, field: str) -> int | None:
-    """Returns the value of a field if it is the same in all records of a valid packed batch, and None otherwise."""
+    """Returns the value of a field if it is the same in all records of a valid columnar flow batch, and None
+    otherwise."""
     column = _find_column(batch, field)
     return None if column.width else column.base
 
 
 def column_base_offset(batch: Buffer, field: str) -> int:
-    """Returns the byte offset of a column's base value in a valid packed batch. Changing the base shifts every value in
-    the column."""
+    """Returns the byte offset of a column's reference value (frame-of-reference encoding) in a valid columnar batch.
+    Changing that value shifts every value in the column."""
     column = _find_column(batch, field)
     return column.offset - column.field_bytes
 
@@ -131,7 +133,7 @@ def _find_column(batch: Buffer, field: str) -> PackedColumn:
 
 
 def unpacked_bytes(batch: Buffer) -> int:
-    """Returns the size that a batch has when unpacked, computed from its header alone."""
+    """Returns the size that a flow batch has when decompressed, computed from its header alone."""
     if not is_packed(batch):
         return len(batch)
     key_bytes = PACKED_KINDS[batch[_KIND_OFFSET]]

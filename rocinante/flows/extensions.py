@@ -99,8 +99,8 @@ _TIMESTAMP: Final = struct.Struct(">Q")
 
 
 def mark_as_cut(key: bytes, value: bytes, cut_ms: int, updated_ms: int, retention_ms: int) -> bytes:
-    """Returns a flow's value marked as cut at `cut_ms`, with update time `updated_ms` and a deadline `retention_ms`
-    after that."""
+    """Returns a flow's value flagged as forcibly closed (`flow cut`) at `cut_ms`, with update time `updated_ms` and a
+    deadline `retention_ms` after that."""
     _, _, mark, flags, state, _, *other_fields = WIDE_LAYOUT.unpack(widen_value(value))
     if key[_PROTOCOL_OFFSET] == _TCP:
         state = int(TcpState.CLOSE)
@@ -114,8 +114,8 @@ def mark_as_cut(key: bytes, value: bytes, cut_ms: int, updated_ms: int, retentio
 
 
 def build_cut_batch(flows: Iterable[tuple[bytes, bytes]], cut_ms: int) -> tuple[bytes, int]:
-    """Builds the batch that marks these (key, value) flows as cut by an operator, and returns it with its record count.
-    Skips flows that are closed or already cut."""
+    """Builds the batch that flags these (key, value) flows as forcibly closed by an operator (`flow cut`), and returns
+    it with its record count. Skips flows that are closed or already flagged."""
     pairs: list[tuple[bytes, bytes]] = []
     for key, value in flows:
         if value[STATE_OFFSET] in _CLOSED_STATES or read_cut_time_ms(value) is not None:
@@ -127,11 +127,12 @@ def build_cut_batch(flows: Iterable[tuple[bytes, bytes]], cut_ms: int) -> tuple[
 
 
 def is_cut(record: FlowRecord) -> bool:
+    """Returns whether an operator has forcibly closed a flow (`flow cut`)."""
     return ExtensionKind.CUT in unpack_extensions(record.application_data)
 
 
 def read_cut_time_ms(value: bytes) -> int | None:
-    """Returns the time at which a flow was cut, or None if it was not cut."""
+    """Returns the time at which an operator forcibly closed a flow (`flow cut`), or None if that has not happened."""
     if (
         len(value) <= WIDE_BYTES
         or (data := read_extensions(value).get(ExtensionKind.CUT)) is None

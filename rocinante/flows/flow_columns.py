@@ -1,4 +1,5 @@
-"""Vectorized conversion between columns of arrays and fixed-kind flow batches (docs/internals/flow-format.md).
+"""Vectorized conversion between columns of arrays and batches of fixed-width flow records
+(docs/internals/flow-format.md).
 
 No Python code runs per record. The encoder sorts the two endpoints of each key and sets the REVERSED flag exactly as
 `FlowTuple.key` and `pack_value` do for objects, so the same flows produce the same bytes. IPv4-mapped addresses
@@ -376,7 +377,7 @@ def _write_address(array: Array, name: str, high: Array, low: Array) -> None:
 def decode_columns(
     batch: bytes | memoryview, *, records_max: int = RECORDS_MAX, bytes_max: int = BYTES_MAX
 ) -> FlowColumns:
-    """Decodes a fixed-kind batch into columns that `encode_columns` converts back to the same bytes.
+    """Decodes a batch of fixed-width flow records into columns that `encode_columns` converts back to the same bytes.
 
     Integers are in native byte order, addresses are 32-bit integers (IPv4) or rows of 16 bytes, and the `has_…` and
     `…_is_v4` columns are boolean masks.

@@ -113,7 +113,8 @@ def widen_values(values: RawArray) -> RawArray:
 
 
 def unmap_batch(batch: Buffer) -> Buffer:
-    """Converts a valid fixed-kind batch to an IPv4 batch if all its flows are between IPv4-mapped addresses.
+    """Converts a valid batch of fixed-width flow records to an IPv4 batch if all its flows are between IPv4-mapped
+    addresses.
 
     A packed batch stays packed. Any other batch is returned unchanged, because splitting one that also has native IPv6
     flows would cost more than it saves."""

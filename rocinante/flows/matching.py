@@ -201,7 +201,7 @@ def zones_in_key_array(keys: RawArray) -> set[int]:
 
 
 def zones_in_batch(batch: Buffer) -> set[int]:
-    """Returns the distinct zones in a validated batch, which may be packed."""
+    """Returns the distinct conntrack zones in a validated flow batch, which may be columnar."""
     unpacked_batch = unpacked(batch)
     info = validate_batch(unpacked_batch, records_max=RECORDS_MAX, bytes_max=BYTES_MAX)
     if info.kind not in PAIRS:

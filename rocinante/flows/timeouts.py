@@ -92,8 +92,8 @@ class TimeoutTable:
     def fill_times_any_kind(
         self, batch: Buffer, now_ms: int, *, records_max: int, bytes_max: int, ahead_ms: int = 0
     ) -> Buffer:
-        """Fills in missing update times and deadlines like `fill_times`, but also accepts a packed batch, which stays
-        packed.
+        """Fills in missing update times and deadlines like `fill_times`, but also accepts a compressed columnar batch,
+        which keeps its encoding.
 
         The batch must be valid and within the given limits. It is returned unchanged if no time is missing."""
         if (

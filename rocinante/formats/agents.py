@@ -73,8 +73,8 @@ def latest_agent_reports(views: Iterable[AgentView]) -> tuple[AgentView, ...]:
 
 
 def count_connected_gateways(views: Iterable[AgentView]) -> int:
-    """Returns the number of conntrack agents that are still reporting. Only these agents can close connections that
-    have been cut."""
+    """Returns the number of conntrack agents that are still reporting. Only these agents can forcibly close connections
+    for `flow cut`."""
     return sum(view.kind == "conntrack" and view.state is not AgentState.SILENT for view in views)
 
 

@@ -123,7 +123,7 @@ class KeyConflicts(NamedTuple):
 
 
 class LinkDone(NamedTuple):
-    """The progress of an administrative action on a link."""
+    """The progress of an administrative action, such as a flow takeover, on a replication link between datacenters."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index
     flows: int

@@ -204,6 +204,7 @@ class TopTalker:
 
 @dataclass(frozen=True, slots=True)
 class TrafficView:
+    """The traffic in the flow table: totals, and the busiest backends or services."""
     flows: Annotated[int, "Total number of flows in the table"]
     is_exact: Annotated[bool, "False if the numbers are estimated from a sample of a large table"]
     bytes_per_second: ByteRate

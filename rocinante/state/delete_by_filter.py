@@ -23,8 +23,8 @@ filter."""
 
 @dataclass(slots=True)
 class FilteredFlowDeletion:
-    """The progress of deleting all flows that match `flow_filter`, in the filter's origin or in all origins if that is
-    empty. `cursor` is the start position, and advances with the deletion."""
+    """The progress of deleting all flows that match `flow_filter`, in the flow table of the filter's origin (owning
+    datacenter) or in all tables if it names none. `cursor` is the start position, and advances with the deletion."""
 
     state: StateMachine
     flow_filter: FlowFilter

@@ -48,8 +48,9 @@ def write_local_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -
 
 
 def apply_flow_end(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChanges]]:
-    """Applies a FLOW_END command, which ends flows in all origins. If the command specifies an origin, it ends only
-    records up to the timestamp of that origin's record. Returns (number of flows, changes)."""
+    """Applies a FLOW_END command, which ends flows in the tables of all origins (owning datacenters). If the command
+    specifies an origin, it ends only records no newer than that origin's record. Returns (number of flows, change
+    events)."""
     if len(body) < _NOW_BYTES:
         raise InvalidArgument("now", "is truncated")
     origin, requested_keys = decode_delete(body[_NOW_BYTES:])
@@ -70,7 +71,8 @@ def apply_flow_end(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChang
 
 
 def end_late_records(tables: FlowTables, origin: str, batch: ParsedFlowBatch, changes: list[FlowChanges]) -> None:
-    """Ends the imported records of a batch whose flow has already ended in another origin at a later timestamp."""
+    """Ends the flow records imported from another datacenter that arrived too late: the same flow has already ended
+    elsewhere with a later timestamp."""
     if not tables.tombstones.get_newest_ms(excluded_origin=origin):
         return
     oldest_ms = _oldest_timestamp_ms(batch)
@@ -127,8 +129,8 @@ def _raise_flow_timestamps(tables: FlowTables, origin: str, batch: ParsedFlowBat
 
 
 def _min_winning_timestamps(tables: FlowTables, keys: RawArray, oldest_ms: int, recovered_origin: str) -> U64:
-    """Returns for each key the minimum timestamp that a write needs to win, including over the records of the local
-    origin `recovered_origin`. Values up to `oldest_ms` may be returned as 0."""
+    """Returns for each flow key the minimum timestamp that a write needs to win under last-writer-wins, including over
+    this datacenter's own records in `recovered_origin`. Values up to `oldest_ms` may be returned as 0."""
     floor_ms: U64 = np.zeros(len(keys), np.uint64)
     if (local_store := tables.get_store(recovered_origin, keys.dtype.itemsize)) is not None:
         key_indexes, rows = find_live_rows(local_store, keys)

@@ -241,9 +241,9 @@ class _FlowUpdater:
         return merge_value(fields, live.value, value) if live is not None and fields else value
 
     def apply_vectorized(self, encoded: Buffer, batch: Buffer, info: BatchInfo) -> tuple[bytes, PackedFlows] | None:
-        """Applies the update to fixed-width records with NumPy, with the same result as `apply_sequentially`. `batch`
-        is the unpacked form of `encoded`. Returns None without changing anything if the batch needs the sequential
-        path."""
+        """Applies the update to fixed-width flow records with NumPy, with the same result as `apply_sequentially`.
+        `batch` is the decompressed, row-wise form of `encoded`. Returns None without changing anything if the batch
+        needs the sequential path."""
         keys, slots = split_batch(batch, info.kind)
         keys = keys.copy()
         if _may_have_duplicates(keys) or (info.kind is BatchKind.V6 and find_mapped_keys(keys).any()):
@@ -318,7 +318,7 @@ def _may_have_duplicates(keys: RawArray) -> bool:
 
 
 def _encode_batches(values: dict[bytes, bytes]) -> list[bytes]:
-    """Encodes flow records of mixed layouts as one batch per batch kind."""
+    """Encodes flow records as one batch per record layout."""
     fixed: dict[BatchKind, list[bytes]] = {}
     variable: list[tuple[bytes, bytes]] = []
     for key, value in values.items():

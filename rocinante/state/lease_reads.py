@@ -58,7 +58,8 @@ class LeaseReads:
         self.prefetch_keys(keys)
 
     def count_pending_renewals(self) -> int:
-        """Returns the number of leases granted or renewed since the leader last proposed the uptime."""
+        """Returns the number of leases whose TTL has not started yet, because they were granted or renewed after the
+        leader last replicated the cluster uptime (the lease clock)."""
         return len(self._state.leases.pending_renewals)
 
     def list_leases(self) -> list[int]:

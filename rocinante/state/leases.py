@@ -301,8 +301,8 @@ class LeaseTable:
     # --- Lease attachments, for snapshots that do not contain the keys themselves
 
     def pin_keys(self) -> None:
-        """Retains the current lease attachments, so that `iter_pinned_keys` returns all of them until `unpin_keys` is
-        called."""
+        """Retains the current key-to-lease attachments, so that `iter_pinned_keys` returns all of them until
+        `unpin_keys` is called."""
         self._pin_count += 1
 
     def unpin_keys(self) -> None:
@@ -371,7 +371,8 @@ def decode_lease_grant(body: memoryview) -> tuple[int, rpc_pb2.LeaseGrantRequest
 
 
 class UptimeProposal(NamedTuple):
-    """The cluster uptime that a leader proposes in an UPTIME command."""
+    """The body of an UPTIME command, with which the leader advances the cluster uptime (the total time with a leader),
+    by which leases expire."""
 
     term: int
     """Term of the proposing leader. A deposed leader's proposal that is applied in a later term is ignored."""

@@ -186,8 +186,8 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
 
     @property
     def is_deleting(self) -> bool:
-        """Whether a deferred key deletion still has work for `run_deletion_step`. `freeze` completes that work
-        first."""
+        """Whether a large key deletion is still being applied incrementally by `run_deletion_step`. `freeze` completes
+        that work first."""
         store = self._state.store
         return store.keys is not store.base_backend
 
@@ -391,8 +391,8 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
             return frozen
 
     def flows_digest(self, origin: str, after_ms: int) -> FlowDigest:
-        """Freezes the flows of an origin between two log entries, and returns a digest to compute over them. The caller
-        must close it."""
+        """Takes a point-in-time view of one datacenter's flows between two log entries, and returns an object that
+        computes their digest incrementally. The caller must close it."""
         with self._apply_lock, self.lock:
             return FlowDigest(self._state.tables.get_stores(origin), self._state.index, after_ms, self.lock)
 

@@ -75,8 +75,8 @@ class TimeCorrection(NamedTuple):
 
 
 def wrap_in_clock_fence(corrections: int, kind: CommandKind, body: bytes) -> tuple[CommandKind, bytes]:
-    """Wraps a time-dependent command in a CLOCK_FENCE with the current number of cluster time corrections. Returns the
-    command unchanged if it needs no fence."""
+    """Wraps a time-dependent command in a CLOCK_FENCE command, which guards it against a correction of the cluster time
+    by recording the current number of corrections. Returns the command unchanged if it needs no such guard."""
     if corrections and kind in _FENCED_KINDS:
         return CommandKind.CLOCK_FENCE, _FENCE_LAYOUT.pack(corrections, kind) + body
     return kind, body
@@ -91,8 +91,8 @@ def decode_clock_fence(body: bytes | memoryview) -> tuple[int, CommandKind, memo
 
 
 def build_clock_handlers(state: ReplicatedState, base_handlers: _Handlers) -> _Handlers:
-    """Returns the command handlers for CLOCK_SET and CLOCK_FENCE, and fenced replacements for the time-dependent
-    handlers in `base_handlers`."""
+    """Returns the command handlers for cluster time corrections (CLOCK_SET and CLOCK_FENCE), and versions of the
+    time-dependent handlers in `base_handlers` that are guarded against such corrections."""
     unfenced = {kind: base_handlers[kind][1] for kind in _FENCED_KINDS}
 
     def run_unless_time_corrected(corrections: int, kind: CommandKind, body: memoryview) -> CommandValue | bytes:

@@ -154,8 +154,8 @@ def _decode_group(value: bytes) -> FlowGroup:
 
 
 def _count_inline_groups(store: RowStore, rows: I64) -> Counter[FlowGroup]:
-    """Counts flows with inline values by TCP state and backend. The grouping fields are packed into one integer (IPv4)
-    or three, which are sorted together."""
+    """Counts the flows with fixed-width values by TCP state and backend. The grouping fields are combined into one
+    integer (IPv4) or three, which are sorted together."""
     slots: RawArray = store.slots[rows]
     value = view_value_fields(slots)
     flags = value["flags"].astype(np.uint64)
@@ -204,7 +204,7 @@ _HASH_MULTIPLIER: Final = np.uint64(0x9E37_79B9_7F4A_7C15)
 
 
 class FlowSample(NamedTuple):
-    """Sampled flows that have the same origin and key length."""
+    """Sampled flows that have the same owning datacenter and key length."""
 
     origin: str
     rows: I64

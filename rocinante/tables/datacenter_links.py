@@ -18,7 +18,8 @@ FULL_SYNC_PART_MAX: Final = 1 << 31
 
 
 class LinkPosition(NamedTuple):
-    """How far the changes of a linked origin have been imported. (0, 0, 0) means that nothing has been imported."""
+    """How far the changes of a remote datacenter have been replicated to this one. (0, 0, 0) means that nothing has
+    been imported."""
 
     incarnation: int = 0
     """Incarnation of the source cluster. During a full sync, it is instead the local log index at which the puller read
@@ -39,7 +40,7 @@ class LinkPosition(NamedTuple):
 
 
 class LinkImportState(NamedTuple):
-    """Replicated import state of one linked origin."""
+    """The state of replication from one remote datacenter, as stored in the replicated state machine."""
 
     source: str = ""
     """Datacenter that sent the most recent changes."""
@@ -75,13 +76,13 @@ class LinkImportState(NamedTuple):
 
 
 def format_recovery_origin(own_origin: str, source: str = "") -> str:
-    """Returns the temporary origin name under which a datacenter recovers its own flows from the replica in `source`.
-    Without a source, returns the prefix of all such names."""
+    """Returns the name of the temporary flow table (origin) into which a datacenter recovers its own flows from the
+    replica in `source`. Without a source, returns the prefix of all such names."""
     return f"{own_origin}@{source}"
 
 
 def is_recovery_origin(origin: str) -> bool:
-    """Returns whether an origin name is a temporary one from `format_recovery_origin`."""
+    """Returns whether an origin name denotes a temporary flow table used for recovery (`format_recovery_origin`)."""
     return "@" in origin
 
 
@@ -114,7 +115,7 @@ class LinkRegistry:
         """Log index of the last change to a replicated key, or the index at which this node loaded the state."""
 
     def set(self, origin: str, import_state: LinkImportState | None) -> None:
-        """Sets the import state of a linked origin, or removes the link if `import_state` is None."""
+        """Sets the state of replication from a remote datacenter, or removes the link if `import_state` is None."""
         others = {name: other for name, other in self.imports.items() if name != origin}
         if import_state is not None:
             others[origin] = import_state
@@ -138,7 +139,7 @@ class LinkRegistry:
         return bool(self.incarnation or self.history.current or self.history.past)
 
     def get_origin_time_ms(self, origin: str, now_ms: int) -> int:
-        """Returns the time used to expire an origin's flows, given this cluster's time `now_ms`.
+        """Returns the time used to expire the flows that a datacenter owns, given this cluster's time `now_ms`.
 
         For a linked origin, this is the source's time at the last import. It stays fixed until the source has been
         unresponsive for `hold_ms`, and then advances. Returns 0 if `now_ms` is 0."""

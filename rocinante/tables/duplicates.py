@@ -1,4 +1,4 @@
-"""Counting of flows that have records under more than one origin.
+"""Counting of flows that have records under more than one origin (owning datacenter).
 
 A flow that moves to another datacenter has a record under both origins. It counts only once toward `flows.max`, so a
 datacenter needs no extra capacity to take over the flows of a failed one. The count is derived from the tables and is
@@ -18,10 +18,10 @@ from rocinante.tables.rows import RawArray, RowStore
 
 
 class DuplicateFlowCounter:
-    """Tracks the number of flow records that duplicate a record of another origin."""
+    """Tracks the number of flow records that duplicate another datacenter's record of the same flow."""
 
     def __init__(self, stores: Sequence[RowStore] = ()) -> None:
-        """Counts the duplicates in the stores of all origins."""
+        """Counts the duplicate flow records in the row stores of all datacenters."""
         self.by_key_bytes = dict.fromkeys(SLOT_BYTES, 0)
         """Number of duplicate records (all but one per flow), by key length."""
         largest_first = sorted(stores, key=lambda store: -store.live)

@@ -58,7 +58,7 @@ NO_KEYS: Final = PackedKeys()
 
 
 class FlowChanges(NamedTuple):
-    """A change event for one origin: a written batch (PUT) or the keys of removed flows."""
+    """A change to one datacenter's flow table: a written batch (PUT) or the keys of removed flows."""
 
     kind: FlowChangeKind
     origin: str
@@ -77,6 +77,6 @@ class FlowChanges(NamedTuple):
 
     @property
     def batch(self) -> bytes:
-        """The batch in the form sent to watchers. A packed batch is converted to fixed-size records on access, because
-        most batches have no watcher."""
+        """The written flows in the form sent to watchers. A columnar batch is converted to fixed-size records on
+        access, because most batches have no watcher."""
         return bytes(unpacked(self.raw_batch))

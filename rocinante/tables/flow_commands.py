@@ -22,8 +22,8 @@ KEY_LENGTHS: Final = tuple(sorted(SLOT_BYTES))
 
 
 class RowRange(NamedTuple):
-    """The rows `first` to `stop` - 1 in the store for one origin and key length. Row numbers are identical on all
-    nodes."""
+    """The rows `first` to `stop` - 1 in the flow store for one origin (owning datacenter) and key length. Row numbers
+    are identical on all nodes."""
 
     origin: str
     key_bytes: int
@@ -32,7 +32,8 @@ class RowRange(NamedTuple):
 
 
 def decode_origin(body: bytes | memoryview, offset: int) -> tuple[str, int]:
-    """Decodes the length-prefixed origin name at `offset` and returns it with the next offset."""
+    """Decodes the length-prefixed name of an origin (owning datacenter) at `offset` and returns it with the next
+    offset."""
     if len(body) <= offset or len(body) < offset + 1 + body[offset]:
         raise InvalidArgument("origin", "is cut off")
     end = offset + 1 + body[offset]

@@ -35,7 +35,7 @@ VARIABLE_RECORD_FLAG: Final = 0x80
 
 
 class PackedFlows(NamedTuple):
-    """Result of a packed flow lookup.
+    """Result of a bulk flow lookup, with the records in encoded form.
 
     `found` has one byte per key: 0 if there is no flow, otherwise the 1-based index of its origin in `origins`,
     possibly combined with `VARIABLE_RECORD_FLAG`. `batch` and `variable` contain the fixed-size and variable-length
@@ -48,8 +48,8 @@ class PackedFlows(NamedTuple):
 
 
 def parse_packed_keys(packed: bytes) -> RawArray:
-    """Validates packed keys of one address family and returns them as an array. Raises InvalidArgument that identifies
-    the invalid key."""
+    """Validates concatenated binary flow keys of one address family and returns them as an array. Raises
+    InvalidArgument that identifies the invalid key."""
     family = packed[2] if len(packed) > 2 else 0
     key_bytes = {FAMILY_V4: KEY_V4_BYTES, FAMILY_V6: KEY_V6_BYTES}.get(family)
     if key_bytes is None or len(packed) % key_bytes:
@@ -206,7 +206,7 @@ class BulkFlowLookup:
             self._collect_overflow(store, rows[is_live], positions[is_live])
 
     def _discard_overflow(self, positions: I64) -> None:
-        """Discards the variable-length records at these positions, because another origin has newer records."""
+        """Discards the variable-length records at these positions, because another datacenter has newer records."""
         for position in positions[(self._statuses[positions] & VARIABLE_RECORD_FLAG) != 0].tolist():
             del self._overflow[position]
 
@@ -226,8 +226,8 @@ class BulkFlowLookup:
             )
 
     def get_slots(self) -> tuple[NDArray[np.uint8], RawArray]:
-        """Returns the status bytes (as in `PackedFlows.found`) and one value slot per key. Only the slots of keys that
-        were found are valid."""
+        """Returns one status byte (as in `PackedFlows.found`) and one fixed-width flow value per key. Only the values
+        of keys that were found are valid."""
         return self._statuses, self._slots
 
     def iter_flows(self) -> Iterator[tuple[bytes, StoredFlow]]:

@@ -93,8 +93,8 @@ class FlowReadMixin:
             return func(self._tables, *args, **options)
 
     def get_flows(self, keys: Iterable[bytes], now_ms: int, origin: str = "") -> list[StoredFlow | None]:
-        """Returns each key's newest record across all origins, or its record in `origin`; None if it is missing or
-        expired. Also finds IPv4 flows that were stored with IPv4-mapped addresses."""
+        """Returns each key's newest flow record across all datacenters, or its record in the datacenter `origin`; None
+        if it is missing or expired. Also finds IPv4 flows that were stored with IPv4-mapped addresses."""
         plain_keys = [unmap_key(key) for key in keys]
         entries = self._get_flows(plain_keys, now_ms, origin)
         alternates = {
@@ -262,7 +262,8 @@ class FlowReadMixin:
         return self._call_locked(FlowTables.export_chunk, flow_filter, cursor, now_ms, limits.FLOW_BATCH_ROWS)
 
     def count_flow_rows(self, origin: str = "") -> int:
-        """Returns the number of rows that a full scan of an origin reads. An empty `origin` means all origins."""
+        """Returns the number of rows that a full scan of one datacenter's flows reads. An empty `origin` means all
+        datacenters."""
         return self._tables.count_used_rows(origin)
 
     def count_new_flows(self, batch: bytes) -> int:
@@ -297,7 +298,8 @@ class FlowReadMixin:
         return self._tables.size_bytes()
 
     def count_flows_by_origin(self) -> dict[str, int]:
-        """Returns the number of records per origin, excluding flows known to have ended in another datacenter."""
+        """Returns the number of flow records per origin (owning datacenter), excluding flows known to have ended in
+        another datacenter."""
         with self.lock:
             tables = self._tables
             return {

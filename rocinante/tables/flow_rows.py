@@ -1,4 +1,4 @@
-"""Row storage for the flows of one origin, written from batches and read back as encoded batches.
+"""Row storage for the flows of one origin (owning datacenter), written from batches and read back as encoded batches.
 
 If a filter specifies addresses or ports, `RowStore.search` first selects the rows whose keys contain them, and only
 those are compared with the full filter. Otherwise every row is compared."""
@@ -27,7 +27,7 @@ batch may temporarily need two rows."""
 
 
 class FlowRowStore(RowStore):
-    """Row store for the flows of one origin and one key length."""
+    """Row store for the flows of one origin (owning datacenter) and one key length."""
 
     __slots__ = ()
 
@@ -43,7 +43,7 @@ class FlowRowStore(RowStore):
         self.shortened_rows = []
 
     def put_columns(self, columns: PackedBatch) -> None:
-        """Writes the flows of a packed batch."""
+        """Writes the flows of a batch in the compressed columnar encoding."""
         self._write(native.compiled.write_packed, columns.unpack_keys(), columns.packed)
 
     def encode_batches(self, rows: I64) -> list[bytes]:
@@ -72,7 +72,7 @@ class StoredFlow(NamedTuple):
 
 
 class FlowTable:
-    """The flows of one origin, with one row store per key length."""
+    """The flows of one origin (owning datacenter), with one row store per key length."""
 
     __slots__ = ("_store_factory", "origin", "stores")
 

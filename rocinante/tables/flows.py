@@ -1,4 +1,4 @@
-"""The flow tables: one per origin, each mapping packed keys to packed values.
+"""The flow tables: one per origin (owning datacenter), each mapping binary flow keys to binary values.
 
 A batch is applied with a few dozen NumPy operations (`rows.py`) and no per-record Python code, at a cost that is
 independent of the table size. Each table has one row store per key length.
@@ -56,8 +56,8 @@ _CURSOR_VERSION: Final = 2
 
 
 class FlowTables:
-    """The flow tables of all origins. Applies the bodies of the FLOW_* commands; invalid input raises an error and
-    changes nothing."""
+    """The flow tables of all origins (owning datacenters). Applies the bodies of the FLOW_* commands; invalid input
+    raises an error and changes nothing."""
 
     def __init__(
         self, store_factory: Callable[[int], FlowRowStore] = FlowRowStore, entry: CurrentLogEntry = NO_ENTRY
@@ -76,7 +76,7 @@ class FlowTables:
         """Emptied stores whose memory has not been released yet (`StateMachine.release_memory`)."""
 
     def add_table(self, origin: str) -> FlowTable:
-        """Creates the flow table for a new origin."""
+        """Creates the flow table for a new origin (owning datacenter)."""
         table = self.tables[origin] = FlowTable(origin, self._store_factory)
         return table
 
@@ -111,7 +111,8 @@ class FlowTables:
         return sum([store.live_bytes for store in self.get_stores()])
 
     def count_used_rows(self, origin: str) -> int:
-        """Returns the number of rows that a full scan of an origin reads. An empty `origin` means all origins."""
+        """Returns the number of rows that a full scan of one datacenter's flows reads. An empty `origin` means all
+        datacenters."""
         return sum([store.used for store in self.get_stores(origin)])
 
     def get_all_stores(self) -> list[RowStore]:
@@ -134,7 +135,8 @@ class FlowTables:
         return origin, batch
 
     def check_origin_writable(self, origin: str) -> None:
-        """Raises FailedPrecondition for a linked origin, whose flows only its own datacenter may write."""
+        """Raises FailedPrecondition if the flows of `origin` are replicated from another datacenter, which alone may
+        write them."""
         if origin in self.links.imports:
             raise FailedPrecondition(f"origin: the flows of {origin} are written in that datacenter alone")
 
@@ -181,8 +183,8 @@ class FlowTables:
         return FlowChanges(FlowChangeKind.PUT, origin, raw_batch)
 
     def delete(self, body: bytes) -> tuple[int, list[FlowChanges]]:
-        """Applies a FLOW_DELETE body and returns (number of deleted records, change events). If the body has no origin,
-        deletes the keys from every origin that is not linked."""
+        """Applies a FLOW_DELETE body and returns (number of deleted records, change events). If the body names no
+        origin, deletes the keys from every flow table that is not a replica of another datacenter's."""
         origin, requested_keys = decode_delete(body)
         keys = group_by_key_length(dict.fromkeys(requested_keys))
         self.check_origin_writable(origin)
@@ -254,7 +256,7 @@ class FlowTables:
     def _end_flows(
         self, origin: str, store: RowStore, rows: I64, kind: FlowChangeKind, changes: list[FlowChanges]
     ) -> int:
-        """Deletes ended flows and also ends their older records under other origins."""
+        """Deletes ended flows and also ends their older records in the tables of other datacenters."""
         count = self.delete_rows(origin, store, rows, kind, changes)
         if count and self.links.imports:
             event = changes[-1]
@@ -266,7 +268,7 @@ class FlowTables:
         return count
 
     def end_older_records(self, origin: str, keys: RawArray, updated_ms: U64, changes: list[FlowChanges]) -> None:
-        """Ends the older records that other origins have for flows that ended under `origin`.
+        """Ends the older records that other datacenters have for flows that ended in the datacenter `origin`.
 
         Such a flow had moved to or through that origin, so other origins may still have records from before
         `updated_ms`. Lookups must no longer return them.
@@ -322,12 +324,12 @@ class FlowTables:
         return self.duplicates.remove(store, rows, self.get_stores())
 
     def mark_origin_for_sweep(self, origin: str) -> None:
-        """Marks all rows of an origin for mark-and-sweep (`RowStore.mark_all`)."""
+        """Flags all flows of one datacenter as stale for mark-and-sweep (`RowStore.mark_all`)."""
         for store in self.get_stores(origin):
             store.mark_all()
 
     def has_marked_rows(self, origin: str) -> bool:
-        """Returns whether any row of an origin is still marked as stale for mark-and-sweep."""
+        """Returns whether any flow of a datacenter is still flagged as stale for mark-and-sweep."""
         return any(store.marks is not None and bool(store.marks.any()) for store in self.get_stores(origin))
 
     def clear_marks(self, origin: str) -> None:
@@ -433,8 +435,8 @@ class FlowTables:
         return row_range, expired_count, self.get_next_cursor(row_range, origin)
 
     def scan_marked_chunk(self, cursor: bytes, origin: str, rows_max: int) -> tuple[RowRange | None, int, bytes]:
-        """Finds the next marked row and returns (row range that starts there, number of marked rows in it, next
-        cursor). The range is None if no marked rows remain."""
+        """Finds the next row that mark-and-sweep has flagged as stale, and returns (row range that starts there, number
+        of stale rows in it, next cursor). The range is None if no stale rows remain."""
         while (row_range := self.get_next_range(cursor, origin, rows_max)) is not None:
             store = self.tables[row_range.origin].stores[row_range.key_bytes]
             if store.marks is not None and store.marks[row_range.first :].any():

@@ -63,8 +63,8 @@ class ReplicaInfo(NamedTuple):
 
     @property
     def recovered_positions(self) -> tuple[EpochPosition, ...]:
-        """The positions that a source covers after recovering from this replica. An incomplete replica gets a distinct
-        epoch ID, so that other replicas at the same position are still recovered."""
+        """The version vector that a datacenter has after recovering its flows from this replica. An incomplete replica
+        gets a distinct epoch ID, so that other replicas at the same position are still recovered."""
         if self.incomplete and self.history:
             epoch, last = self.history[-1]
             return (EpochPosition(epoch ^ (crc32(self.datacenter.encode()) | 1), last),)
@@ -72,7 +72,7 @@ class ReplicaInfo(NamedTuple):
 
 
 class EpochHistory(NamedTuple):
-    """The epoch history of this datacenter's own flows."""
+    """The replication history of this datacenter's own flows, as a sequence of epochs (leader tenures)."""
 
     current: int = 0
     """ID of the current epoch, or 0 if the leader has not started it yet."""

@@ -160,7 +160,8 @@ class RowStore:
 
     @property
     def counts(self) -> tuple[int, ...]:
-        """The counters that are not stored in the arrays. Another store needs them to attach to the same arrays."""
+        """The row and index counters that are not stored in the arrays. Another store needs them to attach to the same
+        arrays."""
         return self.used, self.live, self._free.count, self.overflow_bytes, *self._index.counts
 
     @counts.setter
@@ -244,7 +245,8 @@ class RowStore:
     # --- modifications
 
     def put(self, keys: RawArray, slots: RawArray) -> None:
-        """Writes flows whose values fit in their slots. If a key occurs more than once, the last value wins."""
+        """Writes flows whose values fit in the fixed-width value array. If a key occurs more than once, the last value
+        wins."""
         self._write(native.compiled.write_values, keys, slots)
 
     def _write(self, write: Callable[..., bytes], keys: RawArray, values: object) -> I64:
@@ -304,7 +306,7 @@ class RowStore:
         return row
 
     def put_overflow(self, values: Mapping[bytes, bytes]) -> None:
-        """Writes flows whose values are too large for their slots. `values` maps keys to values."""
+        """Writes flows whose values are too large for the fixed-width value array. `values` maps keys to values."""
         prefixes = b"".join(value[: self.slot_bytes] for value in values.values())
         keys = np.frombuffer(b"".join(values), f"V{self.key_bytes}")
         rows = self._write(native.compiled.write_values, keys, np.frombuffer(prefixes, f"V{self.slot_bytes}"))
@@ -373,7 +375,7 @@ class RowStore:
         return np.flatnonzero(() if self.marks is None else self.marks[first:stop]) + first
 
     def mark_rows(self, rows: I64) -> None:
-        """Sets the mark on rows that were just written."""
+        """Flags rows that were just written as stale for mark-and-sweep."""
         if self.marks is None or len(self.marks) < self.used:
             marks = np.zeros(self.used, np.bool_)
             if self.marks is not None:
@@ -393,8 +395,8 @@ class RowStore:
             self.marks[rows[rows < len(self.marks)]] = False
 
     def _clear_row_metadata(self, rows: I64) -> None:
-        """Clears the overflow values, marks and superseded count of rows that are being overwritten or deleted. Rows
-        may be repeated."""
+        """Clears the oversized values, mark-and-sweep flags and superseded count of rows that are being overwritten or
+        deleted. Rows may be repeated."""
         self._delete_overflow(rows)
         self._unmark(rows)
         if self.superseded_count:
@@ -490,7 +492,8 @@ class RowStore:
         self._free.push(rows)
 
     def load_marks(self, first: int, marks: NDArray[np.bool_]) -> None:
-        """Loads row marks from a snapshot, starting at row `first`. Raises ValueError if they are invalid."""
+        """Loads the rows' mark-and-sweep flags from a snapshot, starting at row `first`. Raises ValueError if they are
+        invalid."""
         if self.marks is None:
             self.marks = np.zeros(self.used, np.bool_)
         marked_rows = np.flatnonzero(marks) + first
@@ -569,7 +572,7 @@ class FrozenRowView:
         )
 
     def _save_marks_and_overflow(self, rows: I64) -> None:
-        """Saves the marks and overflow values of rows that have not been saved yet."""
+        """Copies the mark-and-sweep flags and oversized values of rows that have not been copied yet."""
         store, rows = self._store, rows[self._copy_positions[rows] == 0]
         if self._marks is not None:
             in_range = rows[rows < len(self._marks)]
@@ -611,7 +614,8 @@ class FrozenRowView:
             self.read_position = stop
 
     def read_marks(self, first: int, stop: int) -> NDArray[np.bool_]:
-        """Returns a mask of the rows `first` to `stop` - 1 that were marked when the view was created."""
+        """Returns a mask of the rows `first` to `stop` - 1 that were flagged as stale for mark-and-sweep when the view
+        was created."""
         marks = np.zeros(min(stop, self.used) - first, np.bool_)
         if self._marks is not None:
             current = self._marks[first:stop]
@@ -637,7 +641,7 @@ def _allocate_zeros(rows: int, dtype: DTypeLike) -> NDArray[Any]:
 
 @cache
 def _get_timestamps_dtype(slot_bytes: int) -> np.dtype[Any]:
-    """Returns a dtype that exposes the two timestamps at the start of a slot of this size."""
+    """Returns a dtype that exposes the two timestamps at the start of a fixed-width flow value of this size."""
     names = ["deadline_ms", "updated_ms"]
     return np.dtype({"names": names, "formats": [">u8", ">u8"], "offsets": [0, 8], "itemsize": slot_bytes})
 
@@ -653,7 +657,7 @@ def find_last_occurrences(keys: RawArray) -> I64:
 
 
 def get_slot_deadlines(slots: RawArray) -> U64:
-    """Returns the deadlines stored at the start of the slots, with 0 converted to `NEVER`."""
+    """Returns the deadlines stored at the start of fixed-width flow values, with 0 converted to `NEVER`."""
     return _normalize_deadlines(_view_timestamps(slots)["deadline_ms"])
 
 

@@ -51,7 +51,7 @@ class _TombstoneChunk:
 
 
 class _TombstoneLog:
-    """The tombstones for one origin and key length, in log order."""
+    """The tombstones of the flows of one datacenter and key length, in log order."""
 
     __slots__ = ("_index", "_indexed_position", "chunks", "count", "discarded_chunks", "newest_ms", "since")
 
@@ -113,7 +113,7 @@ class FrozenTombstoneLog(NamedTuple):
 
 
 class Tombstones:
-    """The flow tombstones of all origins."""
+    """The tombstones of the deleted flows of all datacenters."""
 
     __slots__ = ("_logs", "ended_ms", "since")
 

@@ -81,8 +81,8 @@ async def execute_link_action(node: NodePort, local_datacenter: str, datacenter:
 async def take_over_flows(
     node: NodePort, origin: str, local_datacenter: str, clock_offset_ms: int, deadline_s: float = math.inf
 ) -> tuple[int, bool]:
-    """Makes the local datacenter the owner of the flows of `origin`. Returns the number of flows taken over, and
-    whether the takeover finished before the deadline."""
+    """Makes the local datacenter the owner of the flows of the datacenter `origin`. Returns the number of flows taken
+    over, and whether the takeover finished before the deadline."""
     return await _propose_per_row_range(
         node,
         origin,

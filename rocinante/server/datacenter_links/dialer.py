@@ -87,6 +87,8 @@ class ReplicationWaiter:
     def wait_relayed_by_hub(
         self, hub: str, origin: str, point: RemoteLogPosition, timeout_s: float
     ) -> Future[RemoteLogPosition]:
+        """Returns a future for the position in the log of `hub`, a relaying datacenter, that includes everything that
+        the datacenter `origin` wrote up to `point`."""
         return asyncio.run_coroutine_threadsafe(self._request_replication_ack(hub, origin, point, timeout_s), self.loop)
 
     async def _wait_until_replicated(self, datacenter: str, index: int, timeout_s: float) -> ReadPoint:
@@ -165,7 +167,8 @@ class ReplicationWaiter:
     async def _send_request(
         self, endpoint: str, request: pb.ReachedRequest, timeout_s: float
     ) -> RemoteLogPosition | CallFailed:
-        """Sends a `Reached` request to one node. Returns the confirmed position, or the error if the call failed."""
+        """Asks one remote node to confirm that its cluster has applied a log position (`Reached` RPC). Returns the
+        confirmed position, or the error if the call failed."""
         try:
             channel = await self._get_channel(endpoint)
             payload = await channel.unary_call(

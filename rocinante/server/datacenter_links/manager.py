@@ -83,6 +83,7 @@ class LinkManager:
     # --- thread-safe methods
 
     def views(self) -> tuple[LinkView, ...]:
+        """Returns the status of each replication link to another datacenter."""
         by_datacenter = {view.datacenter: view for view in self._views}
         peer_reports = list(self._peer_reports().values())
         if not self._is_leader and peer_reports:
@@ -104,7 +105,8 @@ class LinkManager:
         )
 
     def _apply_paused_state(self, view: LinkView) -> LinkView:
-        """Marks a link as paused if the state machine has it paused, even if its puller has not stopped yet."""
+        """Reports a replication link as paused if the state machine has it paused, even if its replication task has not
+        stopped yet."""
         import_state = self._node.state.imports.get(view.datacenter)
         if import_state is None or not import_state.paused or view.state is LinkState.PAUSED:
             return view
@@ -123,9 +125,11 @@ class LinkManager:
         return message
 
     def conflicts(self) -> KeyConflicts:
+        """Returns the recent write conflicts on keys that are replicated between datacenters."""
         return list_key_conflicts(self._node)
 
     def control(self, datacenter: str, action: LinkAction) -> Future[LinkDone]:
+        """Executes an administrative action, such as pause or resume, on the replication link from `datacenter`."""
         self._check_datacenter(datacenter)
         loop = self._replication_waiter.loop
         return asyncio.run_coroutine_threadsafe(
@@ -206,8 +210,8 @@ class LinkManager:
             self._reconcile_pullers()
 
     def _reconcile_pullers(self) -> None:
-        """Ensures that one puller runs for each configured datacenter. A running puller is kept if its source has not
-        changed."""
+        """Ensures that one inbound replication task runs for each configured datacenter. A running task is kept if its
+        source has not changed."""
         config = self._config
         sources = {remote.name: self._get_source_datacenter(remote) for remote in config.datacenters}
         for name, running in list(self._running_pullers.items()):

@@ -117,7 +117,7 @@ class FlowRecovery:
     async def _pull_replica(
         self, config: ClusterConfig, source: DatacenterConfig, *, with_keys: bool = False
     ) -> InboundLinkMetrics | None:
-        """Pulls a remote replica of the local flows into a temporary origin, to be merged afterward. Returns the
+        """Pulls a remote replica of the local flows into a temporary flow table, to be merged afterward. Returns the
         metrics of the transfer, or None if it failed."""
         puller, temporary_origin = (
             self._pullers.get(source.name),
@@ -172,8 +172,8 @@ class FlowRecovery:
         return True
 
     async def _remove_temporary_origins(self, local_datacenter: str, recovered: Iterable[ReplicaInfo]) -> None:
-        """Cleans up the temporary origins that hold pulled replicas during recovery. Takes over the flows of replicas
-        whose log position is unknown, and discards incomplete transfers of outdated replicas."""
+        """Cleans up the temporary flow tables that hold pulled replicas during recovery. Takes over the flows of
+        replicas whose log position is unknown, and discards incomplete transfers of outdated replicas."""
         node = self._node
         has_recovered = any(replica.history for replica in recovered)
         for temporary_origin, import_state in node.state.imports.items():

@@ -1,4 +1,4 @@
-"""Replicates the flows of one origin into this cluster's log. Runs on the leader.
+"""Replicates the flows of one remote datacenter into this cluster's log. Runs on the leader.
 
 The puller converts messages from a node of the source cluster into commands. Each command carries the source log
 position that it expects in the state machine, and the position after it. Several commands are in flight at a time, and
@@ -134,7 +134,7 @@ class StreamFailureCounter:
 
 
 class LinkPuller:
-    """Replicates the flows of one origin from a source datacenter into this cluster's log.
+    """Replicates the flows that one datacenter owns from a source datacenter into this cluster's log.
 
     `run` replicates continuously until it is canceled because this node has lost leadership. `run_full_sync_once`
     performs a single full sync and stores the flows under `temporary_origin`."""
@@ -222,8 +222,8 @@ class LinkPuller:
         self.metrics.set_state(state, problem)
 
     async def run_full_sync_once(self, *, with_keys: bool = False) -> bool:
-        """Performs a single full sync of the origin's flows. Returns whether the source datacenter responded at all,
-        even if it sent no flow table or rejected the request."""
+        """Performs a single full sync of the replicated flow table. Returns whether the source datacenter responded at
+        all, even if it sent no flow table or rejected the request."""
         self._with_keys = with_keys
         for endpoint in self._endpoints:
             result = await self._run_stream(endpoint)

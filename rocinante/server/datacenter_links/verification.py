@@ -1,5 +1,5 @@
-"""Anti-entropy for links: compares the replica of an origin with its source in the background and repairs any
-difference.
+"""Anti-entropy for datacenter replication: compares the replica of a datacenter's flows with its source in the
+background and repairs any difference.
 
 The subscriber requests a checkpoint. The source freezes its flows and marks that position in the stream, and the
 subscriber freezes its replica once it has applied the stream up to the mark. Both compute a digest
@@ -39,7 +39,8 @@ class ReplicaVerifier:
         self._source_digest: Sequence[int] = ()
 
     def should_request_checkpoint(self, interval_s: float) -> bool:
-        """Returns whether the puller should request a verification checkpoint now."""
+        """Returns whether to ask the source datacenter now for a checkpoint at which both sides compute a digest of the
+        flows."""
         elapsed_s = self._monotonic() - self._last_check_s
         if (
             self._is_requested

@@ -75,8 +75,8 @@ _ImportedChange = ParsedFlowBatch | _ImportedDeletions | ReplicatedKeyFrame | St
 
 
 class LinkImportResult(NamedTuple):
-    """The result of a LINK_IMPORT command. If the link was not at the expected position, nothing changed and
-    `is_applied` is False."""
+    """The result of applying changes replicated from another datacenter (LINK_IMPORT). If the replication position was
+    not the expected one, nothing changed and `is_applied` is False."""
 
     is_applied: bool = False
     records: int = 0
@@ -87,8 +87,8 @@ class LinkImportResult(NamedTuple):
 
 
 def apply_link_import(state: ReplicatedState, body: memoryview) -> LinkImportResult:
-    """Applies a LINK_IMPORT command, which carries changes from a linked origin. Raises InvalidArgument or
-    ResourceExhausted."""
+    """Applies a LINK_IMPORT command, which carries changes replicated from another datacenter. Raises InvalidArgument
+    or ResourceExhausted."""
     command = decode_link_import(body, causal_links=state.cluster_version.causal_links)
     tables, links, origin = state.tables, state.tables.links, command.origin
     old_link = links.imports.get(origin, LinkImportState())
@@ -208,8 +208,8 @@ def _without_new_flows(tables: FlowTables, origin: str, batch: ParsedFlowBatch) 
 
 
 def _without_older_records(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> ParsedFlowBatch | None:
-    """Filters out the records of a recovering source that are older than the records in this replica, which the source
-    has not seen yet."""
+    """Filters out the flow records that are older than those in the local replica. They come from a source datacenter
+    that is recovering lost data and has not seen the newer records yet."""
 
     def mask_current_records(keys: RawArray, updated_ms: RawArray) -> RawArray:
         store, current = tables.get_store(origin, keys.dtype.itemsize), np.ones(len(keys), np.bool_)
@@ -235,8 +235,8 @@ def _filter_batch(batch: ParsedFlowBatch, select: Callable[[RawArray, RawArray],
 
 
 def apply_link_sweep(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChanges]]:
-    """Applies a LINK_SWEEP command, which deletes the stale (still marked) flow rows in a range after a full sync.
-    Returns (number of deleted records, changes)."""
+    """Applies a LINK_SWEEP command, which deletes the replicated flows in a row range that the last full sync did not
+    include (mark-and-sweep). Returns (number of deleted records, change events)."""
     rows = decode_final_row_range(body)
     imported, changes = tables.links.imports.get(rows.origin), list[FlowChanges]()
     store = tables.get_store(rows.origin, rows.key_bytes)
@@ -250,8 +250,8 @@ def apply_link_sweep(tables: FlowTables, body: bytes | memoryview) -> tuple[int,
 
 
 def finish_completed_sweeps(tables: FlowTables) -> None:
-    """Clears the `sweeping` flag of each datacenter link that has no marked rows left. Runs after every log entry,
-    because any command can remove the last mark."""
+    """Clears the `sweeping` flag of each datacenter link that has no stale flows left to delete after a full sync. Runs
+    after every log entry, because any command can remove the last stale flow."""
     links = tables.links
     for origin, imported in links.imports.items():
         if imported.sweeping and not tables.has_marked_rows(origin):
@@ -288,8 +288,9 @@ def apply_link_set(tables: FlowTables, body: memoryview) -> int:
 
 
 def apply_link_takeover(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChanges]]:
-    """Applies a LINK_TAKE command, which moves another origin's flows in a row range to the local origin. A flow is
-    skipped if its local record is at least as recent. Returns (number of moved records, changes)."""
+    """Applies a LINK_TAKE command, which transfers ownership of another datacenter's flows in a row range to the local
+    datacenter. A flow is skipped if its local record is at least as recent. Returns (number of moved records, change
+    events)."""
     rows, local_origin, deadline_shift_ms = decode_link_takeover(body)
     tables.check_origin_writable(local_origin)
     store, changes = tables.get_store(rows.origin, rows.key_bytes), list[FlowChanges]()
@@ -385,8 +386,8 @@ def _apply_deletions(
 
 
 def _write_imported_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatch, changes: list[FlowChanges]) -> None:
-    """Writes an imported batch unchanged. If a record is older than the time at which its flow was marked `OVER`, the
-    row is marked `OVER` again afterward."""
+    """Writes a flow batch from another datacenter unchanged. If a record is older than the time at which its flow
+    ended, the row is flagged as ended again afterward."""
     ended_rows: list[tuple[RowStore, I64, U64]] = []
     for keys in iter_batch_keys(batch):
         store = tables.get_store(origin, keys.dtype.itemsize)
@@ -408,7 +409,8 @@ def _write_imported_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatc
 
 
 def _has_current_local_record(tables: FlowTables, local_origin: str, keys: RawArray, updated_ms: U64) -> RawArray:
-    """Returns a mask of the records for which the local origin has a record that is at least as recent."""
+    """Returns a mask of the flow records for which the local datacenter has its own record that is at least as
+    recent."""
     is_current = np.zeros(len(keys), np.bool_)
     store = tables.get_store(local_origin, keys.dtype.itemsize)
     if store is not None:
@@ -421,8 +423,9 @@ def _has_current_local_record(tables: FlowTables, local_origin: str, keys: RawAr
 def build_shifted_batches(
     store: RowStore, rows: I64, timestamp_shift_ms: int, deadline_shift_ms: int
 ) -> list[ParsedFlowBatch]:
-    """Encodes rows as batches to write to the local origin. Timestamps are advanced by `timestamp_shift_ms`. Deadlines
-    are advanced by `deadline_shift_ms`, the difference between the cluster time and the origin's time."""
+    """Encodes flow rows as batches to write to the local datacenter's table. Timestamps are advanced by
+    `timestamp_shift_ms`. Deadlines are advanced by `deadline_shift_ms`, the clock offset between this cluster and the
+    flows' datacenter."""
     parts = (rows[start : start + _TAKEOVER_BATCH_RECORDS] for start in range(0, len(rows), _TAKEOVER_BATCH_RECORDS))
     return [
         parse_batch(batch)

@@ -108,7 +108,8 @@ class LinkSetAction(IntEnum):
 
 
 class FlowExportChunk(NamedTuple):
-    """One chunk of an origin's flow table, exported to another datacenter. An empty `cursor` marks the last chunk."""
+    """One chunk of a datacenter's flow table, exported to another datacenter. An empty `cursor` indicates the last
+    chunk."""
 
     index: int  # type: ignore[assignment]  # shadows tuple.index, which is not used
     """The applied log index at which the flows were read."""
@@ -120,7 +121,7 @@ class FlowExportChunk(NamedTuple):
 
 
 class LinkImportCommand(NamedTuple):
-    """The decoded body of a LINK_IMPORT command."""
+    """A decoded LINK_IMPORT command, which carries changes replicated from another datacenter."""
 
     origin: str
     source: str
@@ -202,18 +203,19 @@ def _is_valid_batch(batch: memoryview) -> bool:
 
 
 def encode_ended_flows_change(key_bytes: int, keys: bytes, updated_ms: bytes) -> bytes:
-    """Encodes an OVER change, which ends the older records of these flows in all origins."""
+    """Encodes a replication message that tells other datacenters that these flows have ended, so that they end all
+    older records of them."""
     return _encode_deletions(OVER_KIND, key_bytes, keys, updated_ms)
 
 
 def encode_key_changes(frames: Iterable[ReplicatedKeyFrame]) -> bytes:
-    """Encodes writes to replicated keys as KEYS changes."""
+    """Encodes writes to replicated keys for the replication stream between datacenters."""
     contents = map(encode_key_frame, frames)
     return b"".join([_CHANGE_HEADER.pack(KEYS_KIND, len(content)) + content for content in contents])
 
 
 def encode_stick_changes(changes: Iterable[StickTableChange]) -> bytes:
-    """Encodes stick table writes as STICKS changes."""
+    """Encodes stick table writes for the replication stream between datacenters."""
     contents = map(encode_change, changes)
     return b"".join([_CHANGE_HEADER.pack(STICKS_KIND, len(content)) + content for content in contents])
 
@@ -235,8 +237,8 @@ def encode_link_import(
     changes: bytes,
     source_state: LinkSourceState | None = None,
 ) -> bytes:
-    """Encodes the body of a LINK_IMPORT command. The command returns 1, or 0 if the link was not at the expected
-    position."""
+    """Encodes the body of a LINK_IMPORT command, which applies changes from another datacenter. The command returns 1,
+    or 0 if the replication position was not the expected one."""
     fixed = _IMPORT_LAYOUT.pack(
         *expected_position, *next_position, source_ms, local_ms, flags | _HAS_SOURCE_STATE * bool(source_state)
     )
@@ -247,34 +249,38 @@ def encode_link_import(
 
 
 def encode_incarnation(incarnation: int) -> bytes:
-    """Encodes the body of a LINK_INCARNATION command: `u64 incarnation`. The command has no effect if the cluster
-    already has an incarnation."""
+    """Encodes the body of a LINK_INCARNATION command, which assigns the ID by which other datacenters identify this
+    cluster: `u64 incarnation`. The command has no effect if the cluster already has one."""
     return _U64.pack(incarnation)
 
 
 def encode_link_set(origin: str, action: LinkSetAction) -> bytes:
-    """Encodes the body of a LINK_SET command: `u8 action | u8 length | origin`."""
+    """Encodes the body of a LINK_SET command, which pauses, resumes, resyncs or removes a replication link: `u8 action
+    | u8 length | origin`."""
     return bytes((action,)) + encode_origin(origin)
 
 
 def encode_link_keys(local_datacenter: str, prefixes: Iterable[bytes]) -> bytes:
-    """Encodes the body of a LINK_KEYS command: `u8 length | local datacenter | (u16 length | prefix)…`. The prefixes
-    must be sorted, and none may start with another."""
+    """Encodes the body of a LINK_KEYS command, which sets the key prefixes replicated between datacenters: `u8 length |
+    local datacenter | (u16 length | prefix)…`. The prefixes must be sorted, and none may start with another."""
     return encode_origin(local_datacenter) + b"".join(map(encode_prefixed_bytes, prefixes))
 
 
 def encode_link_time(now_ms: int) -> bytes:
-    """Encodes the body of a LINK_TIME command: `u64 now_ms`."""
+    """Encodes the body of a LINK_TIME command, which advances the clock that timestamps writes to replicated keys: `u64
+    now_ms`."""
     return _U64.pack(now_ms)
 
 
 def encode_link_sweep(rows: RowRange) -> bytes:
-    """Encodes the body of a LINK_SWEEP command, which is a row range."""
+    """Encodes the body of a LINK_SWEEP command: the row range in which to delete the flows that the last full sync did
+    not include."""
     return encode_row_range(rows)
 
 
 def encode_link_takeover(rows: RowRange, local_origin: str, deadline_shift_ms: int = 0) -> bytes:
-    """Encodes the body of a LINK_TAKE command: `row range | u8 length | local origin | u64 deadline shift (ms)`.
+    """Encodes the body of a LINK_TAKE command, which takes over another datacenter's flows: `row range | u8 length |
+    local origin | u64 deadline shift (ms)`.
 
     `deadline_shift_ms` is how far the cluster time is ahead of the origin's `Links.get_origin_time_ms`. Deadlines are
     advanced by it, so that no flow expires early."""

@@ -1,4 +1,4 @@
-"""Computes the digest used to compare a replica of an origin's flows with its source.
+"""Computes the digest used to compare a replica of a datacenter's flows with its source.
 
 Both sides freeze the origin's rows at the same link position, and hash them while writes continue. Row numbers differ
 between the two sides, so the digest is a sum of hashes for each of `BUCKETS` key buckets. Each side expires flows
@@ -27,8 +27,8 @@ _HASH_MULTIPLIERS: Final[U64] = np.arange(1, 64, 2, dtype=np.uint64) * np.uint64
 
 
 class FlowDigest:
-    """An incrementally computed digest of an origin's frozen flow rows. Call `compute`, or call `step` until it returns
-    False, and always call `close`."""
+    """An incrementally computed digest of a point-in-time view of one datacenter's flows. Call `compute`, or call
+    `step` until it returns False, and always call `close`."""
 
     def __init__(
         self, stores: Sequence[RowStore], index: int, after_ms: int, lock: AbstractContextManager[object]

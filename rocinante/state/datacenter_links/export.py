@@ -88,23 +88,23 @@ class LinkExportReads:
 
     @property
     def imports(self) -> Mapping[str, LinkImportState]:
-        """The current state of each linked origin, as an immutable mapping. Does not take the lock."""
+        """The state of replication from each remote datacenter, as an immutable mapping. Does not take the lock."""
         return self._state.tables.links.imports
 
     @property
     def links(self) -> LinkRegistry:
-        """The state of all links, including this node's local settings."""
+        """The state of all replication links between datacenters, including this node's local settings."""
         return self._state.tables.links
 
     def link_position(self, origin: str) -> tuple[int, LinkPosition]:
-        """Returns this cluster's applied log index, and the position up to which a linked origin's changes have been
-        imported."""
+        """Returns this cluster's applied log index, and the position up to which a remote datacenter's changes have
+        been imported."""
         with self.lock:
             return self._state.index, self.imports.get(origin, LinkImportState()).link_position
 
     def describe_replica(self, origin: str) -> ReplicaInfo:
-        """Describes this cluster's replica of an origin. A replica received through a hub has no position in the
-        origin's log."""
+        """Describes this cluster's replica of another datacenter's flows. A replica relayed through a third datacenter
+        has no position in the owning datacenter's log."""
         imported = self.imports.get(origin)
         return imported.replica_info if imported is not None and imported.source == origin else ReplicaInfo()
 
@@ -183,15 +183,18 @@ class LinkExportReads:
     # --- Flows
 
     def origin_now_ms(self, origin: str, now_ms: int) -> int:
-        """Returns the time against which an origin's flow deadlines are checked. `now_ms` is the local cluster time."""
+        """Returns the time against which the deadlines of a datacenter's flows are checked. `now_ms` is the local
+        cluster time."""
         return self._state.tables.links.get_origin_time_ms(origin, now_ms)
 
     def has_origin_time(self, origin: str) -> bool:
-        """Returns whether a linked origin has reported its time, which `origin_now_ms` then uses."""
+        """Returns whether a remote datacenter has reported its clock, which is then used to expire its flows
+        (`origin_now_ms`)."""
         return self.imports.get(origin, LinkImportState()).source_ms != 0
 
     def required_import_index(self, origin: str, index: int) -> int:
-        """Returns the log index that a link must have imported to contain an origin's changes as of `index`.
+        """Returns the log index up to which a replica must have been replicated to contain a datacenter's flow changes
+        as of `index`.
 
         A link reports its progress with each change, but otherwise only periodically. If nothing has changed recently,
         the result is therefore the index of the last change."""
@@ -203,9 +206,9 @@ class LinkExportReads:
         return min(index, changed) if is_applied and changed else index
 
     def next_marked_rows(self, origin: str, cursor: bytes = b"") -> RemovalScanPage:
-        """Returns the next row range with stale (marked) flows for a LINK_SWEEP command, while
-        `LinkImportState.sweeping` is set. The range is None if no marked rows remain. Raises InvalidArgument for an
-        invalid cursor."""
+        """Returns the next row range with stale flows, which the last full sync did not include, for deletion by a
+        LINK_SWEEP command while `LinkImportState.sweeping` is set. The range is None if no stale rows remain. Raises
+        InvalidArgument for an invalid cursor."""
         with self.lock:
             tables = self._state.tables
             if origin not in tables.links.imports or not tables.links.imports[origin].sweeping:
@@ -213,15 +216,15 @@ class LinkExportReads:
             return RemovalScanPage(*tables.scan_marked_chunk(cursor, origin, limits.EXPIRE_ROWS))
 
     def has_changes_since(self, origin: str, since: int) -> bool:
-        """Returns whether `export_flow_chunk` and `export_stick_chunk` can provide an origin's changes since this log
-        index."""
+        """Returns whether a datacenter's changes since this log index can be exported incrementally by
+        `export_flow_chunk` and `export_stick_chunk`."""
         with self.lock:
             state = self._state
             return since <= state.index and state.tables.tombstones.is_complete_since(origin, since, state.index)
 
     def export_flow_chunk(self, origin: str, cursor: bytes = b"", now_ms: int = 0, since: int = 0) -> FlowExportChunk:
-        """Exports the next chunk of an origin's flows as encoded changes, with at most `FLOW_BATCH_ROWS` records and
-        about 1 MiB.
+        """Exports the next chunk of one datacenter's flows as encoded changes, with at most `FLOW_BATCH_ROWS` records
+        and about 1 MiB.
 
         `now_ms` is the local cluster time, or 0 for the time of the last CLOCK command. With `since`, only flows that
         changed after that log index are exported, followed by the flows removed since then.
@@ -294,7 +297,7 @@ class LinkExportReads:
         return FlowExportChunk(index, self._state.now_ms, *encode_link_flow_changes(puts), cursor)
 
     def flow_row_ranges(self, origin: str) -> list[RowRange]:
-        """Splits an origin's rows into ranges that are small enough for one command each."""
+        """Splits the rows of one datacenter's flow table into ranges that are small enough for one command each."""
         with self.lock:
             sizes = [(store.key_bytes, store.used) for store in self._state.tables.get_stores(origin)]
         step = limits.EXPIRE_ROWS
@@ -330,8 +333,9 @@ class LinkExportReads:
 
 
 def _encode_ended_flow_change(tables: FlowTables, origin: str, keys: RawArray, ended_ms: RawArray) -> tuple[bytes, int]:
-    """Encodes an OVER change for an origin's stream. Flows that are still live in another origin are left to that
-    origin's stream, so that no subscriber ends a record before it has the replacement."""
+    """Encodes an ended-flows message for the replication stream of one datacenter's flows. Flows that are still live
+    under another datacenter are left to that datacenter's stream, so that no subscriber ends a record before it has the
+    replacement."""
     others = [store for table in tables.select_tables("") if table.origin != origin for store in table.stores.values()]
     is_ended = ~contains_keys(others, keys)
     if not is_ended.any():
@@ -344,8 +348,8 @@ def _encode_ended_flow_change(tables: FlowTables, origin: str, keys: RawArray, e
 def _export_ended_flows_chunk(
     tables: FlowTables, origin: str, cursor: bytes, since: int, index: int
 ) -> tuple[bytes, int, bytes]:
-    """Exports the next chunk of `OVER` rows (ended flows) of all origins, from at most `FLOW_BATCH_ROWS` rows. Returns
-    (changes, number of records, cursor)."""
+    """Exports the next chunk of ended flows of all datacenters, from at most `FLOW_BATCH_ROWS` rows. Returns (changes,
+    number of records, cursor)."""
     while (row_range := tables.get_next_range(cursor, "", limits.FLOW_BATCH_ROWS)) is not None:
         store = tables.tables[row_range.origin].stores[row_range.key_bytes]
         rows = (
@@ -403,7 +407,7 @@ def _build_delete_changes(origin: str, key_bytes: int, keys: RawArray, updated_m
 
 def _truncate_to_chunk(store: RowStore, rows: I64, stop: int) -> tuple[I64, int]:
     """Truncates `rows` to one export chunk, and returns them with the row at which to continue. A chunk has at most
-    `FLOW_BATCH_ROWS` rows and about `EXPORT_OVERFLOW_BYTES` of values stored outside the slots."""
+    `FLOW_BATCH_ROWS` rows and about `EXPORT_OVERFLOW_BYTES` of variable-length values."""
     if len(rows) > limits.FLOW_BATCH_ROWS:
         rows = rows[: limits.FLOW_BATCH_ROWS]
         stop = int(rows[-1]) + 1

@@ -74,8 +74,8 @@ def encode_link_recover(
 
 
 def init_link_history(state: ReplicatedState, index: int) -> None:
-    """Initializes the link history on the upgrade to cluster version 5. The existing log becomes the first epoch, and
-    each replica's position is converted to an epoch position."""
+    """Initializes the replication history on the upgrade to cluster version 5. The existing log becomes the first epoch
+    (leader tenure), and each replica's position is converted to an (epoch, index) pair."""
     links = state.tables.links
     links.history = links.history._replace(current=links.incarnation)
     end_log_epoch(state, index)
@@ -85,8 +85,8 @@ def init_link_history(state: ReplicatedState, index: int) -> None:
 
 
 def start_log_epoch(state: ReplicatedState, body: memoryview) -> int:
-    """Applies a LINK_EPOCH command, which starts a log epoch unless the current term already has one. Returns 1 if it
-    started one, otherwise 0."""
+    """Applies a LINK_EPOCH command, which starts a new epoch (leader tenure) in the replication history unless the
+    current Raft term already has one. Returns 1 if it started one, otherwise 0."""
     epoch_id, links = decode_incarnation(body), state.tables.links
     if links.history.current:
         return 0
@@ -95,7 +95,7 @@ def start_log_epoch(state: ReplicatedState, body: memoryview) -> int:
 
 
 def end_log_epoch(state: ReplicatedState, last_index: int) -> None:
-    """Closes the current log epoch at `last_index`."""
+    """Closes the current epoch (leader tenure) of the replication history at log index `last_index`."""
     links = state.tables.links
     if links.history.current:
         ended = Epoch(
@@ -105,8 +105,8 @@ def end_log_epoch(state: ReplicatedState, last_index: int) -> None:
 
 
 def apply_link_rewind(state: ReplicatedState, body: memoryview) -> int:
-    """Applies a LINK_REWIND command, which assigns a new incarnation if a replica shows that this cluster's log was
-    rewound. Returns 1 if it did, otherwise 0.
+    """Applies a LINK_REWIND command, which assigns this cluster a new ID (incarnation) if a remote replica shows that
+    its log was rolled back. Returns 1 if it did, otherwise 0.
 
     The old incarnation cannot be kept, because the lost part of the log already used its positions and key write
     numbers."""
@@ -235,9 +235,9 @@ def _local_record_wins(
 
 
 def _add_ended_tombstones(tables: FlowTables, local_origin: str, replica_store: RowStore, ended: I64) -> None:
-    """Adds local tombstones for the replica's flows that ended during its transfer. If they were merely missing from
-    the next full sync, subscribers would expose an older record from another origin until that origin's deletion
-    arrived."""
+    """Adds local tombstones for the flows that ended while their replica was being transferred. If they were merely
+    missing from the next full sync, subscribers would expose another datacenter's older record until that datacenter's
+    deletion arrived."""
     ended = ended[~contains_keys(tables.get_stores(local_origin), replica_store.keys[ended])]
     if ended.size and tables.entry.change_index is not None:
         flows = sum(

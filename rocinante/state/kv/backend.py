@@ -84,7 +84,7 @@ class KeyBackend:
 
     @property
     def flushed_revision(self) -> int:
-        """Returns the revision up to which all changes have been flushed to the base store."""
+        """Returns the revision up to which all key changes have been flushed to the underlying store."""
         return 1
 
     @property

@@ -25,15 +25,16 @@ _MERGE_BATCH_KEYS: Final = 128
 
 
 class BlockKeyCounts(NamedTuple):
-    """Number of live keys in each block of the keyspace. A block extends from its start key up to, but not including,
-    the next block's start key."""
+    """Number of live keys in each block (contiguous key range) of the keyspace. A block extends from its start key up
+    to, but not including, the next block's start key."""
 
     start_keys: list[bytes]
     key_counts: list[int]
 
 
 def split_into_blocks(keys: Sequence[bytes]) -> BlockKeyCounts:
-    """Splits sorted live keys into blocks. Accesses only one key per block."""
+    """Partitions sorted live keys into blocks (contiguous key ranges) for range counting. Accesses only one key per
+    block."""
     step = constants.KV_BLOCK_KEYS // 2
     starts = range(0, len(keys), step)
     return BlockKeyCounts([keys[index] for index in starts], [min(step, len(keys) - index) for index in starts])
@@ -117,7 +118,7 @@ class KeyIndex:
         return version_at(versions, revision)
 
     def get_block_counts(self) -> BlockKeyCounts:
-        """Returns the number of live keys per block. Accesses only one key per block."""
+        """Returns the number of live keys per block (contiguous key range). Accesses only one key per block."""
         return split_into_blocks(self.live)
 
     def count_changes(self, changes: Sequence[VersionChange], sign: int = 1) -> None:
@@ -267,8 +268,8 @@ class RecentKeyIndex(KeyIndex):
 
 
 class BlockKeyCounter:
-    """Counts the keys in a range without a full scan, by tracking the number of live keys in each block of the
-    keyspace.
+    """Counts the keys in a range without a full scan, by partitioning the keyspace into contiguous blocks and tracking
+    the number of live keys in each.
 
     A block holds up to `KV_BLOCK_KEYS` keys. The count for a range is the sum over its blocks, so the caller has to
     scan only the first and last block."""
@@ -298,7 +299,7 @@ class BlockKeyCounter:
                 self.adjust_counts(keys, delta)
 
     def adjust_counts(self, keys: Sequence[bytes], sign: int) -> None:
-        """Updates the block counts for sorted keys that were created (`sign` 1) or deleted (`sign` -1)."""
+        """Updates the per-range key counts for sorted keys that were created (`sign` 1) or deleted (`sign` -1)."""
         start = 0
         while start < len(keys):
             index = bisect_right(self._start_keys, keys[start]) - 1
@@ -324,7 +325,7 @@ class BlockKeyCounter:
     # --- splitting and merging blocks
 
     def pop_oversized_block(self) -> KeySpan | None:
-        """Returns the range of a block that has too many keys and must be split, or None if there is none."""
+        """Returns a block (contiguous key range) that has too many keys and must be split, or None if there is none."""
         while self._oversized:
             start_key = self._oversized.pop()
             index = bisect_left(self._start_keys, start_key)
@@ -337,7 +338,8 @@ class BlockKeyCounter:
         return None
 
     def split_block(self, block: KeySpan, keys: Sequence[bytes]) -> None:
-        """Splits an oversized block. `keys` must be all of its live keys, in order."""
+        """Splits a block (contiguous key range) that has too many keys. `keys` must be all of its live keys, in
+        order."""
         index = bisect_right(self._start_keys, block.start) - 1 if block.start != b"\0" else 0
         step = constants.KV_BLOCK_KEYS // 2
         starts = range(0, len(keys), step)
@@ -346,8 +348,8 @@ class BlockKeyCounter:
         self._key_counts[index : index + 1] = [len(keys[start : start + step]) for start in starts] or [0]
 
     def merge_sparse_blocks(self) -> None:
-        """Merges adjacent blocks if most blocks have few keys. Afterward, any two adjacent blocks together hold more
-        than half a block, so repeated calls have no work to do."""
+        """Merges adjacent blocks (contiguous key ranges) if most have few keys. Afterward, any two adjacent blocks
+        together hold more than half the keys of a full block, so repeated calls have no work to do."""
         if self._total * _SPARSE_DIVISOR >= len(self._start_keys) * constants.KV_BLOCK_KEYS:
             return
         start_keys, merged = self._start_keys[:1], self._key_counts[:1]
@@ -362,8 +364,9 @@ class BlockKeyCounter:
     # --- counting
 
     def count_blocks(self, span: KeySpan) -> tuple[int, KeySpan, list[KeySpan]]:
-        """Returns the number of keys in all blocks that overlap `span`, the range that these blocks cover, and the
-        parts of that range outside `span`. The caller counts the keys in those parts and subtracts them."""
+        """Returns the number of keys in all blocks (precounted key ranges) that overlap `span`, the range that these
+        blocks cover, and the parts of that range outside `span`. The caller counts the keys in those parts and
+        subtracts them."""
         if span.end != FROM_KEY and span.end <= span.start:
             return 0, span, []
         first = bisect_right(self._start_keys, span.start) - 1

@@ -50,13 +50,13 @@ class PendingDeletion(Protocol):
         """Returns the parts of `span` that may contain keys outside this deletion."""
 
     def count_hidden(self, span: KeySpan) -> int:
-        """Returns the number of hidden keys inside the ranges that `visible_spans` returns for `span`."""
+        """Returns the number of logically deleted keys inside the ranges that `visible_spans` returns for `span`."""
 
     def read_chunk(
         self, backend: KeyBackend, revision: int, keys_max: int, lock: StateLock
     ) -> tuple[list[VersionPair], PendingDeletion | None]:
-        """Returns the first hidden keys with their versions at `revision`, and the remainder of the deletion. Values
-        may be `UNREAD`."""
+        """Returns the first logically deleted keys with their versions at `revision`, and the remainder of the
+        deletion. Values may be `UNREAD`."""
 
 
 class PendingRangeDeletion(NamedTuple):
@@ -142,7 +142,8 @@ class DeferredDeletion:
     `KeyBackend` needed for the current state."""
 
     def __init__(self, base: KeyBackend | DeferredDeletion, revision: int) -> None:
-        """Initializes the layer. `base` must not contain any change of `revision` yet."""
+        """Initializes the deferred deletion. `base`, the underlying key backend, must not contain any change of
+        `revision` yet."""
         self.base = base
         self.changes_count = 0
         """Total number of changes in the revision."""
@@ -167,7 +168,7 @@ class DeferredDeletion:
 
     @property
     def hidden_range_count(self) -> int:
-        """Returns the number of hidden ranges that reads must skip."""
+        """Returns the number of logically deleted key ranges that reads must skip."""
         return len(self._hidden)
 
     @property
@@ -261,8 +262,8 @@ class DeferredDeletion:
         return upper_bound - self._count_hidden(span) + len(self._overlay.index)
 
     def get_deleted_version(self, key: bytes) -> Version | None:
-        """Returns the version of `key` that this revision deleted, or None if the key is not hidden. Its value may be
-        `UNREAD`."""
+        """Returns the version of `key` that this revision deleted, or None if the key is not awaiting removal. Its
+        value may be `UNREAD`."""
         return self.base.get_latest_many([key], skip_values=True)[0] if self._is_hidden(key) else None
 
     def count_deleted(self, span: KeySpan) -> int:
@@ -283,8 +284,8 @@ class DeferredDeletion:
 
     @property
     def pending_changes(self) -> list[VersionChange]:
-        """Returns the changes of this revision that have not been applied to `base` yet, excluding the deferred
-        deletions."""
+        """Returns the changes of this revision that have not been applied to the underlying backend yet, excluding the
+        deferred deletions."""
         return [change for part in self._parts if isinstance(part, list) for change in part]
 
     def _is_hidden(self, key: bytes) -> bool:
@@ -298,7 +299,7 @@ class DeferredDeletion:
         return parts
 
     def _count_hidden(self, span: KeySpan) -> int:
-        """Returns the number of hidden keys inside the ranges that `_visible_spans` returns for `span`."""
+        """Returns the number of logically deleted keys inside the ranges that `_visible_spans` returns for `span`."""
         return sum([hidden.count_hidden(span) for hidden in self._hidden])
 
     # --- writing
@@ -321,8 +322,8 @@ class DeferredDeletion:
         self._hidden = tuple([part for part in parts if not isinstance(part, list)])
 
     def extend(self, changes: list[VersionChange]) -> None:
-        """Buffers changes. Those of this revision are applied to `base` in order with its deletions, and those of later
-        revisions afterward."""
+        """Buffers key changes. Those of the deletion's revision are applied to the underlying backend in order with its
+        deletions, and those of later revisions afterward."""
         self._overlay.extend(changes)
         if changes[0].version.main == self.revision:
             self._parts += (changes,)
@@ -335,11 +336,12 @@ class DeferredDeletion:
 
     def rollback(self, changes: Sequence[VersionChange]) -> None:
         """Undoes changes of a later revision. To undo the deletion's own revision, the caller discards this layer and
-        uses `base`."""
+        uses the underlying backend."""
         self._overlay.rollback(changes)
 
     def compact(self, previous_revision: int, revision: int) -> None:
-        """Postpones a compaction until the deletion completes, because `base` still needs the deleted keys."""
+        """Postpones a compaction until the deletion completes, because the underlying backend still needs the deleted
+        keys."""
         self._compaction = (previous_revision if self._compaction is None else self._compaction[0], revision)
 
     # --- applying the deletion (`base` must not be a deferred deletion itself)
@@ -360,8 +362,8 @@ class DeferredDeletion:
         )
 
     def apply_step(self, step: DeletionStep | None, changes_max: int) -> list[VersionChange]:
-        """Applies one step between log entries and returns the deletions that it made. Does nothing if another thread
-        has already applied the step."""
+        """Removes one batch of keys between log entries and returns the deletions that it made. Does nothing if another
+        thread has already applied that batch."""
         base, parts = self.base, self._parts
         assert not isinstance(base, DeferredDeletion)
         if not parts:
@@ -386,7 +388,8 @@ class DeferredDeletion:
         return changes
 
     def _record_applied(self, base: KeyBackend, changes: list[VersionChange], rest: RevisionPart | None) -> None:
-        """Records that `changes` from the first pending part were applied, and that `rest` of it is still pending."""
+        """Records that `changes`, from the head of the queue of pending work, were applied, and that `rest` of that
+        item is still pending."""
         self.changes += changes
         later_parts = self._parts[1:]
         self._set_revision_parts((rest, *later_parts) if rest else later_parts)
@@ -394,7 +397,7 @@ class DeferredDeletion:
             base.commit(self.revision, self.changes)
 
     def _apply_later_changes(self, base: KeyBackend, changes_max: int) -> None:
-        """Applies a batch of the buffered later revisions to the base backend."""
+        """Applies a batch of the buffered later revisions to the underlying backend."""
         revisions, has_more = self._overlay.read_changes(self._applied_revision + 1, changes_max)
         for revision, changes in revisions:
             base.extend(changes)

@@ -125,7 +125,8 @@ class KvStore:
         return layer
 
     def is_in_base_backend(self, revision: int) -> bool:
-        """Returns whether `base_backend` contains all changes up to `revision`."""
+        """Returns whether all changes up to `revision` have reached the storage backend, rather than waiting behind a
+        deferred deletion."""
         return all(revision < deletion.revision for deletion in self.deferred_deletions)
 
     # --- write transaction: any number of puts and deletes, then commit or rollback

@@ -1,5 +1,5 @@
-"""In-memory overlay of key changes, indexed by key and by revision. It sits on top of a base store that holds the
-earlier versions."""
+"""In-memory overlay of key changes, indexed by key and by revision. It sits on top of the on-disk store, which holds
+the earlier versions."""
 
 from __future__ import annotations
 
@@ -112,8 +112,8 @@ class KeyOverlay:
     """In-memory store of the latest key changes. Only one thread writes to it."""
 
     def __init__(self, index: KeyIndex | None = None) -> None:
-        """Initializes the overlay. Without `index`, it has no base store and holds all keys, with every version that a
-        read may still need."""
+        """Initializes the in-memory key overlay. Without `index`, it has no on-disk store below it and holds all keys,
+        with every version that a read may still need."""
         self.index = KeyIndex() if index is None else index
         self.history = ChangeLog()
         self.size_bytes = 0

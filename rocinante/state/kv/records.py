@@ -108,8 +108,8 @@ def _next_key_prefix(name: bytes) -> bytes:
 
 
 def decode_latest_versions(items: list[Item], limit: bytes, last: bytes, keys_max: int) -> list[VersionPair]:
-    """Decodes "k" records into (key, version) pairs, taking the first record of each key whose encoded position is not
-    before `limit`. Skips the key whose encoded name is `last`."""
+    """Decodes on-disk key index records into (key, version) pairs, taking the first record of each key whose encoded
+    revision is not before `limit`. Skips the key whose encoded name is `last`."""
     return native.compiled.decode_newest_versions(items, limit, last, keys_max, Version, UNREAD)
 
 
@@ -346,7 +346,7 @@ class RecordStore:
         )
 
     def sync_revision(self, revision: int) -> None:
-        """Blocks until all changes up to `revision` are synced to disk, and records that in the sync marks."""
+        """Blocks until all changes up to `revision` are synced to disk, and records that revision as durable."""
         number = _U64.pack(revision)
         self.store.sync([(_VALUES_SYNC_MARK, number), (_INDEX_SYNC_MARK, number), (_BOTH_SYNC_MARKS, number)])
 

@@ -50,6 +50,7 @@ class KvView:
 
     @property
     def compacted(self) -> int:
+        """Returns the revision of the last compaction."""
         return self._store.compacted
 
     def resolve_revision(self, revision: int) -> int:
@@ -144,6 +145,7 @@ class PinnedKvView(KvView):
 
     @property
     def compacted(self) -> int:
+        """Returns the revision of the last compaction as seen by this view."""
         return self._compacted
 
     def close(self) -> None:

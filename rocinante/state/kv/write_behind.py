@@ -227,8 +227,8 @@ class DiskCompactor:
         return freed >= _RECLAIM_BYTES_MIN and freed >= size_bytes // _RECLAIM_DIVISOR
 
     def reclaim_space(self, block_start_keys: Sequence[bytes]) -> Iterator[None]:
-        """Incrementally frees the disk space of removed versions. `block_start_keys` has the start key of each block of
-        the keyspace."""
+        """Incrementally frees the disk space of removed versions. `block_start_keys` partitions the keyspace into
+        contiguous ranges."""
         self._reclaimed_bytes = self.freed_bytes
         return self._records.reclaim_space(
             self.compacted_revision, block_start_keys[_RECLAIM_STEP_BLOCKS::_RECLAIM_STEP_BLOCKS]

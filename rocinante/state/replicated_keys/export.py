@@ -36,7 +36,8 @@ class KeySyncChunk(NamedTuple):
 
 
 class DeletionBacklog:
-    """Queue of large deletions that are sent in small batches, interleaved with later changes.
+    """Queue of large key deletions that are sent to another datacenter in small batches, interleaved with later
+    changes.
 
     Sending them all at once would delay later changes, and would block all writers in the receiving datacenter, which
     applies each message in one step."""
@@ -68,7 +69,8 @@ def build_write_frames(
     writers: Mapping[int, str],
     backlog: DeletionBacklog,
 ) -> list[ReplicatedKeyFrame]:
-    """Builds the frames for the writes under `prefixes`. `writers` maps each writer to its datacenter.
+    """Builds the replication messages for the key writes under `prefixes`. `writers` maps the ID of each writing
+    cluster to its datacenter.
 
     Large deletions are added to `backlog` instead. The progress implied by the writes is merged into `seen`, and must
     not be sent until all earlier writes and the backlog have been sent."""
@@ -95,7 +97,8 @@ def _split_entries(entries: Sequence[ReplicatedKeyEntry]) -> Iterator[Sequence[R
 
 
 def _frame_with_entries(frame: ReplicatedKeyFrame, entries: Sequence[ReplicatedKeyEntry]) -> ReplicatedKeyFrame:
-    """Returns a copy of `frame` with the given entries and only their writers' datacenter names."""
+    """Returns a copy of a replication message with the given key writes, and only the datacenter names of the clusters
+    that wrote them."""
     names = {entry.stamp.writer: frame.names[entry.stamp.writer] for entry in entries}
     return frame._replace(entries=entries, names=names)
 

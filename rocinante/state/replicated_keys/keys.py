@@ -64,7 +64,8 @@ class WriteConflict(NamedTuple):
 
 
 class ReplicatedKeys:
-    """Replication state of the keys shared between datacenters. Stamps local writes and merges remote ones."""
+    """Replication state of the keys shared between datacenters. Assigns version stamps (a timestamp and a version
+    vector) to local writes and merges remote ones."""
 
     def __init__(self, store: KvStore) -> None:
         self._store = store
@@ -119,7 +120,8 @@ class ReplicatedKeys:
         return {writer: self.writer_datacenters[writer] for writer in writers}
 
     def init_latest_stamp_ms(self) -> None:
-        """Computes `latest_ms` from the stored stamps on upgrade to the cluster version that replicates it."""
+        """Computes `latest_ms`, the newest write timestamp of any replicated key, on upgrade to the cluster version
+        that replicates it."""
         self.latest_ms = max([prefix_state.max_stamp_ms() for prefix_state in self.prefix_states.values()], default=0)
 
     # --- prefixes (callers must complete the store's deferred deletions first)
@@ -148,7 +150,8 @@ class ReplicatedKeys:
         return next(prefix_state for prefix_state in self.prefix_states.values() if key.startswith(prefix_state.prefix))
 
     def set_writer_id(self, writer: int) -> None:
-        """Sets the cluster's incarnation as its writer ID, and reassigns its earlier writes to that ID."""
+        """Sets the ID that identifies this cluster in version vectors to its incarnation, and reassigns its earlier
+        writes to that ID."""
         self.writer_datacenters.pop(self.writer, None)
         for prefix_state in self.prefix_states.values():
             prefix_state.rename_writer(self.writer, writer)
@@ -157,7 +160,8 @@ class ReplicatedKeys:
             self.writer_datacenters[writer] = self.local_datacenter
 
     def retire_writer_id(self) -> None:
-        """Retires this cluster's writer ID so that a new cluster can start from this state.
+        """Retires the ID that identifies this cluster in version vectors, so that a new cluster can start from this
+        state.
 
         If this cluster has no incarnation yet, no other datacenter has read its writes, so they become writes of the
         new cluster."""
@@ -170,7 +174,7 @@ class ReplicatedKeys:
             self.writer_datacenters[0] = self.local_datacenter
 
     def switch_writer_after_rewind(self, writer: int, shared_writes: int) -> None:
-        """Switches to a new writer ID after the log was rewound.
+        """Switches to a new ID for this cluster in version vectors after its log was rolled back.
 
         The lost part of the log also used the sequence numbers after `shared_writes`, so local writes with those
         numbers are reassigned to the new writer."""
@@ -233,7 +237,8 @@ class ReplicatedKeys:
     def stamp_local_writes(
         self, changes: Iterable[VersionChange], now_ms: int, *, is_lease_expiry: bool = False
     ) -> None:
-        """Assigns stamps to the local writes of one revision and queues them for other datacenters.
+        """Assigns a timestamp and a version vector to each local write of one revision, and queues the writes for other
+        datacenters.
 
         `is_lease_expiry` marks the deletion of keys whose lease expired. Such a deletion is treated as being as old as
         the writes that it deletes, so it wins only over those and older writes."""
@@ -246,7 +251,8 @@ class ReplicatedKeys:
     def stamp_bulk_writes(
         self, changes: Iterable[VersionChange], deletion: DeferredDeletion | None, now_ms: int
     ) -> None:
-        """Assigns stamps to a local revision with more than `LINK_BULK_KEYS` changes.
+        """Assigns timestamps and version vectors to the writes of a local revision with more than `LINK_BULK_KEYS`
+        changes.
 
         `changes` contains everything except the deletions deferred by `deletion`, which get their stamps as its steps
         run."""
@@ -277,7 +283,8 @@ class ReplicatedKeys:
             self._bulk_deletions[deletion.revision] = bulk_deletion
 
     def _on_deletion_step(self, revision: int, changes: list[VersionChange], is_last: bool) -> None:
-        """Assigns stamps to the keys removed by one step of a deferred deletion."""
+        """Assigns timestamps and version vectors to the deletions in one batch of a large, incrementally applied
+        deletion."""
         bulk = self._bulk_deletions.get(revision)
         if bulk is not None:
             bulk.stamp_deleted_keys([change.key for change in changes])
@@ -286,8 +293,8 @@ class ReplicatedKeys:
                 del self._bulk_deletions[revision]
 
     def _get_stamp(self, prefix_state: ReplicatedPrefixState, key: bytes, *, is_live: bool) -> WriteStamp | None:
-        """Returns the stamp of the last write to `key`, which may be a deferred deletion that has not reached the key
-        yet."""
+        """Returns the timestamp and version vector of the last write to `key`, which may be a deferred deletion that
+        has not reached the key yet."""
         if not is_live and self._bulk_deletions:
             bulk = self._bulk_deletions.get(self._store.get_deletion_revision(key))
             if bulk is not None:
@@ -301,8 +308,8 @@ class ReplicatedKeys:
     def _stamp_changes(
         self, last_changes: Iterable[VersionChange], now_ms: int, parts: Mapping[bytes, BulkDeletionPart]
     ) -> list[ReplicatedKeyWrites]:
-        """Assigns a stamp to the last change of each key in a write, and returns the writes to export. For a large
-        deletion, `parts` specifies where to store the tombstones of each prefix."""
+        """Assigns a timestamp and a version vector to the last change of each key in a write, and returns the writes to
+        export. For a large deletion, `parts` specifies where to store the tombstones of each prefix."""
         entries_by_prefix: dict[bytes, list[ReplicatedKeyEntry]] = {prefix: [] for prefix in parts}
         for key, version, previous in last_changes:
             prefix_state = self._find_prefix_state(key)
@@ -335,8 +342,8 @@ class ReplicatedKeys:
     def _reissue_write(
         self, prefix_state: ReplicatedPrefixState, entry: ReplicatedKeyEntry, superseded: WriteStamp | None, ms: int
     ) -> None:
-        """Reissues a write with a later stamp and queues it for all datacenters. With its current stamp, a write that
-        lost here would win elsewhere."""
+        """Reissues a write with a later timestamp and queues it for all datacenters. With its current timestamp, a
+        write that lost the conflict here would win elsewhere."""
         self.write_sequence += 1
         stamp = make_reissue_stamp(entry.stamp, superseded, ms + 1, self.writer, self.write_sequence)
         self._record_stamp(prefix_state, entry.key, stamp, is_live=entry.value is not None)
@@ -391,7 +398,8 @@ class ReplicatedKeys:
         return rejected, events
 
     def _register_writers(self, names: Mapping[int, str]) -> bool:
-        """Registers new writers and their datacenters. Returns False if that would exceed the writer limit."""
+        """Registers the IDs of new writing clusters and their datacenters. Returns False if that would exceed the limit
+        on such IDs."""
         new = {writer: name for writer, name in names.items() if writer not in self.writer_datacenters}
         if len(self.writer_datacenters) + len(new) > constants.LINK_WRITERS_MAX:
             return False
@@ -529,8 +537,8 @@ class ReplicatedKeys:
     def _forward_accepted_writes(
         self, prefix_state: ReplicatedPrefixState, accepted: list[ReplicatedKeyEntry], floor: int
     ) -> None:
-        """Queues accepted remote writes for export under their originating datacenters, so that a datacenter that uses
-        this one as a hub receives them in their original form."""
+        """Queues accepted remote writes for export under their originating datacenters, so that a datacenter that
+        replicates through this one receives them in their original form."""
         by_datacenter: dict[str, list[ReplicatedKeyEntry]] = {}
         for entry in accepted:
             by_datacenter.setdefault(self.writer_datacenters[entry.stamp.writer], []).append(entry)

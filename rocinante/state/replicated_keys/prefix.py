@@ -1,4 +1,4 @@
-"""Write stamps and tombstones of the keys under one replicated prefix."""
+"""Version stamps (timestamps and version vectors) and tombstones of the keys under one replicated prefix."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class BulkTombstones:
 
 
 class ReplicatedPrefixState:
-    """Stamps, tombstones and per-writer progress of one replicated prefix.
+    """The timestamps, version vectors, tombstones and replication progress of the keys under one replicated prefix.
 
     Every live key has a stamp. A key with no stored stamp existed before its prefix was replicated, and is older than
     every write since."""
@@ -136,7 +136,7 @@ class ReplicatedPrefixState:
 
     @property
     def initial_stamp(self) -> WriteStamp:
-        """Returns the stamp shared by all live keys that have no stored stamp."""
+        """Returns the default timestamp and version vector, shared by all live keys that have none stored."""
         return WriteStamp(0, self.writer, self.initial_sequence)
 
     def _find_tombstone_dict(self, key: bytes) -> dict[bytes, bytes]:
@@ -185,20 +185,20 @@ class ReplicatedPrefixState:
         bulk.tombstones[key] = stamp.pack()
 
     def update_stamp(self, key: bytes, stamp: WriteStamp, *, is_live: bool) -> None:
-        """Replaces the stamp of a key with one for the same write that has seen more writes."""
+        """Replaces the version stamp of a key with one for the same write whose version vector includes more writes."""
         if is_live:
             self.live_stamps.set(key, stamp.pack())
         else:
             self._find_tombstone_dict(key)[key] = stamp.pack()
 
     def rename_writer(self, old: int, new: int) -> None:
-        """Replaces writer ID `old` with `new` in all stamps."""
+        """Replaces the cluster ID `old` with `new` in the version vectors of all keys."""
         if self.writer == old:
             self.writer = new
         self.transform_stamps(lambda stamp: replace_writer(stamp, old, new))
 
     def transform_stamps(self, transform: Callable[[WriteStamp], WriteStamp]) -> None:
-        """Replaces every stamp with the result of `transform`."""
+        """Replaces every key's version stamp (timestamp and version vector) with the result of `transform`."""
         for key, packed in self.live_stamps.freeze().items():
             stamp = unpack_stamp(packed)
             if stamp != (new_stamp := transform(stamp)):
@@ -207,7 +207,7 @@ class ReplicatedPrefixState:
             tombstones.update({key: transform(unpack_stamp(packed)).pack() for key, packed in tombstones.items()})
 
     def max_stamp_ms(self) -> int:
-        """Returns the latest time in the stamps of live keys and individual tombstones."""
+        """Returns the latest write timestamp of the live keys and individual tombstones."""
         stamps = chain(self.live_stamps.items(), self.tombstones.items())
         return max([_STAMP_TIME.unpack_from(packed)[0] for _, packed in stamps], default=0)
 
@@ -245,8 +245,9 @@ class BulkDeletionPart(NamedTuple):
 
 
 class BulkDeletion:
-    """Generates the stamps of a large deletion incrementally, after the deletion has been acknowledged. Each stamp
-    takes a few microseconds, so generating 100,000 at once would block all writers for a second.
+    """Generates the tombstones of a large deletion, with their timestamps and version vectors, incrementally after the
+    deletion has been acknowledged. Each takes a few microseconds, so generating 100,000 at once would block all writers
+    for a second.
 
     Each step of the store's deferred deletion (`state/kv/lazy_delete.py`) also stamps the keys that it deletes. Nodes
     run their steps at different times but still have the same state after each log entry, because:
@@ -262,13 +263,14 @@ class BulkDeletion:
     def __init__(
         self, write_id: WriteId, now_ms: int, parts: Mapping[bytes, BulkDeletionPart], settled: Iterable[bytes]
     ) -> None:
-        """Initializes the deletion. `settled` lists keys that the same revision also changed directly, which already
-        have their stamps."""
+        """Initializes the bulk deletion. `settled` lists keys that the same revision also changed directly, which
+        already have their timestamps and version vectors."""
         self._write_id, self._now_ms, self._parts = write_id, now_ms, parts
         self._stamped_keys = set(settled)
 
     def stamp_key(self, key: bytes) -> None:
-        """Generates the deletion stamp of one key before the incremental deletion reaches that key."""
+        """Generates the tombstone (timestamp and version vector) of one key before the incremental deletion reaches
+        that key."""
         if key not in self._stamped_keys:
             self._stamped_keys.add(key)
             for prefix, part in self._parts.items():
@@ -276,7 +278,8 @@ class BulkDeletion:
                     self._add_tombstones(part, [key])
 
     def stamp_deleted_keys(self, keys: Collection[bytes]) -> None:
-        """Generates the stamps of the keys that one step of the incremental deletion has removed."""
+        """Generates the tombstones (timestamps and version vectors) of the keys that one batch of the incremental
+        deletion has removed."""
         for prefix, part in self._parts.items():
             self._add_tombstones(
                 part, [key for key in keys if key.startswith(prefix) and key not in self._stamped_keys]
@@ -297,6 +300,6 @@ class BulkDeletion:
         exported.stamps += stamps
 
     def mark_complete(self) -> None:
-        """Marks the deletion's stamps as complete after the last step."""
+        """Records that all tombstones of the deletion have been generated."""
         for part in self._parts.values():
             part.exported.is_complete = True

@@ -1,5 +1,5 @@
-"""Stamps and wire format for the replicated key writes that datacenters exchange. A write's stamp determines which of
-two writes to a key is later, and whether the writer of one had seen the other.
+"""Version stamps and wire format for the replicated key writes that datacenters exchange. A version stamp is a
+timestamp and a version vector. It determines which of two writes to a key is later, and whether they were concurrent.
 
 A *writer* is a cluster, identified by its incarnation: the number that it was assigned when it was created or restored.
 Each writer numbers its own writes, so a *write ID* is the pair (writer, sequence number).
@@ -40,7 +40,7 @@ _NO_PROGRESS: Final[Mapping[int, int]] = {}
 
 
 class WriteStamp(NamedTuple):
-    """Timestamp, ID and causal history of one write to a replicated key."""
+    """Timestamp, ID and version vector of one write to a replicated key."""
 
     ms: int
     """Cluster time of the write, at least 1 ms after the write that it replaces."""
@@ -71,15 +71,15 @@ class WriteStamp(NamedTuple):
         )
 
     def with_concurrent_write(self, other: WriteStamp) -> WriteStamp:
-        """Returns this stamp with the concurrent write `other` added to its history, so that a later write that
-        replaces it has seen both."""
+        """Returns a copy with the concurrent write `other` added to the version vector, so that a later write that
+        replaces this one supersedes both."""
         return self._replace(
             seen_writes=_merge_write_ids(self.write_id, self.seen_writes, other.seen_writes, (other.write_id,))
         )
 
     def as_inferred_deletion(self, seen: Mapping[int, int]) -> WriteStamp:
-        """Returns the stamp for a deletion inferred from this write being missing at a datacenter that had all writes
-        up to `seen`.
+        """Returns the timestamp and version vector for a deletion that is inferred from this write being missing at a
+        datacenter that had all writes up to `seen`.
 
         One of those writes deleted the key, so a later write to the key counts as having seen all of them."""
         return self._replace(seen_writes=_merge_write_ids(self.write_id, self.seen_writes, seen.items()))
@@ -92,7 +92,7 @@ class WriteStamp(NamedTuple):
 
 
 def make_overwrite_stamp(previous: WriteStamp, now_ms: int, writer: int, sequence: int) -> WriteStamp:
-    """Returns the stamp for a write that replaces the write stamped `previous`."""
+    """Returns the timestamp and version vector for a write that overwrites the write described by `previous`."""
     return WriteStamp(
         max(now_ms, previous.ms + 1),
         writer,
@@ -102,8 +102,8 @@ def make_overwrite_stamp(previous: WriteStamp, now_ms: int, writer: int, sequenc
 
 
 def make_packed_overwrite_stamp(previous: bytes, now_ms: int, writer: int, sequence: int) -> bytes:
-    """Returns the packed stamp for a write that replaces the packed stamp `previous`. Has a fast path for keys with a
-    single writer."""
+    """Returns the encoded timestamp and version vector for a write that overwrites the one encoded in `previous`. Has a
+    fast path for keys that only one cluster writes."""
     if len(previous) == _STAMP.size:
         ms, previous_writer, previous_sequence, _ = _STAMP.unpack(previous)
         if previous_writer == writer and previous_sequence <= sequence:
@@ -114,7 +114,8 @@ def make_packed_overwrite_stamp(previous: bytes, now_ms: int, writer: int, seque
 def make_reissue_stamp(
     original: WriteStamp, superseded: WriteStamp | None, ms: int, writer: int, sequence: int
 ) -> WriteStamp:
-    """Returns the stamp for a write that reissues `original` and has also seen `superseded`."""
+    """Returns the timestamp and version vector for a write that repeats `original` and causally follows
+    `superseded`."""
     superseded_ids = () if superseded is None else (*superseded.seen_writes, superseded.write_id)
     return WriteStamp(
         ms,
@@ -126,8 +127,8 @@ def make_reissue_stamp(
 
 
 def _merge_write_ids(own_id: WriteId, *groups: Iterable[WriteId]) -> tuple[WriteId, ...]:
-    """Merges write IDs, keeping the latest for each writer. Omits earlier writes by the writer of `own_id`, which a
-    write has always seen."""
+    """Merges write IDs into a version vector, keeping the latest for each writing cluster. Omits earlier writes by the
+    cluster of `own_id`, which a write always causally follows."""
     latest: dict[int, int] = {}
     for write_ids in groups:
         for writer, sequence in write_ids:
@@ -138,7 +139,7 @@ def _merge_write_ids(own_id: WriteId, *groups: Iterable[WriteId]) -> tuple[Write
 
 
 def unpack_stamp(packed: bytes | memoryview) -> WriteStamp:
-    """Decodes a packed stamp. Raises struct.error or ValueError if it is malformed."""
+    """Decodes the timestamp and version vector of a write. Raises struct.error or ValueError if they are malformed."""
     ms, writer, sequence, is_reissue = _STAMP.unpack_from(packed)
     write_ids: tuple[WriteId, ...] = tuple(_WRITE_ID.iter_unpack(packed[_STAMP.size :]))
     if len(write_ids) > SEEN_WRITES_MAX + is_reissue or len(write_ids) < is_reissue:
@@ -147,7 +148,8 @@ def unpack_stamp(packed: bytes | memoryview) -> WriteStamp:
 
 
 def replace_writer(stamp: WriteStamp, old: int, new: int) -> WriteStamp:
-    """Returns `stamp` with writer ID `old` replaced by `new`."""
+    """Returns a write's version stamp with the cluster ID `old` replaced by `new` in its write ID and version
+    vector."""
 
     def map_write_id(writer: int, sequence: int) -> WriteId:
         return new if writer == old else writer, sequence
@@ -188,8 +190,8 @@ class ReplicatedKeyEntry(NamedTuple):
 
 
 class DeferredTombstones:
-    """The tombstones of a deferred deletion under one prefix, for export to other datacenters. Some stamps may not have
-    been generated yet. Usable from any thread."""
+    """The tombstones of a large, incrementally applied deletion under one prefix, for export to other datacenters. Some
+    of their version vectors may not have been generated yet. Usable from any thread."""
 
     def __init__(self, size_bytes: int, run_deletion_step: Callable[[], bool]) -> None:
         self.size_bytes = size_bytes
@@ -199,7 +201,8 @@ class DeferredTombstones:
         self._run_deletion_step = run_deletion_step
 
     def iter_batches(self, batch_size: int) -> Iterator[list[ReplicatedKeyEntry]]:
-        """Yields all tombstones in batches of up to `batch_size`, generating missing stamps as needed.
+        """Yields all tombstones in batches of up to `batch_size`, generating missing timestamps and version vectors as
+        needed.
 
         Raises OutOfRange if that is no longer possible because a snapshot from the leader has replaced this node's
         state."""

@@ -311,7 +311,7 @@ def read_cluster_version(chunks: Iterable[bytes]) -> int:
 
 
 class _FrozenFlowTable(NamedTuple):
-    """The flows of one origin at the time the state was frozen."""
+    """The flows of one origin (owning datacenter) at the point in time that a snapshot captures."""
 
     origin: str
     stores: list[FrozenRowView]
