@@ -19,7 +19,7 @@ from rocinante.errors import InvalidArgument
 from rocinante.identity import NAME_FORMAT, is_valid_name, normalize_address
 
 if TYPE_CHECKING:
-    from rocinante.server.auth.policy import CallerEntry
+    from rocinante.server.auth.policy import AccessFileEntry
 
 
 app = typer.Typer(cls=CliGroup, help="Generate access tokens and validate the access file.", no_args_is_help=True)
@@ -88,7 +88,7 @@ def check_access_file(ctx: typer.Context, file: Annotated[Path, argument("FILE",
     print_result(ctx, document, OutputTable(("NAME", "SHOWN-BY", "MAY", "UNTIL"), rows))
 
 
-def _format_credentials(caller: CallerEntry) -> str:
+def _format_credentials(caller: AccessFileEntry) -> str:
     return ", ".join([*(["token"] if caller.hashes else []), *caller.certificates])
 
 
@@ -133,7 +133,7 @@ DirectoryOption = Annotated[
 RenewOption = Annotated[bool, option("--renew", "Replace existing certificates.")]
 
 
-def _days_option(default: int) -> Any:
+def _validity_days_option(default: int) -> Any:
     return option("--days", f"Validity period of the certificate in days (default {default}).", min=1, max=36_500)
 
 
@@ -152,7 +152,7 @@ def create_authority(
     ctx: typer.Context,
     name: Annotated[str, option("--name NAME", "Name of the CA.")] = "Rocinante",
     directory: DirectoryOption = DEFAULT_CERTIFICATE_DIR,
-    days: Annotated[int, _days_option(3_650)] = 3_650,
+    days: Annotated[int, _validity_days_option(3_650)] = 3_650,
 ) -> None:
     """Create a certificate authority (CA) to sign node and client certificates.
 
@@ -174,7 +174,7 @@ def issue_node_certificates(
     ctx: typer.Context,
     file: Annotated[Path, argument("FILE", "Cluster configuration file.")],
     directory: DirectoryOption = DEFAULT_CERTIFICATE_DIR,
-    days: Annotated[int, _days_option(397)] = 397,
+    days: Annotated[int, _validity_days_option(397)] = 397,
     renew: RenewOption = False,
     also: Annotated[
         list[str] | None,
@@ -217,7 +217,7 @@ def issue_client_certificate(
     ctx: typer.Context,
     name: Annotated[str, argument("NAME", "Name of the client, such as its host name.")],
     directory: DirectoryOption = DEFAULT_CERTIFICATE_DIR,
-    days: Annotated[int, _days_option(397)] = 397,
+    days: Annotated[int, _validity_days_option(397)] = 397,
     renew: RenewOption = False,
 ) -> None:
     """Issue a client certificate."""

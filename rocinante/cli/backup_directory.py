@@ -35,7 +35,7 @@ class BackupDirectory:
         now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         return self._path / quote(f"{cluster}-{datacenter}-{now}-{secrets.token_hex(2)}.snap", safe="")
 
-    def check_space(self, remaining_bytes: int) -> None:
+    def check_free_space(self, remaining_bytes: int) -> None:
         """Raises FailedPrecondition if writing `remaining_bytes` more would leave less than the minimum free space."""
         free = shutil.disk_usage(self._path).free
         if free - remaining_bytes < self._min_free_bytes:
@@ -62,7 +62,7 @@ class BackupDirectory:
         paths."""
         records = self._history.for_datacenter(newest.cluster, newest.datacenter)
         local_records = [record for record in records if Path(record.path).parent == self._path]
-        complete = [record for record in local_records if _is_complete(record)]
+        complete = [record for record in local_records if _is_backup_complete(record)]
         deleted = [record.path for record in complete[:-keep]]
         for path in deleted:
             Path(path).unlink()
@@ -101,7 +101,7 @@ def _verify_backup(file: Path, saved: SavedSnapshot) -> None:
     deque(read_content(file, saved), maxlen=0)
 
 
-def _is_complete(record: BackupRecord) -> bool:
+def _is_backup_complete(record: BackupRecord) -> bool:
     """Returns whether a backup file still has its recorded header and full size. Raises OSError."""
     try:
         header = read_header(Path(record.path))

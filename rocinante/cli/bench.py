@@ -129,7 +129,7 @@ def _run_benchmark(
             cli_settings.timeout_s,
             Path(directory),
             lambda what, done=0, total=0, rate="": advance(done, total, what, rate),
-            _print_notice,
+            _print_benchmark_notice,
         )
         try:
             return benchmark(run, **options), run
@@ -138,7 +138,7 @@ def _run_benchmark(
             raise typer.Exit(error.status) from None
 
 
-def _print_notice(text: str) -> None:
+def _print_benchmark_notice(text: str) -> None:
     print_error(f"bench: {text}")
 
 
@@ -158,7 +158,7 @@ def _print_report(ctx: typer.Context, name: str, report: BenchReport, run: Bench
             )
         )
     if report.failure:
-        _print_notice(report.failure)
+        _print_benchmark_notice(report.failure)
         raise typer.Exit(EXIT_FAILED)
 
 

@@ -158,7 +158,7 @@ class CliSettings:
                     client, endpoints, error, is_write=self.command_name in _WRITE_COMMANDS
                 ) from None
 
-    def reload_files(self) -> tuple[str, ...]:
+    def reload_token_and_config(self) -> tuple[str, ...]:
         """Reloads the access token and the cluster configuration file from disk, and returns the node endpoints. Raises
         InvalidArgument or ConfigError."""
         from rocinante.net.tokens import TOKEN_ENV_VAR, read_client_token
@@ -207,16 +207,21 @@ def _global_option(usage: str, help_text: str, store: Callable[[CliSettings, Any
     """Declares a global option. `store` saves its value in the settings, so command functions need no parameter for
     it."""
 
-    def store_value(ctx: typer.Context, value: Any) -> None:
+    def store_option_value(ctx: typer.Context, value: Any) -> None:
         if value is not None:
             store(get_settings(ctx), value)
 
     return option(
-        usage, help_text, callback=store_value, expose_value=False, rich_help_panel=GLOBAL_OPTIONS_TITLE, **kwargs
+        usage,
+        help_text,
+        callback=store_option_value,
+        expose_value=False,
+        rich_help_panel=GLOBAL_OPTIONS_TITLE,
+        **kwargs,
     )
 
 
-def _make_setting_setter(name: str) -> Callable[[CliSettings, Any], None]:
+def _make_settings_field_setter(name: str) -> Callable[[CliSettings, Any], None]:
     return lambda cli_settings, value: setattr(cli_settings, name, value)
 
 
@@ -243,7 +248,7 @@ def _declare_global_options(  # only declares the options and is never passed th
             "--cluster -c HOST:PORT[,HOST:PORT]",
             f"gRPC endpoints of one or more nodes (environment: {CLUSTER_ENV_VAR}; default: "
             f"the nodes in {LOCAL_CONFIG_FILE}, or {DEFAULT_ENDPOINTS_HELP}).",
-            _make_setting_setter("cluster"),
+            _make_settings_field_setter("cluster"),
         ),
     ] = None,
     config: Annotated[
@@ -251,7 +256,7 @@ def _declare_global_options(  # only declares the options and is never passed th
         _global_option(
             "--config FILE",
             "Read the node endpoints from this cluster configuration file.",
-            _make_setting_setter("config"),
+            _make_settings_field_setter("config"),
         ),
     ] = None,
     token_file: Annotated[
@@ -293,7 +298,7 @@ def _declare_global_options(  # only declares the options and is never passed th
             "--timeout DURATION",
             f"Request timeout including retries, such as 500ms or 2m (default {CLIENT_TIMEOUT_S:g}s). If set, "
             "the command also waits for nodes that have not started yet.",
-            _make_setting_setter("timeout_s"),
+            _make_settings_field_setter("timeout_s"),
             parser=duration_parser(above_s=0, max_s=CLIENT_TIMEOUT_S_MAX),
         ),
     ] = None,
@@ -440,7 +445,7 @@ def cluster_completer(list_names: Callable[[Client, str], Iterable[str]]) -> Cal
     """Returns a shell completion callback that offers names from the cluster, if it responds immediately. `list_names`
     receives the prefix typed so far."""
 
-    def complete_from_cluster(ctx: typer.Context, incomplete: str) -> list[str]:
+    def complete_names_from_cluster(ctx: typer.Context, incomplete: str) -> list[str]:
         with suppress(errors.RocinanteError, errors.ConfigError, OSError):
             cli_settings = get_settings(ctx)
             cli_settings.timeout_s = None  # a timeout would make completion wait for nodes to start
@@ -449,7 +454,7 @@ def cluster_completer(list_names: Callable[[Client, str], Iterable[str]]) -> Cal
                 return sorted({name for name in candidates if name.startswith(incomplete)})[:COMPLETIONS_MAX]
         return []
 
-    return complete_from_cluster
+    return complete_names_from_cluster
 
 
 Function = TypeVar("Function", bound=Callable[..., Any])

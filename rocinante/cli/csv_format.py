@@ -18,10 +18,10 @@ _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u2
 
 def format_csv_line(values: Iterable[Any]) -> str:
     """Encodes one row as a CSV line. None becomes an empty field. Lists, objects and booleans are encoded as JSON."""
-    return (",".join(map(_format_field, values)) or '""') + "\r\n"
+    return (",".join(map(_format_csv_field, values)) or '""') + "\r\n"
 
 
-def _format_field(value: Any) -> str:
+def _format_csv_field(value: Any) -> str:
     if value is None:
         return ""
     if isinstance(value, int | float) and not isinstance(value, bool):

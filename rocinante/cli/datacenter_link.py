@@ -68,7 +68,7 @@ def list_links(ctx: typer.Context) -> None:
         links = client.links()
         local_datacenter = client.cluster.status().datacenter
     notes = [
-        f"{view.datacenter}: {problem}" for view in links for problem in _describe_problems(view, local_datacenter)
+        f"{view.datacenter}: {problem}" for view in links for problem in _describe_link_problems(view, local_datacenter)
     ]
     if conflict_count := sum(view.conflicts_total for view in links):
         notes.append(
@@ -95,7 +95,7 @@ def list_links(ctx: typer.Context) -> None:
     )
 
 
-def _describe_problems(link: LinkView, local_datacenter: str) -> list[str]:
+def _describe_link_problems(link: LinkView, local_datacenter: str) -> list[str]:
     """Returns one message for each problem of a link."""
     problems = [link.problem, link.keys_apart]
     if link.diverged:
@@ -148,11 +148,13 @@ def list_conflicts(ctx: typer.Context) -> None:
 
 def _format_conflict_row(conflict: KeyConflict) -> list[str]:
     timestamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(conflict.seen_ms / 1000))
-    sides = [cell for side in (conflict.won, conflict.lost) for cell in (side.datacenter, _format_write_value(side))]
+    sides = [
+        cell for side in (conflict.won, conflict.lost) for cell in (side.datacenter, _format_conflicting_value(side))
+    ]
     return [format_value_cell(conflict.key), timestamp, *sides]
 
 
-def _format_write_value(side: KeyWrite) -> str:
+def _format_conflicting_value(side: KeyWrite) -> str:
     return "(deleted)" if side.deleted else format_value_cell(side.value)
 
 
@@ -185,20 +187,20 @@ _WIDE_COLUMNS: Columns = {
 def pause_link(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
     """Pause replication of flows from a datacenter until `resume`. Flows that were already replicated remain until they
     expire."""
-    _run_link_action(ctx, datacenter, LinkAction.PAUSE, "paused")
+    _run_link_control_command(ctx, datacenter, LinkAction.PAUSE, "paused")
 
 
 @subcommand(app, "resume", "rocinante link resume dc2")
 def resume_link(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
     """Resume a paused link."""
-    _run_link_action(ctx, datacenter, LinkAction.RESUME, "resumed")
+    _run_link_control_command(ctx, datacenter, LinkAction.RESUME, "resumed")
 
 
 @subcommand(app, "resync", "rocinante link resync dc2")
 def resync_link(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
     """Start a full sync of a datacenter's flow table. The existing replica stays in use until the new one is
     complete."""
-    _run_link_action(ctx, datacenter, LinkAction.RESYNC, "full sync requested")
+    _run_link_control_command(ctx, datacenter, LinkAction.RESYNC, "full sync requested")
 
 
 @subcommand(app, "takeover", "rocinante link takeover dc2", "rocinante link takeover dc2 --yes")
@@ -209,8 +211,8 @@ def take_over_flows(ctx: typer.Context, datacenter: DatacenterArgument, yes: Yes
     link is not paused, so replication resumes automatically when the datacenter recovers.
 
     On a terminal, the command prompts for confirmation. Otherwise --yes is required."""
-    _confirm_flow_action(ctx, datacenter, "be taken over by", yes)
-    _run_link_action(ctx, datacenter, LinkAction.TAKEOVER, "{flows} taken over")
+    _confirm_takeover_or_forget(ctx, datacenter, "be taken over by", yes)
+    _run_link_control_command(ctx, datacenter, LinkAction.TAKEOVER, "{flows} taken over")
 
 
 @subcommand(app, "forget", "rocinante link forget dc2", "rocinante link forget dc2 --yes")
@@ -218,21 +220,21 @@ def forget_flows(ctx: typer.Context, datacenter: DatacenterArgument, yes: YesOpt
     """Delete this cluster's replica of a datacenter's flows.
 
     On a terminal, the command prompts for confirmation. Otherwise --yes is required."""
-    _confirm_flow_action(ctx, datacenter, "be deleted from", yes)
-    _run_link_action(ctx, datacenter, LinkAction.FORGET, "{flows} deleted")
+    _confirm_takeover_or_forget(ctx, datacenter, "be deleted from", yes)
+    _run_link_control_command(ctx, datacenter, LinkAction.FORGET, "{flows} deleted")
 
 
-def _run_link_action(ctx: typer.Context, datacenter: str, action: LinkAction, result_template: str) -> None:
+def _run_link_control_command(ctx: typer.Context, datacenter: str, action: LinkAction, result_template: str) -> None:
     cli_settings = get_settings(ctx)
 
-    def print_action_progress(progress: LinkDone) -> None:
+    def print_link_command_progress(progress: LinkDone) -> None:
         if progress.left:
             message = result_template.format(flows=_format_flow_count(progress.flows))
             typer.echo(f"{escape_unprintable(datacenter)}: {message}, about {progress.left} remaining", err=True)
 
     with cli_settings.connect() as client:
         result = client.control_link(
-            datacenter, action, timeout_s=cli_settings.timeout_s, on_step=print_action_progress
+            datacenter, action, timeout_s=cli_settings.timeout_s, on_step=print_link_command_progress
         )
     print_result(
         ctx,
@@ -245,7 +247,7 @@ def _format_flow_count(count: int) -> str:
     return f"{count} flow" if count == 1 else f"{count} flows"
 
 
-def _confirm_flow_action(ctx: typer.Context, datacenter: str, action: str, yes: bool) -> None:
+def _confirm_takeover_or_forget(ctx: typer.Context, datacenter: str, action: str, yes: bool) -> None:
     """Prompts for confirmation, showing the number of affected flows. Raises InvalidArgument if there is no terminal
     and `--yes` is not set."""
     if yes:

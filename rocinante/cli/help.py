@@ -130,13 +130,13 @@ def suggest_name(name: str, known: Iterable[str]) -> str:
 
 def _format_help_lines(command: Any, ctx: Any) -> Iterator[str]:
     width = min(shutil.get_terminal_size().columns, _WIDTH_MAX)
-    yield f"{_bold('Usage:')} {ctx.command_path} {' '.join(command.collect_usage_pieces(ctx))}"
+    yield f"{_format_bold('Usage:')} {ctx.command_path} {' '.join(command.collect_usage_pieces(ctx))}"
     for paragraph in cleandoc(command.help or "").split("\n\n"):
         yield ""
         yield from _wrap_text(" ".join(paragraph.split()), width)
     if command.epilog:
         heading, *example_lines = command.epilog.splitlines()
-        yield from ("", _bold(heading), *example_lines)
+        yield from ("", _format_bold(heading), *example_lines)
     yield from _format_sections(collect_help_sections(command, ctx), width)
     command_sections: HelpSections = {}
     for name in command.list_commands(ctx) if isinstance(command, TyperGroup) else ():
@@ -158,7 +158,7 @@ def _format_sections(sections: HelpSections, width: int) -> Iterator[str]:
     lengths = [len(names) for rows in sections.values() for names, _ in rows]
     indent = max((length for length in lengths if length <= _NAMES_WIDTH_MAX), default=0) + 4
     for title, rows in sections.items():
-        yield from ("", _bold(f"{title}:"))
+        yield from ("", _format_bold(f"{title}:"))
         for names, help_text in rows:
             text = _wrap_text(help_text, width - indent)
             first = text.pop(0) if text and len(names) <= indent - 4 else ""
@@ -171,7 +171,7 @@ def _wrap_text(text: str, width: int) -> list[str]:
     return [line.replace(_NO_BREAK_SPACE, " ") for line in lines]
 
 
-def _bold(text: str) -> str:
+def _format_bold(text: str) -> str:
     return apply_style(text, "1")
 
 

@@ -86,7 +86,7 @@ def put_key(
     """Set the value of a key.
 
     The write is applied exactly once, even if the command has to retry it."""
-    content = _read_value(value, file)
+    content = _read_value_to_put(value, file)
     with get_settings(ctx).connect() as client:
         result = client.kv.put(os.fsencode(key), content, previous=previous, ttl=ttl)
     document, text = (
@@ -213,7 +213,7 @@ def watch_keys(
             timeout_s=get_settings(ctx).effective_timeout_s,
         ) as events,
     ):
-        print_watch_events(ctx, events, _event_to_json, _format_event_lines, count)
+        print_watch_events(ctx, events, _watch_event_to_json, _format_watch_event_lines, count)
 
 
 def _describe_prefix_matches(client: Client, prefix: bytes, *, revision: int = 0, stale: bool = False) -> str:
@@ -228,7 +228,7 @@ def _count_all_keys(client: Client) -> int:
     return client.kv.range(b"", prefix=True, count_only=True).count
 
 
-def _read_value(value: str | None, file: Path | None) -> bytes:
+def _read_value_to_put(value: str | None, file: Path | None) -> bytes:
     if (value is None) == (file is None):
         raise typer.BadParameter(
             "specify exactly one of VALUE (or - for standard input) and --file", param_hint="'VALUE'"
@@ -269,7 +269,7 @@ def _print_key_values(
     )
 
 
-def _format_event_lines(event: KvEvent) -> list[str]:
+def _format_watch_event_lines(event: KvEvent) -> list[str]:
     previous_text = "" if event.previous is None else f"  (was {format_value_cell(event.previous.value)})"
     value = f" = {format_value_cell(event.item.value)}" if event.kind.name == "PUT" else ""
     return [
@@ -277,7 +277,7 @@ def _format_event_lines(event: KvEvent) -> list[str]:
     ]
 
 
-def _event_to_json(event: KvEvent) -> dict[str, Any]:
+def _watch_event_to_json(event: KvEvent) -> dict[str, Any]:
     document: dict[str, Any] = {"type": event.kind.name, "revision": event.item.mod_revision}
     if event.kind.name == "DELETE":
         document |= bytes_to_json("key", event.item.key)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rocinante.client import Client
 
 
-class _MatchedRule(NamedTuple):
+class _MatchedRateLimitRule(NamedTuple):
     window_s: int
     limit: int
     key: str
@@ -29,7 +29,7 @@ class _MatchedRule(NamedTuple):
 def fetch_usage(client: Client, name: str, key: str, files: Sequence[Path]) -> list[dict[str, Any]]:
     """Returns a JSON document with a key's rate limit usage in each current time window. `files` are the rate limit
     agent's rule files. Raises NotFound or ConfigError."""
-    rule = _find_rule(name, key, files)
+    rule = _find_rate_limit_rule(name, key, files)
     used = {entry.window_s: entry.used for entry in client.limits.usage(name, rule.key if rule else key)}
     rejected = [entry for entry in client.limits.limited() if entry.name == name]
     limits = {entry.window_s: entry.limit for entry in rejected}
@@ -57,7 +57,7 @@ def fetch_usage(client: Client, name: str, key: str, files: Sequence[Path]) -> l
     ]
 
 
-def _find_rule(name: str, key: str, files: Sequence[Path]) -> _MatchedRule | None:
+def _find_rate_limit_rule(name: str, key: str, files: Sequence[Path]) -> _MatchedRateLimitRule | None:
     if not files:
         return None
     from rocinante.agents.ratelimit.config import load_rules
@@ -66,7 +66,7 @@ def _find_rule(name: str, key: str, files: Sequence[Path]) -> _MatchedRule | Non
     for domain, entries in parse_descriptors(name, key):
         if (match := rules.find_match(domain, entries)) is not None and not match.limit.is_unlimited:
             counter_key = format_descriptor(match.counter_key).decode(errors="replace")
-            return _MatchedRule(match.limit.unit.length_s, match.limit.requests, counter_key)
+            return _MatchedRateLimitRule(match.limit.unit.length_s, match.limit.requests, counter_key)
     return None
 
 

@@ -421,7 +421,7 @@ def progress_bar(description: str) -> Iterator[Callable[..., None]]:
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
         task, active = bar.add_task(description, total=None, rate=""), [description]
 
-        def advance_progress(
+        def advance_progress_bar(
             completed: float, total: float, activity: str = description, rate: str | None = None
         ) -> None:
             if activity != active[0]:
@@ -430,7 +430,7 @@ def progress_bar(description: str) -> Iterator[Callable[..., None]]:
             text = f"{format_scaled_number(completed)}B" if rate is None else rate
             bar.update(task, description=activity, completed=completed, total=total or None, rate=text)
 
-        yield advance_progress
+        yield advance_progress_bar
 
 
 @contextmanager
@@ -438,10 +438,10 @@ def exit_on_sigterm() -> Iterator[None]:
     """Turns SIGTERM into SystemExit within the context, so that the command can report its progress as it does on
     Ctrl-C."""
 
-    def raise_exit(signum: int, _frame: object) -> NoReturn:
+    def raise_system_exit(signum: int, _frame: object) -> NoReturn:
         raise SystemExit(128 + signum)
 
-    previous_handler = signal.signal(signal.SIGTERM, raise_exit)
+    previous_handler = signal.signal(signal.SIGTERM, raise_system_exit)
     try:
         yield
     finally:

@@ -33,7 +33,7 @@ def get_declaration(parameter: Any) -> ParameterDeclaration:
     return (
         ParameterDeclaration()
         if function is None
-        else _read_declarations(function).get(parameter.name, ParameterDeclaration())
+        else _read_parameter_declarations(function).get(parameter.name, ParameterDeclaration())
     )
 
 
@@ -47,7 +47,7 @@ def install_fast_conversion(parameters: Iterable[Any], function: Callable[..., A
 
 
 @lru_cache(maxsize=256)
-def _read_declarations(function: Callable[..., Any]) -> dict[str, ParameterDeclaration]:
+def _read_parameter_declarations(function: Callable[..., Any]) -> dict[str, ParameterDeclaration]:
     declarations = {}
     for name, hint in get_type_hints(function, include_extras=True).items():
         if get_origin(hint) is Annotated:

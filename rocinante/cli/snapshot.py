@@ -94,7 +94,7 @@ def save_snapshot(
         else:
             state, (cluster, datacenter, lineage) = _save_from_stopped_node(data_dir, file, writer)
         saved = writer.finish(cluster, datacenter, *state.position, lineage)
-    _print_summary(ctx, "saved to", file, saved, state)
+    _print_snapshot_summary(ctx, "saved to", file, saved, state)
 
 
 SnapshotSource = tuple[str, str, str]
@@ -206,17 +206,17 @@ def create_backup(
     cli_settings = get_settings(ctx)
     min_free_bytes = _default_min_free_bytes(cli_settings) if min_free_mib is None else min_free_mib * MIB
     with open_backup_directory(directory, history, max_age, min_free_bytes) as backups:
-        backups.check_space(0)
+        backups.check_free_space(0)
         with cli_settings.connect() as client:
             node, status = _select_up_to_date_node(client, cli_settings)
             file = backups.new_backup_path(status.cluster, status.datacenter)
             with SnapshotWriter(file) as writer:
-                state = _download_snapshot(client, node, file, writer, backups.check_space)
+                state = _download_snapshot(client, node, file, writer, backups.check_free_space)
                 saved = writer.finish(status.cluster, status.datacenter, *state.position, status.lineage)
         backups.add_backup(file, saved)
         deleted = backups.prune(saved, keep)
-    counts = _count_state_items(state)
-    lines = [f"saved to {_format_summary(file, saved, counts)}", *(f"deleted {path}" for path in deleted)]
+    counts = _count_snapshot_contents(state)
+    lines = [f"saved to {_format_snapshot_summary(file, saved, counts)}", *(f"deleted {path}" for path in deleted)]
     print_result(ctx, {"path": os.fspath(file), **asdict(saved), **counts, "deleted": deleted}, lines)
 
 
@@ -262,7 +262,7 @@ def verify_snapshot(ctx: typer.Context, file: FileArgument) -> None:
     """Verify that a snapshot file is complete and can be restored. No running cluster is required."""
     saved = read_header(file)
     state = _load_and_verify_state(read_content(file, saved), saved.bytes, str(file), saved)
-    _print_summary(ctx, "verified", file, saved, state)
+    _print_snapshot_summary(ctx, "verified", file, saved, state)
 
 
 NodeNameOption = Annotated[
@@ -323,7 +323,7 @@ def restore_snapshot(
     from rocinante.server.node.restore import create_data_directories, temporary_key_store_factory
 
     saved = read_header(file)
-    cluster_config, nodes = _select_nodes(config, name)
+    cluster_config, nodes = _select_nodes_to_restore(config, name)
     new_lineage = _resolve_lineage_id(
         lineage, saved, is_single_host=name is None or len(cluster_config.controllers) == 1
     )
@@ -339,7 +339,7 @@ def restore_snapshot(
         _check_directories_empty(directories.values())
     with temporary_key_store_factory(directories[nodes[0]]) as keys:
         state = _load_and_verify_state(read_content(file, saved), saved.bytes, str(file), saved, keys)
-        counts = _count_state_items(state)
+        counts = _count_snapshot_contents(state)
         state.advance_index_and_revision(skip, skip)
         moved = create_data_directories(directories, cluster_config, state, new_lineage)
     cluster_id = format_id(cluster_config.cluster_id(new_lineage))
@@ -353,12 +353,12 @@ def restore_snapshot(
         "cluster_id": cluster_id,
     }
     lines = [f"moved the old directory to {path}" for path in moved]
-    lines += [f"restored to {_format_summary(path, saved, counts)}" for path in directories.values()]
+    lines += [f"restored to {_format_snapshot_summary(path, saved, counts)}" for path in directories.values()]
     lines.append(f"the new cluster has ID {cluster_id} and lineage {new_lineage}; it rejects nodes of other clusters")
     print_result(ctx, document, lines)
 
 
-def _select_nodes(config: Path, name: str | None) -> tuple[ClusterConfig, tuple[NodeConfig, ...]]:
+def _select_nodes_to_restore(config: Path, name: str | None) -> tuple[ClusterConfig, tuple[NodeConfig, ...]]:
     """Loads the cluster configuration and returns it with the nodes whose data directories will be created."""
     from rocinante.config import StorageEngine, load_config
 
@@ -457,7 +457,7 @@ def _iter_chunks_with_progress(
         yield chunk
 
 
-def _count_state_items(state: StateMachine) -> dict[str, int]:
+def _count_snapshot_contents(state: StateMachine) -> dict[str, int]:
     return {
         "keys": state.keys_count(),
         "flows": state.count_flow_records(),
@@ -466,7 +466,7 @@ def _count_state_items(state: StateMachine) -> dict[str, int]:
     }
 
 
-def _format_summary(path: Path, saved: SavedSnapshot, counts: dict[str, int]) -> str:
+def _format_snapshot_summary(path: Path, saved: SavedSnapshot, counts: dict[str, int]) -> str:
     sticks = f" {counts['sticks']} stick table entries," if counts["sticks"] else ""
     return (
         f"{path}: index {saved.index}, term {saved.term}, {counts['keys']} keys, "
@@ -474,8 +474,12 @@ def _format_summary(path: Path, saved: SavedSnapshot, counts: dict[str, int]) ->
     )
 
 
-def _print_summary(ctx: typer.Context, prefix: str, path: Path, saved: SavedSnapshot, state: StateMachine) -> None:
-    counts = _count_state_items(state)
+def _print_snapshot_summary(
+    ctx: typer.Context, prefix: str, path: Path, saved: SavedSnapshot, state: StateMachine
+) -> None:
+    counts = _count_snapshot_contents(state)
     print_result(
-        ctx, {"path": os.fspath(path), **asdict(saved), **counts}, f"{prefix} {_format_summary(path, saved, counts)}"
+        ctx,
+        {"path": os.fspath(path), **asdict(saved), **counts},
+        f"{prefix} {_format_snapshot_summary(path, saved, counts)}",
     )

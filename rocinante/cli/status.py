@@ -283,7 +283,7 @@ def _format_alert_age(alert: Alert, now_ms: int) -> str:
     return f", for {format_duration(max(0, now_ms - alert.since_ms))}" if alert.since_ms else ""
 
 
-def print_incidents(incidents: Iterable[Incident]) -> None:
+def print_cluster_incidents(incidents: Iterable[Incident]) -> None:
     rows = [
         [
             _format_timestamp(incident.from_ms),
@@ -387,7 +387,7 @@ def _print_cluster_load(status: Status, incidents: tuple[Incident, ...]) -> None
     )
     if incidents:
         print_lines("")
-        print_incidents(incidents)
+        print_cluster_incidents(incidents)
 
 
 def _format_metric_cells(metrics: Mapping[str, float | None]) -> list[str]:
@@ -436,7 +436,7 @@ def show_events(
             events, incident_documents = map(event_to_json, fetched), map(dataclass_to_dict, incidents)
             print_json({"events": [*events], "incidents": [*incident_documents]})
         elif incidents or get_settings(ctx).is_csv:
-            print_incidents(incidents)
+            print_cluster_incidents(incidents)
         elif not follow:
             print_lines("no events in this period")
         while follow:

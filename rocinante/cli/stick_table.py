@@ -39,15 +39,15 @@ from rocinante.cli.param_types import duration_parser as parse_duration
 from rocinante.cli.stick_table_format import (
     DisplayStickEntry,
     build_csv_table,
-    change_to_json,
     display_entry_to_json,
-    format_change_lines,
     format_entry_row,
+    format_watch_event_lines,
     get_column_titles,
     get_numeric_columns,
     sum_entries_by_key,
     table_info_to_json,
     to_display_entry,
+    watch_event_to_json,
 )
 from rocinante.client.stick_tables import FoundStick, StickTableInfo
 from rocinante.errors import InvalidArgument, NotFound
@@ -286,7 +286,7 @@ def watch_tables(
         get_settings(ctx).connect() as client,
         client.sticks.watch(table, snapshot=snapshot, timeout_s=get_settings(ctx).effective_timeout_s) as changes,
     ):
-        print_watch_events(ctx, changes, change_to_json, format_change_lines)
+        print_watch_events(ctx, changes, watch_event_to_json, format_watch_event_lines)
 
 
 @subcommand(

@@ -111,12 +111,12 @@ def build_csv_table(entries: Iterable[DisplayStickEntry], tables: Sequence[Stick
     period."""
     names = [kind.name for kind in sorted({column.type for table in tables for column in table.columns})]
 
-    def flatten_entry(entry: DisplayStickEntry) -> dict[str, Any]:
+    def entry_to_csv_fields(entry: DisplayStickEntry) -> dict[str, Any]:
         document = display_entry_to_json(entry)
         return document | {name: _to_csv_value(value) for name, value in document["values"].items()}
 
     return OutputTable.from_documents(
-        map(flatten_entry, entries), ("table", "key", "sources" if is_sum else "source", *names, "left_ms")
+        map(entry_to_csv_fields, entries), ("table", "key", "sources" if is_sum else "source", *names, "left_ms")
     )
 
 
@@ -146,7 +146,7 @@ def table_info_to_json(info: StickTableInfo) -> dict[str, Any]:
     }
 
 
-def change_to_json(change: StickChange) -> dict[str, Any]:
+def watch_event_to_json(change: StickChange) -> dict[str, Any]:
     """Converts a watch event to JSON: {"type": PUT, DELETE, RESET or SYNCED, "index", …}. A DELETE without keys means
     that the entire table was cleared."""
     document: dict[str, Any] = {"type": change.kind.name, "index": change.index}
@@ -163,7 +163,7 @@ def change_to_json(change: StickChange) -> dict[str, Any]:
     return document | ({"keys": list(map(table.key_text, change.keys))} if change.keys else {})
 
 
-def format_change_lines(change: StickChange) -> list[str]:
+def format_watch_event_lines(change: StickChange) -> list[str]:
     table = change.table
     prefix = f"{change.index}  {change.kind.name:<6}"
     if table is None:

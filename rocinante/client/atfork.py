@@ -71,7 +71,9 @@ class _ForkGuard:
         self._condition.acquire()
         self._pending_forks += 1
         try:
-            while (self._active_sections or _is_importing()) and (remaining_s := deadline_s - time.monotonic()) > 0:
+            while (self._active_sections or _is_other_thread_importing()) and (
+                remaining_s := deadline_s - time.monotonic()
+            ) > 0:
                 self._condition.wait(remaining_s if self._active_sections else _IMPORT_POLL_INTERVAL_S)
         finally:  # Python forks even if this hook raises, for example on Ctrl-C
             self._forking_thread = threading.get_ident()
@@ -84,7 +86,7 @@ class _ForkGuard:
             self._condition.release()
 
 
-def _is_importing() -> bool:
+def _is_other_thread_importing() -> bool:
     """Returns whether another thread is importing a module."""
     frames = sys._current_frames()
     del frames[threading.get_ident()]
@@ -99,7 +101,7 @@ fork_guard: Final = _ForkGuard()
 _registered: Final[WeakSet[ForkAware]] = WeakSet()
 
 
-def register(instance: ForkAware) -> None:
+def register_fork_reset(instance: ForkAware) -> None:
     """Registers an object to be reset in forked children. Only a weak reference is kept."""
     _registered.add(instance)
 

@@ -2,7 +2,7 @@
 
 A thread that waits for a response reads the socket itself, because waking another thread would take longer than all the
 rest of a short call. If several threads are waiting, one of them reads for all, and another takes over once that thread
-has its response. asyncio tasks cannot block on the socket, so the background thread `client-answer` reads for them.
+has its response. asyncio tasks cannot block on the socket, so the background thread `client-reader` reads for them.
 
     channel = ClientChannel.open("10.0.0.1:35001", 1.0, resolver)   # raises OSError
     call = channel.call("/a.B/C", request, timeout_s=5)             # None if the connection accepts no more calls
@@ -85,7 +85,7 @@ class ClientCall:
             if event.held_bytes:
                 channel._http2.release_window(self.stream_id, event.held_bytes)
                 if channel._http2.needs_flush:
-                    channel._flush()
+                    channel._flush_output()
             return event.message
 
     def send(self, message: bytes) -> None:
@@ -93,7 +93,7 @@ class ClientCall:
         channel = self._channel
         with channel._lock, suppress(StreamClosed):
             channel._http2.send(self.stream_id, message)
-            channel._flush()
+            channel._flush_output()
 
     def cancel(self) -> None:
         """Cancels the call. Does nothing if it has already ended."""
@@ -135,7 +135,7 @@ class ClientChannel:
         self._waiting_calls: dict[ClientCall, None] = {}
         """Calls whose threads are waiting while another thread reads the socket."""
         self._has_thread = False
-        """Whether the background reader thread (`client-answer`) is running."""
+        """Whether the background reader thread (`client-reader`) is running."""
         self._reader_wakeup = threading.Condition(self._lock)
         """Wakes the background reader thread."""
         self._background_calls: dict[int, ClientCall] = {}
@@ -145,7 +145,7 @@ class ClientChannel:
         except BaseException:
             self._socket.close()
             raise
-        atfork.register(self)
+        atfork.register_fork_reset(self)
 
     def after_fork(self) -> None:
         """Marks the channel as closed in a forked child process. gevent's greenlets survive a fork and must not read
@@ -191,7 +191,7 @@ class ClientChannel:
         sock.setblocking(False)
         with self._lock:
             self._process_received_bytes(size)
-            self._flush()
+            self._flush_output()
 
     # --- calls
 
@@ -222,7 +222,7 @@ class ClientChannel:
             if is_background_read:
                 self._assign_to_reader_thread(call)
             if (task := sync.current_task()) is None:
-                self._flush_blocking(call)
+                self._flush_output_blocking(call)
             else:
                 task.call_soon(partial(self._send_deferred_request, call))
             return call
@@ -232,7 +232,7 @@ class ClientChannel:
         self._pending_cancels.append(call)
         if self._lock.acquire(blocking=False):  # otherwise the next thread that flushes cancels the call
             try:
-                self._flush()
+                self._flush_output()
             finally:
                 self._lock.release()
 
@@ -261,15 +261,15 @@ class ClientChannel:
         one sends them all in one write."""
         if self._http2.needs_flush or self._unsent:
             with self._lock:
-                self._flush_blocking(call)
+                self._flush_output_blocking(call)
 
     # --- methods that require the lock
 
-    def _flush_blocking(self, call: ClientCall) -> None:
-        self._flush()
+    def _flush_output_blocking(self, call: ClientCall) -> None:
+        self._flush_output()
         while self._unsent and not self.is_closed and (remaining_s := call.deadline_s - time.monotonic()) > 0:
             self._wait_for_socket(select.POLLOUT, remaining_s)
-            self._flush()
+            self._flush_output()
 
     def _is_usable(self) -> bool:
         """Returns whether the connection can accept a new call, as far as the client knows. On an idle connection,
@@ -277,14 +277,14 @@ class ClientChannel:
         if not (self._calls or self.is_closed):
             if time.monotonic() - self._last_used_s > CLIENT_IDLE_TIMEOUT_S:  # the node's pings have gone unanswered
                 return False
-            self._receive()
+            self._read_socket()
         return not (self.is_closed or self._is_unresponsive or self._http2.is_draining)
 
     def _abort_call(self, call: ClientCall, status: GrpcStatus, text: str) -> None:
         if self._calls.pop(call.stream_id, None) is not None:
             self._http2.cancel(call.stream_id)
             self._finish_call(call, CallEnded(call.stream_id, status, text, ()))
-            self._flush()
+            self._flush_output()
 
     def _finish_call(self, call: ClientCall, event: CallEnded) -> None:
         call.end_event = event
@@ -305,7 +305,7 @@ class ClientChannel:
             elif isinstance(event, CallEnded) and (call := self._calls.pop(event.stream, None)) is not None:
                 self._finish_call(call, event)
 
-    def _receive(self) -> None:
+    def _read_socket(self) -> None:
         """Reads and processes all available data without blocking."""
         try:
             while size := self._socket.recv_into(self._buffer):
@@ -327,7 +327,7 @@ class ClientChannel:
         self._http2.receive(self._buffer[:size], self._last_receive_s)
         self._dispatch_events()
 
-    def _flush(self) -> None:
+    def _flush_output(self) -> None:
         """Sends as much buffered data as the socket accepts without blocking."""
         while self._pending_cancels:
             self._abort_call(self._pending_cancels.popleft(), GrpcStatus.CANCELLED, "")
@@ -412,11 +412,11 @@ class ClientChannel:
     def _poll_and_read(self, remaining_s: float) -> None:
         """Waits up to one second for data and processes it. Sends a keepalive ping if the server has been idle."""
         if self._http2.needs_flush:
-            self._flush()
+            self._flush_output()
         if self.is_closed:
             self._handle_disconnect("the connection was closed")
         elif self._wait_for_socket(select.POLLIN | (select.POLLOUT if self._unsent else 0), remaining_s):
-            self._receive()
+            self._read_socket()
         else:
             try:
                 self._http2.check_keepalive(time.monotonic())
@@ -436,7 +436,7 @@ class ClientChannel:
             self._polling_threads -= 1
             self._close_socket_if_unused()
 
-    # --- the background reader thread (`client-answer`)
+    # --- the background reader thread (`client-reader`)
 
     def _assign_to_reader_thread(self, call: ClientCall) -> None:
         self._background_calls[call.stream_id] = call
@@ -444,7 +444,7 @@ class ClientChannel:
             self._reader_wakeup.notify()
         else:
             self._has_thread = True
-            threading.Thread(target=self._run_reader_thread, name="client-answer", daemon=True).start()
+            threading.Thread(target=self._run_reader_thread, name="client-reader", daemon=True).start()
 
     def _run_reader_thread(self) -> None:
         with self._lock:

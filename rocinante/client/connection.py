@@ -122,7 +122,7 @@ class Connection:
         self.mirrors: WeakSet[_StoppableMirror] = WeakSet()
         """The mirrors that use this connection. They stop when it closes."""
         self._reset_state()
-        atfork.register(self)
+        atfork.register_fork_reset(self)
 
     def _reset_state(self) -> None:
         rng = random.Random()

@@ -85,13 +85,13 @@ class FlowsFound:
     @property
     def found(self) -> NDArray[np.bool_]:
         """A boolean array that shows which of the requested flows exist."""
-        found: NDArray[np.bool_] = self._tags != 0
+        found: NDArray[np.bool_] = self._lookup_result_codes != 0
         return found
 
     @property
     def rows(self) -> NDArray[np.intp]:
         """For each row of `columns`, the position of its flow in the lookup request."""
-        tags = self._tags
+        tags = self._lookup_result_codes
         return np.flatnonzero((tags != 0) & (tags < _VARIABLE_WIDTH_FLAG))
 
     def origin(self, number: int) -> str:
@@ -133,7 +133,7 @@ class FlowsFound:
             raise FlowError("found", "marks more flows as found than the response contains") from None
 
     @property
-    def _tags(self) -> NDArray[np.uint8]:
+    def _lookup_result_codes(self) -> NDArray[np.uint8]:
         """The response's lookup result for each requested flow, as one byte that is 0 if the flow does not exist."""
         return np.frombuffer(self.packed.found, np.uint8)
 

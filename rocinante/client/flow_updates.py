@@ -39,7 +39,7 @@ from rocinante.flows import (
     unpacked,
     validate_batch,
 )
-from rocinante.flows.batch import PAIRS, build_batch, build_variable_batch, encode_record, payload, peek_header
+from rocinante.flows.batch import PAIRS, build_batch, build_variable_length_batch, encode_record, payload, peek_header
 from rocinante.flows.field_mask import parse_fields
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, FLOW_TTL_MS_MAX, FLOW_UPDATE_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
@@ -227,7 +227,7 @@ def _split_batch(encoded: bytes) -> Iterator[bytes]:
     else:
         pairs = list(iter_pairs(batch, info))
         yield from (
-            build_variable_batch(pairs[offset : offset + _BATCH_RECORDS])
+            build_variable_length_batch(pairs[offset : offset + _BATCH_RECORDS])
             for offset in range(0, len(pairs), _BATCH_RECORDS)
         )
 

@@ -185,7 +185,7 @@ class CommonFlows:
         is_conditional = if_absent or if_backend is not None
         if is_conditional or ttl is not None:
             request = build_update_request(origin=origin, if_absent=if_absent, if_backend=if_backend, ttl=ttl)
-            result = self._update(flows, request, until, timeout_s)
+            result = self._update_records(flows, request, until, timeout_s)
             if is_conditional:
                 return result
             return PutFlowsResult(result.records if isinstance(result, FlowOutcomes) else 1, result.index)
@@ -255,7 +255,7 @@ class CommonFlows:
             fields=fields or (),
             ttl=ttl,
         )
-        return self._update(flows, request, until, timeout_s)
+        return self._update_records(flows, request, until, timeout_s)
 
     @overload
     def renew(  # type: ignore[overload-overlap]  # a str is a single ID, although it is iterable
@@ -287,9 +287,9 @@ class CommonFlows:
         request = build_update_request(
             origin=origin, if_present=if_backend is None, if_backend=if_backend, fields="deadline_ms", ttl=ttl or 0
         )
-        return self._update(build_key_only_records(flows), request, until, timeout_s)
+        return self._update_records(build_key_only_records(flows), request, until, timeout_s)
 
-    def _update(
+    def _update_records(
         self, flows: FlowRecord | FlowRecords, request: flow_pb2.UpdateFlowsRequest, until: str, timeout_s: float | None
     ) -> FlowOutcome | FlowOutcomes:
         deadline = self._connection.caller.deadline(timeout_s)
@@ -313,10 +313,10 @@ class CommonFlows:
     ) -> FlowEntry | tuple[FlowEntry | None, ...] | None:
         """Returns the entry of a flow, or None if it does not exist. For several flows, returns one result per flow in
         request order. If several datacenters have a flow, the newest record wins."""
-        entries = self._get(keys_of(flows), stale, timeout_s)
+        entries = self._get_entries(keys_of(flows), stale, timeout_s)
         return entries[0] if is_single_flow(flows) else entries
 
-    def _get(self, keys: Sequence[bytes], stale: bool, timeout_s: Timeout) -> tuple[FlowEntry | None, ...]:
+    def _get_entries(self, keys: Sequence[bytes], stale: bool, timeout_s: Timeout) -> tuple[FlowEntry | None, ...]:
         request = flow_pb2.GetFlowsRequest(keys=keys, consistency=_consistency_to_pb(stale))
         response = self._connection.read(FLOW_GET, request, timeout_s)
         return tuple(entry_from_pb(result.flow) if result.found else None for result in response.results)
@@ -480,9 +480,9 @@ class FlowTableClient(CommonFlows):
         decoded on demand, as columns or as objects. With `endpoint` (HOST:PORT), only that node is queried. Raises
         InvalidArgument or Unavailable."""
         node = None if endpoint is None else self._connection.only(endpoint)
-        return self._get_by_packed_keys(pack_keys(flows), stale=stale, endpoint=node, timeout_s=timeout_s)
+        return self._get_by_binary_keys(pack_keys(flows), stale=stale, endpoint=node, timeout_s=timeout_s)
 
-    def _get_by_packed_keys(
+    def _get_by_binary_keys(
         self,
         packed_keys: bytes,
         *,
@@ -508,7 +508,7 @@ class FlowTableClient(CommonFlows):
         Each node is tried at most once, starting with the leader. Call the method again to retry. Raises
         InvalidArgument. Other failures are set on the future as a RocinanteError."""
         packed = pack_keys(flows)
-        return run_in_background(lambda: self._get_by_packed_keys(packed, timeout_s=timeout_s, is_once=True))
+        return run_in_background(lambda: self._get_by_binary_keys(packed, timeout_s=timeout_s, is_once=True))
 
     look_up = lookup  # alias for compatibility with 0.4.0
 

@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 from rocinante.client import atfork, shutdown
 from rocinante.client.connection import Connection
 from rocinante.client.key_types import to_bytes
-from rocinante.client.limits_sync import CountExchange, CountPublishUrgency
+from rocinante.client.limits_sync import CountPublishUrgency, RateLimitCountExchange
 from rocinante.errors import InvalidArgument, NotFound, RocinanteError
 from rocinante.ratelimit import (
     REJECTIONS_TABLE,
@@ -103,8 +103,8 @@ class RateLimitClient:
         self._lock = threading.Lock()
         self._counts = LimitCounts(secrets.token_bytes(IDENTITY_BYTES))
         self._rejections = RejectionTracker(self._counts.identity, socket.gethostname() or "?")
-        self._exchange = CountExchange(connection, self._counts, self._rejections, self._clock, self._lock)
-        atfork.register(self)
+        self._exchange = RateLimitCountExchange(connection, self._counts, self._rejections, self._clock, self._lock)
+        atfork.register_fork_reset(self)
         shutdown.register_exit_hook(self)
         connection.writers.add(self)
 
@@ -114,9 +114,11 @@ class RateLimitClient:
         was_closed = self._exchange.is_closed
         atfork.prevent_finalization(self._exchange)
         self._lock = threading.Lock()
-        self._counts = self._counts.copy_for_child(secrets.token_bytes(IDENTITY_BYTES))
+        self._counts = self._counts.copy_for_forked_child(secrets.token_bytes(IDENTITY_BYTES))
         self._rejections = RejectionTracker(self._counts.identity, self._rejections.front_end)
-        self._exchange = CountExchange(self._connection, self._counts, self._rejections, self._clock, self._lock)
+        self._exchange = RateLimitCountExchange(
+            self._connection, self._counts, self._rejections, self._clock, self._lock
+        )
         if was_closed:
             self._exchange.close()
 
@@ -237,8 +239,8 @@ class RateLimitClient:
     # --- low-level API for callers with a high decision rate (`rocinante agent ratelimit`)
 
     @property
-    def exchange(self) -> CountExchange:
-        """The `CountExchange` that shares this process's rate limit counts with other processes."""
+    def exchange(self) -> RateLimitCountExchange:
+        """The `RateLimitCountExchange` that shares this process's rate limit counts with other processes."""
         return self._exchange
 
     def now_ms(self) -> int:

@@ -39,7 +39,7 @@ from rocinante.ratelimit import (
     make_clear_entry,
 )
 from rocinante.ratelimit.counters import DirtyCounts as Changes
-from rocinante.ratelimit.counters import EncodedCounts, PublishedCount
+from rocinante.ratelimit.counters import EncodedCountBatch, PublishedCount
 from rocinante.ratelimit.entries import split_entry_key
 from rocinante.sticks import table_bytes
 from rocinante.sticks.batch import USE_TABLE_TTL, encode_pairs
@@ -113,13 +113,13 @@ class RateLimitCountWatcher(StreamingMirror):
         if self._stream is not None:
             self._stream.close()
 
-    def pop_renewals(self) -> list[EncodedCounts]:
+    def pop_renewals(self) -> list[EncodedCountBatch]:
         """Removes and returns the queued rate limit counter entries whose TTL must be extended, grouped into
         batches."""
         entries, self._renewals = self._renewals, []
         batches = [entries[offset : offset + _BATCH_ENTRIES] for offset in range(0, len(entries), _BATCH_ENTRIES)]
         return [
-            EncodedCounts(
+            EncodedCountBatch(
                 [key for key, _ in batch], [data for _, data in batch], [constants.ENTRY_TTL_MS_MAX] * len(batch)
             )
             for batch in batches
@@ -192,7 +192,7 @@ class RateLimitCountWatcher(StreamingMirror):
         self, others: RemoteCounts, keys: list[bytes], data: list[bytes], change: StickChange
     ) -> list[PublishedCount]:
         if change.datacenter:
-            self._clock.observe_remote_stamp(change.stamp)
+            self._clock.observe_remote_timestamp(change.stamp)
         return others.apply_entries(keys, data, self._clock.now_ms())
 
     def _verify_own_counts(self, echoes: Sequence[PublishedCount]) -> None:
@@ -240,7 +240,7 @@ class RateLimitCountWatcher(StreamingMirror):
                 self._renewals.append((key, data[position]))
 
 
-class CountExchange:
+class RateLimitCountExchange:
     """Publishes this process's rate limit counts and receives those of all other processes. The background threads
     start on the first call to `schedule_publish` or `wait`."""
 
@@ -391,7 +391,7 @@ class CountExchange:
         batches = self.counts.encode_batches(changed, self.clock.now_ms(), _BATCH_ENTRIES)
         return all(self._write_count_batch(batch, seen, uncommitted=uncommitted) for batch in batches)
 
-    def _write_count_batch(self, entries: EncodedCounts, seen: int, *, uncommitted: bool = False) -> bool:
+    def _write_count_batch(self, entries: EncodedCountBatch, seen: int, *, uncommitted: bool = False) -> bool:
         """Writes one batch of rate limit counts and returns whether it succeeded. The cluster ignores entries that were
         cleared after the timestamp `seen`."""
         started_s = time.monotonic()

@@ -67,7 +67,7 @@ class _LockLease:
         self._connection, self._alarm_s, self._on_event = connection, deadline_s, on_event
         self._stop, self._revoked = threading.Event(), TaskAwareEvent()
         self._is_inherited = False
-        atfork.register(self)
+        atfork.register_fork_reset(self)
         threading.Thread(target=self._run_keepalive, name="lock", daemon=True).start()
 
     def after_fork(self) -> None:

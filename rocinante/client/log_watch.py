@@ -101,12 +101,12 @@ class LogWatch(ResumableWatch[C]):
         # the snapshot of an empty table consists only of SNAPSHOT_DONE
         if response.state != response.EVENTS and not self._in_snapshot:
             self._in_snapshot = True
-            yield self._create_marker(EventKind.RESET, response.index)
+            yield self._create_snapshot_marker(EventKind.RESET, response.index)
         yield from self._extract_changes(response)
         if response.state == response.SNAPSHOT_DONE:
             self._needs_snapshot = self._in_snapshot = False
             self._index = response.index
-            yield self._create_marker(EventKind.SYNCED, response.index)
+            yield self._create_snapshot_marker(EventKind.SYNCED, response.index)
         elif response.state == response.EVENTS and response.index > self._index:
             self._index = response.index
             if self._request.early:
@@ -126,7 +126,7 @@ class LogWatch(ResumableWatch[C]):
             self.stream.move_to_preferred_node()
 
     @abstractmethod
-    def _create_marker(self, kind: EventKind, index: int) -> C:
+    def _create_snapshot_marker(self, kind: EventKind, index: int) -> C:
         """Returns a marker event that reports the start (RESET) or the end (SYNCED) of a snapshot of the table."""
 
     @abstractmethod
@@ -161,7 +161,7 @@ class FlowWatch(LogWatch[FlowChange]):
         self._cursor.reset_stream()
         return super()._open_stream(endpoint)
 
-    def _create_marker(self, kind: EventKind, index: int) -> FlowChange:
+    def _create_snapshot_marker(self, kind: EventKind, index: int) -> FlowChange:
         self._cursor = ReplayCursor()
         return FlowChange(kind, index)
 
@@ -194,12 +194,12 @@ def _change_from_pb(event: flow_pb2.FlowEvent) -> FlowChange:
         event.origin,
         tuple(map(entry_from_pb, event.flows)),
         event.batch,
-        tuple(event.keys) or _split_packed_keys(event.packed_keys, event.key_bytes),
+        tuple(event.keys) or _split_concatenated_keys(event.packed_keys, event.key_bytes),
         event.early,
     )
 
 
-def _split_packed_keys(packed: bytes, key_bytes: int) -> tuple[bytes, ...]:
+def _split_concatenated_keys(packed: bytes, key_bytes: int) -> tuple[bytes, ...]:
     if not packed:
         return ()
     if key_bytes not in (KEY_V4_BYTES, KEY_V6_BYTES) or len(packed) % key_bytes:

@@ -200,14 +200,14 @@ class RestFlows(CommonFlows):
 
     _DELETE_KEYS_MAX = 1
 
-    def _get(self, keys: Sequence[bytes], stale: bool, timeout_s: Timeout) -> tuple[FlowEntry | None, ...]:
+    def _get_entries(self, keys: Sequence[bytes], stale: bool, timeout_s: Timeout) -> tuple[FlowEntry | None, ...]:
         """Looks up flows with one HTTP request per flow."""
         deadline = self._connection.caller.deadline(timeout_s)
         return tuple(self._get_one(key, stale, deadline) for key in keys)
 
     def _get_one(self, key: bytes, stale: bool, timeout_s: Timeout) -> FlowEntry | None:
         try:
-            return super()._get([key], stale, timeout_s)[0]
+            return super()._get_entries([key], stale, timeout_s)[0]
         except NotFound:
             return None
 

@@ -173,10 +173,10 @@ def translate_request(request: Any) -> tuple[Ask, Callable[[Any], Any]]:
             return http_request, lambda body: _counts_from_json(
                 body, by_backend=request.by_backend, by_state=request.by_tcp_state
             )
-    return _translate_link_request(request)
+    return _translate_dc_link_request(request)
 
 
-def _translate_link_request(request: Any) -> tuple[Ask, Callable[[Any], Any]]:
+def _translate_dc_link_request(request: Any) -> tuple[Ask, Callable[[Any], Any]]:
     match request:
         case link_pb2.ListLinksRequest():
             return Ask("GET", "/v1/links"), lambda body: link_pb2.ListLinksResponse(

@@ -227,7 +227,7 @@ class StickWatch(LogWatch[StickChange]):
         request = stick_pb2.WatchSticksRequest(table=table, cleared=cleared, early=early)
         super().__init__(connection, request, from_index=from_index, snapshot=snapshot, timeout_s=timeout_s)
 
-    def _create_marker(self, kind: EventKind, index: int) -> StickChange:
+    def _create_snapshot_marker(self, kind: EventKind, index: int) -> StickChange:
         return StickChange(kind, index)
 
     def _extract_changes(self, response: stick_pb2.WatchSticksResponse) -> Iterator[StickChange]:

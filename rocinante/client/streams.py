@@ -76,7 +76,7 @@ class ResumableStream(Generic[R]):
         self._is_moving = False
         """Whether the call was canceled only to move the stream to another node."""
         self._is_inherited = False
-        atfork.register(self)
+        atfork.register_fork_reset(self)
 
     def after_fork(self) -> None:
         """Closes the stream in a forked child process. The stream continues in the parent process."""

@@ -123,7 +123,7 @@ def run_in_background(function: Callable[[], T]) -> Future[T]:
         except Exception as error:  # noqa: BLE001  # top of a thread: the future re-raises the error
             future.set_exception(error)
 
-    threading.Thread(target=run_and_set_result, name="client-beside", daemon=True).start()
+    threading.Thread(target=run_and_set_result, name="client-background", daemon=True).start()
     return future
 
 

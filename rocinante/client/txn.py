@@ -93,29 +93,31 @@ class _CompareOperand:
         return condition
 
 
-def _build_operand(field: str, key: bytes | str, prefix: bool, range_end: bytes | str | None) -> _CompareOperand:
+def _build_compare_operand(
+    field: str, key: bytes | str, prefix: bool, range_end: bytes | str | None
+) -> _CompareOperand:
     return _CompareOperand(_TARGETS[field], field, *key_range(key, prefix=prefix, range_end=range_end))
 
 
 def version(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> _CompareOperand:
     """Returns an operand for comparing a key's version: the number of writes since its creation, or 0 if it does not
     exist. For a range, the condition must hold for every key in it."""
-    return _build_operand("version", key, prefix, range_end)
+    return _build_compare_operand("version", key, prefix, range_end)
 
 
 def create_revision(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> _CompareOperand:
     """Returns an operand for comparing the revision at which a key was created."""
-    return _build_operand("create_revision", key, prefix, range_end)
+    return _build_compare_operand("create_revision", key, prefix, range_end)
 
 
 def mod_revision(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> _CompareOperand:
     """Returns an operand for comparing the revision at which a key was last modified."""
-    return _build_operand("mod_revision", key, prefix, range_end)
+    return _build_compare_operand("mod_revision", key, prefix, range_end)
 
 
 def value(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> _CompareOperand:
     """Returns an operand for comparing a key's value."""
-    return _build_operand("value", key, prefix, range_end)
+    return _build_compare_operand("value", key, prefix, range_end)
 
 
 def put(key: bytes | str, value: bytes | str, *, previous: bool = False, ttl: Ttl | None = None) -> Operation:

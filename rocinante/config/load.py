@@ -36,7 +36,7 @@ _SECTIONS: Final[dict[str, type]] = {
     "rest": model.RestOptions,
     "auth": model.AuthOptions,
     "tls": model.TlsOptions,
-    "links": model.LinkOptions,
+    "links": model.DatacenterLinkOptions,
 }
 _CLUSTER_KEYS: Final = ("name", "datacenter", "controllers", *_SECTIONS, "datacenters")
 _NODE_KEYS: Final = ("name", "address", "port", "rest", "wwwroot", "listen")

@@ -226,7 +226,7 @@ class TlsOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class LinkOptions:
+class DatacenterLinkOptions:
     """Options for this cluster's replication links to remote datacenters."""
 
     hold_seconds: int = option("holdSeconds", 120, 0, 604_800, "s")
@@ -305,7 +305,7 @@ class ClusterConfig:
     rest: RestOptions = RestOptions()
     auth: AuthOptions = AuthOptions()
     tls: TlsOptions = TlsOptions()
-    links: LinkOptions = LinkOptions()
+    links: DatacenterLinkOptions = DatacenterLinkOptions()
 
     def cluster_id(self, lineage: str = "") -> int:
         """Returns the cluster ID, derived from the cluster and datacenter names. `lineage` is an identifier that

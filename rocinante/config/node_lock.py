@@ -8,7 +8,7 @@ listener is still detected.
 
 A node listens on its own address, or on those in `listen`. If its address is a host name, that name must resolve to a
 local address. This may only happen once the network or the resolver is ready, so the caller may retry
-(`ClaimError.is_transient`)."""
+(`NodeClaimError.is_transient`)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from rocinante.net.resolver import RESOLVER, describe_lookup_error
 _LOCK_NAME_PREFIX: Final = "\0rocinante/claim/"
 
 
-class ClaimError(Exception):
+class NodeClaimError(Exception):
     """No node could be claimed for this process. The one-line message gives the reason for each node that was tried."""
 
     def __init__(self, message: str, *, is_transient: bool = False) -> None:
@@ -96,12 +96,12 @@ def claim_node(
     has several nodes, a node with a host name must be selected by `name`. `release_ports` is called before the ports
     are tested, to free those that this process uses.
 
-    Raises ClaimError."""
+    Raises NodeClaimError."""
     if name is not None:
         node = config.find_node(name)
         if node is None:
             names = [candidate.name for candidate in config.controllers]
-            raise ClaimError(
+            raise NodeClaimError(
                 f"no node is named {name!r}{format_spelling_hint(name, names)}: "
                 f"the configured nodes are {', '.join(names)}"
             )
@@ -109,7 +109,7 @@ def claim_node(
             return _try_claim(node, listen or node.listen, release_ports)
         except _NodeUnavailableError as reason:
             is_transient = isinstance(reason, _NonLocalAddressError)
-            raise ClaimError(f"cannot run as {name}: {reason}", is_transient=is_transient) from None
+            raise NodeClaimError(f"cannot run as {name}: {reason}", is_transient=is_transient) from None
     reasons, is_transient = [], False
     for node in config.controllers:
         listen_addresses = listen or node.listen
@@ -127,7 +127,7 @@ def claim_node(
             reasons.append(f"{node.name}: {reason}")
             is_transient = is_transient or isinstance(reason, _UnresolvedHostError)
     message = f"no node of cluster {config.name} is available on this host ({'; '.join(reasons)})"
-    raise ClaimError(message, is_transient=is_transient)
+    raise NodeClaimError(message, is_transient=is_transient)
 
 
 def _try_claim(node: NodeConfig, listen: tuple[str, ...], release_ports: Callable[[], object]) -> NodeClaim:

@@ -64,7 +64,7 @@ def check_timers(cluster: ConfigSection, timers: model.TimerOptions, rotation: m
 
 
 def check_datacenter_links(
-    cluster: ConfigSection, options: model.LinkOptions, local_name: str | None, remote_names: Sequence[str]
+    cluster: ConfigSection, options: model.DatacenterLinkOptions, local_name: str | None, remote_names: Sequence[str]
 ) -> None:
     """Checks that the relay option `via` names a remote datacenter, and warns if replication options are set without
     any remote datacenters."""
@@ -83,7 +83,7 @@ def check_datacenter_links(
             f"{via!r} is not listed in datacenters"
             + (known if remote_names else ": add it there with the addresses of its nodes"),
         )
-    elif not remote_names and options != model.LinkOptions():
+    elif not remote_names and options != model.DatacenterLinkOptions():
         cluster.problems.warn(
             cluster.key_line("links"),
             cluster.key_path("links"),

@@ -35,7 +35,7 @@ from rocinante.flows.value import (
     fits_ipv4_layout,
     pack_value,
     unpack_record,
-    unpack_tail,
+    unpack_variable_fields,
 )
 from rocinante.native.fallback import batch_dtypes
 from rocinante.native.fallback.batches import classify_keys
@@ -197,20 +197,20 @@ def peek_header(batch: Buffer) -> BatchHeader:
     return BatchHeader(kind, count)
 
 
-def build_fixed_batch(keys: RawArray, values: RawArray) -> bytes:
+def build_fixed_width_batch(keys: RawArray, values: RawArray) -> bytes:
     """Builds a batch of fixed-width flow records from non-empty arrays of binary keys and values, whose widths must
     match the batch kind."""
     kind = BatchKind.V6 if keys.dtype.itemsize == KEY_V6_BYTES else BatchKind.V4
     return build_batch(kind, len(keys), (join_payload(keys, values),))
 
 
-def build_variable_batch(pairs: Sequence[tuple[bytes, bytes]]) -> bytes:
+def build_variable_length_batch(pairs: Sequence[tuple[bytes, bytes]]) -> bytes:
     """Builds a batch of variable-length flow records from (key, value) pairs, with values in the IPv6 layout. There
     must be at least one, and all must fit in one batch."""
     return build_batch(BatchKind.VARIABLE, len(pairs), [frame_key_value(key, value) for key, value in pairs])
 
 
-def build_variable_batches(pairs: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
+def build_variable_length_batches(pairs: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
     """Builds batches of variable-length flow records from any number of (key, value) pairs, with values in the IPv6
     layout. Each batch has at most `RECORDS_MAX` records and `BYTES_MAX` bytes."""
     frames = [frame_key_value(key, value) for key, value in pairs]
@@ -287,7 +287,7 @@ def _parse_variable_pairs(batch: bytes, count: int) -> list[tuple[bytes, bytes]]
         value_offset = offset + key_bytes
         value = batch[value_offset : value_offset + value_bytes]
         try:
-            unpack_tail(value)
+            unpack_variable_fields(value)
         except FlowError as error:
             raise error.at(index) from error
         pairs.append((batch[offset:value_offset], value))
@@ -321,7 +321,7 @@ def check_records(
         return
     for index, (key, value) in enumerate(iter_pairs(batch, info)):
         _check_key_and_value(key, value, index)
-        name, data = unpack_tail(value)
+        name, data = unpack_variable_fields(value)
         if len(name) > backend_name_bytes_max:
             raise FlowError("backend_name", f"{len(name)} bytes; at most {backend_name_bytes_max}", index)
         if len(data) > application_data_bytes_max:

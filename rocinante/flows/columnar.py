@@ -12,7 +12,7 @@ one packed encoding.
 Packing is used only for transport. `unpacked` restores the fixed-kind batch, whose size limits still apply. Tables,
 digests, snapshots and watchers use only the fixed kinds. Packing and unpacking each cost about 10 ns per record with
 the C extension (`rocinante/native`) and 30 to 50 ns with numpy; neither runs Python code per record. A caller that
-needs keys and values separately can use `PackedBatch` and avoid restoring the batch."""
+needs keys and values separately can use `ColumnarBatch` and avoid restoring the batch."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ PACKED_V4, PACKED_V6 = PACKED_KINDS
 _KIND_OFFSET: Final = 5
 
 
-def is_packed(batch: Buffer) -> bool:
+def is_columnar(batch: Buffer) -> bool:
     """Returns whether the header of a flow batch declares the compressed columnar encoding."""
     return len(batch) >= HEADER_BYTES and batch[:4] == MAGIC and batch[_KIND_OFFSET] in PACKED_KINDS
 
@@ -60,15 +60,17 @@ def unpacked(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int = 
 
     Raises FlowError if the packed encoding is not canonical, or if the result would exceed `records_max` records or
     `bytes_max` bytes. Does not validate the contents of the records."""
-    packed_batch = parse_packed(batch, records_max=records_max, bytes_max=bytes_max)
+    packed_batch = parse_columnar_batch(batch, records_max=records_max, bytes_max=bytes_max)
     return batch if packed_batch is None else packed_batch.unpack()
 
 
-def parse_packed(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int = BYTES_MAX) -> PackedBatch | None:
-    """Validates the encoding of a compressed columnar flow batch and returns it as a `PackedBatch`.
+def parse_columnar_batch(
+    batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int = BYTES_MAX
+) -> ColumnarBatch | None:
+    """Validates the encoding of a compressed columnar flow batch and returns it as a `ColumnarBatch`.
 
     Returns None for any other kind of batch, without validating it. Raises the same errors as `unpacked`."""
-    if not is_packed(batch):
+    if not is_columnar(batch):
         return None
     count = check_header(batch, records_max).count
     size = unpacked_bytes(batch)
@@ -80,11 +82,11 @@ def parse_packed(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: in
         )
     if not native.compiled.is_canonical_packed(batch):
         raise FlowError("batch", describe_packing_error(batch))
-    return PackedBatch(batch, count)
+    return ColumnarBatch(batch, count)
 
 
-class PackedBatch:
-    """A compressed columnar flow batch whose encoding has been validated by `parse_packed`."""
+class ColumnarBatch:
+    """A compressed columnar flow batch whose encoding has been validated by `parse_columnar_batch`."""
 
     __slots__ = ("count", "key_bytes", "kind", "packed")
 
@@ -134,7 +136,7 @@ def _find_column(batch: Buffer, field: str) -> PackedColumn:
 
 def unpacked_bytes(batch: Buffer) -> int:
     """Returns the size that a flow batch has when decompressed, computed from its header alone."""
-    if not is_packed(batch):
+    if not is_columnar(batch):
         return len(batch)
     key_bytes = PACKED_KINDS[batch[_KIND_OFFSET]]
     return HEADER_BYTES + peek_header(batch).count * (key_bytes + SLOT_BYTES[key_bytes])

@@ -19,10 +19,18 @@ from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from typing import Final
 
-from rocinante.flows.batch import build_variable_batch
+from rocinante.flows.batch import build_variable_length_batch
 from rocinante.flows.errors import FlowError
 from rocinante.flows.record import HAS_REPLY, REPLY_V4, FlowRecord, TcpState
-from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, WIDE_LAYOUT, append_tail, times_ms, unpack_tail, widen_value
+from rocinante.flows.value import (
+    STATE_OFFSET,
+    WIDE_BYTES,
+    WIDE_LAYOUT,
+    append_variable_fields,
+    times_ms,
+    unpack_variable_fields,
+    widen_value,
+)
 
 MAGIC: Final = b"RFX1"
 _LENGTH_MAX: Final = 0xFF
@@ -81,7 +89,7 @@ def read_extensions(value: bytes) -> dict[int, bytes]:
     if len(value) <= WIDE_BYTES:
         return {}
     try:
-        return unpack_extensions(unpack_tail(value)[1])
+        return unpack_extensions(unpack_variable_fields(value)[1])
     except FlowError:
         return {}
 
@@ -107,10 +115,10 @@ def mark_as_cut(key: bytes, value: bytes, cut_ms: int, updated_ms: int, retentio
     elif flags & HAS_REPLY:
         flags &= ~(HAS_REPLY | REPLY_V4)
         other_fields[-4:] = b"", b"", 0, 0
-    name, _ = unpack_tail(value)
+    name, _ = unpack_variable_fields(value)
     data = pack_extensions({ExtensionKind.CUT: _TIMESTAMP.pack(cut_ms)})
     wide = WIDE_LAYOUT.pack(updated_ms + retention_ms, updated_ms, mark, flags, state, 0, *other_fields)
-    return append_tail(wide, name, data)
+    return append_variable_fields(wide, name, data)
 
 
 def build_cut_batch(flows: Iterable[tuple[bytes, bytes]], cut_ms: int) -> tuple[bytes, int]:
@@ -123,7 +131,7 @@ def build_cut_batch(flows: Iterable[tuple[bytes, bytes]], cut_ms: int) -> tuple[
         # The new record must be newer than the stored one, even if another datacenter's clock is ahead.
         updated_ms = max(cut_ms, times_ms(value)[1] + 1)
         pairs.append((key, mark_as_cut(key, value, cut_ms, updated_ms, OPERATOR_CUT_RETENTION_MS)))
-    return build_variable_batch(pairs), len(pairs)
+    return build_variable_length_batch(pairs), len(pairs)
 
 
 def is_cut(record: FlowRecord) -> bool:

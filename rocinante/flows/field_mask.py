@@ -12,7 +12,14 @@ import numpy as np
 from rocinante.flows.batch import VALUE_DTYPES, RawArray, view_value_fields
 from rocinante.flows.errors import FlowError
 from rocinante.flows.record import BACKEND_V4, HAS_BACKEND, HAS_REPLY, REPLY_V4, REVERSED, FlowFlag
-from rocinante.flows.value import FLAGS_OFFSET, NARROW_BYTES, WIDE_BYTES, append_tail, unpack_tail, widen_value
+from rocinante.flows.value import (
+    FLAGS_OFFSET,
+    NARROW_BYTES,
+    WIDE_BYTES,
+    append_variable_fields,
+    unpack_variable_fields,
+    widen_value,
+)
 
 
 class FieldMask(IntFlag):
@@ -101,11 +108,11 @@ def merge_value(fields: FieldMask, stored: bytes, update: bytes) -> bytes:
             update, fields = _reverse_direction(update), _swap_counter_fields(fields)
     if len(stored) == len(update) == NARROW_BYTES:
         return _merge_masked_bytes(fields, stored, update)
-    (name, data), (update_name, update_data) = unpack_tail(stored), unpack_tail(update)
+    (name, data), (update_name, update_data) = unpack_variable_fields(stored), unpack_variable_fields(update)
     name = update_name if FieldMask.BACKEND_NAME in fields else name
     data = update_data if FieldMask.APPLICATION_DATA in fields else data
     wide = _merge_masked_bytes(fields, widen_value(stored), widen_value(update))
-    return append_tail(wide, name, data) if name or data else wide
+    return append_variable_fields(wide, name, data) if name or data else wide
 
 
 def _update_sets_flow_direction(fields: FieldMask, stored: bytes) -> bool:

@@ -29,7 +29,7 @@ from typing import Final, TypeVar
 from rocinante.flows.errors import FlowError
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, format_address, parse_endpoint, parse_protocol
 from rocinante.flows.record import BACKEND_V4, HAS_BACKEND, TcpState, parse_tcp_state, parse_u16
-from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, STATE_OFFSET, unpack_tail
+from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, STATE_OFFSET, unpack_variable_fields
 
 CONDITION_VALUES_MAX: Final = 256
 """Maximum number of values in one filter condition. It is limited because every record is compared with each value."""
@@ -138,7 +138,7 @@ class BackendMatch:
     def matches(self, value: bytes) -> bool:
         """Returns whether the backend in a packed flow value matches this condition."""
         if self.name:
-            return unpack_tail(value)[0] == self.name
+            return unpack_variable_fields(value)[0] == self.name
         backend = unpack_backend(value)
         if backend is None or (self.port is not None and backend[1] != self.port):
             return False

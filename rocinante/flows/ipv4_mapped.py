@@ -18,13 +18,13 @@ from rocinante.flows.batch import (
     Buffer,
     Mask,
     RawArray,
-    build_fixed_batch,
+    build_fixed_width_batch,
     payload,
     split_payload,
     view_key_fields,
     view_value_fields,
 )
-from rocinante.flows.columnar import PACKED_V6, column_constant, is_packed, packed, unpacked
+from rocinante.flows.columnar import PACKED_V6, column_constant, is_columnar, packed, unpacked
 from rocinante.flows.key import FAMILY_V4, FAMILY_V6, KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.flows.record import FlowFlag
 from rocinante.flows.value import NARROW_BYTES, WIDE_BYTES
@@ -118,7 +118,7 @@ def unmap_batch(batch: Buffer) -> Buffer:
 
     A packed batch stays packed. Any other batch is returned unchanged, because splitting one that also has native IPv6
     flows would cost more than it saves."""
-    if is_packed(batch):
+    if is_columnar(batch):
         if batch[5] != PACKED_V6 or column_constant(batch, "a") != 0 or column_constant(batch, "b") != 0:
             return batch
         converted = unmap_batch(unpacked(batch))
@@ -129,4 +129,4 @@ def unmap_batch(batch: Buffer) -> Buffer:
     if not find_mapped_keys(keys[:1]).all() or not find_mapped_keys(keys).all():
         return batch
     convertible, narrow = narrow_values(values)
-    return build_fixed_batch(to_ipv4_keys(keys), narrow) if convertible.all() else batch
+    return build_fixed_width_batch(to_ipv4_keys(keys), narrow) if convertible.all() else batch

@@ -20,7 +20,7 @@ from rocinante.flows.batch import (
     Mask,
     RawArray,
     build_batch,
-    build_variable_batch,
+    build_variable_length_batch,
     iter_pairs,
     payload,
     split_batch,
@@ -128,7 +128,7 @@ def filter_batch(batch: bytes, info: BatchInfo, flow_filter: FlowFilter) -> byte
     if flow_filter.is_empty:
         return batch
     if info.kind is BatchKind.VARIABLE:
-        return _filter_variable_batch(batch, info, flow_filter)
+        return _filter_variable_length_batch(batch, info, flow_filter)
     matched = match_records(flow_filter, *split_batch(batch, info.kind))
     count = int(np.count_nonzero(matched))
     if count in (0, info.count):
@@ -137,11 +137,11 @@ def filter_batch(batch: bytes, info: BatchInfo, flow_filter: FlowFilter) -> byte
     return build_batch(info.kind, count, (records[matched].tobytes(),))
 
 
-def _filter_variable_batch(batch: bytes, info: BatchInfo, flow_filter: FlowFilter) -> bytes:
+def _filter_variable_length_batch(batch: bytes, info: BatchInfo, flow_filter: FlowFilter) -> bytes:
     pairs = [(key, value) for key, value in iter_pairs(batch, info) if flow_filter.matches(key, value, "")]
     if len(pairs) in (0, info.count):
         return batch if pairs else b""
-    return build_variable_batch(pairs)
+    return build_variable_length_batch(pairs)
 
 
 def filter_keys(packed: bytes, key_bytes: int, flow_filter: FlowFilter) -> bytes:

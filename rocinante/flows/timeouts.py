@@ -28,7 +28,7 @@ from rocinante.flows.batch import (
     view_key_fields,
     view_value_fields,
 )
-from rocinante.flows.columnar import column_min, is_packed, packed, unpacked
+from rocinante.flows.columnar import column_min, is_columnar, packed, unpacked
 from rocinante.flows.key import PROTOCOL_ICMP, PROTOCOL_ICMPV6
 from rocinante.flows.record import U64_MAX, FlowFlag, TcpState
 
@@ -89,7 +89,7 @@ class TimeoutTable:
         """Returns the timeout of a flow with this zone, protocol, TCP state and reply status."""
         return int(self._tables[int(self._zone_offsets[zone]) + (protocol * _STATE_COUNT + state) * 2 + seen_reply])
 
-    def fill_times_any_kind(
+    def fill_times_any_encoding(
         self, batch: Buffer, now_ms: int, *, records_max: int, bytes_max: int, ahead_ms: int = 0
     ) -> Buffer:
         """Fills in missing update times and deadlines like `fill_times`, but also accepts a compressed columnar batch,
@@ -97,7 +97,7 @@ class TimeoutTable:
 
         The batch must be valid and within the given limits. It is returned unchanged if no time is missing."""
         if (
-            is_packed(batch)
+            is_columnar(batch)
             and column_min(batch, "updated_ms")
             and (column_min(batch, "deadline_ms") or not self._enabled)
         ):
@@ -105,7 +105,7 @@ class TimeoutTable:
         fixed = unpacked(batch, records_max=records_max, bytes_max=bytes_max)
         info = validate_batch(fixed, records_max=records_max, bytes_max=bytes_max)
         result = self.fill_times(fixed, info, now_ms, ahead_ms)
-        return packed(result) if is_packed(batch) else result
+        return packed(result) if is_columnar(batch) else result
 
     def fill_times(self, batch: Buffer, info: BatchInfo, now_ms: int, ahead_ms: int = 0) -> Buffer:
         """Fills in the missing update times and deadlines of a batch. Returns the batch itself if none are missing.
@@ -113,7 +113,7 @@ class TimeoutTable:
         Update times are set to `now_ms + ahead_ms`, to keep up with the clock of a linked datacenter. Deadlines do not
         include `ahead_ms`. The batch must have passed `validate_batch` and `check_records`."""
         if info.kind is BatchKind.VARIABLE:
-            return self._fill_variable_batch_times(batch, info.count, now_ms, ahead_ms)
+            return self._fill_variable_length_times(batch, info.count, now_ms, ahead_ms)
         _, raw = split_batch(batch, info.kind)
         missing_updated = np.flatnonzero(view_value_fields(raw)["updated_ms"] == 0)
         missing_deadline = (
@@ -137,7 +137,7 @@ class TimeoutTable:
         )
         return bytes(result)
 
-    def _fill_variable_batch_times(self, batch: Buffer, count: int, now_ms: int, ahead_ms: int) -> Buffer:
+    def _fill_variable_length_times(self, batch: Buffer, count: int, now_ms: int, ahead_ms: int) -> Buffer:
         result: bytearray | None = None
         offset = HEADER_BYTES
         for _ in range(count):

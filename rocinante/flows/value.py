@@ -94,10 +94,10 @@ def pack_value(record: FlowRecord, *, narrow: bool, tail: bool) -> bytes:
     )
     if not tail:
         return packed
-    return append_tail(packed, record.backend_name.encode(), record.application_data)
+    return append_variable_fields(packed, record.backend_name.encode(), record.application_data)
 
 
-def append_tail(wide: bytes, name: bytes, data: bytes) -> bytes:
+def append_variable_fields(wide: bytes, name: bytes, data: bytes) -> bytes:
     """Appends a backend name and application data to a flow value in the wide (IPv6) layout, producing a
     variable-length value."""
     return b"".join((wide, bytes((len(name),)), name, _DATA_LENGTH.pack(len(data)), data))
@@ -153,7 +153,7 @@ def unpack_record(key: bytes, value: bytes) -> FlowRecord:
         if bits & REPLY_V4:
             source, destination = source[:4], destination[:4]
         reply = FlowTuple(original.zone, original.protocol, source, source_port, destination, destination_port)
-    name, data = unpack_tail(value)
+    name, data = unpack_variable_fields(value)
     return FlowRecord(
         original=original,
         tcp_state=_STATES_BY_VALUE[state],
@@ -172,7 +172,7 @@ def unpack_record(key: bytes, value: bytes) -> FlowRecord:
     ).plain()
 
 
-def unpack_tail(value: bytes) -> tuple[bytes, bytes]:
+def unpack_variable_fields(value: bytes) -> tuple[bytes, bytes]:
     """Returns the backend name and application data of a value. Both are empty if it has a fixed-width layout. Raises
     FlowError if it is truncated."""
     if len(value) <= WIDE_BYTES:
@@ -220,7 +220,7 @@ def check_value(key: bytes, value: bytes) -> None:
     _check_optional_field("reply", flags & HAS_REPLY, flags & REPLY_V4, narrow, fields[12:14], fields[14:16])
     if len(value) <= WIDE_BYTES:
         return
-    name, _ = unpack_tail(value)
+    name, _ = unpack_variable_fields(value)
     try:
         name.decode()
     except UnicodeDecodeError as error:

@@ -24,7 +24,7 @@ from rocinante.flows import (
     validate_batch,
 )
 from rocinante.flows.batch import Buffer, encode_single_batch
-from rocinante.flows.columnar import parse_packed
+from rocinante.flows.columnar import parse_columnar_batch
 from rocinante.flows.ipv4_mapped import unmap_batch
 from rocinante.flows.key import unmap_key
 from rocinante.pb.v1 import flow_pb2 as pb
@@ -168,7 +168,7 @@ def sanitize_batch(batch: Buffer, field_path: str = "batch") -> Buffer:
     InvalidArgument, naming the record and the field."""
     try:
         size_limits = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
-        columns = parse_packed(batch, **size_limits)
+        columns = parse_columnar_batch(batch, **size_limits)
         if columns is not None and not columns.has_invalid_records():
             return unmap_batch(batch)
         unpacked = batch if columns is None else columns.unpack()

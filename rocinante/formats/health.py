@@ -203,8 +203,9 @@ class TopTalker:
 
 
 @dataclass(frozen=True, slots=True)
-class TrafficView:
+class TrafficSummary:
     """The traffic in the flow table: totals, and the busiest backends or services."""
+
     flows: Annotated[int, "Total number of flows in the table"]
     is_exact: Annotated[bool, "False if the numbers are estimated from a sample of a large table"]
     bytes_per_second: ByteRate
@@ -236,6 +237,6 @@ class TrafficAnomaly:
 
 
 @dataclass(frozen=True, slots=True)
-class AnomaliesView:
+class TrafficAnomalyReport:
     minutes: Annotated[int, "Number of minutes in each curve. No anomalies are reported during the first 10 minutes"]
     changes: Annotated[tuple[TrafficAnomaly, ...], "The anomalies, largest first"]

@@ -95,7 +95,7 @@ class OutgoingCall:
             return
         self._protocol.flush_soon()
 
-    def try_write_direct(self, message: bytes) -> bool:
+    def try_send_direct_frame(self, message: bytes) -> bool:
         """Tries to write a small message straight to the socket as an HTTP/2 extension frame, bypassing the HTTP/2
         library. Returns whether it was sent.
 
@@ -111,7 +111,7 @@ class OutgoingCall:
         (protocol.shared_socket or protocol).write(direct_frames.encode_frame(self._stream, message))
         return True
 
-    def prepare_direct_write(self, message: bytes) -> Callable[[], bool] | None:
+    def make_direct_frame_sender(self, message: bytes) -> Callable[[], bool] | None:
         """Returns a thread-safe function that sends the message, bypassing the HTTP/2 library, and reports success.
 
         Returns None if the message cannot be sent that way on this connection."""

@@ -44,7 +44,7 @@ class AcceptPolicy(Enum):
     REJECT = "close connections immediately"
 
 
-def is_native_client(settings: Mapping[int, int]) -> bool:
+def is_rocinante_client(settings: Mapping[int, int]) -> bool:
     """Returns whether HTTP/2 settings identify a Rocinante node or Rocinante's Python client.
 
     grpcio cannot send custom settings, so clients that use it are identified by their maximum header list size."""
@@ -101,7 +101,7 @@ class ProtocolDetector(SharedBufferProtocol):
         elif (settings := direct_frames.parse_client_settings(self.initial_data)) is not None:
             self.has_direct_frames, self.is_native_client = (
                 bool(settings.get(direct_frames.SETTING_ID)),
-                is_native_client(settings),
+                is_rocinante_client(settings),
             )
             self.apply_accept_policy()
 

@@ -55,7 +55,7 @@ class _CampaignState(RoleState):
 
         The set of voters has changed, and the next election will use the new one."""
         node = self.node
-        if node.role_state is self and node.log.has_config_between(node.log.applied, node.log.commit):
+        if node.role_state is self and node.log.has_config_entry_between(node.log.applied, node.log.commit):
             node.become_follower(node.term, NONE)
 
     def _request_votes(self, term: int, *, force: bool) -> None:

@@ -1,8 +1,8 @@
 """The public interface of the Raft core: the `Raft` class, which represents one node.
 
 The core is single-threaded and uses no clock, socket, file or global random generator. Its inputs are `step`
-(messages), `tick` (time), `propose` and related methods (requests), and `persisted` and `applied_to` (completed work).
-Its outputs are `status` and `Ready`, which documents the caller's obligations.
+(messages), `tick` (time), `propose` and related methods (requests), and `report_persisted` and `applied_to` (completed
+work). Its outputs are `status` and `Ready`, which documents the caller's obligations.
 
 A call that raises a `RaftError` other than `FatalInconsistency` leaves the state unchanged. After a
 `FatalInconsistency` the node must stop, because its stored data or a message from another node violates a Raft
@@ -128,7 +128,7 @@ class Raft(NodeState):
         self.set_not_ready()
 
     @property
-    def term_start(self) -> int:
+    def term_start_index(self) -> int:
         """The index of the first entry in this leader's term, or 0 if this node is not the leader."""
         return self.role_state.replication.term_start if isinstance(self.role_state, LeaderState) else 0
 
@@ -168,7 +168,7 @@ class Raft(NodeState):
         """Starts an election, unless this node is not promotable or has a committed membership change that is not yet
         applied."""
         log = self.log
-        if not self.promotable or log.has_config_between(log.applied, log.commit):
+        if not self.promotable or log.has_config_entry_between(log.applied, log.commit):
             return
         if self.options.pre_vote and not force:
             self.leader = NONE
@@ -273,7 +273,7 @@ class Raft(NodeState):
         leader = self.role_state
         if isinstance(leader, LeaderState):
             return leader
-        raise leader.build_rejection()
+        raise leader.build_rejection_error()
 
     def update_options(self, options: RaftOptions) -> None:
         """Replaces the node's timeouts and limits at run time.
@@ -298,11 +298,11 @@ class Raft(NodeState):
         `ProposalDropped` if proposals are temporarily rejected."""
         return self._require_leader().propose(data, kind)
 
-    def propose_change(self, change: ConfigChange) -> tuple[int, int]:
+    def propose_config_change(self, change: ConfigChange) -> tuple[int, int]:
         """Appends a membership change to the leader's log, and returns its index and term.
 
         Raises the same errors as `propose`, and `InvalidChange` if the change is not allowed."""
-        return self._require_leader().propose_change(change)
+        return self._require_leader().propose_config_change(change)
 
     def read_index(self, context: int, follower: int = NONE, term: int = 0) -> None:
         """Requests a linearizable read. The result appears under `context` in `Ready.reads` or `Ready.failed_reads`.
@@ -311,7 +311,7 @@ class Raft(NodeState):
         followed the leader after it received the read. Raises `ReadNotPossible` if the read cannot start."""
         leader = self.role_state
         if not isinstance(leader, LeaderState):
-            raise ReadNotPossible(str(leader.build_rejection()))
+            raise ReadNotPossible(str(leader.build_rejection_error()))
         leader.read_index(context, follower if term == self.term else NONE)
 
     def request_commit_notice(self, peer: int) -> None:
@@ -373,7 +373,7 @@ class Raft(NodeState):
             self.outbox
             or self.outbox_after_persist
             or log.has_work(self.options.max_applying_bytes)
-            or self.role_state.has_output
+            or self.role_state.has_pending_messages
             or self.confirmed_reads
             or self.failed_reads
             or self._must_write_hard_state
@@ -389,7 +389,7 @@ class Raft(NodeState):
         """Returns all pending work as a `Ready`. Each item of work is returned only once."""
         self.role_state.flush()
         self._ready_number = number = self._ready_number + 1
-        snapshot, entries = self.log.take_unsubmitted(number)
+        snapshot, entries = self.log.take_pending_writes(number)
         hard_state = None
         if entries or snapshot is not None or self._must_write_hard_state:
             hard_state = HardState(self.term, self.vote, self.log.commit)
@@ -398,7 +398,7 @@ class Raft(NodeState):
             self._unsaved_commit_ticks = 0
             self._inflight_hard_states.append((number, hard_state))
         committed = self.log.take_committed(self.options.max_committed_bytes, self.options.max_applying_bytes)
-        if committed and self.log.has_config_between(committed[0].index - 1, committed[-1].index):
+        if committed and self.log.has_config_entry_between(committed[0].index - 1, committed[-1].index):
             self._unapplied_changes.extend(
                 index for index in self.log.config_indexes if committed[0].index <= index <= committed[-1].index
             )
@@ -437,7 +437,7 @@ class Raft(NodeState):
             idle_count = min(idle_count, self.options.election_ticks - self._unsaved_commit_ticks - 1)
         return max(0, idle_count)
 
-    def persisted(self, number: int) -> None:
+    def report_persisted(self, number: int) -> None:
         """Reports that the disk writes of all `Ready` batches up to sequence number `number` are durable."""
         if number > self._ready_number:
             raise FatalInconsistency(
@@ -472,7 +472,7 @@ class Raft(NodeState):
         self.log.applied_to(index)
         self.role_state.on_applied()
 
-    def apply_change(self, entry: RaftEntry) -> MembershipConfig:
+    def apply_config_change(self, entry: RaftEntry) -> MembershipConfig:
         """Applies a `CONFIG` entry from `Ready.committed` and returns the new configuration.
 
         Call it once for each such entry, in log order, while handling the Ready and before the next `step`."""

@@ -49,7 +49,7 @@ class FollowerState(RoleState):
             return
         index = joint_commit_index(node.config, {node.leader: self._leader_persisted, node.id: log.persisted})
         # The current configuration must be the one in effect at that entry.
-        if log.commit < index and log.term(index) == node.term and not log.has_config_between(log.applied, index):
+        if log.commit < index and log.term(index) == node.term and not log.has_config_entry_between(log.applied, index):
             log.commit_to(index)
 
     @property

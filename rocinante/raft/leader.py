@@ -68,7 +68,7 @@ class LeaderState(RoleState):
         self.pending_change_index = node.log.last_index
         """The index of the last entry that may be an unapplied membership change. Only one change may be pending at a
         time."""
-        self.pending_removal_index = self._find_inherited_removal()
+        self.pending_removal_index = self._find_pending_voter_removal()
         """The index of an unapplied membership change that removes or demotes a voter, or 0. It blocks proposals (see
         `_check_accepts_proposals`)."""
 
@@ -155,7 +155,7 @@ class LeaderState(RoleState):
             if self._may_rotate_leadership():
                 self.rotation.start_drain()
         elif action is RotationAction.HOLD:
-            self.node.failed_reads.extend(self.reads.fail_unsent())
+            self.node.failed_reads.extend(self.reads.fail_unsent_reads())
             self.heartbeat_due = False
         elif action is RotationAction.RESUME:
             # The peers had nothing to respond to during the hold, so give them a full election timeout.
@@ -214,7 +214,7 @@ class LeaderState(RoleState):
             # vote and could never be elected.
             raise ProposalDropped("a voter is being removed", self.node.id)
 
-    def propose_change(self, change: ConfigChange) -> tuple[int, int]:
+    def propose_config_change(self, change: ConfigChange) -> tuple[int, int]:
         node = self.node
         self._check_accepts_proposals()
         if not self.replication.committed_in_term:
@@ -347,7 +347,7 @@ class LeaderState(RoleState):
     # --- output -------------------------------------------------------------------------------------------------
 
     @property
-    def claims_lease(self) -> bool:
+    def enforces_leader_lease(self) -> bool:
         return not self.rotation.holding
 
     @property
@@ -387,7 +387,7 @@ class LeaderState(RoleState):
         )
 
     @property
-    def has_output(self) -> bool:
+    def has_pending_messages(self) -> bool:
         if self.rotation.holding:
             return False
         return self.replication.flush_due or self.heartbeat_due or bool(self.reads.unsent)
@@ -447,7 +447,7 @@ class LeaderState(RoleState):
         self.pending_removal_index = self.pending_change_index if _removes_voter(node.config, new_config) else 0
         self.replication.flush_due = True
 
-    def _find_inherited_removal(self) -> int:
+    def _find_pending_voter_removal(self) -> int:
         """Returns the index of an unapplied entry from an earlier term that removes or demotes a voter, or 0. At most
         one such entry exists."""
         log, config = self.node.log, self.node.config

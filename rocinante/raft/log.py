@@ -12,7 +12,7 @@ Invariants:
 Entry sizes are stored as cumulative sums. The size of a range therefore takes one subtraction, and the end of a slice
 takes one binary search.
 
-Writes are asynchronous: `take_unsubmitted(number)` returns the entries to write, and `mark_persisted(number)`
+Writes are asynchronous: `take_pending_writes(number)` returns the entries to write, and `mark_persisted(number)`
 acknowledges them. A truncation also clips the in-flight writes. The acknowledgment of an old write thus never marks a
 newer entry at the same index as persisted, even if both have the same term (the ABA problem of asynchronous
 storage)."""
@@ -206,13 +206,13 @@ class RaftLog:
         base_size = sizes[first - 1] if first > 0 else self._compacted_bytes
         return (sizes[last - 1] if last > 0 else self._compacted_bytes) - base_size
 
-    def _cumulative_size(self, index: int) -> int:
+    def _cumulative_bytes_at(self, index: int) -> int:
         position = index - self._offset
         return self._cumulative_sizes[position - 1] if position > 0 else self._compacted_bytes
 
     @property
     def uncommitted_bytes(self) -> int:
-        return self._cumulative_size(self.last_index) - self._cumulative_size(self.commit)
+        return self._cumulative_bytes_at(self.last_index) - self._cumulative_bytes_at(self.commit)
 
     def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
         """Returns the index and term of the last entry that is at or before `index` and has at most `term`. This is a
@@ -230,7 +230,7 @@ class RaftLog:
             return self._offset, self._offset_term
         return max(0, self._offset - 1), 0
 
-    def has_config_between(self, after: int, upto: int) -> bool:
+    def has_config_entry_between(self, after: int, upto: int) -> bool:
         """Returns whether there is a `CONFIG` entry in the index range (after, upto]."""
         indexes = self.config_indexes
         return bool(indexes) and indexes[-1] > after and any(after < index <= upto for index in indexes)
@@ -365,7 +365,7 @@ class RaftLog:
         """Returns whether there are entries to persist or to apply."""
         return self.has_unsubmitted_writes or (self.has_entries_to_apply and self.applying_bytes < max_applying_bytes)
 
-    def take_unsubmitted(self, number: int) -> tuple[SnapshotMeta | None, tuple[RaftEntry, ...]]:
+    def take_pending_writes(self, number: int) -> tuple[SnapshotMeta | None, tuple[RaftEntry, ...]]:
         """Returns the restored snapshot and the entries that have not been passed to the disk writer yet, and assigns
         them to the write with sequence number `number`."""
         if not self.has_unsubmitted_writes:
@@ -409,7 +409,7 @@ class RaftLog:
 
     def find_first_index_within(self, index: int, size_bytes: int) -> int:
         """Returns the lowest index such that the entries from there through `index` total at most `size_bytes`."""
-        floor = self._cumulative_size(index) - size_bytes
+        floor = self._cumulative_bytes_at(index) - size_bytes
         if self._compacted_bytes >= floor:
             return self._offset + 1
         return self._offset + 2 + bisect_left(self._cumulative_sizes, floor)
@@ -417,7 +417,7 @@ class RaftLog:
     def find_last_index_within(self, size_bytes: int) -> int:
         """Returns the highest index up to which the entries use at most `size_bytes` of memory. If the first entry
         alone exceeds the limit, returns its index."""
-        base = self._cumulative_size(max(self._evicted_index, self._offset))
+        base = self._cumulative_bytes_at(max(self._evicted_index, self._offset))
         return self._offset + max(1, bisect_right(self._cumulative_sizes, base + size_bytes))
 
     def compact(self, index: int, snapshot: SnapshotMeta) -> bool:
@@ -442,7 +442,7 @@ class RaftLog:
         if drop_count <= 0:
             return True
         self._offset_term = self.term(index)
-        self._compacted_bytes = self._cumulative_size(index)
+        self._compacted_bytes = self._cumulative_bytes_at(index)
         self._offset = self.min_match_index = index
         del self._entries[:drop_count], self._cumulative_sizes[:drop_count]
         while self.config_indexes and self.config_indexes[0] <= index:

@@ -18,8 +18,8 @@ from typing import Final
 
 from .types import (
     NONE,
-    ChangeKind,
     ConfigChange,
+    ConfigChangeKind,
     ConfigTransition,
     EntryKind,
     FatalInconsistency,
@@ -57,7 +57,7 @@ def encode_change(change: ConfigChange, new_config: MembershipConfig | None = No
     header = _HEADER.pack(
         _FORMAT_VERSION, ConfigTransition(change.transition), len(change.changes), len(change.context)
     )
-    changes = b"".join(_CHANGE.pack(ChangeKind(kind), node) for kind, node in change.changes)
+    changes = b"".join(_CHANGE.pack(ConfigChangeKind(kind), node) for kind, node in change.changes)
     return header + changes + change.context + (b"" if new_config is None else _encode_config(new_config))
 
 
@@ -90,7 +90,7 @@ def _decode_entry_data(data: bytes) -> tuple[ConfigChange, MembershipConfig | No
         raise InvalidChange(f"change: expected at least {end} bytes, got {len(data)}")
     try:
         changes = tuple(
-            SingleConfigChange(ChangeKind(kind), _check_node_id(node))
+            SingleConfigChange(ConfigChangeKind(kind), _check_node_id(node))
             for kind, node in _CHANGE.iter_unpack(data[_HEADER.size : context_offset])
         )
         change = ConfigChange(changes, ConfigTransition(transition), data[context_offset:end])
@@ -176,12 +176,12 @@ def _apply_member_changes(config: MembershipConfig, change: ConfigChange, *, joi
     staged: set[int] = set()
     outgoing = config.voters if joint else frozenset[int]()
     for kind, node in change.changes:
-        if kind is ChangeKind.ADD_VOTER:
+        if kind is ConfigChangeKind.ADD_VOTER:
             if node in voters:
                 raise InvalidChange(f"node: {node:016x} is a voter already")
             learners.discard(node)
             voters.add(node)
-        elif kind is ChangeKind.ADD_LEARNER:
+        elif kind is ConfigChangeKind.ADD_LEARNER:
             if node in learners:
                 raise InvalidChange(f"node: {node:016x} is already a learner")
             voters.discard(node)

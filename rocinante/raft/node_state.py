@@ -70,7 +70,7 @@ class RoleState(ABC):
         """Processes a message from the current term, or a pre-vote for a higher term."""
 
     @property
-    def claims_lease(self) -> bool:
+    def enforces_leader_lease(self) -> bool:
         """Whether this role rejects vote requests after recent contact with a leader."""
         return True
 
@@ -112,7 +112,7 @@ class RoleState(ABC):
         return False
 
     @property
-    def has_output(self) -> bool:
+    def has_pending_messages(self) -> bool:
         """Whether `flush` has messages to send."""
         return False
 
@@ -140,7 +140,7 @@ class RoleState(ABC):
         """Cleans up before the node switches to another role."""
         return
 
-    def build_rejection(self) -> ProposalDropped:
+    def build_rejection_error(self) -> ProposalDropped:
         """Returns the error with which this role rejects requests that need a leader."""
         return NotLeader("not the leader", self.node.leader)
 
@@ -170,7 +170,7 @@ class NotReadyState(RoleState):
         """Raises `FatalInconsistency`, because `core.Raft.step` must drop all messages while the node is not ready."""
         raise FatalInconsistency(f"unexpected message of type {message.type} while the node is not ready")
 
-    def build_rejection(self) -> ProposalDropped:
+    def build_rejection_error(self) -> ProposalDropped:
         return ProposalDropped("not ready")
 
 
@@ -292,7 +292,7 @@ class NodeState(ABC):
             self.options.check_quorum
             and self.leader != NONE
             and self.election_elapsed < self.options.election_ticks
-            and self.role_state.claims_lease
+            and self.role_state.enforces_leader_lease
         )
 
     @property

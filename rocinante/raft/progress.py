@@ -195,7 +195,7 @@ class PeerProgress:
         self.awaiting_response = False
         return True
 
-    def back_off(self, rejected: int, hint: int) -> bool:
+    def decrease_next_index(self, rejected: int, hint: int) -> bool:
         """Decreases the next index after the peer rejected the append that followed index `rejected`.
 
         `hint` is the last index at which the logs may match. Returns False if the rejection is stale or there is no

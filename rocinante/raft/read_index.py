@@ -63,7 +63,7 @@ class ReadIndexQueue:
             self.count -= len(read_states)
         return read_states
 
-    def fail_unsent(self) -> list[int]:
+    def fail_unsent_reads(self) -> list[int]:
         """Removes the reads whose leadership confirmation has not started, and returns their request contexts."""
         failed, self.unsent = self.unsent, []
         self.count -= len(failed)

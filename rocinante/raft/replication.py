@@ -57,7 +57,7 @@ class ReplicationTracker:
         self.ack_sequence = 0
         """The number of acknowledgments that arrived before their entries were committed. It ranks peers by speed."""
         self.announced_persisted = 0
-        """The highest index announced by `_announce_persisted`. A peer may know that entries up to it are committed
+        """The highest index announced by `_send_persisted_index`. A peer may know that entries up to it are committed
         before the leader does."""
         self.term_start = node.log.last_index + 1
         """The index of the no-op entry that starts this leader's term. All later entries belong to this term."""
@@ -113,16 +113,20 @@ class ReplicationTracker:
             ):
                 self.flush_due = True
             if peer.infers_commit and peer.needs_commit_notice:
-                self._announce_persisted(peer)
+                self._send_persisted_index(peer)
 
-    def _announce_persisted(self, peer: PeerProgress) -> None:
+    def _send_persisted_index(self, peer: PeerProgress) -> None:
         """Notifies a peer with a waiting client once the leader has persisted the entries sent to that peer.
 
         If the two form a quorum, the peer can commit the entries as soon as it has persisted them too. This saves the
         round trip of its acknowledgment and the leader's commit index."""
         node = self.node
         log, last_index = node.log, peer.next - 1
-        if last_index <= log.commit or peer.state is not _REPLICATE or log.has_config_between(log.applied, last_index):
+        if (
+            last_index <= log.commit
+            or peer.state is not _REPLICATE
+            or log.has_config_entry_between(log.applied, last_index)
+        ):
             return
         if joint_commit_index(node.config, {node.id: 1, peer.id: 1}):
             node.send(Message(MessageType.APPEND_RESPONSE, peer.id, node.id, node.term, last_index))
@@ -293,7 +297,7 @@ class ReplicationTracker:
         hint = message.hint_index
         if message.hint_term > 0:
             hint, _ = self.node.log.find_conflict_by_term(hint, message.hint_term)
-        if peer.back_off(message.log_index, hint):
+        if peer.decrease_next_index(message.log_index, hint):
             if peer.state is _REPLICATE:
                 peer.become_probe()
             self.schedule_append(peer)

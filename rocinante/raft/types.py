@@ -100,7 +100,7 @@ class SnapshotMeta(NamedTuple):
     config: MembershipConfig = MembershipConfig()
 
 
-class ChangeKind(IntEnum):
+class ConfigChangeKind(IntEnum):
     ADD_VOTER = 0
     ADD_LEARNER = 1
     REMOVE = 2
@@ -109,7 +109,7 @@ class ChangeKind(IntEnum):
 class SingleConfigChange(NamedTuple):
     """One membership operation: adding a voter, adding a learner or removing a node."""
 
-    kind: ChangeKind
+    kind: ConfigChangeKind
     node: int
 
 
@@ -197,11 +197,11 @@ class Ready:
     - Step 2: Persist `snapshot` (if any), then `entries` and `hard_state`, in one synced write and in order of
       `number`. A snapshot replaces the entire stored log. `entries` replaces everything from `entries[0].index` onward,
       which may overwrite a conflicting suffix.
-    - Step 3: Only then send `messages_after_persist` and call `Raft.persisted(number)`. A Ready that has such messages
-      but nothing to persist must still wait for the writes of earlier Readys. `persisted(n)` covers all Readys up to n,
-      so one call may acknowledge several.
-    - Step 4: Pass `committed` to the state machine in order. Call `Raft.apply_change(entry)` first for each `CONFIG`
-      entry, and report progress with `Raft.applied_to(index)`. A snapshot counts as applied once its Ready is
+    - Step 3: Only then send `messages_after_persist` and call `Raft.report_persisted(number)`. A Ready that has such
+      messages but nothing to persist must still wait for the writes of earlier Readys. `report_persisted(n)` covers all
+      Readys up to n, so one call may acknowledge several.
+    - Step 4: Pass `committed` to the state machine in order. Call `Raft.apply_config_change(entry)` first for each
+      `CONFIG` entry, and report progress with `Raft.applied_to(index)`. A snapshot counts as applied once its Ready is
       persisted, so load it before the `committed` entries of later Readys.
     - Step 5: Serve each of `reads` once its `index` is applied, and reject `failed_reads`.
 

@@ -66,7 +66,7 @@ class WindowClock:
             self._cluster_offset_ms, self._error_ms, self._last_sample_ms = sample_offset_ms, error_ms, received_ms
         self._update_clock_offset()
 
-    def observe_remote_stamp(self, stamp: int) -> None:
+    def observe_remote_timestamp(self, stamp: int) -> None:
         """Adopts another datacenter's time, taken from the timestamp of one of its writes, if it is ahead."""
         if stamp % _CLEAR_STAMP_ALIGNMENT_US < _CLEAR_STAMP_ALIGNMENT_US // 8:
             return

@@ -49,7 +49,7 @@ class PublishedCount(NamedTuple):
     units: int
 
 
-class EncodedCounts(NamedTuple):
+class EncodedCountBatch(NamedTuple):
     """A batch of rate limit counts encoded as stick table entries: their keys, data and TTLs."""
 
     keys: list[bytes]
@@ -58,7 +58,7 @@ class EncodedCounts(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class _RemoteShard:
+class _RemoteCountShard:
     """The rate limit counts of other processes for one shard of the keys in a time window."""
 
     sums: dict[bytes, int] = field(default_factory=dict)
@@ -78,7 +78,7 @@ class RemoteCounts:
 
     def __init__(self, identity: bytes, keys_max: int | None = None) -> None:
         self._identity = identity
-        self.windows: dict[int, list[_RemoteShard]] = {}
+        self.windows: dict[int, list[_RemoteCountShard]] = {}
         self.is_full = False
         """Whether counts for new keys are ignored because the key limit has been reached."""
         self.keys_max = keys_max
@@ -121,7 +121,7 @@ class RemoteCounts:
 
     def _decode_entries(
         self, keys: Sequence[bytes], data: Sequence[bytes], now_ms: int
-    ) -> Iterator[tuple[int, _RemoteShard, bytes, bytes, int, int]]:
+    ) -> Iterator[tuple[int, _RemoteCountShard, bytes, bytes, int, int]]:
         """Yields (time window, shard, key hash, process ID, count, reset count) for each valid counter entry whose
         window has not ended."""
         current_window, shards = -1, None
@@ -137,16 +137,16 @@ class RemoteCounts:
                 continue
             yield window, shards[digest[0] & _SHARD_MASK], digest, identity, count, clears
 
-    def _get_shards(self, window: int, now_ms: int) -> list[_RemoteShard] | None:
+    def _get_shards(self, window: int, now_ms: int) -> list[_RemoteCountShard] | None:
         """Returns the shards of a window, creating them if necessary, or None if the window has ended."""
         if not window >> 32 or get_window_end_ms(window) + constants.WINDOW_RETENTION_MS <= now_ms:
             return None
         shards = self.windows.get(window)
         if shards is None:
-            shards = self.windows[window] = [_RemoteShard() for _ in range(_SHARD_COUNT)]
+            shards = self.windows[window] = [_RemoteCountShard() for _ in range(_SHARD_COUNT)]
         return shards
 
-    def _set_count(self, shard: _RemoteShard, digest: bytes, identity: bytes, count: int) -> None:
+    def _set_count(self, shard: _RemoteCountShard, digest: bytes, identity: bytes, count: int) -> None:
         counts = shard.counts.get(identity)
         if counts is None:
             counts = shard.counts[identity] = {}
@@ -159,7 +159,7 @@ class RemoteCounts:
             counts[digest] = count
             shard.sums[digest] = shard.sums.get(digest, 0) + count - previous
 
-    def add_parent_count(self, identity: bytes, window: int, digest: bytes, count: int) -> None:
+    def add_pre_fork_count(self, identity: bytes, window: int, digest: bytes, count: int) -> None:
         """Adds a rate limit count that the parent process made before it forked this process, under the parent's
         counter ID."""
         shards = self._get_shards(window, 0)
@@ -349,10 +349,10 @@ class LimitCounts:
                 self._in_flight_new[window] = new
         return self._in_flight, self._in_flight_new
 
-    def encode_batches(self, dirty: DirtyCounts, now_ms: int, entries_max: int) -> Iterator[EncodedCounts]:
+    def encode_batches(self, dirty: DirtyCounts, now_ms: int, entries_max: int) -> Iterator[EncodedCountBatch]:
         """Yields the current counts of these keys as encoded batches of at most `entries_max` entries. Needs no lock,
         because a count that changes during the call is marked dirty again."""
-        batch = EncodedCounts([], [], [])
+        batch = EncodedCountBatch([], [], [])
         for window, digests in dirty.items():
             local_window, ttl_ms = (
                 self._windows.get(window),
@@ -370,7 +370,7 @@ class LimitCounts:
                 batch.ttl_ms.extend([ttl_ms] * len(chunk))
                 if len(batch.keys) == entries_max:
                     yield batch
-                    batch = EncodedCounts([], [], [])
+                    batch = EncodedCountBatch([], [], [])
         if batch.keys:
             yield batch
 
@@ -437,7 +437,7 @@ class LimitCounts:
     def replace_remote_counts(self, remote_counts: RemoteCounts) -> None:
         remote_counts.keys_max = None
         previous, self.remote_counts = self.remote_counts, remote_counts
-        self._pending_frees.extend(_replace_shards(shards, _RemoteShard) for shards in previous.windows.values())
+        self._pending_frees.extend(_replace_shards(shards, _RemoteCountShard) for shards in previous.windows.values())
 
     # --- cleanup
 
@@ -468,7 +468,7 @@ class LimitCounts:
             for candidate in list(windows)
             if get_window_end_ms(candidate) + constants.WINDOW_RETENTION_MS <= now_ms
         ]:
-            self._pending_frees.append(_replace_shards(windows.pop(window), _RemoteShard))
+            self._pending_frees.append(_replace_shards(windows.pop(window), _RemoteCountShard))
         self.remote_counts.is_full = self.key_count >= self._keys_max
         processes = max((len(shard.counts) for shards in windows.values() for shard in shards), default=0)
         self._urgency_divisor = max(constants.URGENCY_DIVISOR_MIN, 2 * processes)
@@ -506,7 +506,7 @@ class LimitCounts:
             len(local_window.dirty) + len(local_window.dirty_new) for local_window in list(self._windows.values())
         ) + sum(map(len, in_flight))
 
-    def copy_for_child(self, identity: bytes) -> LimitCounts:
+    def copy_for_forked_child(self, identity: bytes) -> LimitCounts:
         """Returns new rate limit counters for a forked child process, which treats the inherited counts as those of
         another process."""
         child = LimitCounts(identity, self._keys_max)
@@ -516,5 +516,5 @@ class LimitCounts:
                 child._windows.setdefault(window, _LocalWindowCounts()).clears = local_window.clears.copy()
             for counts in local_window.counts:
                 for digest, count in counts.items():
-                    child.remote_counts.add_parent_count(self.identity, window, digest, count)
+                    child.remote_counts.add_pre_fork_count(self.identity, window, digest, count)
         return child

@@ -20,8 +20,8 @@ from rocinante.formats.datacenter_links import LinkAction as LinkAction
 from rocinante.formats.datacenter_links import LinkDone as LinkDone
 from rocinante.formats.datacenter_links import LinkState as LinkState
 from rocinante.formats.datacenter_links import LinkView as LinkView
-from rocinante.formats.health import AnomaliesView, HealthSummary, MetricSeries, TrafficView
 from rocinante.formats.health import ClusterEvent as ClusterEvent
+from rocinante.formats.health import HealthSummary, MetricSeries, TrafficAnomalyReport, TrafficSummary
 from rocinante.formats.health import Incident as Incident
 from rocinante.identity import format_endpoint, normalize_address, server_id
 from rocinante.state.command import CommandKind
@@ -104,7 +104,7 @@ def build_member(address: str, port: int, *, name: str, rest: int) -> ClusterMem
 
 
 @dataclass(frozen=True, slots=True)
-class PeerView:
+class ObservedPeerStatus:
     """The status of a peer as seen from this node. Only the leader knows `state`, `match` and `lag`. On other nodes
     they are "" and 0."""
 
@@ -158,7 +158,7 @@ class NodeStatus:
     uptime_ms: int
     grpc_enabled: bool
     not_ready_reason: str = ""
-    peers: tuple[PeerView, ...] = ()
+    peers: tuple[ObservedPeerStatus, ...] = ()
     alarms: tuple[str, ...] = ()
     log_bytes: int = 0
     """The size of the log on disk (or in memory, for the memory engine)."""
@@ -229,7 +229,7 @@ class NodeWatch(Protocol):
     def close(self) -> None: ...
 
 
-class LinkSubscriber(Protocol):
+class RemoteReplicaTracker(Protocol):
     """Tracks the progress of another datacenter that replicates this datacenter's flows from this node. Used on the
     event loop."""
 
@@ -258,15 +258,15 @@ class RemoteLogPosition(NamedTuple):
     """In a hub's confirmation, the index up to which a subscriber must also have the hub's own flows."""
 
 
-class LinksPort(Protocol):
+class DatacenterLinksInterface(Protocol):
     """The interface to the links with other datacenters, available on every node. It has the same threading rules as
-    `NodePort`."""
+    `NodeInterface`."""
 
-    def register_subscriber(self, datacenter: str) -> LinkSubscriber:
+    def register_subscriber(self, datacenter: str) -> RemoteReplicaTracker:
         """Registers a datacenter that replicates from this node. The registration lasts until `close` is called on the
         result."""
 
-    def wait_relayed_by_hub(
+    def wait_for_relayed_position(
         self, hub: str, origin: str, point: RemoteLogPosition, *, timeout_s: float
     ) -> Future[RemoteLogPosition]:
         """Finds the position in the log of `hub`, a relaying datacenter, that includes everything that the datacenter
@@ -276,14 +276,14 @@ class LinksPort(Protocol):
         """Returns the approximate time (Unix ms) at which the first entry after `index` was applied on this node, or 0
         if there is none."""
 
-    def views(self) -> tuple[LinkView, ...]:
+    def link_statuses(self) -> tuple[LinkView, ...]:
         """Returns the status of the link to each other datacenter, in configuration order. It may be about a second
         old."""
 
     def conflicts(self) -> KeyConflicts:
         """Returns the conflicts caused by concurrent writes to the same key in several datacenters."""
 
-    def control(self, datacenter: str, action: LinkAction) -> Future[LinkDone]:
+    def control_link(self, datacenter: str, action: LinkAction) -> Future[LinkDone]:
         """Executes an administrative action on the replication link to a datacenter. Raises or fails with NotFound
         (unknown datacenter), FailedPrecondition, Unavailable or OutcomeUnknown."""
 
@@ -295,7 +295,7 @@ class LinksPort(Protocol):
         Unavailable (immediately if the link is down, otherwise on timeout)."""
 
 
-class AgentsPort(Protocol):
+class AgentRegistryInterface(Protocol):
     """The registry of the agents (such as conntrack agents) that have reported their status to a node."""
 
     def record_report(self, view: AgentView) -> None: ...
@@ -305,7 +305,7 @@ class AgentsPort(Protocol):
     def list_reports(self) -> tuple[AgentView, ...]: ...
 
 
-class MonitorPort(Protocol):
+class ClusterMonitorInterface(Protocol):
     """The interface to this node's view of the cluster's health. No method requires consensus or waits."""
 
     def health_summary(self, *, with_flows: bool = True) -> HealthSummary:
@@ -328,7 +328,7 @@ class MonitorPort(Protocol):
         """Returns the cluster's events grouped into incidents, one per problem, ordered by their last change. Ongoing
         incidents come last."""
 
-    def history(self, span_ms: int, names: Sequence[str], points_max: int) -> MetricSeries:
+    def metric_history(self, span_ms: int, names: Sequence[str], points_max: int) -> MetricSeries:
         """Returns the time series of the named metrics for all nodes over the last `span_ms`. Raises
         InvalidArgument."""
 
@@ -336,11 +336,11 @@ class MonitorPort(Protocol):
         """Returns the status of the replication link to each other datacenter, including the time since which it has
         been down. A new leader does not know that time, but the nodes' events record it."""
 
-    def traffic(self, by: str) -> TrafficView:
+    def top_talkers(self, by: str) -> TrafficSummary:
         """Returns the flow counts and traffic of the busiest backends or services (`by` is `backend` or `service`).
         Takes about 0.2 s unless it was requested just before."""
 
-    def traffic_anomalies(self) -> AnomaliesView:
+    def traffic_anomalies(self) -> TrafficAnomalyReport:
         """Returns the backends, services and clients whose flows differ most from those of the previous hour."""
 
     def busiest_backend_since(self, backend: str) -> int:
@@ -358,7 +358,7 @@ class LocalCaller(NamedTuple):
     """The caller's network address."""
 
 
-class LocalRpcPort(Protocol):
+class LocalRpcInterface(Protocol):
     """The interface for calling gRPC methods from any thread of the same process. Requests and responses are serialized
     messages."""
 
@@ -373,7 +373,7 @@ class LocalRpcPort(Protocol):
         end. Waits while the queue is full, and runs until it is canceled."""
 
 
-class NodePort(Protocol):
+class NodeInterface(Protocol):
     """The interface of a node for the gRPC and REST APIs. All methods may be called from any thread and return without
     blocking."""
 
@@ -382,13 +382,13 @@ class NodePort(Protocol):
         """The state machine, for read-only use. Each of its read methods holds its lock for a bounded time."""
 
     @property
-    def links(self) -> LinksPort: ...
+    def links(self) -> DatacenterLinksInterface: ...
 
     @property
-    def agents(self) -> AgentsPort: ...
+    def agents(self) -> AgentRegistryInterface: ...
 
     @property
-    def monitor(self) -> MonitorPort: ...
+    def monitor(self) -> ClusterMonitorInterface: ...
 
     @property
     def request_timeout_s(self) -> float:
@@ -449,7 +449,7 @@ class NodePort(Protocol):
         """Transfers leadership to the member `to`, or to the most up-to-date voter if it is 0. The future completes
         with the new leader's ID once it has taken over."""
 
-    def set_grpc(self, enabled: bool) -> None:
+    def set_grpc_enabled(self, enabled: bool) -> None:
         """Enables or disables gRPC. While it is disabled, the node is not ready and accepts neither Raft messages nor
         client requests over gRPC. A leader first transfers its leadership."""
 
@@ -465,7 +465,7 @@ class NodePort(Protocol):
     def log(self, last: int, *, committed: bool = False) -> Sequence[LogEntrySummary]:
         """Returns the last entries of this node's log, oldest first."""
 
-    def digest(self, at_index: int = 0) -> Future[tuple[int, bytes, int]]:
+    def state_digest(self, at_index: int = 0) -> Future[tuple[int, bytes, int]]:
         """Computes a digest of the entire state once `at_index` is applied. The future's result is (index, BLAKE2b-256
         of the state after that entry, revision)."""
 

@@ -34,8 +34,8 @@ from rocinante.state.command import (
 )
 from rocinante.state.datacenter_links import apply as importing
 from rocinante.state.datacenter_links import recovery
-from rocinante.state.datacenter_links.commands import decode_incarnation, decode_link_keys, decode_link_time
-from rocinante.state.events import AppliedEvents, KvChangeRun, KvChanges
+from rocinante.state.datacenter_links.commands import decode_incarnation, decode_link_time, decode_replicated_prefixes
+from rocinante.state.events import AppliedEvents, KvRevisionChanges, KvRevisionRange
 from rocinante.state.kv.single_key import SingleKeyBatch
 from rocinante.state.kv.writer import KvWriter, reject_oversized_response
 from rocinante.state.leases import decode_lease_grant, decode_lease_ids, decode_uptime
@@ -43,7 +43,7 @@ from rocinante.state.replicated_state import ReplicatedState
 from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.state.versions import decode_cluster_version, get_cluster_version
 from rocinante.tables.datacenter_links import LinkPosition
-from rocinante.tables.events import FlowChangeKind, FlowChanges
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flows import FlowTables
 
 _SESSION_OPEN_KIND: Final = int(CommandKind.SESSION_OPEN)
@@ -64,8 +64,8 @@ class CommandApplier:
         self._state, self._unlocked = state, unlocked
         self._writer = KvWriter(state.store, state.cluster_version, unlocked, state.leases.check_exists)
         self._single_writes = SingleKeyBatch(state.store, state.leases.check_exists)
-        self._kv_runs: list[KvChangeRun] = []
-        self._flow_changes: list[FlowChanges] = []
+        self._kv_runs: list[KvRevisionRange] = []
+        self._flow_changes: list[FlowChangeEvent] = []
         self._stick_changes: list[StickTableChange] = []
         self._event_bytes = 0
         self._index = self._term = 0
@@ -81,16 +81,16 @@ class CommandApplier:
             CommandKind.FLOW_DELETE: (1, self._make_flow_handler(FlowTables.delete)),
             CommandKind.FLOW_EXPIRE: (1, self._make_flow_handler(FlowTables.expire)),
             CommandKind.FLOW_DELETE_WHERE: (1, self._make_flow_handler(FlowTables.delete_where)),
-            CommandKind.CLOCK: (1, self._apply_clock),
-            CommandKind.LINK_INCARNATION: (2, self._apply_link_incarnation),
-            CommandKind.LINK_IMPORT: (2, self._apply_link_import),
+            CommandKind.CLOCK: (1, self._advance_cluster_time),
+            CommandKind.LINK_INCARNATION: (2, self._assign_cluster_incarnation),
+            CommandKind.LINK_IMPORT: (2, self._import_datacenter_changes),
             CommandKind.LINK_SWEEP: (2, self._make_flow_handler(importing.apply_link_sweep)),
             CommandKind.LINK_SET: (2, partial(importing.apply_link_set, state.tables)),
             CommandKind.LINK_TAKE: (2, self._make_flow_handler(importing.apply_link_takeover)),
-            CommandKind.LINK_KEYS: (2, self._apply_link_keys),
-            CommandKind.LINK_TIME: (2, self._apply_link_time),
-            CommandKind.STICK_PUT: (2, partial(self._apply_stick_command, state.sticks.put)),
-            CommandKind.STICK_CLEAR: (2, partial(self._apply_stick_command, state.sticks.clear)),
+            CommandKind.LINK_KEYS: (2, self._apply_replicated_prefixes),
+            CommandKind.LINK_TIME: (2, self._advance_key_write_clock),
+            CommandKind.STICK_PUT: (2, partial(self._apply_stick_table_command, state.sticks.put)),
+            CommandKind.STICK_CLEAR: (2, partial(self._apply_stick_table_command, state.sticks.clear)),
             CommandKind.STICK_EXPIRE: (2, state.sticks.expire),
             CommandKind.LEASE_GRANT: (2, self._apply_lease_grant),
             CommandKind.LEASE_REVOKE: (2, self._apply_lease_revoke),
@@ -189,7 +189,7 @@ class CommandApplier:
                 self._state.uptime_ms = self._state.now_ms  # preserves the idle time of sessions
                 self._state.leases.switch_to_uptime(index)
             if current.incremental_stamps and not previous.incremental_stamps:
-                self._state.replicated_keys.init_latest_stamp_ms()
+                self._state.replicated_keys.init_latest_timestamp()
             if current.causal_links and not previous.causal_links:
                 recovery.init_link_history(self._state, index)
         self._state.index, self._state.term = index, term
@@ -248,29 +248,29 @@ class CommandApplier:
         self._event_bytes += state.store.committed_bytes
         if state.replicated_keys.prefixes:
             for change in state.store.committed:
-                state.replicated_keys.stamp_local_writes([change], state.now_ms)
+                state.replicated_keys.record_local_writes([change], state.now_ms)
 
-    def _record_kv_changes(self, changes: KvChanges | None, *, is_expiry: bool = False) -> None:
+    def _record_kv_changes(self, changes: KvRevisionChanges | None, *, is_expiry: bool = False) -> None:
         if changes is not None:
             state = self._state
-            self._kv_runs.append(KvChangeRun.from_revisions([changes]))
+            self._kv_runs.append(KvRevisionRange.from_revisions([changes]))
             self._event_bytes += state.store.committed_bytes
             if not state.replicated_keys.prefixes:
                 return
             if state.cluster_version.incremental_stamps and changes.count > constants.LINK_BULK_KEYS:
                 deletion = state.store.committed_deletion
                 immediate_changes = state.store.committed if deletion is None else deletion.pending_changes
-                state.replicated_keys.stamp_bulk_writes(immediate_changes, deletion, state.now_ms)
+                state.replicated_keys.record_bulk_writes(immediate_changes, deletion, state.now_ms)
             else:
                 is_late = is_expiry and state.cluster_version.backdates_lease_expiry
-                state.replicated_keys.stamp_local_writes(
+                state.replicated_keys.record_local_writes(
                     state.store.get_committed_changes(state.replicated_keys.spans),
                     state.now_ms,
                     is_lease_expiry=is_late,
                 )
 
     def _make_kv_handler(
-        self, message: type[_M], write: Callable[[_M], tuple[CommandValue, KvChanges | None]]
+        self, message: type[_M], write: Callable[[_M], tuple[CommandValue, KvRevisionChanges | None]]
     ) -> Callable[[memoryview], CommandValue]:
         """Builds a command handler that parses a key-value request, executes it with `write` and records the
         changes."""
@@ -363,13 +363,13 @@ class CommandApplier:
     def _apply_kv_compact(self, body: memoryview) -> CommandValue:
         return self._writer.compact(_parse_request(rpc_pb2.CompactionRequest, body))
 
-    def _record_flow_changes(self, changes: Iterable[FlowChanges]) -> None:
+    def _record_flow_changes(self, changes: Iterable[FlowChangeEvent]) -> None:
         for change in changes:
             self._flow_changes.append(change)
             self._event_bytes += len(change.raw_batch) + len(change.keys.packed) + len(change.removal_times)
 
     def _make_flow_handler(
-        self, apply_command: Callable[[FlowTables, bytes], tuple[int, list[FlowChanges]]]
+        self, apply_command: Callable[[FlowTables, bytes], tuple[int, list[FlowChangeEvent]]]
     ) -> Callable[[memoryview], CommandValue]:
         """Builds a handler for a command that modifies only flows. The handler returns the number of affected flows."""
 
@@ -392,7 +392,7 @@ class CommandApplier:
         self._record_flow_changes(changes)
         return response
 
-    def _apply_link_incarnation(self, body: memoryview) -> CommandValue:
+    def _assign_cluster_incarnation(self, body: memoryview) -> CommandValue:
         incarnation, links = decode_incarnation(body), self._state.tables.links
         if links.incarnation:
             return 0
@@ -401,17 +401,17 @@ class CommandApplier:
         self._state.replicated_keys.set_writer_id(incarnation)
         return 1
 
-    def _apply_link_import(self, body: memoryview) -> CommandValue:
+    def _import_datacenter_changes(self, body: memoryview) -> CommandValue:
         imported_changes = importing.apply_link_import(self._state, body)
         self.flow_records += imported_changes.records
         self._record_flow_changes(imported_changes.flows)
         if imported_changes.keys:
-            self._kv_runs.append(KvChangeRun.from_revisions(imported_changes.keys))
+            self._kv_runs.append(KvRevisionRange.from_revisions(imported_changes.keys))
         self._stick_changes += imported_changes.sticks
         return int(imported_changes.is_applied)
 
-    def _apply_link_keys(self, body: memoryview) -> CommandValue:
-        local_datacenter, prefixes = decode_link_keys(body)
+    def _apply_replicated_prefixes(self, body: memoryview) -> CommandValue:
+        local_datacenter, prefixes = decode_replicated_prefixes(body)
         links = self._state.tables.links
         self._state.store.finish_deletions()
         if not self._state.replicated_keys.set_prefixes(local_datacenter, prefixes, self._index):
@@ -420,18 +420,18 @@ class CommandApplier:
             links.set(origin, imported._replace(link_position=LinkPosition()))
         return 1
 
-    def _apply_link_time(self, body: memoryview) -> CommandValue:
+    def _advance_key_write_clock(self, body: memoryview) -> CommandValue:
         self._state.replicated_keys.now_ms = max(self._state.replicated_keys.now_ms, decode_link_time(body))
         return None
 
-    def _apply_stick_command(
+    def _apply_stick_table_command(
         self, apply_command: Callable[[memoryview], tuple[int, list[StickTableChange]]], body: memoryview
     ) -> CommandValue:
         count, changes = apply_command(body)
         self._stick_changes += changes
         return count
 
-    def _apply_clock(self, body: memoryview) -> CommandValue:
+    def _advance_cluster_time(self, body: memoryview) -> CommandValue:
         if len(body) != _TIMESTAMP_LAYOUT.size:
             raise InvalidArgument("now", f"{len(body)} bytes; {_TIMESTAMP_LAYOUT.size} are expected")
         now_ms: int = _TIMESTAMP_LAYOUT.unpack(body)[0]

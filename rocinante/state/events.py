@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from rocinante.pb.etcd import kv_pb2
 from rocinante.state.replicated_keys.writes import ReplicatedKeyWrites
 from rocinante.state.stick_tables.commands import StickTableChange
-from rocinante.tables.events import FlowChanges
+from rocinante.tables.events import FlowChangeEvent
 
 _CACHED_VALUE_BYTES_MAX: Final = 1024
 """Maximum size of values read from disk for which the built events are cached. A node retains thousands of changes, and
@@ -23,7 +23,7 @@ class RevisionEvents(NamedTuple):
     """Size of the values that were read from disk to build the events."""
 
 
-class KvChanges:
+class KvRevisionChanges:
     """The etcd events of one revision, in order. `prev_kv` is set whenever the key had a previous value.
 
     The messages are built on first access, because most changes have no watcher. All watchers share them, so they must
@@ -53,29 +53,29 @@ class KvChanges:
         return events
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, KvChanges) and (self.revision, self.events) == (other.revision, other.events)
+        return isinstance(other, KvRevisionChanges) and (self.revision, self.events) == (other.revision, other.events)
 
     __hash__ = None  # type: ignore[assignment]  # protobuf messages are not hashable either
 
     def __repr__(self) -> str:
-        return f"KvChanges(revision={self.revision}, events={self.events!r})"
+        return f"KvRevisionChanges(revision={self.revision}, events={self.events!r})"
 
 
-class KvChangeRun:
-    """The key changes of `count` consecutive revisions. The `KvChanges` objects are built on first access."""
+class KvRevisionRange:
+    """The key changes of `count` consecutive revisions. The `KvRevisionChanges` objects are built on first access."""
 
     __slots__ = ("_build", "_revisions", "count")
 
-    def __init__(self, build: Callable[[], Sequence[KvChanges]], count: int) -> None:
+    def __init__(self, build: Callable[[], Sequence[KvRevisionChanges]], count: int) -> None:
         self._build, self.count = build, count
-        self._revisions: Sequence[KvChanges] = ()
+        self._revisions: Sequence[KvRevisionChanges] = ()
 
     @classmethod
-    def from_revisions(cls, revisions: Sequence[KvChanges]) -> KvChangeRun:
+    def from_revisions(cls, revisions: Sequence[KvRevisionChanges]) -> KvRevisionRange:
         return cls(lambda: revisions, len(revisions))
 
     @property
-    def revisions(self) -> Sequence[KvChanges]:
+    def revisions(self) -> Sequence[KvRevisionChanges]:
         if not self._revisions:
             self._revisions = self._build()
         return self._revisions
@@ -86,14 +86,14 @@ class AppliedEvents(NamedTuple):
     limits."""
 
     index: int  # type: ignore[assignment]  # shadows tuple.index, which is not used
-    kv_runs: tuple[KvChangeRun, ...]
-    flows: tuple[FlowChanges, ...]
+    kv_runs: tuple[KvRevisionRange, ...]
+    flows: tuple[FlowChangeEvent, ...]
     size_bytes: int
     keys: tuple[ReplicatedKeyWrites, ...] = ()
     """Changes to replicated keys, to be sent to other datacenters."""
     sticks: tuple[StickTableChange, ...] = ()
 
     @property
-    def kv(self) -> list[KvChanges]:
+    def kv(self) -> list[KvRevisionChanges]:
         """Returns the key changes, grouped by revision."""
         return [changes for run in self.kv_runs for changes in run.revisions]

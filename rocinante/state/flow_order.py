@@ -12,11 +12,11 @@ from typing import Final
 import numpy as np
 
 from rocinante.errors import InvalidArgument
-from rocinante.flows.batch import build_variable_batch, split_batch, view_value_fields
+from rocinante.flows.batch import build_variable_length_batch, split_batch, view_value_fields
 from rocinante.flows.columnar import column_min, packed, unpacked
 from rocinante.flows.value import times_ms
 from rocinante.tables.datacenter_links import is_recovery_origin
-from rocinante.tables.events import FlowChanges
+from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.flow_commands import decode_delete
 from rocinante.tables.flow_rows import (
     ParsedFlowBatch,
@@ -33,13 +33,13 @@ from rocinante.tables.rows import SUPERSEDED, RawArray
 _NOW_BYTES: Final = 8
 
 
-def apply_flow_put(tables: FlowTables, body: bytes | memoryview) -> tuple[int, FlowChanges]:
+def apply_flow_put(tables: FlowTables, body: bytes | memoryview) -> tuple[int, FlowChangeEvent]:
     """Applies a FLOW_PUT command. Returns the number of records and the resulting changes."""
     origin, batch = tables.parse_put(body)
     return batch.info.count, write_local_batch(tables, origin, batch)
 
 
-def write_local_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> FlowChanges:
+def write_local_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> FlowChangeEvent:
     """Writes a batch of local flows, raising the timestamp of each record that would otherwise lose to data already in
     this datacenter."""
     if tables.causal_links and tables.links.imports:
@@ -47,7 +47,7 @@ def write_local_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -
     return tables.write(origin, batch)
 
 
-def apply_flow_end(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChanges]]:
+def apply_flow_end(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChangeEvent]]:
     """Applies a FLOW_END command, which ends flows in the tables of all origins (owning datacenters). If the command
     specifies an origin, it ends only records no newer than that origin's record. Returns (number of flows, change
     events)."""
@@ -55,7 +55,7 @@ def apply_flow_end(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChang
         raise InvalidArgument("now", "is truncated")
     origin, requested_keys = decode_delete(body[_NOW_BYTES:])
     now_ms = np.uint64(0 if origin else int.from_bytes(body[:_NOW_BYTES]))
-    count, changes = 0, list[FlowChanges]()
+    count, changes = 0, list[FlowChangeEvent]()
     for key_bytes, width_keys in group_by_key_length(dict.fromkeys(requested_keys)).items():
         keys = np.frombuffer(b"".join(width_keys), f"V{key_bytes}")
         ended_ms: U64 = np.zeros(len(keys), np.uint64)
@@ -70,7 +70,7 @@ def apply_flow_end(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChang
     return count, changes
 
 
-def end_late_records(tables: FlowTables, origin: str, batch: ParsedFlowBatch, changes: list[FlowChanges]) -> None:
+def end_late_records(tables: FlowTables, origin: str, batch: ParsedFlowBatch, changes: list[FlowChangeEvent]) -> None:
     """Ends the flow records imported from another datacenter that arrived too late: the same flow has already ended
     elsewhere with a later timestamp."""
     if not tables.tombstones.get_newest_ms(excluded_origin=origin):
@@ -116,7 +116,7 @@ def _raise_flow_timestamps(tables: FlowTables, origin: str, batch: ParsedFlowBat
             (key, value[:8] + max(times_ms(value)[1], floors[key]).to_bytes(8) + value[16:])
             for key, value in batch.pairs
         ]
-        return parse_batch(build_variable_batch(pairs))
+        return parse_batch(build_variable_length_batch(pairs))
     floor_ms = _min_winning_timestamps(tables, next(iter_batch_keys(batch)), oldest_ms, recovered_origin)
     if int(floor_ms.max()) <= oldest_ms:
         return batch

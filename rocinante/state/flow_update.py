@@ -30,8 +30,8 @@ from rocinante.flows.batch import (
     Mask,
     RawArray,
     build_batch,
-    build_fixed_batch,
-    build_variable_batch,
+    build_fixed_width_batch,
+    build_variable_length_batch,
     split_batch,
     validate_batch,
     view_value_fields,
@@ -52,9 +52,9 @@ from rocinante.flows.record import HAS_BACKEND, U16_MAX, U64_MAX
 from rocinante.flows.value import NARROW_BYTES, is_past, widen_value
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.state import flow_order
-from rocinante.tables.events import FlowChanges
+from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.flow_commands import decode_prefixed_bytes, decode_put, encode_prefixed_bytes
-from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkFlowLookup, PackedFlows
+from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkFlowLookup, BulkLookupResult
 from rocinante.tables.flow_rows import StoredFlow, add_saturating, parse_batch
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import I64
@@ -156,7 +156,7 @@ def _decode_backend_condition(encoded: bytes) -> BackendMatch:
 
 def apply_flow_update(
     tables: FlowTables, body: memoryview, now_ms: int
-) -> tuple[pb.UpdateFlowsResponse, list[FlowChanges]]:
+) -> tuple[pb.UpdateFlowsResponse, list[FlowChangeEvent]]:
     """Applies a FLOW_UPDATE command at cluster time `now_ms`. The response contains each flow's live record after the
     update."""
     update, put_body = decode_flow_update(body)
@@ -194,9 +194,11 @@ class _FlowUpdater:
         self._if_unassigned = ExistenceCondition.UNASSIGNED in update.existence
         self._has_ipv6 = any(KEY_V6_BYTES in table.stores for table in tables.tables.values())
         """Whether any IPv6 store exists, in which case IPv4 flows may be stored under IPv4-mapped addresses."""
-        self.changes: list[FlowChanges] = []
+        self.changes: list[FlowChangeEvent] = []
 
-    def apply_sequentially(self, pairs: Iterable[tuple[bytes, bytes]], info: BatchInfo) -> tuple[bytes, PackedFlows]:
+    def apply_sequentially(
+        self, pairs: Iterable[tuple[bytes, bytes]], info: BatchInfo
+    ) -> tuple[bytes, BulkLookupResult]:
         """Applies the update record by record, for any kind of batch. Returns one byte per record (1 if it was written)
         and the live records."""
         keys: list[bytes] = []
@@ -240,7 +242,9 @@ class _FlowUpdater:
         fields = self._update.fields
         return merge_value(fields, live.value, value) if live is not None and fields else value
 
-    def apply_vectorized(self, encoded: Buffer, batch: Buffer, info: BatchInfo) -> tuple[bytes, PackedFlows] | None:
+    def apply_vectorized(
+        self, encoded: Buffer, batch: Buffer, info: BatchInfo
+    ) -> tuple[bytes, BulkLookupResult] | None:
         """Applies the update to fixed-width flow records with NumPy, with the same result as `apply_sequentially`.
         `batch` is the decompressed, row-wise form of `encoded`. Returns None without changing anything if the batch
         needs the sequential path."""
@@ -249,7 +253,7 @@ class _FlowUpdater:
         if _may_have_duplicates(keys) or (info.kind is BatchKind.V6 and find_mapped_keys(keys).any()):
             return None
         update, lookup = self._update, self._look_up_live_records(keys)
-        marks, stored = lookup.get_slots()
+        marks, stored = lookup.get_statuses_and_values()
         is_live = marks != 0
         passes: Mask = np.where(is_live, self._if_present, self._if_absent)
         if (self._if_present or self._if_unassigned or update.if_backend) and (marks >= VARIABLE_RECORD_FLAG).any():
@@ -264,15 +268,17 @@ class _FlowUpdater:
         if update.deadline_ms or replaced.size or not all_pass:
             if update.fields and not have_same_direction(stored[replaced], slots[replaced]):
                 return None
-            slots = self._compute_slots(slots, replaced, stored[replaced])
+            slots = self._compute_stored_values(slots, replaced, stored[replaced])
             encoded = batch = (
-                build_fixed_batch(keys, slots) if all_pass else build_fixed_batch(keys[passes], slots[passes])
+                build_fixed_width_batch(keys, slots)
+                if all_pass
+                else build_fixed_width_batch(keys[passes], slots[passes])
             )
         if self._write_batches([encoded]) and all_pass and int(get_slot_deadlines(slots).min()) > self._now_ms:
-            return passes.tobytes(), PackedFlows(passes.tobytes(), (self._origin,), bytes(batch), b"")
+            return passes.tobytes(), BulkLookupResult(passes.tobytes(), (self._origin,), bytes(batch), b"")
         return passes.tobytes(), self._look_up_live_records(keys).build_result()
 
-    def _compute_slots(self, new_slots: RawArray, replaced: I64, old: RawArray) -> RawArray:
+    def _compute_stored_values(self, new_slots: RawArray, replaced: I64, old: RawArray) -> RawArray:
         """Computes the values to store for a fixed-width batch, as the vectorized form of `_compute_stored_value`.
         `old` contains the live values of the records at the indexes `replaced`."""
         slots, update = new_slots.copy(), self._update
@@ -327,10 +333,10 @@ def _encode_batches(values: dict[bytes, bytes]) -> list[bytes]:
         else:
             variable.append((key, value))
     batches = [build_batch(kind, len(records), records) for kind, records in fixed.items()]
-    return [*batches, build_variable_batch(variable)] if variable else batches
+    return [*batches, build_variable_length_batch(variable)] if variable else batches
 
 
-def _pack_live_records(kind: BatchKind, keys: list[bytes], live: dict[bytes, StoredFlow | None]) -> PackedFlows:
+def _pack_live_records(kind: BatchKind, keys: list[bytes], live: dict[bytes, StoredFlow | None]) -> BulkLookupResult:
     """Encodes the live records for the response. Records that do not fit the fixed-width `kind` go into a
     variable-width batch."""
     origins: dict[str, int] = {}
@@ -348,4 +354,6 @@ def _pack_live_records(kind: BatchKind, keys: list[bytes], live: dict[bytes, Sto
             mark |= VARIABLE_RECORD_FLAG
         marks.append(mark)
     batch = build_batch(kind, len(fixed), fixed) if fixed else b""
-    return PackedFlows(bytes(marks), tuple(origins), batch, build_variable_batch(variable) if variable else b"")
+    return BulkLookupResult(
+        bytes(marks), tuple(origins), batch, build_variable_length_batch(variable) if variable else b""
+    )

@@ -22,7 +22,7 @@ from rocinante.state.auth_store import AuthStore
 from rocinante.state.command import AppliedEntry
 from rocinante.state.datacenter_links.digest import FlowDigest
 from rocinante.state.datacenter_links.export import LinkExportReads
-from rocinante.state.events import KvChanges
+from rocinante.state.events import KvRevisionChanges
 from rocinante.state.kv import errors
 from rocinante.state.kv.backend import IN_MEMORY, BackendFactory
 from rocinante.state.kv.disk import DiskBackend
@@ -41,11 +41,11 @@ from rocinante.tables import constants as table_constants
 from rocinante.tables.flow_reads import AppliedPosition, FlowReadMixin
 
 
-class EventPage(NamedTuple):
+class KvEventPage(NamedTuple):
     """A page of key events grouped by revision, oldest first. The next page starts at `next_revision`. If that equals
     `revision` + 1, there are currently no more events."""
 
-    changes: list[KvChanges]
+    changes: list[KvRevisionChanges]
     next_revision: int
     revision: int
 
@@ -354,7 +354,7 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
         key: bytes = b"\0",
         range_end: bytes = b"\0",
         limit: int = constants.KV_EVENTS_PAGE_CHANGES_MAX,
-    ) -> EventPage:
+    ) -> KvEventPage:
         """Returns a page of events starting at `start_revision`, for one key (empty `range_end`), a range, or by
         default all keys.
 
@@ -368,7 +368,7 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
         while (page := read_events_since(self._state.store, start_revision, key, range_end, limit)) is None:
             while self.run_deletion_step():
                 pass
-        return EventPage(*page)
+        return KvEventPage(*page)
 
     # --- Snapshots
 

@@ -61,16 +61,16 @@ class TimeCorrection(NamedTuple):
         return correction
 
     @property
-    def step_ms(self) -> int:
+    def offset_ms(self) -> int:
         return self.correct_ms - self.wrong_ms
 
     def correct_timestamps(self, times_ms: U64) -> U64:
         """Shifts the timestamps that are closer to the wrong time than to the correct one. 0 and `NEVER` mean "not set"
         and are left unchanged."""
         middle_ms = np.uint64((self.wrong_ms + self.correct_ms) // 2)
-        is_wrong = times_ms < middle_ms if self.step_ms > 0 else times_ms > middle_ms
+        is_wrong = times_ms < middle_ms if self.offset_ms > 0 else times_ms > middle_ms
         return np.where(
-            is_wrong & (times_ms != 0) & (times_ms != NEVER), _shift_timestamps(times_ms, self.step_ms), times_ms
+            is_wrong & (times_ms != 0) & (times_ms != NEVER), _shift_timestamps(times_ms, self.offset_ms), times_ms
         )
 
 
@@ -126,7 +126,7 @@ def _apply_correction(state: ReplicatedState, correction: TimeCorrection) -> int
     state.replicated_keys.now_ms = min(state.replicated_keys.now_ms, state.now_ms)
     _correct_flow_timestamps(state, correction)
     _correct_stick_timestamps(state, correction)
-    links, step_ms = state.tables.links, correction.step_ms
+    links, step_ms = state.tables.links, correction.offset_ms
     for origin, imported in links.imports.items():
         if imported.local_ms:
             here_ms = max(1, min(imported.local_ms + step_ms, state.now_ms))
@@ -140,7 +140,7 @@ def _apply_correction(state: ReplicatedState, correction: TimeCorrection) -> int
 def _correct_flow_timestamps(state: ReplicatedState, correction: TimeCorrection) -> None:
     def correct_update_times(times_ms: U64) -> U64:
         shifted = correction.correct_timestamps(times_ms)
-        return np.minimum(shifted, np.uint64(correction.correct_ms)) if correction.step_ms < 0 else shifted
+        return np.minimum(shifted, np.uint64(correction.correct_ms)) if correction.offset_ms < 0 else shifted
 
     for origin in state.tables.tables.keys() - state.tables.links.imports.keys():
         for store in state.tables.get_stores(origin):
@@ -153,12 +153,14 @@ def _correct_stick_timestamps(state: ReplicatedState, correction: TimeCorrection
     step_us = (
         0
         if links.incarnation or links.imports
-        else min(0, correction.step_ms * US_PER_MS // CLEAR_STAMP_STEP_US * CLEAR_STAMP_STEP_US)
+        else min(0, correction.offset_ms * US_PER_MS // CLEAR_STAMP_STEP_US * CLEAR_STAMP_STEP_US)
     )
     for store in state.sticks.stores.values():
         # Nodes set all stick entry deadlines, so none of them comes from a client's clock.
         _rewrite_timestamps(
-            store.rows, partial(_shift_deadlines, offset=correction.step_ms), partial(_shift_timestamps, offset=step_us)
+            store.rows,
+            partial(_shift_deadlines, offset=correction.offset_ms),
+            partial(_shift_timestamps, offset=step_us),
         )
         store.stamp, store.clear_stamp = max(0, store.stamp + step_us), max(0, store.clear_stamp + step_us)
         store.written_ms, store.stamp_upper_bound = correction.correct_ms, STAMP_MAX

@@ -2,7 +2,7 @@
 
     LOCK            locked with flock while the process runs; contains the PID for error messages
     identity.json   format, cluster (ID, name, lineage), node, datacenter; `complete` after the first successful open
-    log/            WAL segments (wal.py) and the number of acknowledged writes (`HighWaterMark`)
+    log/            WAL segments (wal.py) and the number of acknowledged writes (`WalHighWaterMark`)
     snapshots/      snapshot files (snapshots.py)
     keys/           keys and values (leveldb.py)
     RESTORING       exists while a restore is replacing the contents (replacement.py)
@@ -298,14 +298,14 @@ class LockedDataDirectory:
         return (stats.f_favail, stats.f_files) if stats.f_files else None
 
 
-def is_data_entry(name: str) -> bool:
+def is_node_data_entry(name: str) -> bool:
     """Returns whether a directory entry is part of the node's data. A restore leaves all other entries in place."""
     return name not in _IGNORED_NAMES and not name.startswith(OLD_CONTENTS_PREFIX)
 
 
 def list_contents(path: Path) -> list[Path]:
     """Lists the contents of a data directory, sorted by name. Raises OSError."""
-    return sorted(entry for entry in path.iterdir() if is_data_entry(entry.name))
+    return sorted(entry for entry in path.iterdir() if is_node_data_entry(entry.name))
 
 
 @contextmanager

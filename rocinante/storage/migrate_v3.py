@@ -4,8 +4,9 @@ The new log is built next to the old one, synced, and read back before use. `ide
 current. That file is replaced atomically, so a crash at any point leaves one complete log, and the next startup removes
 the other (directory.py).
 
-Every entry of the old log has a CRC and an index, metadata records store the log bounds, and the `HighWaterMark` stores
-the number of acknowledged writes. A corrupt or truncated log is therefore rejected. `repair_db` is never called."""
+Every entry of the old log has a CRC and an index, metadata records store the log bounds, and the `WalHighWaterMark`
+stores the number of acknowledged writes. A corrupt or truncated log is therefore rejected. `repair_db` is never
+called."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ from rocinante.storage.leveldb_log_format import CorruptionError, LegacyLogBound
 from rocinante.storage.snapshots import FileSnapshotStore
 from rocinante.storage.types import LogWrite, NodeIdentity
 from rocinante.storage.wal import SegmentLog, make_corruption_error, open_wal
-from rocinante.storage.wal_files import HighWaterMark
+from rocinante.storage.wal_files import WalHighWaterMark
 
 _LOG = logging.getLogger(__name__)
 
@@ -40,7 +41,7 @@ def migrate_log(data_dir: LockedDataDirectory, identity: NodeIdentity) -> None:
     """Replaces the directory's LevelDB log with WAL segments. On failure, keeps the old log and raises
     DataDirectoryError, StorageError or OSError."""
     check_readable(data_dir.log)
-    mark = HighWaterMark(data_dir.mark, create=False)
+    mark = WalHighWaterMark(data_dir.mark, create=False)
     try:
         _build_new_log(data_dir, identity, mark.read())
     except CorruptionError as error:

@@ -76,7 +76,7 @@ class SstablePrefetcher:
     def _list_mappings(self) -> list[tuple[int, int]]:
         """Returns the address ranges of the mapped SSTables, newest first. If a file is closed concurrently and its
         range is reused, the advice is harmless to the new mapping."""
-        # The parent path differs if the files are symlinks (`shadow_directory`).
+        # The parent path differs if the files are symlinks (`temporary_writable_view`).
         name = Path(*self._directory.parts[-2:])
         pattern = rb"^(\w+)-(\w+) .*/" + re.escape(os.fsencode(name)) + rb"/.*?(\d+)\.ldb$"
         mappings = re.findall(pattern, _PROC_MAPS.read_bytes() if _PROC_MAPS.exists() else b"", re.MULTILINE)

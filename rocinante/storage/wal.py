@@ -37,7 +37,7 @@ from rocinante.storage.directory import (
 )
 from rocinante.storage.leveldb_log_format import CorruptionError, encode_snapshot_meta
 from rocinante.storage.types import LoadedLog, LogWrite, NodeIdentity, ProgressCallback, SnapshotFile
-from rocinante.storage.wal_files import HighWaterMark, SegmentFile, WalDirectory
+from rocinante.storage.wal_files import SegmentFile, WalDirectory, WalHighWaterMark
 from rocinante.storage.wal_format import HEADER_BYTES, SegmentHeader, WalState
 from rocinante.storage.wal_replay import (
     SEGMENT_NAME_PATTERN,
@@ -63,7 +63,7 @@ class PreparedWalWrite(NamedTuple):
     offset: int
     buffers: Sequence[bytes]
     """Buffers that make up the encoded frame (wal_format.py)."""
-    mark: HighWaterMark
+    mark: WalHighWaterMark
     sequence: int
     on_failure: Callable[[OSError], StorageError]
     """Callback for a failed write. It marks the log as failed and returns the error to raise."""
@@ -97,7 +97,7 @@ class SegmentLog:
     def __init__(
         self,
         directory: WalDirectory,
-        mark: HighWaterMark,
+        mark: WalHighWaterMark,
         snapshots: WalSnapshotCatalog,
         identity: NodeIdentity,
         *,
@@ -229,7 +229,7 @@ class SegmentLog:
                 entries.extend(write.entries)
             if write.hard_state is not None:
                 hard_state = write.hard_state
-        data_format = max(state.format, max(map(_get_required_format, entries), default=0))
+        data_format = max(state.format, max(map(_min_data_format_for_entry, entries), default=0))
         self._append_or_fail(WalState(data_format, state.oldest_segment, first, last, hard_state, snapshot), entries)
         if snapshot is not state.snapshot:
             self._snapshots.recorded_index = snapshot.index
@@ -418,7 +418,7 @@ class SegmentLog:
 
 def open_wal(path: Path, identity: NodeIdentity, snapshots: WalSnapshotCatalog, *, create: bool = False) -> SegmentLog:
     """Opens the WAL in a directory or, with `create`, initializes one in an empty directory. Raises OSError."""
-    log = SegmentLog(WalDirectory(path), HighWaterMark(path / MARK_FILE, create=create), snapshots, identity)
+    log = SegmentLog(WalDirectory(path), WalHighWaterMark(path / MARK_FILE, create=create), snapshots, identity)
     if create:
         try:
             log.initialize()
@@ -479,7 +479,7 @@ def find_usable_snapshot(snapshots: WalSnapshotCatalog, meta: SnapshotMeta, firs
     raise DataDirectoryError(f"damaged snapshot in {data_dir}: {problem}; {CORRUPTION_ADVICE}")
 
 
-def _get_required_format(entry: RaftEntry) -> int:
+def _min_data_format_for_entry(entry: RaftEntry) -> int:
     """Returns the minimum data format of a log that contains the entry, or 0 if any format will do.
 
     An entry that activates cluster version N requires format N + 2, so a release that does not support that cluster

@@ -1,5 +1,5 @@
 """File access for the WAL. Log files are written in place and synced, never renamed. Simulations substitute subclasses
-of `SegmentFile`, `WalDirectory` and `HighWaterMark`."""
+of `SegmentFile`, `WalDirectory` and `WalHighWaterMark`."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ _SLOT: Final = struct.Struct(">8sQI")
 _CRC: Final = struct.Struct(">I")
 
 
-class HighWaterMark:
+class WalHighWaterMark:
     """A file next to the WAL segments that stores the sequence number of the last acknowledged write. Every method may
     raise OSError.
 
@@ -173,7 +173,7 @@ _SHADOW_IGNORE: Final = shutil.ignore_patterns(
 
 
 @contextmanager
-def shadow_directory(directory: Path, shadow_path: Path) -> Iterator[None]:
+def temporary_writable_view(directory: Path, shadow_path: Path) -> Iterator[None]:
     """Context manager that creates a temporary, writable view (links and copies) of a data directory at `shadow_path`.
 
     No node can use `directory` until the block exits. Raises DirectoryUnavailableError if a node is using it, or

@@ -1,7 +1,7 @@
 """WAL recovery: replays the segments at startup and returns every acknowledged write, or raises CorruptionError.
 
 A write starts only after the previous one is synced, so only the last write can be torn. That write was never
-acknowledged and is ignored. An incomplete write is corruption if a later write follows it or if the `HighWaterMark`
+acknowledged and is ignored. An incomplete write is corruption if a later write follows it or if the `WalHighWaterMark`
 shows that it was acknowledged.
 
 Only the most recent entries are kept in memory. `WalExtentIndex` locates the others in the segments, so that they can

@@ -20,7 +20,7 @@ from rocinante.flows.batch import view_value_fields
 from rocinante.flows.filter import unpack_backend
 from rocinante.flows.key import unmap_address
 from rocinante.flows.record import FlowFlag
-from rocinante.flows.value import NARROW_BYTES, STATE_OFFSET, unpack_tail
+from rocinante.flows.value import NARROW_BYTES, STATE_OFFSET, unpack_variable_fields
 from rocinante.tables.flow_commands import RowRange
 from rocinante.tables.flow_rows import find_live_rows, find_matching_rows
 from rocinante.tables.flows import FlowTables
@@ -150,7 +150,7 @@ def _sort_values(store: RowStore, rows: I64, order: str) -> NDArray[np.float64]:
 
 def _decode_group(value: bytes) -> FlowGroup:
     address, port = unpack_backend(value) or (b"", 0)
-    return FlowGroup(value[STATE_OFFSET], unpack_tail(value)[0], address, port)
+    return FlowGroup(value[STATE_OFFSET], unpack_variable_fields(value)[0], address, port)
 
 
 def _count_inline_groups(store: RowStore, rows: I64) -> Counter[FlowGroup]:

@@ -17,7 +17,7 @@ class FlowChangeKind(IntEnum):
     EXPIRE = 2
 
 
-class PackedKeys(Sequence[bytes]):
+class FlowKeyBuffer(Sequence[bytes]):
     """A sequence of equal-length keys stored in one buffer. Keys are split only on access, because a million flows may
     end in one second and there is usually no watcher."""
 
@@ -51,20 +51,20 @@ class PackedKeys(Sequence[bytes]):
     __hash__ = None  # type: ignore[assignment]  # compares equal to a tuple, whose hash differs
 
     def __repr__(self) -> str:
-        return f"PackedKeys({list(self)!r})"
+        return f"FlowKeyBuffer({list(self)!r})"
 
 
-NO_KEYS: Final = PackedKeys()
+NO_KEYS: Final = FlowKeyBuffer()
 
 
-class FlowChanges(NamedTuple):
+class FlowChangeEvent(NamedTuple):
     """A change to one datacenter's flow table: a written batch (PUT) or the keys of removed flows."""
 
     kind: FlowChangeKind
     origin: str
     raw_batch: Buffer = b""
     """The batch as written. A packed batch is a view into its log entry, not a copy."""
-    keys: PackedKeys = NO_KEYS
+    keys: FlowKeyBuffer = NO_KEYS
     removal_times: bytes = b""
     """Timestamp of each removal as a big-endian u64, at least the record's `updated_ms`. For EXPIRE events it is set
     only if datacenters are linked."""

@@ -17,8 +17,8 @@ from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowError, check_key
 from rocinante.flows.batch import (
     SLOT_BYTES,
-    build_fixed_batch,
-    build_variable_batch,
+    build_fixed_width_batch,
+    build_variable_length_batch,
     find_invalid_keys,
     view_value_fields,
 )
@@ -34,7 +34,7 @@ VARIABLE_RECORD_FLAG: Final = 0x80
 """Flag in a byte of `PackedFlows.found` that marks a variable-length record."""
 
 
-class PackedFlows(NamedTuple):
+class BulkLookupResult(NamedTuple):
     """Result of a bulk flow lookup, with the records in encoded form.
 
     `found` has one byte per key: 0 if there is no flow, otherwise the 1-based index of its origin in `origins`,
@@ -75,7 +75,7 @@ def parse_packed_keys(packed: bytes) -> RawArray:
     return keys
 
 
-class _NewestRecords:
+class _NewestFlowTimestamps:
     """The update time of the newest record found so far for each key."""
 
     def __init__(self, count: int) -> None:
@@ -104,7 +104,7 @@ class BulkFlowLookup:
         if self._overflow:
             self._overflow = {position: value for position, value in self._overflow.items() if position < first}
         stores = [(table.origin, table.stores.get(keys.dtype.itemsize)) for table in tables]
-        newest = None if len(stores) < 2 else _NewestRecords(len(keys))
+        newest = None if len(stores) < 2 else _NewestFlowTimestamps(len(keys))
         for origin, store in stores:
             if store is not None:
                 origin_number = self._origins.setdefault(origin, len(self._origins) + 1)
@@ -138,7 +138,7 @@ class BulkFlowLookup:
         hits = np.flatnonzero(other._statuses)
         if not hits.size:
             return
-        self._discard_overflow(positions[hits])
+        self._discard_variable_records(positions[hits])
         if self._keys.dtype.itemsize == KEY_V4_BYTES:
             fits, slots = narrow_values(other._slots[hits])
         else:
@@ -168,7 +168,7 @@ class BulkFlowLookup:
         first: int,
         keys: RawArray,
         now_ms: np.uint64,
-        newest: _NewestRecords | None,
+        newest: _NewestFlowTimestamps | None,
     ) -> None:
         rows = store.find(keys)
         is_present = rows >= 0
@@ -184,7 +184,7 @@ class BulkFlowLookup:
             np.multiply(is_present, origin_number, out=self._statuses[first : first + len(keys)], casting="unsafe")
             if store.overflow:
                 hits = np.flatnonzero(is_present)
-                self._collect_overflow(store, rows[hits], hits + first)
+                self._collect_variable_records(store, rows[hits], hits + first)
             return
         hits = np.flatnonzero(is_present)
         deadlines = store.get_deadlines(rows[hits])
@@ -199,18 +199,18 @@ class BulkFlowLookup:
         is_live = deadlines[newer] > now_ms
         newest.seen[hits], newest.updated_ms[hits] = True, updated[newer]
         if self._overflow:
-            self._discard_overflow(positions)
+            self._discard_variable_records(positions)
         self._slots[positions] = slots
         self._statuses[positions] = np.where(is_live, origin_number, 0)
         if store.overflow:
-            self._collect_overflow(store, rows[is_live], positions[is_live])
+            self._collect_variable_records(store, rows[is_live], positions[is_live])
 
-    def _discard_overflow(self, positions: I64) -> None:
+    def _discard_variable_records(self, positions: I64) -> None:
         """Discards the variable-length records at these positions, because another datacenter has newer records."""
         for position in positions[(self._statuses[positions] & VARIABLE_RECORD_FLAG) != 0].tolist():
             del self._overflow[position]
 
-    def _collect_overflow(self, store: RowStore, rows: I64, positions: I64) -> None:
+    def _collect_variable_records(self, store: RowStore, rows: I64, positions: I64) -> None:
         overflow_hits = np.flatnonzero(store.states[rows] == OVERFLOW)
         self._statuses[positions[overflow_hits]] |= VARIABLE_RECORD_FLAG
         for position, row in zip(positions[overflow_hits].tolist(), rows[overflow_hits].tolist(), strict=True):
@@ -225,7 +225,7 @@ class BulkFlowLookup:
                 "page through fewer keys per request"
             )
 
-    def get_slots(self) -> tuple[NDArray[np.uint8], RawArray]:
+    def get_statuses_and_values(self) -> tuple[NDArray[np.uint8], RawArray]:
         """Returns one status byte (as in `PackedFlows.found`) and one fixed-width flow value per key. Only the values
         of keys that were found are valid."""
         return self._statuses, self._slots
@@ -238,12 +238,12 @@ class BulkFlowLookup:
             value = self._overflow[position] if status & VARIABLE_RECORD_FLAG else self._slots[position].tobytes()
             yield key, StoredFlow(origins[(status & ~VARIABLE_RECORD_FLAG) - 1], key, value)
 
-    def build_result(self) -> PackedFlows:
+    def build_result(self) -> BulkLookupResult:
         fixed = np.flatnonzero((self._statuses != 0) & (self._statuses < VARIABLE_RECORD_FLAG))
         if len(fixed) == len(self._keys):
-            batch = build_fixed_batch(self._keys, self._slots)
+            batch = build_fixed_width_batch(self._keys, self._slots)
         else:
-            batch = build_fixed_batch(self._keys[fixed], self._slots[fixed]) if fixed.size else b""
+            batch = build_fixed_width_batch(self._keys[fixed], self._slots[fixed]) if fixed.size else b""
         pairs = [(self._keys[position].tobytes(), self._overflow[position]) for position in sorted(self._overflow)]
-        variable = build_variable_batch(pairs) if pairs else b""
-        return PackedFlows(self._statuses.tobytes(), tuple(self._origins), batch, variable)
+        variable = build_variable_length_batch(pairs) if pairs else b""
+        return BulkLookupResult(self._statuses.tobytes(), tuple(self._origins), batch, variable)

@@ -31,7 +31,7 @@ from rocinante.tables.aggregation import (
     sample_chunk,
 )
 from rocinante.tables.flow_commands import RowRange
-from rocinante.tables.flow_lookup import BulkFlowLookup, PackedFlows, parse_packed_keys
+from rocinante.tables.flow_lookup import BulkFlowLookup, BulkLookupResult, parse_packed_keys
 from rocinante.tables.flow_rows import StoredFlow, can_use_key_search, group_by_key_length
 from rocinante.tables.flows import FlowTables, encode_cursor_after
 from rocinante.tables.rows import ROW_OVERHEAD_BYTES, RawArray
@@ -124,7 +124,7 @@ class FlowReadMixin:
             by_key.update(self._run_bulk_lookup(packed, now_ms, origin, enforce_size_limit=False).iter_flows())
         return list(map(by_key.get, plain_keys))
 
-    def lookup_packed_flows(self, packed_keys: bytes, now_ms: int, origin: str = "") -> PackedFlows:
+    def lookup_packed_flows(self, packed_keys: bytes, now_ms: int, origin: str = "") -> BulkLookupResult:
         """Looks up flows like `get_flows`, but for concatenated keys of one address family (all 16 or all 40 bytes
         long).
 

@@ -13,8 +13,15 @@ from numpy.typing import NDArray
 
 from rocinante import limits, native
 from rocinante.flows import BatchInfo, FlowFilter, iter_pairs, validate_batch
-from rocinante.flows.batch import SLOT_BYTES, BatchKind, Buffer, build_fixed_batch, build_variable_batches, split_batch
-from rocinante.flows.columnar import PackedBatch, parse_packed
+from rocinante.flows.batch import (
+    SLOT_BYTES,
+    BatchKind,
+    Buffer,
+    build_fixed_width_batch,
+    build_variable_length_batches,
+    split_batch,
+)
+from rocinante.flows.columnar import ColumnarBatch, parse_columnar_batch
 from rocinante.flows.matching import build_search_patterns, match_records
 from rocinante.flows.record import U64_MAX
 from rocinante.tables.flow_commands import KEY_LENGTHS
@@ -42,7 +49,7 @@ class FlowRowStore(RowStore):
         super().__init__(key_bytes, SLOT_BYTES[key_bytes], capacity, reserve, hash_secrets, entry)
         self.shortened_rows = []
 
-    def put_columns(self, columns: PackedBatch) -> None:
+    def put_columns(self, columns: ColumnarBatch) -> None:
         """Writes the flows of a batch in the compressed columnar encoding."""
         self._write(native.compiled.write_packed, columns.unpack_keys(), columns.packed)
 
@@ -54,9 +61,9 @@ class FlowRowStore(RowStore):
         if overflow_rows.size:
             rows = rows[self.states[rows] == INLINE]
             pairs = [(self.keys[row].tobytes(), self.overflow[row]) for row in overflow_rows.tolist()]
-            encoded += build_variable_batches(pairs)
+            encoded += build_variable_length_batches(pairs)
         if rows.size:
-            encoded.append(build_fixed_batch(self.keys[rows], self.slots[rows]))
+            encoded.append(build_fixed_width_batch(self.keys[rows], self.slots[rows]))
         return encoded
 
 
@@ -113,7 +120,7 @@ class ParsedFlowBatch(NamedTuple):
 
     raw_batch: Buffer
     info: BatchInfo
-    packed: PackedBatch | None
+    packed: ColumnarBatch | None
     pairs: Iterable[tuple[bytes, bytes]] | None
     """The (key, value) records of a variable-length batch."""
 
@@ -121,7 +128,7 @@ class ParsedFlowBatch(NamedTuple):
 def parse_batch(raw_batch: Buffer) -> ParsedFlowBatch:
     """Decodes and validates a flow batch. Raises FlowError."""
     batch_limits = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
-    packed = parse_packed(raw_batch, **batch_limits)
+    packed = parse_columnar_batch(raw_batch, **batch_limits)
     if packed is not None:
         return ParsedFlowBatch(raw_batch, BatchInfo(packed.kind, packed.count), packed, None)
     raw_batch = bytes(raw_batch)  # watchers receive these bytes unchanged

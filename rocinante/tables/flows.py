@@ -23,7 +23,7 @@ from rocinante.native.fallback.batch_dtypes import FIXED_KINDS
 from rocinante.tables import constants
 from rocinante.tables.datacenter_links import LinkRegistry, is_recovery_origin
 from rocinante.tables.duplicates import DuplicateFlowCounter
-from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 from rocinante.tables.flow_commands import (
     KEY_LENGTHS,
     RowRange,
@@ -156,7 +156,7 @@ class FlowTables:
         if batches and origin not in self.tables and len(self.tables) >= constants.FLOW_ORIGINS_MAX:
             raise ResourceExhausted(f"origin: there are flows of {constants.FLOW_ORIGINS_MAX} origins already")
 
-    def write(self, origin: str, batch: ParsedFlowBatch) -> FlowChanges:
+    def write(self, origin: str, batch: ParsedFlowBatch) -> FlowChangeEvent:
         """Writes a batch that passed `check_capacity` and returns the change event."""
         table = self.tables.get(origin)
         if table is None:
@@ -180,15 +180,15 @@ class FlowTables:
             if store.shortened_rows:
                 self.tombstones.add_rows(origin, store, np.unique(np.concatenate(store.shortened_rows)), self.entry)
                 store.shortened_rows = []
-        return FlowChanges(FlowChangeKind.PUT, origin, raw_batch)
+        return FlowChangeEvent(FlowChangeKind.PUT, origin, raw_batch)
 
-    def delete(self, body: bytes) -> tuple[int, list[FlowChanges]]:
+    def delete(self, body: bytes) -> tuple[int, list[FlowChangeEvent]]:
         """Applies a FLOW_DELETE body and returns (number of deleted records, change events). If the body names no
         origin, deletes the keys from every flow table that is not a replica of another datacenter's."""
         origin, requested_keys = decode_delete(body)
         keys = group_by_key_length(dict.fromkeys(requested_keys))
         self.check_origin_writable(origin)
-        changes: list[FlowChanges] = []
+        changes: list[FlowChangeEvent] = []
         deleted = 0
         for table in self.select_tables(origin):
             for key_bytes, key_group in keys.items() if table.origin not in self.links.imports else ():
@@ -198,11 +198,11 @@ class FlowTables:
                     deleted += self._end_flows(table.origin, store, rows[rows >= 0], FlowChangeKind.DELETE, changes)
         return deleted, changes
 
-    def expire(self, body: bytes) -> tuple[int, list[FlowChanges]]:
+    def expire(self, body: bytes) -> tuple[int, list[FlowChangeEvent]]:
         """Applies a FLOW_EXPIRE body: deletes the flows in its row range that have expired at its timestamp. Returns
         (number of deleted records, change events)."""
         now_ms, rows = decode_expire(body)
-        store, changes = self.get_store(rows.origin, rows.key_bytes), list[FlowChanges]()
+        store, changes = self.get_store(rows.origin, rows.key_bytes), list[FlowChangeEvent]()
         if store is None:
             return 0, changes
         expired = store.find_expired(rows.first, rows.stop, now_ms)
@@ -213,7 +213,7 @@ class FlowTables:
                 self._add_tombstones(rows.origin, store, closed)
         return self._end_flows(rows.origin, store, expired, FlowChangeKind.EXPIRE, changes), changes
 
-    def delete_where(self, body: bytes) -> tuple[int, list[FlowChanges]]:
+    def delete_where(self, body: bytes) -> tuple[int, list[FlowChangeEvent]]:
         """Applies a FLOW_DELETE_WHERE body: deletes the flows in its row range that match its filter. Returns (number
         of deleted records, change events).
 
@@ -223,7 +223,7 @@ class FlowTables:
         import_state = self.links.imports.get(rows.origin)
         if import_state is not None and not import_state.paused and not self.causal_links:
             self.check_origin_writable(rows.origin)
-        store, changes = self.get_store(rows.origin, rows.key_bytes), list[FlowChanges]()
+        store, changes = self.get_store(rows.origin, rows.key_bytes), list[FlowChangeEvent]()
         if store is None:
             return 0, changes
         if import_state is not None and not import_state.paused:
@@ -254,7 +254,7 @@ class FlowTables:
         return [] if table is None else [table]
 
     def _end_flows(
-        self, origin: str, store: RowStore, rows: I64, kind: FlowChangeKind, changes: list[FlowChanges]
+        self, origin: str, store: RowStore, rows: I64, kind: FlowChangeKind, changes: list[FlowChangeEvent]
     ) -> int:
         """Deletes ended flows and also ends their older records in the tables of other datacenters."""
         count = self.delete_rows(origin, store, rows, kind, changes)
@@ -267,7 +267,7 @@ class FlowTables:
             self.end_older_records(origin, keys, updated.astype(np.uint64), changes)
         return count
 
-    def end_older_records(self, origin: str, keys: RawArray, updated_ms: U64, changes: list[FlowChanges]) -> None:
+    def end_older_records(self, origin: str, keys: RawArray, updated_ms: U64, changes: list[FlowChangeEvent]) -> None:
         """Ends the older records that other datacenters have for flows that ended in the datacenter `origin`.
 
         Such a flow had moved to or through that origin, so other origins may still have records from before
@@ -294,7 +294,7 @@ class FlowTables:
                 )
 
     def supersede_rows(
-        self, origin: str, store: RowStore, rows: I64, updated_ms: U64, changes: list[FlowChanges]
+        self, origin: str, store: RowStore, rows: I64, updated_ms: U64, changes: list[FlowChangeEvent]
     ) -> None:
         """Marks rows as `SUPERSEDED`, which hides them from lookups. `rows` must not contain duplicates."""
         is_live = store.states[rows] != SUPERSEDED
@@ -328,11 +328,11 @@ class FlowTables:
         for store in self.get_stores(origin):
             store.mark_all()
 
-    def has_marked_rows(self, origin: str) -> bool:
+    def has_stale_rows(self, origin: str) -> bool:
         """Returns whether any flow of a datacenter is still flagged as stale for mark-and-sweep."""
         return any(store.marks is not None and bool(store.marks.any()) for store in self.get_stores(origin))
 
-    def clear_marks(self, origin: str) -> None:
+    def clear_stale_flags(self, origin: str) -> None:
         for store in self.get_stores(origin):
             store.marks = None
 
@@ -342,7 +342,7 @@ class FlowTables:
         store: RowStore,
         rows: I64,
         kind: FlowChangeKind,
-        changes: list[FlowChanges],
+        changes: list[FlowChangeEvent],
         ended_ms: U64 | None = None,
     ) -> int:
         """Deletes rows and returns the number of flows that they contained. `rows` must not contain duplicates.
@@ -434,7 +434,7 @@ class FlowTables:
         )
         return row_range, expired_count, self.get_next_cursor(row_range, origin)
 
-    def scan_marked_chunk(self, cursor: bytes, origin: str, rows_max: int) -> tuple[RowRange | None, int, bytes]:
+    def scan_stale_chunk(self, cursor: bytes, origin: str, rows_max: int) -> tuple[RowRange | None, int, bytes]:
         """Finds the next row that mark-and-sweep has flagged as stale, and returns (row range that starts there, number
         of stale rows in it, next cursor). The range is None if no stale rows remain."""
         while (row_range := self.get_next_range(cursor, origin, rows_max)) is not None:
@@ -442,7 +442,11 @@ class FlowTables:
             if store.marks is not None and store.marks[row_range.first :].any():
                 first = row_range.first + int(store.marks[row_range.first :].argmax())
                 row_range = row_range._replace(first=first, stop=min(first + rows_max, store.used))
-                return row_range, len(store.find_marked(first, row_range.stop)), self.get_next_cursor(row_range, origin)
+                return (
+                    row_range,
+                    len(store.find_stale_rows(first, row_range.stop)),
+                    self.get_next_cursor(row_range, origin),
+                )
             cursor = self.get_next_cursor(row_range._replace(stop=store.used), origin)
             if not cursor:
                 break
@@ -503,9 +507,11 @@ class FlowTables:
 
 def _make_removal_event(
     kind: FlowChangeKind, origin: str, store: RowStore, rows: I64, times: RawArray | None
-) -> FlowChanges:
-    keys = PackedKeys(store.keys[rows].tobytes(), store.key_bytes)
-    return FlowChanges(kind, origin, keys=keys, removal_times=b"" if times is None else times.astype(">u8").tobytes())
+) -> FlowChangeEvent:
+    keys = FlowKeyBuffer(store.keys[rows].tobytes(), store.key_bytes)
+    return FlowChangeEvent(
+        kind, origin, keys=keys, removal_times=b"" if times is None else times.astype(">u8").tobytes()
+    )
 
 
 def encode_cursor_after(rows: RowRange) -> bytes:

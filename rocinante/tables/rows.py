@@ -371,7 +371,7 @@ class RowStore:
         """Marks all occupied rows for mark-and-sweep. Writing or deleting a row clears its mark."""
         self.marks = self.states[: self.used] != FREE
 
-    def find_marked(self, first: int, stop: int) -> I64:
+    def find_stale_rows(self, first: int, stop: int) -> I64:
         return np.flatnonzero(() if self.marks is None else self.marks[first:stop]) + first
 
     def mark_rows(self, rows: I64) -> None:
@@ -383,14 +383,14 @@ class RowStore:
             self.marks = marks
         self.marks[rows] = True
 
-    def are_marked(self, rows: I64) -> NDArray[np.bool_]:
+    def are_stale(self, rows: I64) -> NDArray[np.bool_]:
         is_marked = np.zeros(len(rows), np.bool_)
         if self.marks is not None:
             in_range = rows < len(self.marks)
             is_marked[in_range] = self.marks[rows[in_range]]
         return is_marked
 
-    def _unmark(self, rows: I64) -> None:
+    def _clear_stale_flags(self, rows: I64) -> None:
         if self.marks is not None:
             self.marks[rows[rows < len(self.marks)]] = False
 
@@ -398,7 +398,7 @@ class RowStore:
         """Clears the oversized values, mark-and-sweep flags and superseded count of rows that are being overwritten or
         deleted. Rows may be repeated."""
         self._delete_overflow(rows)
-        self._unmark(rows)
+        self._clear_stale_flags(rows)
         if self.superseded_count:
             self.superseded_count -= len(np.unique(rows[self.states[rows] == SUPERSEDED]))
 
@@ -491,7 +491,7 @@ class RowStore:
             raise ValueError("the free list contains a row that is in use or out of range")
         self._free.push(rows)
 
-    def load_marks(self, first: int, marks: NDArray[np.bool_]) -> None:
+    def load_stale_flags(self, first: int, marks: NDArray[np.bool_]) -> None:
         """Loads the rows' mark-and-sweep flags from a snapshot, starting at row `first`. Raises ValueError if they are
         invalid."""
         if self.marks is None:
@@ -558,20 +558,20 @@ class FrozenRowView:
         """Rows before this one will not be read again."""
 
     @property
-    def _copies(self) -> tuple[RawArray, ...]:
+    def _saved_arrays(self) -> tuple[RawArray, ...]:
         return self._states, self._keys, self._slots, self._change_indexes
 
     def save_rows(self, rows: I64) -> None:
         """Saves copies of rows that are about to be modified."""
         store = self._store
         if self._marks is not None or store.overflow:
-            self._save_marks_and_overflow(rows[(rows < self.used) & (rows >= self.read_position)])
+            self._save_row_metadata(rows[(rows < self.used) & (rows >= self.read_position)])
         arrays: tuple[RawArray, ...] = (store.states, store.keys, store.slots, store.change_indexes)
         self._saved_count = native.compiled.save_rows(
-            rows, self._copy_positions, self.read_position, self._saved_count, arrays, self._copies
+            rows, self._copy_positions, self.read_position, self._saved_count, arrays, self._saved_arrays
         )
 
-    def _save_marks_and_overflow(self, rows: I64) -> None:
+    def _save_row_metadata(self, rows: I64) -> None:
         """Copies the mark-and-sweep flags and oversized values of rows that have not been copied yet."""
         store, rows = self._store, rows[self._copy_positions[rows] == 0]
         if self._marks is not None:
@@ -583,7 +583,7 @@ class FrozenRowView:
 
     def _restore_rows(self, positions: U32, arrays: tuple[RawArray, ...]) -> None:
         """Overwrites the current content in `arrays` with the saved copies at `positions`."""
-        native.compiled.restore_rows(positions, self._saved_count, self._copies, arrays)
+        native.compiled.restore_rows(positions, self._saved_count, self._saved_arrays, arrays)
 
     def read_chunk(self, first: int, stop: int) -> RowChunk:
         """Returns the frozen rows `first` to `stop` - 1, with keys and slots only for rows that contained a flow. The
@@ -613,7 +613,7 @@ class FrozenRowView:
         if self._marks is None:  # otherwise their marks have yet to be read
             self.read_position = stop
 
-    def read_marks(self, first: int, stop: int) -> NDArray[np.bool_]:
+    def read_stale_flags(self, first: int, stop: int) -> NDArray[np.bool_]:
         """Returns a mask of the rows `first` to `stop` - 1 that were flagged as stale for mark-and-sweep when the view
         was created."""
         marks = np.zeros(min(stop, self.used) - first, np.bool_)

@@ -18,7 +18,7 @@ BROAD_EXCEPTS: dict[str, str] = {
     "rocinante/client/affinity/workers.py: AffinityWorkers._report_conflicts": "application callback: logged",
     "rocinante/client/aio/bridge.py: drive_greenlet": "re-raised in the waiting caller",
     "rocinante/client/sync.py: run_in_background.run_and_set_result": "re-raised in the waiting caller",
-    "rocinante/client/limits_sync.py: CountExchange._run_publisher": "thread entry point: logged and retried",
+    "rocinante/client/limits_sync.py: RateLimitCountExchange._run_publisher": "thread entry point: logged and retried",
     "rocinante/client/mirror/base.py: "
     "StreamingMirror._run_stream_loop": "thread entry point: logged, and the mirror resyncs",
     "rocinante/client/mirror/base.py: "
@@ -33,7 +33,7 @@ BROAD_EXCEPTS: dict[str, str] = {
     "rocinante/server/datacenter_links/manager.py: "
     "LinkManager._refresh_link_views": "periodic update: logged, and the next one may succeed",
     "rocinante/server/datacenter_links/stream_consumer.py: "
-    "LinkPuller._run_stream": "stream entry point: logged, and the stream reconnects",
+    "InboundReplicator._run_stream": "stream entry point: logged, and the stream reconnects",
     "rocinante/server/api/grpc/router.py: GrpcRouter.dispatch": "request entry point: logged, returns INTERNAL",
     "rocinante/server/monitoring/monitor.py: "
     "ClusterMonitor.run_checks": "periodic poll: logged, because its thread has other work",

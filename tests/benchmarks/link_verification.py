@@ -19,7 +19,7 @@ import numpy as np
 import psutil
 
 from rocinante.client import Client
-from rocinante.config.model import LinkOptions
+from rocinante.config.model import DatacenterLinkOptions
 from rocinante.flows import FlowColumns, FlowRecord
 from tests.support.datacenters import Datacenters, Link
 
@@ -109,7 +109,10 @@ def main() -> None:
         "--flows", type=int, default=1_000_000, help="number of flows in the source datacenter (%(default)s)"
     )
     parser.add_argument(
-        "--verify-seconds", type=int, default=LinkOptions().verify_seconds, help="links.verifySeconds (%(default)s)"
+        "--verify-seconds",
+        type=int,
+        default=DatacenterLinkOptions().verify_seconds,
+        help="links.verifySeconds (%(default)s)",
     )
     parser.add_argument(
         "--intervals", type=int, default=1, help="verification intervals per CPU measurement (%(default)s)"

@@ -57,8 +57,8 @@ def install_switches(switch_path: str) -> None:
         driver._apply_deferred_entries()
 
     replace("quorum-first", ReplicationTracker, "_select_deferred_peers", lambda _: ())
-    replace("direct-frames", OutgoingCall, "try_write_direct", lambda *_: False)
-    replace("direct-frames", OutgoingCall, "prepare_direct_write", lambda *_: None)
+    replace("direct-frames", OutgoingCall, "try_send_direct_frame", lambda *_: False)
+    replace("direct-frames", OutgoingCall, "make_direct_frame_sender", lambda *_: None)
     replace("wal-writer-acks", RaftDriver, "_prepare_ack", lambda *_: None)
     replace("native-wal-write", WalWriteHandoff, "claim", lambda _: None)
     replace("deferred-apply", RaftDriver, "_submit_committed_entries", apply_immediately)

@@ -15,7 +15,7 @@ import httpx
 import redis
 
 from rocinante.tools.bench.clusters import check_alive, kill_processes
-from rocinante.tools.bench.worker_pool import ChildProcessOwner, wait_until
+from rocinante.tools.bench.worker_pool import ChildProcessContext, wait_until
 from rocinante.tools.dev.process import ChildProcess
 from tests.support.cluster import Cluster
 from tests.support.ports import HOST, free_ports
@@ -28,7 +28,7 @@ def process_cpu_s(pid: int) -> float:
     return time.clock_gettime((~pid << 3) | 2)
 
 
-class BenchmarkCluster(ChildProcessOwner):
+class BenchmarkCluster(ChildProcessContext):
     """A cluster under test. The context manager starts the nodes, waits until they agree on a leader, and kills them on
     exit."""
 
@@ -192,7 +192,7 @@ class EtcdCluster(BenchmarkCluster):
         self._children[node].start()
 
 
-class RedisCluster(ChildProcessOwner):
+class RedisCluster(ChildProcessContext):
     """A Redis primary and its replicas. Each syncs every change before responding, as Rocinante nodes do with their
     log."""
 

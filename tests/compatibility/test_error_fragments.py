@@ -21,7 +21,14 @@ from rocinante.errors import Code, FailedPrecondition, OutcomeUnknown, ResourceE
 from rocinante.net.messages import GrpcCallError, MessageReader
 from rocinante.net.server import TLS_REQUIRED_MESSAGE
 from rocinante.server.api.grpc.etcd.service import LEADER_FAILED, translate_write_error
-from rocinante.server.auth.policy import BY_CERTIFICATE, BY_TOKEN, NO_TOKEN, UNKNOWN_TOKEN, AccessPolicy, CallerEntry
+from rocinante.server.auth.policy import (
+    BY_CERTIFICATE,
+    BY_TOKEN,
+    NO_TOKEN,
+    UNKNOWN_TOKEN,
+    AccessFileEntry,
+    AccessPolicy,
+)
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.server.monitoring.alert_catalog import alert_from_alarm
 from rocinante.server.node.consensus.recovery import CatchUpMarker
@@ -224,7 +231,7 @@ def test_oversized_message_is_not_retried() -> None:
 
 
 def test_auth_errors_contain_only_own_fragment() -> None:
-    policy = AccessPolicy(callers=[CallerEntry("app", certificates=("app",), expires_s=1.0, expires="1970-01-01")])
+    policy = AccessPolicy(callers=[AccessFileEntry("app", certificates=("app",), expires_s=1.0, expires="1970-01-01")])
     assert "expired" in policy.authenticate("", ["app"]).auth_failure
     assert "--cacert" in TLS_REQUIRED_MESSAGE
     for message in (NO_TOKEN, UNKNOWN_TOKEN):
@@ -245,4 +252,4 @@ def test_recovery_marker_format_is_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "marker"
     CatchUpMarker(path).write((7, 3))
     assert "begun from 7 of term 3" in path.read_text().splitlines()
-    assert CatchUpMarker(path).read_base() == (7, 3)
+    assert CatchUpMarker(path).read_initial_snapshot_meta() == (7, 3)

@@ -275,10 +275,10 @@ class FaultyDisk:
         marks = [mark for mark in (self.root / "mark", self.root / "log" / "mark") if mark.exists()]
         if not marks or (keep if keep is not None else random.random()) >= 0.5:
             return []
-        from rocinante.storage.wal_files import HighWaterMark
+        from rocinante.storage.wal_files import WalHighWaterMark
 
         marks[0].unlink()
-        HighWaterMark(marks[0], create=True).close()
+        WalHighWaterMark(marks[0], create=True).close()
         return ["mark: reset to its initial content"]
 
     def mark_all_synced(self) -> None:

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.membership import encode_change
 from rocinante.raft.types import (
-    ChangeKind,
     ConfigChange,
+    ConfigChangeKind,
     FatalInconsistency,
     MembershipConfig,
     MessageType,
@@ -160,21 +160,21 @@ BAD_CONFIGS: dict[str, bytes] = {
     "noise": b"no change at all",
     "nothing": b"",
     "context is not a member list": encode_change(
-        ConfigChange((SingleConfigChange(ChangeKind.ADD_LEARNER, 7),), context=b"{}"),
+        ConfigChange((SingleConfigChange(ConfigChangeKind.ADD_LEARNER, 7),), context=b"{}"),
         MembershipConfig(frozenset({NODE, PEER, THIRD})),
     ),
     "member without port": encode_change(
-        ConfigChange((SingleConfigChange(ChangeKind.ADD_LEARNER, 7),), context=b'[{"address": "127.0.0.1"}]')
+        ConfigChange((SingleConfigChange(ConfigChangeKind.ADD_LEARNER, 7),), context=b'[{"address": "127.0.0.1"}]')
     ),
     "numeric member name": encode_change(
         ConfigChange(
-            (SingleConfigChange(ChangeKind.ADD_LEARNER, 7),),
+            (SingleConfigChange(ConfigChangeKind.ADD_LEARNER, 7),),
             context=encode_members([ClusterMember(0, "x", "127.0.0.1", 1, 1)]).replace(b'"x"', b"5"),
         )
     ),
     "member port out of range": encode_change(
         ConfigChange(
-            (SingleConfigChange(ChangeKind.ADD_LEARNER, 7),),
+            (SingleConfigChange(ConfigChangeKind.ADD_LEARNER, 7),),
             context=encode_members([ClusterMember(0, "x", "127.0.0.1", 10**9, 1)]),
         )
     ),

@@ -110,7 +110,7 @@ MEMBERSHIP: Final = (
         "etcd/raft, hup",
         (
             "raft/core.py",
-            "if not self.promotable or log.has_config_between(log.applied, log.commit):",
+            "if not self.promotable or log.has_config_entry_between(log.applied, log.commit):",
             "if not self.promotable:",
         ),
         script="unapplied_change_keeps_from_campaigning",

@@ -29,8 +29,8 @@ PLACES: Final = (
         "consul-replicate #29",
         (
             "server/api/grpc/link_export.py",
-            "        position = self._build_link_position(index)\n",
-            "        position = self._build_link_position(index + 1)\n",
+            "        position = self._build_log_position(index)\n",
+            "        position = self._build_log_position(index + 1)\n",
         ),
         seed=10,
     ),
@@ -125,7 +125,7 @@ LARGE: Final = (
         "found here: a deleted value reappears in only one datacenter",
         (
             "state/replicated_keys/keys.py",
-            "            if bulk is not None:\n                bulk.stamp_key(key)\n",
+            "            if bulk is not None:\n                bulk.tombstone_key(key)\n",
             "",
         ),
         script="tests/unit/state/test_replicated_bulk_delete.py::test_remote_write_is_ordered_against_pending_deletion",
@@ -164,7 +164,7 @@ LARGE: Final = (
         (
             "server/api/grpc/link_export.py",
             "Response(mode=Response.CHANGED, now_ms=now_ms, changes=changes, records=records)",
-            "Response(position=self._build_link_position(index), now_ms=now_ms, changes=changes, records=records)",
+            "Response(position=self._build_log_position(index), now_ms=now_ms, changes=changes, records=records)",
         ),
         script="tests/integration/grpc/test_link.py::test_large_delete_is_chunked_without_delaying_flows",
     ),
@@ -256,7 +256,7 @@ FAILOVER: Final = (
     _failover_bug(
         "recovery keeps flows from a backup that have since ended",
         2,
-        ("state/datacenter_links/recovery.py", "        outdated |= store.are_marked(rows)\n", "        pass\n"),
+        ("state/datacenter_links/recovery.py", "        outdated |= store.are_stale(rows)\n", "        pass\n"),
         (
             "state/datacenter_links/export.py",
             "self._state.cluster_version.causal_links and tables.tombstones.has_origin(origin)",

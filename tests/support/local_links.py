@@ -47,7 +47,7 @@ class LocalLinks:
         self.subscribers[datacenter] = LocalSubscriber()
         return self.subscribers[datacenter]
 
-    def wait_relayed_by_hub(
+    def wait_for_relayed_position(
         self, hub: str, origin: str, point: RemoteLogPosition, *, timeout_s: float
     ) -> Future[RemoteLogPosition]:
         return _completed_future(point)
@@ -55,13 +55,13 @@ class LocalLinks:
     def first_write_after_ms(self, index: int) -> int:
         return 0
 
-    def views(self) -> tuple[LinkView, ...]:
+    def link_statuses(self) -> tuple[LinkView, ...]:
         return self.link_views
 
     def conflicts(self) -> KeyConflicts:
         return self.key_conflicts
 
-    def control(self, datacenter: str, action: LinkAction) -> Future[LinkDone]:
+    def control_link(self, datacenter: str, action: LinkAction) -> Future[LinkDone]:
         self._check_request(datacenter)
         self.control_calls.append((datacenter, action))
         if self.control_results:

@@ -1,4 +1,4 @@
-"""A `NodePort` without Raft: the real state machine behind a queue and a dedicated thread.
+"""A `NodeInterface` without Raft: the real state machine behind a queue and a dedicated thread.
 
 The gRPC services, REST API, client and CLI do not depend on how a command is committed. With this node they can be
 tested over real sockets in milliseconds, without processes, elections or disks. The state machine is not faked. The
@@ -36,7 +36,7 @@ from rocinante.server.interfaces import (
     ClusterMember,
     LogEntrySummary,
     NodeStatus,
-    PeerView,
+    ObservedPeerStatus,
     ProposalOutcome,
     ReadPoint,
     SessionRequestId,
@@ -106,7 +106,7 @@ class LocalNode:
         self.stopped = threading.Event()
         """Set by `stop()`, so that a test can check that a shutdown was requested."""
         self.on_grpc: Callable[[bool], None] | None = None
-        """Callback for `set_grpc`, at the point where the real node enables or disables its server."""
+        """Callback for `set_grpc_enabled`, at the point where the real node enables or disables its server."""
         self.proposals = 0
         """The number of proposals that were accepted into the queue."""
         self._members: dict[int, ClusterMember] = {self.member.id: self.member}
@@ -179,7 +179,7 @@ class LocalNode:
             self.leader = self.leader or self.member.id
             self._condition.notify_all()
 
-    # --- NodePort
+    # --- NodeInterface
 
     @property
     def state(self) -> StateMachine:
@@ -234,7 +234,7 @@ class LocalNode:
 
     def prepare_flows(self, batch: Buffer) -> Buffer:
         """Prepares a flow batch as with `flows.timeouts: off`, so that tests read back the records that they wrote."""
-        return TimeoutTable(None).fill_times_any_kind(batch, self.now_ms(), records_max=65_536, bytes_max=1 << 23)
+        return TimeoutTable(None).fill_times_any_encoding(batch, self.now_ms(), records_max=65_536, bytes_max=1 << 23)
 
     def read(self, *, linearizable: bool = True, timeout_s: float | None = None) -> Future[ReadPoint]:
         future: Future[ReadPoint] = Future()
@@ -280,7 +280,7 @@ class LocalNode:
 
     @property
     def watchers(self) -> int:
-        return self._hub.count
+        return self._hub.watcher_count
 
     @property
     def watch_events_max(self) -> int:
@@ -297,7 +297,9 @@ class LocalNode:
             role = "leader"
         reason = self._not_ready_reason or ("" if self._grpc_enabled else "gRPC is switched off")
         peers = tuple(
-            PeerView(member, connected=True, heard_ms=3, state="replicate", match=self._index, role="follower")
+            ObservedPeerStatus(
+                member, connected=True, heard_ms=3, state="replicate", match=self._index, role="follower"
+            )
             for member in self._members.values()
             if member.id != self.member.id
         )
@@ -371,7 +373,7 @@ class LocalNode:
         future.set_result(target.id)
         return future
 
-    def set_grpc(self, enabled: bool) -> None:
+    def set_grpc_enabled(self, enabled: bool) -> None:
         self._grpc_enabled = enabled
         if self.on_grpc is not None:
             self.on_grpc(enabled)
@@ -395,7 +397,7 @@ class LocalNode:
     def log(self, last: int, *, committed: bool = False) -> Sequence[LogEntrySummary]:
         return list(self._log_entries)[-last:] if last else []
 
-    def digest(self, at_index: int = 0) -> Future[tuple[int, bytes, int]]:
+    def state_digest(self, at_index: int = 0) -> Future[tuple[int, bytes, int]]:
         future: Future[tuple[int, bytes, int]] = Future()
         with self._condition:
             if at_index > self._index:
@@ -427,7 +429,7 @@ class LocalNode:
     def _commit_config_change(self) -> Future[int]:
         self._index += 1
         self._log_entries.append(LogEntrySummary(self._index, self.term, "config", 32, (), True))
-        self._hub.advance(self._index)
+        self._hub.advance_published_index(self._index)
         future: Future[int] = Future()
         future.set_result(self._index)
         return future
@@ -511,7 +513,7 @@ class LocalNode:
         self._log_entries.append(LogEntrySummary(self._index, self.term, kind, len(data), names, True))
         if applied.events is not None:
             self._hub.publish(applied.events)
-        self._hub.advance(self._index)
+        self._hub.advance_published_index(self._index)
         return [outcome.result for outcome in applied.outcomes]
 
 

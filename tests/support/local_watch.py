@@ -1,13 +1,14 @@
-"""The watch hub of a `LocalNode`: the real `WatchHub`, with a callback for when a watcher is added or removed."""
+"""The watch hub of a `LocalNode`: the real `WatchDispatcher`, with a callback for when a watcher is added or
+removed."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from rocinante.server.node.persistence.watch import WatchCursor, WatchHub
+from rocinante.server.node.persistence.watch import WatchCursor, WatchDispatcher
 
 
-class LocalWatchHub(WatchHub):
+class LocalWatchHub(WatchDispatcher):
     def __init__(self, on_change: Callable[[], None]) -> None:
         super().__init__()
         self._on_change = on_change

@@ -75,7 +75,7 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
     @property
     def commands(self) -> Mapping[str, Callable[[], ControlResponse]]:
         """The handlers of the agent's HTTP control commands, by method and path."""
-        return {"POST /takeover": self._handle_takeover, "POST /release": self._handle_release}
+        return {"POST /takeover": self._handle_takeover_command, "POST /release": self._handle_release_command}
 
     def collect_metrics(self) -> ConntrackMetrics:
         return self.gateway.collect_metrics()
@@ -116,12 +116,12 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
             self._writer.close()
             self.gateway.close()
 
-    def _handle_takeover(self) -> ControlResponse:
+    def _handle_takeover_command(self) -> ControlResponse:
         started_s = time.monotonic()
         installed = self.gateway.force_takeover("received the `takeover` command")
         body = f'{{"installed": {installed}, "seconds": {time.monotonic() - started_s:.3f}}}\n'
         return HttpReply(200, body, JSON_CONTENT_TYPE)
 
-    def _handle_release(self) -> ControlResponse:
+    def _handle_release_command(self) -> ControlResponse:
         self.gateway.release("received the `release` command")
         return HttpReply(200, "{}\n", JSON_CONTENT_TYPE)

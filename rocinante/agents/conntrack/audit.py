@@ -29,7 +29,7 @@ from rocinante.limits import FLOW_LOOKUP_KEYS_MAX, GRPC_MESSAGE_BYTES_MAX
 
 
 @dataclass(slots=True)
-class AuditResult:
+class FlowAuditResult:
     """Result of the last comparison of sampled local flows with their records in the cluster."""
 
     compared: int = 0
@@ -50,7 +50,7 @@ class FlowAuditor:
     def __init__(self, local_flows: LocalFlows) -> None:
         self._local_flows = local_flows
         self._lookups: list[tuple[list[tuple[LocalFlow, bytes]], Future[FlowsFound]]] = []
-        self.result = AuditResult()
+        self.result = FlowAuditResult()
 
     @property
     def is_in_flight(self) -> bool:
@@ -84,7 +84,7 @@ class FlowAuditor:
 
     def finish_audit(self) -> None:
         """Compares the lookup responses with the local flows, and marks missing or differing flows dirty."""
-        result = AuditResult()
+        result = FlowAuditResult()
         lookups, self._lookups = self._lookups, []
         for sampled, future in lookups:
             try:

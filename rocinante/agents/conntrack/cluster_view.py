@@ -26,17 +26,17 @@ _GROUP_ZONE_HIGH_BYTE_MIN: Final = GROUP_ZONES[0] >> 8
 """Lowest value of the high byte of a zone that is reserved for groups."""
 
 
-class UngroupedClusterView(ClientFlowCluster):
+class DefaultGatewayConnection(ClientFlowCluster):
     """Cluster connection of a gateway that is not in a gateway group (a set of gateways that share flows only with each
     other). Its watch hides the flows of all such groups."""
 
     uses_uncommitted = True
 
     def watch(self) -> FlowChangeStream:
-        return _FilteredWatch(super().watch(), _hide_group_flows)
+        return _FilteredWatch(super().watch(), _hide_gateway_group_flows)
 
 
-class GroupClusterView(ClientFlowCluster):
+class GatewayGroupConnection(ClientFlowCluster):
     """Cluster connection of a gateway in a gateway group: a set of gateways that share flows only with each other.
 
     `group_zone` is the zone of the group's flows in the cluster (flows/key.py), and `kernel_zone` is their conntrack
@@ -95,18 +95,18 @@ class _FilteredWatch:
         self._watch.close()
 
 
-def _hide_group_flows(change: FlowChange) -> FlowChange | None:
+def _hide_gateway_group_flows(change: FlowChange) -> FlowChange | None:
     if change.keys and max(key[0] for key in change.keys) >= _GROUP_ZONE_HIGH_BYTE_MIN:
-        keys = tuple(key for key in change.keys if not _is_in_group_zone(key))
+        keys = tuple(key for key in change.keys if not _is_gateway_group_key(key))
         return replace(change, keys=keys) if keys else None
     if not change.batch or not _may_contain_group_flows(change.batch):
         return change
     info = validate_batch(change.batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX)
-    records = [(key, value) for key, value in iter_pairs(change.batch, info) if not _is_in_group_zone(key)]
+    records = [(key, value) for key, value in iter_pairs(change.batch, info) if not _is_gateway_group_key(key)]
     return replace(change, batch=encode_records(info.kind, records)) if records else None
 
 
-def _is_in_group_zone(key: bytes) -> bool:
+def _is_gateway_group_key(key: bytes) -> bool:
     return int.from_bytes(key[:_ZONE_BYTES]) in GROUP_ZONES
 
 

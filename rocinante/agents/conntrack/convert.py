@@ -23,7 +23,7 @@ from rocinante.agents.conntrack.entry import (
     default_timeout_index,
 )
 from rocinante.flows import BatchKind, FlowFlag, TcpState
-from rocinante.flows.batch import build_batch, build_variable_batch
+from rocinante.flows.batch import build_batch, build_variable_length_batch
 from rocinante.flows.extensions import ExtensionKind, Extensions, pack_extensions, read_extensions
 from rocinante.flows.key import KEY_V4, KEY_V6
 from rocinante.flows.record import BACKEND_V4, HAS_REPLY, REPLY_V4, REVERSED
@@ -34,7 +34,7 @@ from rocinante.flows.value import (
     STATE_OFFSET,
     WIDE_BYTES,
     WIDE_LAYOUT,
-    append_tail,
+    append_variable_fields,
     times_ms,
     widen_value,
 )
@@ -124,7 +124,7 @@ def entry_to_record(entry: ConntrackEntry, now_ms: int, grace_ms: int) -> tuple[
         reply_source_port,
         reply_destination_port,
     )
-    return packed_key, append_tail(value, b"", extras) if extras else value
+    return packed_key, append_variable_fields(value, b"", extras) if extras else value
 
 
 def inherit_omitted_fields(value: bytes, previous: bytes) -> bytes:
@@ -222,7 +222,7 @@ def replace_extension_fields(value: bytes, extras: Extensions) -> bytes:
             return value[:WIDE_BYTES]
         fields[3] &= ~_IPV4_FLAGS
         return NARROW_LAYOUT.pack(*fields)
-    return append_tail(widen_value(value), b"", data)
+    return append_variable_fields(widen_value(value), b"", data)
 
 
 def _replace_counters(value: bytes, counters: Iterable[int]) -> bytes:
@@ -345,10 +345,10 @@ def get_batch_kind(key: bytes, value: bytes) -> BatchKind:
     return BatchKind.V6 if len(value) == WIDE_BYTES and len(key) == KEY_V6.size else BatchKind.VARIABLE
 
 
-RecordT = TypeVar("RecordT", bound="_RecordLike")
+RecordT = TypeVar("RecordT", bound="_HasFlowKeyValue")
 
 
-class _RecordLike(Protocol):
+class _HasFlowKeyValue(Protocol):
     """Any object with a record key and value, such as a `LocalFlow`."""
 
     key: bytes
@@ -367,7 +367,7 @@ def encode_batches(flows: Iterable[RecordT]) -> Iterator[tuple[list[RecordT], by
 def encode_records(kind: BatchKind, records: Sequence[tuple[bytes, bytes]]) -> bytes:
     """Encodes (key, value) pairs as a batch of the given kind."""
     if kind is BatchKind.VARIABLE:
-        return build_variable_batch(records)
+        return build_variable_length_batch(records)
     return build_batch(kind, len(records), [part for record in records for part in record])
 
 

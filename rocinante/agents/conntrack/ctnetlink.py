@@ -75,7 +75,7 @@ class NetlinkSocket(Protocol):
     def close(self) -> None: ...
 
 
-class SocketFactory(Protocol):
+class NetlinkSocketFactory(Protocol):
     """A function that opens a netfilter netlink socket: `open_netfilter_socket`, or its equivalent for a simulated
     kernel."""
 
@@ -87,7 +87,7 @@ class SocketFactory(Protocol):
 
 
 def open_netfilter_socket(groups: int = 0, *, bpf_filter: bytes = b"", buffer_bytes: int = 0) -> socket.socket:
-    """Opens a netfilter netlink socket to the running kernel. `SocketFactory` describes the arguments."""
+    """Opens a netfilter netlink socket to the running kernel. `NetlinkSocketFactory` describes the arguments."""
     try:
         sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, _NETLINK_NETFILTER)
     except OSError as error:
@@ -128,7 +128,7 @@ class ConntrackEventReader:
         ignored_port: int,
         *,
         half_open: bool = True,
-        open_socket: SocketFactory = open_netfilter_socket,
+        open_socket: NetlinkSocketFactory = open_netfilter_socket,
         default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS,
     ) -> None:
         program = build_event_filter(ignored_port, half_open=half_open)
@@ -177,7 +177,9 @@ class ConntrackTableDumper:
     """Dumps the conntrack table incrementally, a few datagrams at a time."""
 
     def __init__(
-        self, open_socket: SocketFactory = open_netfilter_socket, default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS
+        self,
+        open_socket: NetlinkSocketFactory = open_netfilter_socket,
+        default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS,
     ) -> None:
         self._socket = open_socket()
         self._decoder = EntryDecoder(default_timeouts_s)
@@ -231,7 +233,9 @@ class CtnetlinkClient:
     the kernel's default timeouts (entry.py)."""
 
     def __init__(
-        self, open_socket: SocketFactory = open_netfilter_socket, default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS
+        self,
+        open_socket: NetlinkSocketFactory = open_netfilter_socket,
+        default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS,
     ) -> None:
         self._socket = open_socket()
         self._default_timeouts_s = default_timeouts_s

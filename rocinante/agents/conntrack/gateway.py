@@ -17,7 +17,7 @@ from rocinante.agents.conntrack.ctnetlink import (
     ConntrackEventReader,
     ConntrackTableDumper,
     CtnetlinkClient,
-    SocketFactory,
+    NetlinkSocketFactory,
     open_netfilter_socket,
 )
 from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS
@@ -29,13 +29,13 @@ from rocinante.agents.conntrack.packet_hold import NetfilterQueue, ReplyPacketHo
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.roles import GatewayRole, InstallMode
 from rocinante.agents.conntrack.saved_state import (
-    SavedState,
+    ConntrackSavedState,
     SavedStateStore,
     collect_cut_record_ids,
     collect_recent_record_ids,
 )
 from rocinante.agents.conntrack.scope import HostAddresses, ReplicationScope, VirtualAddressTracker
-from rocinante.agents.conntrack.sysctl import KernelTimeouts, WarningReporter
+from rocinante.agents.conntrack.sysctl import ConntrackWarningReporter, KernelTimeouts
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
 from rocinante.agents.conntrack.watcher import FlowChangeSource, Pollable
 from rocinante.agents.writer import ClusterWriter
@@ -71,7 +71,7 @@ class Gateway:
         clock: HostClock,
         monotonic: Callable[[], float] = time.monotonic,
         cpu_time: Callable[[], float] = time.thread_time,
-        open_socket: SocketFactory = open_netfilter_socket,
+        open_socket: NetlinkSocketFactory = open_netfilter_socket,
         read_default_timeouts: Callable[[], Sequence[int]] = lambda: UNKNOWN_TIMEOUTS,
         queue: NetfilterQueue | None = None,
         state_store: SavedStateStore | None = None,
@@ -113,7 +113,7 @@ class Gateway:
         self._flow_installer = FlowInstaller(local_flows, remote_flows, scope, self._ctnetlink, self._deleter)
         self._auditor = FlowAuditor(self._local_flows)
         self._probe = ClusterProbe(writer.look_up, clock, monotonic())
-        self._warnings = WarningReporter(log_line)
+        self._warnings = ConntrackWarningReporter(log_line)
         static_addresses = self._saved_state.staying if self._saved_state is not None else frozenset()
         self._address_tracker = VirtualAddressTracker(scope, addresses, static_addresses)
         self._standby_role = GatewayRole.HOT_STANDBY if is_active_active else GatewayRole.STANDBY
@@ -138,7 +138,7 @@ class Gateway:
             (self._watcher, self._read_remote_changes),
         ]
         if self._reply_holder is not None:
-            sources.append((self._reply_holder, self._read_held_packets))
+            sources.append((self._reply_holder, self._read_queued_reply_packets))
         return sources
 
     def start(self) -> None:
@@ -255,7 +255,7 @@ class Gateway:
             self._remote_flows.local_datacenter,
         )
         self._state_store.save(
-            SavedState(
+            ConntrackSavedState(
                 *alive_times,
                 self._synced_until_ms,
                 has_all,
@@ -428,7 +428,7 @@ class Gateway:
 
     # --- Local kernel
 
-    def _read_held_packets(self) -> None:
+    def _read_queued_reply_packets(self) -> None:
         assert self._reply_holder is not None
         self._update_clock()
         self._reply_holder.read(release_all=self._is_cluster_unavailable)

@@ -121,7 +121,7 @@ class FlowInstaller:
 
     def run_step(self) -> None:
         """Performs one batch of pending kernel updates, such as disabling TCP window checks or installing flows."""
-        self._delete_cut_entries()
+        self._delete_terminated_entries()
         if self._local_flows.flows_to_set_liberal:
             flows, self._local_flows.flows_to_set_liberal = self._local_flows.flows_to_set_liberal, []
             self._disable_window_checks(flows)
@@ -167,7 +167,7 @@ class FlowInstaller:
             elif create and value is not None and (change := self._plan_entry_creation(key, value)) is not None:
                 changes.append(change)
         self._apply_changes(changes)
-        self._delete_cut_entries()
+        self._delete_terminated_entries()
 
     def _get_current_flow(self, key: bytes, value: bytes | None) -> LocalFlow | None:
         """Returns the local flow for a key, or None if there is none or it is outdated.
@@ -345,7 +345,7 @@ class FlowInstaller:
         tuples. Replacing it would break that connection."""
         return any(not self._scope.is_replicated(existing) for existing in self._ctnetlink.find_conflicts(entry))
 
-    def _delete_cut_entries(self) -> None:
+    def _delete_terminated_entries(self) -> None:
         if self._local_flows.entries_to_delete:
             entries, self._local_flows.entries_to_delete = self._local_flows.entries_to_delete, []
             self._deleter.delete(entries)

@@ -27,7 +27,7 @@ _SO_NETNS_COOKIE: Final = 71
 
 
 @dataclass(frozen=True, slots=True)
-class SavedState:
+class ConntrackSavedState:
     """State saved by the previous agent process. The field names are the JSON keys of the state file."""
 
     alive_ms: int
@@ -88,12 +88,12 @@ def collect_recent_record_ids(flows: Iterable[LocalFlow], since_ms: int) -> froz
 
 
 class SavedStateStore:
-    """Loads and saves the agent's `SavedState`. `table_id` identifies the conntrack table (`get_table_id`)."""
+    """Loads and saves the agent's `ConntrackSavedState`. `table_id` identifies the conntrack table (`get_table_id`)."""
 
     def __init__(self, storage: AgentStateStorage, table_id: str) -> None:
         self._storage, self._table_id = storage, table_id
 
-    def load(self) -> SavedState | None:
+    def load(self) -> ConntrackSavedState | None:
         """Returns the saved state, or None if no agent has saved one for this conntrack table."""
         data = self._storage.read()
         try:
@@ -101,12 +101,14 @@ class SavedStateStore:
             cuts = None if data.get("cuts") is None else frozenset(map(bytes.fromhex, data["cuts"]))
             times = int(data["alive_ms"]), float(data["alive_s"]), int(data["known_ms"])
             home = str(data.get("home", ""))
-            state = SavedState(*times, bool(data["has_all"]), bool(data["told_active"]), recent, staying, cuts, home)
+            state = ConntrackSavedState(
+                *times, bool(data["has_all"]), bool(data["told_active"]), recent, staying, cuts, home
+            )
             return state if data["table"] == self._table_id else None
         except (ValueError, KeyError, TypeError):
             return None
 
-    def save(self, state: SavedState) -> None:
+    def save(self, state: ConntrackSavedState) -> None:
         """Saves the state for the next agent process."""
         sets = {name: [item.hex() for item in getattr(state, name)] for name in _SET_FIELDS}
         cuts = None if state.cuts is None else [item.hex() for item in state.cuts]

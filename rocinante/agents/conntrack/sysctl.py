@@ -68,7 +68,7 @@ _WARNINGS: Final = {
 }
 
 
-class WarningReporter:
+class ConntrackWarningReporter:
     """Logs a warning through `log_line` when the kernel starts rejecting entries or losing events."""
 
     def __init__(self, log_line: Callable[[str], None]) -> None:

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
-from rocinante.agents.conntrack.cluster_view import GroupClusterView, UngroupedClusterView
+from rocinante.agents.conntrack.cluster_view import DefaultGatewayConnection, GatewayGroupConnection
 from rocinante.agents.conntrack.constants import REPORT_INTERVAL_S
 from rocinante.agents.conntrack.scope import ReplicationScope
 from rocinante.agents.conntrack.sysctl import check_sysctls
@@ -37,9 +37,11 @@ def run_conntrack_agent(cli_settings: CliSettings, options: ConntrackOptions, gr
     group."""
     parts = [f"{_GROUP_PREFIX}{group}"] if group else []
     parts += [str(options.control)] if options.control != default_socket_path("conntrack") else []
-    make_cluster: Callable[[Client, float], ClientFlowCluster] = UngroupedClusterView
+    make_cluster: Callable[[Client, float], ClientFlowCluster] = DefaultGatewayConnection
     if group:
-        make_cluster = partial(GroupClusterView, group_zone=zone_for_group(group), kernel_zone=options.scope.zone or 0)
+        make_cluster = partial(
+            GatewayGroupConnection, group_zone=zone_for_group(group), kernel_zone=options.scope.zone or 0
+        )
     with AgentRunner(
         cli_settings,
         make_cluster,

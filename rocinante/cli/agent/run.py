@@ -98,7 +98,7 @@ class AgentRunner(Generic[Cluster]):
             return None
         self._reload_requested = False
         try:
-            endpoints = self.cli_settings.reload_files()
+            endpoints = self.cli_settings.reload_token_and_config()
             client_config = endpoints, resolve_client_token(None), _tls_fingerprint()
             if client_config == self._client_config:
                 self.report.print_line(

@@ -280,7 +280,9 @@ def watch_flows(
             query.selection, from_index=from_index, snapshot=snapshot, timeout_s=get_settings(ctx).effective_timeout_s
         ) as changes,
     ):
-        print_watch_events(ctx, query.filter_changes(changes), views.change_to_json, views.format_change_lines, count)
+        print_watch_events(
+            ctx, query.filter_changes(changes), views.watch_event_to_json, views.format_watch_event_lines, count
+        )
 
 
 @subcommand(

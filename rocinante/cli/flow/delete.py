@@ -34,7 +34,7 @@ def delete_specified_flows(ctx: typer.Context, client: Client, flows: list[str |
             for offset in range(0, len(flows), FLOW_GET_KEYS_MAX):
                 remaining = client.flows.get(flows[offset : offset + FLOW_GET_KEYS_MAX])
                 skipped.update(entry.origin for entry in remaining if entry is not None)
-    _report_deleted(ctx, result, skipped, is_failure=True)
+    _report_deleted_flows(ctx, result, skipped, is_failure=True)
 
 
 def delete_matching_flows(
@@ -46,14 +46,14 @@ def delete_matching_flows(
         ids = [entry.id for entry in query.with_origin("" if owner == "*" else owner).iter_entries(client)]
         result = client.flows.delete(ids, origin=owner)
     else:
-        progress = None if get_settings(ctx).is_json_or_yaml else _print_progress
+        progress = None if get_settings(ctx).is_json_or_yaml else _print_delete_progress
         result = client.flows.delete_where(query.selection, origin=origin, everything=all_flows, on_progress=progress)
     skipped: Counter[str] = Counter()
     if not origin:
         with suppress(PermissionDenied):
             skipped = _count_remote_flows(client, query)
     # --all means all flows of one origin, so skipping other origins is not a failure.
-    _report_deleted(ctx, result, skipped, is_failure=not all_flows)
+    _report_deleted_flows(ctx, result, skipped, is_failure=not all_flows)
 
 
 def _count_remote_flows(client: Client, query: FlowQuery) -> Counter[str]:
@@ -67,7 +67,9 @@ def _count_remote_flows(client: Client, query: FlowQuery) -> Counter[str]:
     return +Counter({origin: query.with_origin(origin).count_flows(client) for origin in origins})
 
 
-def _report_deleted(ctx: typer.Context, result: DeleteFlowsResult, skipped: Counter[str], *, is_failure: bool) -> None:
+def _report_deleted_flows(
+    ctx: typer.Context, result: DeleteFlowsResult, skipped: Counter[str], *, is_failure: bool
+) -> None:
     document = {"deleted": result.deleted, "index": result.index} | ({"skipped": skipped.total()} if skipped else {})
     print_result(ctx, document, f"deleted {result.deleted}")
     for origin, count in sorted(skipped.items()):
@@ -77,7 +79,7 @@ def _report_deleted(ctx: typer.Context, result: DeleteFlowsResult, skipped: Coun
         raise typer.Exit(EXIT_FAILED)
 
 
-def _print_progress(progress: DeleteProgress) -> None:
+def _print_delete_progress(progress: DeleteProgress) -> None:
     """Prints the progress of a deletion, but only on a terminal and only if it takes more than one step."""
     if sys.stderr.isatty() and progress.looked_at < progress.places:
         print(

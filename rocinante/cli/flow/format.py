@@ -86,7 +86,7 @@ def _format_deadline(timestamp_ms: int, now_ms: int) -> str:
     return f"in {format_duration(timestamp_ms - now_ms)}" if timestamp_ms > now_ms else "now"
 
 
-def change_to_json(change: FlowChange) -> dict[str, Any]:
+def watch_event_to_json(change: FlowChange) -> dict[str, Any]:
     """Converts a watch event to JSON: {"type": PUT, DELETE, EXPIRE, RESET or SYNCED, "index", …}. Flows use the format
     of `flow list`, and keys are in hex."""
     document: dict[str, Any] = {"type": change.kind.name, "index": change.index}
@@ -97,7 +97,7 @@ def change_to_json(change: FlowChange) -> dict[str, Any]:
     return document
 
 
-def format_change_lines(change: FlowChange) -> list[str]:
+def format_watch_event_lines(change: FlowChange) -> list[str]:
     prefix = f"{change.index}  {change.kind.name:<6}"
     if change.kind is EventKind.PUT:
         return [f"{prefix}  {_format_flow_line(entry)}" for entry in change.flows]
@@ -125,7 +125,7 @@ def format_backend_counts(flow_counts: FlowCounts, limit: int) -> tuple[dict[str
     groups: defaultdict[str, Counter[TcpState]] = defaultdict(Counter)
     for count in flow_counts.counts:
         groups[_format_backend(count)][count.tcp_state or TcpState.NONE] += count.flows
-    names = _select_largest_groups(groups, limit)
+    names = _top_groups_by_flow_count(groups, limit)
     selected_names = set(names)
     counts = [
         count_to_json(count.flows, count.tcp_state, count.backend, count.backend_name)
@@ -145,13 +145,13 @@ def count_by_endpoint(entries: Iterable[FlowEntry], side: str, limit: int) -> tu
         else:
             name = format_endpoint(flow.destination, flow.destination_port)
         groups[name][entry.record.tcp_state] += 1
-    names = _select_largest_groups(groups, limit)
+    names = _top_groups_by_flow_count(groups, limit)
     counts = [{side: name, "flows": groups[name].total()} for name in names]
     total = sum(states.total() for states in groups.values())
     return {"flows": total, "counts": counts}, _build_counts_table(side.upper(), groups, names)
 
 
-def _select_largest_groups(groups: Mapping[str, Counter[TcpState]], limit: int) -> list[str]:
+def _top_groups_by_flow_count(groups: Mapping[str, Counter[TcpState]], limit: int) -> list[str]:
     return sorted(groups, key=lambda name: (-groups[name].total(), name))[: limit or None]
 
 

@@ -256,17 +256,17 @@ class _JsonStreamParser:
         self._chars += len(line)
         self._depth += _bracket_balance(line)
         if self._chars > _VALUE_CHARS_MAX:
-            raise InvalidArgument(self._location, f"is a JSON value longer than {_VALUE_CHARS_MAX} characters")
+            raise InvalidArgument(self._input_location, f"is a JSON value longer than {_VALUE_CHARS_MAX} characters")
         if self._depth <= 0:
             yield from self._parse_buffered_value()
 
     def finish_input(self) -> None:
         """Marks the end of the input. Raises InvalidArgument if a value is incomplete."""
         if self.is_open:
-            raise InvalidArgument(self._location, "is not valid JSON (the value that starts here is incomplete)")
+            raise InvalidArgument(self._input_location, "is not valid JSON (the value that starts here is incomplete)")
 
     @property
-    def _location(self) -> str:
+    def _input_location(self) -> str:
         return f"{self._name}:{self._first_line}"
 
     def _parse_buffered_value(self) -> Iterator[tuple[str, dict[str, Any]]]:
@@ -280,9 +280,10 @@ class _JsonStreamParser:
             value = json.loads(text)
         except (ValueError, RecursionError) as error:
             raise InvalidArgument(
-                self._location, f"is not valid JSON ({_describe_json_error(error)}): {text[:_EXCERPT_CHARS_MAX]!r}"
+                self._input_location,
+                f"is not valid JSON ({_describe_json_error(error)}): {text[:_EXCERPT_CHARS_MAX]!r}",
             ) from None
-        yield from self.extract_flows(value, self._location)
+        yield from self.extract_flows(value, self._input_location)
 
     def extract_flows(self, value: Any, location: str) -> Iterator[tuple[str, dict[str, Any]]]:
         """Yields the flows in a JSON value. Raises InvalidArgument for other content, including DELETE and EXPIRE watch

@@ -267,7 +267,7 @@ def _declare_filter_options(
 ) -> None: ...
 
 
-def _declare_target_options(
+def _declare_flow_selector_options(
     ids: IdsArgument = None,
     protocol: ProtocolOption = None,
     source: SourceOption = None,
@@ -297,7 +297,7 @@ class FlowTargetCommand(FlowFilterCommand):
     """A command that accepts either specific flows or flow filters. Its function reads them with
     `get_flows_or_query(ctx)`."""
 
-    options = staticmethod(_declare_target_options)
+    options = staticmethod(_declare_flow_selector_options)
 
 
 def get_flows_or_query(

@@ -201,7 +201,7 @@ class FlowRateMonitor:
         with self._lock:
             return self._rates.get_top_flows(count, _now_ms(), by_packets=self._by_packets)
 
-    def format_summary(self) -> str:
+    def format_rate_summary(self) -> str:
         with self._lock:
             packets_per_s, bytes_per_s = self._rates.get_total_rates(_now_ms())
             flows, updates = len(self._rates), self._rates.updates
@@ -215,7 +215,7 @@ class FlowRateMonitor:
             while not self._stopping:
                 try:
                     for change in self._watch:
-                        self._apply_change(change)
+                        self._apply_watch_event(change)
                     return
                 except OutOfRange:  # the watch fell behind, but later counters include the missed updates
                     self._watch = self._client.flows.watch(self._selection, batches=True, timeout_s=self._timeout_s)
@@ -225,7 +225,7 @@ class FlowRateMonitor:
         finally:
             self._ended.set()
 
-    def _apply_change(self, change: FlowChange) -> None:
+    def _apply_watch_event(self, change: FlowChange) -> None:
         with self._lock:
             if change.kind is EventKind.PUT:
                 batch_limits = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
@@ -262,7 +262,7 @@ def show_top_flows_live(monitor: FlowRateMonitor, count: int | None, seconds: fl
         return partial(
             print_table,
             OutputTable(TOP_COLUMNS, rows, _TOP_NUMERIC_COLUMNS, ("ORIGIN", "STATE")),
-            monitor.format_summary(),
+            monitor.format_rate_summary(),
             "",
         )
 

@@ -70,7 +70,7 @@ class FlowAffinity(ClosingContext):
         self._is_closed = False
         self.after_fork()
         self._ensure_started()
-        atfork.register(self)
+        atfork.register_fork_reset(self)
         connection.writers.add(self)
 
     def after_fork(self) -> None:

@@ -67,7 +67,7 @@ class AssignmentPhase(Enum):
 
 
 @dataclass(slots=True, eq=False)
-class ReleaseRequest:
+class FlowReleaseRequest:
     """A request to delete a flow record. Later backend assignments of the flow keep a reference to it, because the
     deletion must be sent before their writes."""
 
@@ -106,7 +106,7 @@ class FlowAssignment:
     """Failed backends that the pending write may replace. Repeated reassignments during an outage add more than one."""
     expected_backend: Backend | None = None
     """The backend that a pending compare-and-set expects the record to have."""
-    release: ReleaseRequest | None = None
+    release: FlowReleaseRequest | None = None
     is_changed: bool = False
     """Whether the mirror has reported a change to the flow that has not been processed yet."""
     is_deleted: bool = False
@@ -119,5 +119,5 @@ class FlowAssignment:
         return self.source if isinstance(self.source, FlowTuple) else self.source.record.original
 
     @property
-    def pending_release(self) -> ReleaseRequest | None:
+    def pending_release(self) -> FlowReleaseRequest | None:
         return None if self.release is None or self.release.is_done else self.release

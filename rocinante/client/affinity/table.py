@@ -24,7 +24,7 @@ from rocinante.client.affinity.assignment import (
     AffinityStats,
     AssignmentPhase,
     FlowAssignment,
-    ReleaseRequest,
+    FlowReleaseRequest,
 )
 from rocinante.client.flow_updates import FlowOutcome
 from rocinante.client.mirror.table import MirroredFlow
@@ -127,7 +127,7 @@ class AssignmentTable:
             elif (mirrored := self.find_in_mirror(flow)) is not None:
                 backends.add(mirrored.backend)
             self._replace_assignment(previous, assignment)
-            assignment.release = ReleaseRequest(frozenset(filter(None, backends)), now_s)
+            assignment.release = FlowReleaseRequest(frozenset(filter(None, backends)), now_s)
         return assignment
 
     def get_write_future(self, assignment: FlowAssignment) -> Future[None] | None:

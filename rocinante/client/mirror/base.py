@@ -182,7 +182,7 @@ class StreamingMirror(BaseMirror):
         self._needs_full_load = True
         """Whether the next stream must start with a full copy of the table."""
         self._reset_thread_state()
-        atfork.register(self)
+        atfork.register_fork_reset(self)
         connection.mirrors.add(self)
 
     def _reset_thread_state(self) -> None:

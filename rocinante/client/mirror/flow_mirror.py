@@ -54,7 +54,7 @@ from rocinante.formats.flow_messages import filter_from_message
 from rocinante.limits import FLOW_LIST_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tables.aggregation import merge_groups
-from rocinante.tables.events import PackedKeys
+from rocinante.tables.events import FlowKeyBuffer
 
 _WATCH_STATE: Final = flow_pb2.WatchFlowsResponse.State
 _INDEX_PROBE_REQUEST: Final = flow_pb2.GetFlowsRequest(packed_keys=FlowTuple(0, 0, bytes(4), 0, bytes(4), 0).key())
@@ -233,7 +233,9 @@ class StreamingFlowMirror(StreamingMirror):
             kind = EventKind.DELETE
         else:
             table.delete(first_event.origin, first_event.packed_keys, first_event.key_bytes)
-            removed_keys = tuple(PackedKeys(first_event.packed_keys, first_event.key_bytes)) if self._on_change else ()
+            removed_keys = (
+                tuple(FlowKeyBuffer(first_event.packed_keys, first_event.key_bytes)) if self._on_change else ()
+            )
             kind = EventKind(int(first_event.type))
         if removed_keys:
             changes.append(FlowChange(kind, events[-1].index, first_event.origin, keys=removed_keys))

@@ -262,7 +262,7 @@ class MirrorTable(MirrorReadMixin):
             origin_dict = self._dicts_by_origin.get(origin)
             if origin_dict is None:
                 origin_dict = self._dicts_by_origin[origin] = {}
-                self._refresh_origin_dicts()
+                self._rebuild_datacenter_lookups()
             origin_dict.update(pairs or PAIRS[info.kind].iter_unpack(payload(batch)))
         for key_bytes, keys in nonmatching.items():
             self.delete(origin, b"".join(keys), key_bytes)
@@ -301,7 +301,7 @@ class MirrorTable(MirrorReadMixin):
                 origin_dict.pop(key, None)
             if not origin_dict:
                 del self._dicts_by_origin[origin]
-                self._refresh_origin_dicts()
+                self._rebuild_datacenter_lookups()
         self._tables.delete_rows(table.origin, store, rows, RowChange.DELETE, [])
         self._release_empty_stores()
 
@@ -309,7 +309,7 @@ class MirrorTable(MirrorReadMixin):
         """Releases the row stores that have become empty."""
         self._tables.retired_stores.clear()
 
-    def _refresh_origin_dicts(self) -> None:
+    def _rebuild_datacenter_lookups(self) -> None:
         """Rebuilds the cached list of per-datacenter lookup dicts that readers use."""
         self.origin_dicts = tuple(sorted(self._dicts_by_origin.items()))
         self.sole_origin = (

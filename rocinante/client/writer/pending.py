@@ -34,7 +34,7 @@ from rocinante.flows import (
     unpacked,
     validate_batch,
 )
-from rocinante.flows.batch import HEADER_BYTES, build_batch, build_variable_batch, encode_record
+from rocinante.flows.batch import HEADER_BYTES, build_batch, build_variable_length_batch, encode_record
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.limits import (
     FLOW_APPLICATION_DATA_BYTES_MAX,
@@ -54,7 +54,7 @@ FlowInput = FlowRecord | Iterable[FlowRecord] | FlowColumns | bytes
 """Input accepted by a flow writer: one record, an iterable of records, columns, or an encoded batch."""
 
 
-class PackedRecordGroup(NamedTuple):
+class EncodedFlowRecords(NamedTuple):
     """Validated, binary-encoded flow records of one record format, deduplicated to the last record of each flow."""
 
     kind: BatchKind
@@ -74,7 +74,7 @@ class PackedRecordGroup(NamedTuple):
         return sum(_LENGTH_FIELDS_BYTES + len(key) + len(value) for key, value in self.records.items())
 
 
-def pack_records(flows: FlowInput) -> list[PackedRecordGroup]:
+def encode_records_by_format(flows: FlowInput) -> list[EncodedFlowRecords]:
     """Validates and encodes flow records, grouped by record format (`BatchKind`). Raises InvalidArgument naming the
     record and field.
 
@@ -84,12 +84,12 @@ def pack_records(flows: FlowInput) -> list[PackedRecordGroup]:
             return [_parse_batch(flows)]
         if isinstance(flows, FlowColumns):
             return [_parse_batch(batch, is_validated=True) for batch in encode_columns(flows)]
-        return _pack_record_objects(list(as_records(flows)))
+        return _encode_record_objects(list(as_records(flows)))
     except FlowError as error:
         raise to_invalid_argument(error) from None
 
 
-def pack_single_record(record: FlowRecord) -> tuple[BatchKind, bytes, bytes]:
+def encode_single_record(record: FlowRecord) -> tuple[BatchKind, bytes, bytes]:
     """Validates and encodes one flow record, and returns its record format (`BatchKind`), key and value. The key is
     empty for a variable-length record. Raises InvalidArgument."""
     try:
@@ -101,7 +101,7 @@ def pack_single_record(record: FlowRecord) -> tuple[BatchKind, bytes, bytes]:
     return kind, packed_record[:key_bytes], packed_record[key_bytes:]
 
 
-def _pack_record_objects(records: list[FlowRecord]) -> list[PackedRecordGroup]:
+def _encode_record_objects(records: list[FlowRecord]) -> list[EncodedFlowRecords]:
     batches = encode_batch(records)
     for position, record in enumerate(records):  # enforce limits that are stricter than the encoding's
         check_time_unit(record)
@@ -119,7 +119,7 @@ def _pack_record_objects(records: list[FlowRecord]) -> list[PackedRecordGroup]:
     return [groups[0]._replace(input_count=groups[0].input_count + replaced), *groups[1:]] if groups else []
 
 
-def _parse_batch(encoded: bytes, *, is_validated: bool = False) -> PackedRecordGroup:
+def _parse_batch(encoded: bytes, *, is_validated: bool = False) -> EncodedFlowRecords:
     batch = bytes(unpacked(encoded, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX))
     info = validate_batch(batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX)
     if not is_validated:
@@ -130,8 +130,8 @@ def _parse_batch(encoded: bytes, *, is_validated: bool = False) -> PackedRecordG
             application_data_bytes_max=FLOW_APPLICATION_DATA_BYTES_MAX,
         )
     if info.kind in PAIRS:
-        return PackedRecordGroup(info.kind, dict(PAIRS[info.kind].iter_unpack(payload(batch))), info.count, batch)
-    return PackedRecordGroup(info.kind, dict(iter_pairs(batch, info)), info.count, batch)
+        return EncodedFlowRecords(info.kind, dict(PAIRS[info.kind].iter_unpack(payload(batch))), info.count, batch)
+    return EncodedFlowRecords(info.kind, dict(iter_pairs(batch, info)), info.count, batch)
 
 
 class OutgoingBatch(NamedTuple):
@@ -141,7 +141,7 @@ class OutgoingBatch(NamedTuple):
     keys: list[bytes]
 
 
-class RecordBuffer:
+class UnsentFlowBuffer:
     """Buffers the latest unsent record of each flow, and tracks the flows that have a record in flight."""
 
     def __init__(self) -> None:
@@ -169,7 +169,7 @@ class RecordBuffer:
         fixed_width_bytes = sum(len(self._records_by_kind[kind]) * width for kind, width in _RECORD_BYTES.items())
         return fixed_width_bytes + self._variable_bytes
 
-    def add(self, group: PackedRecordGroup) -> int:
+    def add(self, group: EncodedFlowRecords) -> int:
         """Adds records to the buffer, replacing buffered records of the same flows, and takes ownership of `group`.
         Returns the number of coalesced records, including duplicates within the input."""
         count_before = len(self)
@@ -251,7 +251,7 @@ class RecordBuffer:
             self._encoded_batches.pop(kind, None)
         self._in_flight_keys.update(keys)
         if kind is BatchKind.VARIABLE:
-            batch = batch or build_variable_batch(list(zip(keys, values, strict=True)))
+            batch = batch or build_variable_length_batch(list(zip(keys, values, strict=True)))
             self._variable_bytes -= len(batch) - HEADER_BYTES
         elif not batch:
             batch = build_batch(kind, len(keys), chain.from_iterable(zip(keys, values, strict=True)))

@@ -44,12 +44,12 @@ from rocinante.client.writer.pending import (
     RECORD_BYTES_MAX,
     BatchReport,
     CommitWaiter,
+    EncodedFlowRecords,
     FlowInput,
-    PackedRecordGroup,
-    RecordBuffer,
+    UnsentFlowBuffer,
     WriterCounters,
-    pack_records,
-    pack_single_record,
+    encode_records_by_format,
+    encode_single_record,
 )
 from rocinante.client.writer.sender import BatchSender, InFlightBatch
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
@@ -138,7 +138,7 @@ class FlowWriter(ClosingContext):
         self._on_batch = on_batch
         self._origin, self._uncommitted = origin, early
         self._reset_state()
-        atfork.register(self)
+        atfork.register_fork_reset(self)
         shutdown.register_exit_hook(self)
         connection.writers.add(self)
 
@@ -146,7 +146,7 @@ class FlowWriter(ClosingContext):
         self._lock = threading.Lock()
         self._work_available = threading.Condition(self._lock)
         self._space_available = TaskAwareCondition(self._lock)
-        self._pending = RecordBuffer()
+        self._pending = UnsentFlowBuffer()
         self._fast_path_capacity = 0
         """Number of single records that `put` can accept on its fast path before it must recheck the buffer's
         capacity."""
@@ -226,7 +226,7 @@ class FlowWriter(ClosingContext):
         return self._connection.caller.deadline(self._timeout_s if timeout_s is None else timeout_s)
 
     def _enqueue_records(self, flows: FlowInput, deadline: Deadline, *, should_wait: bool) -> CommitWaiter | None:
-        groups = pack_records(flows)
+        groups = encode_records_by_format(flows)
         waiter: CommitWaiter | None = None
         if should_wait:
             waiter = CommitWaiter({key for group in groups for key in group.records})
@@ -262,7 +262,7 @@ class FlowWriter(ClosingContext):
         work, because most applications put records one at a time. Raises InvalidArgument."""
         if not self._fast_path_capacity:
             return False
-        kind, key, value = pack_single_record(record)
+        kind, key, value = encode_single_record(record)
         with self._lock:
             if not key or not self._fast_path_capacity or self._is_closing:
                 return False
@@ -282,7 +282,7 @@ class FlowWriter(ClosingContext):
         size_bytes = self._options.bytes_max - pending.size_bytes - pending.in_flight_bytes
         return max(0, min(records, size_bytes // RECORD_BYTES_MAX, self._options.batch_records - 1 - len(pending)))
 
-    def _wait_for_space(self, group: PackedRecordGroup, deadline: Deadline, accepted_count: int) -> None:
+    def _wait_for_space(self, group: EncodedFlowRecords, deadline: Deadline, accepted_count: int) -> None:
         """Waits until the buffer has space for a group of records. An empty buffer accepts any group. The caller holds
         the lock."""
         started_s = time.monotonic()
@@ -303,7 +303,7 @@ class FlowWriter(ClosingContext):
         if self._is_closing:
             raise Unavailable("this writer is closed")
 
-    def _has_space_for(self, group: PackedRecordGroup) -> bool:
+    def _has_space_for(self, group: EncodedFlowRecords) -> bool:
         pending = self._pending
         record_count = len(pending) + pending.in_flight_count
         return not record_count or (

@@ -30,7 +30,7 @@ from rocinante.identity import is_loopback
 from rocinante.net.tokens import ANONYMOUS, TokenSet, read_tokens
 from rocinante.server.auth import constants
 from rocinante.server.auth.permissions import PermissionKind, parse_permission
-from rocinante.server.auth.policy import CallerEntry
+from rocinante.server.auth.policy import AccessFileEntry
 
 _Owners: TypeAlias = dict[tuple[str, str], str]
 """Maps each name, token and certificate in the access file to the caller entry that uses it."""
@@ -45,7 +45,7 @@ class AccessConfig(NamedTuple):
     """The contents of the token file and the access file."""
 
     tokens: TokenSet
-    callers: tuple[CallerEntry, ...]
+    callers: tuple[AccessFileEntry, ...]
 
 
 def read_access_config(options: AuthOptions) -> AccessConfig:
@@ -63,7 +63,7 @@ class _PermissionExpiry(NamedTuple):
     at_s: float = 0.0
 
 
-def read_caller_entries(path: Path) -> tuple[CallerEntry, ...]:
+def read_caller_entries(path: Path) -> tuple[AccessFileEntry, ...]:
     """Reads the entries of the access file, each of which defines a caller and its permissions. Raises ConfigError with
     one line per error. Errors never quote text that could be a token."""
     problems = ConfigDiagnostics(str(path))
@@ -97,7 +97,7 @@ def _check_unique_identity(owners: _Owners, item: ConfigSection, key: str, text:
         item.report_error(key, f"is already used by {other}, expected a unique value")
 
 
-def _parse_caller_entry(item: ConfigSection, owners: _Owners) -> CallerEntry:
+def _parse_caller_entry(item: ConfigSection, owners: _Owners) -> AccessFileEntry:
     item.reject_unknown_keys(_KEYS)
     name = item.get_name("name") or ""
     if name:
@@ -131,7 +131,7 @@ def _parse_caller_entry(item: ConfigSection, owners: _Owners) -> CallerEntry:
     permissions = item.get_values(
         "may", "a permission", parse_permission, min_count=0, max_count=constants.PERMISSIONS_PER_CALLER_MAX
     )
-    return CallerEntry(name, hashes, names, permissions, expiry.at_s, expiry.text)
+    return AccessFileEntry(name, hashes, names, permissions, expiry.at_s, expiry.text)
 
 
 def _require_pattern_match(pattern: re.Pattern[str], text: str) -> str:

@@ -60,7 +60,7 @@ def generate_token() -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class CallerEntry:
+class AccessFileEntry:
     """One entry of the access file: a caller's name, credentials and permissions."""
 
     name: str
@@ -76,7 +76,7 @@ class CallerEntry:
 class AccessPolicy:
     """The access rules of a node. A policy is immutable and is replaced on change, so it is thread-safe."""
 
-    def __init__(self, tokens: TokenSet | None = None, callers: Sequence[CallerEntry] = ()) -> None:
+    def __init__(self, tokens: TokenSet | None = None, callers: Sequence[AccessFileEntry] = ()) -> None:
         """Builds a policy. Each of `tokens` grants all permissions. Callers without credentials get the permissions of
         the `anonymous` entry in `callers`, or all permissions if `tokens` allows anonymous access."""
         tokens = tokens or TokenSet()

@@ -9,7 +9,7 @@ from rocinante.errors import InvalidArgument, Unauthenticated
 from rocinante.net.tokens import TokenSet, TokenStore
 from rocinante.server.auth.audit import AuditLog
 from rocinante.server.auth.permissions import RequiredPermission
-from rocinante.server.auth.policy import AccessPolicy, CallerEntry
+from rocinante.server.auth.policy import AccessFileEntry, AccessPolicy
 from rocinante.server.auth.principal import Principal
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ class AuthStoreProvider(Protocol):
 class PolicyStore(TokenStore):
     """Holds the current access policy, built from the node's own tokens, the access file and the etcd users."""
 
-    def __init__(self, tokens: TokenSet | None = None, callers: Sequence[CallerEntry] = ()) -> None:
+    def __init__(self, tokens: TokenSet | None = None, callers: Sequence[AccessFileEntry] = ()) -> None:
         self._callers = callers
         self._state: AuthStoreProvider | None = None
         super().__init__(tokens)
@@ -42,7 +42,7 @@ class PolicyStore(TokenStore):
     def tokens(self, tokens: TokenSet) -> None:
         self.replace_policy(tokens, self._callers)
 
-    def replace_policy(self, tokens: TokenSet, callers: Sequence[CallerEntry]) -> None:
+    def replace_policy(self, tokens: TokenSet, callers: Sequence[AccessFileEntry]) -> None:
         """Replaces the access policy with one built from these tokens and access file entries."""
         self._tokens, self._callers = tokens, callers
         self._policy = AccessPolicy(tokens, callers)

@@ -210,7 +210,7 @@ class Principal:
         for zone in zones():
             self.check_zone(zone, write=write)
 
-    def check_link(self, datacenter: str) -> None:
+    def check_replication_access(self, datacenter: str) -> None:
         """Checks that the caller may replicate from this cluster on behalf of the given datacenter. Raises the same
         errors as `check`."""
         permission = GrantedPermission(PermissionKind.LINK, scope=datacenter)

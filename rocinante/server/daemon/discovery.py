@@ -26,7 +26,7 @@ from time import monotonic, sleep
 from types import FrameType
 from typing import NamedTuple, NoReturn
 
-from rocinante.config import ClaimError, ClusterConfig, NodeClaim, NodeConfig, claim_node
+from rocinante.config import ClusterConfig, NodeClaim, NodeClaimError, NodeConfig, claim_node
 from rocinante.config.node_lock import is_local_address
 from rocinante.errors import EXIT_OK
 from rocinante.identity import format_endpoint, format_id, is_ip, is_loopback
@@ -45,7 +45,7 @@ def claim_node_with_retry(
     config: ClusterConfig, name: str | None, listen: tuple[str, ...] = (), tls: TlsManager | None = None
 ) -> NodeClaim:
     """Determines which configured node this process is and takes the exclusive lock to run as it, retrying on transient
-    errors. Raises `ClaimError` only for permanent ones. SIGTERM and SIGINT exit the process.
+    errors. Raises `NodeClaimError` only for permanent ones. SIGTERM and SIGINT exit the process.
 
     While it waits, health probes are served if it is known which node this is: on the `listen` addresses, or else on
     the host's primary address."""
@@ -57,7 +57,7 @@ def claim_node_with_retry(
             try:
                 node_claim = claim_node(config, name, listen, release_ports=probe_server.close)
                 break
-            except ClaimError as error:
+            except NodeClaimError as error:
                 if not error.is_transient:
                     raise
                 if str(error) != probe_server.reason:
@@ -161,7 +161,7 @@ def _exit_on_signals() -> Iterator[None]:
             signal.signal(signum, handler)
 
 
-class LineageResponse(NamedTuple):
+class RestoreIdResponse(NamedTuple):
     """One peer's response to a query for the restore ID (`lineage`), which identifies a cluster that was restored from
     a backup."""
 
@@ -169,7 +169,7 @@ class LineageResponse(NamedTuple):
     lineage: str
 
 
-def discover_lineage(config: ClusterConfig, own_node: NodeConfig, token: str, tls: TlsManager | None = None) -> str:
+def discover_restore_id(config: ClusterConfig, own_node: NodeConfig, token: str, tls: TlsManager | None = None) -> str:
     """Queries the other nodes for the ID that the running cluster received when it was restored from a backup. Returns
     "" if no cluster is running or it was not restored. This node authenticates with `token`.
 
@@ -180,7 +180,7 @@ def discover_lineage(config: ClusterConfig, own_node: NodeConfig, token: str, tl
     responses = _query_peers(config, peers, token, tls)
     lineages = {response.lineage for response in responses}
     if len(lineages) > 1:
-        raise DirectoryUnavailableError(_format_lineage_conflict(responses))
+        raise DirectoryUnavailableError(_format_restore_id_conflict(responses))
     lineage = lineages.pop() if lineages else ""
     if lineage:
         logger.info(
@@ -191,10 +191,10 @@ def discover_lineage(config: ClusterConfig, own_node: NodeConfig, token: str, tl
 
 def _query_peers(
     config: ClusterConfig, peers: Sequence[NodeConfig], token: str, tls: TlsManager | None
-) -> list[LineageResponse]:
+) -> list[RestoreIdResponse]:
     """Queries all peers concurrently and returns the responses that arrive before the timeout. A thread that is blocked
     in the resolver is abandoned."""
-    results: SimpleQueue[LineageResponse | DirectoryUnavailableError | None] = SimpleQueue()
+    results: SimpleQueue[RestoreIdResponse | DirectoryUnavailableError | None] = SimpleQueue()
     deadline_s = monotonic() + constants.LINEAGE_TOTAL_TIMEOUT_S
 
     def query_in_thread(peer: NodeConfig) -> None:
@@ -235,7 +235,7 @@ def _is_resolvable(address: str) -> bool | None:
 
 def _query_lineage(
     config: ClusterConfig, peer: NodeConfig, token: str, tls: TlsManager | None
-) -> LineageResponse | None:
+) -> RestoreIdResponse | None:
     """Queries one peer for the ID that its cluster received when it was restored from a backup. Returns None if it does
     not respond or belongs to another cluster. In the latter case, the consensus layer rejects the peer later and
     reports the reason."""
@@ -258,7 +258,7 @@ def _query_lineage(
         status = json.loads(response.read(constants.LINEAGE_RESPONSE_BYTES_MAX))
         lineage = status.get("lineage", "")
         if isinstance(lineage, str) and status.get("cluster_id") == format_id(config.cluster_id(lineage)):
-            return LineageResponse(peer.name, lineage)
+            return RestoreIdResponse(peer.name, lineage)
     except (OSError, http.client.HTTPException, ValueError, AttributeError):
         pass
     finally:
@@ -274,7 +274,7 @@ def _create_connection(peer: NodeConfig, tls: TlsManager | None) -> http.client.
     )
 
 
-def _format_lineage_conflict(responses: Sequence[LineageResponse]) -> str:
+def _format_restore_id_conflict(responses: Sequence[RestoreIdResponse]) -> str:
     details = ", ".join(
         f"{response.name} " + (f"was restored as {response.lineage!r}" if response.lineage else "was not restored")
         for response in responses

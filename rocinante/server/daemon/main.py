@@ -24,10 +24,10 @@ from typing import Final
 from rocinante import limits, native
 from rocinante.config import (
     AuditTarget,
-    ClaimError,
     ClusterConfig,
     GrpcTransport,
     NodeClaim,
+    NodeClaimError,
     StorageEngine,
     TlsOptions,
     load_config,
@@ -53,14 +53,14 @@ from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
 from rocinante.server.auth.access_file import read_access_config
 from rocinante.server.auth.policy_store import PolicyStore
-from rocinante.server.daemon.discovery import HostnameWatcher, claim_node_with_retry, discover_lineage
+from rocinante.server.daemon.discovery import HostnameWatcher, claim_node_with_retry, discover_restore_id
 from rocinante.server.daemon.reload import ConfigReloader
 from rocinante.server.daemon.startup_probe import StartupProbeServer
 from rocinante.server.daemon.systemd import JournalFields, JournalHandler, SystemdNotifier, create_journal_handler
 from rocinante.server.node import constants, fatal
 from rocinante.server.node.backup_metrics import collect_backup_metrics
 from rocinante.server.node.bootstrap import StartupState, load_node_storage
-from rocinante.server.node.health import MonitoredActivity, ProgressDependency, format_stall_alarm
+from rocinante.server.node.health import ActivityDependency, MonitoredActivity, format_stall_alarm
 from rocinante.server.node.node import Node
 from rocinante.server.node.persistence.data_directory import resolve_data_directory
 from rocinante.storage import DirectoryUnavailableError, classify_startup_error, read_identity
@@ -137,7 +137,7 @@ def run(
                 tls=tls,
             )
             return daemon.run()
-    except ClaimError as error:
+    except NodeClaimError as error:
         print(f"rocinante: {error}", file=sys.stderr)
         return EXIT_FAILED
 
@@ -236,7 +236,7 @@ class NodeDaemon:
         identity = read_identity(data_directory.path)
         lineage = identity.lineage if identity else ""
         if identity is None:
-            lineage = discover_lineage(config, node_config, self.policy_store.tokens.presented, self.tls)
+            lineage = discover_restore_id(config, node_config, self.policy_store.tokens.presented, self.tls)
         join = self.join or bool(lineage)  # a restored cluster does not start empty
         startup_state = load_node_storage(
             config, node_config, data_directory.path, join=join, progress=self._report_startup_progress, lineage=lineage
@@ -321,7 +321,7 @@ class NodeDaemon:
         )
         try:
             server.start()
-            rest.set_grpc_methods(server.methods)
+            rest.set_grpc_methods(server.local_client)
             rest.start(self.probe_server.detach_sockets())
             server.serve_http(rest.adopt_connection)
         except OSError as error:
@@ -345,11 +345,11 @@ class NodeDaemon:
         """Starts the health monitor and the systemd watchdog that depends on it."""
         rest_activities = (
             MonitoredActivity(
-                format_stall_alarm("the REST event loop"), ProgressDependency.PROCESS, rest.loop_check_count
+                format_stall_alarm("the REST event loop"), ActivityDependency.PROCESS, rest.event_loop_tick_count
             ),
             MonitoredActivity(
                 format_stall_alarm("the REST workers"),
-                ProgressDependency.CLIENTS,
+                ActivityDependency.CLIENTS,
                 rest.requests_finished,
                 rest.is_saturated,
             ),

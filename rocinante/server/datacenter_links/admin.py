@@ -15,15 +15,15 @@ from typing import Final
 from rocinante.config import ClusterConfig
 from rocinante.flows import FlowFilter
 from rocinante.formats.datacenter_links import KeyConflict, KeyConflicts, KeyWrite, LinkAction, LinkDone
-from rocinante.server.interfaces import NodePort, ProposalOutcome
+from rocinante.server.interfaces import NodeInterface, ProposalOutcome
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import (
     LinkSetAction,
-    encode_link_keys,
-    encode_link_set,
+    encode_link_action,
     encode_link_takeover,
+    encode_replicated_prefixes,
 )
-from rocinante.state.replicated_keys.keys import DELETED_SIZE, ConflictSide
+from rocinante.state.replicated_keys.keys import DELETED_SIZE, ConflictingWrite
 from rocinante.tables.flow_commands import RowRange, encode_delete_where
 
 logger = logging.getLogger(__name__)
@@ -37,14 +37,16 @@ _LINK_SET_ACTIONS: Final = {
 }
 
 
-async def execute_link_action(node: NodePort, local_datacenter: str, datacenter: str, action: LinkAction) -> LinkDone:
+async def execute_link_action(
+    node: NodeInterface, local_datacenter: str, datacenter: str, action: LinkAction
+) -> LinkDone:
     """Executes an administrative action on the link from `datacenter`.
 
     Raises RocinanteError. Some flows may already have been taken over or deleted by then, and the action can be
     retried."""
     if action in _LINK_SET_ACTIONS:
         outcome = await propose_command(
-            node, CommandKind.LINK_SET, encode_link_set(datacenter, _LINK_SET_ACTIONS[action])
+            node, CommandKind.LINK_SET, encode_link_action(datacenter, _LINK_SET_ACTIONS[action])
         )
         return LinkDone(outcome.index, 0)
     deadline_s = asyncio.get_running_loop().time() + ACTION_STEP_S
@@ -54,11 +56,11 @@ async def execute_link_action(node: NodePort, local_datacenter: str, datacenter:
             node, datacenter, local_datacenter, origin_clock_offset_ms(node, datacenter), deadline_s
         )
     else:
-        await propose_command(node, CommandKind.LINK_SET, encode_link_set(datacenter, LinkSetAction.PAUSE))
+        await propose_command(node, CommandKind.LINK_SET, encode_link_action(datacenter, LinkSetAction.PAUSE))
         # Reset the link before deleting flows, so that a later `resume` does a full sync even if this action is
         # interrupted.
         reset_action = LinkSetAction.DISCARD if node.state.cluster_version.causal_links else LinkSetAction.RESYNC
-        await propose_command(node, CommandKind.LINK_SET, encode_link_set(datacenter, reset_action))
+        await propose_command(node, CommandKind.LINK_SET, encode_link_action(datacenter, reset_action))
         flow_count, is_finished = await _propose_per_row_range(
             node,
             datacenter,
@@ -72,14 +74,14 @@ async def execute_link_action(node: NodePort, local_datacenter: str, datacenter:
             flow_count,
             max(1, node.state.count_flows_by_origin().get(datacenter, 0) - duplicate_count),
         )
-    if action is LinkAction.FORGET and datacenter not in {view.datacenter for view in node.links.views()}:
+    if action is LinkAction.FORGET and datacenter not in {view.datacenter for view in node.links.link_statuses()}:
         # The datacenter is no longer in the configuration, so delete its link state too.
-        await propose_command(node, CommandKind.LINK_SET, encode_link_set(datacenter, LinkSetAction.FORGET))
+        await propose_command(node, CommandKind.LINK_SET, encode_link_action(datacenter, LinkSetAction.FORGET))
     return LinkDone(node.state.position.index, flow_count)
 
 
 async def take_over_flows(
-    node: NodePort, origin: str, local_datacenter: str, clock_offset_ms: int, deadline_s: float = math.inf
+    node: NodeInterface, origin: str, local_datacenter: str, clock_offset_ms: int, deadline_s: float = math.inf
 ) -> tuple[int, bool]:
     """Makes the local datacenter the owner of the flows of the datacenter `origin`. Returns the number of flows taken
     over, and whether the takeover finished before the deadline."""
@@ -91,14 +93,14 @@ async def take_over_flows(
     )
 
 
-def origin_clock_offset_ms(node: NodePort, origin: str) -> int:
+def origin_clock_offset_ms(node: NodeInterface, origin: str) -> int:
     """Returns how many milliseconds the cluster clock is ahead of the clock that expires the flows of `origin`."""
     now_ms = node.now_ms()
     return max(0, now_ms - node.state.origin_now_ms(origin, now_ms))
 
 
 async def _propose_per_row_range(
-    node: NodePort,
+    node: NodeInterface,
     origin: str,
     build_command: Callable[[RowRange], tuple[CommandKind, bytes]],
     deadline_s: float = math.inf,
@@ -120,7 +122,7 @@ async def _propose_per_row_range(
             return flow_count, True
 
 
-async def propose_command(node: NodePort, kind: CommandKind, body: bytes) -> ProposalOutcome:
+async def propose_command(node: NodeInterface, kind: CommandKind, body: bytes) -> ProposalOutcome:
     """Proposes a command to Raft and waits for its outcome."""
     return await asyncio.wrap_future(node.propose(kind, body))
 
@@ -131,7 +133,7 @@ configuration change, a node with the old configuration can briefly be the leade
 history of that prefix would be lost."""
 
 
-async def sync_replicated_prefixes(node: NodePort, config: ClusterConfig, leader_for_s: float) -> None:
+async def sync_replicated_prefixes(node: NodeInterface, config: ClusterConfig, leader_for_s: float) -> None:
     """Updates the replicated key prefixes in the state machine to match the leader's configuration.
 
     `leader_for_s` is the time since this node became the leader. Raises RocinanteError."""
@@ -140,7 +142,7 @@ async def sync_replicated_prefixes(node: NodePort, config: ClusterConfig, leader
         desired_prefixes = merge_prefixes({*desired_prefixes, *state.replicated_prefixes})
     if desired_prefixes != state.replicated_prefixes:
         await asyncio.wrap_future(
-            node.propose(CommandKind.LINK_KEYS, encode_link_keys(config.datacenter, desired_prefixes))
+            node.propose(CommandKind.LINK_KEYS, encode_replicated_prefixes(config.datacenter, desired_prefixes))
         )
 
 
@@ -153,18 +155,18 @@ def merge_prefixes(prefixes: Collection[bytes]) -> tuple[bytes, ...]:
     return tuple(merged)
 
 
-def list_key_conflicts(node: NodePort) -> KeyConflicts:
+def list_key_conflicts(node: NodeInterface) -> KeyConflicts:
     conflicts = tuple(
         KeyConflict(
             conflict.key,
             conflict.seen_ms,
-            _conflict_side_to_key_write(conflict.won),
-            _conflict_side_to_key_write(conflict.lost),
+            _to_conflicting_key_write(conflict.won),
+            _to_conflicting_key_write(conflict.lost),
         )
         for conflict in node.state.key_conflicts()
     )
     return KeyConflicts(conflicts, sum(node.state.key_conflict_counts.values()))
 
 
-def _conflict_side_to_key_write(side: ConflictSide) -> KeyWrite:
+def _to_conflicting_key_write(side: ConflictingWrite) -> KeyWrite:
     return KeyWrite(side.datacenter, side.ms, side.value, max(0, side.size), side.size == DELETED_SIZE)

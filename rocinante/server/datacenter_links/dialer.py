@@ -20,7 +20,7 @@ from rocinante.net.keepalive import KeepaliveOptions
 from rocinante.net.tokens import TokenStore, bearer_metadata
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
-from rocinante.server.interfaces import NodePort, ReadPoint, RemoteLogPosition
+from rocinante.server.interfaces import NodeInterface, ReadPoint, RemoteLogPosition
 
 REACHED_METHOD: Final = "/rocinante.v1.Link/Reached"
 _WAITERS_MAX: Final = 10_000
@@ -41,7 +41,7 @@ def _link_down_error(datacenter: str, problem: str = "") -> Unavailable:
 class ReplicationWaiter:
     """Waits until a remote datacenter has applied a local write. `wait` may be called from any thread."""
 
-    def __init__(self, node: NodePort, config: ClusterConfig, dialer: LinkDialer) -> None:
+    def __init__(self, node: NodeInterface, config: ClusterConfig, dialer: LinkDialer) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._node = node
         self._config = config
@@ -84,7 +84,7 @@ class ReplicationWaiter:
         wait_s = min(timeout_s or limits.REQUEST_TIMEOUT_S, limits.REQUEST_TIMEOUT_S_MAX)
         return asyncio.run_coroutine_threadsafe(self._wait_until_replicated(view.datacenter, index, wait_s), self.loop)
 
-    def wait_relayed_by_hub(
+    def wait_for_relayed_position(
         self, hub: str, origin: str, point: RemoteLogPosition, timeout_s: float
     ) -> Future[RemoteLogPosition]:
         """Returns a future for the position in the log of `hub`, a relaying datacenter, that includes everything that

@@ -1,8 +1,8 @@
-"""Manages a node's links to other datacenters and implements `rocinante.server.interfaces.LinksPort`. Only the leader
-pulls from other datacenters, but every node can report the status of the links.
+"""Manages a node's links to other datacenters and implements `rocinante.server.interfaces.DatacenterLinksInterface`.
+Only the leader pulls from other datacenters, but every node can report the status of the links.
 
-All methods except `views` and `control` run on the driver's event loop. About once a second, the leader sends the
-status of its inbound links to the other nodes along with its own status, and every node does the same for the
+All methods except `link_statuses` and `control_link` run on the driver's event loop. About once a second, the leader
+sends the status of its inbound links to the other nodes along with its own status, and every node does the same for the
 datacenters that replicate from it. Any node can therefore report all links."""
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from rocinante.server.datacenter_links.admin import (
 from rocinante.server.datacenter_links.dialer import LinkDialer, ReplicationWaiter
 from rocinante.server.datacenter_links.progress import InboundLinkMetrics, stored_replica_age_ms
 from rocinante.server.datacenter_links.recovery import FlowRecovery
-from rocinante.server.datacenter_links.stream_consumer import LINK_CLUSTER_VERSION_MIN, LinkPuller
+from rocinante.server.datacenter_links.stream_consumer import LINK_CLUSTER_VERSION_MIN, InboundReplicator
 from rocinante.server.datacenter_links.subscribers import (
     InitialSyncTracker,
     LogIndexTimeline,
     RemoteSubscriber,
     SubscriberRegistry,
 )
-from rocinante.server.interfaces import NodePort, NodeStatus, ReadPoint, RemoteLogPosition
+from rocinante.server.interfaces import NodeInterface, NodeStatus, ReadPoint, RemoteLogPosition
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import encode_incarnation, encode_link_sweep
 
@@ -60,7 +60,11 @@ class LinkManager:
     first."""
 
     def __init__(
-        self, node: NodePort, config: ClusterConfig, dialer: LinkDialer, peer_reports: Callable[[], Mapping[int, bytes]]
+        self,
+        node: NodeInterface,
+        config: ClusterConfig,
+        dialer: LinkDialer,
+        peer_reports: Callable[[], Mapping[int, bytes]],
     ) -> None:
         self._node = node
         self._config = config
@@ -76,13 +80,13 @@ class LinkManager:
         self._views: tuple[LinkView, ...] = ()
         self._initial_sync = InitialSyncTracker(self._monotonic())
         self._task: asyncio.Task[None] | None = None
-        self._running_pullers: dict[str, _RunningPuller] = {}
+        self._running_pullers: dict[str, _RunningReplicator] = {}
         self._leader_tasks: list[asyncio.Task[None]] = []
         self._is_leader = False
 
     # --- thread-safe methods
 
-    def views(self) -> tuple[LinkView, ...]:
+    def link_statuses(self) -> tuple[LinkView, ...]:
         """Returns the status of each replication link to another datacenter."""
         by_datacenter = {view.datacenter: view for view in self._views}
         peer_reports = list(self._peer_reports().values())
@@ -128,7 +132,7 @@ class LinkManager:
         """Returns the recent write conflicts on keys that are replicated between datacenters."""
         return list_key_conflicts(self._node)
 
-    def control(self, datacenter: str, action: LinkAction) -> Future[LinkDone]:
+    def control_link(self, datacenter: str, action: LinkAction) -> Future[LinkDone]:
         """Executes an administrative action, such as pause or resume, on the replication link from `datacenter`."""
         self._check_datacenter(datacenter)
         loop = self._replication_waiter.loop
@@ -138,13 +142,15 @@ class LinkManager:
 
     def wait_remote_applied(self, datacenter: str, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:
         self._check_datacenter(datacenter)
-        view = next((view for view in self.views() if view.datacenter == datacenter), LinkView(datacenter, datacenter))
+        view = next(
+            (view for view in self.link_statuses() if view.datacenter == datacenter), LinkView(datacenter, datacenter)
+        )
         return self._replication_waiter.wait(view, index, timeout_s)
 
-    def wait_relayed_by_hub(
+    def wait_for_relayed_position(
         self, hub: str, origin: str, point: RemoteLogPosition, *, timeout_s: float
     ) -> Future[RemoteLogPosition]:
-        return self._replication_waiter.wait_relayed_by_hub(hub, origin, point, timeout_s)
+        return self._replication_waiter.wait_for_relayed_position(hub, origin, point, timeout_s)
 
     def first_write_after_ms(self, index: int) -> int:
         return self._index_times.first_time_after(index)
@@ -180,7 +186,7 @@ class LinkManager:
         if config.datacenters and self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._run_status_loop(), name="links")
         if self._is_leader:
-            self._reconcile_pullers()
+            self._reconcile_replicators()
 
     def stop(self) -> None:
         """Stops all link tasks and closes their connections. Must be called on the event loop."""
@@ -202,31 +208,31 @@ class LinkManager:
         while self._leader_tasks:
             self._leader_tasks.pop().cancel()
         for name in list(self._running_pullers):
-            self._stop_puller(name)
+            self._stop_replicator(name)
         if is_leader:
             loop = asyncio.get_running_loop()
             self._leader_tasks.append(loop.create_task(self._run_maintenance(), name="link-maintenance"))
             self._leader_tasks.append(loop.create_task(self._run_recovery(), name="link-recovery"))
-            self._reconcile_pullers()
+            self._reconcile_replicators()
 
-    def _reconcile_pullers(self) -> None:
+    def _reconcile_replicators(self) -> None:
         """Ensures that one inbound replication task runs for each configured datacenter. A running task is kept if its
         source has not changed."""
         config = self._config
         sources = {remote.name: self._get_source_datacenter(remote) for remote in config.datacenters}
         for name, running in list(self._running_pullers.items()):
             if sources.get(name) != running.puller.source:
-                self._stop_puller(name)
+                self._stop_replicator(name)
             else:
                 running.puller.config = config
         for name, source in sources.items():
             if name not in self._running_pullers:
                 metrics = self._metrics[name] = InboundLinkMetrics(self._refresh_link_views, self._dialer.env)
-                puller = LinkPuller(self._node, config, name, source, self._dialer, metrics)
+                puller = InboundReplicator(self._node, config, name, source, self._dialer, metrics)
                 task = asyncio.get_running_loop().create_task(puller.run(), name=f"link-{name}")
-                self._running_pullers[name] = _RunningPuller(puller, task)
+                self._running_pullers[name] = _RunningReplicator(puller, task)
 
-    def _stop_puller(self, name: str) -> None:
+    def _stop_replicator(self, name: str) -> None:
         self._running_pullers.pop(name).task.cancel()
         self._metrics.pop(name, None)
         self._rates.pop(name, None)
@@ -297,7 +303,7 @@ class LinkManager:
         leader = next((peer for peer in status.peers if peer.member.id == status.leader), None)
         is_current = status.leader != 0 and (leader is None or leader.applied <= status.applied)
         all_synced = all(view.arrived for view in self._views)
-        views, peer_views = ((), ()) if all_synced else (self.views(), self._iter_peer_link_views(status))
+        views, peer_views = ((), ()) if all_synced else (self.link_statuses(), self._iter_peer_link_views(status))
         self._initial_sync.update(
             self._monotonic(),
             self._config.links.hold_seconds,
@@ -409,7 +415,7 @@ class LinkManager:
                 has_logged = True
 
     def _recovery_sources(self) -> list[DatacenterConfig]:
-        names = {view.datacenter for view in self.views() if view.out_ahead}
+        names = {view.datacenter for view in self.link_statuses() if view.out_ahead}
         if not self._node.state.incarnation:
             names |= {self._get_source_datacenter(remote).name for remote in self._config.datacenters}
         return [remote for remote in self._config.datacenters if remote.name in names]
@@ -417,7 +423,7 @@ class LinkManager:
     async def _sweep_stale_flows(self, origin: str) -> None:
         cursor = b""
         while True:
-            page = self._node.state.next_marked_rows(origin, cursor)
+            page = self._node.state.next_stale_rows(origin, cursor)
             if page.rows is not None:
                 await propose_command(self._node, CommandKind.LINK_SWEEP, encode_link_sweep(page.rows))
             cursor = page.cursor
@@ -425,8 +431,8 @@ class LinkManager:
                 return
 
 
-class _RunningPuller(NamedTuple):
-    puller: LinkPuller
+class _RunningReplicator(NamedTuple):
+    puller: InboundReplicator
     task: asyncio.Task[None]
 
 

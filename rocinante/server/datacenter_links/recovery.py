@@ -25,11 +25,11 @@ from rocinante.server.datacenter_links.stream_consumer import (
     LINK_PROTOCOL_VERSION,
     PULL_METHOD,
     REJECTION_STATUSES,
-    LinkPuller,
+    InboundReplicator,
 )
-from rocinante.server.interfaces import NodePort
+from rocinante.server.interfaces import NodeInterface
 from rocinante.state.command import CommandKind
-from rocinante.state.datacenter_links.commands import LinkSetAction, encode_link_set
+from rocinante.state.datacenter_links.commands import LinkSetAction, encode_link_action
 from rocinante.state.datacenter_links.history_messages import replica_from_message
 from rocinante.state.datacenter_links.recovery import FlowRecoveryStep, encode_link_recover, encode_link_rewind
 from rocinante.tables.datacenter_links import LinkImportState, format_recovery_origin
@@ -53,9 +53,9 @@ class FlowRecovery:
     """Recovers the local datacenter's flows from remote replicas. An instance lives as long as this node is the leader,
     so that the next attempt can resume an interrupted transfer."""
 
-    def __init__(self, node: NodePort, dialer: LinkDialer) -> None:
+    def __init__(self, node: NodeInterface, dialer: LinkDialer) -> None:
         self._node, self._dialer = node, dialer
-        self._pullers: dict[str, LinkPuller] = {}
+        self._pullers: dict[str, InboundReplicator] = {}
 
     async def attempt_recovery(
         self, config: ClusterConfig, sources: Iterable[DatacenterConfig]
@@ -80,7 +80,7 @@ class FlowRecovery:
             if is_done:
                 recovered[source.name] = replica or ReplicaInfo()
         if recovered:
-            await self._remove_temporary_origins(config.datacenter, recovered.values())
+            await self._remove_temporary_tables(config.datacenter, recovered.values())
         return recovered
 
     async def _probe_replica(self, config: ClusterConfig, source: DatacenterConfig) -> _ReplicaProbeResult | None:
@@ -125,7 +125,7 @@ class FlowRecovery:
         )
         if puller is None or puller.source != source:
             metrics = InboundLinkMetrics(env=self._dialer.env)
-            puller = LinkPuller(
+            puller = InboundReplicator(
                 self._node, config, config.datacenter, source, self._dialer, metrics, temporary_origin=temporary_origin
             )
             self._pullers[source.name] = puller
@@ -133,7 +133,7 @@ class FlowRecovery:
             temporary_origin, LinkImportState()
         ).paused:  # a previous leader was deleting it
             await propose_command(
-                self._node, CommandKind.LINK_SET, encode_link_set(temporary_origin, LinkSetAction.RESUME)
+                self._node, CommandKind.LINK_SET, encode_link_action(temporary_origin, LinkSetAction.RESUME)
             )
         if not await puller.run_full_sync_once(with_keys=with_keys):
             return None
@@ -171,7 +171,7 @@ class FlowRecovery:
         logger.info("recovered %d local flows from %s and deleted %d that had ended", counts[1], source.name, counts[0])
         return True
 
-    async def _remove_temporary_origins(self, local_datacenter: str, recovered: Iterable[ReplicaInfo]) -> None:
+    async def _remove_temporary_tables(self, local_datacenter: str, recovered: Iterable[ReplicaInfo]) -> None:
         """Cleans up the temporary flow tables that hold pulled replicas during recovery. Takes over the flows of
         replicas whose log position is unknown, and discards incomplete transfers of outdated replicas."""
         node = self._node
@@ -182,7 +182,7 @@ class FlowRecovery:
             if not import_state.replica_info.history:
                 clock_offset_ms = origin_clock_offset_ms(node, temporary_origin)
                 await propose_command(
-                    node, CommandKind.LINK_SET, encode_link_set(temporary_origin, LinkSetAction.FORGET)
+                    node, CommandKind.LINK_SET, encode_link_action(temporary_origin, LinkSetAction.FORGET)
                 )
                 taken_count, _ = await take_over_flows(node, temporary_origin, local_datacenter, clock_offset_ms)
                 logger.info(
@@ -194,10 +194,10 @@ class FlowRecovery:
                 import_state.replica_info._replace(datacenter=import_state.source)
             ):
                 await propose_command(
-                    node, CommandKind.LINK_SET, encode_link_set(temporary_origin, LinkSetAction.PAUSE)
+                    node, CommandKind.LINK_SET, encode_link_action(temporary_origin, LinkSetAction.PAUSE)
                 )
                 for rows in node.state.flow_row_ranges(temporary_origin):
                     await propose_command(node, CommandKind.FLOW_DELETE_WHERE, encode_delete_where(rows, FlowFilter()))
                 await propose_command(
-                    node, CommandKind.LINK_SET, encode_link_set(temporary_origin, LinkSetAction.FORGET)
+                    node, CommandKind.LINK_SET, encode_link_action(temporary_origin, LinkSetAction.FORGET)
                 )

@@ -29,15 +29,15 @@ from rocinante.server.datacenter_links.progress import (
     source_watermark_ms,
 )
 from rocinante.server.datacenter_links.verification import ReplicaVerifier
-from rocinante.server.interfaces import NodePort, ProposalOutcome
+from rocinante.server.interfaces import NodeInterface, ProposalOutcome
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import (
     SOURCE_TIME_LAG_MS_MAX,
     LinkImportFlags,
     LinkSetAction,
     LinkSourceState,
+    encode_link_action,
     encode_link_import,
-    encode_link_set,
     has_key_puts,
     sanitize_changes,
 )
@@ -133,7 +133,7 @@ class StreamFailureCounter:
         return self._failures
 
 
-class LinkPuller:
+class InboundReplicator:
     """Replicates the flows that one datacenter owns from a source datacenter into this cluster's log.
 
     `run` replicates continuously until it is canceled because this node has lost leadership. `run_full_sync_once`
@@ -141,7 +141,7 @@ class LinkPuller:
 
     def __init__(
         self,
-        node: NodePort,
+        node: NodeInterface,
         config: ClusterConfig,
         origin: str,
         source: DatacenterConfig,
@@ -498,7 +498,7 @@ class LinkPuller:
 
     async def _request_full_sync(self) -> NoReturn:
         await asyncio.wrap_future(
-            self._node.propose(CommandKind.LINK_SET, encode_link_set(self._origin, LinkSetAction.RESYNC))
+            self._node.propose(CommandKind.LINK_SET, encode_link_action(self._origin, LinkSetAction.RESYNC))
         )
         self.metrics.set_state(LinkState.SYNCING)
         raise _StreamRestartNeeded

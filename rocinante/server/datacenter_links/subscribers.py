@@ -40,7 +40,8 @@ class LogIndexTimeline:
 
 
 class RemoteSubscriber:
-    """A remote datacenter that replicates from this node. Implements `rocinante.server.interfaces.LinkSubscriber`."""
+    """A remote datacenter that replicates from this node. Implements
+    `rocinante.server.interfaces.RemoteReplicaTracker`."""
 
     def __init__(self, registry: SubscriberRegistry, datacenter: str, predecessor: RemoteSubscriber | None) -> None:
         self._registry = registry

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from rocinante.server.datacenter_links.progress import InboundLinkMetrics
-from rocinante.server.interfaces import NodePort
+from rocinante.server.interfaces import NodeInterface
 from rocinante.state.datacenter_links.digest import BUCKETS, FlowDigest
 
 logger = logging.getLogger(__name__)
@@ -28,7 +28,7 @@ class ReplicaVerifier:
     """Verifies the replica of one link against its source by comparing digests. Used on the event loop."""
 
     def __init__(
-        self, node: NodePort, origin: str, metrics: InboundLinkMetrics, monotonic: Callable[[], float]
+        self, node: NodeInterface, origin: str, metrics: InboundLinkMetrics, monotonic: Callable[[], float]
     ) -> None:
         self._node, self._origin, self._metrics, self._monotonic = node, origin, metrics, monotonic
         self._last_check_s = monotonic()

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from statistics import median
 from typing import Final, NamedTuple
 
-from rocinante.formats.health import AnomaliesView, GrowthContributor, TrafficAnomaly
+from rocinante.formats.health import GrowthContributor, TrafficAnomaly, TrafficAnomalyReport
 from rocinante.server.monitoring.top_talkers import COMPARED_GROUPS_MAX, SampledFlowCounter, TrafficSampler
 
 _CHECK_INTERVAL_S: Final = 60.0
@@ -130,7 +130,7 @@ class AnomalyDetector:
         self._baselines = {dimension: HourlyBaseline() for dimension in _CONTRIBUTOR_DIMENSION}
         self.surges: tuple[BackendSurge, ...] = ()
         """The backends that have many times more flows than in the previous hour."""
-        self.view = AnomaliesView(0, ())
+        self.view = TrafficAnomalyReport(0, ())
 
     def check_if_due(self, flows: int, last_busiest: Callable[[], str]) -> tuple[str, str] | None:
         """Runs the comparison with the previous hour if a minute has passed since the last one.
@@ -149,7 +149,7 @@ class AnomalyDetector:
             surge._replace(contributors=self._find_contributors("backend", surge.backend, surge.flows, counter))
             for surge in find_surges(comparisons["backend"], self.surges)
         )
-        self.view = AnomaliesView(len(self._baselines["backend"]), self._find_anomalies(comparisons, counter))
+        self.view = TrafficAnomalyReport(len(self._baselines["backend"]), self._find_anomalies(comparisons, counter))
         backend_counts = counts["backend"]
         if not backend_counts:
             return None
@@ -182,7 +182,7 @@ class AnomalyDetector:
                 round(comparison.baseline),
                 self._baselines[dimension].counts_per_minute(comparison.name),
                 self._find_contributors(dimension, comparison.name, comparison.flows, counter),
-                counter.unanswered_fraction(dimension, comparison.name),
+                counter.syn_sent_fraction(dimension, comparison.name),
             )
             for dimension, comparison in anomalies[:_ANOMALIES_MAX]
         )

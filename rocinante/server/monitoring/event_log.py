@@ -249,7 +249,7 @@ def _parse_event_line(line: bytes) -> ClusterEvent | None:
     return event if 0 < event.at_ms < _TIME_MS_MAX and 0 <= event.node < 1 << 64 else None
 
 
-class _BufferedEarlyEvent(NamedTuple):
+class _BufferedStartupEvent(NamedTuple):
     event: ClusterEvent
     wall_ms: int
     """When the event occurred, on this host's wall clock."""
@@ -257,7 +257,7 @@ class _BufferedEarlyEvent(NamedTuple):
     """When the event occurred on the monotonic clock, or None if it is from a previous run of this node."""
 
 
-class EarlyEventBuffer:
+class StartupEventBuffer:
     """Buffers the events that this node records before it knows the cluster time. Thread-safe.
 
     Right after startup, the host clock may be wrong, and the time in the node's data is that of its last write before
@@ -267,7 +267,7 @@ class EarlyEventBuffer:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._events: list[_BufferedEarlyEvent] = []
+        self._events: list[_BufferedStartupEvent] = []
         self._file: Path | None = None
         self.has_unwritten = False
 
@@ -275,14 +275,14 @@ class EarlyEventBuffer:
         """Loads the events that previous runs left in `file`, and saves new events there."""
         events, _ = read_events(file)
         with self._lock:
-            self._events = [_BufferedEarlyEvent(event, event.at_ms) for event in events]
+            self._events = [_BufferedStartupEvent(event, event.at_ms) for event in events]
             self._file = file
 
     def add(self, event: ClusterEvent, at_s: float, wall_ms: int) -> None:
         """Buffers an event with the current monotonic and wall clock times. The oldest events are dropped when the
         buffer is full."""
         with self._lock:
-            self._events.append(_BufferedEarlyEvent(event, wall_ms, at_s))
+            self._events.append(_BufferedStartupEvent(event, wall_ms, at_s))
             del self._events[: -constants.EARLY_EVENTS_MAX]
             self.has_unwritten = self._file is not None
 

@@ -28,7 +28,7 @@ from rocinante.formats.health import (
     sort_by_severity,
 )
 from rocinante.limits import LINK_SKEW_MS_MAX
-from rocinante.server.interfaces import NodeStatus, PeerView
+from rocinante.server.interfaces import NodeStatus, ObservedPeerStatus
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.alert_catalog import (
     ALERT_DEFINITIONS,
@@ -128,7 +128,7 @@ def check_node(
     ]
 
 
-def check_surges(surges: Iterable[BackendSurge]) -> list[Alert]:
+def check_backend_surges(surges: Iterable[BackendSurge]) -> list[Alert]:
     """Returns an alert for each backend that has many times more flows than in the previous hour."""
     return [
         create_alert(
@@ -158,7 +158,7 @@ def is_transient(alert: Alert, now_ms: int) -> bool:
     return alert.kind == NO_LEADER and (not alert.since_ms or now_ms - alert.since_ms < constants.ELECTION_GRACE_MS)
 
 
-def is_recordable(alert: Alert, uptime_ms: int) -> bool:
+def should_record_alert(alert: Alert, uptime_ms: int) -> bool:
     """Returns whether one of a node's own alerts should be recorded in its event log.
 
     A backend surge is not, because it outlasts the leader that reports it. Neither is a normal startup, or a peer that
@@ -167,7 +167,7 @@ def is_recordable(alert: Alert, uptime_ms: int) -> bool:
     return alert.kind not in (BACKEND_GROWN, STARTING) and not is_connecting
 
 
-def _is_awaiting_first_contact(status: NodeStatus, peer: PeerView) -> bool:
+def _is_awaiting_first_contact(status: NodeStatus, peer: ObservedPeerStatus) -> bool:
     """Returns whether this node has just started and has not heard from `peer` yet, so the peer may still be
     healthy."""
     return not peer.connected and peer.heard_ms < 0 and status.uptime_ms < constants.STARTUP_GRACE_MS
@@ -185,7 +185,7 @@ def _check_node_load(name: str, load: SustainedLoad) -> list[Alert]:
     return alerts
 
 
-def _unresponsive_peer_alert(status: NodeStatus, peer: PeerView, now_ms: int, failure_message: str) -> Alert:
+def _unresponsive_peer_alert(status: NodeStatus, peer: ObservedPeerStatus, now_ms: int, failure_message: str) -> Alert:
     since_ms = now_ms - peer.heard_ms if peer.heard_ms >= 0 else 0
     name, overrides = peer.member.name, dict[str, Any]()
     text = failure_message or f"{name} is not responding{f': {peer.problem}' if peer.problem else ''}"
@@ -200,7 +200,7 @@ def _unresponsive_peer_alert(status: NodeStatus, peer: PeerView, now_ms: int, fa
     return create_alert(MEMBER_SILENT, name, text, since_ms=since_ms, **overrides)
 
 
-def check_links(links: Iterable[LinkView], now_ms: int, local_datacenter: str = "DATACENTER") -> list[Alert]:
+def check_datacenter_links(links: Iterable[LinkView], now_ms: int, local_datacenter: str = "DATACENTER") -> list[Alert]:
     """Returns the alerts about inbound and outbound replication on the links to other datacenters."""
     alerts = []
     for link in links:
@@ -364,7 +364,7 @@ def _check_reachability(
     return merged
 
 
-def _missing_report_alert(peer: PeerView) -> Alert:
+def _missing_report_alert(peer: ObservedPeerStatus) -> Alert:
     """Returns the alert for a peer that sends no health report but is not known to be down."""
     name = peer.member.name
     if peer.role == "not_ready":
@@ -421,7 +421,7 @@ class AlertTransition(NamedTuple):
 
 class AlertTracker:
     """Tracks when alerts start and when they are resolved. Owned by one thread; only `with_start_time` and
-    `held_alerts` may be called from other threads."""
+    `recently_cleared_alerts` may be called from other threads."""
 
     def __init__(self) -> None:
         self._active: dict[tuple[str, str, str], Alert] = {}
@@ -434,7 +434,11 @@ class AlertTracker:
         current = {alert_key(alert): alert for alert in alerts if alert.level is not HealthLevel.UNKNOWN}
         previous = self._active
         self._seen_ms |= dict.fromkeys(current, now_ms)
-        current |= {key: alert for key, alert in previous.items() if key not in current and self._is_held(key, now_ms)}
+        current |= {
+            key: alert
+            for key, alert in previous.items()
+            if key not in current and self._is_in_resolve_delay(key, now_ms)
+        }
         self._seen_ms = {key: self._seen_ms[key] for key in current}
         self._active = {
             key: replace(alert, since_ms=previous[key].since_ms if key in previous else alert.since_ms or now_ms)
@@ -450,10 +454,10 @@ class AlertTracker:
         ]
         return resolved + started
 
-    def _is_held(self, key: tuple[str, str, str], now_ms: int) -> bool:
+    def _is_in_resolve_delay(self, key: tuple[str, str, str], now_ms: int) -> bool:
         return now_ms - self._seen_ms[key] < RESOLVE_DELAY_MS.get(key[0], 0)
 
-    def held_alerts(self, current: Iterable[Alert]) -> list[Alert]:
+    def recently_cleared_alerts(self, current: Iterable[Alert]) -> list[Alert]:
         """Returns the alerts that are absent from `current` but cleared too recently to count as resolved.
         Thread-safe."""
         current_keys = set(map(alert_key, current))

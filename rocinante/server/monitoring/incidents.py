@@ -34,7 +34,7 @@ def _with_end_time(incident: Incident, to_ms: int) -> Incident:
     return replace(incident, to_ms=to_ms, episodes=(*incident.episodes[:-1], *last_episode))
 
 
-def _with_new_episode(incident: Incident, at_ms: int) -> Incident:
+def _with_new_occurrence(incident: Incident, at_ms: int) -> Incident:
     """Returns the incident with a new occurrence of its alert, which starts at `at_ms`."""
     earlier = incident.episodes or (IncidentEpisode(incident.from_ms, incident.to_ms),)
     return replace(incident, to_ms=at_ms, times=incident.times + 1, episodes=(*earlier, IncidentEpisode(at_ms, at_ms)))
@@ -76,7 +76,7 @@ class IncidentTimeline:
             elif key in self._open and self._reporters[key] != event.node:
                 self._incidents[index] = _with_end_time(self._incidents[index], event.at_ms)
             else:
-                self._incidents[index] = _with_new_episode(self._incidents[index], event.at_ms)
+                self._incidents[index] = _with_new_occurrence(self._incidents[index], event.at_ms)
             self._open.add(key)
             self._reporters[key] = event.node
 

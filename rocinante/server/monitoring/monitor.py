@@ -1,8 +1,9 @@
-"""A node's view of the health of its cluster. Implements `rocinante.server.interfaces.MonitorPort`.
+"""A node's view of the health of its cluster. Implements `rocinante.server.interfaces.ClusterMonitorInterface`.
 
 `run_checks` runs on a thread that is allowed to be slow: once a second while there is activity or a recent health
 query, and every five seconds otherwise. It collects the node's metrics, evaluates alerts, records events, and prepares
-the health report for the peers. The methods of `MonitorPort` only read, and may be called from any thread."""
+the health report for the peers. The methods of `ClusterMonitorInterface` only read, and may be called from any
+thread."""
 
 from __future__ import annotations
 
@@ -23,34 +24,34 @@ from rocinante.formats.health import (
     BUSIEST_BACKEND,
     FLOW_DATA_KINDS,
     Alert,
-    AnomaliesView,
     ClusterEvent,
     HealthLevel,
     HealthSummary,
     Incident,
     MetricSeries,
-    TrafficView,
+    TrafficAnomalyReport,
+    TrafficSummary,
     metrics_by_name,
 )
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
-from rocinante.server.interfaces import NodePort, NodeStatus
+from rocinante.server.interfaces import NodeInterface, NodeStatus
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.alert_catalog import create_alert
 from rocinante.server.monitoring.anomalies import AnomalyDetector, BackendSurge
-from rocinante.server.monitoring.event_log import EarlyEventBuffer, EventLog, deduplicate_events, replace_file
+from rocinante.server.monitoring.event_log import EventLog, StartupEventBuffer, deduplicate_events, replace_file
 from rocinante.server.monitoring.health_checks import (
     DISK_FAILED,
     AlertTracker,
     LoadWindow,
     build_health_summary,
     check_agents,
-    check_links,
+    check_backend_surges,
+    check_datacenter_links,
     check_node,
-    check_surges,
-    is_recordable,
     is_transient,
     mark_report_stale,
     merge_alerts,
+    should_record_alert,
 )
 from rocinante.server.monitoring.incidents import IncidentTimeline
 from rocinante.server.monitoring.reports import HealthReport, decode_report, encode_report, truncate_text
@@ -71,7 +72,7 @@ class ClusterMonitor:
 
     def __init__(
         self,
-        node: NodePort,
+        node: NodeInterface,
         node_id: int,
         counts: Callable[[], NodeCounters] = NodeCounters,
         env: RuntimeEnv = SYSTEM_ENV,
@@ -87,7 +88,7 @@ class ClusterMonitor:
         self.latencies = WriteLatencySampler(env.monotonic)
         self._collector = NodeMetricsCollector(env.monotonic, self.latencies)
         self._collector.measures_process = env is SYSTEM_ENV
-        self._events, self._early_events = EventLog(node_id), EarlyEventBuffer()
+        self._events, self._early_events = EventLog(node_id), StartupEventBuffer()
         self._history = MetricsHistory()
         self._traffic = TrafficSampler(node.state, node.now_ms, env.monotonic)
         self._anomalies = AnomalyDetector(self._traffic, env.monotonic)
@@ -157,7 +158,7 @@ class ClusterMonitor:
         status = self._node.status()
         text = f"{status.name} has exited because its disk failed ({error})"
         self._record_event(DISK_FAILED, HealthLevel.BAD, text)
-        self._flush_early_events(self._estimate_cluster_ms() or self._node.now_ms())  # last chance to timestamp them
+        self._flush_startup_events(self._estimate_cluster_ms() or self._node.now_ms())  # last chance to timestamp them
         peer_reports = {peer: report for peer, report in self._get_peer_reports(status).items() if report is not None}
         failure_alert = create_alert("not-ready", status.name, text, level=HealthLevel.BAD)
         # Assume that peers without a report have no events.
@@ -198,7 +199,7 @@ class ClusterMonitor:
 
     def _run_checks(self) -> None:
         status, now_ms = self._node.status(), self._read_clock_ms()
-        links = self._node.links.views()
+        links = self._node.links.link_statuses()
         counts = self._counts()
         metrics = self._collector.collect(status, counts, links)
         self._metrics = to_metric_tuple(metrics)
@@ -271,9 +272,9 @@ class ClusterMonitor:
         for peer, report in reports.items():
             self._history.add(peer, now_ms, report.metrics)
         if self._early_events and not self._is_missing_own_events(reports.values()):
-            self._flush_early_events(now_ms)
+            self._flush_startup_events(now_ms)
 
-    def _flush_early_events(self, now_ms: int) -> None:
+    def _flush_startup_events(self, now_ms: int) -> None:
         """Timestamps the events that were buffered until the cluster time was known, and moves them to the event
         log."""
         for event in self._early_events.drain(now_ms, self._env.monotonic(), self._start_s):
@@ -364,9 +365,9 @@ class ClusterMonitor:
         if status.uptime_ms < constants.STARTUP_GRACE_MS:
             return
         transitions = self._own_tracker.update(
-            (alert for alert in own_alerts if is_recordable(alert, status.uptime_ms)), now_ms
+            (alert for alert in own_alerts if should_record_alert(alert, status.uptime_ms)), now_ms
         )
-        external_alerts = self._evaluate_link_agent_alerts(status, now_ms) + check_surges(self._anomalies.surges)
+        external_alerts = self._check_links_and_agents(status, now_ms) + check_backend_surges(self._anomalies.surges)
         external_transitions = self._external_tracker.update(external_alerts, now_ms)
         if status.leader == status.id:
             transitions += external_transitions
@@ -379,7 +380,8 @@ class ClusterMonitor:
         directory = str(self._directory.parent) if self._directory else ""
         alerts = check_node(status, self._load_window.current, now_ms, failure_messages, directory)
         return alerts + [
-            self._external_tracker.with_start_time(alert) for alert in check_surges(self._get_backend_surges(status))
+            self._external_tracker.with_start_time(alert)
+            for alert in check_backend_surges(self._get_backend_surges(status))
         ]
 
     def _get_backend_surges(self, status: NodeStatus) -> Sequence[BackendSurge]:
@@ -387,11 +389,11 @@ class ClusterMonitor:
         surges."""
         return self._anomalies.surges if status.leader == status.id else ()
 
-    def _evaluate_link_agent_alerts(self, status: NodeStatus, now_ms: int) -> list[Alert]:
+    def _check_links_and_agents(self, status: NodeStatus, now_ms: int) -> list[Alert]:
         agents = self._node.agents.list_reports()
         silent = {agent.instance: agent.heard_ms for agent in agents if agent.state is AgentState.SILENT}
         reporting_elsewhere = self._find_agents_reporting_elsewhere(status, silent) if silent else ()
-        link_alerts = check_links(self._node.links.views(), now_ms, status.datacenter)
+        link_alerts = check_datacenter_links(self._node.links.link_statuses(), now_ms, status.datacenter)
         return [*link_alerts, *check_agents(agents, reporting_elsewhere, now_ms)]
 
     def _find_agents_reporting_elsewhere(self, status: NodeStatus, silent: Mapping[int, int]) -> set[int]:
@@ -473,7 +475,7 @@ class ClusterMonitor:
         event = self._events.latest_of_kind(BUSIEST_BACKEND)
         return event.subject if event is not None else ""
 
-    # --- MonitorPort
+    # --- ClusterMonitorInterface
 
     def health_summary(self, *, with_flows: bool = True) -> HealthSummary:
         self._last_query_s = self._env.monotonic()
@@ -489,9 +491,9 @@ class ClusterMonitor:
             for alert in self._evaluate_own_alerts(status, now_ms, failure_messages)
         ]
         external_alerts = [
-            self._external_tracker.with_start_time(alert) for alert in self._evaluate_link_agent_alerts(status, now_ms)
+            self._external_tracker.with_start_time(alert) for alert in self._check_links_and_agents(status, now_ms)
         ]
-        external_alerts += self._external_tracker.held_alerts(external_alerts)
+        external_alerts += self._external_tracker.recently_cleared_alerts(external_alerts)
         all_alerts = merge_alerts(status, own_alerts, external_alerts, self._get_peer_reports(status), now_ms)
         return build_health_summary(
             status, tuple(alert for alert in all_alerts if with_flows or alert.kind not in FLOW_DATA_KINDS)
@@ -538,12 +540,12 @@ class ClusterMonitor:
             cached = self._timeline_cache[with_flows] = cache_key, events, IncidentTimeline(events)
         return cached[1:]
 
-    def history(self, span_ms: int, names: Sequence[str], points_max: int) -> MetricSeries:
+    def metric_history(self, span_ms: int, names: Sequence[str], points_max: int) -> MetricSeries:
         return self._history.get_series(span_ms, self._node.now_ms(), names, points_max)
 
     def links(self) -> tuple[LinkView, ...]:
         now_ms = self._node.now_ms()
-        views = self._node.links.views()
+        views = self._node.links.link_statuses()
         since_ms = {
             alert.subject: alert.since_ms
             for alert in self._external_tracker.active_alerts
@@ -556,10 +558,10 @@ class ClusterMonitor:
             for view in views
         )
 
-    def traffic(self, by: str) -> TrafficView:
+    def top_talkers(self, by: str) -> TrafficSummary:
         return self._traffic.get_top_talkers(by)
 
-    def traffic_anomalies(self) -> AnomaliesView:
+    def traffic_anomalies(self) -> TrafficAnomalyReport:
         return self._anomalies.view
 
     def busiest_backend_since(self, backend: str) -> int:

@@ -18,8 +18,8 @@ from rocinante.flows import FlowRecord, TcpState, format_endpoint, unpack_record
 from rocinante.flows.batch import KEY_DTYPES, VALUE_DTYPES
 from rocinante.flows.key import PROTOCOL_NAMES, format_address
 from rocinante.flows.record import FlowFlag
-from rocinante.flows.value import WIDE_BYTES, unpack_tail
-from rocinante.formats.health import ClientTraffic, TopTalker, TrafficView
+from rocinante.flows.value import WIDE_BYTES, unpack_variable_fields
+from rocinante.formats.health import ClientTraffic, TopTalker, TrafficSummary
 from rocinante.state.machine import StateMachine
 from rocinante.tables.aggregation import FlowSample
 
@@ -107,7 +107,9 @@ def _extract_columns(chunk: FlowSample) -> dict[str, U64]:
     if chunk.values:
         wide_indexes = list(chunk.values)
         wide = np.frombuffer(b"".join(value[:WIDE_BYTES] for value in chunk.values.values()), VALUE_DTYPES[WIDE_BYTES])
-        name_hashes = np.array([_hash_name(unpack_tail(value)[0]) for value in chunk.values.values()], np.uint64)
+        name_hashes = np.array(
+            [_hash_name(unpack_variable_fields(value)[0]) for value in chunk.values.values()], np.uint64
+        )
         for name, column in _extract_value_columns(wide).items():
             columns[name][wide_indexes] = column
         columns["backend"][wide_indexes] ^= name_hashes
@@ -220,7 +222,7 @@ class SampledFlowCounter:
             flow_counts[part] += flows
         return flow_counts
 
-    def unanswered_fraction(self, by: str, name: str) -> float:
+    def syn_sent_fraction(self, by: str, name: str) -> float:
         """Returns the fraction of the flows of one backend, service or client that are TCP connections in state
         SYN_SENT."""
         members = self._find_group_flow_indexes(by, name)
@@ -257,12 +259,12 @@ class TrafficSampler:
         self._lock = threading.Lock()
         self._samples: list[_ColumnarFlowSample] = []
         """The latest sample, and one or two older ones for computing rates."""
-        self._views: dict[str, TrafficView] = {}
+        self._views: dict[str, TrafficSummary] = {}
         self._table_ids: dict[tuple[str, int], int] = {}
         self._name_cache: dict[str, dict[int, str]] = {}
         """The names from the last flow count, by column and ID."""
 
-    def get_top_talkers(self, by: str) -> TrafficView:
+    def get_top_talkers(self, by: str) -> TrafficSummary:
         """Returns the busiest backends or services. `by` is "backend" or "service"."""
         with self._lock:
             now_s = self._monotonic()
@@ -298,7 +300,7 @@ class TrafficSampler:
 
 def _build_traffic_view(
     current: _ColumnarFlowSample, previous: _ColumnarFlowSample | None, by: str, flows: int
-) -> TrafficView:
+) -> TrafficSummary:
     flow_rates = _byte_deltas(current, previous)
     group_ids, first, groups, counts = np.unique(
         current.columns[by], return_index=True, return_inverse=True, return_counts=True
@@ -331,7 +333,7 @@ def _build_traffic_view(
             )
         )
     total = None if flow_rates is None else float(flow_rates.sum() * scale)
-    return TrafficView(flows, is_exact, total, len(group_ids), tuple(talkers))
+    return TrafficSummary(flows, is_exact, total, len(group_ids), tuple(talkers))
 
 
 def _find_top_clients(

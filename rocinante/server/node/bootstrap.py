@@ -209,7 +209,7 @@ def _load_startup_state(
         marker,
         recovering=is_new or marker.exists(),
         key_source=source,
-        bootstrap_position=marker.read_base(),
+        bootstrap_position=marker.read_initial_snapshot_meta(),
     )
 
 

@@ -35,7 +35,7 @@ def run_failure_callbacks(error: Exception) -> None:
             callback(error)
 
     if _failure_callbacks:
-        thread = threading.Thread(target=run_callbacks, name="last-words", daemon=True)
+        thread = threading.Thread(target=run_callbacks, name="disk-failure-notice", daemon=True)
         thread.start()
         thread.join(constants.FAILURE_NOTIFY_TIMEOUT_S)
 

@@ -49,7 +49,7 @@ from rocinante.server.node.requests.quotas import QuotaManager
 from rocinante.server.node.status import (
     AgentRegistry,
     auth_and_tls_metrics,
-    build_peer_views,
+    build_peer_statuses,
     collect_monitor_counters,
     replica_metrics,
     state_machine_metrics,
@@ -62,7 +62,7 @@ from rocinante.state.time_correction import TimeCorrection
 
 class Node:
     """A cluster node, consisting of the Raft replica, replication links to other datacenters, monitoring and periodic
-    maintenance. Implements `NodePort`."""
+    maintenance. Implements `NodeInterface`."""
 
     def __init__(
         self,
@@ -121,18 +121,18 @@ class Node:
             self.clock,
             propose=self.replica.proposer.propose_internal,
             is_leader=self.replica.is_leader,
-            broadcast_info=self.replica.broadcast_info,
+            broadcast_info=self.replica.broadcast_node_info,
             check_quotas=self._run_periodic_checks,
             keep_revisions=lambda: self.config.storage.keep_revisions,
             env=env,
         )
-        self.replica.on_time_initialized = self._housekeeping.announce_time
+        self.replica.on_time_initialized = self._housekeeping.request_clock_proposal
         self.health = HealthMonitor(self.replica, self._housekeeping, self._report_health)
 
     def _report_health(self) -> None:
         """Notifies the peers immediately that a stall has begun or ended."""
         self.monitor.refresh_report()
-        self.replica.broadcast_info()
+        self.replica.broadcast_node_info()
 
     def _run_periodic_checks(self) -> None:
         """Checks the quotas and updates the monitor. Runs on the `housekeeping` thread about once per second."""
@@ -174,7 +174,7 @@ class Node:
         """Notifies the peers that this node is exiting because of a disk failure, and records the failure on disk if
         that is still possible."""
         self.monitor.record_disk_failure(str(error))
-        self.replica.broadcast_info_and_wait(constants.FAILURE_NOTIFY_TIMEOUT_S)
+        self.replica.broadcast_node_info_and_wait(constants.FAILURE_NOTIFY_TIMEOUT_S)
         self.monitor.save()
 
     def drain(self, timeout_s: float) -> None:
@@ -194,7 +194,7 @@ class Node:
         self.replica.close()
         self.engine.close()
 
-    # --- NodePort: requests
+    # --- NodeInterface: requests
 
     @property
     def state(self) -> StateMachine:
@@ -227,7 +227,7 @@ class Node:
 
     def prepare_flows(self, batch: Buffer) -> Buffer:
         batch_limits = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
-        return self._timeouts.fill_times_any_kind(
+        return self._timeouts.fill_times_any_encoding(
             batch, self.clock.now_ms(), ahead_ms=self.state.links.max_skew_ms, **batch_limits
         )
 
@@ -247,7 +247,7 @@ class Node:
         self.admission.admit()
         return self.replica.watch_hub.watch(from_index, self._state.position.index)
 
-    # --- NodePort: members and leadership
+    # --- NodeInterface: members and leadership
 
     def members(self) -> tuple[tuple[ClusterMember, ...], bool]:
         return self.replica.membership.published
@@ -264,13 +264,13 @@ class Node:
     def transfer_leader(self, to: int = NONE) -> Future[int]:
         return self.replica.leadership.transfer_leader(to)
 
-    def set_grpc(self, enabled: bool) -> None:
+    def set_grpc_enabled(self, enabled: bool) -> None:
         self.replica.switch.set_grpc_enabled(enabled)
 
     def stop(self) -> None:
         self.stop_requested.set()
 
-    # --- NodePort: snapshots and reports
+    # --- NodeInterface: snapshots and reports
 
     def snapshot(self) -> Future[SnapshotInfo]:
         return self.replica.snapshotter.take_snapshot()
@@ -293,7 +293,7 @@ class Node:
             driver.log_tail.list_entries(), last, driver.published.status.commit, committed=committed
         )
 
-    def digest(self, at_index: int = 0) -> Future[tuple[int, bytes, int]]:
+    def state_digest(self, at_index: int = 0) -> Future[tuple[int, bytes, int]]:
         replica = self.replica
         return replica.apply_worker.digest(at_index, self.admission.deadline())
 
@@ -327,7 +327,7 @@ class Node:
             uptime_ms=int((self._monotonic() - self._started_at) * 1000),
             grpc_enabled=self.admission.enabled,
             not_ready_reason=self.admission.rejection_reason,
-            peers=build_peer_views(node_config.id, self.members()[0], replica.transport, status),
+            peers=build_peer_statuses(node_config.id, self.members()[0], replica.transport, status),
             alarms=tuple(filter(None, self._collect_alarms())),
             log_bytes=self._quotas.log_bytes,
             snapshot_index=status.snapshot_index,

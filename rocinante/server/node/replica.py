@@ -36,7 +36,7 @@ from rocinante.server.node.consensus.peer_service import PeerService
 from rocinante.server.node.consensus.recovery import DataLossRecovery
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
 from rocinante.server.node.persistence.compaction import LogCompactor
-from rocinante.server.node.persistence.watch import WatchHub
+from rocinante.server.node.persistence.watch import WatchDispatcher
 from rocinante.server.node.requests.admission import AdmissionControl, IngressQueue, Promise, fail_future
 from rocinante.server.node.requests.proposer import Proposer
 from rocinante.server.node.requests.quotas import QuotaManager
@@ -76,7 +76,7 @@ class Replica:
         """Callback invoked when this node, as the first leader after a start, has initialized the cluster time."""
         self._log_conflict = LogConflictGuard(core, admission, startup_state.directory)
         self.ingress = IngressQueue()
-        self.watch_hub = WatchHub()
+        self.watch_hub = WatchDispatcher()
         self.transport = deps.transport(
             cluster_id=startup_state.identity.cluster_id,
             local_member=member_from_config(node_config),
@@ -89,7 +89,7 @@ class Replica:
         send, wake = self.transport.send_frame, self.ingress.wake
 
         self.applied = AppliedIndexTracker(self._state.position.index)
-        self.proposer = Proposer(core, admission, quotas, send, wake, self._encode_link_time_command, env)
+        self.proposer = Proposer(core, admission, quotas, send, wake, self._encode_timestamp_command, env)
         self.reader = ReadCoordinator(core, admission, self.applied, send, wake, env)
         self.apply_worker = deps.apply_worker(
             self._state,
@@ -121,7 +121,7 @@ class Replica:
             core,
             startup_state.marker,
             active=startup_state.recovering,
-            on_done=self.broadcast_info,  # the leader does not promote a node that is still catching up
+            on_done=self.broadcast_node_info,  # the leader does not promote a node that is still catching up
             base=startup_state.bootstrap_position,
         )
         self.leadership = LeadershipManager(
@@ -159,7 +159,7 @@ class Replica:
         self.driver.on_peer_time = self._clock.observe_peer
         self.wal_writer.on_written = self.driver.on_wal_written
         self.applied.on_wait = self.driver.on_client_waiting
-        self.transport.on_change, self.transport.on_disconnect = self.broadcast_info, self.driver.on_peer_exit
+        self.transport.on_change, self.transport.on_disconnect = self.broadcast_node_info, self.driver.on_peer_exit
         self.transport.on_not_member = self._on_membership_rejected
 
     def _create_snapshotter(self, startup_state: StartupState, quotas: QuotaManager, deps: NodeDependencies) -> None:
@@ -168,7 +168,7 @@ class Replica:
             self.apply_worker,
             startup_state.engine.snapshots,
             self.admission,
-            max_log_ratio=quotas.max_log_ratio,
+            max_log_ratio=quotas.max_log_to_state_ratio,
             on_snapshot=compaction.compact,
             sync_keys=self.key_writer.sync,
             head_start=sum(member_id < self.id for member_id in startup_state.members)
@@ -276,7 +276,7 @@ class Replica:
         """Handles a report that this node is not a member, from a peer whose log reaches `index`."""
         self.membership.on_not_member(peer, index, self.driver.core.log.commit)
 
-    def _encode_link_time_command(self) -> bytes:
+    def _encode_timestamp_command(self) -> bytes:
         """Returns the timestamp command that precedes the commands of each entry, or b"" if no keys are replicated to
         other datacenters. The timestamp decides which datacenter wrote a key last. Runs on the driver thread."""
         if not self._state.replicated_prefixes:
@@ -287,12 +287,12 @@ class Replica:
 
     # --- peers
 
-    def broadcast_info(self) -> None:
+    def broadcast_node_info(self) -> None:
         """Schedules sending this node's Raft progress and cross-datacenter replication state to all peers.
         Thread-safe."""
         self.ingress.put_callback(self._send_node_info)
 
-    def broadcast_info_and_wait(self, timeout_s: float) -> None:
+    def broadcast_node_info_and_wait(self, timeout_s: float) -> None:
         """Sends this node's Raft progress and cross-datacenter replication state to all peers and waits until the
         messages are written. Use it only when the node is about to exit."""
         # The loop flushes at the end of an iteration, so the no-op runs after the flush.
@@ -314,7 +314,7 @@ class Replica:
             links=self.links.encode_status(),
             watched=self.watch_hub.has_recent_watchers(self.env.monotonic()),
             counts=True,
-            term_start=core.term_start,
+            term_start=core.term_start_index,
             cluster_ms=self._clock.synchronized_time_ms(),
             clock_offset_ms=self._clock.offset_ms,
             report=self.monitor.report,

@@ -47,7 +47,7 @@ from rocinante.storage.directory import RESTORE_KEYS_DIR, list_contents
 from rocinante.storage.leveldb import KeyStoreManager
 from rocinante.storage.replacement import replace_directory
 from rocinante.storage.types import KeyStoreError
-from rocinante.storage.wal_files import shadow_directory
+from rocinante.storage.wal_files import temporary_writable_view
 
 ProgressCallback = Callable[[int, int], None]
 
@@ -126,7 +126,7 @@ def open_stopped_node(
         scratch_path = scratch_path or Path(stack.enter_context(TemporaryDirectory())) / directory.name
         work_dir = scratch_path.absolute().with_name(f".{scratch_path.name}.reading")
         try:
-            stack.enter_context(shadow_directory(directory, work_dir))
+            stack.enter_context(temporary_writable_view(directory, work_dir))
             engine = open_disk_engine(work_dir, identity)
             stack.callback(engine.close)
             node_data = _load_node_data(engine, identity, directory, progress)

@@ -1,8 +1,8 @@
 """Metrics and status that a node reports about itself, its peers and its agents.
 
 The metrics are counters and gauges, keyed by their Prometheus name without the `rocinante_` prefix (see
-`NodePort.metrics`). The functions read the components without taking their locks, which is safe because counters only
-increase."""
+`NodeInterface.metrics`). The functions read the components without taking their locks, which is safe because counters
+only increase."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rocinante.net.listen import DESCRIPTOR_BUDGET
 from rocinante.net.tls import TlsManager
 from rocinante.raft.status import RaftStatus
 from rocinante.server.auth.policy_store import PolicyStore
-from rocinante.server.interfaces import ClusterMember, PeerView
+from rocinante.server.interfaces import ClusterMember, ObservedPeerStatus
 from rocinante.server.monitoring.stats import NodeCounters
 from rocinante.server.node import constants
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
@@ -63,7 +63,7 @@ def replica_metrics(replica: Replica) -> MetricValues:
         "proposals_unknown_total": proposer.unknown_outcome_count,
         "proposal_entries_total": proposer.entries_proposed,
         "forwards_refused_total": proposer.forwards_rejected,
-        "watch_watchers": replica.watch_hub.count,
+        "watch_watchers": replica.watch_hub.watcher_count,
         "watch_fell_behind_total": replica.watch_hub.fell_behind_count,
         **(
             apply_worker.key_writer.write_seconds.samples("storage_key_write_seconds")
@@ -165,23 +165,23 @@ def auth_and_tls_metrics(policy_store: PolicyStore, tls: TlsManager | None) -> M
     return values
 
 
-def build_peer_views(
+def build_peer_statuses(
     own_id: int, members: Iterable[ClusterMember], transport: PeerTransport, status: RaftStatus
-) -> tuple[PeerView, ...]:
+) -> tuple[ObservedPeerStatus, ...]:
     """Returns the status of every member except `own_id`. Takes no lock and never blocks."""
-    return tuple(_build_peer_view(transport, status, member) for member in members if member.id != own_id)
+    return tuple(_build_peer_status(transport, status, member) for member in members if member.id != own_id)
 
 
-def _build_peer_view(transport: PeerTransport, status: RaftStatus, member: ClusterMember) -> PeerView:
+def _build_peer_status(transport: PeerTransport, status: RaftStatus, member: ClusterMember) -> ObservedPeerStatus:
     info = transport.get_node_info(member.id)
     progress = status.peers.get(member.id)
     connected = transport.is_connected(member.id)
     match = progress.match if progress else 0
     if connected and progress is None:
-        lag = transport.get_lag(member.id)
+        lag = transport.get_replication_lag(member.id)
     else:  # a new leader has no progress for a disconnected node, so use the node's last report
         lag = max(0, status.last_index - max(match, info.applied if info else 0)) if match or info else 0
-    return PeerView(
+    return ObservedPeerStatus(
         member=member,
         connected=connected,
         heard_ms=transport.ms_since_contact(member.id),

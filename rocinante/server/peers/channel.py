@@ -260,7 +260,7 @@ class PeerChannel:
             call is not None
             and len(message.parts) == 1
             and not self.outbox.items
-            and call.try_write_direct(message.parts[0])
+            and call.try_send_direct_frame(message.parts[0])
         ):
             self._sent_batches += 1
             self._bytes += message.size
@@ -277,7 +277,7 @@ class PeerChannel:
         All such callbacks must be called from the same thread. Each returns whether it sent its message."""
         if self._call is None or len(message.parts) > 1:
             return None
-        send = self._call.prepare_direct_write(message.parts[0])
+        send = self._call.make_direct_frame_sender(message.parts[0])
         return None if send is None else partial(self._send_prepared_message, send, message.size)
 
     def _send_prepared_message(self, send: Callable[[], bool], size: int) -> bool:

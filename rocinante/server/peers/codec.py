@@ -103,7 +103,7 @@ def encode_frame(frame: pb.PeerMessage) -> EncodedMessage:
     return EncodedMessage((encoded,), len(encoded))
 
 
-def encode_forward(commands: Iterable[bytes | memoryview], number: int) -> EncodedMessage:
+def encode_forwarded_commands(commands: Iterable[bytes | memoryview], number: int) -> EncodedMessage:
     """Encodes client commands as a `Forward` message from a follower to the leader, copying them only once."""
     parts: list[bytes | memoryview] = []
     for command in commands:

@@ -35,7 +35,7 @@ INSTALL_SNAPSHOT_METHOD: Final = "/rocinante.v1.Peer/InstallSnapshot"
 _APPEND_CHANNEL_TYPES: Final = frozenset({MessageType.APPEND, MessageType.APPEND_RESPONSE})
 
 
-class PeerReportTimer:
+class StatusReportTimeout:
     """Tracks whether a peer's last status report is too old to be trusted.
 
     Peers send a report every second. With packet loss or a stalled thread, other messages may arrive while reports do
@@ -65,7 +65,7 @@ class _PeerConnection:
     append: PeerChannel
     heartbeat: PeerChannel
     last_contact_at: float = 0.0
-    report_timer: PeerReportTimer = field(default_factory=PeerReportTimer)
+    report_timer: StatusReportTimeout = field(default_factory=StatusReportTimeout)
     """Detects stale status reports. `last_contact_at` is the monotonic time of the last batch from the peer, or 0 if
     there was none."""
     info: pb.NodeInfo | None = None
@@ -253,7 +253,7 @@ class PeerTransport:
             link.report_timer.record_report(self._monotonic())
             link.lag = max(0, commit - info.applied)
 
-    def get_lag(self, peer_id: int) -> int:
+    def get_replication_lag(self, peer_id: int) -> int:
         """Returns the number of entries by which a peer lagged behind this node at its last report."""
         link = self._list_channels.get(peer_id)
         return link.lag if link else 0

@@ -13,9 +13,9 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowError, times_ms, unpacked
 from rocinante.flows.batch import (
-    build_fixed_batch,
-    build_variable_batch,
-    build_variable_batches,
+    build_fixed_width_batch,
+    build_variable_length_batch,
+    build_variable_length_batches,
     split_batch,
     view_value_fields,
 )
@@ -29,12 +29,12 @@ from rocinante.state.datacenter_links.commands import (
     LinkImportCommand,
     LinkImportFlags,
     LinkSetAction,
+    decode_link_action,
     decode_link_import,
-    decode_link_set,
     decode_link_takeover,
     iter_changes,
 )
-from rocinante.state.events import KvChanges
+from rocinante.state.events import KvRevisionChanges
 from rocinante.state.flow_order import end_late_records
 from rocinante.state.replicated_keys.writes import ReplicatedKeyFrame, decode_key_frame
 from rocinante.state.replicated_state import ReplicatedState
@@ -42,7 +42,7 @@ from rocinante.state.stick_tables import link_codec
 from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.tables import constants
 from rocinante.tables.datacenter_links import LinkImportState, LinkPosition, is_recovery_origin
-from rocinante.tables.events import FlowChangeKind, FlowChanges
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flow_commands import KEY_LENGTHS, decode_final_row_range
 from rocinante.tables.flow_rows import (
     ParsedFlowBatch,
@@ -81,8 +81,8 @@ class LinkImportResult(NamedTuple):
     is_applied: bool = False
     records: int = 0
     """Number of flow records written."""
-    flows: Sequence[FlowChanges] = ()
-    keys: Sequence[KvChanges] = ()
+    flows: Sequence[FlowChangeEvent] = ()
+    keys: Sequence[KvRevisionChanges] = ()
     sticks: Sequence[StickTableChange] = ()
 
 
@@ -113,7 +113,7 @@ def apply_link_import(state: ReplicatedState, body: memoryview) -> LinkImportRes
     rejected_sticks, sticks = link_codec.merge_changes(state.sticks, sticks, command.local_ms)
     if command.flags & LinkImportFlags.FULL_SYNC_START:
         tables.mark_origin_for_sweep(origin)
-    changes: list[FlowChanges] = []
+    changes: list[FlowChangeEvent] = []
     records, skipped = _import_flows(tables, command, valid_changes, changes)
     rejected_keys, keys = _import_keys(
         state, command, [change for change in valid_changes if isinstance(change, ReplicatedKeyFrame)]
@@ -140,13 +140,16 @@ def apply_link_import(state: ReplicatedState, body: memoryview) -> LinkImportRes
         rejected=old_link.rejected + rejected + rejected_sticks + rejected_keys,
     )
     links.set(
-        origin, _with_source_state(new_link, command, skipped) if state.cluster_version.causal_links else new_link
+        origin, _with_source_sync_state(new_link, command, skipped) if state.cluster_version.causal_links else new_link
     )
     return LinkImportResult(True, records, changes, keys, sticks)
 
 
 def _import_flows(
-    tables: FlowTables, command: LinkImportCommand, valid_changes: Sequence[_ImportedChange], changes: list[FlowChanges]
+    tables: FlowTables,
+    command: LinkImportCommand,
+    valid_changes: Sequence[_ImportedChange],
+    changes: list[FlowChangeEvent],
 ) -> tuple[int, int]:
     """Applies imported flow writes and deletions. Returns the numbers of written and skipped records."""
     written = skipped = 0
@@ -167,7 +170,7 @@ def _import_flows(
 
 def _import_keys(
     state: ReplicatedState, command: LinkImportCommand, frames: Sequence[ReplicatedKeyFrame]
-) -> tuple[int, list[KvChanges]]:
+) -> tuple[int, list[KvRevisionChanges]]:
     now_ms = max(state.now_ms, state.replicated_keys.now_ms)
     if not (state.cluster_version.causal_links and is_recovery_origin(command.origin)):
         return state.replicated_keys.import_frames(frames, state.store, state.cluster_version, now_ms)
@@ -178,7 +181,7 @@ def _import_keys(
     )
 
 
-def _with_source_state(imported: LinkImportState, command: LinkImportCommand, skipped: int) -> LinkImportState:
+def _with_source_sync_state(imported: LinkImportState, command: LinkImportCommand, skipped: int) -> LinkImportState:
     """Returns the link state updated with the replica's position, the clock skew and the number of skipped flows."""
     epoch, skew_ms, *_, copy = command.source_state
     epochs, position = imported.epochs, imported.position
@@ -228,24 +231,24 @@ def _filter_batch(batch: ParsedFlowBatch, select: Callable[[RawArray, RawArray],
         for width, values in group_by_key_length(dict(batch.pairs)).items():
             updated_ms = np.array([times_ms(value)[1] for value in values.values()], np.uint64)
             pairs += compress(values.items(), select(np.frombuffer(b"".join(values), f"V{width}"), updated_ms))
-        return parse_batch(build_variable_batch(pairs)) if pairs else None
+        return parse_batch(build_variable_length_batch(pairs)) if pairs else None
     keys, slots = split_batch(unpacked(batch.raw_batch), batch.info.kind)
     mask = select(keys, view_value_fields(slots)["updated_ms"])
-    return parse_batch(build_fixed_batch(keys[mask], slots[mask])) if mask.any() else None
+    return parse_batch(build_fixed_width_batch(keys[mask], slots[mask])) if mask.any() else None
 
 
-def apply_link_sweep(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChanges]]:
+def apply_link_sweep(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChangeEvent]]:
     """Applies a LINK_SWEEP command, which deletes the replicated flows in a row range that the last full sync did not
     include (mark-and-sweep). Returns (number of deleted records, change events)."""
     rows = decode_final_row_range(body)
-    imported, changes = tables.links.imports.get(rows.origin), list[FlowChanges]()
+    imported, changes = tables.links.imports.get(rows.origin), list[FlowChangeEvent]()
     store = tables.get_store(rows.origin, rows.key_bytes)
     if imported is None or not imported.sweeping or store is None:
         return 0, changes
     # These records are merely missing at the source, and their flows have not ended. Older records in other origins are
     # kept, so that a source that was reset does not end the flows of other datacenters.
     return tables.delete_rows(
-        rows.origin, store, store.find_marked(rows.first, rows.stop), FlowChangeKind.DELETE, changes
+        rows.origin, store, store.find_stale_rows(rows.first, rows.stop), FlowChangeKind.DELETE, changes
     ), changes
 
 
@@ -254,15 +257,15 @@ def finish_completed_sweeps(tables: FlowTables) -> None:
     after every log entry, because any command can remove the last stale flow."""
     links = tables.links
     for origin, imported in links.imports.items():
-        if imported.sweeping and not tables.has_marked_rows(origin):
-            tables.clear_marks(origin)
+        if imported.sweeping and not tables.has_stale_rows(origin):
+            tables.clear_stale_flags(origin)
             links.set(origin, imported._replace(sweeping=False))
 
 
 def apply_link_set(tables: FlowTables, body: memoryview) -> int:
     """Applies a LINK_SET command, which pauses, resumes, resyncs or removes a link. Returns 1 if the link state
     changed, otherwise 0."""
-    action, origin = decode_link_set(body)
+    action, origin = decode_link_action(body)
     links = tables.links
     old_link = links.imports.get(origin)
     new_link = old_link
@@ -279,7 +282,7 @@ def apply_link_set(tables: FlowTables, body: memoryview) -> int:
         case LinkSetAction.DISCARD if old_link is not None:
             new_link = old_link.without_replica()
         case LinkSetAction.FORGET:
-            tables.clear_marks(origin)
+            tables.clear_stale_flags(origin)
             new_link = None
     if new_link == old_link:
         return 0
@@ -287,13 +290,13 @@ def apply_link_set(tables: FlowTables, body: memoryview) -> int:
     return 1
 
 
-def apply_link_takeover(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChanges]]:
+def apply_link_takeover(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChangeEvent]]:
     """Applies a LINK_TAKE command, which transfers ownership of another datacenter's flows in a row range to the local
     datacenter. A flow is skipped if its local record is at least as recent. Returns (number of moved records, change
     events)."""
     rows, local_origin, deadline_shift_ms = decode_link_takeover(body)
     tables.check_origin_writable(local_origin)
-    store, changes = tables.get_store(rows.origin, rows.key_bytes), list[FlowChanges]()
+    store, changes = tables.get_store(rows.origin, rows.key_bytes), list[FlowChangeEvent]()
     if store is None:
         return 0, changes
     live_rows = store.find_live(rows.first, rows.stop)
@@ -305,7 +308,7 @@ def apply_link_takeover(tables: FlowTables, body: bytes | memoryview) -> tuple[i
         return 0, changes
     updated_ms: U64 = store.get_updated_ms(live_rows).astype(np.uint64)
     rows_to_move = live_rows[~_has_current_local_record(tables, local_origin, store.keys[live_rows], updated_ms)]
-    batches = build_shifted_batches(store, rows_to_move, 1, deadline_shift_ms)
+    batches = build_time_shifted_batches(store, rows_to_move, 1, deadline_shift_ms)
     tables.check_capacity(local_origin, batches)
     changes += [tables.write(local_origin, batch) for batch in batches]
     # From cluster version 5 the replaced records are kept, as after any write. If they were ended, a third datacenter
@@ -360,7 +363,7 @@ def _decode_change(kind: int, content: memoryview, origin: str) -> _ImportedChan
 
 
 def _apply_deletions(
-    tables: FlowTables, origin: str, deletions: _ImportedDeletions, changes: list[FlowChanges], *, is_causal: bool
+    tables: FlowTables, origin: str, deletions: _ImportedDeletions, changes: list[FlowChangeEvent], *, is_causal: bool
 ) -> None:
     store = tables.get_store(origin, deletions.keys.dtype.itemsize)
     keeps_tombstones = tables.causal_links and tables.entry.change_index is not None
@@ -385,7 +388,9 @@ def _apply_deletions(
     )
 
 
-def _write_imported_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatch, changes: list[FlowChanges]) -> None:
+def _write_imported_batch(
+    tables: FlowTables, origin: str, batch: ParsedFlowBatch, changes: list[FlowChangeEvent]
+) -> None:
     """Writes a flow batch from another datacenter unchanged. If a record is older than the time at which its flow
     ended, the row is flagged as ended again afterward."""
     ended_rows: list[tuple[RowStore, I64, U64]] = []
@@ -420,7 +425,7 @@ def _has_current_local_record(tables: FlowTables, local_origin: str, keys: RawAr
     return is_current
 
 
-def build_shifted_batches(
+def build_time_shifted_batches(
     store: RowStore, rows: I64, timestamp_shift_ms: int, deadline_shift_ms: int
 ) -> list[ParsedFlowBatch]:
     """Encodes flow rows as batches to write to the local datacenter's table. Timestamps are advanced by
@@ -430,11 +435,13 @@ def build_shifted_batches(
     return [
         parse_batch(batch)
         for part in parts
-        for batch in _encode_shifted_rows(store, part, timestamp_shift_ms, deadline_shift_ms)
+        for batch in _encode_time_shifted_rows(store, part, timestamp_shift_ms, deadline_shift_ms)
     ]
 
 
-def _encode_shifted_rows(store: RowStore, rows: I64, timestamp_shift_ms: int, deadline_shift_ms: int) -> list[bytes]:
+def _encode_time_shifted_rows(
+    store: RowStore, rows: I64, timestamp_shift_ms: int, deadline_shift_ms: int
+) -> list[bytes]:
     outside = store.states[rows] == OVERFLOW
     batches: list[bytes] = []
     fixed = rows[~outside]
@@ -444,7 +451,7 @@ def _encode_shifted_rows(store: RowStore, rows: I64, timestamp_shift_ms: int, de
         value["updated_ms"] = add_saturating(value["updated_ms"], timestamp_shift_ms)
         has_deadline = value["deadline_ms"] != 0
         value["deadline_ms"][has_deadline] = add_saturating(value["deadline_ms"][has_deadline], deadline_shift_ms)
-        batches.append(build_fixed_batch(store.keys[fixed], slots))
+        batches.append(build_fixed_width_batch(store.keys[fixed], slots))
     pairs: list[tuple[bytes, bytes]] = []
     for row in rows[outside].tolist():
         content = store.overflow[row]
@@ -452,4 +459,4 @@ def _encode_shifted_rows(store: RowStore, rows: I64, timestamp_shift_ms: int, de
         new_deadline_ms = min(deadline_ms + deadline_shift_ms, U64_MAX) if deadline_ms else 0
         times = new_deadline_ms.to_bytes(8) + min(updated_ms + timestamp_shift_ms, U64_MAX).to_bytes(8)
         pairs.append((store.keys[row].tobytes(), times + content[16:]))
-    return batches + build_variable_batches(pairs)
+    return batches + build_variable_length_batches(pairs)

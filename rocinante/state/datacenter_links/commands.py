@@ -29,12 +29,12 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, check_records, validate_batch
 from rocinante.flows.batch import HEADER
-from rocinante.flows.columnar import parse_packed
+from rocinante.flows.columnar import parse_columnar_batch
 from rocinante.state.replicated_keys.writes import STAMP_MS_MAX, ReplicatedKeyFrame, decode_key_frame, encode_key_frame
 from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.state.stick_tables.link_codec import encode_change
 from rocinante.tables.datacenter_links import LinkPosition
-from rocinante.tables.events import FlowChangeKind, FlowChanges
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flow_commands import (
     RowRange,
     decode_origin,
@@ -137,7 +137,7 @@ class LinkImportCommand(NamedTuple):
 # --- Encoding
 
 
-def encode_link_flow_changes(changes: Iterable[FlowChanges]) -> tuple[bytes, int]:
+def encode_link_flow_changes(changes: Iterable[FlowChangeEvent]) -> tuple[bytes, int]:
     """Encodes flow writes and deletions for a link. Returns (data, number of records). Expirations are omitted, because
     each datacenter expires flows independently."""
     parts: list[bytes | memoryview] = []
@@ -188,7 +188,7 @@ def has_key_puts(changes: bytes) -> bool:
 def _is_valid_batch(batch: memoryview) -> bool:
     bounds = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
     try:
-        columns = parse_packed(batch, **bounds)
+        columns = parse_columnar_batch(batch, **bounds)
         if columns is not None:
             return not columns.has_invalid_records()
         check_records(
@@ -254,13 +254,13 @@ def encode_incarnation(incarnation: int) -> bytes:
     return _U64.pack(incarnation)
 
 
-def encode_link_set(origin: str, action: LinkSetAction) -> bytes:
+def encode_link_action(origin: str, action: LinkSetAction) -> bytes:
     """Encodes the body of a LINK_SET command, which pauses, resumes, resyncs or removes a replication link: `u8 action
     | u8 length | origin`."""
     return bytes((action,)) + encode_origin(origin)
 
 
-def encode_link_keys(local_datacenter: str, prefixes: Iterable[bytes]) -> bytes:
+def encode_replicated_prefixes(local_datacenter: str, prefixes: Iterable[bytes]) -> bytes:
     """Encodes the body of a LINK_KEYS command, which sets the key prefixes replicated between datacenters: `u8 length |
     local datacenter | (u16 length | prefix)…`. The prefixes must be sorted, and none may start with another."""
     return encode_origin(local_datacenter) + b"".join(map(encode_prefixed_bytes, prefixes))
@@ -350,7 +350,7 @@ def decode_incarnation(body: memoryview) -> int:
     return incarnation
 
 
-def decode_link_set(body: memoryview) -> tuple[LinkSetAction, str]:
+def decode_link_action(body: memoryview) -> tuple[LinkSetAction, str]:
     if not body or body[0] not in LinkSetAction.__members__.values():
         raise InvalidArgument("action", "is none")
     origin, end = decode_origin(body, 1)
@@ -359,7 +359,7 @@ def decode_link_set(body: memoryview) -> tuple[LinkSetAction, str]:
     return LinkSetAction(body[0]), origin
 
 
-def decode_link_keys(body: memoryview) -> tuple[str, tuple[bytes, ...]]:
+def decode_replicated_prefixes(body: memoryview) -> tuple[str, tuple[bytes, ...]]:
     local_datacenter, offset = decode_origin(body, 0)
     prefixes: list[bytes] = []
     while offset + _LENGTH.size <= len(body):

@@ -47,10 +47,10 @@ class FlowDigest:
 
     async def compute(self, sleep: Callable[[float], Awaitable[None]]) -> None:
         """Hashes all rows, sleeping after each step so that requests can be served."""
-        while self.step():
+        while self.hash_next_chunk():
             await sleep(_STEP_PAUSE_S)
 
-    def step(self) -> bool:
+    def hash_next_chunk(self) -> bool:
         """Hashes the next chunk of rows, and returns whether any remain."""
         with self._lock:
             if self._frozen:

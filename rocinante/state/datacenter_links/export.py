@@ -18,8 +18,8 @@ import numpy as np
 from rocinante import limits
 from rocinante.errors import InvalidArgument, NotFound, OutOfRange
 from rocinante.flows import packed, payload
-from rocinante.flows.batch import HEADER, SLOT_BYTES, BatchKind, build_fixed_batch, split_payload
-from rocinante.flows.columnar import is_packed
+from rocinante.flows.batch import HEADER, SLOT_BYTES, BatchKind, build_fixed_width_batch, split_payload
+from rocinante.flows.columnar import is_columnar
 from rocinante.native.fallback.batch_dtypes import FIXED_KINDS, PACKED_KINDS
 from rocinante.state.datacenter_links.commands import (
     UPDATED_BYTES,
@@ -41,7 +41,7 @@ from rocinante.state.stick_tables.link_codec import (
     refresh_entries,
 )
 from rocinante.tables.datacenter_links import LinkImportState, LinkPosition, LinkRegistry
-from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 from rocinante.tables.flow_commands import KEY_LENGTHS, RowRange
 from rocinante.tables.flow_reads import RemovalScanPage
 from rocinante.tables.flow_rows import contains_keys
@@ -51,7 +51,7 @@ from rocinante.tables.mmap_array import I64, changed_since
 from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RawArray, RowStore, find_last_occurrences
 
 
-class StickExportChunk(NamedTuple):
+class StickTableExportChunk(NamedTuple):
     """One exported chunk of the stick tables, with the position at which to continue (None after the last chunk)."""
 
     changes: bytes
@@ -205,7 +205,7 @@ class LinkExportReads:
         )
         return min(index, changed) if is_applied and changed else index
 
-    def next_marked_rows(self, origin: str, cursor: bytes = b"") -> RemovalScanPage:
+    def next_stale_rows(self, origin: str, cursor: bytes = b"") -> RemovalScanPage:
         """Returns the next row range with stale flows, which the last full sync did not include, for deletion by a
         LINK_SWEEP command while `LinkImportState.sweeping` is set. The range is None if no stale rows remain. Raises
         InvalidArgument for an invalid cursor."""
@@ -213,7 +213,7 @@ class LinkExportReads:
             tables = self._state.tables
             if origin not in tables.links.imports or not tables.links.imports[origin].sweeping:
                 return RemovalScanPage(None, 0, b"")
-            return RemovalScanPage(*tables.scan_marked_chunk(cursor, origin, limits.EXPIRE_ROWS))
+            return RemovalScanPage(*tables.scan_stale_chunk(cursor, origin, limits.EXPIRE_ROWS))
 
     def has_changes_since(self, origin: str, since: int) -> bool:
         """Returns whether a datacenter's changes since this log index can be exported incrementally by
@@ -262,7 +262,7 @@ class LinkExportReads:
                 rows, stop = _truncate_to_chunk(store, rows, row_range.stop)
                 batches = store.encode_batches(rows)
                 cursor = tables.get_next_cursor(row_range._replace(stop=stop), origin)
-        puts = (FlowChanges(FlowChangeKind.PUT, origin, packed(batch)) for batch in batches)
+        puts = (FlowChangeEvent(FlowChangeKind.PUT, origin, packed(batch)) for batch in batches)
         return FlowExportChunk(
             index,
             now_ms,
@@ -270,7 +270,7 @@ class LinkExportReads:
             cursor or (_TOMBSTONE_CURSOR if has_tombstones else final_cursor),
         )
 
-    def encode_ended_flows(self, origin: str, change: FlowChanges) -> tuple[bytes, int]:
+    def encode_ended_flows(self, origin: str, change: FlowChangeEvent) -> tuple[bytes, int]:
         """Encodes the flows of a change that have ended in all datacenters. Returns (data, number of records)."""
         keys = np.frombuffer(change.keys.packed, f"V{change.keys.key_bytes}")
         with self.lock:
@@ -288,12 +288,12 @@ class LinkExportReads:
                 return FlowExportChunk(index, self._state.now_ms, b"", 0, b"")
             store = tables.tables[origin].stores[row_range.key_bytes]
             rows = store.find_live(row_range.first, row_range.stop)
-            rows = rows[~store.are_marked(rows)]
+            rows = rows[~store.are_stale(rows)]
             if since:
                 rows = rows[changed_since(store.change_indexes[rows], since, index)]
             rows, stop = _truncate_to_chunk(store, rows, row_range.stop)
             batches, cursor = store.encode_batches(rows), tables.get_next_cursor(row_range._replace(stop=stop), origin)
-        puts = (FlowChanges(FlowChangeKind.PUT, origin, packed(batch)) for batch in batches)
+        puts = (FlowChangeEvent(FlowChangeKind.PUT, origin, packed(batch)) for batch in batches)
         return FlowExportChunk(index, self._state.now_ms, *encode_link_flow_changes(puts), cursor)
 
     def flow_row_ranges(self, origin: str) -> list[RowRange]:
@@ -305,12 +305,12 @@ class LinkExportReads:
 
     def export_stick_chunk(
         self, position: tuple[bytes, str, int] | None, now_ms: int, since: int = 0
-    ) -> StickExportChunk:
+    ) -> StickTableExportChunk:
         """Exports the next chunk of the stick tables as encoded changes. With `since`, only entries that changed after
         that log index are included."""
         with self.lock:
             changes, position = read_sync_chunk(self._state.sticks, position, now_ms, since, self._state.index)
-        return StickExportChunk(encode_stick_changes(changes), position)
+        return StickTableExportChunk(encode_stick_changes(changes), position)
 
     def encode_stick_updates(self, changes: Iterable[StickTableChange], now_ms: int) -> bytes:
         """Encodes stick table changes for another datacenter, giving each entry its current remaining lifetime."""
@@ -396,11 +396,13 @@ def _export_tombstone_chunk(
     return b"", 0, b""
 
 
-def _build_delete_changes(origin: str, key_bytes: int, keys: RawArray, updated_ms: RawArray) -> Iterator[FlowChanges]:
+def _build_delete_changes(
+    origin: str, key_bytes: int, keys: RawArray, updated_ms: RawArray
+) -> Iterator[FlowChangeEvent]:
     for start in range(0, len(keys), BATCH_RECORDS):
         batch_slice = slice(start, start + BATCH_RECORDS)
-        packed_keys = PackedKeys(keys[batch_slice].tobytes(), key_bytes)
-        yield FlowChanges(
+        packed_keys = FlowKeyBuffer(keys[batch_slice].tobytes(), key_bytes)
+        yield FlowChangeEvent(
             FlowChangeKind.DELETE, origin, keys=packed_keys, removal_times=updated_ms[batch_slice].tobytes()
         )
 
@@ -431,7 +433,7 @@ SPARSE_CHANGE_DIVISOR: Final = 4
 """If at most 1/N of an origin's flows have changed, few of them are assumed to have changed twice. This is N."""
 
 
-def coalesce_flow_changes(changes: Sequence[FlowChanges], flows: int = 0) -> Sequence[FlowChanges]:
+def coalesce_flow_changes(changes: Sequence[FlowChangeEvent], flows: int = 0) -> Sequence[FlowChangeEvent]:
     """Coalesces flow changes into fewer changes with the same effect.
 
     `changes` must belong to one origin and be in the order applied. `flows` is the origin's approximate flow count.
@@ -439,10 +441,10 @@ def coalesce_flow_changes(changes: Sequence[FlowChanges], flows: int = 0) -> Seq
     separately."""
     records = sum(map(_count_records, changes))
     is_large = records >= LARGE_BATCH_RECORDS * len(changes) and records * SPARSE_CHANGE_DIVISOR <= flows
-    if is_large and all(is_packed(change.raw_batch) for change in changes if change.raw_batch):
+    if is_large and all(is_columnar(change.raw_batch) for change in changes if change.raw_batch):
         return changes
-    result: list[FlowChanges] = []
-    pending: list[FlowChanges] = []
+    result: list[FlowChangeEvent] = []
+    pending: list[FlowChangeEvent] = []
     for change in changes:
         if change.raw_batch and _batch_kind(change) == BatchKind.VARIABLE:
             result += (*_coalesce_fixed_width(pending), change)
@@ -452,15 +454,15 @@ def coalesce_flow_changes(changes: Sequence[FlowChanges], flows: int = 0) -> Seq
     return [*result, *_coalesce_fixed_width(pending)]
 
 
-def _count_records(change: FlowChanges) -> int:
+def _count_records(change: FlowChangeEvent) -> int:
     return int(HEADER.unpack_from(change.raw_batch)[-1]) if change.raw_batch else len(change.keys)
 
 
-def _coalesce_fixed_width(changes: Sequence[FlowChanges]) -> Sequence[FlowChanges]:
+def _coalesce_fixed_width(changes: Sequence[FlowChangeEvent]) -> Sequence[FlowChangeEvent]:
     if len(changes) < 2:
         return changes
-    deletes: list[FlowChanges] = []
-    puts: list[FlowChanges] = []
+    deletes: list[FlowChangeEvent] = []
+    puts: list[FlowChangeEvent] = []
     for key_bytes in KEY_LENGTHS:
         same_width = [change for change in changes if _key_width(change) == key_bytes]
         if len(same_width) < 2:
@@ -471,18 +473,18 @@ def _coalesce_fixed_width(changes: Sequence[FlowChanges]) -> Sequence[FlowChange
     return [*deletes, *puts]
 
 
-def _batch_kind(change: FlowChanges) -> int:
+def _batch_kind(change: FlowChangeEvent) -> int:
     kind: int = HEADER.unpack_from(change.raw_batch)[2]
     return kind
 
 
-def _key_width(change: FlowChanges) -> int:
+def _key_width(change: FlowChangeEvent) -> int:
     if change.kind is not FlowChangeKind.PUT:
         return change.keys.key_bytes
     return _KEY_BYTES_BY_KIND[_batch_kind(change)]
 
 
-def _keep_last_changes(changes: Sequence[FlowChanges], key_bytes: int) -> Iterator[FlowChanges]:
+def _keep_last_changes(changes: Sequence[FlowChangeEvent], key_bytes: int) -> Iterator[FlowChangeEvent]:
     """Yields the last deletion of each deleted flow, then the last write of each flow that was not deleted
     afterward."""
     origin = changes[0].origin
@@ -509,4 +511,6 @@ def _keep_last_changes(changes: Sequence[FlowChanges], key_bytes: int) -> Iterat
     written = last[put_mask[last]]
     for start in range(0, len(written), BATCH_RECORDS):
         rows = written[start : start + BATCH_RECORDS]
-        yield FlowChanges(FlowChangeKind.PUT, origin, packed(build_fixed_batch(all_keys[rows], all_values[rows])))
+        yield FlowChangeEvent(
+            FlowChangeKind.PUT, origin, packed(build_fixed_width_batch(all_keys[rows], all_values[rows]))
+        )

@@ -21,11 +21,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.errors import FailedPrecondition, InvalidArgument
-from rocinante.state.datacenter_links.apply import build_shifted_batches
+from rocinante.state.datacenter_links.apply import build_time_shifted_batches
 from rocinante.state.datacenter_links.commands import DEADLINE_SHIFT_MS_MAX, decode_incarnation
 from rocinante.state.replicated_state import ReplicatedState
 from rocinante.tables.datacenter_links import LinkPosition, is_recovery_origin
-from rocinante.tables.events import FlowChangeKind, FlowChanges
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flow_commands import (
     RowRange,
     decode_final_row_range,
@@ -126,7 +126,7 @@ def apply_link_rewind(state: ReplicatedState, body: memoryview) -> int:
     return 1
 
 
-def apply_link_recover(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChanges]]:
+def apply_link_recover(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChangeEvent]]:
     """Applies a LINK_RECOVER command, which is one step of recovering local flows from a remote replica. Returns
     (number of local records deleted or written, changes)."""
     local_origin, offset = decode_origin(body, 1)
@@ -145,10 +145,10 @@ def apply_link_recover(tables: FlowTables, body: bytes) -> tuple[int, list[FlowC
         raise FailedPrecondition(f"the copy {temp_origin} has not arrived completely")
     if body[0] == FlowRecoveryStep.FINISH:
         links.history = links.history.merge_replica(imported.replica_info._replace(datacenter=imported.source))
-        tables.clear_marks(temp_origin)
+        tables.clear_stale_flags(temp_origin)
         links.set(temp_origin, None)
         return 0, []
-    rows, changes = decode_final_row_range(body, offset + _NUMBER_BYTES), list[FlowChanges]()
+    rows, changes = decode_final_row_range(body, offset + _NUMBER_BYTES), list[FlowChangeEvent]()
     if body[0] == FlowRecoveryStep.SWEEP:
         count = _sweep_outdated_rows(tables, local_origin, temp_origin, rows, changes)
     else:
@@ -157,7 +157,7 @@ def apply_link_recover(tables: FlowTables, body: bytes) -> tuple[int, list[FlowC
 
 
 def _sweep_outdated_rows(
-    tables: FlowTables, local_origin: str, temp_origin: str, row_range: RowRange, changes: list[FlowChanges]
+    tables: FlowTables, local_origin: str, temp_origin: str, row_range: RowRange, changes: list[FlowChangeEvent]
 ) -> int:
     store, replica_store = (
         tables.get_store(local_origin, row_range.key_bytes),
@@ -166,10 +166,10 @@ def _sweep_outdated_rows(
     if store is None:
         return 0
     rows = store.find_live(row_range.first, row_range.stop)
-    rows = rows[_is_outdated(tables, temp_origin, store, rows)]
+    rows = rows[_mask_outdated_rows(tables, temp_origin, store, rows)]
     if replica_store is not None:
         key_indexes, matched_rows = find_live_rows(replica_store, store.keys[rows])
-        rows = np.delete(rows, key_indexes[~replica_store.are_marked(matched_rows)])
+        rows = np.delete(rows, key_indexes[~replica_store.are_stale(matched_rows)])
     return tables.delete_rows(local_origin, store, rows, FlowChangeKind.DELETE, changes)
 
 
@@ -179,7 +179,7 @@ def _merge_replica_rows(
     temp_origin: str,
     row_range: RowRange,
     deadline_shift_ms: int,
-    changes: list[FlowChanges],
+    changes: list[FlowChangeEvent],
 ) -> int:
     replica_store, store = (
         tables.get_store(temp_origin, row_range.key_bytes),
@@ -188,7 +188,7 @@ def _merge_replica_rows(
     if replica_store is None:
         return 0
     live_rows = replica_store.find_live(row_range.first, row_range.stop)
-    rows = live_rows[~replica_store.are_marked(live_rows)]  # marked rows are left over from an earlier attempt
+    rows = live_rows[~replica_store.are_stale(live_rows)]  # marked rows are left over from an earlier attempt
     if store is not None:
         key_indexes, matched_rows = find_live_rows(store, replica_store.keys[rows])
         rows = np.delete(
@@ -204,14 +204,14 @@ def _merge_replica_rows(
                 )
             ],
         )
-    batches = build_shifted_batches(replica_store, rows, 0, deadline_shift_ms)
+    batches = build_time_shifted_batches(replica_store, rows, 0, deadline_shift_ms)
     tables.check_capacity(local_origin, batches)
     changes += [tables.write(local_origin, batch) for batch in batches]
     if rows.size:
         store = tables.tables[local_origin].stores[row_range.key_bytes]
         store.mark_rows(store.find(replica_store.keys[rows]))
     ended = replica_store.find_superseded(row_range.first, row_range.stop)
-    _add_ended_tombstones(tables, local_origin, replica_store, ended)
+    _tombstone_ended_flows(tables, local_origin, replica_store, ended)
     tables.delete_rows(temp_origin, replica_store, np.concatenate((live_rows, ended)), FlowChangeKind.DELETE, changes)
     return len(rows)
 
@@ -222,7 +222,7 @@ def _local_record_wins(
     """Returns a mask of the local records that win over the replica's records of the same flows, whose timestamps are
     `replica_ms`."""
     local_ms = store.get_updated_ms(rows)
-    outdated = _is_outdated(tables, temp_origin, store, rows)
+    outdated = _mask_outdated_rows(tables, temp_origin, store, rows)
     is_kept: NDArray[np.bool_] = (local_ms >= replica_ms) & ~outdated
     # A write made during recovery can expire, be restored from one replica, and then appear outdated to the next. Its
     # tombstone ends older records, as it would if the flow were not in the table (`flow_order.end_late_records`).
@@ -234,7 +234,7 @@ def _local_record_wins(
     return is_kept
 
 
-def _add_ended_tombstones(tables: FlowTables, local_origin: str, replica_store: RowStore, ended: I64) -> None:
+def _tombstone_ended_flows(tables: FlowTables, local_origin: str, replica_store: RowStore, ended: I64) -> None:
     """Adds local tombstones for the flows that ended while their replica was being transferred. If they were merely
     missing from the next full sync, subscribers would expose another datacenter's older record until that datacenter's
     deletion arrived."""
@@ -250,13 +250,13 @@ def _add_ended_tombstones(tables: FlowTables, local_origin: str, replica_store: 
         )
 
 
-def _is_outdated(tables: FlowTables, temp_origin: str, store: RowStore, rows: I64) -> NDArray[np.bool_]:
+def _mask_outdated_rows(tables: FlowTables, temp_origin: str, store: RowStore, rows: I64) -> NDArray[np.bool_]:
     history, replica = tables.links.history, tables.links.imports[temp_origin].replica_info
     outdated = np.zeros(len(rows), np.bool_)
     if replica.incomplete or not replica.history:
         return outdated
     if all(map(replica.covers_position, history.inherited)):
-        outdated |= store.are_marked(rows)
+        outdated |= store.are_stale(rows)
     if (fork := history.find_fork_point(replica)) is not None:
         outdated |= ~changed_since(store.change_indexes[rows], fork.last, tables.entry.index)
     return outdated

@@ -140,7 +140,7 @@ class DiskBackend(KeyBackend):
     def extend(self, changes: list[VersionChange]) -> None:
         self.overlay.extend(changes)
         self._disk_records.update_cache(changes)
-        self._key_counter.count_changes(changes)
+        self._key_counter.update_key_counts(changes)
         content_bytes = sum([2 * len(key) + len(version[4] or b"") for key, version, _ in changes])
         self._uncommitted_bytes += content_bytes + DISK_OVERHEAD_BYTES * len(changes)
 
@@ -151,7 +151,7 @@ class DiskBackend(KeyBackend):
     def rollback(self, changes: Sequence[VersionChange]) -> None:
         self.overlay.rollback(changes)
         self._disk_records.invalidate_cache([change.key for change in changes])
-        self._key_counter.count_changes(changes, -1)
+        self._key_counter.update_key_counts(changes, -1)
         self._uncommitted_bytes = 0
 
     # --- compaction and in-memory maintenance
@@ -164,7 +164,7 @@ class DiskBackend(KeyBackend):
         self.compactor.allow_compaction(compacted)
 
     def run_maintenance(self, changes_max: int, *, pinned: bool) -> bool:
-        if self._retired_overlay is not None and not self._retired_overlay.free_step(changes_max):
+        if self._retired_overlay is not None and not self._retired_overlay.free_memory_batch(changes_max):
             self._retired_overlay = None
         overlay, bytes_max = self.overlay, self._overlay_bytes_max
         if self.is_fully_in_memory:

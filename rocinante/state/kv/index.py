@@ -121,7 +121,7 @@ class KeyIndex:
         """Returns the number of live keys per block (contiguous key range). Accesses only one key per block."""
         return split_into_blocks(self.live)
 
-    def count_changes(self, changes: Sequence[VersionChange], sign: int = 1) -> None:
+    def update_key_counts(self, changes: Sequence[VersionChange], sign: int = 1) -> None:
         """Does nothing. Exists for compatibility with `BlockKeyCounter`, which updates its counts here."""
 
     def count_blocks(self, span: KeySpan) -> tuple[int, KeySpan, list[KeySpan]]:
@@ -292,7 +292,7 @@ class BlockKeyCounter:
     def get_block_counts(self) -> BlockKeyCounts:
         return BlockKeyCounts(self._start_keys.copy(), self._key_counts.copy())
 
-    def count_changes(self, changes: Sequence[VersionChange], sign: int = 1) -> None:
+    def update_key_counts(self, changes: Sequence[VersionChange], sign: int = 1) -> None:
         """Updates the counts for the keys that `changes` created or deleted. A `sign` of -1 reverts the update."""
         for version_number, delta in ((1, sign), (0, -sign)):  # version 1 is a creation, 0 a deletion
             if keys := sorted([key for key, version, _ in changes if version[3] == version_number]):

@@ -271,10 +271,10 @@ class DeferredDeletion:
         step."""
         if not self.may_have_deleted(span):
             return 0
-        remaining = sum([self._count_in_base(part) for part in self._visible_spans(span)]) - self._count_hidden(span)
-        return self._count_in_base(span) - remaining
+        remaining = sum([self._count_in_backend(part) for part in self._visible_spans(span)]) - self._count_hidden(span)
+        return self._count_in_backend(span) - remaining
 
-    def _count_in_base(self, span: KeySpan) -> int:
+    def _count_in_backend(self, span: KeySpan) -> int:
         count = self.base.count(span, self.revision - 1, NO_LOCK)
         return len(read_all_versions(self.base, span, self.revision - 1)[0]) if count is None else count
 

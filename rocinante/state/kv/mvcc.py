@@ -15,7 +15,7 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from rocinante.state import constants
-from rocinante.state.events import KvChangeRun, KvChanges, RevisionEvents
+from rocinante.state.events import KvRevisionChanges, KvRevisionRange, RevisionEvents
 from rocinante.state.kv import errors
 from rocinante.state.kv.backend import KeyBackend
 from rocinante.state.kv.lazy_delete import DeferredDeletion
@@ -144,7 +144,7 @@ class KvStore:
         ]
         self._append_changes([key for key, _, _ in puts], versions, latest)
 
-    def commit_as_revisions(self, changes: list[VersionChange]) -> KvChangeRun:
+    def commit_as_revisions(self, changes: list[VersionChange]) -> KvRevisionRange:
         """Commits each change as its own revision, starting at the next revision. There must be no other uncommitted
         changes."""
         self._track_changes(changes, map(_get_previous, changes))
@@ -152,7 +152,7 @@ class KvStore:
         self.keys.commit(self.revision + 1, changes)
         self.revision += len(changes)
         self._record_commit(changes)
-        return KvChangeRun(partial(_split_into_revisions, changes, self.base_backend), len(changes))
+        return KvRevisionRange(partial(_split_into_revisions, changes, self.base_backend), len(changes))
 
     def delete(self, key: bytes, range_end: bytes, unlocked: AbstractContextManager[object] | None = None) -> int:
         """Deletes a key or range and returns the number of deleted keys.
@@ -163,7 +163,7 @@ class KvStore:
         if not range_end:
             return self.delete_if_present([key])
         span = KeySpan(key, range_end)
-        if self.keys.count_upper_bound(span) > constants.KV_SYNC_DELETE_KEYS_MAX and self._can_defer(span):
+        if self.keys.count_upper_bound(span) > constants.KV_SYNC_DELETE_KEYS_MAX and self._can_defer_deletion(span):
             count = self.keys.count(span, self.read_revision, NO_LOCK)
             if count is not None and count > constants.KV_SYNC_DELETE_KEYS_MAX:
                 self._begin_deferred_deletion(count).hide_range(span, count)
@@ -182,7 +182,7 @@ class KvStore:
         existing = [(key, previous) for key, previous in pairs if previous is not None]
         return self._prepare_deletion([key for key, _ in existing], [previous for _, previous in existing])
 
-    def _can_defer(self, span: KeySpan) -> bool:
+    def _can_defer_deletion(self, span: KeySpan) -> bool:
         """Returns whether the current write can defer the deletion of `span`."""
         if (
             self._deferred_deletions is not None
@@ -233,7 +233,7 @@ class KvStore:
         self._changed_bytes += prepared.size
         return len(prepared.changes)
 
-    def commit(self) -> KvChanges | None:
+    def commit(self) -> KvRevisionChanges | None:
         """Commits the pending changes as a new revision. Returns its events, or None if there were no changes."""
         if not self._changes and self._deferred_deletions is None:
             return None
@@ -244,7 +244,7 @@ class KvStore:
             return self._commit_deferred_deletion(deletion)
         self.keys.commit(self.revision, changed)
         self._record_commit(changed)
-        return KvChanges(self.revision, partial(build_events, changed, self.base_backend), len(changed))
+        return KvRevisionChanges(self.revision, partial(build_events, changed, self.base_backend), len(changed))
 
     def _record_commit(self, changes: list[VersionChange]) -> None:
         self.committed, self.committed_bytes, self._changed_bytes = changes, self._changed_bytes, 0
@@ -252,18 +252,18 @@ class KvStore:
             lease_changes, self._lease_changes = self._lease_changes, []
             self.on_lease_changes(lease_changes)
 
-    def _commit_deferred_deletion(self, deletion: DeferredDeletion) -> KvChanges:
+    def _commit_deferred_deletion(self, deletion: DeferredDeletion) -> KvRevisionChanges:
         changes, count = deletion.changes, deletion.changes_count
         self._record_commit(changes)
         build = partial(build_events, changes, self.base_backend)
 
-        def finish_deletion_and_build() -> RevisionEvents:
+        def finish_and_build_events() -> RevisionEvents:
             while len(changes) < count and self.run_deletion_step():
                 pass
             return build()
 
         self.on_deferred()
-        return KvChanges(self.revision, finish_deletion_and_build, count)
+        return KvRevisionChanges(self.revision, finish_and_build_events, count)
 
     @property
     def committed_deletion(self) -> DeferredDeletion | None:
@@ -442,9 +442,9 @@ class KvStore:
             pass
 
 
-def _split_into_revisions(changes: list[VersionChange], backend: KeyBackend) -> list[KvChanges]:
+def _split_into_revisions(changes: list[VersionChange], backend: KeyBackend) -> list[KvRevisionChanges]:
     """Returns one group of watch events per change, for changes that each have their own revision."""
-    return [KvChanges(change.version.main, partial(build_events, [change], backend), 1) for change in changes]
+    return [KvRevisionChanges(change.version.main, partial(build_events, [change], backend), 1) for change in changes]
 
 
 def build_events(changes: list[VersionChange], backend: KeyBackend, with_previous: bool = True) -> RevisionEvents:

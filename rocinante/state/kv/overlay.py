@@ -101,7 +101,7 @@ class ChangeLog:
             self._trimmed += start
             self._start = 0
 
-    def free_step(self, changes_max: int) -> bool:
+    def free_changes_batch(self, changes_max: int) -> bool:
         """Frees up to `changes_max` of the newest changes and returns whether any remain."""
         del self._revisions[-changes_max:]
         del self._changes[-changes_max:]
@@ -196,7 +196,7 @@ class KeyOverlay:
         history.drop_before(history.first_position + len(evicted))
         return evicted[-1].version.main if evicted else 0
 
-    def free_step(self, items_max: int) -> bool:
+    def free_memory_batch(self, items_max: int) -> bool:
         """Frees part of the memory of an overlay that is no longer in use. Returns whether more remains."""
         index = self.index
         for _ in range(min(items_max, len(index.versions))):
@@ -205,7 +205,9 @@ class KeyOverlay:
             for _ in range(min(items_max, len(keys))):
                 keys.pop()
         del self._loading[-items_max:]
-        return self.history.free_step(items_max) or bool(index.versions or index.live or index.dead or self._loading)
+        return self.history.free_changes_batch(items_max) or bool(
+            index.versions or index.live or index.dead or self._loading
+        )
 
     # --- compaction
 

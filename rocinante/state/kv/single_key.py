@@ -20,7 +20,7 @@ from rocinante.errors import RocinanteError
 from rocinante.formats.protobuf_wire import encode_varint
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state.command import CommandKind, encode_outcome
-from rocinante.state.events import KvChangeRun
+from rocinante.state.events import KvRevisionRange
 from rocinante.state.kv.mvcc import KvStore
 from rocinante.state.kv.versions import (
     ABSENT_VERSION,
@@ -119,7 +119,7 @@ class SingleKeyBatch:
             response += encode_key_values([pair]) + _ONE_FOUND
         return _RESULT_TAGS[_TXN] + header + _encode_op_prefix(_RANGE_TAG, len(response)) + response
 
-    def commit(self) -> KvChangeRun | None:
+    def commit(self) -> KvRevisionRange | None:
         """Commits the batch with one revision per change. Returns the events, or None if nothing changed."""
         if not self._changes:
             return None

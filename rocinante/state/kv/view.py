@@ -17,7 +17,7 @@ from typing import Final
 from rocinante.errors import ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants
-from rocinante.state.events import KvChanges
+from rocinante.state.events import KvRevisionChanges
 from rocinante.state.kv import errors
 from rocinante.state.kv.mvcc import KvStore, build_events
 from rocinante.state.kv.versions import (
@@ -326,7 +326,7 @@ class LargeRangeReader:
 
 def read_events_since(
     store: KvStore, revision: int, key: bytes, range_end: bytes, changes_max: int
-) -> tuple[list[KvChanges], int, int] | None:
+) -> tuple[list[KvRevisionChanges], int, int] | None:
     """Returns the watch events in a key range from `revision` on, the revision to continue from, and the store's
     revision at the time of the call.
 
@@ -348,7 +348,7 @@ def read_events_since(
     finally:
         with lock:
             store.pins.remove(compacted)
-    events: list[KvChanges] = []
+    events: list[KvRevisionChanges] = []
     next_revision, span = max(revision, 1), KeySpan(key, range_end or key + b"\0")
     for main, changes in revisions:
         if main > until:  # a large deletion may have started since and be only partly applied
@@ -360,7 +360,7 @@ def read_events_since(
         if matching:
             # etcd reads prev_kv at the preceding revision, which no longer exists for the compacted revision.
             build = partial(build_events, matching, backend, main > compacted)
-            events.append(KvChanges(main, build, len(matching)))
+            events.append(KvRevisionChanges(main, build, len(matching)))
         next_revision = main + 1
     if not has_more:
         next_revision = max(next_revision, until + 1)

@@ -13,7 +13,7 @@ from operator import itemgetter
 from typing import Final, NamedTuple, NoReturn
 
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state.events import KvChanges
+from rocinante.state.events import KvRevisionChanges
 from rocinante.state.kv import errors, validation
 from rocinante.state.kv.mvcc import KvStore, PutItem
 from rocinante.state.kv.validation import DELETE, PUT, RANGE, TXN, TxnOperation
@@ -179,7 +179,7 @@ class KvWriter:
         self.cluster_version = cluster_version
         self._unlocked = unlocked
 
-    def put(self, request: rpc_pb2.PutRequest) -> tuple[rpc_pb2.PutResponse, KvChanges | None]:
+    def put(self, request: rpc_pb2.PutRequest) -> tuple[rpc_pb2.PutResponse, KvRevisionChanges | None]:
         """Applies a Put request. Raises InvalidArgument if it is invalid or needs a previous version that does not
         exist, and NotFound for an unknown lease."""
         validation.check_put_request(request, self.cluster_version)
@@ -189,14 +189,16 @@ class KvWriter:
         self._put_many([request], [response])
         return response, self._store.commit()
 
-    def delete(self, request: rpc_pb2.DeleteRangeRequest) -> tuple[rpc_pb2.DeleteRangeResponse, KvChanges | None]:
+    def delete(
+        self, request: rpc_pb2.DeleteRangeRequest
+    ) -> tuple[rpc_pb2.DeleteRangeResponse, KvRevisionChanges | None]:
         """Applies a DeleteRange request. Raises InvalidArgument if it is invalid, and ResourceExhausted if the previous
         values are too large for a response."""
         validation.check_delete_request(request)
         response = self._delete_range(KvView(self._store), request, is_only_write=True)
         return response, self._store.commit()
 
-    def txn(self, request: rpc_pb2.TxnRequest) -> tuple[rpc_pb2.TxnResponse, KvChanges | None]:
+    def txn(self, request: rpc_pb2.TxnRequest) -> tuple[rpc_pb2.TxnResponse, KvRevisionChanges | None]:
         """Applies a Txn request atomically. Raises InvalidArgument, NotFound (unknown lease), OutOfRange or
         ResourceExhausted."""
         validation.check_txn_request(request, self.cluster_version)
@@ -222,7 +224,7 @@ class KvWriter:
         self._store.compact(request.revision)
         return rpc_pb2.CompactionResponse(header=rpc_pb2.ResponseHeader(revision=self._store.revision))
 
-    def delete_existing(self, keys: list[bytes]) -> KvChanges | None:
+    def delete_existing(self, keys: list[bytes]) -> KvRevisionChanges | None:
         """Deletes `keys` in a single revision. They must exist and be sorted."""
         self._store.delete_existing(keys, self._unlocked)
         return self._store.commit()

@@ -17,8 +17,8 @@ from rocinante.state.replicated_keys.writes import (
     ReplicatedKeyFrame,
     ReplicatedKeyFrameKind,
     ReplicatedKeyWrites,
-    WriteStamp,
-    unpack_stamp,
+    VersionStamp,
+    decode_version_stamp,
 )
 
 SYNC_CHUNK_BYTES: Final = 1024 * 1024
@@ -161,7 +161,7 @@ class PrefixSyncReader:
                 self._tombstones[: constants.KV_CHUNK_KEYS],
                 self._tombstones[constants.KV_CHUNK_KEYS :],
             )
-            deletions = [ReplicatedKeyEntry(key, unpack_stamp(packed), None) for key, packed in batch]
+            deletions = [ReplicatedKeyEntry(key, decode_version_stamp(packed), None) for key, packed in batch]
             names = self._keys.get_datacenters(entry.stamp.writer for entry in deletions)
             return KeySyncChunk(
                 index,
@@ -178,7 +178,7 @@ class PrefixSyncReader:
         )
         for key, head in pairs:
             version = store.keys.load_values([(key, head)])[0] or head
-            stamp = prefix_state.get_stamp(key, is_live=True) or WriteStamp(
+            stamp = prefix_state.get_version_stamp(key, is_live=True) or VersionStamp(
                 0, prefix_state.writer, prefix_state.initial_sequence
             )
             entries.append(ReplicatedKeyEntry(key, stamp, version.value))

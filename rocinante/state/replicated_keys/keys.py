@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from rocinante import limits
 from rocinante.state import constants
-from rocinante.state.events import KvChanges
+from rocinante.state.events import KvRevisionChanges
 from rocinante.state.kv.lazy_delete import DeferredDeletion
 from rocinante.state.kv.mvcc import KvStore
 from rocinante.state.kv.versions import KeySpan, VersionChange, read_all_versions
@@ -28,10 +28,10 @@ from rocinante.state.replicated_keys.writes import (
     ReplicatedKeyFrame,
     ReplicatedKeyFrameKind,
     ReplicatedKeyWrites,
-    WriteStamp,
-    make_overwrite_stamp,
-    make_reissue_stamp,
-    stamp_sort_key,
+    VersionStamp,
+    last_writer_wins_key,
+    next_version_stamp,
+    reissued_version_stamp,
 )
 from rocinante.state.versions import ClusterVersion
 
@@ -39,10 +39,10 @@ _GC_FREEZE_ENTRIES: Final = 4096
 """`gc.freeze` is called after this many writes from other datacenters. Their objects are long-lived, and rescanning
 them would pause the process for up to 150 ms during a large import."""
 DELETED_SIZE: Final = -1
-"""Value of `ConflictSide.size` for a write that deleted the key."""
+"""Value of `ConflictingWrite.size` for a write that deleted the key."""
 
 
-class ConflictSide(NamedTuple):
+class ConflictingWrite(NamedTuple):
     """One of the two concurrent writes in a conflict."""
 
     datacenter: str
@@ -59,8 +59,8 @@ class WriteConflict(NamedTuple):
     key: bytes
     seen_ms: int
     """The time at which this cluster detected the conflict."""
-    won: ConflictSide
-    lost: ConflictSide
+    won: ConflictingWrite
+    lost: ConflictingWrite
 
 
 class ReplicatedKeys:
@@ -119,10 +119,12 @@ class ReplicatedKeys:
     def get_datacenters(self, writers: Iterable[int]) -> dict[int, str]:
         return {writer: self.writer_datacenters[writer] for writer in writers}
 
-    def init_latest_stamp_ms(self) -> None:
+    def init_latest_timestamp(self) -> None:
         """Computes `latest_ms`, the newest write timestamp of any replicated key, on upgrade to the cluster version
         that replicates it."""
-        self.latest_ms = max([prefix_state.max_stamp_ms() for prefix_state in self.prefix_states.values()], default=0)
+        self.latest_ms = max(
+            [prefix_state.max_timestamp_ms() for prefix_state in self.prefix_states.values()], default=0
+        )
 
     # --- prefixes (callers must complete the store's deferred deletions first)
 
@@ -138,10 +140,10 @@ class ReplicatedKeys:
         self.local_datacenter, self.prefixes, self.prefixes_changed_index = local_datacenter, prefixes, index
         self.writer_datacenters[self.writer] = local_datacenter
         for prefix_state in old_states.values():  # keys keep their stamps if a prefix is lengthened or shortened
-            self._migrate_stamps(prefix_state)
+            self._migrate_version_stamps(prefix_state)
         return True
 
-    def _migrate_stamps(self, old_state: ReplicatedPrefixState) -> None:
+    def _migrate_version_stamps(self, old_state: ReplicatedPrefixState) -> None:
         for key, packed in old_state.live_stamps.items():
             if key.startswith(self.prefixes):
                 self._find_prefix_state(key).live_stamps.set(key, packed)
@@ -184,12 +186,12 @@ class ReplicatedKeys:
         self.write_sequence += 1
         self.latest_ms += 1
 
-        def reassign_stamp(stamp: WriteStamp) -> WriteStamp:
+        def reassign_writer_id(stamp: VersionStamp) -> VersionStamp:
             is_ambiguous = stamp.writer == old_writer and stamp.sequence > shared_writes
-            return make_overwrite_stamp(stamp, 0, writer, self.write_sequence) if is_ambiguous else stamp
+            return next_version_stamp(stamp, 0, writer, self.write_sequence) if is_ambiguous else stamp
 
         for prefix_state in self.prefix_states.values():
-            prefix_state.transform_stamps(reassign_stamp)
+            prefix_state.transform_version_stamps(reassign_writer_id)
 
     def recover_lost_writes(
         self,
@@ -198,13 +200,13 @@ class ReplicatedKeys:
         writer: int,
         shared_writes: int,
         now_ms: int,
-    ) -> list[KvChanges]:
+    ) -> list[KvRevisionChanges]:
         """Reissues the writes from the lost part of the log, using another datacenter's full key listing, unless the
         key has a later local write. Returns the events.
 
         The other listed writes are imported as usual, because they may have replaced lost ones. Without them, this
         cluster's listings would report those keys as deleted."""
-        store, events = self._store, list[KvChanges]()
+        store, events = self._store, list[KvRevisionChanges]()
         for frame in frames:
             prefix_state = self.prefix_states.get(frame.prefix)
             if prefix_state is None or not self._register_writers(frame.names):
@@ -225,8 +227,8 @@ class ReplicatedKeys:
 
     def _reissue_lost_write(self, prefix_state: ReplicatedPrefixState, entry: ReplicatedKeyEntry) -> None:
         (current,) = self._store.keys.get_latest_many([entry.key])
-        local_stamp = self._get_stamp(prefix_state, entry.key, is_live=current is not None)
-        if local_stamp is None or stamp_sort_key(entry.stamp, self.writer_datacenters) > stamp_sort_key(
+        local_stamp = self._get_version_stamp(prefix_state, entry.key, is_live=current is not None)
+        if local_stamp is None or last_writer_wins_key(entry.stamp, self.writer_datacenters) > last_writer_wins_key(
             local_stamp, self.writer_datacenters
         ):
             self._apply_entry(prefix_state, entry, self._store)
@@ -234,7 +236,7 @@ class ReplicatedKeys:
 
     # --- local writes
 
-    def stamp_local_writes(
+    def record_local_writes(
         self, changes: Iterable[VersionChange], now_ms: int, *, is_lease_expiry: bool = False
     ) -> None:
         """Assigns a timestamp and a version vector to each local write of one revision, and queues the writes for other
@@ -246,9 +248,9 @@ class ReplicatedKeys:
         last_changes = {change.key: change for change in changes if change.key.startswith(self.prefixes)}
         if last_changes:
             self.write_sequence += 1
-            self._outbox += self._stamp_changes(last_changes.values(), now_ms, {})
+            self._outbox += self._assign_version_stamps(last_changes.values(), now_ms, {})
 
-    def stamp_bulk_writes(
+    def record_bulk_writes(
         self, changes: Iterable[VersionChange], deletion: DeferredDeletion | None, now_ms: int
     ) -> None:
         """Assigns timestamps and version vectors to the writes of a local revision with more than `LINK_BULK_KEYS`
@@ -275,7 +277,7 @@ class ReplicatedKeys:
             return
         self.write_sequence += 1
         last_changes = {change.key: change for change in replicated}
-        self._outbox += self._stamp_changes(last_changes.values(), now_ms, parts)
+        self._outbox += self._assign_version_stamps(last_changes.values(), now_ms, parts)
         bulk_deletion = BulkDeletion((self.writer, self.write_sequence), now_ms, parts, last_changes)
         if deletion is None:
             bulk_deletion.mark_complete()
@@ -287,25 +289,27 @@ class ReplicatedKeys:
         deletion."""
         bulk = self._bulk_deletions.get(revision)
         if bulk is not None:
-            bulk.stamp_deleted_keys([change.key for change in changes])
+            bulk.tombstone_deleted_keys([change.key for change in changes])
             if is_last:
                 bulk.mark_complete()
                 del self._bulk_deletions[revision]
 
-    def _get_stamp(self, prefix_state: ReplicatedPrefixState, key: bytes, *, is_live: bool) -> WriteStamp | None:
+    def _get_version_stamp(
+        self, prefix_state: ReplicatedPrefixState, key: bytes, *, is_live: bool
+    ) -> VersionStamp | None:
         """Returns the timestamp and version vector of the last write to `key`, which may be a deferred deletion that
         has not reached the key yet."""
         if not is_live and self._bulk_deletions:
             bulk = self._bulk_deletions.get(self._store.get_deletion_revision(key))
             if bulk is not None:
-                bulk.stamp_key(key)
-        return prefix_state.get_stamp(key, is_live=is_live)
+                bulk.tombstone_key(key)
+        return prefix_state.get_version_stamp(key, is_live=is_live)
 
     @property
     def _tombstones_max(self) -> int:
         return constants.LINK_TOMBSTONES_MAX // len(self.prefix_states)
 
-    def _stamp_changes(
+    def _assign_version_stamps(
         self, last_changes: Iterable[VersionChange], now_ms: int, parts: Mapping[bytes, BulkDeletionPart]
     ) -> list[ReplicatedKeyWrites]:
         """Assigns a timestamp and a version vector to the last change of each key in a write, and returns the writes to
@@ -313,15 +317,15 @@ class ReplicatedKeys:
         entries_by_prefix: dict[bytes, list[ReplicatedKeyEntry]] = {prefix: [] for prefix in parts}
         for key, version, previous in last_changes:
             prefix_state = self._find_prefix_state(key)
-            previous_stamp = self._get_stamp(prefix_state, key, is_live=previous is not None)
+            previous_stamp = self._get_version_stamp(prefix_state, key, is_live=previous is not None)
             if previous_stamp is None:
-                stamp = WriteStamp(max(now_ms, prefix_state.floor + 1), self.writer, self.write_sequence)
+                stamp = VersionStamp(max(now_ms, prefix_state.floor + 1), self.writer, self.write_sequence)
             else:
-                stamp = make_overwrite_stamp(previous_stamp, now_ms, self.writer, self.write_sequence)
+                stamp = next_version_stamp(previous_stamp, now_ms, self.writer, self.write_sequence)
             if version.value is None and prefix_state.prefix in parts:
                 prefix_state.add_bulk_tombstone(parts[prefix_state.prefix].bulk, key, stamp)
             else:
-                self._record_stamp(prefix_state, key, stamp, is_live=version.value is not None)
+                self._record_version_stamp(prefix_state, key, stamp, is_live=version.value is not None)
             entries_by_prefix.setdefault(prefix_state.prefix, []).append(ReplicatedKeyEntry(key, stamp, version.value))
         seen = {self.writer: self.write_sequence}
         deferred = {prefix: part.exported for prefix, part in parts.items()}
@@ -330,8 +334,8 @@ class ReplicatedKeys:
             for prefix, entries in entries_by_prefix.items()
         ]
 
-    def _record_stamp(
-        self, prefix_state: ReplicatedPrefixState, key: bytes, stamp: WriteStamp, *, is_live: bool
+    def _record_version_stamp(
+        self, prefix_state: ReplicatedPrefixState, key: bytes, stamp: VersionStamp, *, is_live: bool
     ) -> None:
         self.latest_ms = max(self.latest_ms, stamp.ms)
         if is_live:
@@ -340,13 +344,13 @@ class ReplicatedKeys:
             prefix_state.add_tombstone(key, stamp, self._tombstones_max)
 
     def _reissue_write(
-        self, prefix_state: ReplicatedPrefixState, entry: ReplicatedKeyEntry, superseded: WriteStamp | None, ms: int
+        self, prefix_state: ReplicatedPrefixState, entry: ReplicatedKeyEntry, superseded: VersionStamp | None, ms: int
     ) -> None:
         """Reissues a write with a later timestamp and queues it for all datacenters. With its current timestamp, a
         write that lost the conflict here would win elsewhere."""
         self.write_sequence += 1
-        stamp = make_reissue_stamp(entry.stamp, superseded, ms + 1, self.writer, self.write_sequence)
-        self._record_stamp(prefix_state, entry.key, stamp, is_live=entry.value is not None)
+        stamp = reissued_version_stamp(entry.stamp, superseded, ms + 1, self.writer, self.write_sequence)
+        self._record_version_stamp(prefix_state, entry.key, stamp, is_live=entry.value is not None)
         reissued = entry._replace(stamp=stamp)
         self._outbox.append(
             ReplicatedKeyWrites(
@@ -358,11 +362,11 @@ class ReplicatedKeys:
 
     def import_frames(
         self, frames: Sequence[ReplicatedKeyFrame], store: KvStore, cluster_version: ClusterVersion, now_ms: int
-    ) -> tuple[int, list[KvChanges]]:
+    ) -> tuple[int, list[KvRevisionChanges]]:
         """Merges writes from other datacenters according to the conflict resolution rules. Returns the number of
         rejected (invalid or oversized) writes, and the events of each frame that changed something."""
         rejected = 0
-        events: list[KvChanges] = []
+        events: list[KvRevisionChanges] = []
         for frame in frames:
             prefix_state = self.prefix_states.get(frame.prefix)
             if prefix_state is None:
@@ -416,7 +420,7 @@ class ReplicatedKeys:
             self._flush_deletes(store)
         (current,) = store.keys.get_latest_many([key])
         local_value = None if current is None else current.value
-        local_stamp = self._get_stamp(prefix_state, key, is_live=current is not None)
+        local_stamp = self._get_version_stamp(prefix_state, key, is_live=current is not None)
         if local_stamp is not None and local_stamp.write_id == stamp.write_id:
             if value is not None or current is None:
                 return False
@@ -427,19 +431,22 @@ class ReplicatedKeys:
         superseded = None
         if local_stamp is not None:
             remote_saw_local, local_saw_remote = stamp.has_seen(local_stamp), local_stamp.has_seen(stamp)
-            is_later = stamp_sort_key(stamp, self.writer_datacenters) > stamp_sort_key(
+            is_later = last_writer_wins_key(stamp, self.writer_datacenters) > last_writer_wins_key(
                 local_stamp, self.writer_datacenters
             )
             wins = remote_saw_local if remote_saw_local != local_saw_remote else is_later
             if not remote_saw_local and not local_saw_remote:
                 if local_value != value:
-                    sides = self._build_conflict_side(stamp, value), self._build_conflict_side(local_stamp, local_value)
+                    sides = (
+                        self._describe_conflicting_write(stamp, value),
+                        self._describe_conflicting_write(local_stamp, local_value),
+                    )
                     self._record_conflict(
                         WriteConflict(key, now_ms, *(sides if wins else sides[::-1])), sides[0].datacenter
                     )
                 stamp, local_stamp = stamp.with_concurrent_write(local_stamp), local_stamp.with_concurrent_write(stamp)
             if not wins:
-                prefix_state.update_stamp(key, local_stamp, is_live=current is not None)
+                prefix_state.update_version_stamp(key, local_stamp, is_live=current is not None)
                 if is_later:
                     self._reissue_write(
                         prefix_state, ReplicatedKeyEntry(key, local_stamp, local_value), stamp, stamp.ms
@@ -474,7 +481,7 @@ class ReplicatedKeys:
         elif not only_stamp:
             self._flush_deletes(store)
             store.put(key, value, 0)
-        self._record_stamp(prefix_state, key, stamp, is_live=value is not None)
+        self._record_version_stamp(prefix_state, key, stamp, is_live=value is not None)
 
     def _flush_deletes(self, store: KvStore) -> None:
         if self._pending_deletes:
@@ -485,9 +492,9 @@ class ReplicatedKeys:
         self.conflicts.append(conflict)
         self.conflict_counts[source_datacenter] = self.conflict_counts.get(source_datacenter, 0) + 1
 
-    def _build_conflict_side(self, stamp: WriteStamp, value: bytes | None) -> ConflictSide:
+    def _describe_conflicting_write(self, stamp: VersionStamp, value: bytes | None) -> ConflictingWrite:
         size = DELETED_SIZE if value is None else len(value)
-        return ConflictSide(
+        return ConflictingWrite(
             self.writer_datacenters[stamp.writer],
             stamp.ms,
             (value or b"")[: constants.LINK_CONFLICT_VALUE_BYTES_MAX],
@@ -504,7 +511,7 @@ class ReplicatedKeys:
         listed = {entry.key for entry in frame.entries}
         deleted: list[ReplicatedKeyEntry] = []
         for key in read_all_versions(store.keys, KeySpan(frame.first, frame.stop), store.read_revision)[0]:
-            local_stamp = None if key in listed else prefix_state.get_stamp(key, is_live=True)
+            local_stamp = None if key in listed else prefix_state.get_version_stamp(key, is_live=True)
             if local_stamp is None:
                 continue
             if frame.seen.get(local_stamp.writer, 0) >= local_stamp.sequence:

@@ -12,11 +12,11 @@ from zlib import crc32
 from rocinante.state.kv.versions import FROM_KEY
 from rocinante.state.replicated_keys.writes import (
     DeferredTombstones,
+    VersionStamp,
     WriteId,
-    WriteStamp,
-    make_packed_overwrite_stamp,
-    replace_writer,
-    unpack_stamp,
+    decode_version_stamp,
+    next_encoded_version_stamp,
+    replace_writer_id,
 )
 
 SHARD_COUNT: Final = 1024
@@ -124,30 +124,30 @@ class ReplicatedPrefixState:
         self.bulk_tombstones: list[BulkTombstones] = []
         """Tombstones of large deletions, oldest first."""
 
-    def get_stamp(self, key: bytes, *, is_live: bool) -> WriteStamp | None:
+    def get_version_stamp(self, key: bytes, *, is_live: bool) -> VersionStamp | None:
         if is_live:
-            return self.get_live_stamp(key)
+            return self.get_live_version_stamp(key)
         packed = self._find_tombstone_dict(key).get(key)
-        return None if packed is None else unpack_stamp(packed)
+        return None if packed is None else decode_version_stamp(packed)
 
-    def get_live_stamp(self, key: bytes) -> WriteStamp:
+    def get_live_version_stamp(self, key: bytes) -> VersionStamp:
         packed = self.live_stamps.get(key)
-        return self.initial_stamp if packed is None else unpack_stamp(packed)
+        return self.default_version_stamp if packed is None else decode_version_stamp(packed)
 
     @property
-    def initial_stamp(self) -> WriteStamp:
+    def default_version_stamp(self) -> VersionStamp:
         """Returns the default timestamp and version vector, shared by all live keys that have none stored."""
-        return WriteStamp(0, self.writer, self.initial_sequence)
+        return VersionStamp(0, self.writer, self.initial_sequence)
 
     def _find_tombstone_dict(self, key: bytes) -> dict[bytes, bytes]:
         """Returns the dict that holds the tombstone of `key`, defaulting to `tombstones`."""
         return next((bulk.tombstones for bulk in self.bulk_tombstones if key in bulk.tombstones), self.tombstones)
 
-    def put(self, key: bytes, stamp: WriteStamp) -> None:
+    def put(self, key: bytes, stamp: VersionStamp) -> None:
         self.live_stamps.set(key, stamp.pack())
         self._find_tombstone_dict(key).pop(key, None)
 
-    def add_tombstone(self, key: bytes, stamp: WriteStamp, tombstones_max: int) -> None:
+    def add_tombstone(self, key: bytes, stamp: VersionStamp, tombstones_max: int) -> None:
         """Records a tombstone for `key`, discarding the oldest one if there are more than `tombstones_max`.
 
         A tombstone is temporarily spared if its deletion has seen a write that may still arrive here."""
@@ -158,7 +158,7 @@ class ReplicatedPrefixState:
         while len(self.tombstones) > tombstones_max:
             oldest = next(iter(self.tombstones))
             packed = self.tombstones.pop(oldest)
-            oldest_stamp = unpack_stamp(packed)
+            oldest_stamp = decode_version_stamp(packed)
             if spares_left and any(
                 self.seen.get(writer, sequence) < sequence for writer, sequence in oldest_stamp.seen_writes
             ):
@@ -178,13 +178,13 @@ class ReplicatedPrefixState:
             self.floor = max(self.floor, self.bulk_tombstones.pop(0).latest_ms)
         return bulk
 
-    def add_bulk_tombstone(self, bulk: BulkTombstones, key: bytes, stamp: WriteStamp) -> None:
+    def add_bulk_tombstone(self, bulk: BulkTombstones, key: bytes, stamp: VersionStamp) -> None:
         """Records a tombstone for `key` as part of a large deletion."""
         self.live_stamps.pop(key)
         self._find_tombstone_dict(key).pop(key, None)
         bulk.tombstones[key] = stamp.pack()
 
-    def update_stamp(self, key: bytes, stamp: WriteStamp, *, is_live: bool) -> None:
+    def update_version_stamp(self, key: bytes, stamp: VersionStamp, *, is_live: bool) -> None:
         """Replaces the version stamp of a key with one for the same write whose version vector includes more writes."""
         if is_live:
             self.live_stamps.set(key, stamp.pack())
@@ -195,18 +195,20 @@ class ReplicatedPrefixState:
         """Replaces the cluster ID `old` with `new` in the version vectors of all keys."""
         if self.writer == old:
             self.writer = new
-        self.transform_stamps(lambda stamp: replace_writer(stamp, old, new))
+        self.transform_version_stamps(lambda stamp: replace_writer_id(stamp, old, new))
 
-    def transform_stamps(self, transform: Callable[[WriteStamp], WriteStamp]) -> None:
+    def transform_version_stamps(self, transform: Callable[[VersionStamp], VersionStamp]) -> None:
         """Replaces every key's version stamp (timestamp and version vector) with the result of `transform`."""
         for key, packed in self.live_stamps.freeze().items():
-            stamp = unpack_stamp(packed)
+            stamp = decode_version_stamp(packed)
             if stamp != (new_stamp := transform(stamp)):
                 self.live_stamps.set(key, new_stamp.pack())
         for tombstones in (self.tombstones, *(bulk.tombstones for bulk in self.bulk_tombstones)):
-            tombstones.update({key: transform(unpack_stamp(packed)).pack() for key, packed in tombstones.items()})
+            tombstones.update(
+                {key: transform(decode_version_stamp(packed)).pack() for key, packed in tombstones.items()}
+            )
 
-    def max_stamp_ms(self) -> int:
+    def max_timestamp_ms(self) -> int:
         """Returns the latest write timestamp of the live keys and individual tombstones."""
         stamps = chain(self.live_stamps.items(), self.tombstones.items())
         return max([_STAMP_TIME.unpack_from(packed)[0] for _, packed in stamps], default=0)
@@ -253,8 +255,8 @@ class BulkDeletion:
     run their steps at different times but still have the same state after each log entry, because:
 
     - A stamp depends only on the entry that deleted the key and on the key's previous stamp.
-    - If the stamp of a key is needed before its step, it is generated on demand (`stamp_key`) and the step skips that
-      key.
+    - If the stamp of a key is needed before its step, it is generated on demand (`tombstone_key`) and the step skips
+      that key.
     - The tombstones of a large deletion are stored separately and discarded together (`BulkTombstones`). When this
       happens depends only on the numbers of deleted keys, which are known up front.
     - Snapshots, and anything else that needs all stamps, complete the remaining steps first.
@@ -268,7 +270,7 @@ class BulkDeletion:
         self._write_id, self._now_ms, self._parts = write_id, now_ms, parts
         self._stamped_keys = set(settled)
 
-    def stamp_key(self, key: bytes) -> None:
+    def tombstone_key(self, key: bytes) -> None:
         """Generates the tombstone (timestamp and version vector) of one key before the incremental deletion reaches
         that key."""
         if key not in self._stamped_keys:
@@ -277,7 +279,7 @@ class BulkDeletion:
                 if key.startswith(prefix):
                     self._add_tombstones(part, [key])
 
-    def stamp_deleted_keys(self, keys: Collection[bytes]) -> None:
+    def tombstone_deleted_keys(self, keys: Collection[bytes]) -> None:
         """Generates the tombstones (timestamps and version vectors) of the keys that one batch of the incremental
         deletion has removed."""
         for prefix, part in self._parts.items():
@@ -289,12 +291,12 @@ class BulkDeletion:
         prefix_state, bulk, exported = part
         pop_live, initial_stamp, now_ms, (writer, sequence) = (
             prefix_state.live_stamps.pop,
-            prefix_state.initial_stamp.pack(),
+            prefix_state.default_version_stamp.pack(),
             self._now_ms,
             self._write_id,
         )
         stamps = [
-            (key, make_packed_overwrite_stamp(pop_live(key) or initial_stamp, now_ms, writer, sequence)) for key in keys
+            (key, next_encoded_version_stamp(pop_live(key) or initial_stamp, now_ms, writer, sequence)) for key in keys
         ]
         bulk.tombstones.update(stamps)
         exported.stamps += stamps

@@ -8,9 +8,9 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from rocinante.state import constants
-from rocinante.state.replicated_keys.keys import ConflictSide, ReplicatedKeys, WriteConflict
+from rocinante.state.replicated_keys.keys import ConflictingWrite, ReplicatedKeys, WriteConflict
 from rocinante.state.replicated_keys.prefix import BulkTombstones, ReplicatedPrefixState
-from rocinante.state.replicated_keys.writes import unpack_stamp
+from rocinante.state.replicated_keys.writes import decode_version_stamp
 from rocinante.state.snapshot.format import Tag
 from rocinante.state.versions import ClusterVersion
 from rocinante.tables.flow_commands import decode_origin, decode_prefixed_bytes, encode_origin, encode_prefixed_bytes
@@ -38,20 +38,20 @@ def encode_key_sections(frozen: ReplicatedKeys, cluster_version: ClusterVersion)
             + _HEADER.pack(prefix_state.writer, prefix_state.initial_sequence, prefix_state.floor)
             + b"".join(seen),
         )
-        yield from _encode_stamp_sections(Tag.STAMPS, prefix_state.live_stamps.items())
-        yield from _encode_stamp_sections(Tag.DELETIONS, prefix_state.tombstones.items())
+        yield from _encode_version_stamp_sections(Tag.STAMPS, prefix_state.live_stamps.items())
+        yield from _encode_version_stamp_sections(Tag.DELETIONS, prefix_state.tombstones.items())
         for bulk in prefix_state.bulk_tombstones:
             yield Tag.BULK, _U64_PAIR.pack(bulk.count, bulk.latest_ms)
-            yield from _encode_stamp_sections(Tag.BULK_DELETIONS, sorted(bulk.tombstones.items()))
+            yield from _encode_version_stamp_sections(Tag.BULK_DELETIONS, sorted(bulk.tombstones.items()))
     for conflict in frozen.conflicts:
-        sides = _encode_conflict_side(conflict.won) + _encode_conflict_side(conflict.lost)
+        sides = _encode_conflicting_write(conflict.won) + _encode_conflicting_write(conflict.lost)
         yield Tag.CONFLICT, encode_prefixed_bytes(conflict.key) + _U64.pack(conflict.seen_ms) + sides
     if frozen.conflict_counts:
         counts = sorted(frozen.conflict_counts.items())
         yield Tag.COUNTS, b"".join([_U64.pack(count) + encode_origin(name) for name, count in counts])
 
 
-def _encode_stamp_sections(tag: int, records: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[int, bytes]]:
+def _encode_version_stamp_sections(tag: int, records: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[int, bytes]]:
     parts: list[bytes] = []
     for key, stamp in records:
         parts.append(encode_prefixed_bytes(key) + bytes((len(stamp),)) + stamp)
@@ -62,7 +62,7 @@ def _encode_stamp_sections(tag: int, records: Iterable[tuple[bytes, bytes]]) -> 
         yield tag, b"".join(parts)
 
 
-def _encode_conflict_side(side: ConflictSide) -> bytes:
+def _encode_conflicting_write(side: ConflictingWrite) -> bytes:
     return encode_origin(side.datacenter) + _CONFLICT_SIDE.pack(side.ms, side.size, len(side.value)) + side.value
 
 
@@ -102,11 +102,11 @@ class ReplicatedKeysLoader:
 
     def load_stamps(self, payload: bytes) -> None:
         live = self._require_prefix_state().live_stamps
-        for key, stamp in _read_stamps(payload):
+        for key, stamp in _read_version_stamps(payload):
             live.set(key, stamp)
 
     def load_deletions(self, payload: bytes) -> None:
-        self._require_prefix_state().tombstones.update(_read_stamps(payload))
+        self._require_prefix_state().tombstones.update(_read_version_stamps(payload))
 
     def load_latest(self, payload: bytes) -> None:
         (self._keys.latest_ms,) = _U64.unpack(payload)
@@ -117,13 +117,13 @@ class ReplicatedKeysLoader:
     def load_bulk_deletions(self, payload: bytes) -> None:
         if not (bulks := self._require_prefix_state().bulk_tombstones):
             raise ValueError("bulk tombstones are not preceded by their bulk deletion section")
-        bulks[-1].tombstones.update(_read_stamps(payload))
+        bulks[-1].tombstones.update(_read_version_stamps(payload))
 
     def load_conflict(self, payload: bytes) -> None:
         key, offset = decode_prefixed_bytes(payload, 0)
         (seen_ms,) = _U64.unpack_from(payload, offset)
-        won, offset = _read_conflict_side(payload, offset + _U64.size)
-        lost, offset = _read_conflict_side(payload, offset)
+        won, offset = _read_conflicting_write(payload, offset + _U64.size)
+        lost, offset = _read_conflicting_write(payload, offset)
         if offset != len(payload) or len(self._keys.conflicts) == constants.LINK_CONFLICTS_MAX:
             raise ValueError("conflict record has an invalid length, or there are too many conflicts")
         self._keys.conflicts.append(WriteConflict(key, seen_ms, won, lost))
@@ -139,22 +139,22 @@ def _read_names(payload: bytes, offset: int) -> Iterator[tuple[int, str]]:
         yield number, name
 
 
-def _read_stamps(payload: bytes) -> Iterator[tuple[bytes, bytes]]:
+def _read_version_stamps(payload: bytes) -> Iterator[tuple[bytes, bytes]]:
     offset = 0
     while offset < len(payload):
         key, offset = decode_prefixed_bytes(payload, offset)
         end = offset + 1 + payload[offset]
         stamp = payload[offset + 1 : end]
-        if unpack_stamp(stamp).pack() != stamp:
+        if decode_version_stamp(stamp).pack() != stamp:
             raise ValueError("write stamp is truncated")
         yield key, stamp
         offset = end
 
 
-def _read_conflict_side(payload: bytes, offset: int) -> tuple[ConflictSide, int]:
+def _read_conflicting_write(payload: bytes, offset: int) -> tuple[ConflictingWrite, int]:
     name, offset = decode_origin(payload, offset)
     ms, size, length = _CONFLICT_SIDE.unpack_from(payload, offset)
     offset += _CONFLICT_SIDE.size + length
     if offset > len(payload):
         raise ValueError("conflict value is truncated")
-    return ConflictSide(name, ms, payload[offset - length : offset], size), offset
+    return ConflictingWrite(name, ms, payload[offset - length : offset], size), offset

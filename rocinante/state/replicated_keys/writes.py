@@ -39,7 +39,7 @@ ENTRY_OVERHEAD_BYTES: Final = 64
 _NO_PROGRESS: Final[Mapping[int, int]] = {}
 
 
-class WriteStamp(NamedTuple):
+class VersionStamp(NamedTuple):
     """Timestamp, ID and version vector of one write to a replicated key."""
 
     ms: int
@@ -57,7 +57,7 @@ class WriteStamp(NamedTuple):
     def write_id(self) -> WriteId:
         return self.writer, self.sequence
 
-    def has_seen(self, other: WriteStamp) -> bool:
+    def has_seen(self, other: VersionStamp) -> bool:
         return self._has_seen_id(other.write_id) or (
             other.reissue_of is not None and self._has_seen_id(other.reissue_of)
         )
@@ -70,14 +70,14 @@ class WriteStamp(NamedTuple):
             writer == other_writer and sequence <= last_seen for other_writer, last_seen in self.seen_writes
         )
 
-    def with_concurrent_write(self, other: WriteStamp) -> WriteStamp:
+    def with_concurrent_write(self, other: VersionStamp) -> VersionStamp:
         """Returns a copy with the concurrent write `other` added to the version vector, so that a later write that
         replaces this one supersedes both."""
         return self._replace(
             seen_writes=_merge_write_ids(self.write_id, self.seen_writes, other.seen_writes, (other.write_id,))
         )
 
-    def as_inferred_deletion(self, seen: Mapping[int, int]) -> WriteStamp:
+    def as_inferred_deletion(self, seen: Mapping[int, int]) -> VersionStamp:
         """Returns the timestamp and version vector for a deletion that is inferred from this write being missing at a
         datacenter that had all writes up to `seen`.
 
@@ -91,9 +91,9 @@ class WriteStamp(NamedTuple):
         )
 
 
-def make_overwrite_stamp(previous: WriteStamp, now_ms: int, writer: int, sequence: int) -> WriteStamp:
+def next_version_stamp(previous: VersionStamp, now_ms: int, writer: int, sequence: int) -> VersionStamp:
     """Returns the timestamp and version vector for a write that overwrites the write described by `previous`."""
-    return WriteStamp(
+    return VersionStamp(
         max(now_ms, previous.ms + 1),
         writer,
         sequence,
@@ -101,23 +101,23 @@ def make_overwrite_stamp(previous: WriteStamp, now_ms: int, writer: int, sequenc
     )
 
 
-def make_packed_overwrite_stamp(previous: bytes, now_ms: int, writer: int, sequence: int) -> bytes:
+def next_encoded_version_stamp(previous: bytes, now_ms: int, writer: int, sequence: int) -> bytes:
     """Returns the encoded timestamp and version vector for a write that overwrites the one encoded in `previous`. Has a
     fast path for keys that only one cluster writes."""
     if len(previous) == _STAMP.size:
         ms, previous_writer, previous_sequence, _ = _STAMP.unpack(previous)
         if previous_writer == writer and previous_sequence <= sequence:
             return _STAMP.pack(max(now_ms, ms + 1), writer, sequence, False)
-    return make_overwrite_stamp(unpack_stamp(previous), now_ms, writer, sequence).pack()
+    return next_version_stamp(decode_version_stamp(previous), now_ms, writer, sequence).pack()
 
 
-def make_reissue_stamp(
-    original: WriteStamp, superseded: WriteStamp | None, ms: int, writer: int, sequence: int
-) -> WriteStamp:
+def reissued_version_stamp(
+    original: VersionStamp, superseded: VersionStamp | None, ms: int, writer: int, sequence: int
+) -> VersionStamp:
     """Returns the timestamp and version vector for a write that repeats `original` and causally follows
     `superseded`."""
     superseded_ids = () if superseded is None else (*superseded.seen_writes, superseded.write_id)
-    return WriteStamp(
+    return VersionStamp(
         ms,
         writer,
         sequence,
@@ -138,16 +138,16 @@ def _merge_write_ids(own_id: WriteId, *groups: Iterable[WriteId]) -> tuple[Write
     return tuple(latest.items())[-SEEN_WRITES_MAX:]
 
 
-def unpack_stamp(packed: bytes | memoryview) -> WriteStamp:
+def decode_version_stamp(packed: bytes | memoryview) -> VersionStamp:
     """Decodes the timestamp and version vector of a write. Raises struct.error or ValueError if they are malformed."""
     ms, writer, sequence, is_reissue = _STAMP.unpack_from(packed)
     write_ids: tuple[WriteId, ...] = tuple(_WRITE_ID.iter_unpack(packed[_STAMP.size :]))
     if len(write_ids) > SEEN_WRITES_MAX + is_reissue or len(write_ids) < is_reissue:
         raise ValueError("stamp lists too many seen writes, or lacks the ID of the write that it reissues")
-    return WriteStamp(ms, writer, sequence, write_ids[is_reissue:], write_ids[0] if is_reissue else None)
+    return VersionStamp(ms, writer, sequence, write_ids[is_reissue:], write_ids[0] if is_reissue else None)
 
 
-def replace_writer(stamp: WriteStamp, old: int, new: int) -> WriteStamp:
+def replace_writer_id(stamp: VersionStamp, old: int, new: int) -> VersionStamp:
     """Returns a write's version stamp with the cluster ID `old` replaced by `new` in its write ID and version
     vector."""
 
@@ -155,7 +155,7 @@ def replace_writer(stamp: WriteStamp, old: int, new: int) -> WriteStamp:
         return new if writer == old else writer, sequence
 
     reissue_of = None if stamp.reissue_of is None else map_write_id(*stamp.reissue_of)
-    return WriteStamp(
+    return VersionStamp(
         stamp.ms,
         *map_write_id(*stamp.write_id),
         tuple([map_write_id(*write_id) for write_id in stamp.seen_writes]),
@@ -163,7 +163,7 @@ def replace_writer(stamp: WriteStamp, old: int, new: int) -> WriteStamp:
     )
 
 
-def stamp_sort_key(stamp: WriteStamp, names: Mapping[int, str]) -> tuple[int, str, int, int]:
+def last_writer_wins_key(stamp: VersionStamp, names: Mapping[int, str]) -> tuple[int, str, int, int]:
     """Returns the sort key that decides between two concurrent writes: the greater key wins. Compares the time first,
     then the datacenter name."""
     return stamp.ms, names.get(stamp.writer, ""), stamp.writer, stamp.sequence
@@ -184,7 +184,7 @@ class ReplicatedKeyFrameKind(IntEnum):
 
 class ReplicatedKeyEntry(NamedTuple):
     key: bytes
-    stamp: WriteStamp
+    stamp: VersionStamp
     value: bytes | None
     """The value, or None if the write deletes the key."""
 
@@ -211,7 +211,7 @@ class DeferredTombstones:
             is_complete = self.is_complete  # read first: stamps may be added concurrently
             batch = self.stamps[offset : offset + batch_size]
             if len(batch) == batch_size or (batch and is_complete):
-                yield [ReplicatedKeyEntry(key, unpack_stamp(packed), None) for key, packed in batch]
+                yield [ReplicatedKeyEntry(key, decode_version_stamp(packed), None) for key, packed in batch]
                 offset += len(batch)
             elif is_complete:
                 return
@@ -295,7 +295,7 @@ def _decode_key_frame(data: memoryview) -> ReplicatedKeyFrame:
     while offset < len(data):
         is_deletion, key_bytes, stamp_bytes, value_bytes = _ENTRY_HEADER.unpack_from(data, offset)
         offset += _ENTRY_HEADER.size
-        stamp = unpack_stamp(_read_bytes(data, offset, stamp_bytes))
+        stamp = decode_version_stamp(_read_bytes(data, offset, stamp_bytes))
         key = _read_bytes(data, offset := offset + stamp_bytes, key_bytes)
         value = _read_bytes(data, offset := offset + key_bytes, value_bytes)
         offset += value_bytes

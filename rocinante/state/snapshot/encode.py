@@ -195,7 +195,7 @@ class FrozenState:
         if self._cluster_version is not FIRST_CLUSTER_VERSION:
             yield Tag.RULES, encode_cluster_version(self._cluster_version.number)
         if self._incarnation or self._imports:
-            yield Tag.LINKS, _encode_links(self._incarnation, self._imports)
+            yield Tag.LINKS, _encode_datacenter_links(self._incarnation, self._imports)
         if self._history != EpochHistory():
             yield Tag.HISTORY, encode_history(self._history)
         if self._cluster_version.causal_links:
@@ -247,7 +247,7 @@ class FrozenState:
             origin = table.origin.encode()
             yield Tag.TABLE, bytes((len(origin),)) + origin + bytes((len(table.stores),))
             for store in table.stores:
-                yield from self._encode_store_sections(store)
+                yield from self._encode_row_store_sections(store)
         for header, rows in self._sticks:
             yield Tag.STICK, header
             yield from self._encode_row_sections(rows)
@@ -272,7 +272,7 @@ class FrozenState:
         ordered = self._store.base_backend.sort_by_revision(locations, mask)
         return ordered, (lambda: None) if self._disk_store_info is None else self._store.pin(self._lock)
 
-    def _encode_store_sections(self, store: FrozenRowView) -> Iterator[_Section]:
+    def _encode_row_store_sections(self, store: FrozenRowView) -> Iterator[_Section]:
         free = len(store.free)
         yield Tag.STORE, STORE_LAYOUT.pack(store.key_bytes, store.slot_bytes, store.used, store.live, free)
         yield from self._encode_row_sections(store)
@@ -296,7 +296,7 @@ class FrozenState:
             yield Tag.FREE_ROWS, free[first : first + FREE_ROWS_PER_SECTION].astype(">u4").tobytes()
         for first in range(0, store.used, MARKS_PER_SECTION):
             with self._lock:
-                marks = store.read_marks(first, first + MARKS_PER_SECTION)
+                marks = store.read_stale_flags(first, first + MARKS_PER_SECTION)
             if marks.any():
                 yield Tag.MARKS, NUMBER_LAYOUT.pack(first) + np.packbits(marks).tobytes()
 
@@ -346,7 +346,7 @@ def _pack_versions(versions: Iterable[VersionPair]) -> Iterator[tuple[_Section, 
         yield (Tag.VERSIONS, b"".join(parts)), count
 
 
-def _encode_links(incarnation: int, imports: Mapping[str, LinkImportState]) -> bytes:
+def _encode_datacenter_links(incarnation: int, imports: Mapping[str, LinkImportState]) -> bytes:
     parts = [NUMBER_LAYOUT.pack(incarnation)]
     for origin, link in sorted(imports.items()):
         flags = link.paused | link.sweeping << 1

@@ -392,10 +392,10 @@ class _StateBuilder:
     def load_free_rows(self, payload: bytes) -> None:
         self._require_row_store().load_free_list(np.frombuffer(payload, ">u4").astype(np.uint32))
 
-    def load_marks(self, payload: bytes) -> None:
+    def load_stale_flags(self, payload: bytes) -> None:
         (first,) = encode.NUMBER_LAYOUT.unpack_from(payload)
         marks = np.unpackbits(np.frombuffer(payload, np.uint8, offset=encode.NUMBER_LAYOUT.size))
-        self._require_row_store().load_marks(first, marks.astype(np.bool_))
+        self._require_row_store().load_stale_flags(first, marks.astype(np.bool_))
 
     def _require_row_store(self) -> RowStore:
         if self._store is None:

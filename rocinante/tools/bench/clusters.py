@@ -38,7 +38,7 @@ from rocinante.tools.bench.constants import (
     BENCH_TABLE_MAX,
 )
 from rocinante.tools.bench.stats import NodeRestClient
-from rocinante.tools.bench.worker_pool import ChildProcessOwner, wait_until
+from rocinante.tools.bench.worker_pool import ChildProcessContext, wait_until
 from rocinante.tools.dev.layout import ADDRESS, NodeLayout, next_free_port, write_config
 from rocinante.tools.dev.process import ChildProcess
 
@@ -56,7 +56,7 @@ def allocate_port() -> int:
     return next_free_port(random.Random().choice(_PORT_RANGE), _allocated_ports)
 
 
-class LocalCluster(ChildProcessOwner):
+class LocalCluster(ChildProcessContext):
     """A cluster of child processes on this host, used as a context manager.
 
     Starting it raises `Unavailable`, with the last line of the node's log, if a node fails to start."""
@@ -126,11 +126,11 @@ class LocalCluster(ChildProcessOwner):
     def _wait_for_node(self, name: str, condition: Callable[[], bool], description: str) -> None:
         """Polls until `condition` is true. Raises `Unavailable` immediately if the named node exits."""
 
-        def check_condition() -> bool:
+        def check_node_condition() -> bool:
             check_alive(self._children[name])
             return condition()
 
-        wait_until(check_condition, f"{name} is {description}")
+        wait_until(check_node_condition, f"{name} is {description}")
 
     def status(self, name: str) -> dict[str, Any]:
         """Returns the node's `/v1/status` response, or an empty dict if the node does not respond."""
@@ -165,7 +165,7 @@ class LocalCluster(ChildProcessOwner):
         wait_until(is_link_live, lambda: f"{description}: {links}", timeout_s=BENCH_FILL_TIMEOUT_S)
 
 
-class ServiceProcess(ChildProcessOwner):
+class ServiceProcess(ChildProcessContext):
     """A child process that runs a network service for a benchmark. By default, it is considered ready once its port
     accepts connections.
 

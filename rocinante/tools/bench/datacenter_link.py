@@ -45,7 +45,7 @@ TransferResult = dict[str, float]
 """JSON result of a transfer to the remote datacenter: number of flows, duration and rate."""
 
 
-def _build_transfer_result(flows: int, seconds: float) -> TransferResult:
+def _build_throughput_result(flows: int, seconds: float) -> TransferResult:
     return {"flows": flows, "seconds": round(seconds, 3), "per_second": round(flows / seconds, 1)}
 
 
@@ -63,7 +63,7 @@ class _LinkBenchmark:
 
         def is_replicated() -> bool:
             try:
-                self._bench.client.flows.put(self._next_marker_record(), until=f"applied:{REMOTE_DC}")
+                self._bench.client.flows.put(self._next_probe_record(), until=f"applied:{REMOTE_DC}")
             except NotApplied as error:
                 last_error[:] = [error.message]
                 return False
@@ -87,7 +87,7 @@ class _LinkBenchmark:
                 f"{REMOTE_DC} reports that it has caught up, but has {remote_flows} of {source_flows} flows"
             )
 
-    def _next_marker_record(self) -> FlowRecord:
+    def _next_probe_record(self) -> FlowRecord:
         """Returns a probe record for one of a small set of flows outside the zone used by the benchmark load. It
         carries no write timestamp."""
         self._marker_count += 1
@@ -103,7 +103,7 @@ class _LinkBenchmark:
         elapsed_s, records = time.monotonic() - min(written.due_s), written.begun * plan.batch
         self.check_flow_counts()
         self._bench.flow_counts[plan.kind] = max(records, self._bench.flow_counts.get(plan.kind, 0))
-        return _build_transfer_result(records, elapsed_s)
+        return _build_throughput_result(records, elapsed_s)
 
     def measure_write_latency(self, until: str) -> LatencySummary:
         """Measures the latency of sequential single-record writes. `until` specifies how far each write must be
@@ -112,7 +112,7 @@ class _LinkBenchmark:
         for number in range(LATENCY_WARM_UP_WRITES + LATENCY_SAMPLES):
             self._bench.progress(f'until="{until}"', number, LATENCY_WARM_UP_WRITES + LATENCY_SAMPLES)
             started_s = time.monotonic()
-            self._bench.client.flows.put(self._next_marker_record(), until=until)
+            self._bench.client.flows.put(self._next_probe_record(), until=until)
             latencies_s.append(time.monotonic() - started_s)
         return summarize_latency(latencies_s[LATENCY_WARM_UP_WRITES:])
 
@@ -137,7 +137,7 @@ class _LinkBenchmark:
         self._remote.client.control_link(SOURCE_DC, "pause")
         self._bench.write_all_records(plan, activity)
         self._bench.wait_until_idle(activity)
-        return _build_transfer_result(plan.table, self.time_link_action("resume", f"{REMOTE_DC} is catching up"))
+        return _build_throughput_result(plan.table, self.time_link_action("resume", f"{REMOTE_DC} is catching up"))
 
     def time_link_action(self, action: str, activity: str) -> float:
         """Applies `action`, a link control command, to the replication link and returns the seconds until the remote
@@ -197,7 +197,7 @@ def _run_measurements(
     per_second, lag = link.measure_lag(lag_plan, seconds)
     catch_up = link.measure_catch_up(replace(throughput_plan, records=flows, updates=True, table=flows))
     link.check_flow_counts()
-    full_sync = _build_transfer_result(flows, link.time_link_action("resync", f"full sync of {flows:,} flows"))
+    full_sync = _build_throughput_result(flows, link.time_link_action("resync", f"full sync of {flows:,} flows"))
     link.check_flow_counts()
     results = {
         "flows": flows,

@@ -95,8 +95,8 @@ def run_writer(endpoints: tuple[str, ...], plan: FlowLoadPlan, control: WorkerJo
             for batch_number in control.iter_until_stopped(itertools.count()):
                 control.stopping.wait(max(0.0, due_s - time.monotonic()))
                 first, stamp = (
-                    batch_number % plan.batches_per_round * plan.batch,
-                    batch_number // plan.batches_per_round + 1,
+                    batch_number % plan.batches_per_table_pass * plan.batch,
+                    batch_number // plan.batches_per_table_pass + 1,
                 )
                 flows = slice(first, first + plan.batch)
                 writer.submit(supply.take_batch(batch_number, stamp)).add_done_callback(
@@ -143,7 +143,7 @@ def run_duplicate_checker(
             with client.flows.watch(from_index=result.reached_index, batches=True) as changes:
                 close_when_caught_up(control, changes)
                 try:
-                    count_changes(changes, generator, last_stamps, result)
+                    count_watch_events(changes, generator, last_stamps, result)
                 except OutOfRange:
                     # A node that has not yet applied what was read from another node also rejects the index. The index
                     # is really unavailable only if it is rejected for a long time.
@@ -161,7 +161,7 @@ def run_duplicate_checker(
                 return result
 
 
-def count_changes(
+def count_watch_events(
     changes: Iterable[FlowChange],
     generator: BatchGenerator,
     last_stamps: NDArray[np.int64],

@@ -91,7 +91,7 @@ class FlowLoadPlan:
         return BatchGenerator(self.kind, self.batch, encoding=self.encoding, **times)
 
     @property
-    def batches_per_round(self) -> int:
+    def batches_per_table_pass(self) -> int:
         return -(-self.table // self.batch)
 
     def create_batch_supply(self, *, request: bool = True) -> PrebuiltBatchSupply:
@@ -100,12 +100,12 @@ class FlowLoadPlan:
         For updates, the last batch of a round wraps around to the first flows, and the batches repeat after
         `UPDATE_ROUNDS` rounds."""
         generator = self.create_batch_generator()
-        period = UPDATE_ROUNDS * self.batches_per_round if self.updates else None
+        period = UPDATE_ROUNDS * self.batches_per_table_pass if self.updates else None
 
         def build_batch(number: int) -> BatchTemplate:
             if period is None:
                 return generator.build_template(self.first + number * self.batch, request=request)
-            round_number, position = divmod(number % period, self.batches_per_round)
+            round_number, position = divmod(number % period, self.batches_per_table_pass)
             return generator.build_template(
                 round_number * self.table + position * self.batch, self.table, request=request
             )

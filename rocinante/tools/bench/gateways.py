@@ -89,7 +89,7 @@ class AgentGatewayPair:
         """Returns the PID of the process that publishes the gateway's connections."""
         return gateway.agent_pid
 
-    def count_replicated(self, gateway: LabGateway) -> int:
+    def count_replicated_flows(self, gateway: LabGateway) -> int:
         """Returns how many of the other gateway's connections are cached on `gateway`."""
         return int(send_control_request(gateway.control_socket, "GET", "/status", BENCH_FILL_TIMEOUT_S)[1]["others"])
 
@@ -129,7 +129,7 @@ class ConntrackdGatewayPair:
     def publisher_pid(self, gateway: LabGateway) -> int:
         return self._pids[gateway.name]
 
-    def count_replicated(self, gateway: LabGateway) -> int:
+    def count_replicated_flows(self, gateway: LabGateway) -> int:
         text = gateway.host.run("conntrackd", "-C", str(self._config_path(gateway)), "-s")
         match = re.search(r"cache external:\s+current active connections:\s+(\d+)", text)
         return int(match[1]) if match else 0
@@ -219,7 +219,7 @@ def _measure_burst(system: AgentGatewayPair | ConntrackdGatewayPair, flows: int)
     # Conntrackd may drop connections.
     while replicated < flows and time.monotonic() < last_arrival_s + ARRIVAL_TIMEOUT_S:
         time.sleep(BENCH_POLL_S)
-        if (current := system.count_replicated(target)) != replicated:
+        if (current := system.count_replicated_flows(target)) != replicated:
             replicated, last_arrival_s = current, time.monotonic()
     cpu_s = sum(publisher.cpu_times()[:2]) - cpu_before_s
     load.communicate()

@@ -113,11 +113,13 @@ async def run_clients(plan: KvLoadPlan, number: int, control: WorkerJobControl) 
         parse = rpc_pb2.RangeResponse.FromString
         return len((await channel.unary_call(RANGE_METHOD, request.SerializeToString(), parse, plan.timeout)).kvs) == 1
 
-    async def get_or_put(channel: LoadChannel, number: int, due_s: float) -> bool:
+    async def send_random_get_or_put(channel: LoadChannel, number: int, due_s: float) -> bool:
         send_call = send_get if rng.random() < plan.get_percent / 100 else send_put
         return await send_call(channel, number, due_s)
 
-    send_call = {KvOperation.PUT: send_put, KvOperation.GET: send_get, KvOperation.MIXED: get_or_put}[plan.operation]
+    send_call = {KvOperation.PUT: send_put, KvOperation.GET: send_get, KvOperation.MIXED: send_random_get_or_put}[
+        plan.operation
+    ]
     control.wait_for_start()
     await run_closed_loop(CallStats(), send_call, iter_call_numbers(plan.warm_up), channels, clients)
     max_calls = split_evenly(plan.count or constants.BENCH_CALLS_MAX, number, plan.processes)

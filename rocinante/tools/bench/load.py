@@ -73,7 +73,7 @@ SendCall = Callable[[ChannelT, int, float], Coroutine[Any, Any, bool]]
 the response is correct. May raise `CallFailed`."""
 
 
-def _new_time_array() -> array[float]:
+def _new_float_array() -> array[float]:
     return array("d")
 
 
@@ -81,13 +81,13 @@ def _new_time_array() -> array[float]:
 class CallStats:
     """Timing and error statistics for the calls of one load process, or of several concurrent ones."""
 
-    due_s: array[float] = field(default_factory=_new_time_array)
+    due_s: array[float] = field(default_factory=_new_float_array)
     """Scheduled time of each successful call (in a closed loop, its send time)."""
-    ended_s: array[float] = field(default_factory=_new_time_array)
+    ended_s: array[float] = field(default_factory=_new_float_array)
     """Completion time of each successful call."""
-    given_up_s: array[float] = field(default_factory=_new_time_array)
+    given_up_s: array[float] = field(default_factory=_new_float_array)
     """Scheduled time of each call that timed out, or that was due but never sent."""
-    waited_s: array[float] = field(default_factory=_new_time_array)
+    waited_s: array[float] = field(default_factory=_new_float_array)
     """Time that each call in `given_up_s` had waited when it was abandoned."""
     errors: Counter[str] = field(default_factory=Counter)
     """Number of failed calls by gRPC status."""
@@ -151,7 +151,7 @@ async def run_closed_loop(
             if not succeeded:
                 await asyncio.sleep(BENCH_ERROR_PAUSE_S)
 
-    with _record_duration(calls):
+    with _record_wall_and_cpu_time(calls):
         await asyncio.gather(*(run_client(channels[number % len(channels)]) for number in range(clients)))
 
 
@@ -167,7 +167,7 @@ async def run_open_loop(
     """Sends one call per sequence number every `interval_s`, using the channels round-robin. The first call is due
     after `initial_delay_s`."""
     due_s, in_flight = time.monotonic() + initial_delay_s, set[asyncio.Task[bool]]()
-    with _record_duration(calls):
+    with _record_wall_and_cpu_time(calls):
         for position, number in enumerate(numbers):
             if (pause_s := due_s - time.monotonic()) > 0:
                 await asyncio.sleep(pause_s)
@@ -187,7 +187,7 @@ async def run_open_loop(
 
 
 @contextmanager
-def _record_duration(calls: CallStats) -> Iterator[None]:
+def _record_wall_and_cpu_time(calls: CallStats) -> Iterator[None]:
     started_s, cpu_start_s = time.monotonic(), time.process_time()
     try:
         yield

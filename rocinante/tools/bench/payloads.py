@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from rocinante.errors import InvalidArgument
 from rocinante.flows import packed
 from rocinante.flows.batch import HEADER_BYTES as HEADER_BYTES  # re-exported for callers that split batches
-from rocinante.flows.columnar import column_base_offset, is_packed
+from rocinante.flows.columnar import column_base_offset, is_columnar
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, WRITER_PACK_RECORDS_MIN
 from rocinante.pb.v1 import flow_pb2
@@ -70,7 +70,7 @@ class BatchTemplate:
     def __len__(self) -> int:
         return len(self.content)
 
-    def with_stamp(self, stamp: int) -> bytes:
+    def with_write_marker(self, stamp: int) -> bytes:
         mark = stamp.to_bytes(_MARK_BYTES, "big")
         if self.stride:
             _view_mark_fields(self.content, self.offset, self.stride)[:] = np.frombuffer(mark, np.uint8)
@@ -113,12 +113,12 @@ class BatchGenerator:
     def build_batch(self, first: int, stamp: int, wrap_at: int = BENCH_FLOWS_MAX) -> bytes:
         """Returns a batch of consecutive flows in the plain (unpacked) encoding, starting at flow number `first`. Flow
         numbers wrap around to 0 at `wrap_at`."""
-        return self._build_plain_template(first, wrap_at).with_stamp(stamp)
+        return self._build_plain_template(first, wrap_at).with_write_marker(stamp)
 
     def build_request(self, first: int, stamp: int, wrap_at: int = BENCH_FLOWS_MAX) -> bytes:
         """Returns an encoded PutFlowsRequest for consecutive flows, starting at flow number `first`. Each record
         carries a marker value that identifies the write."""
-        return self.build_template(first, wrap_at).with_stamp(stamp)
+        return self.build_template(first, wrap_at).with_write_marker(stamp)
 
     def build_template(self, first: int, wrap_at: int = BENCH_FLOWS_MAX, *, request: bool = True) -> BatchTemplate:
         """Returns a pre-encoded write request for consecutive flows, starting at flow number `first`, with the write
@@ -126,7 +126,7 @@ class BatchGenerator:
         template = self._build_plain_template(first, wrap_at)
         if self.encoding is BatchEncoding.PACKED and self.records >= WRITER_PACK_RECORDS_MIN:
             packed_batch = packed(memoryview(template.content))
-            if is_packed(packed_batch):
+            if is_columnar(packed_batch):
                 template = BatchTemplate(bytearray(packed_batch), column_base_offset(packed_batch, "mark"), 0)
         if not request:
             return template
@@ -147,7 +147,7 @@ class BatchGenerator:
     def _build_plain_template(self, first: int, wrap_at: int) -> BatchTemplate:
         write_numbers = np.arange(first, first + self.records, dtype=np.int64)
         numbers, traffic = write_numbers % wrap_at if first + self.records > wrap_at else write_numbers, self._traffic
-        records = traffic.copy_samples(traffic.sample_rows(numbers, write_numbers))
+        records = traffic.copy_template_records(traffic.select_template_rows(numbers, write_numbers))
         records["key"] = traffic.flow_keys(numbers, self._zone)
         for name, latest_ms in (("updated", self._updated_ms), ("deadline", self._deadline_ms)):
             records[name] = np.maximum(records[name].astype(np.int64) + latest_ms - AGE_MS_MAX, 0)
@@ -191,7 +191,7 @@ class PrebuiltBatchSupply:
         if template is None:
             self.unprepared_batches += 1
             template = self._build(number)
-        return template.with_stamp(stamp)
+        return template.with_write_marker(stamp)
 
 
 @cache

@@ -84,10 +84,10 @@ async def send_decision_load(port: int, seconds: float, control: WorkerJobContro
         requests.append(request.SerializeToString())
     channels = await open_channels([f"{ADDRESS}:{port}"], _RESPONSE_TIMEOUT_S)
 
-    async def request_decision(channel: LoadChannel, number: int, _due_s: float) -> bool:
+    async def send_rate_limit_check(channel: LoadChannel, number: int, _due_s: float) -> bool:
         return bool(await channel.unary_call(RATE_LIMIT_METHOD, requests[number % _USERS], bytes, _RESPONSE_TIMEOUT_S))
 
     control.wait_for_start()
-    await run_closed_loop(calls, request_decision, iter_call_numbers(seconds), channels, _IN_FLIGHT)
+    await run_closed_loop(calls, send_rate_limit_check, iter_call_numbers(seconds), channels, _IN_FLIGHT)
     channels[0].close()
     return calls

@@ -88,7 +88,7 @@ class NodeMetricsSample:
         """The node's CPU usage as a fraction of one core."""
         return self.values.get("cpu_s", 0.0) / (self.sampled_s - self.since_s)
 
-    def per_million(self, records: int) -> dict[str, float]:
+    def cost_per_million_records(self, records: int) -> dict[str, float]:
         """Returns the node's CPU, disk and network usage per million records."""
         if not records:
             return {}
@@ -202,7 +202,7 @@ class MeasuredInterval:
         return [
             {
                 "name": node.name,
-                "per_million": node.per_million(count_records(node.since_s, node.sampled_s)),
+                "per_million": node.cost_per_million_records(count_records(node.since_s, node.sampled_s)),
                 **{name: int(node.values[name]) for name in _GAUGES.values() if name in node.values},
                 **{name: int(node.values.get(name, 0)) for name in ("elections", "snapshots")},
             }

@@ -19,7 +19,7 @@ from rocinante.tools.bench.constants import BENCH_FILL_TIMEOUT_S
 from rocinante.tools.bench.harness import BenchContext, require_program
 from rocinante.tools.bench.options import BenchOption
 from rocinante.tools.bench.stats import BenchReport, Columns, LatencySummary, summarize_latency
-from rocinante.tools.bench.worker_pool import ChildProcessOwner, wait_until
+from rocinante.tools.bench.worker_pool import ChildProcessContext, wait_until
 from rocinante.tools.dev.layout import ADDRESS
 
 TABLE: Final = "bench"
@@ -107,7 +107,7 @@ def _entry_address(number: int) -> str:
     return f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}"
 
 
-class HaproxyPair(ChildProcessOwner):
+class HaproxyPair(ChildProcessContext):
     """Two HAProxy processes, `source` and `target`, that replicate a stick table.
 
     With a `cluster`, each has its own agent, as on separate hosts. Without one, they use HAProxy's native peers

@@ -104,9 +104,9 @@ def _build_report(stages: Sequence[dict[str, Any]]) -> BenchReport:
             "max ms": "{latency[max_ms]:.1f}",
             "errors": lambda stage: format_errors(stage["errors"]),
             "B/record": lambda stage: f"{stage['client']['sent_bytes_per_million'] / 1e6:.1f}",
-            "CPU s/M": _make_cost_formatter("cpu_s", 1.0, 2),
-            "disk MB/M": _make_cost_formatter("disk_bytes"),
-            "wire MB/M": _make_cost_formatter("sent_bytes"),
+            "CPU s/M": _make_resource_cost_formatter("cpu_s", 1.0, 2),
+            "disk MB/M": _make_resource_cost_formatter("disk_bytes"),
+            "wire MB/M": _make_resource_cost_formatter("sent_bytes"),
             "MB": lambda stage: " ".join(
                 f"{node.get('memory_bytes', 0) / 1e6:.0f}" for node in _nodes_leader_first(stage)
             ),
@@ -128,14 +128,14 @@ def _nodes_leader_first(stage: dict[str, Any]) -> list[dict[str, Any]]:
     return sorted(stage["nodes"], key=lambda node: bool(node["name"] != stage["leader"]))
 
 
-def _make_cost_formatter(name: str, unit: float = 1e6, digits: int = 0) -> Callable[[dict[str, Any]], str]:
+def _make_resource_cost_formatter(name: str, unit: float = 1e6, digits: int = 0) -> Callable[[dict[str, Any]], str]:
     """Returns a column formatter that lists each node's cost per million records for the metric `name`."""
 
-    def format_costs(stage: dict[str, Any]) -> str:
+    def format_node_resource_costs(stage: dict[str, Any]) -> str:
         values = [node["per_million"].get(name) for node in _nodes_leader_first(stage)]
         return " ".join("-" if value is None else f"{value / unit:.{digits}f}" for value in values)
 
-    return format_costs
+    return format_node_resource_costs
 
 
 def check_plot_path(path: Path) -> None:

@@ -77,7 +77,8 @@ class TrafficModel:
     def __init__(self, key_bytes: int, *, with_backend_names: bool = False) -> None:
         is_ipv4 = key_bytes == KEY_V4_BYTES
         samples = [
-            _generate_sample(row, is_ipv4=is_ipv4, with_backend_names=with_backend_names) for row in range(SAMPLE_COUNT)
+            _generate_template_record(row, is_ipv4=is_ipv4, with_backend_names=with_backend_names)
+            for row in range(SAMPLE_COUNT)
         ]
         self._keys = np.frombuffer(b"".join(sample.key for sample in samples), KEY_DTYPES[key_bytes])
         self._client_addresses = np.array(
@@ -95,13 +96,13 @@ class TrafficModel:
         self.records = np.frombuffer(bytes(batch), [*fields, ("rest", f"V{remaining_bytes}")], offset=HEADER_BYTES)
         """The encoded sample records. Their times are relative: the latest update is `AGE_MS_MAX` after the epoch."""
 
-    def copy_samples(self, rows: Array) -> Array:
+    def copy_template_records(self, rows: Array) -> Array:
         """Returns copies of the pregenerated template flow records at the indexes `rows`."""
         copied = self.records.view(f"V{self.records.itemsize}")[rows]  # copy entire records rather than field by field
         records: Array = copied.view(self.records.dtype)
         return records
 
-    def sample_rows(self, numbers: Array, write_numbers: Array) -> Array:
+    def select_template_rows(self, numbers: Array, write_numbers: Array) -> Array:
         """Returns the index of the pregenerated template record to use for each flow write. Successive writes of a flow
         use different templates with the same destination service."""
         rows: Array = numbers & SERVICE_SLOTS - 1 | write_numbers & SAMPLE_COUNT - SERVICE_SLOTS
@@ -142,7 +143,7 @@ class TrafficModel:
         return numbers
 
 
-def _generate_sample(row: int, *, is_ipv4: bool, with_backend_names: bool) -> FlowRecord:
+def _generate_template_record(row: int, *, is_ipv4: bool, with_backend_names: bool) -> FlowRecord:
     """Generates the template flow record at index `row`, as a load balancer would report it. Templates whose indexes
     are equal modulo `SERVICE_SLOTS` share a destination service."""
     slot_rng, rng = Random(row % SERVICE_SLOTS), Random(SEED + row)

@@ -34,7 +34,7 @@ PROGRESS_INTERVAL_S: Final = 0.1
 _FORKSERVER_JOBS_MIN: Final = 16
 
 
-class ChildProcessOwner(ABC):
+class ChildProcessContext(ABC):
     """Base class for context managers that start child processes on entry and stop them on exit.
 
     `close` must stop all processes that have started so far. It is always called, even if startup fails partway."""
@@ -142,7 +142,7 @@ class _WorkerProcess:
     result: Any = None
 
 
-class WorkerPool(ChildProcessOwner):
+class WorkerPool(ChildProcessContext):
     """Runs benchmark jobs in one process each. Entering the context starts the processes and waits until all are ready.
     Leaving it terminates them.
 

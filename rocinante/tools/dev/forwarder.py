@@ -59,20 +59,20 @@ class DatacenterLinkProxy:
             sockets = [cleanup.enter_context(socket.create_server((ADDRESS, route.port))) for route in self._routes]
             cleanup.pop_all()
         self._thread.start()
-        self._run_on_loop(self._listen(sockets))
+        self._run_on_event_loop(self._listen(sockets))
 
     def set_partitioned(self, datacenters: Iterable[str]) -> None:
         """Partitions the given datacenters from all others, and reconnects every datacenter that is not listed."""
-        self._run_on_loop(self._apply_partition(frozenset(datacenters)))
+        self._run_on_event_loop(self._apply_partition(frozenset(datacenters)))
 
     def close(self) -> None:
         if self._thread.is_alive():
-            self._run_on_loop(self._shut_down())
+            self._run_on_event_loop(self._shut_down())
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join(_LOOP_CALL_TIMEOUT_S)
             self._loop.close()
 
-    def _run_on_loop(self, coroutine: Coroutine[object, object, None]) -> None:
+    def _run_on_event_loop(self, coroutine: Coroutine[object, object, None]) -> None:
         asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(_LOOP_CALL_TIMEOUT_S)
 
     # The methods below run on the event loop.

@@ -114,7 +114,7 @@ class DevLauncher:
         with layout.lock_directory(self._options.directory):
             if self._options.fresh:
                 layout.wipe_directory(self._options.directory)
-            layouts = self._prepare_layout()
+            layouts = self._prepare_cluster_layout()
             with self._handle_quit_signals():
                 try:
                     self._view.start()
@@ -130,7 +130,7 @@ class DevLauncher:
                     self._shut_down()
         return EXIT_OK
 
-    def _prepare_layout(self) -> list[NodeLayout]:
+    def _prepare_cluster_layout(self) -> list[NodeLayout]:
         options = self._options
         layouts, routes = layout.plan_layout(
             options.directory, options.datacenters, options.nodes, options.storage, options.base_port
@@ -166,11 +166,11 @@ class DevLauncher:
                     f"{prefix}to use this cluster from another terminal: export ROCINANTE_CLUSTER={endpoints}"
                 )
         if self._options.sniff:
-            self._start_sniffer(
+            self._start_packet_sniffer(
                 [node_layout for node_layout in layouts if node_layout.datacenter == self._datacenters[0]]
             )
 
-    def _start_sniffer(self, layouts: Sequence[NodeLayout]) -> None:
+    def _start_packet_sniffer(self, layouts: Sequence[NodeLayout]) -> None:
         names = capture_interfaces()
         endpoints = ",".join(node_layout.endpoint for node_layout in layouts)
         if not can_capture_packets():
@@ -194,14 +194,14 @@ class DevLauncher:
 
     def _run_main_loop(self, commands: CommandInput) -> None:
         while not self._quit_requests:
-            self._report_dead_children()
+            self._report_crashed_processes()
             while not self._messages.empty():
                 self._view.show_message(self._messages.get())
             self._view.show_status(self._build_node_rows(), commands.typed, self._build_link_rows())
             for line in commands.read(REFRESH_INTERVAL_S):
                 self._execute_command(line)
 
-    def _report_dead_children(self) -> None:
+    def _report_crashed_processes(self) -> None:
         for child in self._child_processes():
             if child.poll():
                 self._view.show_message(f"{child.name} died: {child.describe_exit()}: {child.last_log_line()}")

@@ -213,14 +213,14 @@ def load_existing_nodes(directory: Path, datacenter: str = "", first: int = 1) -
             controller.port,
             controller.rest,
             directory,
-            _non_default_node_name(number, controller.name),
+            _custom_node_name_or_empty(number, controller.name),
             datacenter,
         )
         for number, controller in enumerate(config.controllers, first)
     ]
 
 
-def _non_default_node_name(number: int, name: str) -> str:
+def _custom_node_name_or_empty(number: int, name: str) -> str:
     return "" if name == f"node{number}" else name
 
 

@@ -11,7 +11,7 @@ from typing import Final
 import pytest
 import yaml
 
-from rocinante.config import AuditTarget, AuthOptions, LinkOptions, load_config
+from rocinante.config import AuditTarget, AuthOptions, DatacenterLinkOptions, load_config
 from tests.e2e.ansible.commands import BIN, COLLECTION, INTERPRETER_OPTION, load_yaml, render_configs, run_ansible
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1200)]
@@ -29,7 +29,10 @@ def test_hub_settings_route_spokes_through_hub(tmp_path: Path) -> None:
     result = render_configs(tmp_path, "--extra-vars", json.dumps(settings))
     assert result.returncode == 0, result.stdout + result.stderr
     link_options = {host: load_config(tmp_path / f"{host}.yaml")[0].links for host in ("dc1a", "dc2a")}
-    assert link_options == {"dc1a": LinkOptions(hold_seconds=300), "dc2a": LinkOptions(hold_seconds=300, via="dc1")}
+    assert link_options == {
+        "dc1a": DatacenterLinkOptions(hold_seconds=300),
+        "dc2a": DatacenterLinkOptions(hold_seconds=300, via="dc1"),
+    }
 
 
 def test_access_policy_change_needs_no_restart(tmp_path: Path) -> None:

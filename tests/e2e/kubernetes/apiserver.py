@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from rocinante.tools.bench.clusters import check_alive, kill_processes
-from rocinante.tools.bench.worker_pool import ChildProcessOwner, wait_until
+from rocinante.tools.bench.worker_pool import ChildProcessContext, wait_until
 from rocinante.tools.dev.process import ChildProcess
 from tests.support.ports import HOST, free_port
 
@@ -32,7 +32,7 @@ LatencyBuckets = dict[str, Counter[float]]
 """Cumulative Prometheus histogram of store request latency, by operation and upper bound in seconds."""
 
 
-class ApiServer(ChildProcessOwner):
+class ApiServer(ChildProcessContext):
     """A kube-apiserver process and its HTTPS client. Thread-safe: each thread uses its own connection."""
 
     def __init__(self, program: Path, directory: Path, endpoints: Sequence[str]) -> None:

@@ -16,7 +16,7 @@ import psutil
 import yaml
 
 from rocinante.tools.bench.clusters import check_alive, kill_processes
-from rocinante.tools.bench.worker_pool import ChildProcessOwner, wait_until
+from rocinante.tools.bench.worker_pool import ChildProcessContext, wait_until
 from rocinante.tools.dev.process import ChildProcess
 from tests.benchmarks.systems import RocinanteCluster
 from tests.e2e.containers.network import GATEWAY, SUBNET_PREFIX, delete_namespace, run_command
@@ -32,7 +32,7 @@ _SERVICE_SUBNET_PREFIX: Final = "10.96"
 _DNS_ADDRESS: Final = f"{_SERVICE_SUBNET_PREFIX}.0.10"
 
 
-class KubernetesCluster(ChildProcessOwner):
+class KubernetesCluster(ChildProcessContext):
     def __init__(self, programs: Path, directory: Path, hub: str) -> None:
         self.programs, self.directory = programs.resolve(), directory
         self._hub = hub

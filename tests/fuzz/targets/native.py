@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from rocinante import native
 from rocinante.flows import FlowError, check_records, validate_batch
-from rocinante.flows.columnar import parse_packed
+from rocinante.flows.columnar import parse_columnar_batch
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.state.command import CommandKind, encode_framed_command
 from tests.fuzz.samples import packed_batches, sample_batches
@@ -34,7 +34,7 @@ def fuzz_batch(data: bytes) -> None:
     """Checks that the C extension and the Python fallback return the same result or the same error for a batch."""
 
     def parse_batch() -> object:
-        columns = parse_packed(data, **_BATCH_LIMITS)
+        columns = parse_columnar_batch(data, **_BATCH_LIMITS)
         if columns is None:
             info = validate_batch(data, **_BATCH_LIMITS)
             check_records(data, info, backend_name_bytes_max=255, application_data_bytes_max=1024)

@@ -13,8 +13,8 @@ from typing import Any, Final
 from rocinante.errors import StorageError
 from rocinante.raft.membership import decode_change, decode_config, encode_change
 from rocinante.raft.types import (
-    ChangeKind,
     ConfigChange,
+    ConfigChangeKind,
     ConfigTransition,
     EntryKind,
     HardState,
@@ -133,9 +133,9 @@ def frame_seeds() -> list[bytes]:
 
 def change_seeds() -> list[bytes]:
     context = encode_members([ClusterMember(0, "node4", "127.0.0.1", 35004, 8004)])
-    add = ConfigChange((SingleConfigChange(ChangeKind.ADD_LEARNER, 7),), context=context)
+    add = ConfigChange((SingleConfigChange(ConfigChangeKind.ADD_LEARNER, 7),), context=context)
     swap = ConfigChange(
-        (SingleConfigChange(ChangeKind.ADD_VOTER, 9), SingleConfigChange(ChangeKind.REMOVE, 1)),
+        (SingleConfigChange(ConfigChangeKind.ADD_VOTER, 9), SingleConfigChange(ConfigChangeKind.REMOVE, 1)),
         ConfigTransition.JOINT_IMPLICIT,
     )
     return [

@@ -6,7 +6,7 @@ from typing import Final
 
 from rocinante.net.tokens import TokenSet
 from rocinante.server.auth.permissions import parse_permission
-from rocinante.server.auth.policy import CallerEntry, hash_token
+from rocinante.server.auth.policy import AccessFileEntry, hash_token
 from rocinante.server.auth.policy_store import PolicyStore
 from tests.support.policy_stores import OLD_TOKEN
 
@@ -35,7 +35,7 @@ UNKNOWN_CALLERS: Final = {"nobody": "", "unknown": "nobody-has-this-token"}
 
 def make_policy_store() -> PolicyStore:
     callers = [
-        CallerEntry(
+        AccessFileEntry(
             name,
             (hash_token(TOKENS[name]),),
             (f"{name.replace(' ', '-')}.example",),

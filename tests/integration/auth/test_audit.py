@@ -128,7 +128,7 @@ def test_etcd_gateway_write_is_audited(
     policy_store: PolicyStore, tmp_path: Path, node: LocalNode, serve: Callable[..., GrpcServer]
 ) -> None:
     server = RestServer(node, host="127.0.0.1", port=0, threads=8, policy_store=policy_store)
-    server.set_grpc_methods(serve(node, policy_store=policy_store).methods)
+    server.set_grpc_methods(serve(node, policy_store=policy_store).local_client)
     server.start()
     body = {"key": base64.b64encode(b"/a/k").decode(), "value": base64.b64encode(SECRET).decode()}
     url, headers = f"http://127.0.0.1:{server.port}/v3/kv/put", bearer_header(TOKENS["writes /a/"])

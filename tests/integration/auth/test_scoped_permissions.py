@@ -21,7 +21,7 @@ from rocinante.pb.v1 import flow_pb2, link_pb2, monitoring_pb2
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
 from rocinante.server.auth.permissions import parse_permission
-from rocinante.server.auth.policy import CallerEntry, hash_token
+from rocinante.server.auth.policy import AccessFileEntry, hash_token
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.monitoring.anomalies import BackendSurge
 from tests.integration.auth.principals import ADMIN, TOKENS, make_policy_store
@@ -248,7 +248,8 @@ def test_rest_enforces_prefix_and_zone_scopes(http: Callable[..., httpx.Response
 def test_stream_closes_when_permission_expires(node: LocalNode, serve: Callable[..., GrpcServer]) -> None:
     token, permissions = TOKENS["reads keys"], (parse_permission("keys: read"),)
     policy_store = PolicyStore(
-        TokenSet(anonymous=False), [CallerEntry("a", (hash_token(token),), (), permissions, time.time() + 1.5, "now")]
+        TokenSet(anonymous=False),
+        [AccessFileEntry("a", (hash_token(token),), (), permissions, time.time() + 1.5, "now")],
     )
     wire = RawGrpcClient(f"127.0.0.1:{serve(node, policy_store=policy_store).port}")
     client = WatchClient(wire, bearer_metadata(token))

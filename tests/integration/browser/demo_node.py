@@ -16,7 +16,7 @@ from rocinante.identity import server_id
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.ratelimit import REJECTIONS_TABLE, RejectionTracker, compute_key_digest, get_window_id
 from rocinante.server.api.handlers.stick_tables import build_put_body
-from rocinante.server.interfaces import ClusterMember, NodeStatus, PeerView
+from rocinante.server.interfaces import ClusterMember, NodeStatus, ObservedPeerStatus
 from rocinante.server.monitoring.reports import HealthReport, encode_report
 from rocinante.state.command import CommandKind
 from rocinante.sticks import TYPES, Column, KeyType, Rate, StickTable, Value, encode_data, table_bytes
@@ -90,7 +90,7 @@ class DemoNode(LocalNode):
             status, storage=self.storage, log_bytes=48_213_004, peers=tuple(map(self._simulate_peer, status.peers))
         )
 
-    def _simulate_peer(self, peer: PeerView) -> PeerView:
+    def _simulate_peer(self, peer: ObservedPeerStatus) -> ObservedPeerStatus:
         index = self.state_machine.position.index
         if peer.member.name in self.unreachable_peers | self.partitioned_peers:
             return replace(

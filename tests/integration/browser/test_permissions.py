@@ -7,7 +7,7 @@ import pytest
 
 from rocinante.net.tokens import TokenSet
 from rocinante.server.auth.permissions import GrantedPermission, PermissionKind
-from rocinante.server.auth.policy import CallerEntry
+from rocinante.server.auth.policy import AccessFileEntry
 from rocinante.server.interfaces import LinkState, LinkView
 from tests.integration.browser.demo_node import FLOW_COUNT, make_flows, report_agents
 from tests.integration.browser.pages import DemoPage
@@ -21,7 +21,7 @@ def test_read_only_caller_sees_disabled_actions(page: DemoPage) -> None:
         GrantedPermission(kind) for kind in (PermissionKind.FLOWS, PermissionKind.KEYS, PermissionKind.STICKS)
     )
     page.server._server_state.policy_store.replace_policy(
-        TokenSet(anonymous=False), [CallerEntry("anonymous", permissions=read_permissions)]
+        TokenSet(anonymous=False), [AccessFileEntry("anonymous", permissions=read_permissions)]
     )
     page.node.links.link_views = (LinkView("dc2", "dc2", LinkState.LIVE, endpoint="192.0.2.20:35001"),)
     page.open()
@@ -132,7 +132,7 @@ def test_phone_shows_several_flows_without_scrolling(page: DemoPage) -> None:
 def test_prefix_scoped_caller_sees_permitted_keys(page: DemoPage) -> None:
     read_permissions = (GrantedPermission(PermissionKind.KEYS, scope="services/"),)
     page.server._server_state.policy_store.replace_policy(
-        TokenSet(anonymous=False), [CallerEntry("anonymous", permissions=read_permissions)]
+        TokenSet(anonymous=False), [AccessFileEntry("anonymous", permissions=read_permissions)]
     )
     page.open("keys")
     page.wait_text("keys-sub", "You have access to these prefixes")

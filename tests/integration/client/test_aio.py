@@ -155,7 +155,7 @@ def test_closed_watch_leaks_no_thread(single_node: InProcessCluster) -> None:
         before = set(threading.enumerate())
         changes = client.flows.watch(snapshot=True)
         await anext(changes)
-        reader = next(thread for thread in set(threading.enumerate()) - before if thread.name == "client-answer")
+        reader = next(thread for thread in set(threading.enumerate()) - before if thread.name == "client-reader")
         await client.flows.put(tcp_record(1))
         changes.close()
         await asyncio.to_thread(reader.join, WAIT_TIMEOUT_S)

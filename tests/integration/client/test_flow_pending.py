@@ -7,7 +7,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from rocinante.client.writer.pending import OutgoingBatch, RecordBuffer, pack_records
+from rocinante.client.writer.pending import OutgoingBatch, UnsentFlowBuffer, encode_records_by_format
 from rocinante.flows import Backend, FlowRecord, FlowTuple, decode_batch, encode_batch
 
 FLOWS = [
@@ -18,11 +18,11 @@ SHAPES = [{}, {}, {"backend_name": "web"}, {"backend": Backend(bytes(16), 1)}]
 
 
 class RecordBufferModel(RuleBasedStateMachine):
-    """State machine that compares `RecordBuffer` with a simple model. Each record carries its sequence number."""
+    """State machine that compares `UnsentFlowBuffer` with a simple model. Each record carries its sequence number."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.pending = RecordBuffer()
+        self.pending = UnsentFlowBuffer()
         self.puts = 0
         self.waiting: dict[FlowTuple, FlowRecord] = {}
         self.in_flight: list[tuple[OutgoingBatch, set[FlowTuple]]] = []
@@ -47,7 +47,7 @@ class RecordBufferModel(RuleBasedStateMachine):
             self._add(records)
 
     def _add(self, flows: bytes | list[FlowRecord]) -> None:
-        for part in pack_records(flows):
+        for part in encode_records_by_format(flows):
             self.added += part.input_count
             self.replaced += self.pending.add(part)
 

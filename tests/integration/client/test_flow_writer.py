@@ -32,7 +32,7 @@ from rocinante.identity import format_id
 from rocinante.limits import WRITER_PACK_RECORDS_MIN
 from rocinante.server.interfaces import ProposalOutcome, ReadPoint, SessionRequestId
 from rocinante.state.command import CommandKind
-from rocinante.tables.events import FlowChanges
+from rocinante.tables.events import FlowChangeEvent
 from tests.integration.client.chaos_proxy import ChaosProxy, DropPoint
 from tests.integration.client.servers import SHORT_TIMEOUT_S, WAIT_TIMEOUT_S, InProcessCluster
 from tests.integration.client.writer_helpers import make_record, stored_counts, written_batches
@@ -75,7 +75,7 @@ def test_large_batch_is_packed_and_restored(client: Client, single_node: InProce
     with client.flows.writer() as writer:
         for flows in (large, make_record(1)):
             writer.put(flows, until="committed", timeout_s=WAIT_TIMEOUT_S)
-    changes: list[FlowChanges] = []
+    changes: list[FlowChangeEvent] = []
     while len(changes) < 2:
         events = watch.get(WAIT_TIMEOUT_S)
         assert events is not None

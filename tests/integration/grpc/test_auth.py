@@ -34,7 +34,7 @@ from rocinante.server.auth.permissions import (
     WRITE_STICKS,
     parse_permission,
 )
-from rocinante.server.auth.policy import CallerEntry, hash_token
+from rocinante.server.auth.policy import AccessFileEntry, hash_token
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.node.consensus.log_view import describe_entry
 from rocinante.state.auth_store import encode_auth_request
@@ -262,8 +262,8 @@ def test_token_valid_on_all_nodes_until_password_change(node: LocalNode, serve: 
 @pytest.mark.slow
 def test_access_file_callers_work_with_auth_enabled(node: LocalNode, serve: Serve) -> None:
     entries = [
-        CallerEntry("reader", (hash_token(READER_TOKEN),), permissions=(parse_permission("keys: read /b/"),)),
-        CallerEntry("anonymous", permissions=(parse_permission("keys: read /public/"),)),
+        AccessFileEntry("reader", (hash_token(READER_TOKEN),), permissions=(parse_permission("keys: read /b/"),)),
+        AccessFileEntry("anonymous", permissions=(parse_permission("keys: read /public/"),)),
     ]
     server = serve(
         node, policy_store=PolicyStore(TokenSet(OPERATOR_TOKEN, (OPERATOR_TOKEN,), anonymous=False), entries)
@@ -297,7 +297,7 @@ def test_anonymous_caller_loses_only_key_and_admin_access(node: LocalNode, serve
     for principal in (policy_store.policy.authenticate(""), policy_store.policy.authenticate("", ["n1"])):
         assert {PEER, LINK, WRITE_FLOWS, WRITE_STICKS, METRICS, ANY_PERMISSION} <= principal.satisfied
         assert not {ADMIN, ADMIN_READ_ONLY, READ_ALL_KEYS} & principal.satisfied
-        principal.check_link("dc2")
+        principal.check_replication_access("dc2")
     assert policy_store.policy.authenticate("", ["root"]).is_admin, (
         "a certificate name must authenticate a user, like a password"
     )

@@ -193,6 +193,6 @@ def test_stop_and_set_grpc_reach_node(grpc_client: RawGrpcClient, node: LocalNod
     assert switched.wait(WAIT_S)
     assert node.status().role == "not_ready"
     assert grpc_client.expect_error(ADMIN + "SetGrpc", admin_pb2.SetGrpcRequest(enabled=True)).code == "UNAVAILABLE"
-    node.set_grpc(True)
+    node.set_grpc_enabled(True)
     grpc_client.call(ADMIN + "Stop", admin_pb2.StopRequest(), admin_pb2.StopResponse)
     assert node.stopped.wait(WAIT_S)

@@ -40,7 +40,7 @@ def stored(grpc_client: RawGrpcClient, monkeypatch: pytest.MonkeyPatch) -> dict[
 @pytest.fixture
 def rest(node: LocalNode, server: GrpcServer) -> Iterator[httpx.Client]:
     with serve_rest(node) as rest_server:
-        rest_server.server.set_grpc_methods(server.methods)
+        rest_server.server.set_grpc_methods(server.local_client)
         yield rest_server.http
 
 

@@ -27,10 +27,10 @@ from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
     LinkSetAction,
     encode_incarnation,
+    encode_link_action,
     encode_link_flow_changes,
     encode_link_import,
-    encode_link_keys,
-    encode_link_set,
+    encode_replicated_prefixes,
     encode_stick_changes,
     iter_changes,
 )
@@ -41,7 +41,7 @@ from rocinante.state.stick_tables.link_codec import decode_change
 from rocinante.sticks import KeyType, StickTable, table_bytes
 from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
 from rocinante.tables.datacenter_links import LinkPosition
-from rocinante.tables.events import FlowChangeKind, FlowChanges
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flow_commands import encode_put
 from tests.integration.grpc.fake_puller import pull_first_response, pull_responses
 from tests.support.local_node import LocalNode
@@ -134,7 +134,7 @@ def test_large_delete_is_chunked_without_delaying_flows(monkeypatch: pytest.Monk
     monkeypatch.setattr(constants, "LINK_BULK_KEYS", 1)
     monkeypatch.setattr(constants, "LINK_DELETE_BATCH_KEYS", 4)
     with LocalNode() as node:
-        node.propose(CommandKind.LINK_KEYS, encode_link_keys("dc1", (b"k",))).result(30)
+        node.propose(CommandKind.LINK_KEYS, encode_replicated_prefixes("dc1", (b"k",))).result(30)
         node.propose(CommandKind.LINK_INCARNATION, encode_incarnation(7)).result(30)
         for number in range(KEY_COUNT):
             node.propose(CommandKind.KV_PUT, rpc_pb2.PutRequest(key=b"k%02d" % number).SerializeToString()).result(30)
@@ -222,7 +222,7 @@ def test_hub_rejects_pull_for_never_synced_origin() -> None:
     with LocalNode() as node:
         node.propose(CommandKind.LINK_INCARNATION, encode_incarnation(7)).result(30)
         for action in (LinkSetAction.PAUSE, LinkSetAction.RESUME):
-            node.propose(CommandKind.LINK_SET, encode_link_set("dc3", action)).result(30)
+            node.propose(CommandKind.LINK_SET, encode_link_action("dc3", action)).result(30)
         assert "dc3" in node.state.imports
         with pytest.raises(Unavailable, match="replica of the flows of dc3 is still incomplete"):
             asyncio.run(pull_first_response(node, origin="dc3"))
@@ -231,7 +231,7 @@ def test_hub_rejects_pull_for_never_synced_origin() -> None:
 def test_reached_returns_import_index_despite_later_writes() -> None:
     """Subscribers of the hub acknowledge immediately after a change, but otherwise only every few seconds."""
     (batch,) = encode_batch([FlowRecord(FlowTuple.from_text("tcp", "10.0.0.1:1", "10.0.0.2:443"))])
-    changes, _ = encode_link_flow_changes([FlowChanges(FlowChangeKind.PUT, "dc2", batch)])
+    changes, _ = encode_link_flow_changes([FlowChangeEvent(FlowChangeKind.PUT, "dc2", batch)])
     positions = LinkPosition(), LinkPosition(7, 9)
     body = encode_link_import(
         "dc2", "dc2", *positions, source_ms=1, local_ms=1, flags=LinkImportFlags.NONE, changes=changes
@@ -245,7 +245,7 @@ def test_reached_returns_import_index_despite_later_writes() -> None:
         call: Any = SimpleNamespace(principal=UNRESTRICTED_PRINCIPAL, timeout_s=lambda: 30.0)
         position = pb.LinkPlace(incarnation=7, index=9)
         request = pb.ReachedRequest(cluster=status.cluster, datacenter="dc2", place=position)
-        response = asyncio.run(DatacenterLinkService(shared).reached(call, request))
+        response = asyncio.run(DatacenterLinkService(shared).wait_position_replicated(call, request))
         assert response.index == import_index < node.state.position.index
 
 
@@ -261,7 +261,7 @@ def count_synced_flows(node: LocalNode, subscriber: str, position: LinkPosition 
     async def catch_up() -> None:
         if not node.state.imports:
             flow = FlowRecord(FlowTuple.from_text("tcp", "10.0.0.1:1", "10.0.0.2:443"))
-            puts = [FlowChanges(FlowChangeKind.PUT, "dc2", batch) for batch in encode_batch([flow])]
+            puts = [FlowChangeEvent(FlowChangeKind.PUT, "dc2", batch) for batch in encode_batch([flow])]
             body = encode_link_import(
                 "dc2",
                 "dc2",
@@ -294,7 +294,7 @@ def test_hub_without_data_never_reports_empty_origin(node: LocalNode) -> None:
     """The hub's link was paused before it received anything. An empty response would make its subscribers delete live
     flows."""
     node.propose(CommandKind.LINK_INCARNATION, encode_incarnation(5)).result(30)
-    node.propose(CommandKind.LINK_SET, encode_link_set("dc2", LinkSetAction.PAUSE)).result(30)
+    node.propose(CommandKind.LINK_SET, encode_link_action("dc2", LinkSetAction.PAUSE)).result(30)
     with pytest.raises(Unavailable, match="replica of the flows of dc2 is still incomplete"):
         count_synced_flows(node, "dc3")
 

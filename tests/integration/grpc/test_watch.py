@@ -17,7 +17,7 @@ from rocinante.server.api.grpc.etcd.watch import COMPACTED
 from rocinante.server.api.grpc.etcd.watcher import WatcherIndex
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.node import constants as node_constants
-from rocinante.state.events import KvChanges
+from rocinante.state.events import KvRevisionChanges
 from tests.integration.grpc.raw_client import WAIT_S, RawGrpcClient, parse_rpc_error
 from tests.integration.grpc.transports import either_transport
 from tests.integration.grpc.watch_client import Create, WatchClient, compact, put
@@ -100,7 +100,7 @@ def test_event_is_delivered_after_transient_read_error(
     """Reading the previous value from disk fails once. That must not kill the thread that applies entries."""
     matches_any, failures = WatcherIndex.matches_any, [StorageError("disk read failed")]
 
-    def fails_once(index: WatcherIndex, changes: tuple[KvChanges, ...]) -> bool:
+    def fails_once(index: WatcherIndex, changes: tuple[KvRevisionChanges, ...]) -> bool:
         if failures:
             raise failures.pop()
         return matches_any(index, changes)

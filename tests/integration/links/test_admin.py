@@ -15,7 +15,7 @@ from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import LinkImportFlags, encode_link_flow_changes, encode_link_import
 from rocinante.tables import constants
 from rocinante.tables.datacenter_links import LinkPosition
-from rocinante.tables.events import FlowChangeKind, FlowChanges
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from tests.support.local_node import LocalNode
 
 FLOW_COUNT = 300
@@ -28,7 +28,7 @@ def node() -> Iterator[LocalNode]:
     with LocalNode() as node:
         node.links.link_views = (LinkView("dc2", "dc2", LinkState.DOWN),)
         for origin in ("dc2", "dc3"):
-            batches = [FlowChanges(FlowChangeKind.PUT, origin, batch) for batch in encode_batch(records)]
+            batches = [FlowChangeEvent(FlowChangeKind.PUT, origin, batch) for batch in encode_batch(records)]
             position, now_ms = LinkPosition(7, 9), node.now_ms()
             body = encode_link_import(
                 origin,

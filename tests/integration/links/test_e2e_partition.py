@@ -10,7 +10,7 @@ import pytest
 from rocinante.client import Client, EventKind
 from rocinante.errors import NotApplied
 from rocinante.flows import FlowRecord
-from rocinante.flows.columnar import is_packed
+from rocinante.flows.columnar import is_columnar
 from rocinante.tools.bench.flows import FlowLoadPlan, with_current_times
 from tests.integration.links.traffic import APPLIED_IN_DC2, flow_id, read_events
 from tests.support.datacenters import Datacenters, list_origin_flows
@@ -91,8 +91,8 @@ def test_large_batches_arrive_after_partition(datacenters: Datacenters, dc1_clie
     generator = with_current_times(FlowLoadPlan(batch=3_000)).create_batch_generator()
     datacenters.partition("dc1", "dc2")
     for iteration in range(3):
-        batch = generator.build_template(iteration * 2_000, request=False).with_stamp(iteration)
-        assert is_packed(batch)
+        batch = generator.build_template(iteration * 2_000, request=False).with_write_marker(iteration)
+        assert is_columnar(batch)
         dc1_client.flows.put(batch)
     heal_link(datacenters)
     dc1_client.flows.put(make_flow(600), until=APPLIED_IN_DC2)

@@ -16,23 +16,23 @@ from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.datacenter_links.dialer import LinkDialer
 from rocinante.server.datacenter_links.progress import InboundLinkMetrics
-from rocinante.server.datacenter_links.stream_consumer import PULL_METHOD, LinkPuller
+from rocinante.server.datacenter_links.stream_consumer import PULL_METHOD, InboundReplicator
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
     LinkSetAction,
     decode_link_import,
+    encode_link_action,
     encode_link_flow_changes,
     encode_link_import,
-    encode_link_set,
     encode_stick_changes,
 )
 from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.sticks import KeyType, StickTable, table_bytes
 from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
 from rocinante.tables.datacenter_links import LinkPosition
-from rocinante.tables.events import FlowChangeKind, FlowChanges
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from tests.support.local_node import LocalNode
 
 CONFIG = ClusterConfig("test", (NodeConfig("node1", "127.0.0.1", 35001, 8001),))
@@ -74,7 +74,7 @@ class RecordingNode(LocalNode):
 
 async def serve_full_sync(_requests: AsyncIterator[bytes], _context: Any) -> AsyncIterator[bytes]:
     flow = FlowRecord(FlowTuple.from_text("tcp", "10.0.0.1:1", "10.0.0.2:443"))
-    puts = [FlowChanges(FlowChangeKind.PUT, "dc1", batch) for batch in encode_batch([flow])]
+    puts = [FlowChangeEvent(FlowChangeKind.PUT, "dc1", batch) for batch in encode_batch([flow])]
     for response in (
         pb.PullResponse(mode=pb.PullResponse.TABLE, now_ms=1),
         pb.PullResponse(mode=pb.PullResponse.TABLE, now_ms=1, changes=encode_link_flow_changes(puts)[0], records=1),
@@ -96,7 +96,7 @@ async def run_one_shot_sync(node: LocalNode, serve: Any = serve_full_sync) -> tu
     try:
         source = DatacenterConfig("dc2", (f"127.0.0.1:{port}",))
         metrics = InboundLinkMetrics()
-        puller = LinkPuller(node, CONFIG, "dc1", source, LinkDialer(), metrics, temporary_origin="dc1@dc2")
+        puller = InboundReplicator(node, CONFIG, "dc1", source, LinkDialer(), metrics, temporary_origin="dc1@dc2")
         async with asyncio.timeout(30):
             return await puller.run_full_sync_once(), metrics
     finally:
@@ -127,7 +127,7 @@ def test_first_sync_uses_source_time_after_pause() -> None:
     """Without the source's time, the first flows would expire by the local clock before the full sync completes."""
     with RecordingNode() as node:
         for action in (LinkSetAction.PAUSE, LinkSetAction.RESUME):
-            node.propose(CommandKind.LINK_SET, encode_link_set("dc1@dc2", action)).result(30)
+            node.propose(CommandKind.LINK_SET, encode_link_action("dc1@dc2", action)).result(30)
         asyncio.run(run_one_shot_sync(node))
         assert node.source_times_ms == [1] * COMMAND_COUNT
 

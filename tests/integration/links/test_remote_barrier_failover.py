@@ -13,7 +13,7 @@ from rocinante.net.client import CallFailed
 from rocinante.net.codes import GrpcStatus
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.datacenter_links.dialer import LEADER_METADATA_KEY, LinkDialer, ReplicationWaiter
-from rocinante.server.interfaces import NodePort, RemoteLogPosition
+from rocinante.server.interfaces import NodeInterface, RemoteLogPosition
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +54,7 @@ class LocalSite:
         self.hosts = [FakeRemoteNode() for _ in ENDPOINTS]
         local_nodes = (NodeConfig("node1", "127.0.0.1", 35001, 8001),)
         config = ClusterConfig("test", local_nodes, datacenter="dc1", datacenters=(DatacenterConfig("dc2", ENDPOINTS),))
-        self.waiter = ReplicationWaiter(cast(NodePort, None), config, LinkDialer(dial=self._dial))
+        self.waiter = ReplicationWaiter(cast(NodeInterface, None), config, LinkDialer(dial=self._dial))
 
     async def _dial(self, endpoint: str, **_options: Any) -> Any:
         host = self.hosts[ENDPOINTS.index(endpoint)]
@@ -64,7 +64,7 @@ class LocalSite:
     async def confirm(self, timeout_s: float = 600) -> RemoteLogPosition:
         self.waiter.start(asyncio.get_running_loop())
         async with asyncio.timeout(30):
-            return await asyncio.wrap_future(self.waiter.wait_relayed_by_hub("dc2", "dc1", POINT, timeout_s))
+            return await asyncio.wrap_future(self.waiter.wait_for_relayed_position("dc2", "dc1", POINT, timeout_s))
 
 
 @pytest.mark.parametrize("was_in_use", [False, True])

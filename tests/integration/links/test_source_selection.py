@@ -13,7 +13,7 @@ from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.datacenter_links.dialer import LinkDialer
 from rocinante.server.datacenter_links.progress import InboundLinkMetrics
-from rocinante.server.datacenter_links.stream_consumer import LinkPuller
+from rocinante.server.datacenter_links.stream_consumer import InboundReplicator
 from rocinante.server.interfaces import ProposalOutcome, ReadPoint
 from tests.integration.links.sample_config import CONFIG, SOURCE
 from tests.support.local_node import LocalNode
@@ -84,7 +84,7 @@ def run_puller(dial: Any) -> InboundLinkMetrics:
     async def pull(node: LocalNode) -> InboundLinkMetrics:
         is_known = asyncio.Event()
         metrics = InboundLinkMetrics(is_known.set)
-        task = asyncio.create_task(LinkPuller(node, CONFIG, "dc2", SOURCE, LinkDialer(dial=dial), metrics).run())
+        task = asyncio.create_task(InboundReplicator(node, CONFIG, "dc2", SOURCE, LinkDialer(dial=dial), metrics).run())
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 await is_known.wait()

@@ -209,7 +209,7 @@ class StubRaftCore:
     def __init__(self, role: RaftRole) -> None:
         self.role = role
 
-    def propose_change(self, _change: ConfigChange) -> tuple[int, int]:
+    def propose_config_change(self, _change: ConfigChange) -> tuple[int, int]:
         raise ProposalDropped("not the leader", self.leader)
 
 

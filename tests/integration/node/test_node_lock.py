@@ -15,20 +15,20 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.config import ClaimError, ClusterConfig, NodeConfig, claim_node
+from rocinante.config import ClusterConfig, NodeClaimError, NodeConfig, claim_node
 from rocinante.config.node_lock import default_interface
 from tests.unit.config.helpers import loopback_config
 
 CLAIMER_SCRIPT = """
 import json, sys
-from rocinante.config import ClaimError, ClusterConfig, NodeConfig, claim_node
+from rocinante.config import NodeClaimError, ClusterConfig, NodeConfig, claim_node
 config = ClusterConfig("test", tuple(NodeConfig(*row) for row in json.loads(sys.argv[1])))
 sys.stdin.readline()
 try:
     claim = claim_node(config)
     print(claim.node.name, flush=True)
     sys.stdin.read()
-except ClaimError as error:
+except NodeClaimError as error:
     print(error, flush=True)
     sys.exit(1)
 """
@@ -101,7 +101,7 @@ def test_claim_skips_node_with_port_in_use(config: ClusterConfig, blocker: ExitS
     blocker.enter_context(socket.create_server(("127.0.0.1", port)))
     with claim_node(config) as own_claim:
         assert own_claim.node.name == "node2"
-    with pytest.raises(ClaimError, match=rf"^cannot run as node1: 127.0.0.1:{port} is in use by this process$"):
+    with pytest.raises(NodeClaimError, match=rf"^cannot run as node1: 127.0.0.1:{port} is in use by this process$"):
         claim_node(config, "node1")
 
 
@@ -115,14 +115,14 @@ def test_claim_error_names_process_using_port(config: ClusterConfig) -> None:
         expected = (
             rf"cannot run as node1: {re.escape(node.rest_endpoint)} is in use by process {other.pid} \(python.*\)$"
         )
-        with pytest.raises(ClaimError, match=expected):
+        with pytest.raises(NodeClaimError, match=expected):
             claim_node(config, "node1")
     finally:
         other.communicate()
 
 
 def test_failed_claim_releases_its_locks(config: ClusterConfig) -> None:
-    with socket.create_server(("127.0.0.1", config.controllers[0].rest)), pytest.raises(ClaimError):
+    with socket.create_server(("127.0.0.1", config.controllers[0].rest)), pytest.raises(NodeClaimError):
         claim_node(config, "node1")
     with claim_node(config, "node1") as own_claim:
         assert own_claim.node is config.controllers[0]
@@ -130,7 +130,7 @@ def test_failed_claim_releases_its_locks(config: ClusterConfig) -> None:
 
 def test_unknown_node_name_gets_suggestion(config: ClusterConfig) -> None:
     expected = r"^no node is named 'nod2' \(did you mean node2\?\): the configured nodes are node1, node2, node3$"
-    with pytest.raises(ClaimError, match=expected):
+    with pytest.raises(NodeClaimError, match=expected):
         claim_node(config, "nod2")
 
 
@@ -139,7 +139,9 @@ def test_claim_skips_nodes_of_other_hosts(config: ClusterConfig) -> None:
     remote_nodes = (NodeConfig("far", "192.0.2.1", 7000, 7001), NodeConfig("far6", "2001:db8::1", 7000, 7001))
     with claim_node(ClusterConfig("test", (*remote_nodes, *config.controllers))) as own_claim:
         assert own_claim.node.name == "node1"
-    with pytest.raises(ClaimError, match=r"far: 192.0.2.1 is not an address of this host; far6: 2001:db8::1 is not an"):
+    with pytest.raises(
+        NodeClaimError, match=r"far: 192.0.2.1 is not an address of this host; far6: 2001:db8::1 is not an"
+    ):
         claim_node(ClusterConfig("test", remote_nodes))
 
 
@@ -151,7 +153,7 @@ def test_claim_error_explains_privileged_port(config: ClusterConfig) -> None:
     if is_root:
         os.seteuid(65534)
     try:
-        with pytest.raises(ClaimError, match=r"cannot run as low: 127.0.0.1:1 is a privileged port"):
+        with pytest.raises(NodeClaimError, match=r"cannot run as low: 127.0.0.1:1 is a privileged port"):
             claim_node(ClusterConfig("test", (node,)), "low")
     finally:
         if is_root:

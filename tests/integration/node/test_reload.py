@@ -14,8 +14,8 @@ import pytest
 from rocinante.config import (
     ClusterConfig,
     DatacenterConfig,
+    DatacenterLinkOptions,
     LeaderRotationMode,
-    LinkOptions,
     NodeConfig,
     StorageEngine,
     StorageOptions,
@@ -49,12 +49,14 @@ CASES = [
     (replace(BASE, controllers=()), [], ["controllers"]),
     (
         replace(
-            BASE, datacenters=(DatacenterConfig("dc2", ("127.0.0.1:35009",)),), links=LinkOptions(60, 1_000, via="dc2")
+            BASE,
+            datacenters=(DatacenterConfig("dc2", ("127.0.0.1:35009",)),),
+            links=DatacenterLinkOptions(60, 1_000, via="dc2"),
         ),
         ["datacenters", "links.holdSeconds", "links.bytesPerSecond", "links.via"],
         [],
     ),
-    (replace(BASE, links=LinkOptions(verify_seconds=5)), ["links.verifySeconds"], []),
+    (replace(BASE, links=DatacenterLinkOptions(verify_seconds=5)), ["links.verifySeconds"], []),
     # The tick stays at 20 ms, so the 25 ms election timeout and the heartbeat would both be one tick, which Raft
     # rejects.
     (

@@ -200,12 +200,12 @@ def test_sends_from_other_threads_are_counted(succeeds: bool) -> None:
     )
     message = EncodedMessage((b"answer",), 6)
     assert channel.prepare_send(message) is None
-    channel._call = SimpleNamespace(prepare_direct_write=lambda _message: lambda: succeeds)
+    channel._call = SimpleNamespace(make_direct_frame_sender=lambda _message: lambda: succeeds)
     send = channel.prepare_send(message)
     assert (channel.sent_batches, channel.sent_bytes) == (0, 0)
     assert send() is succeeds
     assert (channel.sent_batches, channel.sent_bytes) == ((1, 6) if succeeds else (0, 0))
-    channel._call.prepare_direct_write = lambda _message: None
+    channel._call.make_direct_frame_sender = lambda _message: None
     assert channel.prepare_send(message) is None
 
 
@@ -219,7 +219,7 @@ def test_messages_wait_for_send_capacity() -> None:
         )
         one, two = EncodedMessage((b"1",), 1), EncodedMessage((b"2",), 1)
         assert not channel.send(one), "the channel is not connected yet"
-        call = SimpleNamespace(is_writable=False, wait_writable=lambda: writable, try_write_direct=lambda _: False)
+        call = SimpleNamespace(is_writable=False, wait_writable=lambda: writable, try_send_direct_frame=lambda _: False)
         call.write_nowait = lambda *chunks: sent.append(b"".join(chunks))
         channel._call, channel._call_soon = call, loop.call_soon
         outbox.open()

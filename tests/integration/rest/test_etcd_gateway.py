@@ -57,7 +57,7 @@ def gateway_url(local_node: LocalNode) -> Iterator[str]:
     grpc.start()
     grpc.set_serving(True)
     with serve_rest(local_node, threads=4) as rest:
-        rest.server.set_grpc_methods(grpc.methods)
+        rest.server.set_grpc_methods(grpc.local_client)
         yield str(rest.http.base_url).rstrip("/")
     grpc.stop(0.5)
 

@@ -26,7 +26,7 @@ from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
 from rocinante.server.api.rest.security import AllowedHosts
 from rocinante.server.auth.permissions import GrantedPermission, PermissionKind
-from rocinante.server.auth.policy import CallerEntry
+from rocinante.server.auth.policy import AccessFileEntry
 from rocinante.server.auth.policy_store import PolicyStore
 from tests.support.ca import CertificateAuthority
 from tests.support.local_node import LocalNode
@@ -50,7 +50,7 @@ class ServerPair:
         grpc.start()
         self._stack.callback(grpc.stop, 0.5)
         rest = RestServer(node, host="127.0.0.1", port=0, threads=4, tls=tls, policy_store=policy_store)
-        rest.set_grpc_methods(grpc.methods)
+        rest.set_grpc_methods(grpc.local_client)
         rest.start()
         self._stack.callback(rest.stop)
         grpc.serve_http(rest.adopt_connection)
@@ -113,7 +113,9 @@ def test_protocol_detection_handles_slow_and_idle_clients(servers: ServerPair, m
 
 
 def test_grpc_port_authenticates_https_callers(authority: CertificateAuthority) -> None:
-    callers = [CallerEntry("reader", certificates=("reader",), permissions=(GrantedPermission(PermissionKind.KEYS),))]
+    callers = [
+        AccessFileEntry("reader", certificates=("reader",), permissions=(GrantedPermission(PermissionKind.KEYS),))
+    ]
     tls = authority.tls()
     servers = ServerPair(tls, PolicyStore(TokenSet(TOKEN, (TOKEN,), anonymous=False), callers))
     try:

@@ -17,7 +17,7 @@ from rocinante.errors import ResourceExhausted
 from rocinante.identity import format_id, server_id
 from rocinante.server.api.rest import RestServer, constants
 from rocinante.server.api.rest.server import count_consensus_slots
-from rocinante.server.interfaces import ClusterMember, NodeStatus, PeerView
+from rocinante.server.interfaces import ClusterMember, NodeStatus, ObservedPeerStatus
 from tests.integration.rest.harness import NO_TLS, RestHarness, serve_rest
 from tests.support.local_node import LocalNode
 from tests.support.polling import wait_until
@@ -40,7 +40,7 @@ STATES: dict[str, Callable[[LocalNode], None]] = {
     "normal": LocalNode.be_normal,
     "not_ready": LocalNode.be_not_ready,
     "without_leader": LocalNode.be_without_leader,
-    "grpc_off": lambda node: node.set_grpc(False),
+    "grpc_off": lambda node: node.set_grpc_enabled(False),
 }
 
 
@@ -347,7 +347,7 @@ def test_custom_wwwroot_can_have_docs_directory(tmp_path: Path) -> None:
 
 def as_follower(status: NodeStatus, **leader: object) -> NodeStatus:
     """Returns `status` changed to that of a follower. `leader` overrides fields of its view of the leader."""
-    default_peer = PeerView(
+    default_peer = ObservedPeerStatus(
         ClusterMember(2, "node2", "127.0.0.2", 35001, 8001), connected=True, heard_ms=3, commit=status.applied
     )
     peer = replace(default_peer, **{"version": "1", **leader})  # type: ignore[arg-type]

@@ -39,7 +39,7 @@ def rest() -> Iterator[RestHarness]:
         grpc = GrpcServer(rest.node, host="127.0.0.1", port=0)
         grpc.start()
         grpc.set_serving(True)
-        rest.server.set_grpc_methods(grpc.methods)
+        rest.server.set_grpc_methods(grpc.local_client)
         yield rest
         rest.server.stop()
         grpc.stop(0.5)

@@ -14,7 +14,7 @@ from rocinante.net.tls import TlsManager, create_client_context
 from rocinante.net.tokens import TokenSet
 from rocinante.server.api.rest import RestServer, constants
 from rocinante.server.auth.permissions import GrantedPermission, PermissionKind
-from rocinante.server.auth.policy import CallerEntry
+from rocinante.server.auth.policy import AccessFileEntry
 from rocinante.server.auth.policy_store import PolicyStore
 from tests.support.ca import CertificateAuthority
 from tests.support.local_node import LocalNode
@@ -35,7 +35,9 @@ def tls(authority: CertificateAuthority) -> TlsManager:
 @pytest.fixture
 def server(tls: TlsManager) -> Iterator[RestServer]:
     """Runs a REST server that grants read access to keys to the client certificate named `reader`."""
-    callers = [CallerEntry("reader", certificates=("reader",), permissions=(GrantedPermission(PermissionKind.KEYS),))]
+    callers = [
+        AccessFileEntry("reader", certificates=("reader",), permissions=(GrantedPermission(PermissionKind.KEYS),))
+    ]
     with LocalNode() as node:
         policy_store = PolicyStore(TokenSet(ADMIN_TOKEN, (ADMIN_TOKEN,), anonymous=False), callers)
         server = RestServer(node, host="127.0.0.1", port=0, threads=4, tls=tls, policy_store=policy_store)

@@ -30,7 +30,7 @@ def ports(authority: CertificateAuthority) -> Iterator[tuple[int, int]]:
         grpc.start()
         grpc.set_serving(True)
         rest = RestServer(node, host="127.0.0.1", port=0, threads=2, tls=authority.tls())
-        rest.set_grpc_methods(grpc.methods)
+        rest.set_grpc_methods(grpc.local_client)
         rest.start()
         yield grpc.port, rest.port
         rest.stop()

@@ -115,7 +115,9 @@ class LinkedCluster(Cluster):
 
     def format_state(self) -> str:
         leaders = [host for host in self.hosts if host.is_leader]
-        views = [str(view) for host in leaders for view in self.scheduler.call_on_host(host, host.node.links.views)]
+        views = [
+            str(view) for host in leaders for view in self.scheduler.call_on_host(host, host.node.links.link_statuses)
+        ]
         return "\n".join((super().format_state(), *views))
 
     def destroy(self) -> None:
@@ -261,7 +263,7 @@ class MultiDatacenterScenario:
 
     @staticmethod
     def send_link_command(host: Host, origin: str, action: LinkAction) -> None:
-        host.submit_request(f"{action} {origin}", lambda: host.node.links.control(origin, action))
+        host.submit_request(f"{action} {origin}", lambda: host.node.links.control_link(origin, action))
 
     def _find_difference(self) -> str:
         """Returns the first remaining difference between the datacenters, or an empty string."""
@@ -299,7 +301,7 @@ class MultiDatacenterScenario:
         for cluster in self.clusters.values():
             members = cluster.oracle.membership.config.members
             for host in [host for host in cluster.hosts if host.id in members]:
-                for view in self.scheduler.call_on_host(host, host.node.links.views):
+                for view in self.scheduler.call_on_host(host, host.node.links.link_statuses):
                     if view.state is not LinkState.LIVE or not view.arrived or view.lag_ms > HEALTHY_LAG_MS_MAX:
                         return f"{host.name} reports an unhealthy link: {view}"
         return ""

@@ -210,7 +210,7 @@ class SimRecoveryMarker:
     def remove(self) -> None:
         self._storage.catching_up = False
 
-    def read_base(self) -> tuple[int, int]:
+    def read_initial_snapshot_meta(self) -> tuple[int, int]:
         return self._storage.bootstrap_position if self._storage.catching_up else (1, 1)
 
 

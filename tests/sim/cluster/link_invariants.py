@@ -16,8 +16,8 @@ from rocinante.state.datacenter_links.commands import (
     LinkImportCommand,
     LinkImportFlags,
     LinkSetAction,
+    decode_link_action,
     decode_link_import,
-    decode_link_set,
     iter_changes,
 )
 from rocinante.state.events import AppliedEvents
@@ -181,7 +181,7 @@ class LinkInvariants:
             elif kind == CommandKind.LINK_SWEEP and result:
                 self._scheduler.count("sweeps of flows missing from a full sync")
             elif kind == CommandKind.LINK_SET and result == 1:
-                self._on_link_set(*decode_link_set(memoryview(body)))
+                self._on_link_set(*decode_link_action(memoryview(body)))
             elif kind == CommandKind.LINK_KEYS and result == 1:
                 self._positions.clear()  # a cluster that has the flows may still lack the newly replicated keys
             elif kind == CommandKind.FLOW_EXPIRE:

@@ -13,8 +13,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from rocinante.raft.types import (
-    ChangeKind,
     ConfigChange,
+    ConfigChangeKind,
     ConfigTransition,
     MembershipConfig,
     RaftError,
@@ -150,7 +150,7 @@ class MembershipOperator:
 
     def _demote_voter(self, leader: Host) -> None:
         target = self._scheduler.random.choice(sorted(leader.core.config.voters))
-        self._propose_to_core(leader, ConfigChange((SingleConfigChange(ChangeKind.ADD_LEARNER, target),)))
+        self._propose_to_core(leader, ConfigChange((SingleConfigChange(ConfigChangeKind.ADD_LEARNER, target),)))
 
     def _propose_joint_change(self, leader: Host) -> None:
         """Changes several voters in one step through a joint configuration."""
@@ -159,8 +159,8 @@ class MembershipOperator:
             return
         candidates = sorted(config.voters) + self._running_learners(config)
         voters = set(random.sample(candidates, min(len(candidates), random.choice((1, 2, 3, 3, 5)))))
-        changes = [SingleConfigChange(ChangeKind.ADD_VOTER, node) for node in sorted(voters - config.voters)]
-        leaving = (ChangeKind.REMOVE, ChangeKind.ADD_LEARNER)
+        changes = [SingleConfigChange(ConfigChangeKind.ADD_VOTER, node) for node in sorted(voters - config.voters)]
+        leaving = (ConfigChangeKind.REMOVE, ConfigChangeKind.ADD_LEARNER)
         changes += [SingleConfigChange(random.choice(leaving), node) for node in sorted(config.voters - voters)]
         if changes:
             transition = random.choice(
@@ -270,7 +270,7 @@ class MembershipOperator:
             if not is_allowed():
                 return
             try:
-                core.propose_change(annotated)
+                core.propose_config_change(annotated)
             except RaftError as error:
                 self._scheduler.record_trace(f"the change is refused: {error}")
 

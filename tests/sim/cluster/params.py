@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple
 from rocinante.config import (
     ClusterConfig,
     DatacenterConfig,
+    DatacenterLinkOptions,
     IngressLimits,
-    LinkOptions,
     NodeConfig,
     StorageOptions,
     TimerOptions,
@@ -211,7 +211,7 @@ def generate_linked_params(random: Random) -> tuple[SharedLinkParams, dict[str, 
             controllers=node_configs[name],
             datacenter=name,
             datacenters=others,
-            links=LinkOptions(hold_seconds=hold_s, via=via[name], keys=shared_params.key_prefixes),
+            links=DatacenterLinkOptions(hold_seconds=hold_s, via=via[name], keys=shared_params.key_prefixes),
             limits=IngressLimits(ingress_proposals=choice((INGRESS_PROPOSALS_MIN, 4096))),
         )
         params.bound_overrides, params.fault_phase_s = bound_overrides, shared_params.fault_phase_s

@@ -335,7 +335,7 @@ class LinkServer:
             return
         # The first item is never a status.
         request = pb.ReachedRequest.FromString(await stream.requests.read())  # type: ignore[arg-type]
-        response = await self._service.reached(call, request)
+        response = await self._service.wait_position_replicated(call, request)
         await stream.responses.write(response.SerializeToString())
 
     @staticmethod

@@ -11,14 +11,21 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar
 
-from rocinante.config import ClusterConfig, DatacenterConfig, FlowOptions, LinkOptions, NodeConfig, TimerOptions
+from rocinante.config import (
+    ClusterConfig,
+    DatacenterConfig,
+    DatacenterLinkOptions,
+    FlowOptions,
+    NodeConfig,
+    TimerOptions,
+)
 from rocinante.flows import FlowRecord
 from rocinante.formats.datacenter_links import LinkAction, LinkView
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.api.handlers import flows, stick_tables
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.server.interfaces import ProposalOutcome, ReadPoint
-from rocinante.server.monitoring.health_checks import check_links
+from rocinante.server.monitoring.health_checks import check_datacenter_links
 from rocinante.server.node.node import Node
 from rocinante.server.node.restore import initialize_directory
 from rocinante.state.command import CommandKind
@@ -73,7 +80,7 @@ def _make_cluster_config(name: str, plan: Plan) -> ClusterConfig:
         ),
         timers=TIMERS,
         flows=FlowOptions(max_records=FLOWS_MAX),
-        links=LinkOptions(via="" if plan.hub == name else plan.hub, keys=(KEY_PREFIX,)),
+        links=DatacenterLinkOptions(via="" if plan.hub == name else plan.hub, keys=(KEY_PREFIX,)),
     )
 
 
@@ -163,15 +170,15 @@ class Site:
         return storage
 
     def take_over(self, lost: str) -> None:
-        self._run_request(lambda ctx: asyncio.wrap_future(ctx.node.links.control(lost, LinkAction.TAKEOVER)))
+        self._run_request(lambda ctx: asyncio.wrap_future(ctx.node.links.control_link(lost, LinkAction.TAKEOVER)))
 
     def links(self) -> tuple[LinkView, ...]:
-        return self._scheduler.call_on_host(self._host, self._host.node.links.views)
+        return self._scheduler.call_on_host(self._host, self._host.node.links.link_statuses)
 
     def link_alerts(self) -> list[str]:
         """Returns the link alerts that `rocinante status` would show. Omits clock skew, which does not excuse a stale
         replica."""
-        alerts = check_links(self.links(), self._now_ms())
+        alerts = check_datacenter_links(self.links(), self._now_ms())
         return [alert.text for alert in alerts if alert.kind != "link-clock-skew"]
 
     # --- writes; each returns its log index

@@ -22,7 +22,7 @@ from rocinante.flows import (
     validate_batch,
 )
 from rocinante.flows.batch import payload, split_payload
-from rocinante.flows.columnar import column_min, is_packed, parse_packed
+from rocinante.flows.columnar import column_min, is_columnar, parse_columnar_batch
 from rocinante.native.fallback.batches import COMPRESSION_RATIO_MAX
 from tests.unit.flows import reference_encoder
 from tests.unit.flows.random_batches import field_widths, random_batch
@@ -45,7 +45,7 @@ def test_packing_matches_reference_and_round_trips(kind: int, count: int, spans:
     actual = packed(batch)
     if len(batch) / COMPRESSION_RATIO_MAX <= len(expected) < len(batch):
         assert bytes(actual) == expected
-        assert is_packed(actual)
+        assert is_columnar(actual)
         assert unpacked_bytes(actual) == len(batch)
         deadlines = [
             int.from_bytes(batch[offset : offset + 8])
@@ -151,7 +151,7 @@ def test_bit_flip_is_rejected_or_round_trips(offset: int, bit: int) -> None:
         fixed = unpacked(bytes(batch))
     except FlowError:
         return
-    if is_packed(bytes(batch)):
+    if is_columnar(bytes(batch)):
         assert bytes(packed(fixed)) == bytes(batch), "a set of records must have exactly one packed encoding"
 
 
@@ -165,7 +165,7 @@ def test_packed_columns_match_unpacked_batch(flows: list[FlowRecord], data: st.D
         mutated = bytearray(batch)
         for offset in data.draw(st.lists(st.integers(12, len(batch) - 1), max_size=2)):
             mutated[offset] ^= 1 << data.draw(st.integers(0, 7))
-        columns = parse_packed(packed(bytes(mutated)))
+        columns = parse_columnar_batch(packed(bytes(mutated)))
         if columns is None:
             continue  # not worth packing
         key_bytes = {1: 16, 2: 40}[mutated[5]]

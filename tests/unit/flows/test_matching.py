@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rocinante.flows import FlowFilter, FlowRecord, decode_batch, encode_batch, iter_pairs, validate_batch
-from rocinante.flows.batch import build_fixed_batch, build_variable_batch
+from rocinante.flows.batch import build_fixed_width_batch, build_variable_length_batch
 from rocinante.flows.matching import filter_batch, filter_keys
 from tests.unit.flows.strategies import FILTERS, flow_records
 
@@ -45,5 +45,5 @@ def test_batch_rebuilds_from_keys_and_values(items: list[FlowRecord]) -> None:
     for batch in encode_batch(items):
         pairs = [(bytes(key), bytes(value)) for key, value in iter_pairs(batch, batch_info(batch))]
         keys, values = (np.array(items, f"V{len(items[0])}") for items in zip(*pairs, strict=True))
-        rebuilt = build_variable_batch(pairs) if batch[5] == 3 else build_fixed_batch(keys, values)
+        rebuilt = build_variable_length_batch(pairs) if batch[5] == 3 else build_fixed_width_batch(keys, values)
         assert rebuilt == batch

@@ -149,12 +149,14 @@ def test_batch_timeouts_agree_with_per_record_lookup(flows: list[FlowRecord]) ->
 @given(st.lists(flow_records(), min_size=1, max_size=40))
 def test_no_timeouts_sets_only_update_time(flows: list[FlowRecord]) -> None:
     for batch in encode_batch(flows):
-        filled = TimeoutTable(None).fill_times_any_kind(batch, NOW_MS, records_max=65_536, bytes_max=1 << 23)
+        filled = TimeoutTable(None).fill_times_any_encoding(batch, NOW_MS, records_max=65_536, bytes_max=1 << 23)
         assert decode_batch(filled) == [
             replace(original_record, updated_ms=original_record.updated_ms or NOW_MS)
             for original_record in decode_batch(batch)
         ]
-        assert TimeoutTable(None).fill_times_any_kind(filled, NOW_MS, records_max=65_536, bytes_max=1 << 23) is filled
+        assert (
+            TimeoutTable(None).fill_times_any_encoding(filled, NOW_MS, records_max=65_536, bytes_max=1 << 23) is filled
+        )
 
 
 def test_packed_batch_gets_same_times_as_unpacked() -> None:
@@ -167,9 +169,9 @@ def test_packed_batch_gets_same_times_as_unpacked() -> None:
         (fixed,) = encode_batch(flows)
         packed_batch = packed(fixed)
         assert packed_batch is not fixed
-        filled = TIMEOUTS.fill_times_any_kind(packed_batch, NOW_MS, **batch_limits)
+        filled = TIMEOUTS.fill_times_any_encoding(packed_batch, NOW_MS, **batch_limits)
         assert filled == packed(TIMEOUTS.fill_times(fixed, validate_batch(fixed, **batch_limits), NOW_MS))
-        assert unpacked(filled) == TIMEOUTS.fill_times_any_kind(fixed, NOW_MS, **batch_limits)
-        assert TIMEOUTS.fill_times_any_kind(filled, NOW_MS, **batch_limits) is filled, (
+        assert unpacked(filled) == TIMEOUTS.fill_times_any_encoding(fixed, NOW_MS, **batch_limits)
+        assert TIMEOUTS.fill_times_any_encoding(filled, NOW_MS, **batch_limits) is filled, (
             "a complete batch must not be copied"
         )

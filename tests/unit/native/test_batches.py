@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from rocinante import native
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, FlowRecord, FlowTuple, check_records, encode_batch, packed, validate_batch
-from rocinante.flows.batch import Buffer, build_fixed_batch, payload, split_payload
-from rocinante.flows.columnar import is_packed, parse_packed
+from rocinante.flows.batch import Buffer, build_fixed_width_batch, payload, split_payload
+from rocinante.flows.columnar import is_columnar, parse_columnar_batch
 from rocinante.flows.ipv4_mapped import to_mapped_keys, widen_values
 from rocinante.flows.key import KEY_V4_BYTES
 from rocinante.flows.timeouts import TIMEOUT_NAMES, TimeoutTable
@@ -30,7 +30,7 @@ SPANS = st.lists(st.sampled_from([0, 0, 1, 2, 3, 4, 5, 8]), min_size=28, max_siz
 
 
 def unpack_all(batch: bytes) -> tuple[object, ...] | None:
-    columns = parse_packed(batch)
+    columns = parse_columnar_batch(batch)
     if columns is None:
         return None
     values = np.zeros(columns.count, {16: "V74", 40: "V110"}[columns.key_bytes])
@@ -76,7 +76,7 @@ class FakeRequestContext:
         self.node = self
 
     def prepare_flows(self, batch: bytes) -> Buffer:
-        return self.timeouts.fill_times_any_kind(batch, 1_000, records_max=65_536, bytes_max=1 << 23)
+        return self.timeouts.fill_times_any_encoding(batch, 1_000, records_max=65_536, bytes_max=1 << 23)
 
 
 @given(flows=st.lists(flow_records(), min_size=1, max_size=4), has_times=st.booleans(), data=st.data())
@@ -100,7 +100,7 @@ def test_malformed_batch_is_rejected_before_writing() -> None:
     compiled = native.compiled
     packed_batch = compiled.pack(UNPACKED)
     assert packed_batch is not None
-    assert is_packed(packed_batch)
+    assert is_columnar(packed_batch)
     for malformed in (
         b"",
         packed_batch[:11],
@@ -149,7 +149,7 @@ def test_mapped_flows_are_stored_as_ipv4() -> None:
     flow = FlowTuple.from_text("tcp", "192.0.2.1:1024", "192.0.2.9:443")
     (batch,) = encode_batch([FlowRecord(flow, deadline_ms=5, updated_ms=4)])
     keys, values = split_payload(payload(batch), KEY_V4_BYTES)
-    mapped = build_fixed_batch(to_mapped_keys(keys), widen_values(values))
+    mapped = build_fixed_width_batch(to_mapped_keys(keys), widen_values(values))
     assert compare_backends(
         lambda: build_put_body(cast("RequestContext", FakeRequestContext()), mapped, "dc1", "batch")
     ) == (encode_put("dc1", batch), 0)

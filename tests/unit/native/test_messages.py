@@ -13,8 +13,8 @@ from rocinante import native
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.membership import encode_change
 from rocinante.raft.types import (
-    ChangeKind,
     ConfigChange,
+    ConfigChangeKind,
     EntryKind,
     Message,
     MessageType,
@@ -22,13 +22,13 @@ from rocinante.raft.types import (
     SingleConfigChange,
 )
 from rocinante.server.peers import MalformedPeerMessage, decode_message, encode_message
-from rocinante.server.peers.codec import decode_batch, encode_batch, encode_forward, encode_frame
+from rocinante.server.peers.codec import decode_batch, encode_batch, encode_forwarded_commands, encode_frame
 from tests.support.native_backends import compare_backends, use_backend
 
 NUMBERS = st.one_of(st.integers(0, 300), st.sampled_from([0, 1, 127, 128, 2**32, 2**63, 2**64 - 1]))
 NUMBERS_WITH_INVALID = st.one_of(NUMBERS, st.sampled_from([-1, 2**64]))
 DATA = st.one_of(st.binary(max_size=200), st.sampled_from([bytes(130_000), bytes(40_000), bytes(16_384)]))
-CHANGE = encode_change(ConfigChange((SingleConfigChange(ChangeKind.ADD_LEARNER, 7),)))
+CHANGE = encode_change(ConfigChange((SingleConfigChange(ConfigChangeKind.ADD_LEARNER, 7),)))
 
 
 @st.composite
@@ -131,4 +131,4 @@ def test_codec_handles_wrong_argument_types() -> None:
 @given(st.lists(DATA, min_size=1, max_size=4), NUMBERS.filter(bool))
 def test_forward_encoding_matches_protobuf(commands: list[bytes], number: int) -> None:
     frame = pb.PeerMessage(forward=pb.Forward(commands=commands, number=number))
-    assert encode_forward(map(memoryview, commands), number) == encode_frame(frame)
+    assert encode_forwarded_commands(map(memoryview, commands), number) == encode_frame(frame)

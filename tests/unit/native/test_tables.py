@@ -10,8 +10,8 @@ from functools import partial
 import numpy as np
 import pytest
 
-from rocinante.flows.batch import SLOT_BYTES, build_fixed_batch, payload, split_payload
-from rocinante.flows.columnar import packed, parse_packed
+from rocinante.flows.batch import SLOT_BYTES, build_fixed_width_batch, payload, split_payload
+from rocinante.flows.columnar import packed, parse_columnar_batch
 from rocinante.tables.flow_rows import FlowRowStore
 from rocinante.tables.mmap_array import CurrentLogEntry
 from rocinante.tables.rows import FrozenRowView
@@ -62,7 +62,7 @@ class TablePair:
         slots = np.zeros((count, self.slot_bytes), np.uint8)
         slots[:, 7] = [self.rng.choice((0, 1, 9, 200)) for _ in range(count)]  # the deadline
         slots[:, 15:30] = np.frombuffer(self.rng.randbytes(15 * count), np.uint8).reshape(count, 15)
-        return build_fixed_batch(
+        return build_fixed_width_batch(
             raw.reshape(-1).view(f"V{self.key_bytes}"), slots.reshape(-1).view(f"V{self.slot_bytes}")
         )
 
@@ -128,7 +128,7 @@ class TablePair:
 
 
 def put_packed(store: FlowRowStore, batch: bytes | memoryview) -> None:
-    columns = parse_packed(batch)
+    columns = parse_columnar_batch(batch)
     if columns is None:  # not worth packing
         store.put(*split_payload(payload(batch), store.key_bytes))
     else:

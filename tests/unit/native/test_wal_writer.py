@@ -13,7 +13,7 @@ import pytest
 from rocinante.errors import StorageError
 from rocinante.server.node.persistence.wal_writer import WalWriteHandoff
 from rocinante.storage.wal import PreparedWalWrite
-from rocinante.storage.wal_files import HighWaterMark, SegmentFile
+from rocinante.storage.wal_files import SegmentFile, WalHighWaterMark
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.usefixtures("compiled")
@@ -54,7 +54,7 @@ def writer() -> Iterator[WriterThread]:
 
 @pytest.fixture
 def prepare_write(tmp_path: Path) -> Iterator[Callable[..., PreparedWalWrite]]:
-    file, mark = SegmentFile(tmp_path / "log", create=True), HighWaterMark(tmp_path / "mark", create=True)
+    file, mark = SegmentFile(tmp_path / "log", create=True), WalHighWaterMark(tmp_path / "mark", create=True)
     yield lambda offset, frame, sequence: PreparedWalWrite(
         file, offset, [frame], mark, sequence, lambda error: StorageError(str(error))
     )

@@ -16,7 +16,7 @@ from rocinante.net import constants
 from rocinante.net.client import GrpcClientProtocol
 from rocinante.net.dial import dial
 from rocinante.net.http2 import FatalConnectionError
-from rocinante.net.protocol_detect import AcceptPolicy, is_native_client
+from rocinante.net.protocol_detect import AcceptPolicy, is_rocinante_client
 from rocinante.net.server import AsyncGrpcServer
 from tests.support.ca import CertificateAuthority
 from tests.unit.net.echo_server import WAIT_S, eventually, run_async, running_echo_server
@@ -42,10 +42,10 @@ async def deferred_go_client(
 
 
 def test_native_clients_are_identified_by_settings() -> None:
-    assert is_native_client({0xF7F7: 1, 6: 16384, 4: 4194304, 2: 0}), "0.3.0 node"
-    assert is_native_client({6: 16384, 4: 4194304, 2: 0}), "0.2.0 node or 0.3.0 Python client"
-    assert not is_native_client({2: 0, 3: 0, 4: 4194304, 5: 4194304, 6: 16384, 0xFE03: 1}), "grpcio client"
-    assert not is_native_client({}), "Go client"
+    assert is_rocinante_client({0xF7F7: 1, 6: 16384, 4: 4194304, 2: 0}), "0.3.0 node"
+    assert is_rocinante_client({6: 16384, 4: 4194304, 2: 0}), "0.2.0 node or 0.3.0 Python client"
+    assert not is_rocinante_client({2: 0, 3: 0, 4: 4194304, 5: 4194304, 6: 16384, 0xFE03: 1}), "grpcio client"
+    assert not is_rocinante_client({}), "Go client"
 
 
 async def is_closed(reader: asyncio.StreamReader) -> bool:

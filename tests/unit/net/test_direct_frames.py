@@ -186,7 +186,7 @@ def test_small_and_large_messages_stay_ordered(is_tls: bool, tmp_path: Path) -> 
             for number in range(300):
                 message = b"%d" % number + bytes({3: LARGE_MESSAGE_BYTES_MAX, 5: 40_000}.get(number % 7, number))
                 sent.append(message)
-                if call.try_write_direct(message):
+                if call.try_send_direct_frame(message):
                     direct += 1
                 else:
                     await call.write(message)
@@ -209,9 +209,9 @@ def test_disallowed_direct_frame_closes_connection(path: str) -> None:
         async with open_call(path) as (service, _channel, call):
             await call.write(b"first")
             await wait_until(lambda: bool(service.received) or path == "/one")
-            assert not call.try_write_direct(b"second")
+            assert not call.try_send_direct_frame(b"second")
             call.direct_bytes_max = MESSAGE_BYTES_MAX  # pretend that the server allowed direct frames
-            await wait_until(lambda: call.try_write_direct(b"second"))
+            await wait_until(lambda: call.try_send_direct_frame(b"second"))
             with pytest.raises(CallFailed):
                 await call.read()
             assert b"second" not in service.received
@@ -224,13 +224,13 @@ def test_frames_for_finished_call_are_dropped() -> None:
         async with open_call("/each") as (service, channel, call):
             await enable_direct_frames(service, call)
             for message in (b"bad", b"late", b"later"):
-                assert call.try_write_direct(message)
+                assert call.try_send_direct_frame(message)
             with pytest.raises(CallFailed, match="bad"):
                 await call.read()
-            assert not call.try_write_direct(b"after the end")
+            assert not call.try_send_direct_frame(b"after the end")
             late = OutgoingCall(channel, call._stream)
             late.direct_bytes_max = MESSAGE_BYTES_MAX
-            await wait_until(lambda: late.try_write_direct(b"after the end"))
+            await wait_until(lambda: late.try_send_direct_frame(b"after the end"))
             new_call = channel.call("/each")
             await new_call.write(b"the connection goes on")
             await wait_until(lambda: service.received[1:] == [b"bad", b"the connection goes on"])
@@ -246,13 +246,13 @@ def test_stalled_server_pauses_direct_frames() -> None:
             assert transport is not None
             sent = 0
             # The event loop is blocked, so the server does not read.
-            while call.try_write_direct(bytes(MESSAGE_BYTES_MAX)):
+            while call.try_send_direct_frame(bytes(MESSAGE_BYTES_MAX)):
                 sent += 1
                 assert sent < 10_000
             assert transport.get_write_buffer_size() < 2**20
             assert channel.is_write_paused
             await wait_until(lambda: len(service.received) == sent + 1)
-            assert call.try_write_direct(b"again")
+            assert call.try_send_direct_frame(b"again")
 
     run_async(scenario)
 
@@ -324,7 +324,7 @@ def test_no_frame_is_written_after_connection_error() -> None:
     async def scenario() -> None:
         async with open_call("/each") as (service, channel, call):
             await enable_direct_frames(service, call)
-            assert call.try_write_direct(b"second")
+            assert call.try_send_direct_frame(b"second")
             assert channel.shared_socket is not None
             assert channel.shared_socket.write_frame(encode_frame(call._stream, b"third"))
             channel._close_with_error("keepalive ping timed out")
@@ -371,7 +371,7 @@ def test_thread_and_loop_write_complete_frames_concurrently() -> None:
             sent = []
             for number in range(600):
                 message = b"loop %d|" % number + bytes(300_000 if number % 50 == 7 else 31 * number % 9_000)
-                if not call.try_write_direct(message):
+                if not call.try_send_direct_frame(message):
                     await call.write(message)
                 sent.append(message)
                 await asyncio.sleep(0)

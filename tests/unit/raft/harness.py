@@ -200,7 +200,7 @@ class InMemoryNode:
             assert self.disk.term(entry.index) == entry.term, (
                 f"entry {entry.index} is being applied, but is not on the local disk"
             )
-            config = self.raft.apply_change(entry) if entry.kind is EntryKind.CONFIG else None
+            config = self.raft.apply_config_change(entry) if entry.kind is EntryKind.CONFIG else None
             self.to_apply.append((entry, config))
         self.reads.extend(ready.reads)
         self.failed_reads.extend(ready.failed_reads)
@@ -220,7 +220,7 @@ class InMemoryNode:
             self.disk.write(ready, content)
             for message in ready.messages_after_persist:
                 self.cluster.send(self, message)
-            self.raft.persisted(ready.number)
+            self.raft.report_persisted(ready.number)
             self.cluster.oracle.check_node(self)
             completed += 1
         return completed

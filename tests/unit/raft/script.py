@@ -14,8 +14,8 @@ from rocinante.raft.leader import LeaderState
 from rocinante.raft.membership import decode_change, encode_change
 from rocinante.raft.options import RaftOptions
 from rocinante.raft.types import (
-    ChangeKind,
     ConfigChange,
+    ConfigChangeKind,
     ConfigTransition,
     EntryKind,
     HardState,
@@ -33,7 +33,7 @@ from .harness import FakeDisk, InMemoryCluster, InMemoryNode, checked_tick
 
 KeywordArgs = dict[str, str]
 
-_KINDS = {"v": ChangeKind.ADD_VOTER, "l": ChangeKind.ADD_LEARNER}
+_KINDS = {"v": ConfigChangeKind.ADD_VOTER, "l": ConfigChangeKind.ADD_LEARNER}
 _TRANSITIONS = {
     "auto": ConfigTransition.AUTO,
     "implicit": ConfigTransition.JOINT_IMPLICIT,
@@ -145,7 +145,7 @@ class ScriptRunner:
 
     def do_change(self, args: list[str], _: KeywordArgs) -> None:
         """`change 1 v4 l5 r2 explicit`: proposes to add voter 4, add learner 5 and remove node 2."""
-        self._get_node(args[0]).raft.propose_change(_parse_change(args[1:]))
+        self._get_node(args[0]).raft.propose_config_change(_parse_change(args[1:]))
 
     def do_slip(self, args: list[str], _: KeywordArgs) -> None:
         """`slip 1 v4`, `slip 1 leave`: appends an unvalidated membership change to the leader's log.
@@ -158,7 +158,7 @@ class ScriptRunner:
         leader.role_state.replication.flush_due = True
 
     def do_leave(self, args: list[str], _: KeywordArgs) -> None:
-        self._get_node(args[0]).raft.propose_change(ConfigChange(transition=ConfigTransition.LEAVE))
+        self._get_node(args[0]).raft.propose_config_change(ConfigChange(transition=ConfigTransition.LEAVE))
 
     def do_read(self, args: list[str], _: KeywordArgs) -> None:
         for context in args[1:]:
@@ -401,7 +401,7 @@ def _parse_ids(text: str) -> set[int]:
 
 def _parse_change(words: list[str]) -> ConfigChange:
     changes = tuple(
-        SingleConfigChange(_KINDS.get(word[0], ChangeKind.REMOVE), int(word[1:]))
+        SingleConfigChange(_KINDS.get(word[0], ConfigChangeKind.REMOVE), int(word[1:]))
         for word in words
         if word[0] in "vlr" and word[1:].isdigit()
     )
@@ -439,7 +439,7 @@ def _format_entries(entries: Iterable[RaftEntry]) -> str:
 def _format_entry(entry: RaftEntry) -> str:
     if entry.kind is EntryKind.CONFIG:
         change = decode_change(entry.data)
-        letters = {ChangeKind.ADD_VOTER: "v", ChangeKind.ADD_LEARNER: "l", ChangeKind.REMOVE: "r"}
+        letters = {ConfigChangeKind.ADD_VOTER: "v", ConfigChangeKind.ADD_LEARNER: "l", ConfigChangeKind.REMOVE: "r"}
         words = [f"{letters[kind]}{node}" for kind, node in change.changes] or [change.transition.name.lower()]
         return f"{entry.index}/{entry.term} <{' '.join(words)}>"
     return f"{entry.index}/{entry.term} {entry.data.decode()}".rstrip()

@@ -18,8 +18,8 @@ from typing import Final
 from rocinante.raft.membership import check_config, decode_config, encode_change, next_config
 from rocinante.raft.quorum import INDEX_MAX, joint_commit_index, majority_size, tally_joint_votes
 from rocinante.raft.types import (
-    ChangeKind,
     ConfigChange,
+    ConfigChangeKind,
     ConfigTransition,
     InvalidChange,
     MembershipConfig,
@@ -32,7 +32,7 @@ _CONFIG_PATTERN: Final = re.compile(
     r"\((?P<voters>[\d ]*)\)(?:&&\((?P<outgoing>[\d ]*)\))?(?: learners=\((?P<learners>[\d ]*)\))?"
     r"(?: next=\((?P<staged>[\d ]*)\))?(?P<auto> autoleave)?"
 )
-_KINDS: Final = {"v": ChangeKind.ADD_VOTER, "l": ChangeKind.ADD_LEARNER, "r": ChangeKind.REMOVE}
+_KINDS: Final = {"v": ConfigChangeKind.ADD_VOTER, "l": ConfigChangeKind.ADD_LEARNER, "r": ConfigChangeKind.REMOVE}
 _TRANSITIONS: Final = {
     "implicit": ConfigTransition.JOINT_IMPLICIT,
     "explicit": ConfigTransition.JOINT_EXPLICIT,

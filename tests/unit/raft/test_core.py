@@ -12,8 +12,8 @@ from rocinante.raft.core import Raft
 from rocinante.raft.leader import LeaderState
 from rocinante.raft.options import LeaderRotationPolicy, RaftOptions
 from rocinante.raft.types import (
-    ChangeKind,
     ConfigChange,
+    ConfigChangeKind,
     EntryKind,
     FatalInconsistency,
     HardState,
@@ -72,7 +72,7 @@ def test_restart_restores_already_applied_membership_changes() -> None:
     itself."""
     cluster = InMemoryCluster([1])
     node = cluster.elect(1)
-    node.raft.propose_change(ConfigChange((SingleConfigChange(ChangeKind.ADD_LEARNER, 2),)))
+    node.raft.propose_config_change(ConfigChange((SingleConfigChange(ConfigChangeKind.ADD_LEARNER, 2),)))
     cluster.run_until_idle(node)
     restarted = make_raft(
         hard_state=node.disk.hard_state, snapshot=node.disk.snapshot, entries=tuple(node.disk.entries), applied=2
@@ -237,7 +237,7 @@ def test_batched_idle_ticks_match_single_ticks(seed: int) -> None:
 def test_removed_leader_fails_pending_reads() -> None:
     cluster = InMemoryCluster([1, 2, 3])
     leader = cluster.elect(1)
-    leader.raft.propose_change(ConfigChange((SingleConfigChange(ChangeKind.REMOVE, 1),)))
+    leader.raft.propose_config_change(ConfigChange((SingleConfigChange(ConfigChangeKind.REMOVE, 1),)))
     leader.raft.read_index(7)
     cluster.stabilize([1])
     cluster.network.messages = [m for m in cluster.network.messages if m.type is not MessageType.HEARTBEAT]
@@ -252,10 +252,10 @@ def test_removed_leader_fails_pending_reads() -> None:
 def test_persisting_unknown_ready_is_fatal() -> None:
     node = make_raft(ready=True)
     with pytest.raises(FatalInconsistency, match="Ready 1"):
-        node.persisted(1)
+        node.report_persisted(1)
     number = node.ready().number
-    node.persisted(number)
-    node.persisted(number)  # idempotent
+    node.report_persisted(number)
+    node.report_persisted(number)  # idempotent
 
 
 def test_persisted_covers_all_earlier_writes() -> None:
@@ -265,9 +265,9 @@ def test_persisted_covers_all_earlier_writes() -> None:
     for data in (b"a", b"b", b"c"):
         node.propose(data)
         numbers.append(node.ready().number)
-    node.persisted(numbers[1])
+    node.report_persisted(numbers[1])
     assert node.log.commit == 3
-    node.persisted(numbers[2])
+    node.report_persisted(numbers[2])
     assert node.log.commit == 4
     assert [entry.data for entry in node.ready().committed] == [b"a", b"b", b"c"]
 
@@ -313,12 +313,12 @@ def test_unready_role_rejects_messages() -> None:
 def test_apply_change_rejects_normal_entry() -> None:
     cluster = InMemoryCluster([1])
     node = cluster.elect(1)
-    node.raft.propose_change(ConfigChange((SingleConfigChange(ChangeKind.ADD_LEARNER, 2),)))
+    node.raft.propose_config_change(ConfigChange((SingleConfigChange(ConfigChangeKind.ADD_LEARNER, 2),)))
     node.process()
     node.persist()
     [entry] = node.raft.ready().committed
     with pytest.raises(FatalInconsistency, match="is not a membership change"):
-        node.raft.apply_change(entry._replace(kind=EntryKind.NORMAL))
+        node.raft.apply_config_change(entry._replace(kind=EntryKind.NORMAL))
 
 
 # --- timers and randomness

@@ -132,7 +132,7 @@ def test_stored_entries_may_precede_snapshot() -> None:
 def test_restore_discards_log_and_pending_writes() -> None:
     raft_log = make_log([1])
     raft_log.append_from_leader(make_entries([1] * 9, 2))
-    raft_log.take_unsubmitted(1)
+    raft_log.take_pending_writes(1)
     raft_log.restore(SnapshotMeta(5, 3))
     assert (raft_log.first_index, raft_log.last_index, raft_log.last_term, raft_log.commit, raft_log.persisted) == (
         6,
@@ -143,7 +143,7 @@ def test_restore_discards_log_and_pending_writes() -> None:
     )
     raft_log.mark_persisted(1)
     assert (raft_log.persisted, raft_log.pending_snapshot) == (0, 5), "a write from before the restore must be ignored"
-    assert raft_log.take_unsubmitted(2) == (SnapshotMeta(5, 3), ())
+    assert raft_log.take_pending_writes(2) == (SnapshotMeta(5, 3), ())
     assert not raft_log.has_entries_to_apply
     raft_log.mark_persisted(2)
     assert (raft_log.persisted, raft_log.applied, raft_log.pending_snapshot) == (5, 5, 0)
@@ -154,9 +154,9 @@ def test_restore_discards_log_and_pending_writes() -> None:
 def test_second_restore_stays_pending_until_persisted() -> None:
     raft_log = make_log([])
     raft_log.restore(SnapshotMeta(5, 1))
-    raft_log.take_unsubmitted(1)
+    raft_log.take_pending_writes(1)
     raft_log.restore(SnapshotMeta(8, 1))
-    raft_log.take_unsubmitted(2)
+    raft_log.take_pending_writes(2)
     raft_log.mark_persisted(1)
     assert (raft_log.pending_snapshot, raft_log.applied) == (8, 0)
     raft_log.mark_persisted(2)
@@ -185,7 +185,7 @@ def test_random_operations_match_list_model() -> None:
                 raft_log.applied_to(raft_log.applying)
             elif operation == 3:
                 number += 1
-                raft_log.take_unsubmitted(number)
+                raft_log.take_pending_writes(number)
                 raft_log.mark_persisted(random.randint(number - 1, number))
             elif operation == 4 and raft_log.applied > dropped:
                 dropped = random.randint(dropped, raft_log.applied)

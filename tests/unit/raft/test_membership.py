@@ -8,8 +8,8 @@ import pytest
 
 from rocinante.raft.membership import check_config, decode_change, decode_config, encode_change, next_config
 from rocinante.raft.types import (
-    ChangeKind,
     ConfigChange,
+    ConfigChangeKind,
     ConfigTransition,
     EntryKind,
     FatalInconsistency,
@@ -22,7 +22,7 @@ from rocinante.raft.types import (
 from .harness import InMemoryCluster
 from .script import format_config
 
-_KINDS = {"v": ChangeKind.ADD_VOTER, "l": ChangeKind.ADD_LEARNER, "r": ChangeKind.REMOVE}
+_KINDS = {"v": ConfigChangeKind.ADD_VOTER, "l": ConfigChangeKind.ADD_LEARNER, "r": ConfigChangeKind.REMOVE}
 _TRANSITIONS = {
     "": ConfigTransition.AUTO,
     "implicit": ConfigTransition.JOINT_IMPLICIT,
@@ -53,7 +53,7 @@ def test_random_changes_preserve_invariants() -> None:
     current = parse_config("1 2 3")
     accepted = 0
     for _ in range(3000):
-        kinds = random.choices(list(ChangeKind), k=random.randint(0, 3))
+        kinds = random.choices(list(ConfigChangeKind), k=random.randint(0, 3))
         changes = tuple(SingleConfigChange(kind, random.randint(1, 7)) for kind in kinds)
         try:
             after = next_config(current, ConfigChange(changes, random.choice(list(ConfigTransition))))
@@ -76,9 +76,12 @@ def test_random_changes_preserve_invariants() -> None:
 SAMPLES = [
     ConfigChange(),
     ConfigChange(transition=ConfigTransition.LEAVE),
-    ConfigChange((SingleConfigChange(ChangeKind.ADD_VOTER, 1),), context=b"node1 10.0.0.1:35001"),
+    ConfigChange((SingleConfigChange(ConfigChangeKind.ADD_VOTER, 1),), context=b"node1 10.0.0.1:35001"),
     ConfigChange(
-        (SingleConfigChange(ChangeKind.REMOVE, (1 << 64) - 1), SingleConfigChange(ChangeKind.ADD_LEARNER, 2)),
+        (
+            SingleConfigChange(ConfigChangeKind.REMOVE, (1 << 64) - 1),
+            SingleConfigChange(ConfigChangeKind.ADD_LEARNER, 2),
+        ),
         ConfigTransition.JOINT_EXPLICIT,
     ),
 ]
@@ -94,7 +97,9 @@ def test_change_encoding_round_trip(sample: ConfigChange, result: MembershipConf
 
 def test_change_encoding_is_stable() -> None:
     """Later releases must be able to read existing logs."""
-    sample = ConfigChange((SingleConfigChange(ChangeKind.ADD_LEARNER, 0x1122),), ConfigTransition.JOINT_IMPLICIT, b"ab")
+    sample = ConfigChange(
+        (SingleConfigChange(ConfigChangeKind.ADD_LEARNER, 0x1122),), ConfigTransition.JOINT_IMPLICIT, b"ab"
+    )
     assert encode_change(sample, parse_config("5 6 || 7")).hex() == (
         "01" "01" "01" "00000002" "01" "0000000000001122" "6162"  # format, transition, count, context; change; context
         "00" "02000100" "0000000000000005" "0000000000000006" "0000000000000007"  # auto-leave, counts; members
@@ -110,7 +115,7 @@ def test_change_encoding_is_stable() -> None:
         (b"\x01\x00\x00\xff\x00\x00\x00", "context: expected at most"),
         (b"\x01\x00\x00\x00\x00\x00\x01", "expected at least 8 bytes"),
         (b"\x01\x09\x00\x00\x00\x00\x00", "9 is not a valid ConfigTransition"),
-        (b"\x01\x00\x01\x00\x00\x00\x00" + b"\x07" + bytes(7) + b"\x01", "7 is not a valid ChangeKind"),
+        (b"\x01\x00\x01\x00\x00\x00\x00" + b"\x07" + bytes(7) + b"\x01", "7 is not a valid ConfigChangeKind"),
         (b"\x01\x00\x01\x00\x00\x00\x00" + bytes(9), "expected an ID"),
         (b"\x01\x00\x00\x00\x00\x00\x00" + b"\x00", "config: 1 bytes is too short"),
         (b"\x01\x00\x00\x00\x00\x00\x00" + b"\x00\x01\x00\x00\x00", "config: expected 13 bytes"),
@@ -143,11 +148,13 @@ def test_corrupt_bytes_decode_or_raise_invalid_change() -> None:
 
 def test_out_of_range_change_fails_to_encode() -> None:
     with pytest.raises(InvalidChange, match="at most 64"):
-        encode_change(ConfigChange(tuple(SingleConfigChange(ChangeKind.ADD_LEARNER, node) for node in range(1, 66))))
+        encode_change(
+            ConfigChange(tuple(SingleConfigChange(ConfigChangeKind.ADD_LEARNER, node) for node in range(1, 66)))
+        )
     with pytest.raises(InvalidChange, match="context"):
         encode_change(ConfigChange(context=bytes(64 * 1024 + 1)))
     with pytest.raises(InvalidChange, match="node"):
-        encode_change(ConfigChange((SingleConfigChange(ChangeKind.REMOVE, 0),)))
+        encode_change(ConfigChange((SingleConfigChange(ConfigChangeKind.REMOVE, 0),)))
     with pytest.raises(InvalidChange, match="members"):
         encode_change(ConfigChange(), MembershipConfig(frozenset(range(1, 300))))
 
@@ -178,7 +185,7 @@ def test_undecodable_change_is_fatal() -> None:
 def test_changes_are_applied_once_in_order() -> None:
     cluster = InMemoryCluster([1])
     node = cluster.elect(1)
-    node.raft.propose_change(parse_change("l2"))
+    node.raft.propose_config_change(parse_change("l2"))
     node.process()
     node.persist()
     ready = node.raft.ready()
@@ -186,8 +193,8 @@ def test_changes_are_applied_once_in_order() -> None:
     with pytest.raises(FatalInconsistency, match="was not applied"):
         node.raft.applied_to(entry.index)
     with pytest.raises(FatalInconsistency, match="not the next membership change"):
-        node.raft.apply_change(RaftEntry(99, 1, EntryKind.CONFIG, entry.data))
-    assert format_config(node.raft.apply_change(entry)) == "(1) learners=(2)"
+        node.raft.apply_config_change(RaftEntry(99, 1, EntryKind.CONFIG, entry.data))
+    assert format_config(node.raft.apply_config_change(entry)) == "(1) learners=(2)"
     with pytest.raises(FatalInconsistency, match="not the next membership change"):
-        node.raft.apply_change(entry)
+        node.raft.apply_config_change(entry)
     node.raft.applied_to(entry.index)

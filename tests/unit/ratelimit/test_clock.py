@@ -64,16 +64,16 @@ def test_clock_follows_cluster_time_correction() -> None:
 
 def test_clock_follows_faster_datacenter_temporarily() -> None:
     host = SimulatedHost(9_000)
-    host.clock.observe_remote_stamp(make_stamp(host.true_ms + 2_000))
+    host.clock.observe_remote_timestamp(make_stamp(host.true_ms + 2_000))
     host.sync_clock(1, 1)
     assert 1_990 < host.offset_ms < 2_280, "a timestamp received before the first clock sync must count"
-    host.clock.observe_remote_stamp(make_stamp(host.true_ms + 1_000))
+    host.clock.observe_remote_timestamp(make_stamp(host.true_ms + 1_000))
     assert 1_990 < host.offset_ms < 2_280
-    host.clock.observe_remote_stamp(make_stamp(host.true_ms + 300_000))
+    host.clock.observe_remote_timestamp(make_stamp(host.true_ms + 300_000))
     assert 1_990 < host.offset_ms < 2_280, "the timestamp of a cleared entry must be ignored"
     for _ in range(2):
         host.true_ms += REMOTE_CLOCK_PERIOD_MS + 1
-        host.clock.observe_remote_stamp(make_stamp(host.true_ms - 5_000))
+        host.clock.observe_remote_timestamp(make_stamp(host.true_ms - 5_000))
     assert abs(host.offset_ms) < 5
 
 
@@ -81,7 +81,7 @@ def test_clock_stops_following_partitioned_datacenter() -> None:
     """Otherwise processes that start later would use different windows."""
     host = SimulatedHost(0)
     host.sync_clock(1, 1)
-    host.clock.observe_remote_stamp(make_stamp(host.true_ms + 5_000))
+    host.clock.observe_remote_timestamp(make_stamp(host.true_ms + 5_000))
     assert host.offset_ms > 4_990
     for _ in range(3):
         host.true_ms += REMOTE_CLOCK_PERIOD_MS + 1

@@ -21,7 +21,7 @@ from rocinante.ratelimit import (
     get_window_end_ms,
     get_window_id,
 )
-from rocinante.ratelimit.counters import DirtyCounts, EncodedCounts
+from rocinante.ratelimit.counters import DirtyCounts, EncodedCountBatch
 from rocinante.ratelimit.entries import (
     CLEAR_MARKER_IDENTITY,
     compute_descriptor_digest,
@@ -76,10 +76,10 @@ class SimulatedProcess:
         existing, new = map(self.encode, self.counts.begin_publish())
         self.write(existing if outcome == "full" else existing + new, outcome)
 
-    def encode(self, dirty: DirtyCounts) -> list[EncodedCounts]:
+    def encode(self, dirty: DirtyCounts) -> list[EncodedCountBatch]:
         return list(self.counts.encode_batches(dirty, NOW_MS, entries_max=2))
 
-    def write(self, batches: list[EncodedCounts], outcome: str) -> None:
+    def write(self, batches: list[EncodedCountBatch], outcome: str) -> None:
         if outcome != "lost":
             for batch in batches:
                 if outcome == "full":
@@ -240,7 +240,7 @@ def test_forked_child_counts_parent_units_once() -> None:
     table = FakeTable()
     parent = SimulatedProcess(table)
     parent.counts.take(WINDOW, KEYS[0], LIMIT, 6)
-    child = parent.counts.copy_for_child(b"child678")
+    child = parent.counts.copy_for_forked_child(b"child678")
     assert child.take(WINDOW, KEYS[0], LIMIT, 0) == (True, 6)
     parent.publish("written")
     child.remote_counts.apply_entries(*table.log[0], NOW_MS)

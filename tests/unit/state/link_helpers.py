@@ -21,7 +21,7 @@ from rocinante.state.events import AppliedEvents
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.tables.datacenter_links import FULL_SYNC_PART_MAX, LinkImportState, LinkPosition
-from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 from rocinante.tables.flow_commands import encode_delete, encode_put
 from tests.unit.state.harness import Driver
 
@@ -39,7 +39,7 @@ class Cluster(Driver):
             self.history.append(applied.events)
         return applied
 
-    def changes_since(self, index: int, origin: str, until: int = sys.maxsize) -> list[FlowChanges]:
+    def changes_since(self, index: int, origin: str, until: int = sys.maxsize) -> list[FlowChangeEvent]:
         events = [events for events in self.history if index < events.index <= until]
         return [change for applied in events for change in applied.flows if change.origin == origin]
 
@@ -107,16 +107,16 @@ def delete_where(target: Driver, flow_filter: FlowFilter) -> FilteredFlowDeletio
     return deletion
 
 
-def put_changes(*flows: FlowRecord, origin: str = "dc1") -> list[FlowChanges]:
-    return [FlowChanges(FlowChangeKind.PUT, origin, batch) for batch in encode_batch(flows)]
+def put_changes(*flows: FlowRecord, origin: str = "dc1") -> list[FlowChangeEvent]:
+    return [FlowChangeEvent(FlowChangeKind.PUT, origin, batch) for batch in encode_batch(flows)]
 
 
-def delete_changes(*flows: FlowRecord, origin: str = "dc1") -> list[FlowChanges]:
+def delete_changes(*flows: FlowRecord, origin: str = "dc1") -> list[FlowChangeEvent]:
     return [
-        FlowChanges(
+        FlowChangeEvent(
             FlowChangeKind.DELETE,
             origin,
-            keys=PackedKeys(record.key, len(record.key)),
+            keys=FlowKeyBuffer(record.key, len(record.key)),
             removal_times=record.updated_ms.to_bytes(8),
         )
         for record in flows
@@ -129,7 +129,7 @@ def link_position(target: Driver, origin: str = "dc1") -> LinkPosition:
 
 def import_changes(
     target: Driver,
-    changes: Iterable[FlowChanges] | bytes = (),
+    changes: Iterable[FlowChangeEvent] | bytes = (),
     next_position: LinkPosition | None = None,
     *,
     origin: str = "dc1",
@@ -218,8 +218,8 @@ class FlowLink:
     def sweep(self) -> None:
         """Applies sweep commands, as a leader does, until no marked rows remain."""
         while self.replica.machine.imports[self.origin].sweeping:
-            page = self.replica.machine.next_marked_rows(self.origin)
+            page = self.replica.machine.next_stale_rows(self.origin)
             assert page.rows is not None
             assert page.flow_count > 0
             self.replica.do(CommandKind.LINK_SWEEP, encode_link_sweep(page.rows))
-        assert self.replica.machine.next_marked_rows(self.origin).rows is None
+        assert self.replica.machine.next_stale_rows(self.origin).rows is None

@@ -15,8 +15,8 @@ from rocinante.state.datacenter_links.commands import (
     encode_incarnation,
     encode_key_changes,
     encode_link_import,
-    encode_link_keys,
     encode_link_time,
+    encode_replicated_prefixes,
 )
 from rocinante.state.machine import StateMachine
 from rocinante.state.replicated_keys.export import (
@@ -61,7 +61,7 @@ class Datacenter(Cluster):
         self._bootstrap(machine)
 
     def replicate_prefixes(self, *prefixes: bytes) -> None:
-        self.do(CommandKind.LINK_KEYS, encode_link_keys(self.name, prefixes))
+        self.do(CommandKind.LINK_KEYS, encode_replicated_prefixes(self.name, prefixes))
 
     def set_link_time(self, now_ms: int) -> None:
         self.do(CommandKind.LINK_TIME, encode_link_time(now_ms))

@@ -19,16 +19,16 @@ from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
     LinkSetAction,
     encode_incarnation,
+    encode_link_action,
     encode_link_flow_changes,
     encode_link_import,
-    encode_link_set,
     encode_link_sweep,
     encode_link_takeover,
 )
 from rocinante.state.leases import UptimeProposal, encode_lease_grant, encode_lease_ids, encode_uptime
 from rocinante.state.machine import StateMachine
 from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
-from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 from rocinante.tables.flow_commands import RowRange, encode_delete, encode_delete_where, encode_expire, encode_put
 from tests.unit.state.requests import RequestGenerator
 
@@ -140,7 +140,9 @@ class EntryGenerator:
                     RowRange(rng.choice(["dc3", "dc4"]), rng.choice((16, 40)), 0, 1 + rng.randrange(300))
                 )
             case CommandKind.LINK_SET:
-                return encode_link_set(rng.choice(["dc3", "dc4"]), rng.choice([*LinkSetAction, LinkSetAction.RESUME]))
+                return encode_link_action(
+                    rng.choice(["dc3", "dc4"]), rng.choice([*LinkSetAction, LinkSetAction.RESUME])
+                )
             case CommandKind.LINK_TAKE:
                 first = rng.randrange(300)
                 return encode_link_takeover(
@@ -176,15 +178,15 @@ class EntryGenerator:
     def _import_body(self, origin: str) -> bytes:
         rng = self._random
         position = self._imports.get(origin, LinkImportState()).link_position
-        changes: list[FlowChanges] = []
+        changes: list[FlowChangeEvent] = []
         for _ in range(rng.randrange(4)):
             flows = [self._flow() for _ in range(rng.randint(1, 60))]
-            changes += [FlowChanges(FlowChangeKind.PUT, origin, batch) for batch in encode_batch(flows)]
+            changes += [FlowChangeEvent(FlowChangeKind.PUT, origin, batch) for batch in encode_batch(flows)]
             keys, updated = [flow.key for flow in flows if len(flow.key) == 16], self._now_ms.to_bytes(8)
             if rng.random() < 0.5 and keys:
-                deleted_keys = PackedKeys(b"".join(keys))
+                deleted_keys = FlowKeyBuffer(b"".join(keys))
                 changes.append(
-                    FlowChanges(FlowChangeKind.DELETE, origin, keys=deleted_keys, removal_times=updated * len(keys))
+                    FlowChangeEvent(FlowChangeKind.DELETE, origin, keys=deleted_keys, removal_times=updated * len(keys))
                 )
         rng.shuffle(changes)
         return encode_link_import(

@@ -19,7 +19,7 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory, KeyStoreWriter
 from rocinante.state import constants
 from rocinante.state.command import CommandKind
-from rocinante.state.datacenter_links.commands import encode_link_keys
+from rocinante.state.datacenter_links.commands import encode_replicated_prefixes
 from rocinante.state.kv import index, records
 from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.kv.index import BlockKeyCounter, split_into_blocks
@@ -82,7 +82,7 @@ def test_deferred_deletion_replicates_like_immediate_deletion(
     """Only some of the keys are replicated. The digest covers their write stamps."""
     monkeypatch.setattr(constants, "LINK_BULK_KEYS", bulk_keys)
     pair = MachinePair(stores, 4000, Random(seed))
-    pair.call_both("do", CommandKind.LINK_KEYS, encode_link_keys("here", (b"b", b"k39")))
+    pair.call_both("do", CommandKind.LINK_KEYS, encode_replicated_prefixes("here", (b"b", b"k39")))
     run_deferred_deletions(pair)
 
 
@@ -106,7 +106,7 @@ def test_log_replay_restores_state_after_power_loss(
     monkeypatch.setattr(constants, "LINK_BULK_KEYS", 1)
     pair = MachinePair(stores, cache_bytes, random)
     if seed:
-        pair.call_both("do", CommandKind.LINK_KEYS, encode_link_keys("here", (b"b", b"k")))
+        pair.call_both("do", CommandKind.LINK_KEYS, encode_replicated_prefixes("here", (b"b", b"k")))
     for _ in range(12):
         for _ in range(random.randint(0, 40)):
             pair.step()

@@ -12,7 +12,7 @@ from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import encode_incarnation
 from rocinante.state.machine import StateMachine
 from rocinante.state.versions import encode_cluster_version
-from rocinante.tables.events import FlowChanges
+from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.flow_commands import encode_flow_end, encode_put
 from tests.unit.state.harness import snapshot_chunks, state_digest
 from tests.unit.state.link_helpers import (
@@ -151,7 +151,7 @@ def finish_digest(frozen):
 RECORDS = [flow(n, 5, 9000, backend_name="web" * (n % 3 == 0)) for n in range(1, 200)]
 
 
-def count_differences(copied: list[FlowChanges], *ended):
+def count_differences(copied: list[FlowChangeEvent], *ended):
     source, local = linked_cluster(), linked_cluster()
     put(source, "dc1", *RECORDS, flow(300, 5, 1000))
     frozen = source.machine.flows_digest("dc1", 1000)

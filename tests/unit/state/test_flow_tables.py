@@ -12,7 +12,7 @@ from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, decode_batch, enc
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
 from rocinante.tables import constants
-from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 from rocinante.tables.flow_commands import RowRange, encode_delete, encode_expire, encode_put
 from rocinante.tables.flow_reads import RemovalScanPage
 from tests.unit.state.harness import Driver, copy_machine
@@ -52,7 +52,7 @@ def test_put_stores_and_publishes_batch_unchanged() -> None:
     (batch,) = encode_batch([flow(1), flow(2), flow(1, updated_ms=9)])
     assert driver.do(CommandKind.FLOW_PUT, encode_put("dc1", batch)) == 3
     assert driver.events is not None
-    assert driver.events.flows == (FlowChanges(FlowChangeKind.PUT, "dc1", batch),)
+    assert driver.events.flows == (FlowChangeEvent(FlowChangeKind.PUT, "dc1", batch),)
     assert driver.machine.count_flows_by_origin() == {"dc1": 2}
     assert lookup_flow(driver.machine, flow(1)) == ("dc1", flow(1, updated_ms=9)), "the last record for a key wins"
 
@@ -131,8 +131,10 @@ def test_delete_counts_only_existing_flows() -> None:
     keys = [flow(n).key for n in (1, 1, 2, 9)]
     assert driver.do(CommandKind.FLOW_DELETE, encode_delete("dc1", keys)) == 2
     assert driver.events is not None
-    deleted_keys, updated = PackedKeys(flow(1).key + flow(2).key), (1).to_bytes(8) * 2
-    assert driver.events.flows == (FlowChanges(FlowChangeKind.DELETE, "dc1", keys=deleted_keys, removal_times=updated),)
+    deleted_keys, updated = FlowKeyBuffer(flow(1).key + flow(2).key), (1).to_bytes(8) * 2
+    assert driver.events.flows == (
+        FlowChangeEvent(FlowChangeKind.DELETE, "dc1", keys=deleted_keys, removal_times=updated),
+    )
     assert driver.do(CommandKind.FLOW_DELETE, encode_delete("dc1", keys)) == 0
     assert not driver.has_events()
     assert driver.do(CommandKind.FLOW_DELETE, encode_delete("", [flow(1).key, flow(3).key])) == 2, (
@@ -150,7 +152,7 @@ def test_expiry_rechecks_deadline_at_apply_time() -> None:
     put(driver, "dc1", flow(2, deadline_ms=500))  # renewed between the scan and the command
     assert driver.do(CommandKind.FLOW_EXPIRE, encode_expire(100, page.rows)) == 1
     assert driver.events is not None
-    assert driver.events.flows == (FlowChanges(FlowChangeKind.EXPIRE, "dc1", keys=PackedKeys(flow(1).key)),)
+    assert driver.events.flows == (FlowChangeEvent(FlowChangeKind.EXPIRE, "dc1", keys=FlowKeyBuffer(flow(1).key)),)
 
 
 def test_expiry_scan_pages_through_all_origins() -> None:

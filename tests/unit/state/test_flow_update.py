@@ -9,7 +9,7 @@ import pytest
 
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.flows import FlowFlag, FlowRecord, FlowTuple, TcpState, encode_batch, packed, unpack_record
-from rocinante.flows.batch import build_fixed_batch, encode_single_batch, split_batch
+from rocinante.flows.batch import build_fixed_width_batch, encode_single_batch, split_batch
 from rocinante.flows.field_mask import FIELD_NAMES, parse_fields
 from rocinante.flows.filter import BackendMatch
 from rocinante.flows.ipv4_mapped import to_mapped_keys, widen_values
@@ -72,7 +72,7 @@ def test_duplicate_claims_in_batch_have_one_winner(count):
 def test_claim_loses_to_flow_with_mapped_addresses(count):
     cluster = new_cluster()
     keys, values = split_batch(encode_batch(ipv4_flows(count, backend=A))[0], 1)
-    mapped = build_fixed_batch(to_mapped_keys(keys), widen_values(values))
+    mapped = build_fixed_width_batch(to_mapped_keys(keys), widen_values(values))
     cluster.do(CommandKind.FLOW_PUT, encode_put("dc2", mapped))
     assert result_backends(apply_update(cluster, CLAIM, ipv4_flows(count, backend=B))) == {(False, A)}
     other = new_cluster()

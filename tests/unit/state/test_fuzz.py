@@ -18,13 +18,13 @@ from rocinante.state.datacenter_links.commands import (
     encode_ended_flows_change,
     encode_incarnation,
     encode_key_changes,
+    encode_link_action,
     encode_link_flow_changes,
     encode_link_import,
-    encode_link_keys,
-    encode_link_set,
     encode_link_sweep,
     encode_link_takeover,
     encode_link_time,
+    encode_replicated_prefixes,
     encode_stick_changes,
 )
 from rocinante.state.machine import StateMachine
@@ -32,7 +32,7 @@ from rocinante.state.replicated_keys.writes import (
     ReplicatedKeyEntry,
     ReplicatedKeyFrame,
     ReplicatedKeyFrameKind,
-    WriteStamp,
+    VersionStamp,
 )
 from rocinante.state.stick_tables.commands import (
     StickTableChange,
@@ -62,7 +62,7 @@ def _build_initial_state() -> tuple[list[bytes], LinkPosition]:
     """Returns a snapshot with one link in the middle of a full sync and one that awaits a sweep, and the position of
     the first link."""
     driver = new_driver()
-    driver.do(CommandKind.LINK_KEYS, encode_link_keys("dc1", (b"b", b"c")))
+    driver.do(CommandKind.LINK_KEYS, encode_replicated_prefixes("dc1", (b"b", b"c")))
     position = LinkPosition(driver.machine.prefixes_changed_index, 6, 1)
     driver.do(CommandKind.SESSION_OPEN, session=SESSION)
     for name in (b"a", b"b", b"c"):
@@ -124,16 +124,16 @@ BODIES = {
                 ReplicatedKeyFrame(
                     ReplicatedKeyFrameKind.WRITES,
                     b"b",
-                    [ReplicatedKeyEntry(b"bad", WriteStamp(9, 5, 1), b"2")],
+                    [ReplicatedKeyEntry(b"bad", VersionStamp(9, 5, 1), b"2")],
                     {5: "dc4"},
                 )
             ]
         ),
     ),
     CommandKind.LINK_SWEEP: encode_link_sweep(RowRange("dc5", 16, 0, 9)),
-    CommandKind.LINK_SET: encode_link_set("dc3", LinkSetAction.RESYNC),
+    CommandKind.LINK_SET: encode_link_action("dc3", LinkSetAction.RESYNC),
     CommandKind.LINK_TAKE: encode_link_takeover(RowRange("dc3", 16, 0, 9), "dc1", 5),
-    CommandKind.LINK_KEYS: encode_link_keys("dc1", (b"b",)),
+    CommandKind.LINK_KEYS: encode_replicated_prefixes("dc1", (b"b",)),
     CommandKind.LINK_TIME: encode_link_time(9),
     CommandKind.STICK_PUT: encode_stick_put(700, table_bytes(TABLES[0]), "lb1", "lb", encode_entries(STICKS)),
     CommandKind.STICK_CLEAR: encode_stick_clear(

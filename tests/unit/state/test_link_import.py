@@ -25,7 +25,7 @@ from rocinante.state.datacenter_links.commands import (
 )
 from rocinante.state.machine import StateMachine
 from rocinante.tables.datacenter_links import FULL_SYNC_PART_MAX, LinkImportState, LinkPosition
-from rocinante.tables.events import FlowChangeKind, FlowChanges
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flow_commands import RowRange, encode_expire, encode_put
 from tests.unit.state.harness import Driver, snapshot_chunks, state_digest
 from tests.unit.state.link_helpers import (
@@ -49,7 +49,7 @@ def test_packed_batch_is_imported_and_published() -> None:
     (batch,) = encode_batch([flow(number * 10, updated_ms=number << 28) for number in range(200)])
     written = bytes(packed(batch))
     assert len(written) < len(batch) / 2
-    assert import_changes(local, [FlowChanges(FlowChangeKind.PUT, "dc1", written)]) == 1
+    assert import_changes(local, [FlowChangeEvent(FlowChangeKind.PUT, "dc1", written)]) == 1
     assert local.events is not None
     assert local.events.flows[0].batch == batch
     assert local.machine.flow_records_written == 200
@@ -123,7 +123,7 @@ def test_received_changes_are_validated_per_record() -> None:
     bad = bytearray(batch)
     bad[12 + 90 * 5 + 16 + 22] = 99  # the sixth record's TCP state
     fixed, packed_changes = (
-        [FlowChanges(FlowChangeKind.PUT, "dc1", bytes(data))] for data in (bad, packed(bytes(bad)))
+        [FlowChangeEvent(FlowChangeKind.PUT, "dc1", bytes(data))] for data in (bad, packed(bytes(bad)))
     )
     assert sanitize_changes(good) is good
     assert (

@@ -19,7 +19,7 @@ from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
     LinkSetAction,
     encode_incarnation,
-    encode_link_set,
+    encode_link_action,
     encode_link_sweep,
     encode_link_takeover,
 )
@@ -67,7 +67,7 @@ def test_full_sync_sweeps_missing_flows_after_completion() -> None:
         == 1
     )
     assert len(dump_flows(local.machine)) == 100
-    assert local.machine.next_marked_rows("dc1").rows is None, "nothing is swept before the sync completes"
+    assert local.machine.next_stale_rows("dc1").rows is None, "nothing is swept before the sync completes"
     assert local.do(CommandKind.LINK_SWEEP, encode_link_sweep(RowRange("dc1", 16, 0, 100))) == 0
     assert import_changes(local, put_changes(flow(60), flow(200)), LinkPosition(8, 1000), flags=SYNC_DONE) == 1
     assert len(dump_flows(local.machine)) == 101
@@ -153,17 +153,17 @@ def test_full_sync_converges_under_concurrent_writes(seed: int) -> None:
 def test_link_pause_resume_resync_and_forget() -> None:
     local = cluster_with_imported_flows(1, 2)
     before = link_position(local)
-    assert local.do(CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.PAUSE)) == 1
+    assert local.do(CommandKind.LINK_SET, encode_link_action("dc1", LinkSetAction.PAUSE)) == 1
     assert import_changes(local, put_changes(flow(3))) == 0
     assert (link_position(local), local.machine.imports["dc1"].paused) == (before, True)
-    assert local.do(CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.RESUME)) == 1
-    assert local.do(CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.RESUME)) == 0
+    assert local.do(CommandKind.LINK_SET, encode_link_action("dc1", LinkSetAction.RESUME)) == 1
+    assert local.do(CommandKind.LINK_SET, encode_link_action("dc1", LinkSetAction.RESUME)) == 0
     assert import_changes(local, put_changes(flow(3))) == 1
-    assert local.do(CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.RESYNC)) == 1
+    assert local.do(CommandKind.LINK_SET, encode_link_action("dc1", LinkSetAction.RESYNC)) == 1
     assert link_position(local) == LinkPosition()
     assert len(dump_flows(local.machine)) == 3
-    assert local.do(CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.FORGET)) == 1
-    assert local.do(CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.FORGET)) == 0
+    assert local.do(CommandKind.LINK_SET, encode_link_action("dc1", LinkSetAction.FORGET)) == 1
+    assert local.do(CommandKind.LINK_SET, encode_link_action("dc1", LinkSetAction.FORGET)) == 0
     assert local.machine.imports == {}
     assert delete_all(local, "dc1") == 3
     with pytest.raises(InvalidArgument, match="action"):
@@ -192,7 +192,7 @@ def test_dropping_paused_replica_keeps_local_flows() -> None:
     put(local, "dc2", flow(4, 11))
     delete(local, "dc2", flow(4))
     assert local.machine._state.tables.count_superseded()
-    local.do(CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.PAUSE))
+    local.do(CommandKind.LINK_SET, encode_link_action("dc1", LinkSetAction.PAUSE))
     assert delete_all(local, "dc1") == 3
     assert local.machine.count_flows_by_origin() == {"dc2": 2}
     assert link_position(local) == LinkPosition(), "a resumed link must start with a full sync, however short the pause"
@@ -201,7 +201,7 @@ def test_dropping_paused_replica_keeps_local_flows() -> None:
 def test_snapshot_keeps_links_and_restore_resets_incarnation() -> None:
     local = cluster_with_imported_flows(1, 2, 3)
     local.do(CommandKind.LINK_INCARNATION, encode_incarnation(5))
-    local.do(CommandKind.LINK_SET, encode_link_set("dc3", LinkSetAction.PAUSE))
+    local.do(CommandKind.LINK_SET, encode_link_action("dc3", LinkSetAction.PAUSE))
     import_changes(local, put_changes(flow(1)) * 2, LinkPosition(0, 99, 1), flags=SYNC_START, source_ms=4, local_ms=3)
     other = copy_machine(local.machine)
     assert other.imports == local.machine.imports
@@ -372,7 +372,7 @@ def test_takeover_moves_flows_to_local_origin(pair: DatacenterPair) -> None:
     put(two, "dc2", flow(3, 11), flow(4, 1))
     with pytest.raises(FailedPrecondition):
         two.do(CommandKind.LINK_TAKE, encode_link_takeover(RowRange("dc2", 16, 0, 9), "dc1"))
-    two.do(CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.PAUSE))
+    two.do(CommandKind.LINK_SET, encode_link_action("dc1", LinkSetAction.PAUSE))
     assert two.do(CommandKind.LINK_TAKE, encode_link_takeover(RowRange("dc1", 16, 0, 9), "dc2", 500)) == 2
     assert two.events is not None
     assert [change.origin for change in two.events.flows] == ["dc2", "dc2"]
@@ -384,7 +384,7 @@ def test_takeover_moves_flows_to_local_origin(pair: DatacenterPair) -> None:
         "this is the count in the node status"
     )
     assert two.do(CommandKind.LINK_TAKE, encode_link_takeover(RowRange("dc1", 16, 0, 9), "dc2", 500)) == 0
-    two.do(CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.RESUME))
+    two.do(CommandKind.LINK_SET, encode_link_action("dc1", LinkSetAction.RESUME))
     pair.full_sync()
     assert pair.lookup_origins(flow(1)) == ["dc2", "dc2"], "dc1 has returned with its old records"
     delete(two, "dc2", flow(1))
@@ -398,7 +398,7 @@ def test_takeover_saturates_maximum_timestamps(pair: DatacenterPair) -> None:
     put(pair.one, "dc1", flow(5, 20, U64_MAX), flow(6, 20, U64_MAX, backend_name="web"), flow(9, U64_MAX, last))
     put(pair.one, "dc1", flow(8, U64_MAX, last, backend_name="web"))
     pair.import_live_changes()
-    pair.two.do(CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.PAUSE))
+    pair.two.do(CommandKind.LINK_SET, encode_link_action("dc1", LinkSetAction.PAUSE))
     assert pair.two.do(CommandKind.LINK_TAKE, encode_link_takeover(RowRange("dc1", 16, 0, 99), "dc2", 500)) == 7
     local_flows = {key: unpack_record(key, value) for key, value in dump_flows(pair.two.machine, "dc2").items()}
     assert {(local_flows[flow(n).key].deadline_ms, local_flows[flow(n).key].updated_ms) for n in (5, 6)} == {
@@ -413,7 +413,7 @@ def test_takeover_saturates_maximum_timestamps(pair: DatacenterPair) -> None:
 def test_takeover_of_forgotten_origin_removes_its_table(pair: DatacenterPair) -> None:
     put(pair.two, "dc2", flow(4, 9), flow(1, 50))
     delete(pair.two, "dc2", flow(1))
-    pair.two.do(CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.FORGET))
+    pair.two.do(CommandKind.LINK_SET, encode_link_action("dc1", LinkSetAction.FORGET))
     assert pair.two.do(CommandKind.LINK_TAKE, encode_link_takeover(RowRange("dc1", 16, 0, 9), "dc2")) == 2, (
         "flows that have ended are not taken over"
     )

@@ -22,12 +22,12 @@ from rocinante.flows import (
     unpack_record,
     validate_batch,
 )
-from rocinante.flows.batch import build_fixed_batch, payload, split_payload
+from rocinante.flows.batch import build_fixed_width_batch, payload, split_payload
 from rocinante.flows.ipv4_mapped import to_mapped_keys, unmap_batch, widen_values
 from rocinante.flows.key import alternate_key
 from rocinante.state.command import CommandKind
 from rocinante.tables.flow_commands import encode_delete, encode_put
-from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, PackedFlows
+from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkLookupResult
 from tests.unit.state.harness import Driver
 from tests.unit.state.link_helpers import delete_where, put
 
@@ -52,7 +52,7 @@ def lookup_packed(driver: Driver, keys: list[bytes], origin: str = "") -> list[t
     return decode_packed_flows(driver.machine.lookup_packed_flows(b"".join(keys), NOW_MS, origin))
 
 
-def decode_packed_flows(response: PackedFlows) -> list[tuple[str, FlowRecord] | None]:
+def decode_packed_flows(response: BulkLookupResult) -> list[tuple[str, FlowRecord] | None]:
     """Decodes a packed lookup response as specified in docs/internals/flow-format.md."""
     fixed = iter(decode_batch(response.batch) if response.batch else [])
     variable = iter(decode_batch(response.variable) if response.variable else [])
@@ -160,7 +160,7 @@ def encode_mapped_batch(*records: FlowRecord) -> bytes:
     """Returns the batch that a third-party client would build from IPv4-mapped socket addresses."""
     (batch,) = encode_batch(records)
     keys, values = split_payload(payload(batch), 16)
-    mapped = build_fixed_batch(to_mapped_keys(keys), widen_values(values))
+    mapped = build_fixed_width_batch(to_mapped_keys(keys), widen_values(values))
     check_records(mapped, validate_batch(mapped, **BOUNDS), backend_name_bytes_max=255, application_data_bytes_max=99)
     return mapped
 
@@ -228,7 +228,7 @@ def test_fully_mapped_batch_converts_to_ipv4() -> None:
     assert unmap_batch(stored) == plain
     assert unmap_batch(packed(stored)) == packed(plain)
     (v6,) = encode_batch([FlowRecord(FlowTuple.from_text("udp", "[2001:db8::1]:5", "[2001:db8::2]:5"))])
-    mixed = build_fixed_batch(
+    mixed = build_fixed_width_batch(
         *(
             np.concatenate(both)
             for both in zip(split_payload(payload(stored), 40), split_payload(payload(v6), 40), strict=True)

@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch, packed, times_ms
-from rocinante.flows.batch import KEY_DTYPES, build_fixed_batch
-from rocinante.flows.columnar import is_packed
+from rocinante.flows.batch import KEY_DTYPES, build_fixed_width_batch
+from rocinante.flows.columnar import is_columnar
 from rocinante.flows.key import KEY_V6_BYTES
 from rocinante.flows.value import WIDE_BYTES
 from rocinante.state.datacenter_links.export import coalesce_flow_changes
-from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 from rocinante.tables.flow_rows import parse_batch
 from rocinante.tools.bench.flows import FlowLoadPlan, with_current_times
 from tests.unit.state.link_helpers import (
@@ -28,7 +28,7 @@ from tests.unit.state.link_helpers import (
 )
 
 
-def random_changes(seed: int, width: int) -> list[FlowChanges]:
+def random_changes(seed: int, width: int) -> list[FlowChangeEvent]:
     """Returns many puts and deletes of a small set of flows."""
     rng = random.Random(seed)
     result = []
@@ -41,18 +41,18 @@ def random_changes(seed: int, width: int) -> list[FlowChanges]:
                 )
                 for n in numbers
             ]
-            result += [FlowChanges(FlowChangeKind.PUT, "dc2", batch) for batch in encode_batch(records)]
+            result += [FlowChangeEvent(FlowChangeKind.PUT, "dc2", batch) for batch in encode_batch(records)]
         else:
             keys = sorted(
                 {FlowTuple(0, 17, bytes(width - 1) + bytes((n + 1,)), 9, b"\x07" * width, 53).key() for n in numbers}
             )
             updated = b"".join(step.to_bytes(8) for _ in keys)
-            packed_keys = PackedKeys(b"".join(keys), len(keys[0]))
-            result.append(FlowChanges(FlowChangeKind.DELETE, "dc2", keys=packed_keys, removal_times=updated))
+            packed_keys = FlowKeyBuffer(b"".join(keys), len(keys[0]))
+            result.append(FlowChangeEvent(FlowChangeKind.DELETE, "dc2", keys=packed_keys, removal_times=updated))
     return result
 
 
-def table_after(flow_changes: Sequence[FlowChanges]) -> dict[bytes, bytes]:
+def table_after(flow_changes: Sequence[FlowChangeEvent]) -> dict[bytes, bytes]:
     cluster = new_cluster()
     assert import_changes(cluster, flow_changes, origin="dc2") == 1
     return dump_flows(cluster.machine, "dc2")
@@ -81,8 +81,8 @@ def test_large_overlapping_batches_are_coalesced(count: int, width: int) -> None
             )
             for number in range(step * count // 2, step * count // 2 + count)
         ]
-        original += [FlowChanges(FlowChangeKind.PUT, "dc2", packed(batch)) for batch in encode_batch(records)]
-    assert all(is_packed(change.raw_batch) for change in original)
+        original += [FlowChangeEvent(FlowChangeKind.PUT, "dc2", packed(batch)) for batch in encode_batch(records)]
+    assert all(is_columnar(change.raw_batch) for change in original)
     coalesced = coalesce_flow_changes(original)
     assert len(coalesced) == 1
     assert table_after(coalesced) == table_after(original)
@@ -123,8 +123,8 @@ def test_coalesced_batches_respect_size_limit() -> None:
     keys["family"], keys["a_low"], keys["b"] = 6, np.arange(count), 1
     raw = keys.view(f"V{KEY_V6_BYTES}")
     slots = np.zeros(count, f"V{WIDE_BYTES}")
-    halves = [build_fixed_batch(raw[rows], slots[rows]) for rows in (slice(30_000), slice(30_000, count))]
-    coalesced = coalesce_flow_changes([FlowChanges(FlowChangeKind.PUT, "dc1", half) for half in halves])
+    halves = [build_fixed_width_batch(raw[rows], slots[rows]) for rows in (slice(30_000), slice(30_000, count))]
+    coalesced = coalesce_flow_changes([FlowChangeEvent(FlowChangeKind.PUT, "dc1", half) for half in halves])
     assert sum(parse_batch(change.raw_batch).info.count for change in coalesced) == count
 
 
@@ -132,7 +132,7 @@ def test_coalescing_skips_large_batches_with_few_duplicates() -> None:
     """Coalescing them would cost more than it saves."""
     generator = with_current_times(FlowLoadPlan(batch=2_000)).create_batch_generator()
     large = [
-        FlowChanges(FlowChangeKind.PUT, "dc1", generator.build_template(offset, request=False).with_stamp(1))
+        FlowChangeEvent(FlowChangeKind.PUT, "dc1", generator.build_template(offset, request=False).with_write_marker(1))
         for offset in (0, 1_000)
     ] + delete_changes(flow(1))
     assert coalesce_flow_changes(large, 100_000) is large

@@ -11,7 +11,7 @@ from rocinante.errors import OutOfRange
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants
 from rocinante.state.command import AppliedEntry, CommandKind
-from rocinante.state.datacenter_links.commands import encode_incarnation, encode_link_keys
+from rocinante.state.datacenter_links.commands import encode_incarnation, encode_replicated_prefixes
 from rocinante.state.kv import mvcc
 from rocinante.state.leases import encode_lease_grant
 from rocinante.state.machine import StateMachine
@@ -236,7 +236,7 @@ def test_older_cluster_version_stamps_deletions_immediately() -> None:
         constants.KV_SYNC_DELETE_KEYS_MAX = sync_delete_max  # type: ignore[misc]  # `small_steps` restores it
         driver = Driver()
         driver.machine.upgrade_cluster_version(next(driver._indexes), 1, encode_cluster_version(2))
-        driver.do(CommandKind.LINK_KEYS, encode_link_keys("dc1", (PREFIX,)))
+        driver.do(CommandKind.LINK_KEYS, encode_replicated_prefixes("dc1", (PREFIX,)))
         for number in range(6):
             driver.put(b"k/%d" % number)
         driver.delete(b"k/", b"k0")

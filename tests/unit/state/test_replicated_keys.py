@@ -11,15 +11,15 @@ from rocinante import limits
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants
 from rocinante.state.command import CommandKind
-from rocinante.state.datacenter_links.commands import KEYS_KIND, encode_key_changes, encode_link_keys
+from rocinante.state.datacenter_links.commands import KEYS_KIND, encode_key_changes, encode_replicated_prefixes
 from rocinante.state.leases import UptimeProposal, encode_lease_grant, encode_uptime
 from rocinante.state.machine import StateMachine
-from rocinante.state.replicated_keys.keys import ConflictSide
+from rocinante.state.replicated_keys.keys import ConflictingWrite
 from rocinante.state.replicated_keys.writes import (
     ReplicatedKeyEntry,
     ReplicatedKeyFrame,
     ReplicatedKeyFrameKind,
-    WriteStamp,
+    VersionStamp,
     encode_key_frame,
 )
 from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
@@ -68,8 +68,8 @@ def test_concurrent_writes_record_conflict_with_both_values() -> None:
     for datacenter in datacenters:
         assert datacenter.keys() == {b"k/a": b"two" * 1000} | ({b"elsewhere": b"stays"} if datacenter is three else {})
         (conflict,) = datacenter.machine.key_conflicts()
-        assert (conflict.key, conflict.lost) == (b"k/a", ConflictSide("dc1", 5000, b"one", 3))
-        assert conflict.won == ConflictSide("dc2", 5001, (b"two" * 1000)[:1024], 3000)
+        assert (conflict.key, conflict.lost) == (b"k/a", ConflictingWrite("dc1", 5000, b"one", 3))
+        assert conflict.won == ConflictingWrite("dc2", 5001, (b"two" * 1000)[:1024], 3000)
         assert sum(datacenter.machine.key_conflict_counts.values()) == 1
     one.put(b"k/a", b"third")  # this write has seen both
     drain_links(links)
@@ -229,7 +229,7 @@ def test_backup_without_incarnation_replicates_after_restore() -> None:
     early_driver.machine.upgrade_cluster_version(
         next(early_driver._indexes), 1, encode_cluster_version(LATEST_CLUSTER_VERSION.number)
     )
-    early_driver.do(CommandKind.LINK_KEYS, encode_link_keys(one.name, (PREFIX,)))
+    early_driver.do(CommandKind.LINK_KEYS, encode_replicated_prefixes(one.name, (PREFIX,)))
     early_driver.put(b"k/young", b"1")
     one.restore(snapshot_chunks(early_driver.machine))
     drain_links(mesh_links(*datacenters))
@@ -313,7 +313,7 @@ def test_prefix_change_resyncs_and_keeps_existing_keys() -> None:
 def test_invalid_frames_are_counted_and_ignored() -> None:
     datacenter = Datacenter("dc1")
     datacenter.put(b"k/a", b"1")
-    stamp = WriteStamp(5, 7, 1)
+    stamp = VersionStamp(5, 7, 1)
     names = {7: "dc2"}
     good = ReplicatedKeyEntry(b"k/b", stamp, b"1")
     invalid = [
@@ -349,7 +349,8 @@ def test_fuzzed_frames_never_crash_node() -> None:
     datacenter = Datacenter("dc1")
     datacenter.put(b"k/a", b"1")
     entries = [
-        ReplicatedKeyEntry(b"k/%d" % number, WriteStamp(number, 7, number + 1, ((8, 3),)), b"x") for number in range(4)
+        ReplicatedKeyEntry(b"k/%d" % number, VersionStamp(number, 7, number + 1, ((8, 3),)), b"x")
+        for number in range(4)
     ]
     encoded = encode_key_frame(
         ReplicatedKeyFrame(ReplicatedKeyFrameKind.LISTING, b"k/", entries, {7: "dc2"}, {7: 5}, 3, b"k/", b"k0")

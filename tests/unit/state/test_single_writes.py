@@ -16,7 +16,7 @@ from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state import command
 from rocinante.state.command import CommandKind, decode_outcome, encode_outcome
-from rocinante.state.datacenter_links.commands import encode_incarnation, encode_link_keys, encode_link_time
+from rocinante.state.datacenter_links.commands import encode_incarnation, encode_link_time, encode_replicated_prefixes
 from rocinante.state.kv.versions import NO_LOCK
 from rocinante.state.leases import encode_lease_grant
 from rocinante.state.machine import StateMachine
@@ -88,7 +88,7 @@ def test_all_write_paths_produce_identical_bytes(seed: int, is_linked: bool) -> 
     )
     if is_linked:
         for item in all_replicas:
-            item.do(CommandKind.LINK_KEYS, encode_link_keys("here", (b"k/",)))
+            item.do(CommandKind.LINK_KEYS, encode_replicated_prefixes("here", (b"k/",)))
             item.do(CommandKind.LINK_INCARNATION, encode_incarnation(7))
     seq, seen = 0, set()
     for _ in range(80):

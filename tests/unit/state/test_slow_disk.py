@@ -11,7 +11,7 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state import constants
 from rocinante.state.command import CommandKind
-from rocinante.state.datacenter_links.commands import encode_link_keys
+from rocinante.state.datacenter_links.commands import encode_replicated_prefixes
 from rocinante.state.kv import mvcc
 from rocinante.state.leases import encode_lease_grant
 from rocinante.state.machine import StateMachine
@@ -69,7 +69,7 @@ def machine(stores: MemoryKeyStoreManager) -> StateMachine:
     first = new_disk_machine(DiskKeyStoreFactory(stores, 0))
     first.upgrade_cluster_version(1, 1, encode_cluster_version(3))
     driver = Driver(first)
-    driver.do(CommandKind.LINK_KEYS, encode_link_keys("here", (b"k",)))
+    driver.do(CommandKind.LINK_KEYS, encode_replicated_prefixes("here", (b"k",)))
     grant = rpc_pb2.LeaseGrantRequest(ID=LEASE, TTL=60)
     driver.do(CommandKind.LEASE_GRANT, encode_lease_grant(0, grant.SerializeToString()))
     for value in (b"old", b"new"):

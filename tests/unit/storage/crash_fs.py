@@ -12,7 +12,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from rocinante.storage.wal_files import HighWaterMark, SegmentFile, WalDirectory
+from rocinante.storage.wal_files import SegmentFile, WalDirectory, WalHighWaterMark
 
 SECTOR_BYTES: Final = 512
 PAGE_BYTES: Final = 4096
@@ -167,7 +167,7 @@ class MemoryDirectory(WalDirectory):
         self._durable = dict(self.files)
 
 
-class MemoryHighWaterMark(HighWaterMark):
+class MemoryHighWaterMark(WalHighWaterMark):
     """An in-memory high-water mark. Like the real one, it is never synced."""
 
     def __init__(self) -> None:

@@ -16,7 +16,7 @@ from rocinante.raft.types import HardState, RaftEntry, SnapshotMeta
 from rocinante.storage import leveldb_log_format
 from rocinante.storage.leveldb_log_format import LegacyLogBounds
 from rocinante.storage.snapshots import FileSnapshotStore
-from rocinante.storage.wal_files import HighWaterMark
+from rocinante.storage.wal_files import WalHighWaterMark
 from tests.unit.storage.helpers import NODE_IDENTITY
 
 LEGACY_FORMAT: Final = 2
@@ -76,7 +76,7 @@ def create_legacy_directory(
                 for entry in chunk:
                     batch.put(leveldb_log_format.encode_entry_key(entry.index), encode_entry(entry))
                 batch.put(leveldb_log_format.KEY_BOUNDS, encode_numbers(extent))
-    mark = HighWaterMark(path / "mark", create=True)
+    mark = WalHighWaterMark(path / "mark", create=True)
     if extent.sequence:
         mark.advance(extent.sequence)
     mark.close()

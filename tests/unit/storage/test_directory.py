@@ -23,7 +23,7 @@ from rocinante.storage import (
 )
 from rocinante.storage.directory import LockedDataDirectory
 from rocinante.storage.wal import SegmentLog
-from rocinante.storage.wal_files import HighWaterMark
+from rocinante.storage.wal_files import WalHighWaterMark
 from tests.unit.storage.fixtures import populated_dir
 from tests.unit.storage.helpers import NODE_IDENTITY, append_entries, index_range, open_and_load, reload_log
 from tests.unit.storage.legacy_directory import create_legacy_directory, encode_format
@@ -190,7 +190,7 @@ FIRST_START_PATHS = {"missing parents": "a/b/data", "existing empty directory": 
 
 @pytest.mark.parametrize("name", FIRST_START_PATHS)
 @pytest.mark.parametrize(
-    "step", ["HighWaterMark.advance", "SegmentLog.initialize", "LockedDataDirectory.mark_initialized"]
+    "step", ["WalHighWaterMark.advance", "SegmentLog.initialize", "LockedDataDirectory.mark_initialized"]
 )
 def test_failed_first_start_is_recoverable(
     tmp_path: Path, name: str, step: str, monkeypatch: pytest.MonkeyPatch
@@ -207,7 +207,7 @@ def test_failed_first_start_is_recoverable(
     owner, attribute = step.split(".")
     with monkeypatch.context() as patch:
         patch.setattr(
-            {cls.__name__: cls for cls in (HighWaterMark, SegmentLog, LockedDataDirectory)}[owner], attribute, fail
+            {cls.__name__: cls for cls in (WalHighWaterMark, SegmentLog, LockedDataDirectory)}[owner], attribute, fail
         )
         with pytest.raises(
             DirectoryUnavailableError, match=r"No space left on device; free up disk space and restart the node$"

@@ -10,12 +10,12 @@ import pytest
 
 from rocinante.client import EventKind, FlowChange
 from rocinante.flows import check_records, decode_batch, unpacked, validate_batch
-from rocinante.flows.columnar import is_packed
+from rocinante.flows.columnar import is_columnar
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, WRITER_PACK_RECORDS_MIN
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tools.bench import traffic
 from rocinante.tools.bench.constants import BENCH_FLOWS_MAX
-from rocinante.tools.bench.failover import FailoverWatchResult, count_changes
+from rocinante.tools.bench.failover import FailoverWatchResult, count_watch_events
 from rocinante.tools.bench.load import CallStats
 from rocinante.tools.bench.payloads import (
     BatchEncoding,
@@ -70,16 +70,16 @@ def test_packed_request_equals_plain_records(kind: FlowKind) -> None:
     for stamp in (7, 0xFFFF_FFFF):
         sent = flow_pb2.PutFlowsRequest.FromString(generator.build_request(5, stamp)).batch
         assert bytes(unpacked(sent, **BATCH_LIMITS)) == plain.build_batch(5, stamp)
-        assert is_packed(sent) is (kind is not FlowKind.VARIABLE), "only the variable kind has no packed form"
+        assert is_columnar(sent) is (kind is not FlowKind.VARIABLE), "only the variable kind has no packed form"
     small = create_generator(kind, WRITER_PACK_RECORDS_MIN - 1, BatchEncoding.PACKED)
-    assert small.build_template(0, request=False).with_stamp(1) == small.build_batch(0, 1), (
+    assert small.build_template(0, request=False).with_write_marker(1) == small.build_batch(0, 1), (
         "small batches stay unpacked, as in the client's writer"
     )
 
 
 def test_restamping_changes_only_stamp() -> None:
     template = create_generator(FlowKind.IPV4, 600, BatchEncoding.PACKED).build_template(0, request=False)
-    one, other = template.with_stamp(1), template.with_stamp(2)
+    one, other = template.with_write_marker(1), template.with_write_marker(2)
     assert len(one) == len(other)
     assert [read_stamp(bytes(unpacked(batch, **BATCH_LIMITS)), ZONE) for batch in (one, other)] == [(1, 600), (2, 600)]
 
@@ -139,7 +139,7 @@ def test_prebuilt_batches_equal_on_demand_batches() -> None:
     for supply in (updates, new):
         supply.prepare(range(6))
         assert [supply.take_batch(number, 3) for number in range(8)] == [
-            build_template(number).with_stamp(3) for number in range(8)
+            build_template(number).with_write_marker(3) for number in range(8)
         ]
     assert (updates.unprepared_batches, new.unprepared_batches) == (0, 2)
 
@@ -181,8 +181,8 @@ def test_node_costs_are_deltas_between_samples() -> None:
     after = NodeMetricsSample("node1", {"cpu_s": 6.0, "log_bytes": 300.0, "memory_bytes": 9.0}, 20.0)
     delta = after.delta_since(before)
     assert (delta.since_s, delta.sampled_s, delta.values["memory_bytes"]) == (10.0, 20.0, 9.0)
-    assert delta.per_million(500_000) == {"cpu_s": 2.0, "log_bytes": 400.0}
-    assert delta.per_million(0) == {}
+    assert delta.cost_per_million_records(500_000) == {"cpu_s": 2.0, "log_bytes": 400.0}
+    assert delta.cost_per_million_records(0) == {}
 
 
 def test_call_stats_merge_across_processes() -> None:
@@ -208,5 +208,5 @@ def test_checker_counts_duplicate_and_reordered_changes() -> None:
     ]
     changes = [FlowChange(EventKind.PUT, index, "dc1", (), batch, ()) for index, batch in enumerate(batches, 1)]
     result, last = FailoverWatchResult(), np.zeros(20, np.int64)
-    count_changes(changes, generator, last, result)
+    count_watch_events(changes, generator, last, result)
     assert (result.changes, result.duplicates) == (60, 20)

@@ -245,7 +245,7 @@ class Ipv4FastPath:
         return mapping[start : start + NARROW_BYTES]
 
 
-class _VersionView:
+class _TableVersionSnapshot:
     """An immutable, thread-safe snapshot of a shared flow table at one version. Its parts are built lazily, because
     there can be hundreds of versions per second and most serve only one or two lookups."""
 
@@ -297,7 +297,7 @@ class SharedTableReader(MirrorReadMixin):
         when no table is published."""
         self._header, self._open_file, self._get_read_error = header, open_file, get_read_error
         self._words = header.words
-        self._cached_view: _VersionView | None = None
+        self._cached_view: _TableVersionSnapshot | None = None
 
     def find(self, key: bytes) -> MirroredFlow | None:
         """Returns the newest record for a flow key, or None."""
@@ -305,7 +305,7 @@ class SharedTableReader(MirrorReadMixin):
         while True:
             view = self._cached_view
             if view is None or view.version != words[0]:
-                view = self._get_current_view()
+                view = self._get_current_snapshot()
             fast_path = view.fast_path
             if fast_path is None or len(key) != KEY_V4_BYTES:
                 break
@@ -318,7 +318,7 @@ class SharedTableReader(MirrorReadMixin):
                 break
         return self.find_newest_record(key)
 
-    def _get_current_view(self) -> _VersionView:
+    def _get_current_snapshot(self) -> _TableVersionSnapshot:
         """Returns a snapshot of the currently published table version. Raises the mirror's error if no table is
         published."""
         while True:
@@ -337,7 +337,7 @@ class SharedTableReader(MirrorReadMixin):
                 )
                 manifest = file.read_manifest(version % 2)
                 if file.is_consistent(version):
-                    self._cached_view = _VersionView(version, file, manifest)
+                    self._cached_view = _TableVersionSnapshot(version, file, manifest)
                     return self._cached_view
             except (OSError, ValueError, KeyError, TypeError) as error:
                 if self._header.version == version:  # not caused by a concurrent update
@@ -353,22 +353,22 @@ class SharedTableReader(MirrorReadMixin):
 
     @property
     def _tables(self) -> FlowTables:  # type: ignore[override]
-        return self._get_current_view().tables
+        return self._get_current_snapshot().tables
 
     @property
     def _position(self) -> AppliedPosition:  # type: ignore[override]
-        return AppliedPosition(self._get_current_view().manifest.index, 0)
+        return AppliedPosition(self._get_current_snapshot().manifest.index, 0)
 
     @property
     def index(self) -> int:
         """The log index up to which all changes have been applied."""
-        return self._get_current_view().manifest.index
+        return self._get_current_snapshot().manifest.index
 
     def _call_locked(self, func: Callable[Concatenate[FlowTables, P], T], *args: P.args, **options: P.kwargs) -> T:
         """Calls `func` on the published version of the table without locking, and retries if that version was
         overwritten during the call."""
         for attempts in count(1):
-            view, started_s = self._get_current_view(), time.monotonic()
+            view, started_s = self._get_current_snapshot(), time.monotonic()
             try:
                 result = func(view.tables, *args, **options)
             except Exception:

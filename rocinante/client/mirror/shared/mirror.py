@@ -292,7 +292,7 @@ class SharedFlowMirror(FlowMirror):
         self._bytes_max = validate_bytes_max(bytes_max)
         self._lock = threading.RLock()
         self._attach_to_shared_mirror()
-        atfork.register(self)
+        atfork.register_fork_reset(self)
         shutdown.register_exit_hook(self)
         connection.mirrors.add(self)
         self._wait_for_initial_load(timeout_s)
@@ -306,7 +306,7 @@ class SharedFlowMirror(FlowMirror):
         self._header = self._files.head
         self._table: Any = SharedTableReader(self._header, self._files.open, self._get_read_error)
         self._try_become_updater()
-        threading.Thread(target=self._run_standby_loop, name="mirror-heir", daemon=True).start()
+        threading.Thread(target=self._run_standby_loop, name="mirror-standby", daemon=True).start()
 
     def _try_become_updater(self) -> None:
         """Starts the updater in this process if no other process is running it."""
@@ -322,7 +322,7 @@ class SharedFlowMirror(FlowMirror):
 
     def _run_standby_loop(self) -> None:
         """Periodically tries to become the process that updates the shared table, and frees replaced tables. Runs on
-        the `mirror-heir` thread."""
+        the `mirror-standby` thread."""
         closed_event, table = self._closed_event, self._table
         rng = random.Random()  # jitter, so that workers started together do not poll at the same time
         while not closed_event.wait(MIRROR_TAKEOVER_POLL_S * rng.uniform(0.75, 1.25)) and not self.closed:

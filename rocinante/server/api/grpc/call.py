@@ -4,10 +4,10 @@ A service registers ordinary functions under the method names of its definition 
 `GrpcContext` and the parsed request, and returns the response or raises `RocinanteError`. A streaming handler writes
 its responses to the context. Dispatch, authorization and error handling are in `router.py`.
 
-Every response reports the leader in its trailing metadata as `rocinante-leader: IP:PORT`. `NodePort.status()` builds
-the full cluster status, which is too expensive to do per call, so `LeaderStatusCache` calls it at most once every
-`LEADER_CACHE_AGE_S_MAX`. Clients treat the leader as a hint: a value that is 50 ms old costs at most one forwarded
-request."""
+Every response reports the leader in its trailing metadata as `rocinante-leader: IP:PORT`. `NodeInterface.status()`
+builds the full cluster status, which is too expensive to do per call, so `LeaderStatusCache` calls it at most once
+every `LEADER_CACHE_AGE_S_MAX`. Clients treat the leader as a hint: a value that is 50 ms old costs at most one
+forwarded request."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from rocinante.server.api.handlers.context import POLL_INTERVAL_S, SESSION_KEYS,
 from rocinante.server.auth.permissions import RequiredPermission
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
-from rocinante.server.interfaces import NodePort, NodeStatus, ProposalOutcome, ReadPoint, SessionRequestId
+from rocinante.server.interfaces import NodeInterface, NodeStatus, ProposalOutcome, ReadPoint, SessionRequestId
 from rocinante.state.command import CommandKind, wrap_with_auth_revision
 
 T = TypeVar("T")
@@ -229,7 +229,7 @@ class GrpcContext:
     def run_node_mutation(self, start: Callable[[], Future[T]]) -> Awaitable[T]:
         return self.wait(start())
 
-    def wait_on_node(self, start: Callable[[], Future[T]], _timeout_s: float) -> Awaitable[T]:
+    def wait_for_node_condition(self, start: Callable[[], Future[T]], _timeout_s: float) -> Awaitable[T]:
         return self._shared.bridge.wait(start())
 
     async def poll_until(self, predicate: Callable[[], bool], timeout_s: float) -> bool:
@@ -301,7 +301,7 @@ class GrpcSharedResources:
 
     def __init__(
         self,
-        node: NodePort,
+        node: NodeInterface,
         bridge: FutureBridge,
         leader: LeaderStatusCache,
         metrics: GrpcServerMetrics,
@@ -394,7 +394,7 @@ class LeaderStatusCache:
     """A cache of this node's status and its leader's address, at most `constants.LEADER_CACHE_AGE_S_MAX` old. Used on
     the event loop only."""
 
-    def __init__(self, node: NodePort, now_s: Callable[[], float]) -> None:
+    def __init__(self, node: NodeInterface, now_s: Callable[[], float]) -> None:
         self._node = node
         self._now_s = now_s
         self._read_at_s = float("-inf")

@@ -189,7 +189,7 @@ class AdminService(GrpcService):
 
     async def set_grpc(self, _ctx: GrpcContext, request: admin_pb2.SetGrpcRequest) -> admin_pb2.SetGrpcResponse:
         """Disables gRPC on this node after the response is sent. Only the REST API can enable it again."""
-        asyncio.get_running_loop().call_soon(self._node.set_grpc, request.enabled)
+        asyncio.get_running_loop().call_soon(self._node.set_grpc_enabled, request.enabled)
         return admin_pb2.SetGrpcResponse(enabled=request.enabled)
 
     async def stop(self, _ctx: GrpcContext, _request: admin_pb2.StopRequest) -> admin_pb2.StopResponse:
@@ -211,7 +211,7 @@ class AdminService(GrpcService):
         return admin_pb2.LogResponse(entries=entries)
 
     async def digest(self, ctx: GrpcContext, request: admin_pb2.DigestRequest) -> admin_pb2.DigestResponse:
-        index, digest, revision = await ctx.wait(self._node.digest(request.at_index), is_long_running=True)
+        index, digest, revision = await ctx.wait(self._node.state_digest(request.at_index), is_long_running=True)
         return admin_pb2.DigestResponse(index=index, digest=digest, revision=revision)
 
     async def save(self, ctx: GrpcContext, _request: admin_pb2.SaveRequest) -> None:

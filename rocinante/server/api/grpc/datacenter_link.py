@@ -14,7 +14,7 @@ from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod
 from rocinante.server.api.grpc.futures import WakeupEvent
 from rocinante.server.api.grpc.link_annotations import PullResponseAnnotator
-from rocinante.server.api.grpc.link_export import LinkExporter
+from rocinante.server.api.grpc.link_export import ReplicationStreamSender
 from rocinante.server.auth.permissions import ADMIN, ANY_PERMISSION, LINK, READ_ALL_KEYS
 from rocinante.server.interfaces import RemoteLogPosition
 from rocinante.state.versions import FIRST_CLUSTER_VERSION
@@ -31,18 +31,18 @@ class DatacenterLinkService(GrpcService):
     def methods(self) -> dict[str, RpcMethod]:
         return {
             "Pull": RpcMethod(LINK, self.pull),
-            "Reached": RpcMethod(LINK, self.reached),
+            "Reached": RpcMethod(LINK, self.wait_position_replicated),
             "List": RpcMethod(ANY_PERMISSION, self.list_links),
-            "Control": RpcMethod(ADMIN, self.control),
-            "Conflicts": RpcMethod(READ_ALL_KEYS, self.conflicts),
+            "Control": RpcMethod(ADMIN, self.control_link),
+            "Conflicts": RpcMethod(READ_ALL_KEYS, self.list_key_conflicts),
         }
 
     async def pull(self, ctx: GrpcContext, requests: AsyncIterator[pb.PullRequest]) -> None:
         first_request = await anext(requests, None)
         if first_request is None:
             return
-        ctx.principal.check_link(first_request.datacenter)
-        self._check_subscriber(first_request.cluster, first_request.datacenter)
+        ctx.principal.check_replication_access(first_request.datacenter)
+        self._check_remote_datacenter(first_request.cluster, first_request.datacenter)
         if first_request.link_version != LINK_PROTOCOL_VERSION:
             raise FailedPrecondition(
                 f"link_version: version {first_request.link_version} is not supported, "
@@ -52,9 +52,9 @@ class DatacenterLinkService(GrpcService):
         annotator = PullResponseAnnotator(self._shared, first_request)
         # This node may lag behind the leader and must not respond from stale state.
         await ctx.read(linearizable=True)
-        self._check_requested_origin(first_request)
+        self._check_source_flows_exist(first_request)
         subscriber = self._node.links.register_subscriber(first_request.datacenter)
-        exporter = LinkExporter(self._shared, ctx, first_request, subscriber, annotator)
+        exporter = ReplicationStreamSender(self._shared, ctx, first_request, subscriber, annotator)
         receive_task = asyncio.create_task(self._receive_pull_requests(requests, exporter))
         try:
             await exporter.run(first_request.place, first_request.step)
@@ -63,7 +63,7 @@ class DatacenterLinkService(GrpcService):
             receive_task.cancel()
             await asyncio.gather(receive_task, return_exceptions=True)
 
-    def _check_subscriber(self, cluster: str, datacenter: str) -> None:
+    def _check_remote_datacenter(self, cluster: str, datacenter: str) -> None:
         """Checks that the calling datacenter may replicate with this one: the cluster names must match and the
         datacenter names must differ. Raises FailedPrecondition with instructions otherwise."""
         status = self._shared.leader.status()
@@ -75,7 +75,7 @@ class DatacenterLinkService(GrpcService):
         if datacenter == status.datacenter:
             raise FailedPrecondition(f"datacenter: both datacenters are named {datacenter!r}: give each a unique name")
 
-    def _check_requested_origin(self, first_request: pb.PullRequest) -> None:
+    def _check_source_flows_exist(self, first_request: pb.PullRequest) -> None:
         origin = first_request.origin
         is_own = origin == self._shared.leader.status().datacenter
         if is_own and self._state.cluster_version == FIRST_CLUSTER_VERSION:
@@ -90,15 +90,17 @@ class DatacenterLinkService(GrpcService):
             raise Unavailable("the source datacenter has just started and its data is still incomplete")
 
     @staticmethod
-    async def _receive_pull_requests(requests: AsyncIterator[pb.PullRequest], exporter: LinkExporter) -> None:
+    async def _receive_pull_requests(
+        requests: AsyncIterator[pb.PullRequest], exporter: ReplicationStreamSender
+    ) -> None:
         try:
             async for request in requests:
                 exporter.handle_request(request)
         except RocinanteError:
             return  # an invalid message does not end the stream
 
-    async def reached(self, ctx: GrpcContext, request: pb.ReachedRequest) -> pb.ReachedResponse:
-        self._check_subscriber(request.cluster, request.datacenter)
+    async def wait_position_replicated(self, ctx: GrpcContext, request: pb.ReachedRequest) -> pb.ReachedResponse:
+        self._check_remote_datacenter(request.cluster, request.datacenter)
         timeout_s = ctx.timeout_s()
         if request.timeout_ms:
             timeout_s = min(timeout_s, request.timeout_ms / 1000)
@@ -106,17 +108,17 @@ class DatacenterLinkService(GrpcService):
         imported, hub = self._state.imports.get(request.datacenter), ""
         if imported is not None and imported.source != request.datacenter:
             # That datacenter's flows arrive through a hub, so they are tracked here by their position in the hub's log.
-            hub_position = self._node.links.wait_relayed_by_hub(
+            hub_position = self._node.links.wait_for_relayed_position(
                 imported.source, request.datacenter, point, timeout_s=timeout_s
             )
             point = await self._shared.bridge.wait(hub_position)
             hub = imported.source
         await self._wait_until_replicated(
-            request.datacenter, lambda: self._has_replicated_up_to(request.datacenter, point), timeout_s
+            request.datacenter, lambda: self._has_replicated_position(request.datacenter, point), timeout_s
         )
         if hub:
             # The deletion of a flow that the hub owns is replicated with the hub's own flows.
-            await self._wait_until_replicated(hub, lambda: self._has_replicated_hub_flows(hub, point), timeout_s)
+            await self._wait_until_replicated(hub, lambda: self._has_relay_datacenter_flows(hub, point), timeout_s)
         state = self._state
         return pb.ReachedResponse(
             index=state.required_import_index(request.datacenter, state.position.index),
@@ -145,14 +147,14 @@ class DatacenterLinkService(GrpcService):
         finally:
             node_watch.close()
 
-    def _has_replicated_hub_flows(self, hub: str, point: RemoteLogPosition) -> bool:
+    def _has_relay_datacenter_flows(self, hub: str, point: RemoteLogPosition) -> bool:
         imported = self._state.imports.get(hub)
         if imported is None or imported.paused or not point.own_index:
             return True
         position = imported.link_position
         return not position.part and position.incarnation == point.incarnation and position.index >= point.own_index
 
-    def _has_replicated_up_to(self, origin: str, point: RemoteLogPosition) -> bool:
+    def _has_replicated_position(self, origin: str, point: RemoteLogPosition) -> bool:
         imported = self._state.imports.get(origin)
         if imported is None or imported.link_position.part or imported.link_position.incarnation != point.incarnation:
             return False
@@ -164,7 +166,7 @@ class DatacenterLinkService(GrpcService):
     def _check_link_available(self, datacenter: str) -> None:
         """Raises FailedPrecondition if no replication link from `datacenter` is configured, and Unavailable if the link
         is not delivering changes."""
-        view = next((view for view in self._node.links.views() if view.datacenter == datacenter), None)
+        view = next((view for view in self._node.links.link_statuses() if view.datacenter == datacenter), None)
         if view is None:
             raise FailedPrecondition(f"datacenters: {datacenter!r:.80} is not in this datacenter's configuration")
         if view.state in _INACTIVE_STATES:
@@ -177,15 +179,15 @@ class DatacenterLinkService(GrpcService):
             links=[dataclass_to_message(pb.LinkStatus, view) for view in self._node.monitor.links()]
         )
 
-    async def control(self, ctx: GrpcContext, request: pb.ControlLinkRequest) -> pb.ControlLinkResponse:
+    async def control_link(self, ctx: GrpcContext, request: pb.ControlLinkRequest) -> pb.ControlLinkResponse:
         try:
             action = LinkAction[pb.ControlLinkRequest.Action.Name(request.action)]
         except (KeyError, ValueError):
             raise InvalidArgument("action", f"unknown value {request.action}") from None
-        result = await ctx.wait(self._node.links.control(request.datacenter, action))
+        result = await ctx.wait(self._node.links.control_link(request.datacenter, action))
         return pb.ControlLinkResponse(index=result.index, flows=result.flows, left=result.left)
 
-    async def conflicts(self, _ctx: GrpcContext, _request: pb.KeyConflictsRequest) -> pb.KeyConflictsResponse:
+    async def list_key_conflicts(self, _ctx: GrpcContext, _request: pb.KeyConflictsRequest) -> pb.KeyConflictsResponse:
         report = self._node.links.conflicts()
         return pb.KeyConflictsResponse(
             conflicts=[dataclass_to_message(pb.KeyConflict, conflict) for conflict in report.conflicts],

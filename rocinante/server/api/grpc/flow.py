@@ -18,7 +18,7 @@ from rocinante.formats import flow_messages
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, GrpcSharedResources, RpcMethod
-from rocinante.server.api.grpc.flow_watch import FlowWatchStream, FlowWatchView
+from rocinante.server.api.grpc.flow_watch import FlowWatchEncoder, FlowWatchStream
 from rocinante.server.api.grpc.log_watch import UncommittedChangePublisher
 from rocinante.server.api.grpc.request import make_entry_count_check
 from rocinante.server.api.handlers import cluster, flow_updates, flows
@@ -26,7 +26,7 @@ from rocinante.server.auth.permissions import ANY_PERMISSION, READ_FLOWS, WRITE_
 from rocinante.server.interfaces import ReadPoint
 from rocinante.state.events import AppliedEvents
 from rocinante.tables.aggregation import FlowGroup, merge_groups
-from rocinante.tables.events import FlowChangeKind, FlowChanges
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flow_commands import decode_put
 from rocinante.tables.flow_lookup import parse_packed_keys
 from rocinante.tables.flow_rows import StoredFlow
@@ -73,7 +73,7 @@ class FlowService(GrpcService):
 
     async def put_flows(self, ctx: GrpcContext, request: pb.PutFlowsRequest) -> pb.PutFlowsResponse:
         batch = request.batch or ctx.leading_bytes  # If the field occurs twice, the last one wins, as in protobuf.
-        write_scope = partial(self._publish_uncommitted, request.reader) if request.early else None
+        write_scope = partial(self._publish_before_commit, request.reader) if request.early else None
         if batch and request.flows:
             raise InvalidArgument("flows", "specify either batch or flows, not both")
         if batch:
@@ -115,23 +115,23 @@ class FlowService(GrpcService):
             return response
         is_small = len(request.flows) <= flows.INLINE_FLOWS_MAX
         return (
-            _unpack_update_response(response)
+            _expand_update_response(response)
             if is_small
-            else await ctx.offload(partial(_unpack_update_response, response))
+            else await ctx.offload(partial(_expand_update_response, response))
         )
 
-    def _publish_uncommitted(self, reader: str, body: bytes) -> AbstractContextManager[None]:
+    def _publish_before_commit(self, reader: str, body: bytes) -> AbstractContextManager[None]:
         """Returns a context manager that sends the flows of a write to watch streams before Raft commits the write.
         `body` is the body of its command."""
         if len(body) > constants.FLOW_UNCOMMITTED_BYTES_MAX:
             return nullcontext()
         origin, batch = decode_put(body)
-        changes = (FlowChanges(FlowChangeKind.PUT, origin, batch),)
+        changes = (FlowChangeEvent(FlowChangeKind.PUT, origin, batch),)
         events = AppliedEvents(self._shared.node.state.position.index, (), changes, len(body))
         return self._uncommitted.publish(origin, events, reader)
 
     async def watch(self, ctx: GrpcContext, request: pb.WatchFlowsRequest) -> None:
-        view = FlowWatchView(flow_messages.filter_from_message(request.filter), request.batches)
+        view = FlowWatchEncoder(flow_messages.filter_from_message(request.filter), request.batches)
         ctx.principal.check_zone(view.flow_filter.zone)
         stream = FlowWatchStream(self._shared, ctx, view, split_entries=request.pieces, reader=request.reader)
         with self._uncommitted.subscribe(stream.uncommitted) if request.early else nullcontext():
@@ -146,7 +146,7 @@ class FlowService(GrpcService):
                 for entry in entries
             ]
             return pb.GetFlowsResponse(
-                results=results, leader=leader, **_read_point_to_fields(point)
+                results=results, leader=leader, **_read_position_fields(point)
             ).SerializeToString()
 
         if not request.packed_keys:
@@ -159,14 +159,18 @@ class FlowService(GrpcService):
         ctx.principal.check_zones(lambda: zones_in_key_array(parse_packed_keys(keys)))
         point = await ctx.read(linearizable=is_linearizable)
 
-        def look_up_packed_keys() -> bytes:
+        def look_up_flows_as_batch() -> bytes:
             now_ms = self._node.now_ms()
             found, origins, batch, variable = self._state.lookup_packed_flows(keys, now_ms)
             packed = pb.PackedFlows(found=found, origins=origins, batch=batch, variable=variable)
-            response = pb.GetFlowsResponse(packed=packed, leader=leader, now_ms=now_ms, **_read_point_to_fields(point))
+            response = pb.GetFlowsResponse(packed=packed, leader=leader, now_ms=now_ms, **_read_position_fields(point))
             return response.SerializeToString()
 
-        return look_up_packed_keys() if len(keys) <= _INLINE_KEYS_BYTES_MAX else await ctx.offload(look_up_packed_keys)
+        return (
+            look_up_flows_as_batch()
+            if len(keys) <= _INLINE_KEYS_BYTES_MAX
+            else await ctx.offload(look_up_flows_as_batch)
+        )
 
     async def wait_applied(self, ctx: GrpcContext, request: pb.WaitAppliedRequest) -> pb.WaitAppliedResponse:
         timeout_s = ctx.timeout_s()
@@ -204,7 +208,7 @@ class FlowService(GrpcService):
             groups = merge_groups(group_counts, by_backend=request.by_backend, by_tcp_state=request.by_tcp_state)
             counts = [_flow_count_to_message(group, count) for group, count in groups.most_common()]
             return pb.CountFlowsResponse(
-                flows=group_counts.total(), counts=counts, leader=leader, **_read_point_to_fields(point)
+                flows=group_counts.total(), counts=counts, leader=leader, **_read_position_fields(point)
             )
 
         flow_filter = flow_messages.filter_from_message(request.filter)
@@ -239,14 +243,14 @@ def wants_linearizable(consistency: pb.Consistency) -> bool:
     return consistency == pb.LINEARIZABLE
 
 
-def _read_point_to_fields(point: ReadPoint) -> dict[str, Any]:
+def _read_position_fields(point: ReadPoint) -> dict[str, Any]:
     return {"index": point.index, "age_ms": max(0, point.age_ms)}
 
 
 def _encode_flow_page(leader: int, page: flows.FlowListPage) -> bytes:
     messages = map(flow_entry_to_message, page.flows)
     response = pb.ListFlowsResponse(
-        flows=messages, cursor=page.cursor, leader=leader, **_read_point_to_fields(page.point)
+        flows=messages, cursor=page.cursor, leader=leader, **_read_position_fields(page.point)
     )
     return response.SerializeToString()
 
@@ -255,7 +259,7 @@ def flow_entry_to_message(entry: StoredFlow) -> pb.FlowRecord:
     return flow_messages.record_to_message(unpack_record(entry.key, entry.value), entry.origin)
 
 
-def _unpack_update_response(packed: pb.UpdateFlowsResponse) -> pb.UpdateFlowsResponse:
+def _expand_update_response(packed: pb.UpdateFlowsResponse) -> pb.UpdateFlowsResponse:
     """Converts an UpdateFlows response from the compact binary batch format to a list with one result message per
     flow."""
     results = [

@@ -22,7 +22,7 @@ from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources
 from rocinante.server.api.grpc.log_watch import LogWatchStream
 from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX
 from rocinante.state.events import AppliedEvents
-from rocinante.tables.events import FlowChangeKind, FlowChanges
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flow_rows import StoredFlow
 
 
@@ -30,7 +30,7 @@ class FlowWatchStream(LogWatchStream[AppliedEvents]):
     response_type = pb.WatchFlowsResponse
 
     def __init__(
-        self, shared: GrpcSharedResources, ctx: GrpcContext, view: FlowWatchView, *, split_entries: bool, reader: str
+        self, shared: GrpcSharedResources, ctx: GrpcContext, view: FlowWatchEncoder, *, split_entries: bool, reader: str
     ) -> None:
         super().__init__(shared, ctx, view.flow_filter.origin, reader)
         self._view, self._split_entries = view, split_entries
@@ -39,7 +39,7 @@ class FlowWatchStream(LogWatchStream[AppliedEvents]):
         cursor = b""
         while True:
             events, cursor = await self._shared.offload(self._read_page, cursor, index)
-            for _, response in pack_responses([(index, events)], index, pb.WatchFlowsResponse.SNAPSHOT):
+            for _, response in build_watch_responses([(index, events)], index, pb.WatchFlowsResponse.SNAPSHOT):
                 await self._ctx.write_bytes(response)
             if not cursor:
                 return
@@ -62,7 +62,7 @@ class FlowWatchStream(LogWatchStream[AppliedEvents]):
             not (view.is_passthrough and split_entries)
             and sum(entry.size_bytes for entry in applied) > INLINE_BYTES_MAX
         )
-        encoded_responses = pack_responses(
+        encoded_responses = build_watch_responses(
             self._merge_events(applied, self.uncommitted.pop_all(), sent_index), sent_index, split_entries=split_entries
         )
         while next_response := (
@@ -73,7 +73,9 @@ class FlowWatchStream(LogWatchStream[AppliedEvents]):
         return sent_index
 
     def encode_uncommitted(self, changes: list[AppliedEvents], sent_index: int) -> Iterator[bytes]:
-        return (response for _, response in pack_responses(self._merge_events([], changes, sent_index), sent_index))
+        return (
+            response for _, response in build_watch_responses(self._merge_events([], changes, sent_index), sent_index)
+        )
 
     def _merge_events(
         self, applied: list[AppliedEvents], uncommitted: list[AppliedEvents], sent_index: int
@@ -122,7 +124,7 @@ class EncodedFlowEvent:
 
 
 @dataclass(frozen=True)
-class FlowWatchView:
+class FlowWatchEncoder:
     """Filters and encodes the events of a flow watch, as binary batches or as one message per flow."""
 
     flow_filter: FlowFilter
@@ -148,7 +150,7 @@ class FlowWatchView:
             else:
                 yield from self._encode_deletions(change, applied.index)
 
-    def _encode_put_events(self, change: FlowChanges, index: int, *, early: bool) -> Iterator[EncodedFlowEvent]:
+    def _encode_put_events(self, change: FlowChangeEvent, index: int, *, early: bool) -> Iterator[EncodedFlowEvent]:
         batch = change.batch
         if self.is_passthrough:
             yield EncodedFlowEvent.from_batch(index, change.origin, batch, early=early)
@@ -167,7 +169,7 @@ class FlowWatchView:
                 pb.FlowEvent(index=index, origin=change.origin, flows=flows, early=early)
             )
 
-    def _encode_deletions(self, change: FlowChanges, index: int) -> Iterator[EncodedFlowEvent]:
+    def _encode_deletions(self, change: FlowChangeEvent, index: int) -> Iterator[EncodedFlowEvent]:
         """Yields the event for deleted or expired flows. Their values are no longer known, so the event lists every key
         that may have matched the filter."""
         key_bytes = change.keys.key_bytes
@@ -196,7 +198,7 @@ class FlowWatchView:
         return events
 
 
-def pack_responses(
+def build_watch_responses(
     events: Iterable[tuple[int, Iterable[EncodedFlowEvent]]],
     start_index: int,
     state: pb.WatchFlowsResponse.State = pb.WatchFlowsResponse.EVENTS,

@@ -45,7 +45,7 @@ class PullResponseAnnotator:
     async def annotate(self, response: pb.PullResponse) -> None:
         state = self._state
         if response.HasField("place"):
-            await self._add_epoch(response)
+            await self._add_log_epoch(response)
         if self._is_first_response:
             response.version, self._is_first_response = __version__, False
             response.prefixes.extend(state.replicated_prefixes)
@@ -62,12 +62,14 @@ class PullResponseAnnotator:
         response.relay_incomplete = imported is not None and imported.incomplete
         response.clock_ms = max(0, self._node.now_ms() + (imported.skew_ms if imported else 0))
 
-    async def _add_epoch(self, response: pb.PullResponse) -> None:
+    async def _add_log_epoch(self, response: pb.PullResponse) -> None:
         """Adds the current log epoch, which lets the receiver detect a rolled-back log, to a replication response.
         Waits for a new leader to start its epoch, which it does immediately if the cluster replicates with other
         datacenters."""
         state = self._state
-        while state.cluster_version.causal_links and not state.links.history.current and self._node.links.views():
+        while (
+            state.cluster_version.causal_links and not state.links.history.current and self._node.links.link_statuses()
+        ):
             await asyncio.sleep(_EPOCH_POLL_S)
         history = state.links.history
         response.place.epoch = history.current
@@ -79,7 +81,7 @@ class PullResponseAnnotator:
         if self._clock() - self._status_read_at_s < _STATUS_REFRESH_S:
             return
         self._status_read_at_s = self._clock()
-        for view in self._node.links.views():
+        for view in self._node.links.link_statuses():
             if view.datacenter == self._subscriber_datacenter:
                 self._reverse_state = view.state.value if view.state in _REPORTED_STATES else ""
             elif view.datacenter == self._origin and self._is_relayed:
@@ -96,7 +98,7 @@ class ReplicaCheckpointProducer:
         self._digest: FlowDigest | None = None
         self._task: asyncio.Task[None] | None = None
 
-    def pending_index(self, now_ms: int) -> int:
+    def pending_checkpoint_index(self, now_ms: int) -> int:
         """Returns the log index at which the replication stream must pause for a replica verification checkpoint, or 0
         if none is pending."""
         if self.is_requested and self._digest is None:

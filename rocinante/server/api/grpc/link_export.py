@@ -28,7 +28,7 @@ from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources
 from rocinante.server.api.grpc.futures import WakeupEvent
 from rocinante.server.api.grpc.link_annotations import PullResponseAnnotator, ReplicaCheckpointProducer
-from rocinante.server.interfaces import LinkSubscriber, NodeWatch
+from rocinante.server.interfaces import NodeWatch, RemoteReplicaTracker
 from rocinante.state.datacenter_links.commands import encode_key_changes, encode_link_flow_changes
 from rocinante.state.datacenter_links.export import coalesce_flow_changes
 from rocinante.state.datacenter_links.history_messages import replica_from_message
@@ -41,7 +41,7 @@ from rocinante.state.replicated_keys.export import (
 from rocinante.state.replicated_keys.writes import ReplicatedKeyWrites
 from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
-from rocinante.tables.events import FlowChanges
+from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.link_history import EpochPosition, ReplicaInfo
 
 BATCH_BYTES_MAX: Final = 4 << 20
@@ -70,13 +70,13 @@ Step = pb.LinkStep
 
 
 @dataclass(slots=True)
-class _LinkChangeBatch:
+class _ReplicationBatch:
     """The flow, key and stick table changes collected for one replication message to another datacenter."""
 
-    flows: list[FlowChanges] = field(default_factory=list)
-    invalidated: list[FlowChanges] = field(default_factory=list)
+    flows: list[FlowChangeEvent] = field(default_factory=list)
+    invalidated: list[FlowChangeEvent] = field(default_factory=list)
     """Changes of any origin that invalidate the older records of their flows in all datacenters
-    (`FlowChanges.superseded_times`)."""
+    (`FlowChangeEvent.superseded_times`)."""
     keys: list[ReplicatedKeyWrites] = field(default_factory=list)
     sticks: list[StickTableChange] = field(default_factory=list)
     lost_sticks: list[StickTableChange] = field(default_factory=list)
@@ -92,13 +92,13 @@ def _get_recovery_replica_info(shared: GrpcSharedResources, request: pb.PullRequ
     """Returns the state of the remote datacenter's replica of this datacenter's flows, or an empty state if lost flows
     cannot be recovered from that replica."""
     node, replica = shared.node, replica_from_message(request.copy, request.datacenter)
-    is_linked = any(view.datacenter == request.datacenter for view in node.links.views())
+    is_linked = any(view.datacenter == request.datacenter for view in node.links.link_statuses())
     # It was at cluster version 5 before the rollback.
     can_compare = node.state.cluster_version.causal_links or len(replica.history) > 1
     return replica if is_linked and can_compare and request.origin != request.datacenter else ReplicaInfo()
 
 
-class LinkExporter:
+class ReplicationStreamSender:
     """The sending side of one `Pull` stream, which replicates changes to another datacenter. `run` continues until that
     datacenter disconnects."""
 
@@ -107,7 +107,7 @@ class LinkExporter:
         shared: GrpcSharedResources,
         ctx: GrpcContext,
         request: pb.PullRequest,
-        subscriber: LinkSubscriber,
+        subscriber: RemoteReplicaTracker,
         annotator: PullResponseAnnotator,
     ) -> None:
         self._shared = shared
@@ -183,7 +183,7 @@ class LinkExporter:
                 if not (base or self._is_local_origin or self._is_restoring_origin):
                     self._check_relayed_replica()
                 self._mode = Response.CHANGED if base else Response.TABLE
-                await self._send_pull_response(Response(mode=self._mode, now_ms=self._origin_now_ms()))
+                await self._send_pull_response(Response(mode=self._mode, now_ms=self._source_datacenter_now_ms()))
                 index = await self._run_table_sync(Step(incarnation=self._incarnation, base=base, since=base))
             await self._stream_live_changes(index)
         except OutOfRange:
@@ -198,7 +198,7 @@ class LinkExporter:
         """Raises Unavailable if the replica that this datacenter relays for another one is incomplete or older than the
         receiver's, for example because it comes from an outdated disk."""
         imported = self._state.imports[self._origin]
-        views = [view for view in self._node.links.views() if view.datacenter == self._origin]
+        views = [view for view in self._node.links.link_statuses() if view.datacenter == self._origin]
         is_current = any(
             view.state is LinkState.LIVE and view.since_ms >= _REPLICA_CURRENT_MS > view.lag_ms for view in views
         )
@@ -263,12 +263,12 @@ class LinkExporter:
         self._subscriber.record_sent(0)
         self._mode = Response.CHANGED if step.base else Response.TABLE
         while True:
-            await self._send_sync_rows(step)
-            if index := await self._finish_sync_pass(step):
+            await self._send_table_rows(step)
+            if index := await self._finish_table_scan(step):
                 return index
             step = Step(incarnation=step.incarnation, base=step.base, since=step.index)
 
-    async def _send_sync_rows(self, step: pb.LinkStep) -> None:
+    async def _send_table_rows(self, step: pb.LinkStep) -> None:
         """Sends the remaining rows of a table transfer to another datacenter: first the stick table entries, then the
         flows."""
         self._resume_watch(step)
@@ -281,9 +281,9 @@ class LinkExporter:
                 step.stage = Step.FLOWS
             else:
                 step.definition, step.source, step.row = sticks.position
-            await self._send_sync_chunk(step, sticks.changes)
+            await self._send_table_chunk(step, sticks.changes)
         while step.stage == Step.FLOWS:
-            now_ms = self._origin_now_ms()
+            now_ms = self._source_datacenter_now_ms()
             if self._fork is None:
                 read = partial(self._state.export_flow_chunk, self._origin, step.cursor, 0, step.since)
             else:
@@ -293,7 +293,7 @@ class LinkExporter:
             step.cursor = flows.cursor
             if not flows.cursor:
                 step.stage = Step.KEYS
-            await self._send_sync_chunk(step, flows.changes, flows.records, now_ms)
+            await self._send_table_chunk(step, flows.changes, flows.records, now_ms)
 
     def _resume_watch(self, step: pb.LinkStep) -> None:
         """Subscribes to the log entries after the last change sent to the other datacenter, or from the current index
@@ -318,21 +318,21 @@ class LinkExporter:
                 break
             encoded, records = await self._encode_async(batch)
             step.index = source.index
-            await self._send_sync_chunk(step, encoded, records)
+            await self._send_table_chunk(step, encoded, records)
             if not batch and source.index < index:
                 await self._wake.wait(_HEARTBEAT_INTERVAL_S)
         return not step.behind
 
-    async def _send_sync_chunk(self, step: pb.LinkStep, changes: bytes, records: int = 0, now_ms: int = 0) -> None:
+    async def _send_table_chunk(self, step: pb.LinkStep, changes: bytes, records: int = 0, now_ms: int = 0) -> None:
         """Sends one chunk of a table transfer to another datacenter. Skips an empty chunk, which results if flows have
         only ended, because an empty message would start a new transfer."""
         if changes:
-            now_ms, step.epoch = now_ms or self._origin_now_ms(), self._state.links.history.current
+            now_ms, step.epoch = now_ms or self._source_datacenter_now_ms(), self._state.links.history.current
             await self._send_pull_response(
                 Response(mode=self._mode, now_ms=now_ms, changes=changes, records=records, step=step)
             )
 
-    async def _finish_sync_pass(self, step: pb.LinkStep) -> int:
+    async def _finish_table_scan(self, step: pb.LinkStep) -> int:
         """Finishes one scan of a table transfer by sending the replicated keys and the log index up to which the
         receiver's replica is complete. Returns that index, or 0 if another scan is needed."""
         if step.behind:
@@ -340,12 +340,12 @@ class LinkExporter:
         if not step.base or self._state.keys_changed_index > step.base:
             for prefix in self._prefixes:
                 await self._send_keys(step, prefix)
-        now_ms = self._origin_now_ms()
+        now_ms = self._source_datacenter_now_ms()
         index = self._sync_complete_index()
         if not await self._send_changes_up_to(step, index):
             return 0
         while deletions := await self._take_pending_deletions():
-            await self._send_sync_chunk(step, deletions)
+            await self._send_table_chunk(step, deletions)
         seen = self._state.encode_key_progress(self._seen)
         self._seen = {}
         if step.base:
@@ -353,7 +353,7 @@ class LinkExporter:
         else:
             self._subscriber.record_sent(index)
             await self._send_pull_response(
-                Response(mode=Response.WHOLE, now_ms=now_ms, place=self._build_link_position(index), changes=seen)
+                Response(mode=Response.WHOLE, now_ms=now_ms, place=self._build_log_position(index), changes=seen)
             )
         return index
 
@@ -365,7 +365,7 @@ class LinkExporter:
         merge_writer_progress(self._seen, {prefix: table.seen})
         while not step.behind and (chunk := await self._shared.read_keys(read, is_cheap=False)) is not None:
             await self._send_changes_up_to(step, chunk.index)
-            await self._send_sync_chunk(step, await self._shared.offload(encode_key_changes, [chunk.frame]))
+            await self._send_table_chunk(step, await self._shared.offload(encode_key_changes, [chunk.frame]))
 
     async def _stream_during_recovery(self) -> None:
         """Sends only new writes while this datacenter recovers the flows that it has lost.
@@ -377,10 +377,12 @@ class LinkExporter:
         self._subscriber.record_sent(0)
         step = Step()
         while not self._has_recovered_lost_flows():
-            await self._send_sync_rows(step)
+            await self._send_table_rows(step)
             while not (step.behind or self._has_recovered_lost_flows()):
                 if self._clock() - self._sent_s >= _RECOVERY_KEEPALIVE_S:
-                    await self._send_pull_response(Response(mode=self._mode, now_ms=self._origin_now_ms(), step=Step()))
+                    await self._send_pull_response(
+                        Response(mode=self._mode, now_ms=self._source_datacenter_now_ms(), step=Step())
+                    )
                 await self._wake.wait(_HEARTBEAT_INTERVAL_S)
                 await asyncio.sleep(_LARGE_BATCH_DELAY_S)
                 await self._send_changes_up_to(step, self._state.position.index)
@@ -410,12 +412,12 @@ class LinkExporter:
         while True:
             # Read the time before the changes, so that no flow expires based on a time whose changes are missing from
             # the message.
-            now_ms = self._origin_now_ms()
-            checkpoint = self._checkpoints.pending_index(now_ms)
+            now_ms = self._source_datacenter_now_ms()
+            checkpoint = self._checkpoints.pending_checkpoint_index(now_ms)
             batch = self._collect_changes(source, checkpoint)
             index = source.index
             if batch.lost_sticks:
-                await self._send_lost_entries(batch)
+                await self._send_lost_stick_entries(batch)
             if (
                 batch
                 or self._pending_deletions
@@ -444,12 +446,14 @@ class LinkExporter:
         frame = await self._shared.offload(self._pending_deletions.pop_frame) if self._pending_deletions else None
         return b"" if frame is None else encode_key_changes([frame])
 
-    async def _send_lost_entries(self, batch: _LinkChangeBatch) -> None:
+    async def _send_lost_stick_entries(self, batch: _ReplicationBatch) -> None:
         """Sends back the stick table entries that the receiving datacenter wrote and then lost. They need a separate
         message, because the receiver must forward them to the other datacenters."""
         changes = self._state.encode_stick_updates(batch.lost_sticks, self._node.now_ms())
         batch.lost_sticks = []
-        await self._send_pull_response(Response(mode=Response.CHANGED, now_ms=self._origin_now_ms(), changes=changes))
+        await self._send_pull_response(
+            Response(mode=Response.CHANGED, now_ms=self._source_datacenter_now_ms(), changes=changes)
+        )
 
     async def _send_with_position(self, index: int, now_ms: int, changes: bytes, records: int) -> None:
         """Sends changes to the other datacenter, together with the log position up to which they bring its replica up
@@ -457,14 +461,14 @@ class LinkExporter:
         self._subscriber.record_sent(index)
         head_index = self._state.position.index
         since_ms = self._node.links.first_write_after_ms(index) if head_index > index else 0
-        position = self._build_link_position(index)
+        position = self._build_log_position(index)
         response = Response(
             place=position, now_ms=now_ms, changes=changes, records=records, head=head_index, since_ms=since_ms
         )
         self._checkpoints.annotate(response, self._last_change_index)
         await self._send_pull_response(response)
 
-    def _origin_now_ms(self) -> int:
+    def _source_datacenter_now_ms(self) -> int:
         """Returns this node's estimate of the current time in the datacenter that wrote the flows, against which they
         expire. Raises Unavailable without recent contact to the leader."""
         point = self._node.read(linearizable=False).result(0)
@@ -472,10 +476,10 @@ class LinkExporter:
             raise Unavailable("the source node has had no recent contact with its leader")
         return self._state.origin_now_ms(self._origin, self._node.now_ms() - point.age_ms)
 
-    def _collect_changes(self, source: NodeWatch, last_index: int = 0) -> _LinkChangeBatch:
+    def _collect_changes(self, source: NodeWatch, last_index: int = 0) -> _ReplicationBatch:
         """Collects the next changes to replicate from the watch on applied log entries, in log order. `last_index` is
         the last entry to read, or 0 for no limit."""
-        batch = _LinkChangeBatch()
+        batch = _ReplicationBatch()
         while batch.size < BATCH_BYTES_MAX and (not last_index or source.index < last_index):
             events = source.get(0.0)
             if events is None:
@@ -496,7 +500,9 @@ class LinkExporter:
                 if change.export_origin == ("" if self._is_local_origin else self._origin)
             ]
             lost_sticks = [
-                change for change in events.sticks if self._is_lost_write(change.export_origin, change.incarnation)
+                change
+                for change in events.sticks
+                if self._is_write_lost_by_receiver(change.export_origin, change.incarnation)
             ]
             batch.flows += flows
             batch.invalidated += invalidated
@@ -511,13 +517,17 @@ class LinkExporter:
     def _select_key_writes(self, writes: ReplicatedKeyWrites) -> ReplicatedKeyWrites | None:
         if writes.origin == self._origin:
             return writes
-        entries = [entry for entry in writes.entries if self._is_lost_write(writes.origin, entry.stamp.writer)]
+        entries = [
+            entry for entry in writes.entries if self._is_write_lost_by_receiver(writes.origin, entry.stamp.writer)
+        ]
         seen = {
-            writer: progress for writer, progress in writes.seen.items() if self._is_lost_write(writes.origin, writer)
+            writer: progress
+            for writer, progress in writes.seen.items()
+            if self._is_write_lost_by_receiver(writes.origin, writer)
         }
         return writes._replace(entries=entries, seen=seen) if entries or seen else None
 
-    def _is_lost_write(self, datacenter: str, incarnation: int) -> bool:
+    def _is_write_lost_by_receiver(self, datacenter: str, incarnation: int) -> bool:
         """Returns whether the receiving datacenter made this write itself before it was restored from a backup or
         restarted without data."""
         return (
@@ -526,14 +536,14 @@ class LinkExporter:
             and incarnation != self._subscriber_incarnation
         )
 
-    async def _encode_async(self, batch: _LinkChangeBatch) -> tuple[bytes, int]:
+    async def _encode_async(self, batch: _ReplicationBatch) -> tuple[bytes, int]:
         """Encodes the changes, on a worker thread if they are large. Returns the bytes and the number of flow records
         in them."""
         if batch.size <= _INLINE_BYTES_MAX:
             return self._encode_batch(batch)
         return await self._shared.offload(self._encode_batch, batch)
 
-    def _encode_batch(self, batch: _LinkChangeBatch) -> tuple[bytes, int]:
+    def _encode_batch(self, batch: _ReplicationBatch) -> tuple[bytes, int]:
         changes = coalesce_flow_changes(batch.flows, self._state.count_flow_rows(self._origin))
         flows, records = encode_link_flow_changes(
             change._replace(raw_batch=change.raw_batch and packed(change.raw_batch)) for change in changes
@@ -546,7 +556,7 @@ class LinkExporter:
         sticks = self._state.encode_stick_updates([*batch.sticks, *batch.lost_sticks], self._node.now_ms())
         return b"".join((flows, *(encoded for encoded, _ in invalidated), keys, sticks)), records
 
-    def _build_link_position(self, index: int) -> pb.LinkPlace:
+    def _build_log_position(self, index: int) -> pb.LinkPlace:
         return pb.LinkPlace(incarnation=self._incarnation, index=index)
 
     async def _send_pull_response(self, response: pb.PullResponse) -> None:

@@ -1,5 +1,5 @@
 """The in-process transport, which passes calls to the router without a connection. Implements
-`rocinante.server.interfaces.LocalRpcPort`."""
+`rocinante.server.interfaces.LocalRpcInterface`."""
 
 from __future__ import annotations
 

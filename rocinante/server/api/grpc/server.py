@@ -47,7 +47,7 @@ from rocinante.server.api.grpc.metrics import GrpcServerMetrics
 from rocinante.server.api.grpc.router import GrpcRouter, PeerHandlers
 from rocinante.server.api.grpc.stick_table import StickTableService
 from rocinante.server.auth.policy_store import PolicyStore
-from rocinante.server.interfaces import NodePort
+from rocinante.server.interfaces import NodeInterface
 
 _SERVICE_CLASSES: Final = (
     KvService,
@@ -92,7 +92,7 @@ class GrpcServer:
 
     def __init__(
         self,
-        node: NodePort,
+        node: NodeInterface,
         *,
         host: str | Sequence[str],
         port: int,
@@ -220,7 +220,7 @@ class GrpcServer:
         self._thread = None
 
     @property
-    def methods(self) -> LocalRpcClient:
+    def local_client(self) -> LocalRpcClient:
         """A client for calling the gRPC methods from within this process. Raises RuntimeError if the server is not
         running."""
         return LocalRpcClient(self.running.router, self.loop)

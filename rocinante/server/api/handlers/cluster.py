@@ -40,11 +40,11 @@ async def set_time(ctx: RequestContext, expected_ms: int) -> tuple[int, int]:
             f"the clock of {ctx.node.status().name} is {offset_text} the caller's clock: correct whichever is wrong, "
             "then retry"
         )
-    if abs(correction.step_ms) <= _SLEW_THRESHOLD_MS:
+    if abs(correction.offset_ms) <= _SLEW_THRESHOLD_MS:
         return correction.wrong_ms, correction.wrong_ms
     outcome = await ctx.propose(CommandKind.CLOCK_SET, correction.encode(), is_multi_command=True)
     # So that this node's clock is corrected too.
-    await ctx.wait_on_node(partial(ctx.node.wait_applied, outcome.index), ctx.timeout_s())
+    await ctx.wait_for_node_condition(partial(ctx.node.wait_applied, outcome.index), ctx.timeout_s())
     return correction.wrong_ms, correction.correct_ms
 
 
@@ -82,7 +82,7 @@ async def wait_applied(ctx: RequestContext, index: int, *, datacenter: str, time
         start_wait = partial(node.links.wait_remote_applied, datacenter, index, timeout_s=timeout_s)
     else:
         start_wait = partial(node.wait_applied, index, timeout_s=timeout_s)
-    return (await ctx.wait_on_node(start_wait, timeout_s)).index
+    return (await ctx.wait_for_node_condition(start_wait, timeout_s)).index
 
 
 async def list_events(

@@ -11,7 +11,7 @@ from typing import Final, Protocol, TypeVar
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.identity import parse_id
 from rocinante.server.auth.principal import Principal
-from rocinante.server.interfaces import NodePort, ProposalOutcome, ReadPoint, SessionRequestId
+from rocinante.server.interfaces import NodeInterface, ProposalOutcome, ReadPoint, SessionRequestId
 from rocinante.state.command import CommandKind
 
 T = TypeVar("T")
@@ -27,7 +27,7 @@ class RequestContext(Protocol):
     them on a thread that may block."""
 
     @property
-    def node(self) -> NodePort: ...
+    def node(self) -> NodeInterface: ...
 
     @property
     def datacenter(self) -> str:
@@ -58,7 +58,7 @@ class RequestContext(Protocol):
     def run_node_mutation(self, start: Callable[[], Future[T]]) -> Awaitable[T]:
         """Starts a mutating operation on the node and waits for it until the caller's timeout."""
 
-    def wait_on_node(self, start: Callable[[], Future[T]], timeout_s: float) -> Awaitable[T]:
+    def wait_for_node_condition(self, start: Callable[[], Future[T]], timeout_s: float) -> Awaitable[T]:
         """Awaits a node operation that only waits for a condition, has no side effects, and times out by itself after
         `timeout_s`."""
 

@@ -18,7 +18,7 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import FlowError, FlowFilter, FlowRecord
 from rocinante.flows.batch import BatchKind, Buffer, is_complete, peek_header
-from rocinante.flows.columnar import column_min, is_packed
+from rocinante.flows.columnar import column_min, is_columnar
 from rocinante.flows.extensions import build_cut_batch
 from rocinante.flows.matching import zones_in_batch, zones_in_keys
 from rocinante.formats import flow_messages
@@ -125,7 +125,7 @@ def is_cheap_to_validate(batch: Buffer) -> bool:
         if kind == BatchKind.VARIABLE or count > _INLINE_PACKED_RECORDS_MAX:
             return False
         return count <= INLINE_RECORDS_MAX or (
-            is_packed(batch) and min(column_min(batch, "deadline_ms"), column_min(batch, "updated_ms")) > 0
+            is_columnar(batch) and min(column_min(batch, "deadline_ms"), column_min(batch, "updated_ms")) > 0
         )
     except FlowError:
         return False  # not a batch, or one that will be rejected
@@ -295,7 +295,7 @@ class FlowDeleteResult(NamedTuple):
     places: int
 
 
-def _resolve_delete_origin(ctx: RequestContext, origin: str) -> str:
+def _resolve_delete_datacenter(ctx: RequestContext, origin: str) -> str:
     """Returns the datacenter whose flows a deletion removes, or "" for all datacenters."""
     target_origin = "" if origin == _ALL_ORIGINS else origin or ctx.datacenter
     encode_origin(target_origin)
@@ -309,7 +309,7 @@ async def delete(ctx: RequestContext, keys: Sequence[bytes], *, origin: str) -> 
     flows end everywhere. "*" means all origins."""
     _check_key_count(keys)
     ctx.principal.check_zones(lambda: zones_in_keys(keys), write=True)
-    target_origin = _resolve_delete_origin(ctx, origin)
+    target_origin = _resolve_delete_datacenter(ctx, origin)
     state = ctx.node.state
     if (
         state.cluster_version.causal_links
@@ -338,7 +338,7 @@ async def delete_where(
     ctx.principal.check_zone(flow_filter.zone, write=True)
     if flow_filter.is_empty and not (match_all or origin):
         raise InvalidArgument("all", "must be true to delete all flows without a filter")
-    flow_filter = replace(flow_filter, origin=_resolve_delete_origin(ctx, origin))
+    flow_filter = replace(flow_filter, origin=_resolve_delete_datacenter(ctx, origin))
     state, point = ctx.node.state, await ctx.read(linearizable=True)
     deletion, deadline_s = (
         FilteredFlowDeletion(state, flow_filter, cursor),

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from rocinante import limits
 from rocinante.errors import InvalidArgument, NotFound, RocinanteError
 from rocinante.server.api.handlers.context import RequestContext
-from rocinante.server.interfaces import NodePort, ProposalOutcome
+from rocinante.server.interfaces import NodeInterface, ProposalOutcome
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
 from rocinante.state.stick_tables.commands import (
@@ -77,7 +77,9 @@ async def put(
         return _to_write_result(await ctx.propose(CommandKind.STICK_PUT, body))
 
 
-def build_put_body(node: NodePort, definition: bytes, source: str, writer: str, batch: Buffer, seen: int = 0) -> bytes:
+def build_put_body(
+    node: NodeInterface, definition: bytes, source: str, writer: str, batch: Buffer, seen: int = 0
+) -> bytes:
     """Validates a batch of entries and builds the body of its STICK_PUT command."""
     if len(batch) > constants.BATCH_BYTES_MAX:
         raise InvalidArgument("batch", f"must be at most {constants.BATCH_BYTES_MAX} bytes, not {len(batch)}")
@@ -187,7 +189,7 @@ async def clear_server(
 
 
 def build_clear_bodies(
-    node: NodePort, name: str, server: str, source: str | None, cursor: bytes
+    node: NodeInterface, name: str, server: str, source: str | None, cursor: bytes
 ) -> tuple[list[bytes], bytes]:
     """Builds the bodies of the next STICK_CLEAR commands for a server, if any. Returns them with the cursor of the
     remaining entries."""

@@ -64,7 +64,7 @@ from rocinante.server.auth.permissions import (
     READ_ALL_KEYS,
     READ_FLOWS,
 )
-from rocinante.server.interfaces import ClusterMember, NodePort
+from rocinante.server.interfaces import ClusterMember, NodeInterface
 
 routes, admin_routes, session_routes, link_routes, traffic_routes = map(
     RouteGroup, ("status", "admin", "sessions", "links", "flows")
@@ -338,7 +338,7 @@ def control_link(ctx: RestContext) -> RestResponse:
     if action not in set(LinkAction):
         raise InvalidArgument("action", f"must be one of {', '.join(LinkAction)}, not {action[:40]!r}")
     result = ctx.run_synchronously(
-        ctx.run_node_mutation(partial(ctx.node.links.control, ctx[DATACENTER], LinkAction(action)))
+        ctx.run_node_mutation(partial(ctx.node.links.control_link, ctx[DATACENTER], LinkAction(action)))
     )
     return json_response(result._asdict(), index=result.index)
 
@@ -365,7 +365,7 @@ def status(ctx: RestContext) -> JsonObject:
     return build_status_payload(ctx.node, with_flows=cluster.may_read_all_flows(ctx))
 
 
-def build_status_payload(node: NodePort, *, with_flows: bool) -> JsonObject:
+def build_status_payload(node: NodeInterface, *, with_flows: bool) -> JsonObject:
     node_metrics = {
         format_id(node_id): {name: None if value is None else _round_metric(value) for name, value in values.items()}
         for node_id, values in node.monitor.node_metrics().items()
@@ -401,7 +401,7 @@ def history_events(ctx: RestContext) -> JsonObject:
 def history(ctx: RestContext) -> JsonObject:
     """Returns the metric history of all nodes."""
     node = ctx.node
-    metric_history = node.monitor.history(
+    metric_history = node.monitor.metric_history(
         1000 * ctx[HISTORY_SECONDS], ctx[HISTORY_METRICS] or list(NODE_METRIC_NAMES), ctx[HISTORY_POINTS]
     )
     member_names = {member.id: member.name for member in node.members()[0]}
@@ -424,7 +424,7 @@ def backends(ctx: RestContext) -> JsonObject:
     """Returns the flow count and traffic of each backend."""
     ctx.principal.check_zone(None)
     monitor = ctx.node.monitor
-    view = monitor.traffic("backend")
+    view = monitor.top_talkers("backend")
     since_ms = monitor.busiest_backend_since(view.carriers[0].name) if view.carriers else 0
     return dataclass_to_dict(view) | {"first_since_ms": since_ms, "now_ms": ctx.node.now_ms()}
 
@@ -435,7 +435,7 @@ def backends(ctx: RestContext) -> JsonObject:
 def services(ctx: RestContext) -> JsonObject:
     """Returns the flow count and traffic of each service (the address and port that clients connect to)."""
     ctx.principal.check_zone(None)
-    return dataclass_to_dict(ctx.node.monitor.traffic("service")) | {"now_ms": ctx.node.now_ms()}
+    return dataclass_to_dict(ctx.node.monitor.top_talkers("service")) | {"now_ms": ctx.node.now_ms()}
 
 
 @traffic_routes("GET /v1/history/changes", READ_FLOWS, responses=response_spec("The changes, largest first", "Changes"))
@@ -464,7 +464,7 @@ def set_grpc(ctx: RestContext) -> JsonObject:
     """Enables or disables this node's gRPC interface. While it is disabled, the node is not ready."""
     enabled = ctx.fields["enabled"]
     ctx.audit_subject = f"enabled: {enabled}"
-    ctx.node.set_grpc(enabled)
+    ctx.node.set_grpc_enabled(enabled)
     return {"enabled": enabled}
 
 

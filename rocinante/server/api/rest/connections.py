@@ -21,7 +21,12 @@ from rocinante.net.tls import names_from_certificate
 from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.context import DISCONNECTED_KEY
 from rocinante.server.api.rest.login import CERT_NAMES_KEY
-from rocinante.server.api.rest.requests import IncomingRequest, RequestClass, encode_rejection, parse_request_head
+from rocinante.server.api.rest.requests import (
+    IncomingRequest,
+    RequestSchedulingClass,
+    encode_rejection,
+    parse_request_head,
+)
 from rocinante.server.api.rest.workers import PoolConnection, RestWorkers
 
 _TOO_MANY_CONNECTIONS: Final = "this node has too many connections; retry or use another node"
@@ -85,7 +90,8 @@ class IncomingConnection(asyncio.Protocol):
             return False
         requests = (conn._running_request for conn in self._all_connections if conn._running_request)
         long_lived = sum(
-            request.request_class in (RequestClass.LONG_LIVED, RequestClass.RENEWAL) for request in requests
+            request.request_class in (RequestSchedulingClass.LONG_LIVED, RequestSchedulingClass.RENEWAL)
+            for request in requests
         )
         return excess >= min(long_lived, constants.REST_LONG_LIVED_CONNECTIONS_MAX)
 
@@ -149,7 +155,7 @@ class IncomingConnection(asyncio.Protocol):
         transports do not support. Because the client may have exited, a stream or lock request is ended, and
         `check_timeouts` rejects a request that remains queued."""
         self._has_eof = True
-        if self._running_request and self._running_request.request_class is RequestClass.LONG_LIVED:
+        if self._running_request and self._running_request.request_class is RequestSchedulingClass.LONG_LIVED:
             self._disconnected.set()
         return bool(self._running_request or self._is_write_paused) and self._transport.can_write_eof()
 
@@ -191,7 +197,10 @@ class IncomingConnection(asyncio.Protocol):
                 self._partial_request, self._receive_buffer = parse_request_head(self._receive_buffer)
             if (request := self._partial_request) is None:
                 return
-            if self._is_spare and request.request_class not in (RequestClass.URGENT, RequestClass.RENEWAL):
+            if self._is_spare and request.request_class not in (
+                RequestSchedulingClass.URGENT,
+                RequestSchedulingClass.RENEWAL,
+            ):
                 self._reject_request(HttpRequestError(429, _TOO_MANY_CONNECTIONS))
                 return
             request.closes_connection |= self._is_spare
@@ -221,7 +230,7 @@ class IncomingConnection(asyncio.Protocol):
             else:
                 self._reject_request(HttpRequestError(429, _TOO_MANY_CONNECTIONS))
             return
-        if self._has_eof and request.request_class is RequestClass.LONG_LIVED:
+        if self._has_eof and request.request_class is RequestSchedulingClass.LONG_LIVED:
             self._disconnected.set()
         body, request.body = request.body, None  # the worker closes the body
         extra_environ = self._client_environ | {"wsgi.input": body.data} if body else self._client_environ

@@ -29,7 +29,7 @@ from rocinante.server.api.rest.http import JSON_TYPE, Json, QueryParams
 from rocinante.server.auth.browser_sessions import BrowserSessionManager
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.auth.principal import Principal
-from rocinante.server.interfaces import LocalRpcPort, NodePort, ProposalOutcome, ReadPoint, SessionRequestId
+from rocinante.server.interfaces import LocalRpcInterface, NodeInterface, ProposalOutcome, ReadPoint, SessionRequestId
 from rocinante.state.auth_store import OLD_AUTH_REVISION_ERROR
 from rocinante.state.command import CommandKind, wrap_with_auth_revision
 
@@ -92,7 +92,7 @@ class RestServerState:
     """The state that all requests of one REST server share: the node, access control, metrics and concurrency
     limits."""
 
-    node: NodePort
+    node: NodeInterface
     _: KW_ONLY
     consensus_slots: InitVar[int]
     allowed_hosts: Container[str] = frozenset({"localhost"})
@@ -101,7 +101,7 @@ class RestServerState:
     """The directory that contains the login page, or None if there is none."""
     metrics_sources: Sequence[MetricsSource] = ()
     policy_store: PolicyStore = field(default_factory=PolicyStore)
-    grpc_methods: LocalRpcPort | None = None
+    grpc_methods: LocalRpcInterface | None = None
     """The gRPC methods for etcd's JSON gateway, or None until the gRPC server has started."""
     stream_generation: int = 0
     """Number of times that all event streams were closed because tokens were revoked."""
@@ -338,7 +338,7 @@ class RestContext:
         self._acquire_consensus_slot()
         return wait_for_result(start(), timeout_s)
 
-    async def wait_on_node(self, start: Callable[[], Future[T]], timeout_s: float) -> T:
+    async def wait_for_node_condition(self, start: Callable[[], Future[T]], timeout_s: float) -> T:
         self._acquire_consensus_slot()
         return wait_for_result(start(), timeout_s, is_write=False)
 

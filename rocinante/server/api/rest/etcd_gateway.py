@@ -49,7 +49,7 @@ from rocinante.server.api.rest.context import RestContext, wait_for_result
 from rocinante.server.api.rest.http import JSON_TYPE, RestResponse, StreamingBody
 from rocinante.server.api.rest.routing import JSON, OpenApiSpec, ResponseSpecs, RouteGroup, path_param, response_spec
 from rocinante.server.auth.permissions import PUBLIC
-from rocinante.server.interfaces import LocalCaller, LocalRpcPort
+from rocinante.server.interfaces import LocalCaller, LocalRpcInterface
 from rocinante.state.kv.errors import is_response_too_large
 from rocinante.version import ETCD_VERSION
 
@@ -389,7 +389,7 @@ _StreamItem = bytes | RocinanteError | None
 
 
 def _stream_response(
-    ctx: RestContext, methods: LocalRpcPort, method: GatewayMethod, requests: list[bytes], credentials: LocalCaller
+    ctx: RestContext, methods: LocalRpcInterface, method: GatewayMethod, requests: list[bytes], credentials: LocalCaller
 ) -> RestResponse:
     """Builds a streaming response from a gRPC stream, or from one large unary response that arrives in chunks."""
     item_queue: Queue[_StreamItem] = Queue(_QUEUED_RESPONSES_MAX if method.is_stream else _QUEUED_CHUNKS_MAX)

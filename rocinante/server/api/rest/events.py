@@ -62,7 +62,7 @@ from rocinante.server.interfaces import NodeWatch
 from rocinante.state.events import AppliedEvents
 from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.sticks.batch import decode_stick_columns
-from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 
 EVENT_TYPES: Final = ("kv", "flow", "stick", "role", "status")
 DEFAULT_TYPES: Final = ("kv", "flow", "role")
@@ -400,7 +400,7 @@ def _iter_chunks_under_lock(chunks: Iterator[bytes], lock: threading.Lock) -> It
         yield chunk
 
 
-def _filter_flow_changes(changes: FlowChanges, flow_filter: FlowFilter) -> FlowChanges | None:
+def _filter_flow_changes(changes: FlowChangeEvent, flow_filter: FlowFilter) -> FlowChangeEvent | None:
     """Returns the flow changes that match the filter, or None. For deletions, keeps every key that may have matched."""
     if flow_filter.is_empty:
         return changes
@@ -411,10 +411,10 @@ def _filter_flow_changes(changes: FlowChanges, flow_filter: FlowFilter) -> FlowC
         matching = filter_batch(batch, _validate_flow_batch(batch), flow_filter)
         return changes._replace(raw_batch=matching) if matching else None
     packed = filter_keys(changes.keys.packed, changes.keys.key_bytes, flow_filter)
-    return changes._replace(keys=PackedKeys(packed, changes.keys.key_bytes)) if packed else None
+    return changes._replace(keys=FlowKeyBuffer(packed, changes.keys.key_bytes)) if packed else None
 
 
-def _flow_event_payloads(changes: FlowChanges, summary: bool) -> Iterator[dict[str, Any]]:
+def _flow_event_payloads(changes: FlowChangeEvent, summary: bool) -> Iterator[dict[str, Any]]:
     base_fields: dict[str, Any] = {
         "type": changes.kind.name.lower(),
         "origin": changes.origin,
@@ -459,7 +459,7 @@ def _stick_event_payloads(change: StickTableChange) -> Iterator[dict[str, Any]]:
             yield {"type": "put"} | base_fields | {"entries": written}
 
 
-def _count_changed_flows(changes: FlowChanges) -> int:
+def _count_changed_flows(changes: FlowChangeEvent) -> int:
     if changes.kind is not FlowChangeKind.PUT:
         return len(changes.keys)
     try:

@@ -380,7 +380,7 @@ def _parse_wait_datacenter(ctx: RestContext) -> str:
     text, local_datacenter = ctx[UNTIL], ctx.datacenter
     if text in (COMMITTED, _APPLIED_PREFIX + local_datacenter):
         return ""
-    linked_datacenters = [view.datacenter for view in ctx.node.links.views()]
+    linked_datacenters = [view.datacenter for view in ctx.node.links.link_statuses()]
     datacenter = text.removeprefix(_APPLIED_PREFIX)
     if not text.startswith(_APPLIED_PREFIX) or datacenter not in linked_datacenters:
         valid_values = ", ".join(

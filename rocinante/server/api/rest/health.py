@@ -68,7 +68,7 @@ def readyz(ctx: RestContext) -> RestResponse:
     `caught_up`, a rolling restart can wait for this node before it continues with the next one."""
     verbose, checks = ctx[VERBOSE], _run_node_checks(ctx.node.status())
     if ctx[LINKS]:
-        checks += map(_check_datacenter_link, ctx.node.links.views())
+        checks += map(_check_datacenter_link, ctx.node.links.link_statuses())
     if ctx[CAUGHT_UP]:
         checks.append(_check_caught_up(ctx))
     ready = all(check.ok for check in checks if check.critical)

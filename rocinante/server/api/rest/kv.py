@@ -274,7 +274,7 @@ async def _list_folders(ctx: RestContext, prefix: bytes, delimiter: bytes, start
     while not is_complete and (free_slots := ctx[LIMIT] - len(key_items) - len(folders)) > 0:
         request = rpc_pb2.RangeRequest(key=start or b"\0", range_end=end, limit=free_slots, revision=revision)
         request.keys_only, request.serializable = ctx[KEYS_ONLY], ctx[SERIALIZABLE]
-        response, point = await keys.read(ctx, request, _pair_with_read_point, may_truncate=True)
+        response, point = await keys.read(ctx, request, _pair_with_read_position, may_truncate=True)
         current_revision = current_revision or response.header.revision
         revision, remaining, is_complete = revision or current_revision, response.count, not response.more
         for kv in response.kvs:
@@ -286,7 +286,7 @@ async def _list_folders(ctx: RestContext, prefix: bytes, delimiter: bytes, start
             folder, start = prefix_range(kv.key[: delimiter_offset + len(delimiter)])
             count_request = rpc_pb2.RangeRequest(key=folder, range_end=start, revision=revision, count_only=True)
             count_request.serializable = ctx[SERIALIZABLE]
-            key_count = (await keys.read(ctx, count_request, _pair_with_read_point))[0].count
+            key_count = (await keys.read(ctx, count_request, _pair_with_read_position))[0].count
             folders.append(bytes_to_json("prefix", folder) | {"keys": key_count})
             remaining -= key_count
             is_complete = not remaining
@@ -301,7 +301,9 @@ async def _list_folders(ctx: RestContext, prefix: bytes, delimiter: bytes, start
     return json_response(payload, index=point.index)
 
 
-def _pair_with_read_point(response: rpc_pb2.RangeResponse, point: ReadPoint) -> tuple[rpc_pb2.RangeResponse, ReadPoint]:
+def _pair_with_read_position(
+    response: rpc_pb2.RangeResponse, point: ReadPoint
+) -> tuple[rpc_pb2.RangeResponse, ReadPoint]:
     return response, point
 
 

@@ -1,9 +1,9 @@
 """The `/metrics` route, in the Prometheus text format or, on request, OpenMetrics.
 
 Metrics come from three sources: the node's status, the REST server's own counters, and the values that the node and its
-components report (`NodePort.metrics` and `metrics_sources`). The keys of reported values omit the `rocinante_` prefix,
-have labels in braces, and end in `_total` for counters and in `_bucket{…le="…"}`, `_sum` and `_count` for histograms. A
-reported value is skipped if the status already provides it.
+components report (`NodeInterface.metrics` and `metrics_sources`). The keys of reported values omit the `rocinante_`
+prefix, have labels in braces, and end in `_total` for counters and in `_bucket{…le="…"}`, `_sum` and `_count` for
+histograms. A reported value is skipped if the status already provides it.
 
 Some metrics are also exported under their etcd names, so that existing etcd dashboards and alerts work. etcd metrics
 without an equivalent are omitted. Names, labels and the IDs in them follow etcd 3.5 and its Prometheus mixin
@@ -75,8 +75,8 @@ class MetricSample(NamedTuple):
 
 
 def parse_sample(key: str, value: float) -> MetricSample:
-    """Parses a key of `NodePort.metrics` and its value into a sample. Raises ValueError if the name is not valid in
-    Prometheus."""
+    """Parses a key of `NodeInterface.metrics` and its value into a sample. Raises ValueError if the name is not valid
+    in Prometheus."""
     match = _SAMPLE_KEY.fullmatch(key)
     if not match:
         raise ValueError(f"{key!r} is not a valid metric name")
@@ -100,7 +100,12 @@ class NodeCollector(Collector):
         yield InfoMetricFamily(f"{METRIC_PREFIX}node", "Identity and version of this node.", node_info)
         queue_depth = _make_sample("rest_queue_depth", self._server.queue_depth())
         growth = _make_sample("backend_growth", node.monitor.max_backend_growth())
-        status_samples = [*_node_status_samples(status), *_link_samples(node.links.views()), growth, queue_depth]
+        status_samples = [
+            *_node_status_samples(status),
+            *_link_samples(node.links.link_statuses()),
+            growth,
+            queue_depth,
+        ]
         status_names = {sample.name for sample in status_samples}
         reported: dict[MetricSample, None] = {}
         for source in (node.metrics, *self._server.metrics_sources):

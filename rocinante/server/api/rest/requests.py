@@ -51,7 +51,7 @@ _CONTROL_BYTE: Final = re.compile(rb"[\0-\x08\x0b\x0c\x0e-\x1f\x7f]")
 that the error is JSON."""
 
 
-class RequestClass(Enum):
+class RequestSchedulingClass(Enum):
     """The scheduling class of a request, which selects the worker pool that runs it."""
 
     GENERAL = auto()
@@ -109,15 +109,19 @@ class IncomingRequest:
         self.body: HttpBodyReader | None = None
         self.request_class = self._classify()
 
-    def _classify(self) -> RequestClass:
+    def _classify(self) -> RequestSchedulingClass:
         if self.path in URGENT_PATHS or self.http.method == "OPTIONS":
-            return RequestClass.URGENT
+            return RequestSchedulingClass.URGENT
         if self.path in _STREAM_PATHS and self.http.method == "GET":
-            return RequestClass.LONG_LIVED
+            return RequestSchedulingClass.LONG_LIVED
         method = find_gateway_method(self.path)
         if method is None or method.kind is GatewayCallKind.UNARY:
-            return RequestClass.GENERAL
-        return RequestClass.RENEWAL if method.kind is GatewayCallKind.RENEWAL else RequestClass.LONG_LIVED
+            return RequestSchedulingClass.GENERAL
+        return (
+            RequestSchedulingClass.RENEWAL
+            if method.kind is GatewayCallKind.RENEWAL
+            else RequestSchedulingClass.LONG_LIVED
+        )
 
     @property
     def body_bytes_max(self) -> int:

@@ -18,7 +18,7 @@ from rocinante.server.api.rest.security import AllowedHosts
 from rocinante.server.api.rest.static import find_login_root, find_wwwroot
 from rocinante.server.api.rest.workers import RestWorkers, WaitressPool
 from rocinante.server.auth.policy_store import PolicyStore
-from rocinante.server.interfaces import LocalRpcPort, NodePort
+from rocinante.server.interfaces import LocalRpcInterface, NodeInterface
 
 
 def count_consensus_slots(threads: int) -> int:
@@ -43,14 +43,14 @@ class RestServer:
     - `threads`: the number of concurrent requests, not counting event streams.
     - `allowed_hosts`: names (not addresses) accepted in the `Host` header, in addition to those of the host and the
       node.
-    - `metrics_sources`: additional values for `/metrics`, in the format of `NodePort.metrics`.
+    - `metrics_sources`: additional values for `/metrics`, in the format of `NodeInterface.metrics`.
     - `policy_store`: the callers' permissions. None allows everything.
     - `tls`: enables HTTPS.
     """
 
     def __init__(
         self,
-        node: NodePort,
+        node: NodeInterface,
         *,
         host: str | Sequence[str],
         port: int,
@@ -80,7 +80,7 @@ class RestServer:
         self._listener: RestListener | None = None
         self._general_pool: WaitressPool | None = None
 
-    def set_grpc_methods(self, methods: LocalRpcPort) -> None:
+    def set_grpc_methods(self, methods: LocalRpcInterface) -> None:
         """Passes the gRPC methods to etcd's JSON gateway once the gRPC server has started."""
         self._server_state.grpc_methods = methods
 
@@ -119,7 +119,7 @@ class RestServer:
         for sock in sockets:
             self._listener.listen(sock)
 
-    def loop_check_count(self) -> int:
+    def event_loop_tick_count(self) -> int:
         """Returns a counter that the event loop increments about once per second."""
         return 0 if (listener := self._listener) is None else listener.check_count
 

@@ -35,7 +35,7 @@ from rocinante import limits
 from rocinante.net.http1 import HttpRequestError
 from rocinante.net.listen import DESCRIPTOR_BUDGET
 from rocinante.server.api.rest import constants
-from rocinante.server.api.rest.requests import TICKET_HEADER, BodyMemoryLimiter, RequestClass
+from rocinante.server.api.rest.requests import TICKET_HEADER, BodyMemoryLimiter, RequestSchedulingClass
 
 logger = logging.getLogger(__name__)
 logging.getLogger("waitress.queue").setLevel(logging.ERROR)  # it logs every request that has to wait for a thread
@@ -140,7 +140,7 @@ class PoolConnection:
         self._ticket = secrets.token_hex(16)
         self._head_suffix = b"\r\nconnection: keep-alive\r\n%s: %s\r\n\r\n" % (TICKET_HEADER, self._ticket.encode())
         self._on_data: Callable[[bytes], None] | None = None
-        self.request_class = RequestClass.GENERAL
+        self.request_class = RequestSchedulingClass.GENERAL
         """The class of the current request."""
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         if error := self._socket.connect_ex(pool.address):
@@ -150,7 +150,11 @@ class PoolConnection:
         self.resume()
 
     def send(
-        self, head: bytes, request_class: RequestClass, extra_environ: Environ, on_data: Callable[[bytes], None]
+        self,
+        head: bytes,
+        request_class: RequestSchedulingClass,
+        extra_environ: Environ,
+        on_data: Callable[[bytes], None],
     ) -> None:
         """Sends a request on this idle connection. `on_data` is called with each chunk of the response, and with b"" if
         the connection closes."""
@@ -217,12 +221,12 @@ class RestWorkers:
         self._on_demand_pools: list[WaitressPool] = []
         self._thread_limit_hit_at_s = -inf
 
-    def get_connection(self, request_class: RequestClass) -> PoolConnection:
+    def get_connection(self, request_class: RequestSchedulingClass) -> PoolConnection:
         """Returns an idle pool connection for a request of the given class. Raises `Refused` if the request is not
         admitted, and OSError if file descriptors are scarce."""
-        if request_class is RequestClass.GENERAL or request_class is RequestClass.URGENT:
-            pool = self.general if request_class is RequestClass.GENERAL else self._urgent
-        elif request_class is RequestClass.RENEWAL:
+        if request_class is RequestSchedulingClass.GENERAL or request_class is RequestSchedulingClass.URGENT:
+            pool = self.general if request_class is RequestSchedulingClass.GENERAL else self._urgent
+        elif request_class is RequestSchedulingClass.RENEWAL:
             # Renewals are short, and a rejection could cost a lock.
             pool = self._find_or_start_pool(request_class) or self.general
         else:
@@ -237,20 +241,20 @@ class RestWorkers:
         """Returns a pool for a new stream or lock request. Raises `Refused` if there is no capacity, and OSError if
         file descriptors are scarce."""
         streams = sum(
-            connection.request_class is RequestClass.LONG_LIVED
+            connection.request_class is RequestSchedulingClass.LONG_LIVED
             for pool in self._on_demand_pools
             for connection in pool.busy
         )
         if streams >= constants.REST_LONG_LIVED_CONNECTIONS_MAX:
             reason = f"{streams} watches, event streams and lock requests are open on this node"
-        elif pool := self._find_or_start_pool(RequestClass.LONG_LIVED):
+        elif pool := self._find_or_start_pool(RequestSchedulingClass.LONG_LIVED):
             return pool
         else:
             reason = "this node cannot start a thread for another watch, event stream or lock request"
         self._count_rejection()
         raise HttpRequestError(429, f"{reason}; use another node")
 
-    def _find_or_start_pool(self, request_class: RequestClass) -> WaitressPool | None:
+    def _find_or_start_pool(self, request_class: RequestSchedulingClass) -> WaitressPool | None:
         """Returns an on-demand pool with a free thread, or None if none can be started. Raises OSError."""
         for pool in self._on_demand_pools:
             if len(pool.busy) < constants.REST_ON_DEMAND_POOL_THREADS:
@@ -279,8 +283,8 @@ class RestWorkers:
             for connection in pool.idle[: -constants.REST_IDLE_POOL_CONNECTIONS_MAX]:
                 connection.close()
         with suppress(OSError):
-            self.get_connection(RequestClass.URGENT)
-            self.get_connection(RequestClass.GENERAL)
+            self.get_connection(RequestSchedulingClass.URGENT)
+            self.get_connection(RequestSchedulingClass.GENERAL)
         for pool in self._on_demand_pools:
             if not pool.busy and now_s - pool.last_used_s > constants.REST_IDLE_TIMEOUT_S:
                 self._on_demand_pools.remove(pool)
@@ -315,13 +319,13 @@ def _check_thread_capacity(count: int) -> None:
             exited.acquire(timeout=limits.THREAD_JOIN_TIMEOUT_S)
 
 
-def _check_fd_reserve(request_class: RequestClass) -> None:
+def _check_fd_reserve(request_class: RequestSchedulingClass) -> None:
     """Raises OSError if a new pool connection would use reserved file descriptors. Short requests may use part of the
     reserve."""
     next_fd = DESCRIPTOR_BUDGET.next_free_fd
     if (
         DESCRIPTOR_BUDGET.is_reserved(next_fd)
-        if request_class is RequestClass.LONG_LIVED
+        if request_class is RequestSchedulingClass.LONG_LIVED
         else DESCRIPTOR_BUDGET.is_reserved_for_peers(next_fd)
     ):
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))

@@ -140,7 +140,7 @@ class DrainController:
             if self._admission.enabled != enabled or self._admission.stopping.is_set():
                 return
             if not enabled:
-                self._deactivate_core(error_fragments.GRPC_DISABLED)
+                self._suspend_raft(error_fragments.GRPC_DISABLED)
                 return
             if self.removal_complete:
                 return
@@ -151,15 +151,15 @@ class DrainController:
                     self.server.set_serving(True)
                 self._ingress.put_callback(self._driver.core.set_ready)
 
-    def _deactivate_core(self, reason: str) -> None:
+    def _suspend_raft(self, reason: str) -> None:
         """Makes the node not ready and fails its in-flight requests, so that clients can retry on another node."""
 
-        def deactivate_core() -> None:
+        def suspend_raft() -> None:
             self._driver.core.set_not_ready()
             self._transport.pause()
             self.fail_pending_requests(f"{error_fragments.NOT_READY}: {reason}")
 
-        self._ingress.put_callback(deactivate_core)
+        self._ingress.put_callback(suspend_raft)
         if self.server is not None:
             self.server.set_serving(False, reason)
 
@@ -167,7 +167,7 @@ class DrainController:
         """Fails all in-flight proposals and reads. Must be called on the driver's thread, after the core has become not
         ready."""
         self._proposer.abort_all(reason)
-        self._reader.sweep(inf)
+        self._reader.expire_and_resend(inf)
 
     def drain(self, timeout_s: float) -> None:
         """Drains the node for shutdown: transfers leadership, redirects clients, rejects new requests and waits for
@@ -230,4 +230,4 @@ class DrainController:
             self._driver.call_later(constants.REMOVED_LINGER_S, self._maybe_complete_removal)
             return
         self.removal_complete = True
-        self._deactivate_core(f"the node was {error_fragments.REMOVED}")
+        self._suspend_raft(f"the node was {error_fragments.REMOVED}")

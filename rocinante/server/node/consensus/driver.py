@@ -192,7 +192,7 @@ class RaftDriver:
         self._fast_failover.on_leader_exit(peer)
 
     def _campaign(self) -> None:
-        self.ticker.count_idle_ticks(self._clock())  # these ticks elapsed before the election
+        self.ticker.apply_elapsed_idle_ticks(self._clock())  # these ticks elapsed before the election
         self.core.campaign()
         self._iterate()
 
@@ -230,8 +230,8 @@ class RaftDriver:
         self.iteration = next(self.iteration_counter)
         self._in_iteration = True
         now = self._clock()
-        is_tick = self._feed_core(now)
-        is_wal_queue_full = self._process_readys()
+        is_tick = self._feed_raft_inputs(now)
+        is_wal_queue_full = self._process_ready_batches()
         self._publish_status_if_due(now)
         self._schedule_deferred_apply(is_tick)
         self._schedule_next_iteration(now, is_wal_queue_full)
@@ -239,11 +239,11 @@ class RaftDriver:
 
     # --- input
 
-    def _feed_core(self, now: float) -> bool:
+    def _feed_raft_inputs(self, now: float) -> bool:
         """Passes completed writes, apply progress, messages, ticks, proposals and reads to the core. Returns whether a
         tick was due."""
         core = self.core
-        self.ticker.count_idle_ticks(now)
+        self.ticker.apply_elapsed_idle_ticks(now)
         self._process_completed_writes()
         work = self._ingress.drain()
         if self._apply.applied > self._reported_applied:
@@ -283,7 +283,7 @@ class RaftDriver:
         elif self.core.role is RaftRole.NOT_READY:
             return
         elif kind == "forward":
-            self._proposer.handle_forward(sender, frame.forward)
+            self._proposer.handle_forwarded_commands(sender, frame.forward)
         elif kind == "dropped":
             self._proposer.handle_forward_rejection(frame.dropped)
         elif kind == "read":
@@ -296,7 +296,7 @@ class RaftDriver:
     def _run_periodic_work(self, now: float) -> None:
         """Runs the periodic work that is needed in every role: evicts log data from memory, reports disk progress and
         calls `on_periodic_work`."""
-        if (retained_bytes := self._wal_writer.held_bytes) is not None:
+        if (retained_bytes := self._wal_writer.entry_cache_bytes) is not None:
             self.core.log.evict_data(retained_bytes)
         if self._wal_writer.tasks_completed != self._reported_disk_tasks:
             self._reported_disk_tasks = self._wal_writer.tasks_completed
@@ -305,7 +305,7 @@ class RaftDriver:
 
     # --- output: persist, send, apply
 
-    def _process_readys(self) -> bool:
+    def _process_ready_batches(self) -> bool:
         """Processes all pending `Ready` batches from the Raft core. Returns True if it stopped early because the WAL
         writer's queue is full."""
         core = self.core
@@ -411,13 +411,13 @@ class RaftDriver:
             core.apply_snapshot_config(durable_snapshots[-1].config)
             self._apply_deferred_entries()
             self._apply.enqueue(self._membership.restore_snapshot(durable_snapshots[-1]))
-        core.persisted(number)
+        core.report_persisted(number)
 
     def _submit_committed_entries(self, committed: tuple[RaftEntry, ...]) -> None:
         batch = CommittedEntries(committed, sum([len(entry.data) for entry in committed]))
         for entry in committed:
             if entry.kind is EntryKind.CONFIG:
-                config = self.core.apply_change(entry)
+                config = self.core.apply_config_change(entry)
                 batch.configs[entry.index] = (config, self._membership.apply_change(entry, config))
         self._deferred_batches.append(batch)
         can_defer = self._pending_acks.inflight_count and self.core.role is RaftRole.FOLLOWER and not batch.configs
@@ -498,8 +498,8 @@ class RaftDriver:
         self.published = published = PublishedStatus(core.status(), now)
         if now >= self._next_sweep:
             self._next_sweep = now + constants.DRIVER_SWEEP_MS / 1000
-            self._proposer.sweep(now)
-            self._reader.sweep(now)
+            self._proposer.expire_and_resend(now)
+            self._reader.expire_and_resend(now)
         if leadership_state != self._leadership_state:
             previous, self._leadership_state = self._leadership_state, leadership_state
             self._record_leadership_change(previous, published.status)

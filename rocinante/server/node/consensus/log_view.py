@@ -21,10 +21,10 @@ from rocinante.state import command, etcd_alarms
 from rocinante.state.auth_store import decode_auth_request
 from rocinante.state.command import CommandKind, LogCommand
 from rocinante.state.datacenter_links.commands import (
+    decode_link_action,
     decode_link_import,
-    decode_link_keys,
-    decode_link_set,
     decode_link_takeover,
+    decode_replicated_prefixes,
 )
 from rocinante.state.datacenter_links.recovery import FlowRecoveryStep
 from rocinante.state.flow_update import decode_flow_update
@@ -150,7 +150,7 @@ def _format_row_range(rows: RowRange) -> str:
     return f"rows {rows.first} to {rows.stop - 1}, origin {_format_bytes(rows.origin.encode())}"
 
 
-def _describe_link_import(body: bytes) -> str:
+def _describe_replication_import(body: bytes) -> str:
     request = decode_link_import(memoryview(body))
     via = "" if request.source == request.origin else f" via {_format_bytes(request.source.encode())}"
     _, index, part = request.next_position
@@ -166,12 +166,12 @@ def _describe_link_import(body: bytes) -> str:
     )
 
 
-def _describe_link_set(body: bytes) -> str:
-    action, origin = decode_link_set(memoryview(body))
+def _describe_link_admin_command(body: bytes) -> str:
+    action, origin = decode_link_action(memoryview(body))
     return f"link {action.name.lower()} {_format_bytes(origin.encode())}"
 
 
-def _describe_link_takeover(body: bytes) -> str:
+def _describe_flow_takeover(body: bytes) -> str:
     rows, new_owner, _ = decode_link_takeover(memoryview(body))
     return (
         f"link takeover: rows {rows.first} to {rows.stop - 1} of {_format_bytes(rows.origin.encode())} by "
@@ -238,7 +238,7 @@ def _describe_etcd_alarm(body: bytes) -> str:
     return f"alarm {'activate' if activate else 'deactivate'}: {rpc_pb2.AlarmType.Name(alarm)} of member {member:x}"
 
 
-def _describe_fenced_command(body: bytes) -> str:
+def _describe_clock_fenced_command(body: bytes) -> str:
     _, kind, inner = decode_clock_fence(body)
     return _DESCRIBERS[kind](bytes(inner))
 
@@ -263,13 +263,13 @@ _DESCRIBERS: Final[dict[CommandKind, Callable[[bytes], str]]] = {
     ),
     CommandKind.CLOCK: lambda body: f"clock: {int.from_bytes(body)} ms",
     CommandKind.CLOCK_SET: lambda body: "clock set: from {1} ms to {2} ms".format(*TimeCorrection.decode(body)),
-    CommandKind.CLOCK_FENCE: _describe_fenced_command,
-    CommandKind.LINK_IMPORT: _describe_link_import,
+    CommandKind.CLOCK_FENCE: _describe_clock_fenced_command,
+    CommandKind.LINK_IMPORT: _describe_replication_import,
     CommandKind.LINK_SWEEP: lambda body: f"link sweep: {_format_row_range(decode_final_row_range(body))}",
-    CommandKind.LINK_SET: _describe_link_set,
-    CommandKind.LINK_TAKE: _describe_link_takeover,
+    CommandKind.LINK_SET: _describe_link_admin_command,
+    CommandKind.LINK_TAKE: _describe_flow_takeover,
     CommandKind.LINK_KEYS: lambda body: (
-        f"link keys: {', '.join(map(_format_bytes, decode_link_keys(memoryview(body))[1])) or 'none'}"
+        f"link keys: {', '.join(map(_format_bytes, decode_replicated_prefixes(memoryview(body))[1])) or 'none'}"
     ),
     CommandKind.LINK_TIME: lambda body: f"link time: {int.from_bytes(body)} ms for the following commands",
     CommandKind.STICK_PUT: _describe_stick_table_put,

@@ -13,8 +13,8 @@ from rocinante.identity import format_id, is_ip
 from rocinante.raft.core import Raft
 from rocinante.raft.membership import decode_change
 from rocinante.raft.types import (
-    ChangeKind,
     ConfigChange,
+    ConfigChangeKind,
     InvalidChange,
     MembershipConfig,
     ProposalDropped,
@@ -206,7 +206,7 @@ class MembershipManager:
             raise FailedPrecondition(
                 f"address: cannot use the hostname {member.address}, because {self._explain_hostname_rejection()}"
             )
-        kind = ChangeKind.ADD_VOTER if voter else ChangeKind.ADD_LEARNER
+        kind = ConfigChangeKind.ADD_VOTER if voter else ConfigChangeKind.ADD_LEARNER
         return self._propose_config_change(
             core, ConfigChange((SingleConfigChange(kind, member.id),), context=encode_members([member]))
         )
@@ -246,7 +246,9 @@ class MembershipManager:
             # A new node does not vote until it has caught up (see recovery.py), so promoting it now would only increase
             # the quorum size.
             raise FailedPrecondition(f"{self.get_member_name(node_id)} is still catching up; try again shortly")
-        return self._propose_config_change(core, ConfigChange((SingleConfigChange(ChangeKind.ADD_VOTER, node_id),)))
+        return self._propose_config_change(
+            core, ConfigChange((SingleConfigChange(ConfigChangeKind.ADD_VOTER, node_id),))
+        )
 
     @staticmethod
     def _is_learner_lagging(core: Raft, match: int) -> bool:
@@ -255,11 +257,11 @@ class MembershipManager:
     def propose_remove(self, core: Raft, node_id: int) -> tuple[int, int]:
         if node_id not in self._config.members:
             raise NotFound(f"id: {format_id(node_id)} is not a member")
-        return self._propose_config_change(core, ConfigChange((SingleConfigChange(ChangeKind.REMOVE, node_id),)))
+        return self._propose_config_change(core, ConfigChange((SingleConfigChange(ConfigChangeKind.REMOVE, node_id),)))
 
     def _propose_config_change(self, core: Raft, change: ConfigChange) -> tuple[int, int]:
         try:
-            return core.propose_change(change)
+            return core.propose_config_change(change)
         except ProposalDropped as error:
             if core.role is RaftRole.LEADER:
                 raise Unavailable(

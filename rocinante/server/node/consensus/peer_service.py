@@ -384,7 +384,7 @@ def validate_frame(frame: pb.PeerMessage) -> None:
     limits."""
     kind = frame.WhichOneof("message")
     if kind == "forward":
-        _validate_forward(frame.forward)
+        _validate_forwarded_request(frame.forward)
     elif kind == "info":
         if frame.info.role not in _PUBLIC_ROLE_NAMES:
             raise MalformedPeerMessage(f"info.role: unknown role {frame.info.role[:40]!r}")
@@ -409,7 +409,7 @@ def validate_config_changes(message: Message) -> None:
             ) from None
 
 
-def _validate_forward(forward: pb.Forward) -> None:
+def _validate_forwarded_request(forward: pb.Forward) -> None:
     """Validates the number and size of the commands in a forwarded request.
 
     The request becomes one log entry, which must fit in a peer message. A larger entry would block the cluster

@@ -54,7 +54,7 @@ class CatchUpMarker:
             description = "this node started without data and has not caught up with its cluster yet"
             write_file_atomically(self._path, f"{description}\nbegun from {base[0]} of term {base[1]}\n".encode())
 
-    def read_base(self) -> tuple[int, int]:
+    def read_initial_snapshot_meta(self) -> tuple[int, int]:
         """Returns the index and term of the initial snapshot recorded in the marker, or the bootstrap values if there
         are none."""
         if self._path is None or not self._path.exists():
@@ -99,7 +99,7 @@ class DataLossRecovery:
         self.withheld_votes = 0
         core.campaign_disabled = active
         if active:
-            self._check_completion()
+            self._check_recovery_complete()
 
     def filter_message(self, message: Message) -> bool:
         """Returns whether a message may be passed to the core. Election messages are dropped during recovery.
@@ -122,13 +122,13 @@ class DataLossRecovery:
         previous = self._peer_reports.setdefault(sender, info)
         if (info.term, info.last_index, info.commit) > (previous.term, previous.last_index, previous.commit):
             self._peer_reports[sender] = info
-        self._check_completion()
+        self._check_recovery_complete()
 
     def check_progress(self) -> None:
         """Checks whether the node has caught up after losing its data, so that its catch-up marker file can be removed.
         Runs periodically and whenever the Raft core makes progress."""
         if self.active:
-            self._check_completion()
+            self._check_recovery_complete()
         elif self._adopted_term:
             # Remove the marker only after the vote for the leader is durable. A node that restarts before then must not
             # assume that it remembers its votes.
@@ -137,7 +137,7 @@ class DataLossRecovery:
                 self._adopted_term = 0
                 self._marker.remove()
 
-    def _check_completion(self) -> None:
+    def _check_recovery_complete(self) -> None:
         voters = self._core.config.voters
         voter_reports = {
             peer: info for peer, info in self._peer_reports.items() if peer in voters and peer != self._core.id

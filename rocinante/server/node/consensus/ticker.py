@@ -48,7 +48,7 @@ class RaftTicker:
         if self._timer is not None:
             self._timer.cancel()
 
-    def count_idle_ticks(self, now: float) -> None:
+    def apply_elapsed_idle_ticks(self, now: float) -> None:
         """Advances Raft's logical clock by the elapsed ticks in which no timer was due."""
         if not self._idle_ticks:
             return

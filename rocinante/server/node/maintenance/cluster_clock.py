@@ -105,14 +105,14 @@ class ClusterClock:
             if self._peer_base is not None:
                 return self._peer_base[0] + now_monotonic_ms - self._peer_base[1]
             wall_ms = self._wall_ms()
-            return wall_ms if self._is_downtime(now_ms, wall_ms) else now_ms
+            return wall_ms if self._is_offset_from_outage(now_ms, wall_ms) else now_ms
 
     def observe_peer(self, cluster_ms: int) -> None:
         """Records the cluster time that a peer reported (its `synchronized_time_ms`)."""
         if cluster_ms and not self.first_sync_ms:
             self._peer_base = (cluster_ms, self._monotonic_ms())
 
-    def _is_downtime(self, now_ms: int, wall_ms: int) -> bool:
+    def _is_offset_from_outage(self, now_ms: int, wall_ms: int) -> bool:
         """Returns whether a full cluster outage can explain why the wall clock is ahead of the cluster time."""
         is_plausible = wall_ms - now_ms <= constants.CLOCK_PLAUSIBLE_OFFSET_MS
         return wall_ms > now_ms and (is_plausible or self._restored or now_ms < constants.CLOCK_EARLIEST_MS)
@@ -126,7 +126,7 @@ class ClusterClock:
         due."""
         correction = self.wall_clock_correction()
         if (
-            abs(correction.step_ms) <= constants.CLOCK_JUMP_THRESHOLD_MS
+            abs(correction.offset_ms) <= constants.CLOCK_JUMP_THRESHOLD_MS
             or correction.correct_ms < constants.CLOCK_EARLIEST_MS
         ):
             return None
@@ -215,7 +215,7 @@ class ClusterClock:
             elapsed_ms = 0 if self._last_leader_update_ms is None else now_monotonic_ms - self._last_leader_update_ms
             is_first_update, self._last_leader_update_ms = self._last_leader_update_ms is None, now_monotonic_ms
             offset_ms = wall_ms - now_ms
-            if is_first_update and not self._has_leader_time and self._is_downtime(now_ms, wall_ms):
+            if is_first_update and not self._has_leader_time and self._is_offset_from_outage(now_ms, wall_ms):
                 if self._base[0] and offset_ms > constants.CLOCK_JUMP_THRESHOLD_MS:
                     logger.log(
                         logging.WARNING if offset_ms > _DAY_MS else logging.INFO,

@@ -74,7 +74,7 @@ class FlowExpiry(_ExpiryTask):
     """Whether a scan of the flow tables is incomplete, so that more expired flows may remain."""
     _cursor = b""
 
-    def step(self, now_ms: int) -> None:
+    def expire_next_flows(self, now_ms: int) -> None:
         """Scans a bounded part of the flow tables and proposes the removal of expired flows."""
         rows_scanned, self.is_scan_incomplete = 0, True
         while rows_scanned < constants.EXPIRE_SCAN_ROWS:
@@ -93,7 +93,7 @@ class FlowExpiry(_ExpiryTask):
         self.is_scan_incomplete = False
 
 
-class UptimeCounter(_ExpiryTask):
+class ClusterUptimeCounter(_ExpiryTask):
     """Counts how long the cluster has had a leader. Leases and client sessions expire by this uptime (see
     `state/leases.py`).
 
@@ -114,7 +114,7 @@ class UptimeCounter(_ExpiryTask):
         """Whether leases exist, in which case the next check is due after only `UPTIME_POLL_MS`."""
         return self._state.leases_count() > 0
 
-    def step(self) -> None:
+    def advance_and_propose(self) -> None:
         """Advances the uptime and proposes it if a proposal is due. Call it only on the leader."""
         # Read before the clock, so that every renewal up to this position precedes `now`.
         position = self._state.position
@@ -151,7 +151,7 @@ class UptimeCounter(_ExpiryTask):
 
 
 class LeaseExpiry(_ExpiryTask):
-    """Expires leases at cluster version 2, until all nodes are upgraded. From version 3 on, `UptimeCounter` does
+    """Expires leases at cluster version 2, until all nodes are upgraded. From version 3 on, `ClusterUptimeCounter` does
     this."""
 
     def update_as_follower(self, now_ms: int) -> None:
@@ -159,7 +159,7 @@ class LeaseExpiry(_ExpiryTask):
         leader."""
         self._state.find_expired_leases(now_ms, 0)
 
-    def step(self, now_ms: int) -> None:
+    def expire_leases(self, now_ms: int) -> None:
         """Proposes the removal of expired leases. Does nothing until the state contains a time from this leader,
         because only then is the length of the leaderless period known."""
         if (
@@ -182,7 +182,7 @@ class StickTableExpiry(_ExpiryTask):
         if not self._expired and self._state.has_stick_tables():
             self._expired = self._state.find_expired_stick_ranges(now_ms, limits.EXPIRE_ROWS)
 
-    def step(self, now_ms: int) -> None:
+    def expire_next_entries(self, now_ms: int) -> None:
         if self._expired and not self._has_command_in_flight:
             first, *self._expired = self._expired
             self._propose_expiry(CommandKind.STICK_EXPIRE, encode_stick_expire(StickTableExpire(now_ms, *first)))

@@ -19,7 +19,7 @@ from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.server.node import constants
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
-from rocinante.server.node.maintenance.expiry import FlowExpiry, LeaseExpiry, StickTableExpiry, UptimeCounter
+from rocinante.server.node.maintenance.expiry import ClusterUptimeCounter, FlowExpiry, LeaseExpiry, StickTableExpiry
 from rocinante.state import time_correction
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
@@ -70,7 +70,7 @@ class Housekeeping:
         """Duration of the last expiry command."""
         task_args = state, self._propose_command, env.monotonic, self._on_expiry_done
         self.flow_expiry, self.stick_expiry = FlowExpiry(*task_args), StickTableExpiry(*task_args)
-        self._lease_expiry, self._uptime = LeaseExpiry(*task_args), UptimeCounter(*task_args)
+        self._lease_expiry, self._uptime = LeaseExpiry(*task_args), ClusterUptimeCounter(*task_args)
         """`_lease_expiry` is used at cluster version 2, and `_uptime` from version 3 on."""
         self.released_bytes = 0
         self.steps = 0
@@ -85,7 +85,7 @@ class Housekeeping:
         if self._thread.is_alive():
             self._thread.join(timeout_s)
 
-    def announce_time(self) -> None:
+    def request_clock_proposal(self) -> None:
         """Schedules a proposal of the cluster time without waiting for the next round. Thread-safe."""
         self._is_time_due = True
         self._wake.set()
@@ -128,7 +128,7 @@ class Housekeeping:
             self._run_leader_tasks()
         elif self._is_leader():
             self._expire_leases()
-            self.stick_expiry.step(self._clock.now_ms())
+            self.stick_expiry.expire_next_entries(self._clock.now_ms())
             if self.flow_expiry.is_scan_incomplete:
                 self._expire_flows()
 
@@ -180,7 +180,7 @@ class Housekeeping:
             self._propose_command(CommandKind.CLOCK, _U64.pack(now_ms))
             self._has_proposed_time, self._time_proposed_at = True, now
         self.stick_expiry.find_expired(now_ms)
-        self.stick_expiry.step(now_ms)
+        self.stick_expiry.expire_next_entries(now_ms)
         self._expire_leases()
         self._expire_flows()
         self._compact_keys()
@@ -199,13 +199,13 @@ class Housekeeping:
             self.flow_expiry.is_scan_incomplete
             and self._pause(min(self._last_expiry_duration_s, constants.EXPIRE_PAUSE_MAX_S))
         ):
-            self.flow_expiry.step(self._clock.now_ms())
+            self.flow_expiry.expire_next_flows(self._clock.now_ms())
 
     def _expire_leases(self) -> None:
         if self._state.cluster_version.expires_by_uptime:
-            self._uptime.step()
+            self._uptime.advance_and_propose()
         else:
-            self._lease_expiry.step(self._clock.now_ms())
+            self._lease_expiry.expire_leases(self._clock.now_ms())
 
     def _on_expiry_done(self, duration_s: float) -> None:
         """Records the duration of a completed expiry command and wakes the thread, because more items may have

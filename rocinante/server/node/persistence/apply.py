@@ -24,7 +24,7 @@ from rocinante.server.node import constants
 from rocinante.server.node.fatal import abort_on_error
 from rocinante.server.node.persistence.key_writer import KeyStoreWriter
 from rocinante.server.node.persistence.snapshot_stream import split_snapshot
-from rocinante.server.node.persistence.watch import WatchHub
+from rocinante.server.node.persistence.watch import WatchDispatcher
 from rocinante.server.node.requests.admission import Promise
 from rocinante.server.node.requests.proposer import Proposer
 from rocinante.server.node.requests.read_index import AppliedIndexTracker
@@ -86,7 +86,7 @@ class ApplyWorker:
         state: StateMachine,
         proposer: Proposer,
         applied_waiters: AppliedIndexTracker,
-        watch_hub: WatchHub,
+        watch_hub: WatchDispatcher,
         *,
         config: MembershipConfig,
         members: dict[int, ClusterMember],
@@ -166,7 +166,7 @@ class ApplyWorker:
     @property
     def has_waiters(self) -> bool:
         """Whether a client of this node is waiting for the next entries to be applied."""
-        return bool(self._proposer.pending_count or len(self._applied_waiters) or self._watch_hub.count)
+        return bool(self._proposer.pending_count or len(self._applied_waiters) or self._watch_hub.watcher_count)
 
     @property
     def queue_length(self) -> int:
@@ -267,7 +267,7 @@ class ApplyWorker:
 
     def _advance_applied_index(self, index: int, term: int, clock_term: int = 0) -> None:
         self.applied, self.applied_term = index, term
-        self._watch_hub.advance(index)
+        self._watch_hub.advance_published_index(index)
         self._on_applied(index, clock_term)
         self._applied_waiters.advance(index)
 

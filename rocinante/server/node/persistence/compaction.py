@@ -44,7 +44,7 @@ class LogCompactor:
         keys = self._state.disk_keys
         size = file.size_bytes + (0 if keys is None else keys.size_bytes)
         catch_up_bytes = max(
-            constants.COMPACT_CATCH_UP_BYTES_MIN, int(min(1.0, self._quotas.max_log_ratio(size)) * size)
+            constants.COMPACT_CATCH_UP_BYTES_MIN, int(min(1.0, self._quotas.max_log_to_state_ratio(size)) * size)
         )
         self._ingress.put_callback(lambda: self._start_compaction(file.meta, catch_up_bytes, on_done))
 
@@ -71,9 +71,9 @@ class LogCompactor:
                 wal_writer.compact(snapshot, keep_from)
             wal_writer.enqueue_callback(lambda: on_done(is_latest))
 
-        self._compact_step(snapshot, min(keep_from - 1, snapshot.index), compact_wal)
+        self._compact_next_batch(snapshot, min(keep_from - 1, snapshot.index), compact_wal)
 
-    def _compact_step(self, snapshot: SnapshotMeta, last_index: int, on_done: Callable[[bool], None]) -> None:
+    def _compact_next_batch(self, snapshot: SnapshotMeta, last_index: int, on_done: Callable[[bool], None]) -> None:
         """Discards one batch of the entries up to `last_index` from memory and schedules the rest for later driver
         iterations.
 
@@ -85,6 +85,6 @@ class LogCompactor:
             on_done(core.compact(last_index, snapshot))
             return
         try:
-            self._ingress.put_callback(lambda: self._compact_step(snapshot, last_index, on_done))
+            self._ingress.put_callback(lambda: self._compact_next_batch(snapshot, last_index, on_done))
         except Unavailable:  # the driver's queue is full, so discard everything in one step
             on_done(core.compact(last_index, snapshot))

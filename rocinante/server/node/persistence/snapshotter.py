@@ -87,7 +87,7 @@ class Snapshotter:
         self._admission = admission
         self._max_log_ratio = max_log_ratio
         """Returns the maximum ratio of log size to state size, given the state size in bytes
-        (`QuotaManager.max_log_ratio`)."""
+        (`QuotaManager.max_log_to_state_ratio`)."""
         self._on_snapshot = on_snapshot
         """Discards the log covered by a snapshot, then reports whether a restart would load that snapshot."""
         self._sync_keys = sync_keys
@@ -109,8 +109,8 @@ class Snapshotter:
         self._thread = threading.Thread(
             target=abort_on_error(self._run, "snapshot thread"), name="snapshot", daemon=True
         )
-        self._entries_since_snapshot = int(head_start * self._options.compact_entries)
-        self._bytes_since_snapshot = int(head_start * self._options.compact_bytes)
+        self._entries_since_snapshot = int(head_start * self._storage_options.compact_entries)
+        self._bytes_since_snapshot = int(head_start * self._storage_options.compact_bytes)
         self._key_bytes_at_snapshot = self._revision_at_snapshot = 0
         """Cumulative bytes of key writes, and the key revision, at the time of the last snapshot."""
         self._record_key_write_baseline()
@@ -125,7 +125,7 @@ class Snapshotter:
         apply_worker.on_entries = self._on_entries_applied
 
     @property
-    def _options(self) -> StorageOptions:
+    def _storage_options(self) -> StorageOptions:
         return self._admission.config.storage
 
     def start(self) -> None:
@@ -255,8 +255,8 @@ class Snapshotter:
         if keys is not None and not keys.is_in_snapshot and keys.name != self._referenced_store:
             return True
         is_over_threshold = (
-            self._entries_since_snapshot >= self._options.compact_entries
-            or self._bytes_since_snapshot >= self._options.compact_bytes
+            self._entries_since_snapshot >= self._storage_options.compact_entries
+            or self._bytes_since_snapshot >= self._storage_options.compact_bytes
         )
         if not is_over_threshold and (
             keys is None
@@ -296,7 +296,7 @@ class Snapshotter:
         if (
             self._request is not None
             and state.is_deleting
-            and self._entries_since_snapshot < 2 * self._options.compact_entries
+            and self._entries_since_snapshot < 2 * self._storage_options.compact_entries
         ):
             state.run_deletion_step()
             self._apply_worker.enqueue(ApplyCallback(self._freeze_state))

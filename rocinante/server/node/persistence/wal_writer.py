@@ -101,7 +101,7 @@ class WalWriter:
             self._thread.join(timeout_s)
 
     @property
-    def held_bytes(self) -> int | None:
+    def entry_cache_bytes(self) -> int | None:
         """The number of entry bytes that the log store keeps in memory, or None if it keeps all of them."""
         return self._log.entry_cache_bytes
 

@@ -28,7 +28,7 @@ and no other thread runs while they are freed."""
 class WatchCursor:
     """One consumer's position in the watch history. Implements `rocinante.server.interfaces.Watch`."""
 
-    def __init__(self, hub: WatchHub, position: int, index: int) -> None:
+    def __init__(self, hub: WatchDispatcher, position: int, index: int) -> None:
         self._hub = hub
         self.position = position
         """Sequence number of the watcher's next event, counted from the first event that the hub published."""
@@ -101,7 +101,7 @@ class WatchCursor:
             self._on_events()
 
 
-class WatchHub:
+class WatchDispatcher:
     """Tracks this node's watchers and the history of recent events that they read from."""
 
     def __init__(self) -> None:
@@ -126,13 +126,13 @@ class WatchHub:
         self.fell_behind_count = 0
 
     @property
-    def count(self) -> int:
+    def watcher_count(self) -> int:
         return len(self.watchers) + len(self._paused)
 
     def has_recent_watchers(self, now_s: float) -> bool:
         """Returns whether any watch is active or was recently, since clients that wait for a single event connect only
         briefly. The node calls this about once per second."""
-        if self.count or self.watches_started != self._last_watches_started:
+        if self.watcher_count or self.watches_started != self._last_watches_started:
             self._last_watches_started, self._active_until_s = self.watches_started, now_s + _RECENT_ACTIVITY_S
         return now_s < self._active_until_s
 
@@ -175,7 +175,7 @@ class WatchHub:
             self.fell_behind_count += 1
             watcher.notify()
 
-    def advance(self, index: int) -> None:
+    def advance_published_index(self, index: int) -> None:
         """Records that all entries up to `index` are applied and their events published."""
         if index <= self.published_index:
             return
@@ -196,7 +196,7 @@ class WatchHub:
         with self.lock:
             if self.is_closed:
                 raise Unavailable("the node is stopping")
-            if self.count >= constants.WATCHERS_MAX:
+            if self.watcher_count >= constants.WATCHERS_MAX:
                 raise ResourceExhausted(f"too many watchers: the limit is {constants.WATCHERS_MAX}")
             if from_index > applied:
                 raise OutOfRange(f"from_index: {from_index} is in the future; the node's applied index is {applied}")

@@ -200,7 +200,7 @@ class Proposal:
         self.request_id, self.bodies = (session, seq), ()
 
 
-class NodeSession:
+class InternalClientSession:
     """A client session that the node opens for itself, to assign deduplication IDs to commands from clients without a
     session. It is not used until it is open."""
 

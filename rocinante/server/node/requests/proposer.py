@@ -2,7 +2,7 @@
 
 Every command has a request ID, (session, seq), and the state machine applies each request ID at most once. A command
 can therefore be proposed again when the fate of the first attempt is unknown. A command without a client session
-receives its request ID from the node's own session (`NodeSession`) when it is first proposed.
+receives its request ID from the node's own session (`InternalClientSession`) when it is first proposed.
 
 A leader packs all queued commands into one entry. A follower forwards them to the leader in one frame. A command that
 cannot be proposed stays queued until its deadline. One that was proposed but not applied is retried when the leader or
@@ -28,13 +28,13 @@ from rocinante.server.interfaces import ProposalOutcome, SessionRequestId
 from rocinante.server.node import constants
 from rocinante.server.node.requests.admission import (
     AdmissionControl,
-    NodeSession,
+    InternalClientSession,
     PeerFrameSender,
     Proposal,
     fail_future,
 )
 from rocinante.server.node.requests.quotas import QuotaManager
-from rocinante.server.peers.codec import encode_forward
+from rocinante.server.peers.codec import encode_forwarded_commands
 from rocinante.state import command
 from rocinante.state.command import (
     FRAME_OVERHEAD_BYTES,
@@ -49,7 +49,7 @@ _LEADER_FULL_PERIOD_S: Final = 1.0
 """How long this node assumes that the leader is out of space after it rejected a command for that reason."""
 
 
-class _PendingForward(NamedTuple):
+class _ForwardedBatch(NamedTuple):
     """A batch of proposals that was forwarded to the leader in one frame."""
 
     sent_at_s: float
@@ -88,7 +88,7 @@ class Proposer:
         self._by_request_id: dict[tuple[int, int], Proposal] = {}
         """Unresolved proposals by request ID. A command without a client session has no request ID until it is first
         proposed."""
-        self.node_session = NodeSession(self._rng)
+        self.node_session = InternalClientSession(self._rng)
         self.pending_count = self.pending_bytes = 0
         """Count and total size of the unresolved commands. Both are limited."""
         self._queue: deque[Proposal] = deque()
@@ -98,7 +98,7 @@ class Proposer:
         """Proposals that are waiting for the node session to open."""
         self._earliest_deadline = inf
         """No proposal's deadline is earlier than this time."""
-        self._forwards: dict[int, _PendingForward] = {}
+        self._forwards: dict[int, _ForwardedBatch] = {}
         """In-flight forwards by number, oldest first."""
         self._forward_number = self._rng.getrandbits(48)
         """Number of the last forward. Starts at a random value, so that a rejection meant for a previous run of this
@@ -128,8 +128,8 @@ class Proposer:
         *,
         is_batch: bool = False,
     ) -> Future[ProposalOutcome]:
-        """Admits client commands and proposes them in a single entry. Implements `NodePort.propose`, or
-        `NodePort.propose_batch` if `is_batch` is set."""
+        """Admits client commands and proposes them in a single entry. Implements `NodeInterface.propose`, or
+        `NodeInterface.propose_batch` if `is_batch` is set."""
         deadline = self._admission.admit(timeout_s)
         for body in bodies:
             self._quotas.check_command(kind, body)
@@ -281,12 +281,12 @@ class Proposer:
         node_session.is_opening = True
         future.add_done_callback(on_opened)
 
-    def _replace_node_session(self, node_session: NodeSession) -> None:
+    def _replace_node_session(self, node_session: InternalClientSession) -> None:
         """Replaces the node's internal client session with a new one, unless the given session has already been
         replaced."""
         with self._lock:
             if node_session is self.node_session:
-                self.node_session = NodeSession(self._rng)
+                self.node_session = InternalClientSession(self._rng)
 
     # --- appending and forwarding
 
@@ -366,7 +366,10 @@ class Proposer:
             size += proposal.size_bytes
             commands += proposal.command_count
             is_full = size > constants.ENTRY_BYTES_MAX or commands > constants.ENTRY_COMMANDS_MAX
-            if batch and (is_full or (is_leader_full and self._frees_space(proposal) != self._frees_space(batch[0]))):
+            if batch and (
+                is_full
+                or (is_leader_full and self._is_exempt_from_quota(proposal) != self._is_exempt_from_quota(batch[0]))
+            ):
                 break
             self._queue.popleft()
             self._queued_bytes -= proposal.size_bytes
@@ -401,31 +404,31 @@ class Proposer:
                 proposal.attempts += 1
 
     def _forward_queued_proposals(self, leader: int) -> None:
-        while not self._should_wait_for_batch(self._count_inflight_forwards(), constants.GROUP_COMMIT_FORWARDS) and (
+        while not self._should_wait_for_batch(self._count_forwarded_batches(), constants.GROUP_COMMIT_FORWARDS) and (
             batch := self._next_batch()
         ):
             commands = [command.strip_length_prefix(frame) for proposal in batch for frame in proposal.frames]
             self._forward_number += 1
-            if not self._send_frame(leader, encode_forward(commands, self._forward_number)):
+            if not self._send_frame(leader, encode_forwarded_commands(commands, self._forward_number)):
                 self._requeue_at_front(batch)
                 self._back_off("the leader is unreachable from this node")
                 return
             self.forwarded_count += len(commands)
             for proposal in batch:
                 proposal.attempts += 1
-            self._forwards[self._forward_number] = _PendingForward(self._monotonic(), batch)
+            self._forwards[self._forward_number] = _ForwardedBatch(self._monotonic(), batch)
             while len(self._forwards) > constants.FORWARDS_TRACKED_MAX:
                 del self._forwards[next(iter(self._forwards))]
-        self._wake_after_oldest_forward()
+        self._wake_when_forward_completes()
 
-    def _count_inflight_forwards(self) -> int:
+    def _count_forwarded_batches(self) -> int:
         """Returns the number of proposal batches forwarded to the leader that are still in flight, and discards the
         completed ones."""
         for number in [forward_number for forward_number, forward in self._forwards.items() if forward.is_done]:
             del self._forwards[number]
         return len(self._forwards)
 
-    def _wake_after_oldest_forward(self) -> None:
+    def _wake_when_forward_completes(self) -> None:
         """Schedules a driver iteration for when the oldest batch forwarded to the leader completes. Its outcome arrives
         through the log, usually in an iteration that has already processed the proposals."""
         if self._queue and self._forwards and (self._awaited_future is None or self._awaited_future.done()):
@@ -434,10 +437,10 @@ class Proposer:
             self._awaited_future = next(unresolved, oldest[-1].future)
             self._awaited_future.add_done_callback(lambda _outcome: self._wake())
 
-    def handle_forward(self, sender: int, forward: pb.Forward) -> None:
+    def handle_forwarded_commands(self, sender: int, forward: pb.Forward) -> None:
         """Appends the commands that a follower forwarded. Only a rejection gets a reply; the follower learns of success
         from the log."""
-        reason, exhausted = self._quotas.check_forwarded(forward.commands), True
+        reason, exhausted = self._quotas.check_forwarded_commands(forward.commands), True
         if not reason:
             try:
                 self._core.propose(self._entry_prefix() + command.pack_commands(forward.commands))
@@ -461,7 +464,7 @@ class Proposer:
         retryable: set[Proposal] = set()
         if dropped.exhausted:
             self._leader_full_until = self._monotonic() + _LEADER_FULL_PERIOD_S
-            retryable = {proposal for proposal in batch if self._frees_space(proposal)}
+            retryable = {proposal for proposal in batch if self._is_exempt_from_quota(proposal)}
             if len(retryable) == len(batch):
                 retryable = set()
         for proposal in batch:
@@ -475,9 +478,9 @@ class Proposer:
         self._backoff_until = self._monotonic() + constants.REJECTION_BACKOFF_S
         self._requeue_at_front([proposal for proposal in batch if not proposal.future.done()])
 
-    def _frees_space(self, proposal: Proposal) -> bool:
+    def _is_exempt_from_quota(self, proposal: Proposal) -> bool:
         """Returns whether all commands of the proposal are accepted even when there is no free space."""
-        return all(self._quotas.frees_space(proposal.kind, body) for body in proposal.command_bodies)
+        return all(self._quotas.is_exempt_from_quota(proposal.kind, body) for body in proposal.command_bodies)
 
     def proposals_with_request_id(self) -> list[Proposal]:
         with self._lock:
@@ -511,7 +514,7 @@ class Proposer:
                 proposal.rejection_reason = _NO_LEADER_MESSAGE
             self.abort_proposal(proposal)
 
-    def sweep(self, now: float) -> None:
+    def expire_and_resend(self, now: float) -> None:
         """Fails timed-out proposals, and resends those that were forwarded to the leader and appear to be lost. The
         driver calls it periodically. A leader has nothing to resend, because it appends to its own log."""
         self._drain_incoming_proposals()

@@ -45,7 +45,7 @@ _KINDS_NEEDING_SPACE: Final = frozenset(
     }
 )
 """Command kinds that need space. All others free space or are required for that, such as opening a session.
-`frees_space` decides for transactions."""
+`is_exempt_from_quota` decides for transactions."""
 _HARD_RESERVE_BYTES: Final = 4 * limits.LOG_SEGMENT_BYTES
 """Below this much free space, or half of `diskReserveBytes` if that is less, even deletes are rejected, because they
 are written to the log like any other command."""
@@ -94,7 +94,7 @@ class QuotaManager:
             _, inner_kind, inner_body = command.unwrap_auth_revision(body)
             kind, body = CommandKind(inner_kind), bytes(inner_body)
         rejection = self._disk_rejection or self._rejections.get(kind, "")
-        if rejection and not self._is_disk_full and self.frees_space(kind, body):
+        if rejection and not self._is_disk_full and self.is_exempt_from_quota(kind, body):
             return
         if not rejection and kind is CommandKind.FLOW_PUT:
             rejection = self._check_flow_quota(body)
@@ -105,15 +105,17 @@ class QuotaManager:
             self.rejected_count += 1
             raise ResourceExhausted(rejection)
 
-    def check_forwarded(self, commands: Iterable[bytes]) -> str:
+    def check_forwarded_commands(self, commands: Iterable[bytes]) -> str:
         """Returns the reason why this node's disk cannot accept commands forwarded by another node, or "" if it can."""
         if self._disk_rejection:
             parsed = map(command.decode_command, commands)
-            if self._is_disk_full or not all(self.frees_space(decoded.kind, decoded.body) for decoded in parsed):
+            if self._is_disk_full or not all(
+                self.is_exempt_from_quota(decoded.kind, decoded.body) for decoded in parsed
+            ):
                 return self._disk_rejection
         return ""
 
-    def frees_space(self, kind: int, body: bytes | memoryview) -> bool:
+    def is_exempt_from_quota(self, kind: int, body: bytes | memoryview) -> bool:
         """Returns whether a command, such as a deletion, is accepted even when storage is full."""
         try:
             if kind == CommandKind.AS_OF:
@@ -199,7 +201,7 @@ class QuotaManager:
         free_records = min(flows.max_records - records, (flows.max_bytes - size) // _FLOW_BYTES_MAX)
         self._flow_budget_bytes = free_records * _RECORD_BYTES_MIN // COMPRESSION_RATIO_MAX // _FLOW_CAPACITY_SHARES
 
-    def max_log_ratio(self, state_bytes: int) -> float:
+    def max_log_to_state_ratio(self, state_bytes: int) -> float:
         """Returns the ratio of log size to state size at which a snapshot should replace the log."""
         if self._engine.log.entry_cache_bytes is None or (
             self._available_bytes is not None and self._available_bytes < state_bytes

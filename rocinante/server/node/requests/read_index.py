@@ -283,7 +283,7 @@ class ReadCoordinator:
             read.rejection_reason = f"the leader rejected the read: {response.refused}"
         self._backoff_until = self._monotonic() + constants.REJECTION_BACKOFF_S
 
-    def sweep(self, now: float) -> None:
+    def expire_and_resend(self, now: float) -> None:
         """Fails timed-out reads and resends unanswered requests. The driver calls it periodically."""
         if self.is_idle:
             return

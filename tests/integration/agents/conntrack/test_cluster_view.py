@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante.agents.conntrack.cluster_view import GroupClusterView, UngroupedClusterView, rewrite_zone
+from rocinante.agents.conntrack.cluster_view import DefaultGatewayConnection, GatewayGroupConnection, rewrite_zone
 from rocinante.agents.conntrack.convert import encode_records, entry_to_record, get_batch_kind
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.errors import AgentError
@@ -30,7 +30,7 @@ from rocinante.flows.key import zone_for_group
 from rocinante.net.tokens import TokenSet
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.auth.permissions import parse_permission
-from rocinante.server.auth.policy import CallerEntry, hash_token
+from rocinante.server.auth.policy import AccessFileEntry, hash_token
 from rocinante.server.auth.policy_store import PolicyStore
 from tests.integration.agents.sniffer_process import WAIT_S, FlowServer
 from tests.support.conntrack_entries import IPV6_ADDRESSES, NOW, entries, entry
@@ -89,9 +89,9 @@ class WatchCollector:
 @pytest.fixture
 def views(flow_server: FlowServer) -> Iterator[dict[str, ClientFlowCluster]]:
     factories: dict[str, Callable[[Client, float], ClientFlowCluster]] = {
-        "a": partial(GroupClusterView, group_zone=zone_for_group("site-a"), kernel_zone=0),
-        "b": partial(GroupClusterView, group_zone=zone_for_group("site-b"), kernel_zone=5),
-        "": UngroupedClusterView,
+        "a": partial(GatewayGroupConnection, group_zone=zone_for_group("site-a"), kernel_zone=0),
+        "b": partial(GatewayGroupConnection, group_zone=zone_for_group("site-b"), kernel_zone=5),
+        "": DefaultGatewayConnection,
     }
     with ExitStack() as stack:
         yield {
@@ -144,7 +144,7 @@ def test_groups_are_isolated(
 def test_group_zone_permission_is_sufficient() -> None:
     token, group_zone = "a-token-of-twenty-letters", zone_for_group("site-a")
     permissions = (parse_permission(f"flows: write zone {group_zone}"),)
-    caller = CallerEntry("gateways", (hash_token(token),), (), permissions)
+    caller = AccessFileEntry("gateways", (hash_token(token),), (), permissions)
     with LocalNode() as node, ExitStack() as stack:
         policy_store = PolicyStore(TokenSet("", (), anonymous=False), [caller])
         server = GrpcServer(node, host="127.0.0.1", port=0, policy_store=policy_store)
@@ -152,7 +152,7 @@ def test_group_zone_permission_is_sufficient() -> None:
         stack.callback(server.stop, 0.5)
         server.set_serving(True)
         client = Client(f"127.0.0.1:{server.port}", discover=False, token=token)
-        view = stack.enter_context(closing(GroupClusterView(client, WAIT_S, group_zone, 0)))
+        view = stack.enter_context(closing(GatewayGroupConnection(client, WAIT_S, group_zone, 0)))
         collector = stack.enter_context(closing(WatchCollector(view)))
         view.submit(make_batch(entry(), 2 * NOW)).result(WAIT_S)
         assert len(view.look_up([entry_to_record(entry(), NOW, 0)[0]]).result(WAIT_S)) == 1

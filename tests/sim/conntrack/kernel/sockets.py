@@ -1,4 +1,4 @@
-"""Netlink sockets of the simulated kernel. `NetlinkSubsystem.open` implements the agent's `SocketFactory`."""
+"""Netlink sockets of the simulated kernel. `NetlinkSubsystem.open` implements the agent's `NetlinkSocketFactory`."""
 
 from __future__ import annotations
 

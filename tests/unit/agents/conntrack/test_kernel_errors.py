@@ -20,7 +20,7 @@ from rocinante.agents.conntrack.netlink_requests import (
     encode_create,
     encode_update,
 )
-from rocinante.agents.conntrack.sysctl import WarningReporter
+from rocinante.agents.conntrack.sysctl import ConntrackWarningReporter
 from rocinante.flows.extensions import ExtensionKind, pack_extensions
 from tests.support.conntrack_entries import entry
 
@@ -77,7 +77,7 @@ def install_warnings(source: ConntrackEntry, kernel: KernelWithoutFeature) -> li
     lines: list[str] = []
     installer = CtnetlinkClient(kernel)
     installer.create([source])
-    WarningReporter(lines.append).check_counters(installer.failed, 0, 1_000.0)
+    ConntrackWarningReporter(lines.append).check_counters(installer.failed, 0, 1_000.0)
     return lines
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from rocinante.runtime_env import RuntimeEnv
-from rocinante.server.interfaces import ClusterMember, PeerView
+from rocinante.server.interfaces import ClusterMember, ObservedPeerStatus
 from rocinante.server.monitoring import ClusterMonitor
 from rocinante.server.monitoring.reports import HealthReport, encode_report
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
@@ -41,7 +41,7 @@ class FakeHost:
         self.clock.observe_replicated_time(NOW_MS + int(1000 * self.elapsed_s), from_leader=True)
 
 
-def make_peer(report: HealthReport | None, *, connected: bool = True) -> PeerView:
+def make_peer(report: HealthReport | None, *, connected: bool = True) -> ObservedPeerStatus:
     member = ClusterMember(2, "node2", "127.0.0.1", 35002, 8002)
     encoded = b"" if report is None else encode_report(report)
-    return PeerView(member, connected, 50, role="follower", version="0.3.0", report=encoded)
+    return ObservedPeerStatus(member, connected, 50, role="follower", version="0.3.0", report=encoded)

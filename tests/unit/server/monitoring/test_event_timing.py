@@ -11,7 +11,7 @@ from rocinante.formats.health import BACKEND_GROWN
 from rocinante.server.interfaces import LinkState, LinkView
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.anomalies import BackendSurge
-from rocinante.server.monitoring.health_checks import check_links
+from rocinante.server.monitoring.health_checks import check_datacenter_links
 from tests.support.local_node import LocalNode
 from tests.unit.server.monitoring.fakes import HOUR_MS, NOW_MS, FakeHost, make_peer
 
@@ -46,5 +46,7 @@ def test_unreached_peer_is_recorded_after_grace_period(tmp_path: Path, monkeypat
 
 @pytest.mark.parametrize("out_state", [LinkState.DOWN, LinkState.SYNCING, LinkState.LIVE])
 def test_lag_alert_uses_link_down_advice(out_state: LinkState) -> None:
-    down, behind = check_links([LinkView("dc2", "dc2", LinkState.DOWN, out_state=out_state, out_lag_ms=40_000)], 0)
+    down, behind = check_datacenter_links(
+        [LinkView("dc2", "dc2", LinkState.DOWN, out_state=out_state, out_lag_ms=40_000)], 0
+    )
     assert (behind.kind, behind.advice) == ("link-out-behind", down.advice)

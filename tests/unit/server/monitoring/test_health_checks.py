@@ -13,14 +13,14 @@ import pytest
 from rocinante.error_fragments import Alarm
 from rocinante.formats.agents import AGENT_SILENT_MS, AgentView
 from rocinante.formats.health import BACKEND_GROWN, Alert, HealthLevel, HealthSummary
-from rocinante.server.interfaces import ClusterMember, LinkState, LinkView, NodeStatus, PeerView
+from rocinante.server.interfaces import ClusterMember, LinkState, LinkView, NodeStatus, ObservedPeerStatus
 from rocinante.server.monitoring.alert_catalog import ALERT_DEFINITIONS, alert_from_alarm
 from rocinante.server.monitoring.health_checks import (
     AlertTracker,
     SustainedLoad,
     build_health_summary,
     check_agents,
-    check_links,
+    check_datacenter_links,
     check_node,
     merge_alerts,
 )
@@ -36,8 +36,8 @@ def make_member(number: int, *, learner: bool = False) -> ClusterMember:
     return ClusterMember(number, f"node{number}", "127.0.0.1", 35000 + number, 8000 + number, learner)
 
 
-def make_peer(number: int, *, connected: bool = True, role: str = "follower", heard_ms: int = 50) -> PeerView:
-    return PeerView(make_member(number), connected, heard_ms, role=role, version="0.3.0")
+def make_peer(number: int, *, connected: bool = True, role: str = "follower", heard_ms: int = 50) -> ObservedPeerStatus:
+    return ObservedPeerStatus(make_member(number), connected, heard_ms, role=role, version="0.3.0")
 
 
 STATUS = NodeStatus(
@@ -151,7 +151,7 @@ def test_slow_node_raises_load_alerts() -> None:
 
 
 def test_summary_includes_link_and_agent_alerts() -> None:
-    link_alerts = check_links(
+    link_alerts = check_datacenter_links(
         [
             LinkView("dc2", "dc2", LinkState.LIVE, out_state=LinkState.LIVE),
             LinkView("dc3", "dc3", LinkState.DOWN, "connection refused", since_ms=85_000),
@@ -188,20 +188,20 @@ def test_summary_includes_link_and_agent_alerts() -> None:
     ],
 )
 def test_live_link_with_problem_raises_warning(fields: dict[str, Any], text: str) -> None:
-    alerts = check_links([LinkView("dc2", "dc2", LinkState.LIVE, **fields)], NOW_MS, "dc1")
+    alerts = check_datacenter_links([LinkView("dc2", "dc2", LinkState.LIVE, **fields)], NOW_MS, "dc1")
     assert [alert.text for alert in alerts] == [text]
     assert summarize_health(external_alerts=alerts).level is HealthLevel.WARN
 
 
 def test_small_skew_and_repaired_mismatch_are_healthy() -> None:
     link = LinkView("dc2", "dc2", LinkState.LIVE, clock_skew_ms=5_000, mismatches_total=1)
-    assert check_links([link], NOW_MS, "dc1") == []
+    assert check_datacenter_links([link], NOW_MS, "dc1") == []
 
 
 @pytest.mark.parametrize(("via", "command"), [("dc2", "rocinante -c 192.0.2.20:35001 link resume dc1"), ("hub", "")])
 def test_remote_pause_advice_names_both_datacenters(via: str, command: str) -> None:
     link = LinkView("dc2", via, LinkState.LIVE, endpoint="192.0.2.20:35001", out_state=LinkState.PAUSED)
-    (alert,) = check_links([link], NOW_MS, "dc1")
+    (alert,) = check_datacenter_links([link], NOW_MS, "dc1")
     assert (alert.advice, alert.command) == ("run `rocinante link resume dc1` in dc2", command)
 
 
@@ -209,7 +209,9 @@ def test_lag_alert_persists_until_link_is_stable() -> None:
     """The alert is not resolved between two connection attempts of a flapping link."""
 
     def transition_texts(tracker: AlertTracker, state: LinkState, lag_ms: int, now_ms: int) -> list[str]:
-        alerts = check_links([LinkView("dc2", "dc2", LinkState.LIVE, out_state=state, out_lag_ms=lag_ms)], now_ms)
+        alerts = check_datacenter_links(
+            [LinkView("dc2", "dc2", LinkState.LIVE, out_state=state, out_lag_ms=lag_ms)], now_ms
+        )
         return [change.text for change in tracker.update(alerts, now_ms)]
 
     tracker = AlertTracker()
@@ -217,12 +219,12 @@ def test_lag_alert_persists_until_link_is_stable() -> None:
     assert transition_texts(tracker, LinkState.SYNCING, 85_000, 2_000) == ["replication to dc2 is lagging"]
     for now_ms in range(3_000, 60_000, 3_000):
         assert transition_texts(tracker, LinkState.LIVE, 0, now_ms) == []
-        assert [alert.since_ms for alert in tracker.held_alerts([])] == [2_000]
-        assert tracker.held_alerts([])[0].text.endswith(" (cleared a moment ago)")
+        assert [alert.since_ms for alert in tracker.recently_cleared_alerts([])] == [2_000]
+        assert tracker.recently_cleared_alerts([])[0].text.endswith(" (cleared a moment ago)")
         assert transition_texts(tracker, LinkState.SYNCING, 86_000, now_ms + 1_000) == []
     assert transition_texts(tracker, LinkState.LIVE, 0, 67_000) == []
     assert transition_texts(tracker, LinkState.LIVE, 0, 68_000) == ["over: replication to dc2 is lagging"]
-    assert tracker.held_alerts([]) == []
+    assert tracker.recently_cleared_alerts([]) == []
 
 
 def test_low_gateway_coverage_raises_alert() -> None:

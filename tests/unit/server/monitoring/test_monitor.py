@@ -58,7 +58,7 @@ def test_start_event_reports_unclean_shutdown(tmp_path: Path) -> None:
 
 def test_health_check_error_is_logged_not_raised(caplog: pytest.LogCaptureFixture) -> None:
     with LocalNode() as node:
-        node.links.views = None  # type: ignore[assignment, method-assign]
+        node.links.link_statuses = None  # type: ignore[assignment, method-assign]
         node.monitor.run_checks()
     assert "health check failed with an unexpected error" in caplog.text
 

@@ -11,7 +11,7 @@ import pytest
 from rocinante.flows import Backend, FlowRecord, FlowTuple, TcpState
 from rocinante.server.monitoring import top_talkers
 from rocinante.server.monitoring.anomalies import AnomalyDetector, BackendSurge, HourlyBaseline, find_surges
-from rocinante.server.monitoring.health_checks import check_surges
+from rocinante.server.monitoring.health_checks import check_backend_surges
 from rocinante.server.monitoring.top_talkers import SampledFlowCounter, TrafficSampler
 from tests.integration.browser.demo_node import make_flood, make_flows
 from tests.support.local_node import LocalNode
@@ -190,6 +190,6 @@ def test_anomalies_identify_backend_and_contributors() -> None:
         assert anomalies["client", "192.0.2.66"].usual == 0
         assert [item.name for item in anomalies["client", "192.0.2.66"].makers] == ["10.9.0.3:8443"]
         assert not any(name.startswith("10.9.0.4") for _, name in anomalies)
-        (alert,) = check_surges(detector.surges)
+        (alert,) = check_backend_surges(detector.surges)
         assert alert.text.startswith("10.9.0.3:8443 has ")
         assert alert.text.endswith("caused 100 % of the increase")

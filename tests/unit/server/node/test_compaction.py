@@ -40,7 +40,7 @@ def compact_log(leader: InMemoryNode, snapshot_bytes: int, keep_entries: int = 0
         enqueue_callback=lambda callback: callback(),
     )
     ingress: Any = SimpleNamespace(put_callback=lambda callback: callback())
-    quotas: Any = SimpleNamespace(max_log_ratio=lambda _bytes: 2.0)
+    quotas: Any = SimpleNamespace(max_log_to_state_ratio=lambda _bytes: 2.0)
     state: Any = SimpleNamespace(disk_keys=None)
     admission = AdmissionControl(replace(CONFIG, storage=StorageOptions(keep_entries=keep_entries)))
     file: Any = SimpleNamespace(meta=leader.machine.snapshot()[0], size_bytes=snapshot_bytes)

@@ -12,10 +12,10 @@ from dataclasses import replace
 import httpx
 import pytest
 
-from rocinante.config import ClaimError, ClusterConfig, NodeConfig, claim_node
+from rocinante.config import ClusterConfig, NodeClaimError, NodeConfig, claim_node
 from rocinante.net.resolver import RESOLVER
 from rocinante.server.daemon import discovery, startup_probe
-from rocinante.server.daemon.discovery import LineageResponse, claim_node_with_retry, discover_lineage
+from rocinante.server.daemon.discovery import RestoreIdResponse, claim_node_with_retry, discover_restore_id
 from rocinante.server.node import constants
 from tests.support import fake_resolver
 from tests.support.fake_resolver import FakeDns
@@ -174,7 +174,7 @@ def test_running_node_listens_on_new_hostname_address(
 def test_claim_does_not_retry_permanent_error(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_resolver.install_fake_dns(monkeypatch, node1="127.0.0.1")
     config = make_config("node1")
-    with claim_node_with_retry(config, "node1"), pytest.raises(ClaimError, match="is claimed by this process"):
+    with claim_node_with_retry(config, "node1"), pytest.raises(NodeClaimError, match="is claimed by this process"):
         claim_node_with_retry(config, "node1")
 
 
@@ -182,8 +182,8 @@ def test_claim_does_not_retry_permanent_error(monkeypatch: pytest.MonkeyPatch) -
 def config(monkeypatch: pytest.MonkeyPatch) -> ClusterConfig:
     """Returns a configuration whose peers all report the lineage of a restored cluster."""
 
-    def fake_query(_config: ClusterConfig, other: NodeConfig, *_args: object) -> LineageResponse:
-        return LineageResponse(other.name, "2026-11-23")
+    def fake_query(_config: ClusterConfig, other: NodeConfig, *_args: object) -> RestoreIdResponse:
+        return RestoreIdResponse(other.name, "2026-11-23")
 
     monkeypatch.setattr(discovery, "_query_lineage", fake_query)
     config = loopback_config(2)
@@ -194,7 +194,7 @@ def config(monkeypatch: pytest.MonkeyPatch) -> ClusterConfig:
 def test_lineage_discovery_skips_nonexistent_hostname(config: ClusterConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     fake_resolver.install_fake_dns(monkeypatch)
     monkeypatch.setattr(discovery, "sleep", pytest.fail)
-    assert discover_lineage(config, config.controllers[0], "") == ""
+    assert discover_restore_id(config, config.controllers[0], "") == ""
 
 
 def test_lineage_discovery_retries_temporary_dns_failure(
@@ -209,4 +209,4 @@ def test_lineage_discovery_retries_temporary_dns_failure(
 
     monkeypatch.setattr(RESOLVER, "_lookup_function", flaky_lookup)
     monkeypatch.setattr(discovery, "sleep", lambda _seconds: ready.set())
-    assert discover_lineage(config, config.controllers[0], "") == "2026-11-23"
+    assert discover_restore_id(config, config.controllers[0], "") == "2026-11-23"

@@ -14,7 +14,7 @@ from rocinante import limits
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
-from rocinante.server.node.maintenance.expiry import UptimeCounter
+from rocinante.server.node.maintenance.expiry import ClusterUptimeCounter
 from rocinante.server.node.maintenance.housekeeping import Housekeeping
 from rocinante.state import command
 from rocinante.state.command import CommandKind
@@ -34,7 +34,7 @@ class FakeLeader(LeaseDriver):
         self.now_s = 1_000.0
         self.uptimes: list[int] = []
         self.partitioned = False
-        self.counter = UptimeCounter(self.machine, self._propose, lambda: self.now_s)
+        self.counter = ClusterUptimeCounter(self.machine, self._propose, lambda: self.now_s)
 
     def _propose(self, kind: CommandKind, body: bytes) -> Future[ProposalOutcome]:
         assert kind is CommandKind.UPTIME
@@ -47,7 +47,7 @@ class FakeLeader(LeaseDriver):
     def run_for(self, seconds: float, poll_s: float = 0.25) -> None:
         for _ in range(round(seconds / poll_s)):
             self.now_s += poll_s
-            self.counter.step()
+            self.counter.advance_and_propose()
 
 
 def test_lease_expires_by_monotonic_clock() -> None:
@@ -103,7 +103,8 @@ def test_new_leader_continues_from_committed_uptime() -> None:
         uptimes.append(decode_uptime(memoryview(body))[0])
         return Future()
 
-    UptimeCounter(follower, propose, lambda: 5.0).step()  # its clock is unrelated to the old leader's
+    # Its clock is unrelated to the old leader's.
+    ClusterUptimeCounter(follower, propose, lambda: 5.0).advance_and_propose()
     assert uptimes == [UptimeProposal(TERM + 1, follower.position.index, 5_000)]
 
 

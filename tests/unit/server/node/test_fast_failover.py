@@ -64,7 +64,7 @@ def make_follower(node_id: int, leader: int, voters: int = 3) -> tuple[Any, Fake
     driver.core, driver._loop, driver._running, driver._iterate = core, loop, True, lambda: None
     driver._clock, driver._die = lambda: loop.now_s, None
     driver._fast_failover = FastFailover(core, Random(node_id), driver.call_later, driver._campaign)  # type: ignore[arg-type]
-    driver.ticker = SimpleNamespace(count_idle_ticks=lambda _now: None)
+    driver.ticker = SimpleNamespace(apply_elapsed_idle_ticks=lambda _now: None)
     driver._recovery = SimpleNamespace(active=False)
     driver._membership = SimpleNamespace(get_member_name=lambda number: f"node{number}")
     return driver, core, loop

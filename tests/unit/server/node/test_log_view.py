@@ -14,8 +14,8 @@ from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
     LinkSetAction,
     encode_incarnation,
+    encode_link_action,
     encode_link_import,
-    encode_link_set,
     encode_link_sweep,
     encode_link_takeover,
 )
@@ -83,7 +83,7 @@ def make_import(source: str, next_position: LinkPosition) -> bytes:
         ),
         (CommandKind.LINK_IMPORT, b"\x03dc1", "link import (malformed)"),
         (CommandKind.LINK_SWEEP, encode_link_sweep(RowRange("dc1", 16, 3, 9)), "link sweep: rows 3 to 8, origin dc1"),
-        (CommandKind.LINK_SET, encode_link_set("dc1", LinkSetAction.PAUSE), "link pause dc1"),
+        (CommandKind.LINK_SET, encode_link_action("dc1", LinkSetAction.PAUSE), "link pause dc1"),
         (
             CommandKind.LINK_TAKE,
             encode_link_takeover(RowRange("dc1", 16, 3, 9), "dc2"),

@@ -38,11 +38,11 @@ class DeleteOnlyQuotas:
     def check_command(self, kind: CommandKind, body: bytes) -> None:
         return
 
-    def check_forwarded(self, commands: Iterable[bytes]) -> str:
+    def check_forwarded_commands(self, commands: Iterable[bytes]) -> str:
         kinds = {command.decode_command(encoded).kind for encoded in commands}
         return "" if kinds == {CommandKind.KV_DELETE} else "the disk is nearly full"
 
-    def frees_space(self, kind: int, body: object) -> bool:
+    def is_exempt_from_quota(self, kind: int, body: object) -> bool:
         return kind == CommandKind.KV_DELETE
 
 
@@ -101,7 +101,7 @@ def test_forward_retry_interval_follows_election_timeout() -> None:
     before_s = time.monotonic()
     harness.proposer.process_queue()
     for now_s, attempts in ((before_s + 19, 1), (time.monotonic() + 21, 2)):
-        harness.proposer.sweep(now_s)
+        harness.proposer.expire_and_resend(now_s)
         harness.proposer.process_queue()
         assert proposal.attempts == attempts
 
@@ -116,7 +116,7 @@ def test_unsent_proposal_fails_with_unavailable() -> None:
 def test_immediate_timeout_reports_missing_leader() -> None:
     harness = ProposerHarness(leader=None)
     proposal = harness.add()
-    harness.proposer.sweep(proposal.deadline)
+    harness.proposer.expire_and_resend(proposal.deadline)
     error = proposal.future.exception(0)
     assert isinstance(error, Unavailable)
     assert "no leader" in error.message
@@ -153,7 +153,7 @@ def test_only_overdue_proposals_are_resent() -> None:
     between_s = time.monotonic()
     later = harness.add()
     harness.proposer.process_queue()
-    harness.proposer.sweep(between_s + constants.FORWARD_RETRY_S)
+    harness.proposer.expire_and_resend(between_s + constants.FORWARD_RETRY_S)
     harness.proposer.process_queue()
     forwards = [list(frame.forward.commands) for _, frame in harness.frames]
     assert forwards == [encoded_commands(lost, aborted), encoded_commands(later), encoded_commands(lost)]
@@ -164,7 +164,7 @@ def test_finished_forwarded_proposal_is_freed() -> None:
     outcome = ref(harness.add().future)
     harness.proposer.process_queue()
     harness.proposer.abort_proposal(harness.proposer.proposals_with_request_id()[0])
-    harness.proposer.sweep(time.monotonic())
+    harness.proposer.expire_and_resend(time.monotonic())
     gc.collect()
     assert outcome() is None
 
@@ -264,7 +264,7 @@ def test_dropped_proposal_status_ignores_message_text(over_limit: bool, monkeypa
     harness.proposer.process_queue()
     harness.proposer.abort_proposal(proposal)
     assert isinstance(proposal.future.exception(0), ResourceExhausted if over_limit else Unavailable)
-    harness.proposer.handle_forward(
+    harness.proposer.handle_forwarded_commands(
         2, pb.Forward(commands=[command.encode_command(CommandKind.KV_DELETE, 5, 1, 0, b"")], number=1)
     )
     assert harness.frames[-1][1].dropped.exhausted is over_limit
@@ -282,9 +282,9 @@ def test_leader_over_quota_accepts_deletes() -> None:
     harness = ProposerHarness(leader=1)
     put, delete = (command.encode_command(kind, 5, 1, 0, b"") for kind in (CommandKind.KV_PUT, CommandKind.KV_DELETE))
     before = harness.core.log.last_index
-    harness.proposer.handle_forward(2, pb.Forward(commands=[put, delete], number=1))
+    harness.proposer.handle_forwarded_commands(2, pb.Forward(commands=[put, delete], number=1))
     assert (harness.frames[-1][1].dropped.number, harness.core.log.last_index) == (1, before)
-    harness.proposer.handle_forward(2, pb.Forward(commands=[delete], number=2))
+    harness.proposer.handle_forwarded_commands(2, pb.Forward(commands=[delete], number=2))
     assert harness.core.log.last_index == before + 1
 
 

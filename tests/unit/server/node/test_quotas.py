@@ -119,7 +119,10 @@ def test_nearly_full_disk_accepts_only_deletes(
     )
     assert [is_accepted(quotas, kind) for kind in recovery_kinds] == [deletes] * len(recovery_kinds)
     forwarded = [command.encode_command(kind, 5, 1, 0, b"") for kind in (CommandKind.KV_DELETE, CommandKind.KV_PUT)]
-    assert (not quotas.check_forwarded(forwarded), not quotas.check_forwarded(forwarded[:1])) == (puts, deletes)
+    assert (not quotas.check_forwarded_commands(forwarded), not quotas.check_forwarded_commands(forwarded[:1])) == (
+        puts,
+        deletes,
+    )
     alarm_suffix = {(True, True): "", (False, True): "except for deletes", (False, False): "including deletes"}
     assert "".join(quotas.alarms).rpartition(", ")[2] == alarm_suffix[puts, deletes]
 
@@ -152,7 +155,7 @@ def test_flow_table_never_exceeds_max_records(max_records: int, pack: Callable[[
 
 def test_log_ratio_depends_on_free_disk_space(monkeypatch: pytest.MonkeyPatch) -> None:
     def log_ratio(free_bytes: int | None) -> float:
-        return make_quotas(free_bytes=free_bytes).max_log_ratio(limits.MIB)
+        return make_quotas(free_bytes=free_bytes).max_log_to_state_ratio(limits.MIB)
 
     assert log_ratio(None) == node_constants.SNAPSHOT_LOG_RATIO_LOW_SPACE, "the whole log is in memory"
     monkeypatch.setattr(MemoryLog, "entry_cache_bytes", 64)

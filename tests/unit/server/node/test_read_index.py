@@ -44,7 +44,7 @@ class FollowerHarness:
         return future
 
     def sweep(self, after_s: float) -> None:
-        self.reader.sweep(time.monotonic() + after_s)
+        self.reader.expire_and_resend(time.monotonic() + after_s)
         self.reader.process_queue()
 
     def respond(self, request: int) -> None:

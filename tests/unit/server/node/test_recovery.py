@@ -153,7 +153,9 @@ def make_restored_recovery(tmp_path: Path) -> DataLossRecovery:
     marker = CatchUpMarker(tmp_path / "CATCHING-UP")
     marker.write(BASE)
     node = InMemoryCluster([1, 2, 3], index=BASE[0]).nodes[1]
-    return DataLossRecovery(node.raft, marker, active=True, on_done=lambda: None, base=marker.read_base())
+    return DataLossRecovery(
+        node.raft, marker, active=True, on_done=lambda: None, base=marker.read_initial_snapshot_meta()
+    )
 
 
 def test_majority_of_restored_nodes_forms_new_cluster(tmp_path: Path) -> None:
@@ -172,8 +174,8 @@ def test_restored_node_withholds_vote_if_peers_advanced(tmp_path: Path, entries:
 
 def test_legacy_marker_defaults_to_bootstrap_position(tmp_path: Path) -> None:
     path = tmp_path / "CATCHING-UP"
-    assert CatchUpMarker(path).read_base() == (1, 1)
+    assert CatchUpMarker(path).read_initial_snapshot_meta() == (1, 1)
     path.write_text("this node started without data and has not caught up with its cluster yet\n")
-    assert CatchUpMarker(path).read_base() == (1, 1)
+    assert CatchUpMarker(path).read_initial_snapshot_meta() == (1, 1)
     CatchUpMarker(path).write(BASE)
-    assert CatchUpMarker(path).read_base() == BASE
+    assert CatchUpMarker(path).read_initial_snapshot_meta() == BASE

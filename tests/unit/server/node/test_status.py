@@ -12,8 +12,8 @@ from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.server.api.rest.metrics import parse_sample
 from rocinante.server.interfaces import ClusterMember
 from rocinante.server.node import constants
-from rocinante.server.node.status import AgentRegistry, _peer_metrics, build_peer_views
-from rocinante.server.peers.transport import PeerReportTimer
+from rocinante.server.node.status import AgentRegistry, _peer_metrics, build_peer_statuses
+from rocinante.server.peers.transport import StatusReportTimeout
 
 DEAD_PEER = ClusterMember(2, "node2", "127.0.0.1", 35002, 8002)
 LAST_INDEX = 9_000
@@ -45,12 +45,12 @@ class FakeTransport:
 )
 def test_dead_leader_lag_is_equal_on_all_nodes(progress: dict[int, Any]) -> None:
     status: Any = SimpleNamespace(peers=progress, last_index=LAST_INDEX)
-    (view,) = build_peer_views(1, [DEAD_PEER], FakeTransport(), status)  # type: ignore[arg-type]
+    (view,) = build_peer_statuses(1, [DEAD_PEER], FakeTransport(), status)  # type: ignore[arg-type]
     assert (view.lag, view.connected) == (150, False)
 
 
 def test_report_stays_overdue_until_arrivals_are_timely() -> None:
-    timer = PeerReportTimer()
+    timer = StatusReportTimeout()
     assert not timer.is_overdue(100)
     timer.record_report(100)
     assert (timer.is_overdue(102), timer.is_overdue(104)) == (False, True)

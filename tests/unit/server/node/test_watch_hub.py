@@ -8,7 +8,7 @@ import pytest
 
 from rocinante.errors import OutOfRange, ResourceExhausted, Unavailable
 from rocinante.server.node import constants
-from rocinante.server.node.persistence.watch import EVICTION_BATCH_MAX, WatchHub
+from rocinante.server.node.persistence.watch import EVICTION_BATCH_MAX, WatchDispatcher
 from rocinante.state.events import AppliedEvents
 
 
@@ -16,8 +16,8 @@ def make_events(index: int, size_bytes: int = 10) -> AppliedEvents:
     return AppliedEvents(index, (), (), size_bytes)
 
 
-def make_hub(count: int) -> WatchHub:
-    hub = WatchHub()
+def make_hub(count: int) -> WatchDispatcher:
+    hub = WatchDispatcher()
     hub.reset(1)
     for index in range(2, 2 + count):
         hub.publish(make_events(index))
@@ -47,7 +47,7 @@ def test_slow_watcher_continues_within_history() -> None:
     for index in range(2, 2 + constants.WATCH_HISTORY_ENTRIES_MAX):
         hub.publish(make_events(index))
         assert fast.get(0) is not None
-    assert (hub.fell_behind_count, hub.count) == (0, 2)
+    assert (hub.fell_behind_count, hub.watcher_count) == (0, 2)
     assert (received := slow.get(0)) is not None
     assert (received.index, slow.index) == (2, 2)
 
@@ -58,7 +58,7 @@ def test_watcher_behind_history_fails_and_is_removed() -> None:
     for index in range(2, 3 + constants.WATCH_HISTORY_ENTRIES_MAX):
         hub.publish(make_events(index))
         assert fast.get(0) is not None
-    assert (hub.fell_behind_count, hub.count) == (1, 1)
+    assert (hub.fell_behind_count, hub.watcher_count) == (1, 1)
     with pytest.raises(OutOfRange, match="fell too far behind"):
         slow.get(0)
     assert slow.index == 1
@@ -92,10 +92,10 @@ def test_watch_index_advances_without_events() -> None:
     watch, woken = hub.watch(0, 4), []
     watch.on_events(lambda: woken.append(1))
     assert (watch.index, woken) == (4, [])
-    hub.advance(9)
+    hub.advance_published_index(9)
     assert (watch.index, len(woken)) == (9, 1)
     hub.publish(make_events(12))
-    hub.advance(12)
+    hub.advance_published_index(12)
     assert (watch.index, len(woken)) == (11, 2), "the event at index 12 has not been read yet"
     assert watch.get(0) is not None
     assert watch.index == 12

@@ -17,7 +17,7 @@ from rocinante import limits
 from rocinante.errors import RocinanteError, StorageError
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.etcd.watcher import EtcdWatcher, KeyWaiterIndex, is_arbitrary_range
-from rocinante.server.interfaces import NodePort, NodeWatch
+from rocinante.server.interfaces import NodeInterface, NodeWatch
 from rocinante.state.events import AppliedEvents
 
 _ENTRY_BYTES_MAX: Final = 64 * limits.KIB
@@ -34,7 +34,7 @@ class ParkedWatchStream:
 
 
 class IdleWatchStreamParker:
-    def __init__(self, node: NodePort) -> None:
+    def __init__(self, node: NodeInterface) -> None:
         self._node, self._loop = node, asyncio.get_running_loop()
         self._stream_count = 0
         self._parked: set[ParkedWatchStream] = set()
@@ -50,7 +50,7 @@ class IdleWatchStreamParker:
     def stream_closed(self) -> None:
         self._stream_count -= 1
         if self._stream_count < constants.WATCH_PARKING_STREAMS_MIN:
-            self._stop_parking()
+            self._resume_all_streams()
 
     def park(
         self, source: NodeWatch, watchers: Sequence[EtcdWatcher], wake: Callable[[], None]
@@ -103,7 +103,7 @@ class IdleWatchStreamParker:
                     return
                 self._wake_affected_streams(events)
         except (RocinanteError, StorageError):  # each stream gets the error from its own watch and handles it
-            self._stop_parking()
+            self._resume_all_streams()
         else:
             self._schedule_processing()
 
@@ -122,7 +122,7 @@ class IdleWatchStreamParker:
             self.resume(stream)
             stream.wake()
 
-    def _stop_parking(self) -> None:
+    def _resume_all_streams(self) -> None:
         self._wake_streams(self._parked)
         if self._source is not None:
             self._source.close()

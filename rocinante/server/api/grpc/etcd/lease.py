@@ -17,7 +17,7 @@ from rocinante.server.api.handlers import keys
 from rocinante.server.api.handlers.keys import check_lease_permissions
 from rocinante.server.auth.permissions import READ_KEYS, WRITE_KEYS
 from rocinante.server.auth.principal import Principal
-from rocinante.server.interfaces import NodePort
+from rocinante.server.interfaces import NodeInterface
 from rocinante.state.command import CommandKind
 from rocinante.state.kv import errors
 from rocinante.state.leases import encode_lease_ids
@@ -26,7 +26,7 @@ from rocinante.state.leases import encode_lease_ids
 class _LeaseRenewer:
     """Batches the lease renewals of all callers into shared commands."""
 
-    def __init__(self, node: NodePort, bridge: FutureBridge) -> None:
+    def __init__(self, node: NodeInterface, bridge: FutureBridge) -> None:
         self._node = node
         self._bridge = bridge
         self._pending_ids: set[int] = set()
@@ -111,7 +111,7 @@ class LeaseService(EtcdService):
         return pb.LeaseLeasesResponse(header=self._build_header(), leases=leases)
 
     async def keep_alive(self, ctx: GrpcContext, requests: AsyncIterator[pb.LeaseKeepAliveRequest]) -> None:
-        await self._run_honoring_hasleader(ctx, lambda: self._serve_keepalives(ctx, requests), NO_LEADER)
+        await self._run_with_leader_check(ctx, lambda: self._serve_keepalives(ctx, requests), NO_LEADER)
 
     async def _serve_keepalives(self, ctx: GrpcContext, requests: AsyncIterator[pb.LeaseKeepAliveRequest]) -> None:
         """Renews a lease for each request on the stream. The response has a TTL of 0 if the lease does not exist."""

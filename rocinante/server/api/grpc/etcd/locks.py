@@ -297,7 +297,7 @@ class ElectionService(_WaitQueueService):
         return election_pb2.LeaderResponse(kv=kv, header=self._build_header())
 
     async def observe(self, ctx: GrpcContext, request: election_pb2.LeaderRequest) -> None:
-        await self._run_honoring_hasleader(ctx, lambda: self._stream_leader_changes(ctx, request.name), NO_LEADER)
+        await self._run_with_leader_check(ctx, lambda: self._stream_leader_changes(ctx, request.name), NO_LEADER)
 
     async def _stream_leader_changes(self, ctx: GrpcContext, name: bytes) -> None:
         """Streams the leader's key, initially and whenever the leader or its value changes. Of several changes in quick

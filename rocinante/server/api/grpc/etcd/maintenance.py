@@ -116,7 +116,7 @@ class MaintenanceService(EtcdService):
 
     async def hash(self, ctx: GrpcContext, _request: pb.HashRequest) -> pb.HashResponse:
         """Returns a hash of the entire state. It is identical on all nodes that have applied the same entries."""
-        _, digest, _ = await ctx.wait(self._node.digest(), is_long_running=True)
+        _, digest, _ = await ctx.wait(self._node.state_digest(), is_long_running=True)
         return pb.HashResponse(header=self._build_header(), hash=int.from_bytes(digest[:4]))
 
     async def hash_kv(self, ctx: GrpcContext, request: pb.HashKVRequest) -> pb.HashKVResponse:

@@ -50,20 +50,20 @@ class EtcdService(GrpcService):
 
         def handle_read(ctx: GrpcContext, request: Request) -> Awaitable[Message | bytes | None]:
             ctx.uses_client_deadline = False
-            return self._run_honoring_hasleader(ctx, lambda: handler(ctx, request), NO_LEADER)
+            return self._run_with_leader_check(ctx, lambda: handler(ctx, request), NO_LEADER)
 
         return RpcMethod(permission, handle_read, translate_error=translate_read_error)
 
     def _wrap_write_handler(self, permission: RequiredPermission, handler: UnaryHandler[Request]) -> RpcMethod:
         def handle_write(ctx: GrpcContext, request: Request) -> Awaitable[Message | bytes | None]:
             ctx.uses_client_deadline = ctx.session is not None
-            return self._run_honoring_hasleader(
+            return self._run_with_leader_check(
                 ctx, lambda: run_with_current_permissions(handler, ctx, request), LEADER_FAILED
             )
 
         return RpcMethod(permission, handle_write, translate_error=translate_write_error)
 
-    def _run_honoring_hasleader(
+    def _run_with_leader_check(
         self, ctx: GrpcContext, work: Callable[[], Awaitable[T]], error_message: str
     ) -> Awaitable[T]:
         """Runs `work`. If the call has etcd's `hasleader` metadata, it fails when the cluster has no leader.

@@ -29,7 +29,7 @@ from rocinante.server.api.grpc.etcd.watcher import EtcdWatcher, WatcherIndex, Wa
 from rocinante.server.api.grpc.futures import WakeupEvent
 from rocinante.server.auth.permissions import READ_KEYS
 from rocinante.server.interfaces import NodeWatch
-from rocinante.state.events import AppliedEvents, KvChanges
+from rocinante.state.events import AppliedEvents, KvRevisionChanges
 
 WATCH_METHOD_PATH: Final = "/etcdserverpb.Watch/Watch"
 INVALID_WATCH_ID = -1
@@ -61,7 +61,7 @@ class WatchService(EtcdService):
     async def watch(self, ctx: GrpcContext, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
         """Serves a watch stream until the client disconnects or a request cannot be read. A client that half-closes the
         stream still receives events as long as it has a watch."""
-        await self._run_honoring_hasleader(ctx, lambda: self._serve_watch_stream(ctx, requests), NO_LEADER)
+        await self._run_with_leader_check(ctx, lambda: self._serve_watch_stream(ctx, requests), NO_LEADER)
 
     async def _serve_watch_stream(self, ctx: GrpcContext, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
         stream = _EtcdWatchStream(self._shared, ctx, self._idle_stream_parker)
@@ -168,7 +168,7 @@ class _EtcdWatchStream:
                 not self._is_progress_requested,
                 known_revision + constants.WATCH_IDLE_REVISIONS_MAX,
             )
-            parked = self._park()
+            parked = self._suspend_if_idle()
             try:
                 await self._shared.leader_loss.wait_idle(
                     self._wake, self._time_to_next_progress_s(), self._ctx.metadata
@@ -180,7 +180,7 @@ class _EtcdWatchStream:
                     self._seen_revision = max(self._seen_revision, parked.revision)
         return True
 
-    def _park(self) -> ParkedWatchStream | None:
+    def _suspend_if_idle(self) -> ParkedWatchStream | None:
         """Suspends the watch stream if only a key change or a client request can give it work. Returns None if it was
         not suspended."""
         is_idle = self._is_idle and self._unsent_events is None and not (self._progress_watchers or self._wake.is_set)
@@ -359,7 +359,7 @@ class _EtcdWatchStream:
         source = self._source
         if source is None:
             return False
-        changes: list[KvChanges] = []
+        changes: list[KvRevisionChanges] = []
         entry_count = size = 0
         try:
             # Read no more than can be sent at once, because events buffered here do not count toward the limit of the
@@ -380,7 +380,7 @@ class _EtcdWatchStream:
             await self._send_live_changes(changes, is_large=size > _INLINE_BYTES_MAX)
         return entry_count == constants.WATCH_DRAIN_ENTRIES_MAX or size >= constants.WATCH_RESPONSE_BYTES_MAX
 
-    async def _send_live_changes(self, changes: list[KvChanges], *, is_large: bool) -> None:
+    async def _send_live_changes(self, changes: list[KvRevisionChanges], *, is_large: bool) -> None:
         up_to_revision = max(self._seen_revision, changes[-1].revision)
         # Builds the events, which may read previous values from disk.
         group_by_watch = self._live_watchers.group_by_watch
@@ -398,7 +398,7 @@ class _EtcdWatchStream:
     async def _send_events(
         self,
         watcher: EtcdWatcher,
-        changes: list[KvChanges],
+        changes: list[KvRevisionChanges],
         up_to_revision: int,
         *,
         is_large: bool,
@@ -486,7 +486,7 @@ def _encode_next_watch_update(watch_id: int, updates: Iterator[WatchUpdate]) -> 
     return update, response.SerializeToString()
 
 
-def _consume_changes(changes: list[KvChanges]) -> Iterator[KvChanges]:
+def _consume_changes(changes: list[KvRevisionChanges]) -> Iterator[KvRevisionChanges]:
     """Yields the changes in order and removes each from the list, so that a page of large values is not retained while
     the client reads."""
     changes.reverse()

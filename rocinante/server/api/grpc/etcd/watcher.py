@@ -24,7 +24,7 @@ from rocinante.errors import ResourceExhausted
 from rocinante.pb.etcd import kv_pb2, rpc_pb2
 from rocinante.server.api.grpc import constants
 from rocinante.server.auth.principal import prefix_range
-from rocinante.state.events import KvChanges
+from rocinante.state.events import KvRevisionChanges
 
 _REVISION_BYTES_MAX: Final = 1024 * limits.MIB
 """Maximum size of the events of one revision in a single response. A message is limited to 2 GiB, and gRPC holds three
@@ -74,7 +74,7 @@ class EtcdWatcher:
             return False
         return not (self.skip_deletes if event.type == kv_pb2.Event.DELETE else self.skip_puts)
 
-    def build_updates(self, changes: Iterable[KvChanges], up_to_revision: int) -> Iterator[WatchUpdate]:
+    def build_updates(self, changes: Iterable[KvRevisionChanges], up_to_revision: int) -> Iterator[WatchUpdate]:
         """Yields the updates for `changes`, which must be all changes from `next_revision` through `up_to_revision`.
 
         This does not advance `next_revision`; `mark_sent` does. Changes are processed one revision at a time, so that
@@ -104,7 +104,7 @@ class EtcdWatcher:
         if pending:
             yield WatchUpdate(pending, up_to_revision)
 
-    def _select_events(self, change: KvChanges) -> list[kv_pb2.Event]:
+    def _select_events(self, change: KvRevisionChanges) -> list[kv_pb2.Event]:
         if change.revision < self.next_revision:
             return []
         return [self._strip_unwanted_prev_kv(event) for event in change.events if self.matches(event)]
@@ -210,7 +210,7 @@ class WatcherIndex:
         else:
             self._key_index.remove(watcher, watcher.key, is_prefix=bool(watcher.range_end))
 
-    def matches_any(self, changes: Iterable[KvChanges]) -> bool:
+    def matches_any(self, changes: Iterable[KvRevisionChanges]) -> bool:
         """Returns whether any watch matches any of these changes."""
         events = (event for change in changes for event in change.events)
         return any(watcher.matches(event) for event in events for watcher in self._find_candidate_watchers(event))
@@ -218,9 +218,9 @@ class WatcherIndex:
     def _find_candidate_watchers(self, event: kv_pb2.Event) -> Iterator[EtcdWatcher]:
         return chain(self._key_index.find_matching(event.kv.key), self._range_watchers)
 
-    def group_by_watch(self, changes: Iterable[KvChanges]) -> dict[int, list[KvChanges]]:
+    def group_by_watch(self, changes: Iterable[KvRevisionChanges]) -> dict[int, list[KvRevisionChanges]]:
         """Returns the matching changes for each watch, keyed by watch ID. Watches without a match are omitted."""
-        changes_by_watch: defaultdict[int, list[KvChanges]] = defaultdict(list)
+        changes_by_watch: defaultdict[int, list[KvRevisionChanges]] = defaultdict(list)
         for change in changes:
             events_by_watch: defaultdict[int, list[kv_pb2.Event]] = defaultdict(list)
             for event in change.events:
@@ -228,5 +228,5 @@ class WatcherIndex:
                     if watcher.matches(event):
                         events_by_watch[watcher.id].append(event)
             for watch_id, events in events_by_watch.items():
-                changes_by_watch[watch_id].append(KvChanges(change.revision, tuple(events)))
+                changes_by_watch[watch_id].append(KvRevisionChanges(change.revision, tuple(events)))
         return changes_by_watch

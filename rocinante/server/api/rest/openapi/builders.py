@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints
 
 from rocinante.identity import format_endpoint, format_id
-from rocinante.server.interfaces import ClusterMember, NodeStatus, PeerView
+from rocinante.server.interfaces import ClusterMember, NodeStatus, ObservedPeerStatus
 from rocinante.version import PROTOCOL_VERSION, __version__
 
 Schema = dict[str, Any]
@@ -214,7 +214,7 @@ LOG_LINE_JSON: Final = JsonSerializer(
 )
 
 
-def peer_to_json(peer: PeerView) -> dict[str, Any]:
+def peer_to_json(peer: ObservedPeerStatus) -> dict[str, Any]:
     return MEMBER_JSON(peer.member) | PEER_JSON(peer)
 
 

@@ -12,13 +12,13 @@ from rocinante.formats.flow_json import COUNTER_FIELDS, FLAG_NAMES
 from rocinante.formats.health import (
     NODE_METRIC_NAMES,
     Alert,
-    AnomaliesView,
     ClusterEvent,
     HealthSummary,
     Incident,
     TopTalker,
     TrafficAnomaly,
-    TrafficView,
+    TrafficAnomalyReport,
+    TrafficSummary,
 )
 from rocinante.server.api.rest.openapi.builders import (
     ADDRESS,
@@ -139,7 +139,7 @@ _METRIC_VALUE: Final[Schema] = {"type": ["number", "null"]}
 _NODE_METRICS: Final = object_schema(
     "Metric values; null if unknown", **dict.fromkeys(NODE_METRIC_NAMES, _METRIC_VALUE)
 )
-_TRAFFIC_FIELDS: Final = field_schemas(TrafficView) | {
+_TRAFFIC_FIELDS: Final = field_schemas(TrafficSummary) | {
     "carriers": with_description(list_of(schema_ref("Carrier")), "Sorted by number of flows, highest first"),
     "now_ms": _UNIX_TIME,
 }
@@ -155,7 +155,7 @@ _MONITORING_SCHEMAS: Final[dict[str, Schema]] = {
     "Services": object_schema(**_TRAFFIC_FIELDS),
     "Change": schema_for_type(TrafficAnomaly),
     "Changes": object_schema(
-        **field_schemas(AnomaliesView)
+        **field_schemas(TrafficAnomalyReport)
         | {
             "changes": with_description(list_of(schema_ref("Change")), "Sorted by size of the change, largest first"),
             "now_ms": _UNIX_TIME,
