@@ -28,13 +28,12 @@ class LoopScheduler:
 
     Get the instance for a loop with `get_scheduler`. Use it only on the loop's thread."""
 
-    __slots__ = ("_callbacks", "_flush_callbacks", "_idle_callbacks", "_is_scheduled", "_loop")
+    __slots__ = ("_callbacks", "_flush_callbacks", "_is_scheduled", "_loop")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = ref(loop)
         self._callbacks: deque[Callable[[], object]] = deque()
         self._flush_callbacks: deque[Callable[[], object]] = deque()
-        self._idle_callbacks: deque[Callable[[], object]] = deque()
         self._is_scheduled = False
 
     def call_soon(self, callback: Callable[[], object]) -> None:
@@ -48,13 +47,6 @@ class LoopScheduler:
         """Schedules a callback to run after all regular callbacks. Use this for batched work, such as a socket
         write."""
         self._flush_callbacks.append(callback)
-        if not self._is_scheduled:
-            self._schedule()
-
-    def call_after_flush(self, callback: Callable[[], object]) -> None:
-        """Schedules a callback to run after all batched writes. Use this for work that no other process is waiting
-        for."""
-        self._idle_callbacks.append(callback)
         if not self._is_scheduled:
             self._schedule()
 
@@ -74,21 +66,19 @@ class LoopScheduler:
             loop.call_soon(self._run_callbacks)
 
     def _run_callbacks(self) -> None:
-        callbacks, flush_callbacks, idle_callbacks = self._callbacks, self._flush_callbacks, self._idle_callbacks
+        callbacks, flush_callbacks = self._callbacks, self._flush_callbacks
         try:
             for _ in range(CALLBACKS_PER_ITERATION_MAX):
                 if callbacks:
                     callbacks.popleft()()
                 elif flush_callbacks:
                     flush_callbacks.popleft()()
-                elif idle_callbacks:
-                    idle_callbacks.popleft()()
                 else:
                     break
         finally:
             self._is_scheduled = False
             # The limit was reached, or a callback raised; the others must still run.
-            if callbacks or flush_callbacks or idle_callbacks:
+            if callbacks or flush_callbacks:
                 self._schedule()
 
 

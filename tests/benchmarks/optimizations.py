@@ -23,7 +23,6 @@ from typing import Any, Final
 from rocinante.client import Client
 from rocinante.net.client import OutgoingCall
 from rocinante.raft.replication import ReplicationTracker
-from rocinante.server.node.consensus.driver import RaftDriver
 from rocinante.server.node.persistence import apply
 from rocinante.server.node.persistence.wal_writer import WalWriteHandoff
 from tests.support.cluster import Cluster
@@ -31,9 +30,7 @@ from tests.support.cluster import Cluster
 OPTIMIZATIONS: Final = (
     "quorum-first",
     "direct-frames",
-    "wal-writer-acks",
     "native-wal-write",
-    "deferred-apply",
     "apply-yield",
 )
 WARM_UP_PUTS: Final = 10
@@ -50,18 +47,9 @@ def install_switches(switch_path: str) -> None:
         original, bit = getattr(owner, name), 1 << OPTIMIZATIONS.index(optimization)
         setattr(owner, name, lambda *args: (replacement if switch[0] & bit else original)(*args))
 
-    submit_committed_entries = RaftDriver._submit_committed_entries
-
-    def apply_immediately(driver: RaftDriver, entries: Any) -> None:
-        submit_committed_entries(driver, entries)
-        driver._apply_deferred_entries()
-
     replace("quorum-first", ReplicationTracker, "_select_deferred_peers", lambda _: ())
     replace("direct-frames", OutgoingCall, "try_send_direct_frame", lambda *_: False)
-    replace("direct-frames", OutgoingCall, "make_direct_frame_sender", lambda *_: None)
-    replace("wal-writer-acks", RaftDriver, "_prepare_ack", lambda *_: None)
     replace("native-wal-write", WalWriteHandoff, "claim", lambda _: None)
-    replace("deferred-apply", RaftDriver, "_submit_committed_entries", apply_immediately)
     apply.os = SimpleNamespace(**vars(os))
     replace("apply-yield", apply.os, "sched_yield", lambda: None)
 

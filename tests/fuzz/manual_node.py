@@ -57,7 +57,6 @@ class ManualNode:
         driver.ticker.next_tick_at = self.now
         driver._running = True
         driver._iterate = driver._run_iteration  # Otherwise a failure would terminate the test process.
-        driver._run_after = lambda callback: callback()
         self.node.replica.wal_writer.on_written = driver.on_wal_written
         # Channels need a running event loop. Without them, every send fails and no network connection is made.
         self.node.replica.transport.pause()

@@ -208,7 +208,7 @@ def _query_peers(
             results.put(error)
 
     for peer in peers:
-        Thread(target=query_in_thread, args=(peer,), name="lineage", daemon=True).start()
+        Thread(target=query_in_thread, args=(peer,), name="cluster-identity", daemon=True).start()
     responses = []
     try:
         for _ in peers:

@@ -158,7 +158,6 @@ class Replica:
             self.driver.log_tail.add(tail_entries)
         self.driver.on_peer_time = self._clock.observe_peer
         self.wal_writer.on_written = self.driver.on_wal_written
-        self.applied.on_wait = self.driver.on_client_waiting
         self.transport.on_change, self.transport.on_disconnect = self.broadcast_node_info, self.driver.on_peer_exit
         self.transport.on_not_member = self._on_membership_rejected
 

@@ -107,25 +107,25 @@ class PeerTransport:
         self._monotonic = env.monotonic
         self._protocol_version = PROTOCOL_VERSION
         self._lock = threading.Lock()
-        self._list_channels: dict[int, _PeerConnection] = {}
+        self._connections: dict[int, _PeerConnection] = {}
         self._paused = False
         self.dropped_messages = 0
 
     def add_peer(self, member: ClusterMember) -> None:
         """Opens the channels to a peer. Has no effect if the peer is already known at the same address."""
         with self._lock:
-            existing = self._list_channels.get(member.id)
+            existing = self._connections.get(member.id)
             if member.id == self._node_id or (existing and existing.member.endpoint == member.endpoint):
                 return
             link = self._create_peer_connection(member)
-            self._list_channels[member.id] = link
+            self._connections[member.id] = link
             if not self._paused:
                 link.append.start()
                 link.heartbeat.start()
 
     def remove_peer(self, peer_id: int) -> None:
         with self._lock:
-            link = self._list_channels.pop(peer_id, None)
+            link = self._connections.pop(peer_id, None)
         if link:
             self._stop_peer_connection(link)
 
@@ -166,7 +166,7 @@ class PeerTransport:
             return
         with self._lock:
             self._protocol_version = protocol_version
-            for link in self._list_channels.values():
+            for link in self._connections.values():
                 for channel in link.channels:
                     channel.hello.protocol_version = protocol_version
 
@@ -180,7 +180,7 @@ class PeerTransport:
     def send(self, message: Message) -> bool:
         """Sends a Raft message. Returns False if it was dropped because the peer is unknown or disconnected, or its
         queue is full."""
-        link = self._list_channels.get(message.to)
+        link = self._connections.get(message.to)
         if link is not None:
             channel = link.append if message.type in _APPEND_CHANNEL_TYPES else link.heartbeat
             if channel.send(encode_message(message)):
@@ -188,18 +188,10 @@ class PeerTransport:
         self.dropped_messages += 1
         return False
 
-    def prepare_send(self, message: Message) -> Callable[[], bool] | None:
-        """Returns a callback that sends an append response from another thread, or None if the message must go through
-        `send`.
-
-        The callback returns whether it sent the message."""
-        link = self._list_channels.get(message.to)
-        return None if link is None else link.append.prepare_send(encode_message(message))
-
     def send_frame(self, to: int, frame: pb.PeerMessage | EncodedMessage, *, urgent: bool = False) -> bool:
         """Sends a peer message that does not come from the Raft core, such as a forwarded request, a read index or node
         information. Returns False if it was dropped."""
-        link = self._list_channels.get(to)
+        link = self._connections.get(to)
         encoded = frame if isinstance(frame, EncodedMessage) else encode_frame(frame)
         if link is not None and (link.heartbeat if urgent else link.append).send(encoded):
             return True
@@ -214,12 +206,12 @@ class PeerTransport:
 
         def on_transfer_done(ok: bool) -> None:
             with self._lock:
-                if (link := self._list_channels.get(to)) and link.transfer is transfer:
+                if (link := self._connections.get(to)) and link.transfer is transfer:
                     link.transfer = None
             on_done(ok)
 
         with self._lock:
-            link = self._list_channels.get(to)
+            link = self._connections.get(to)
             if link is None or link.transfer is not None:
                 return False
             hello, token = self._build_hello_message(to, "snapshot"), self._policy_store.tokens.presented
@@ -236,38 +228,38 @@ class PeerTransport:
 
     def on_peer_connected(self, sender: int) -> None:
         """Rechecks the address of a peer that has just connected to this node, in case it has moved."""
-        if link := self._list_channels.get(sender):
+        if link := self._connections.get(sender):
             for channel in link.channels:
                 channel.recheck_address()
 
     def record_contact(self, sender: int) -> None:
-        if link := self._list_channels.get(sender):
+        if link := self._connections.get(sender):
             link.last_contact_at = self._monotonic()
 
     def store_node_info(self, sender: int, info: pb.NodeInfo, commit: int) -> None:
         """Stores a peer's status report and computes its lag relative to the local commit index `commit`.
 
         The lag is computed on arrival, because the report may be a second old by the time it is read."""
-        if link := self._list_channels.get(sender):
+        if link := self._connections.get(sender):
             link.info = info
             link.report_timer.record_report(self._monotonic())
             link.lag = max(0, commit - info.applied)
 
     def get_replication_lag(self, peer_id: int) -> int:
         """Returns the number of entries by which a peer lagged behind this node at its last report."""
-        link = self._list_channels.get(peer_id)
+        link = self._connections.get(peer_id)
         return link.lag if link else 0
 
     def ms_since_contact(self, peer_id: int) -> int:
         """Returns the milliseconds since the last batch from a peer, or -1 if none has arrived."""
-        link = self._list_channels.get(peer_id)
+        link = self._connections.get(peer_id)
         if link is None or not link.last_contact_at:
             return -1
         return int((self._monotonic() - link.last_contact_at) * 1000)
 
     def is_connected(self, peer_id: int) -> bool:
         """Returns whether both channels to a peer are open and a message from it has arrived recently."""
-        link = self._list_channels.get(peer_id)
+        link = self._connections.get(peer_id)
         if link is None or not all(channel.outbox.is_open for channel in link.channels):
             return False
         return 0 <= self.ms_since_contact(peer_id) <= constants.PEER_CONTACT_TIMEOUT_MS
@@ -275,23 +267,23 @@ class PeerTransport:
     def get_connect_error(self, peer_id: int) -> str:
         """Returns a human-readable reason why this node cannot connect to a peer, or "" if it is connected or the
         reason is unknown."""
-        link = self._list_channels.get(peer_id)
+        link = self._connections.get(peer_id)
         return link.heartbeat.connect_error if link else ""
 
     def get_node_info(self, peer_id: int) -> pb.NodeInfo | None:
-        link = self._list_channels.get(peer_id)
+        link = self._connections.get(peer_id)
         return link.info if link else None
 
     def is_node_info_overdue(self, peer_id: int) -> bool:
-        link = self._list_channels.get(peer_id)
+        link = self._connections.get(peer_id)
         return link is not None and link.report_timer.is_overdue(self._monotonic())
 
     def list_peer_ids(self) -> list[int]:
-        return list(self._list_channels)
+        return list(self._connections)
 
     def list_channels(self) -> list[tuple[ClusterMember, tuple[PeerChannel, ...]]]:
         """Returns each peer with its channels, for metrics."""
-        return [(link.member, link.channels) for link in list(self._list_channels.values())]
+        return [(link.member, link.channels) for link in list(self._connections.values())]
 
     def pause(self) -> None:
         """Closes all channels while gRPC is disabled. `resume` reopens them."""
@@ -299,7 +291,7 @@ class PeerTransport:
             if self._paused:
                 return
             self._paused = True
-            list_channels = list(self._list_channels.values())
+            list_channels = list(self._connections.values())
         for link in list_channels:
             self._stop_peer_connection(link)
 
@@ -308,14 +300,14 @@ class PeerTransport:
             if not self._paused:
                 return
             self._paused = False
-            members = [link.member for link in self._list_channels.values()]
-            self._list_channels.clear()
+            members = [link.member for link in self._connections.values()]
+            self._connections.clear()
         for member in members:
             self.add_peer(member)
 
     def stop(self) -> None:
         self.pause()
-        self._list_channels.clear()
+        self._connections.clear()
 
 
 class _TransferAbortedError(Exception):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rocinante import limits
@@ -232,14 +231,10 @@ class SimTransport(PeerTransport):
         self.host.oracle.on_message_sent(self.host, message)
         return super().send(message)
 
-    def prepare_send(self, message: Message) -> Callable[[], bool] | None:
-        """Lets the WAL writer send the response to the leader, on nodes with an odd ID."""
-        return partial(self.send, message) if self.host.id % 2 else None
-
     def send_snapshot(
         self, to: int, term: int, snapshot: SnapshotFile, store: SnapshotReader, on_done: Callable[[bool], None]
     ) -> bool:
-        if to not in self._list_channels or to in self._transfers or self._paused:
+        if to not in self._connections or to in self._transfers or self._paused:
             return False
         self._transfers.add(to)
 

@@ -49,15 +49,6 @@ def test_flush_callbacks_run_after_chained_callbacks() -> None:
     assert (executed, loop.iterations) == (["answer", "another", "follow-up", "send"], 1)
 
 
-def test_after_flush_callbacks_run_last() -> None:
-    loop, loop_scheduler, executed = make_scheduler()
-    loop_scheduler.call_after_flush(lambda: executed.append("tidy up"))
-    loop_scheduler.call_at_flush(lambda: executed.append("send"))
-    loop_scheduler.call_soon(lambda: loop_scheduler.call_at_flush(lambda: executed.append("send more")))
-    loop.run()
-    assert (executed, loop.iterations) == (["send", "send more", "tidy up"], 1)
-
-
 def test_call_now_needs_no_extra_iteration() -> None:
     loop, loop_scheduler, executed = make_scheduler()
     loop_scheduler.call_now(lambda: loop_scheduler.call_soon(lambda: executed.append("follow-up")))

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import count
 from threading import Event, get_ident
-from typing import Final
 
 from rocinante.errors import StorageError
 from rocinante.net.scheduler import get_scheduler
@@ -22,10 +21,10 @@ from rocinante.raft.status import RaftStatus
 from rocinante.raft.types import NONE, EntryKind, Message, MessageType, RaftEntry, RaftRole, Ready, SnapshotMeta
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.node import constants
+from rocinante.server.node.consensus.inflight_writes import InflightWalWrites
 from rocinante.server.node.consensus.leadership import FastFailover
 from rocinante.server.node.consensus.log_view import LogTail
 from rocinante.server.node.consensus.membership import MembershipManager
-from rocinante.server.node.consensus.pending_acks import PendingAcks
 from rocinante.server.node.consensus.recovery import DataLossRecovery
 from rocinante.server.node.consensus.slow_follower import SlowFollowerDetector
 from rocinante.server.node.consensus.ticker import RaftTicker
@@ -43,12 +42,6 @@ from rocinante.storage.types import SnapshotFile
 
 logger = logging.getLogger(__name__)
 
-
-_DEFERRED_BATCHES_MAX: Final = 4
-"""The number of committed batches that a follower accumulates before it applies them together.
-
-It applies them once the WAL writer has sent its acknowledgment. Otherwise that thread would wait for the GIL, which
-would delay the leader."""
 _ScheduleFunction = Callable[[Callable[[], object]], object]
 """A function that schedules a callback at a specific point of the event loop iteration (see net/scheduler.py)."""
 
@@ -115,25 +108,19 @@ class RaftDriver:
         self._die = die
         self.ticker = RaftTicker(core, tick_s, self._clock)
         self._fast_failover = FastFailover(core, env.rng, self.call_later, self._campaign)
-        self._iterate, self._apply_deferred_callback = (
-            self._guard_callback(self._run_iteration),
-            self._guard_callback(self._apply_deferred_entries),
-        )
+        self._iterate = self._guard_callback(self._run_iteration)
         self._slow_follower_detector = SlowFollowerDetector(core, tick_s, self._clock, self.call_later, self._iterate)
         self._next_sweep = self._publish_delay_s = 0.0
         self._leadership_state: tuple[RaftRole, int, int] = (core.role, core.term, core.leader)
-        self._running = self._in_iteration = False
+        self._running = False
         self._reported_applied, self._reported_disk_tasks = apply.applied, 0
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread_id = 0
         self._run_soon: _ScheduleFunction = _ignore_callback
         self._run_now: _ScheduleFunction = _ignore_callback
-        self._run_after: _ScheduleFunction = _ignore_callback
         self._pending_restores: dict[int, SnapshotMeta] = {}
         """Snapshots received from the leader, keyed by the number of the Ready that installs each one in the log."""
-        self._pending_acks = PendingAcks()
-        self._deferred_batches: list[CommittedEntries] = []
-        """Committed entries that a follower applies later in one batch, because no client is waiting for them."""
+        self._inflight_writes = InflightWalWrites()
         self.published = PublishedStatus(core.status(), self._clock())
         self.log_tail = LogTail()
         self.on_peer_time: Callable[[int], None] = lambda _cluster_ms: None
@@ -152,11 +139,7 @@ class RaftDriver:
     def _start_on_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         self._thread_id = get_ident()
         scheduler = get_scheduler(loop)
-        self._run_soon, self._run_now, self._run_after = (
-            scheduler.call_soon,
-            scheduler.call_now,
-            scheduler.call_after_flush,
-        )
+        self._run_soon, self._run_now = scheduler.call_soon, scheduler.call_now
         self._running = True
         self._ingress.on_work = self._schedule_iteration
         self.ticker.start(loop, self._iterate)
@@ -228,20 +211,16 @@ class RaftDriver:
     def _run_iteration(self) -> None:
         """Runs one iteration: feeds all pending input to the core, then persists, sends and applies its output."""
         self.iteration = next(self.iteration_counter)
-        self._in_iteration = True
         now = self._clock()
-        is_tick = self._feed_raft_inputs(now)
+        self._feed_raft_inputs(now)
         is_wal_queue_full = self._process_ready_batches()
         self._publish_status_if_due(now)
-        self._schedule_deferred_apply(is_tick)
         self._schedule_next_iteration(now, is_wal_queue_full)
-        self._in_iteration = False
 
     # --- input
 
-    def _feed_raft_inputs(self, now: float) -> bool:
-        """Passes completed writes, apply progress, messages, ticks, proposals and reads to the core. Returns whether a
-        tick was due."""
+    def _feed_raft_inputs(self, now: float) -> None:
+        """Passes completed writes, apply progress, messages, ticks, proposals and reads to the core."""
         core = self.core
         self.ticker.apply_elapsed_idle_ticks(now)
         self._process_completed_writes()
@@ -256,7 +235,6 @@ class RaftDriver:
         if core.role_state.role is not RaftRole.NOT_READY:
             self._proposer.process_queue()
             self._reader.process_queue()
-        return is_tick
 
     def _process_ingress_queue(self, work: IngressBatch) -> None:
         core = self.core
@@ -334,19 +312,14 @@ class RaftDriver:
         if ready.snapshot is not None:
             self._pending_restores[ready.number] = ready.snapshot
             self.log_tail.clear()
-        if ready.must_persist or (ready.messages_after_persist and self._pending_acks.inflight_count):
-            self._pending_acks.add_inflight()
+        if ready.must_persist or (ready.messages_after_persist and self._inflight_writes.count):
+            self._inflight_writes.add()
             self._wal_writer.put(ready)
-            if ready.messages_after_persist and ready.snapshot is None:
-                self._pending_acks.prepare_acks(ready, self._prepare_ack)
         elif ready.messages_after_persist:  # everything that these messages acknowledge is already durable
             self._send_after_persist(ready)
             self._report_persisted(ready.number)
         if ready.entries:
             self.log_tail.add(ready.entries)
-
-    def _prepare_ack(self, message: Message) -> Callable[[], bool] | None:
-        return self._transport.prepare_send(message) if message.type is MessageType.APPEND_RESPONSE else None
 
     def _send_raft_message(self, message: Message) -> None:
         if message.type is MessageType.SNAPSHOT:
@@ -382,17 +355,17 @@ class RaftDriver:
     def on_wal_written(self, readys: list[Ready]) -> None:
         """Reports that the Raft `Ready` batches in `readys` are durable, and wakes the driver if necessary. Runs on the
         WAL writer's thread."""
-        if self._pending_acks.on_written(readys):
+        if self._inflight_writes.on_written(readys):
             self._call_threadsafe(self._wake_after_write)
 
     def _wake_after_write(self) -> None:
-        if self._pending_acks.has_completed_writes:  # otherwise an earlier iteration has handled the writes
+        if self._inflight_writes.has_completed:  # otherwise an earlier iteration has handled the writes
             self._run_now(self._iterate)
 
     def _process_completed_writes(self) -> None:
         """Sends the messages that were waiting for completed writes, and reports those writes to the core."""
         number = 0
-        for ready in self._pending_acks.take_completed():
+        for ready in self._inflight_writes.take_completed():
             self._send_after_persist(ready)
             number = ready.number
         if number:
@@ -409,7 +382,6 @@ class RaftDriver:
         if durable_snapshots and core.log.pending_snapshot <= durable_snapshots[-1].index:
             # Skipped if the core has received a newer snapshot during the write.
             core.apply_snapshot_config(durable_snapshots[-1].config)
-            self._apply_deferred_entries()
             self._apply.enqueue(self._membership.restore_snapshot(durable_snapshots[-1]))
         core.report_persisted(number)
 
@@ -419,34 +391,7 @@ class RaftDriver:
             if entry.kind is EntryKind.CONFIG:
                 config = self.core.apply_config_change(entry)
                 batch.configs[entry.index] = (config, self._membership.apply_change(entry, config))
-        self._deferred_batches.append(batch)
-        can_defer = self._pending_acks.inflight_count and self.core.role is RaftRole.FOLLOWER and not batch.configs
-        if not can_defer or batch.size_bytes > constants.APPLY_INLINE_VALUES_BYTES:
-            self._apply_deferred_entries()
-
-    def on_client_waiting(self) -> None:
-        """Wakes the driver loop when a client starts waiting for entries to be applied, because a follower may
-        otherwise delay applying them. May be called from any thread."""
-        if get_ident() != self._thread_id or not self._in_iteration:  # otherwise the current iteration handles it
-            self._schedule_iteration()
-
-    def _apply_deferred_entries(self) -> None:
-        while self._deferred_batches:
-            self._apply.submit(self._deferred_batches.pop(0))
-
-    def _schedule_deferred_apply(self, is_tick: bool) -> None:
-        """Applies the committed entries that a follower has been batching, after its responses were sent: on a tick, if
-        enough have accumulated and no write is in flight, or if a client is waiting."""
-        if self._deferred_batches and (
-            is_tick
-            or (self._is_deferred_apply_due and not self._pending_acks.inflight_count)
-            or self._apply.has_waiters
-        ):
-            self._run_after(self._apply_deferred_callback)
-
-    @property
-    def _is_deferred_apply_due(self) -> bool:
-        return len(self._deferred_batches) >= _DEFERRED_BATCHES_MAX
+        self._apply.submit(batch)
 
     # --- wakeups
 
@@ -457,14 +402,9 @@ class RaftDriver:
         if is_leader:
             self._slow_follower_detector.track_commit_latency(now)
         self._ingress.settled_index = core.role_state.deferrable_ack_index if is_leader else 0
-        # A client may be waiting for entries that lack only the local disk write.
-        client_waits_for_disk = (core.commit_waits_for_disk or core.log.persisted < core.log.commit) and (
-            is_leader or self._apply.has_waiters
-        )
-        if self._pending_acks.set_wakeup_conditions(
-            on_unsent=not is_leader,
-            on_any_write=is_wal_queue_full or self._is_deferred_apply_due or client_waits_for_disk,
-        ):
+        # A follower must acknowledge each write. A leader's write is urgent only if a commit is waiting for it.
+        commit_waits_for_disk = core.commit_waits_for_disk or core.log.persisted < core.log.commit
+        if self._inflight_writes.set_wakeup(is_urgent=not is_leader or commit_waits_for_disk or is_wal_queue_full):
             self._run_soon(self._iterate)
         is_idle = self._is_idle
         self._ingress.all_caught_up = is_idle and core.role_state.all_caught_up
@@ -478,7 +418,7 @@ class RaftDriver:
     def _is_idle(self) -> bool:
         """Whether the driver has no pending work apart from the core's next tick."""
         log = self.core.log
-        if self._pending_acks.inflight_count or self._deferred_batches or self._recovery.active:
+        if self._inflight_writes.count or self._recovery.active:
             return False
         if self._apply.queue_length or log.applied < log.applying:
             return False  # the applied index must be reported to the core soon

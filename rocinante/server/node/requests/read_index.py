@@ -46,8 +46,6 @@ class AppliedIndexTracker:
         self.value = value
         self._lock = threading.Lock()
         self._waiting: list[tuple[int, list[PendingRead]]] = []
-        self.on_wait: Callable[[], None] = lambda: None
-        """Callback invoked on the caller's thread when a request starts waiting."""
 
     def __len__(self) -> int:
         """Returns the number of waiting read rounds and individual requests."""
@@ -70,9 +68,7 @@ class AppliedIndexTracker:
             must_wait = index > self.value
             if must_wait:
                 self._waiting.append((index, reads))
-        if must_wait:
-            self.on_wait()
-        else:
+        if not must_wait:
             self._resolve_reads(reads)
 
     def advance(self, index: int) -> None:

@@ -1,4 +1,4 @@
-"""Tests which work the Raft driver does immediately, delegates to the WAL writer, or defers."""
+"""Tests which work the Raft driver does immediately, and which events wake it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import EntryKind, Message, MessageType, RaftEntry, RaftRole
 from rocinante.server.interfaces import SessionRequestId
-from rocinante.server.node.consensus import driver
 from rocinante.server.node.persistence.apply import CommittedEntries
 from rocinante.server.peers.codec import EncodedMessage
 from rocinante.state import command
@@ -23,31 +22,19 @@ from tests.fuzz.samples import PEER, THIRD, raft_message
 
 
 class AckRecorder:
-    """A fake connection to the leader. It records which thread sent each acknowledgment, and checks that the WAL writer
-    acknowledges only durable entries."""
+    """A fake connection to the leader. It records the acknowledgments, and checks that their entries are durable."""
 
-    def __init__(self, node: ManualNode, *, can_send: bool = True) -> None:
-        self.sent_by_wal_writer: list[int] = []
-        self.sent_by_driver: list[int] = []
+    def __init__(self, node: ManualNode) -> None:
+        self.sent: list[int] = []
         self.wakeups = 0
         self._node = node
-        self._can_send = can_send
-        node.node.replica.transport.prepare_send = self._prepare  # type: ignore[method-assign]
         node.node.replica.transport.send = self._send  # type: ignore[method-assign]
         node.node.replica.driver._call_threadsafe = self._wake  # type: ignore[assignment, method-assign]
 
-    def _prepare(self, message: Message) -> Callable[[], bool]:
-        def send() -> bool:
-            assert self._node.node.engine.log.load().entries[-1].index >= message.log_index
-            if self._can_send:
-                self.sent_by_wal_writer.append(message.log_index)
-            return self._can_send
-
-        return send
-
     def _send(self, message: Message) -> bool:
         if message.type is MessageType.APPEND_RESPONSE:
-            self.sent_by_driver.append(message.log_index)
+            assert self._node.node.engine.log.load().entries[-1].index >= message.log_index
+            self.sent.append(message.log_index)
         return True
 
     def _wake(self, *_: object) -> None:
@@ -59,36 +46,30 @@ def append_message(index: int) -> pb.PeerMessage:
     return raft_message(MessageType.APPEND, log_index=index - 1, log_term=2, entries=entries, commit=2)
 
 
-@pytest.mark.parametrize("can_send", [True, False], ids=["", "connection busy"])
-def test_wal_writer_sends_append_acks(can_send: bool) -> None:
+def test_follower_acknowledges_each_append_after_its_write() -> None:
     with ManualNode.follower() as node:
-        acks = AckRecorder(node, can_send=can_send)
+        acks = AckRecorder(node)
         for index in (4, 5, 6):
             node.feed(append_message(index))
-        sent = [4, 5, 6]
-        assert (acks.sent_by_wal_writer, acks.sent_by_driver) == ((sent, []) if can_send else ([], sent))
-        assert acks.wakeups == (0 if can_send else 3)
-        assert node.core.log.persisted == 6
-        assert not node.node.replica.driver._pending_acks._prepared
+        assert (acks.sent, acks.wakeups, node.core.log.persisted) == ([4, 5, 6], 3, 6)
 
 
-@pytest.mark.parametrize("client_waits", [True, False], ids=["client waiting", "no client waiting"])
-def test_slow_wal_write_wakes_driver_for_waiting_client(client_waits: bool) -> None:
+def test_slow_wal_write_wakes_driver_for_waiting_client() -> None:
     """The other nodes commit the entry before this node has written it to disk."""
     with ManualNode.follower() as node:
         acks, replica = AckRecorder(node), node.node.replica
-        if client_waits:
-            replica.applied.wait(4, 1e12)
+        applied = replica.applied.wait(4, 1e12)
         entry = RaftEntry(4, 2, EntryKind.NORMAL, b"")
         replica.ingress.put_messages([Message(MessageType.APPEND, node.core.id, PEER, 2, 3, 2, (entry,), 2)], [])
         replica.driver._run_iteration()
         replica.ingress.put_messages([Message(MessageType.APPEND, node.core.id, PEER, 2, 4, 2, (), 4)], [])
         replica.driver._run_iteration()
-        assert (node.core.log.commit, node.core.log.persisted) == (4, 3)
-        acks.wakeups = 0
+        assert (node.core.log.commit, node.core.log.persisted, acks.sent, acks.wakeups) == (4, 3, [], 0)
         replica.wal_writer._process_queue()
-        assert acks.sent_by_wal_writer == [4]
-        assert bool(acks.wakeups) is client_waits
+        assert acks.wakeups == 1
+        replica.driver._run_iteration()
+        assert acks.sent == [4]
+        assert applied.done()
 
 
 def test_candidate_is_woken_when_own_vote_persists() -> None:
@@ -99,7 +80,7 @@ def test_candidate_is_woken_when_own_vote_persists() -> None:
         node.feed(raft_message(MessageType.PRE_VOTE_RESPONSE, term=3))
         assert node.core.role is RaftRole.CANDIDATE
         assert acks.wakeups
-        assert not acks.sent_by_wal_writer
+        assert not acks.sent
 
 
 def test_redundant_append_ack_does_not_wake_leader() -> None:
@@ -141,7 +122,6 @@ class IdleFollower:
 
     def __init__(self, node: ManualNode) -> None:
         self._node, self.replica, self.last = node, node.node.replica, node.core.log.last_index
-        self.replica.driver._run_after = lambda callback: callback()
 
     def receive_entries(self, entries: int = 1) -> None:
         """Delivers new entries in an append message that also commits all earlier ones."""
@@ -156,34 +136,17 @@ class IdleFollower:
         return self.replica.apply_worker.applied
 
 
-def test_follower_acks_before_applying() -> None:
-    with ManualNode.follower() as node:
-        acks, follower = AckRecorder(node), IdleFollower(node)
-        before = follower.applied
-        for _ in range(driver._DEFERRED_BATCHES_MAX - 1):
-            follower.receive_entries()
-            follower.replica.wal_writer._process_queue()
-        assert (follower.applied, acks.wakeups) == (before, 0)
-        follower.receive_entries()
-        assert follower.applied == before, "the WAL writer has not sent the acknowledgment yet"
-        follower.replica.wal_writer._process_queue()
-        assert acks.wakeups == 1
-        follower.replica.driver._run_iteration()
-        assert follower.applied == follower.last - 1
-
-
-def test_waiting_client_triggers_apply_before_wal_write() -> None:
+def test_follower_applies_committed_entries_during_wal_write() -> None:
     with ManualNode.follower() as node:
         follower = IdleFollower(node)
         follower.receive_entries()
         follower.replica.wal_writer._process_queue()
-        follower.replica.applied.wait(follower.last, 1e12)
         follower.receive_entries()
         assert follower.applied == follower.last - 1
 
 
 @pytest.mark.parametrize("client_waits", [True, False], ids=["client waiting", "no client waiting"])
-def test_deferred_apply_yields_cpu_unless_client_waits(client_waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_apply_yields_cpu_unless_client_waits(client_waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     yielded: list[int] = []
     monkeypatch.setattr(os, "sched_yield", lambda: yielded.append(1))
     with ManualNode.follower() as node:
@@ -196,7 +159,6 @@ def test_deferred_apply_yields_cpu_unless_client_waits(client_waits: bool, monke
         yielded.clear()
         follower.receive_entries()
         follower.replica.wal_writer._process_queue()
-        follower.replica.driver._apply_deferred_entries()
         assert follower.applied == follower.last - 1
         assert len(yielded) == (0 if client_waits else follower.applied - before)
 
@@ -268,7 +230,6 @@ def test_third_forward_is_sent_when_first_completes() -> None:
         driver._run_iteration()
         replica.wal_writer._process_queue()
         driver._run_iteration()
-        driver._apply_deferred_entries()
         assert len(sent) == 2
         for callback in callbacks:
             callback()

@@ -99,8 +99,7 @@ def test_core_learns_applied_index_promptly() -> None:
         replica.driver._run_iteration()
         replica.wal_writer._process_queue()
         replica.driver._run_iteration()
-        replica.driver._apply_deferred_entries()
-        assert (replica.apply_worker.applied, node.core.log.applied) == (4, 2)
+        assert (replica.apply_worker.applied, node.core.log.applied) == (4, 3)
         loop.run(node.now + 2 * TICK_S)
         assert node.core.log.applied == 4
 
