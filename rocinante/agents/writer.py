@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from typing import Final, Generic, Protocol, TypeVar
 
 from rocinante.agents.constants import AGENT_BATCHES_MAX, AGENT_RETRY_PAUSE_S, AGENT_RETRY_PAUSE_S_MAX
-from rocinante.client import Client, FlowChange, FlowSelection, FlowsFound, PutFlowsResult
+from rocinante.client import Client, FlowChange, FlowLookupResult, FlowSelection, PutFlowsResult
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord
 from rocinante.limits import CLIENT_TIMEOUT_S
@@ -53,7 +53,7 @@ class FlowCluster(Protocol):
     timeout_s: float
     """Time without a successful write after which the cluster counts as unreachable."""
 
-    def look_up(self, keys: Sequence[bytes], /) -> Future[FlowsFound]:
+    def look_up(self, keys: Sequence[bytes], /) -> Future[FlowLookupResult]:
         """Looks up flows of one address family. Both the call and the future can raise `RocinanteError`."""
 
     def submit(self, flows: Iterable[FlowRecord] | bytes, /) -> Future[PutFlowsResult]:
@@ -89,7 +89,7 @@ class ClientFlowCluster:
             timeout_s=timeout_s, linger_s=0, uncommitted=self.uses_uncommitted, when_unavailable="fail"
         )
 
-    def look_up(self, keys: Sequence[bytes], /) -> Future[FlowsFound]:
+    def look_up(self, keys: Sequence[bytes], /) -> Future[FlowLookupResult]:
         return self._client.flows.lookup(b"".join(keys), timeout_s=self.timeout_s)
 
     def submit(self, flows: Iterable[FlowRecord] | bytes, /) -> Future[PutFlowsResult]:
@@ -120,7 +120,7 @@ class PendingFlowBatch(Generic[FlowT]):
 
     flows: list[FlowT]
     started_s: float
-    lookups: list[tuple[list[FlowT], Future[FlowsFound]]] = field(default_factory=list)
+    lookups: list[tuple[list[FlowT], Future[FlowLookupResult]]] = field(default_factory=list)
     """The flows and their lookup future for each address family, until `read_lookups` consumes them."""
     remote_records: list[tuple[FlowT, FlowRecord | None]] = field(default_factory=list)
     """Each flow with its record in the cluster. Flows whose record is still this agent's last write are omitted."""
@@ -220,7 +220,7 @@ class ClusterWriter(Generic[FlowT]):
         """Whether any batch has lookups in progress."""
         return any(batch.lookups for batch in self._in_flight)
 
-    def look_up(self, keys: Sequence[bytes]) -> Future[FlowsFound]:
+    def look_up(self, keys: Sequence[bytes]) -> Future[FlowLookupResult]:
         """Looks up flows of one address family without writing them. Raises `RocinanteError`."""
         return self._cluster.look_up(keys)
 
@@ -308,7 +308,7 @@ class ClusterWriter(Generic[FlowT]):
     def close(self) -> None:
         self._cluster.close()
 
-    def _on_lookup_done(self, _future: Future[FlowsFound]) -> None:
+    def _on_lookup_done(self, _future: Future[FlowLookupResult]) -> None:
         """Wakes up `wait` when a lookup completes. Runs on a client thread."""
         with self._changed:
             self._changed.notify_all()

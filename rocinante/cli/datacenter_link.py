@@ -27,7 +27,7 @@ from rocinante.cli.output import (
     format_value_cell,
 )
 from rocinante.errors import InvalidArgument, NotFound
-from rocinante.formats.datacenter_links import LinkAction, LinkDone, LinkState, conflict_to_json, link_to_json
+from rocinante.formats.datacenter_links import LinkAction, LinkActionResult, LinkState, conflict_to_json, link_to_json
 from rocinante.limits import LINK_SKEW_MS_MAX
 
 if TYPE_CHECKING:
@@ -227,7 +227,7 @@ def forget_flows(ctx: typer.Context, datacenter: DatacenterArgument, yes: YesOpt
 def _run_link_control_command(ctx: typer.Context, datacenter: str, action: LinkAction, result_template: str) -> None:
     cli_settings = get_settings(ctx)
 
-    def print_link_command_progress(progress: LinkDone) -> None:
+    def print_link_command_progress(progress: LinkActionResult) -> None:
         if progress.left:
             message = result_template.format(flows=_format_flow_count(progress.flows))
             typer.echo(f"{escape_unprintable(datacenter)}: {message}, about {progress.left} remaining", err=True)

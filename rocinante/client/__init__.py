@@ -11,7 +11,7 @@ from rocinante.client.client import Client
 if TYPE_CHECKING:
     from rocinante.client.affinity.affinity import FlowAffinity
     from rocinante.client.affinity.assignment import AffinityConflict, AffinityStats
-    from rocinante.client.flow_lookup import FlowsFound
+    from rocinante.client.flow_lookup import FlowLookupResult, FlowsFound
     from rocinante.client.flow_messages import FlowSelection
     from rocinante.client.flow_updates import FlowOutcome, FlowOutcomes
     from rocinante.client.key_types import DeleteResult, EventKind, KeyValue, KvEvent, PutResult, RangeResult, TxnResult
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
         KeyConflicts,
         KeyWrite,
         LinkAction,
+        LinkActionResult,
         LinkDone,
         LinkState,
         LinkView,
@@ -42,19 +43,19 @@ if TYPE_CHECKING:
 __all__ = [
     "AffinityConflict", "AffinityStats", "AgentState", "AgentView", "BatchReport", "Client", "CutFlowsResult",
     "Decision", "DeleteFlowsResult", "DeleteProgress", "DeleteResult", "EventKind", "FlowAffinity", "FlowChange",
-    "FlowCount", "FlowCounts", "FlowEntry", "FlowMirror", "FlowOutcome", "FlowOutcomes", "FlowPage", "FlowSelection",
-    "FlowWatch", "FlowWriter", "FlowsFound", "FoundStick", "KeyConflict", "KeyConflicts", "KeyMirror", "KeyValue",
-    "KeyWrite", "KvEvent", "KvWatch", "LinkAction", "LinkDone", "LinkState", "LinkView", "LogEntry", "Member",
-    "Members", "MirroredFlow", "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult", "RestClient",
-    "SnapshotResult", "SortTarget", "StateDigest", "Status", "StickChange", "StickPage", "StickTableInfo", "StickWatch",
-    "TimeChange", "Txn", "TxnResult", "WriterCounters",
+    "FlowCount", "FlowCounts", "FlowEntry", "FlowLookupResult", "FlowMirror", "FlowOutcome", "FlowOutcomes", "FlowPage",
+    "FlowSelection", "FlowWatch", "FlowWriter", "FlowsFound", "FoundStick", "KeyConflict", "KeyConflicts", "KeyMirror",
+    "KeyValue", "KeyWrite", "KvEvent", "KvWatch", "LinkAction", "LinkActionResult", "LinkDone", "LinkState", "LinkView",
+    "LogEntry", "Member", "Members", "MirroredFlow", "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult",
+    "RestClient", "SnapshotResult", "SortTarget", "StateDigest", "Status", "StickChange", "StickPage", "StickTableInfo",
+    "StickWatch", "TimeChange", "Txn", "TxnResult", "WriterCounters",
 ]  # fmt: skip
 
 _LAZY_EXPORTS: Final = {
     "formats.agents": "AgentState AgentView",
     "client.affinity.affinity": "FlowAffinity",
     "client.affinity.assignment": "AffinityConflict AffinityStats",
-    "client.flow_lookup": "FlowsFound",
+    "client.flow_lookup": "FlowLookupResult FlowsFound",
     "client.flow_messages": "FlowSelection",
     "client.flow_updates": "FlowOutcome FlowOutcomes",
     "client.key_types": "DeleteResult EventKind KeyValue KvEvent PutResult RangeResult TxnResult",
@@ -74,7 +75,8 @@ _LAZY_EXPORTS: Final = {
     ),
     "client.writer.pending": "BatchReport WriterCounters",
     "client.writer.writer": "FlowWriter",
-    "formats.datacenter_links": "KeyConflict KeyConflicts KeyWrite LinkAction LinkDone LinkState LinkView",
+    "formats.datacenter_links": "KeyConflict KeyConflicts KeyWrite LinkAction LinkActionResult "
+    "LinkDone LinkState LinkView",
 }
 """The lazily imported names, by module. Flows need numpy and REST needs an HTTP library, and a program that only reads
 a key should not pay for either import."""

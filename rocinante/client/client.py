@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from rocinante.client.flows import FlowTableClient
     from rocinante.client.limits import RateLimitClient
     from rocinante.client.stick_tables import StickTableClient
-    from rocinante.formats.datacenter_links import KeyConflicts, LinkAction, LinkDone, LinkView
+    from rocinante.formats.datacenter_links import KeyConflicts, LinkAction, LinkActionResult, LinkView
 
 T = TypeVar("T")
 
@@ -90,8 +90,8 @@ class CommonClient(ClosingContext):
         action: LinkAction | str,
         *,
         timeout_s: float | None = None,
-        on_step: Callable[[LinkDone], None] | None = None,
-    ) -> LinkDone:
+        on_step: Callable[[LinkActionResult], None] | None = None,
+    ) -> LinkActionResult:
         """Performs an administrative action on the replication link to another datacenter.
 
         - `pause`, `resume`: pauses or resumes the link.

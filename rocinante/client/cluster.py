@@ -27,7 +27,7 @@ from rocinante.client.retry import AttemptFailed
 from rocinante.client.types import LogEntry, Member, Members, SnapshotResult, StateDigest, Status, TimeChange
 from rocinante.errors import InvalidArgument, OutcomeUnknown, RocinanteError, Unauthenticated, Unavailable
 from rocinante.formats.agents import AgentView, latest_agent_reports
-from rocinante.formats.datacenter_links import KeyConflict, KeyConflicts, LinkAction, LinkDone, LinkView
+from rocinante.formats.datacenter_links import KeyConflict, KeyConflicts, LinkAction, LinkActionResult, LinkView
 from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass
 from rocinante.formats.health import ClusterEvent, Incident, incident_from_event
 from rocinante.pb.v1 import admin_pb2, cluster_pb2, link_pb2, monitoring_pb2
@@ -53,8 +53,8 @@ class ClusterClient:
         request = cluster_pb2.StatusRequest()
         if endpoint is None:
             return Status.from_pb(self._connection.read(STATUS, request, timeout_s))
-        node = self._connection.only(endpoint)
-        return Status.from_pb(self._connection.ask(STATUS, request, node, timeout_s))
+        node = self._connection.resolve_endpoint(endpoint)
+        return Status.from_pb(self._connection.query_node(STATUS, request, node, timeout_s))
 
     def members(self, *, timeout_s: float | None = None) -> Members:
         """Returns the members of the cluster."""
@@ -77,31 +77,33 @@ class ClusterClient:
         """Adds a node to the cluster, as a learner unless `voter` is true. Raises InvalidArgument, AlreadyExists, or
         FailedPrecondition if another membership change is in progress."""
         request = cluster_pb2.AddMemberRequest(name=name, address=address, port=port, rest=rest, voter=voter)
-        return _members_from_pb(self._connection.change(ADD_MEMBER, request, timeout_s))
+        return _members_from_pb(self._connection.call_non_idempotent(ADD_MEMBER, request, timeout_s))
 
     def promote(self, identifier: int, *, timeout_s: float | None = None) -> Members:
         """Promotes a learner to a voter. Raises NotFound, or FailedPrecondition if the node has not caught up or is
         already a voter."""
         request = cluster_pb2.PromoteMemberRequest(id=identifier)
-        return _members_from_pb(self._connection.change(PROMOTE_MEMBER, request, timeout_s))
+        return _members_from_pb(self._connection.call_non_idempotent(PROMOTE_MEMBER, request, timeout_s))
 
     def remove(self, identifier: int, *, timeout_s: float | None = None) -> Members:
         """Removes a node from the cluster. Raises NotFound, or FailedPrecondition if it is the last voter."""
         request = cluster_pb2.RemoveMemberRequest(id=identifier)
-        return _members_from_pb(self._connection.change(REMOVE_MEMBER, request, timeout_s))
+        return _members_from_pb(self._connection.call_non_idempotent(REMOVE_MEMBER, request, timeout_s))
 
     def transfer(self, to: int = 0, *, timeout_s: float | None = None) -> int:
         """Transfers leadership to the node with the ID `to`, or to the most up-to-date voter if `to` is 0. Returns the
         ID of the new leader once it has been elected."""
         request = cluster_pb2.TransferLeaderRequest(to=to)
-        return self._connection.change(TRANSFER_LEADER, request, timeout_s).leader
+        return self._connection.call_non_idempotent(TRANSFER_LEADER, request, timeout_s).leader
 
     def set_time(self, *, expected_ms: int = 0, timeout_s: float | None = None) -> TimeChange:
         """Sets the cluster time to the clock of the node that responds. Raises FailedPrecondition if that clock differs
         from `expected_ms` (Unix time in ms) by more than a minute. An `expected_ms` of 0 skips this check."""
         if not 0 <= expected_ms < 1 << 64:
             raise InvalidArgument("expected_ms", f"{expected_ms} is not a valid Unix time in milliseconds")
-        response = self._connection.change(SET_TIME, cluster_pb2.SetTimeRequest(expected_ms=expected_ms), timeout_s)
+        response = self._connection.call_non_idempotent(
+            SET_TIME, cluster_pb2.SetTimeRequest(expected_ms=expected_ms), timeout_s
+        )
         return TimeChange(response.previous_ms, response.now_ms)
 
     def agents(self, *, timeout_s: float | None = None) -> tuple[AgentView, ...]:
@@ -160,7 +162,7 @@ class ClusterClient:
         for endpoint in self._connection.router.endpoints:
             try:
                 node_timeout_s = max(0.001, min(deadline.remaining_s(), _PER_NODE_TIMEOUT_S))
-                responses.append(self._connection.ask(method, request, endpoint, node_timeout_s))
+                responses.append(self._connection.query_node(method, request, endpoint, node_timeout_s))
             except RocinanteError as error:
                 # An error from a reachable node is more informative.
                 if best_error is None or isinstance(best_error, Unavailable):
@@ -195,16 +197,20 @@ class AdminClient:
         """Enables or disables a node's gRPC interface. While it is disabled, the node is not ready, and only the REST
         API (`POST /v1/admin/grpc`) can enable it again."""
         request = admin_pb2.SetGrpcRequest(enabled=enabled)
-        return self._connection.act(SET_GRPC, request, self._connection.only(endpoint), timeout_s).enabled
+        return self._connection.command_node(
+            SET_GRPC, request, self._connection.resolve_endpoint(endpoint), timeout_s
+        ).enabled
 
     def stop(self, *, endpoint: str | None = None, timeout_s: float | None = None) -> None:
         """Shuts a node down gracefully, like SIGTERM. Returns once the shutdown has started."""
-        self._connection.act(STOP, admin_pb2.StopRequest(), self._connection.only(endpoint), timeout_s)
+        self._connection.command_node(
+            STOP, admin_pb2.StopRequest(), self._connection.resolve_endpoint(endpoint), timeout_s
+        )
 
     def snapshot(self, *, endpoint: str | None = None, timeout_s: float = CLIENT_SAVE_TIMEOUT_S) -> SnapshotResult:
         """Makes a node take a snapshot and compact its log."""
-        node = self._connection.only(endpoint)
-        response = self._connection.act(SNAPSHOT, admin_pb2.SnapshotRequest(), node, timeout_s)
+        node = self._connection.resolve_endpoint(endpoint)
+        response = self._connection.command_node(SNAPSHOT, admin_pb2.SnapshotRequest(), node, timeout_s)
         return SnapshotResult(response.index, response.term, response.bytes, response.digest)
 
     def log(
@@ -215,7 +221,7 @@ class AdminClient:
         if last < 1:
             raise InvalidArgument("last", f"is {last}, must be at least 1")
         request = admin_pb2.LogRequest(last=last, committed=committed)
-        response = self._connection.ask(LOG, request, self._connection.only(endpoint), timeout_s)
+        response = self._connection.query_node(LOG, request, self._connection.resolve_endpoint(endpoint), timeout_s)
         return tuple(
             LogEntry(entry.index, entry.term, entry.kind, entry.bytes, tuple(entry.commands), bool(entry.committed))
             for entry in response.entries
@@ -225,12 +231,12 @@ class AdminClient:
         """Returns the BLAKE2b-256 digest of a node's entire state as soon as `at_index` is applied, or immediately if
         it is 0. All nodes have the same digest at the same index."""
         request = admin_pb2.DigestRequest(at_index=at_index)
-        response = self._connection.ask(DIGEST, request, self._connection.only(endpoint), timeout_s)
+        response = self._connection.query_node(DIGEST, request, self._connection.resolve_endpoint(endpoint), timeout_s)
         return StateDigest(response.index, response.digest, response.revision)
 
     def save(self, *, endpoint: str | None = None, timeout_s: float = CLIENT_SAVE_TIMEOUT_S) -> BackupStream:
         """Takes an online backup: makes a node take a snapshot and returns an iterable over its chunks."""
-        return BackupStream(self._connection, self._connection.only(endpoint), timeout_s)
+        return BackupStream(self._connection, self._connection.resolve_endpoint(endpoint), timeout_s)
 
 
 class BackupStream:
@@ -290,7 +296,7 @@ LIST_CONFLICTS: Final = ClientMethod(
 )
 
 
-_ProgressCallback = Callable[[LinkDone], None]
+_ProgressCallback = Callable[[LinkActionResult], None]
 
 _NON_RETRIED_ACTIONS: Final = frozenset({LinkAction.TAKEOVER, LinkAction.FORGET})
 """Actions that are not retried after a lost response. A retry would be harmless, but would report that no flows were
@@ -315,7 +321,7 @@ def control_link(
     action: LinkAction | str,
     timeout_s: float | None,
     on_step: _ProgressCallback | None,
-) -> LinkDone:
+) -> LinkActionResult:
     """Sends an administrative command for the replication link to a datacenter. A command that processes flows in steps
     is repeated until no flows remain or the optional timeout expires. `on_step` receives the running totals.
 
@@ -325,9 +331,9 @@ def control_link(
     except ValueError:
         raise InvalidArgument("action", f"{action!r} is not one of {', '.join(LinkAction)}") from None
     request = link_pb2.ControlLinkRequest(datacenter=datacenter, action=link_action.name)
-    call = connection.change if link_action in _NON_RETRIED_ACTIONS else connection.read
+    call = connection.call_non_idempotent if link_action in _NON_RETRIED_ACTIONS else connection.read
     deadline = None if timeout_s is None else connection.caller.deadline(timeout_s)
-    done = LinkDone(0, 0)
+    done = LinkActionResult(0, 0)
     while True:
         try:
             response = call(CONTROL_LINK, request, deadline)
@@ -336,7 +342,7 @@ def control_link(
                 raise
             progress = f"processed {done.flows} flows, about {done.left} remain: repeat the command to continue"
             raise OutcomeUnknown(f"{progress} ({error.message})") from None
-        done = LinkDone(response.index, done.flows + response.flows, response.left)
+        done = LinkActionResult(response.index, done.flows + response.flows, response.left)
         if on_step is not None:
             on_step(done)
         if not done.left:

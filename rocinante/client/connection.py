@@ -146,10 +146,12 @@ class Connection:
             self.transport.close()
 
     @property
-    def sees(self) -> str:
+    def access_key(self) -> str:
         """A key that identifies the data this client can access. It is equal for all clients of the same cluster with
         the same permissions."""
         return repr((sorted(self._seeds), self._discover, self._token, self._tls))
+
+    sees = access_key  # alias for compatibility with 0.4.0
 
     def close(self) -> None:
         """Closes the writers, the session on the cluster (waiting at most half a second) and the channels.
@@ -166,17 +168,19 @@ class Connection:
         session = self._sessions.detach()
         self.caller.close()
         if session:
-            self.forget_session(session)
+            self.try_close_session(session)
         self.transport.close()
         for mirror in list(self.mirrors):
             mirror.end()
         if first_error is not None:
             raise first_error
 
-    def only(self, endpoint: str | None) -> str:
+    def resolve_endpoint(self, endpoint: str | None) -> str:
         """Returns the node for a single-node call: `endpoint` if it is given, otherwise the first configured
         endpoint."""
         return self.router.seeds[0] if endpoint is None else parse_endpoint(endpoint)
+
+    only = resolve_endpoint  # alias for compatibility with 0.4.0
 
     def read(self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None, *, is_once: bool = False) -> R:
         """Makes an idempotent call, retrying it on failure. With `is_once`, each node is tried at most once."""
@@ -190,7 +194,7 @@ class Connection:
         call = RetryingCall(self.caller, self.caller.deadline(timeout_s), sessions=self._sessions)
         return self._run_with_retries(method, request, call)
 
-    def change(self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None) -> R:
+    def call_non_idempotent(self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None) -> R:
         """Makes a non-idempotent call without a session. If the outcome of an attempt is unknown, raises OutcomeUnknown
         instead of retrying."""
         deadline = self.caller.deadline(timeout_s)
@@ -198,14 +202,20 @@ class Connection:
             method, request, RetryingCall(self.caller, deadline, is_idempotent=False, timeout_factor=inf)
         )
 
-    def ask(self, method: ClientMethod[Q, R], request: Q, endpoint: str, timeout_s: Timeout = None) -> R:
+    change = call_non_idempotent  # alias for compatibility with 0.4.0
+
+    def query_node(self, method: ClientMethod[Q, R], request: Q, endpoint: str, timeout_s: Timeout = None) -> R:
         """Sends a read-only request to one node, without retries. Raises Unavailable if the node does not respond."""
         return self._call_node(method, request, endpoint, timeout_s, is_idempotent=True)
 
-    def act(self, method: ClientMethod[Q, R], request: Q, endpoint: str, timeout_s: Timeout = None) -> R:
+    ask = query_node  # alias for compatibility with 0.4.0
+
+    def command_node(self, method: ClientMethod[Q, R], request: Q, endpoint: str, timeout_s: Timeout = None) -> R:
         """Sends a request with side effects to one node, without retries. Raises OutcomeUnknown if the response is
         lost."""
         return self._call_node(method, request, endpoint, timeout_s, is_idempotent=False)
+
+    act = command_node  # alias for compatibility with 0.4.0
 
     def _call_node(
         self, method: ClientMethod[Q, R], request: Q, endpoint: str, timeout_s: Timeout, *, is_idempotent: bool
@@ -237,24 +247,26 @@ class Connection:
             )
         except RocinanteError:
             return
-        self.take_members(response)
+        self.update_members(response)
 
-    def take_members(self, answer: cluster_pb2.MembersResponse) -> None:
+    def update_members(self, answer: cluster_pb2.MembersResponse) -> None:
         """Updates the known endpoints and the leader from a member list, and closes the connections to former
         members."""
         endpoints = [self.endpoint_of(member) for member in answer.members]
         self.router.set_discovered_endpoints(endpoint for endpoint in endpoints if endpoint)
-        self.transport.keep_only(self.router.endpoints)
+        self.transport.close_other_connections(self.router.endpoints)
         leader = next((self.endpoint_of(member) for member in answer.members if member.leader), "")
         if leader:
             self.router.record_leader(leader)
+
+    take_members = update_members  # alias for compatibility with 0.4.0
 
     def end_session(self, session: int, deadline: Deadline) -> None:
         """Closes a session on the cluster and waits for the confirmation. Raises Unavailable or OutcomeUnknown."""
         request = cluster_pb2.CloseSessionRequest(session=session)
         self._run_with_retries(CLOSE_SESSION, request, RetryingCall(self.caller, deadline), discover=False)
 
-    def forget_session(self, session: int) -> None:
+    def try_close_session(self, session: int) -> None:
         """Closes a session on a best-effort basis, with one attempt of at most half a second. An idle session
         eventually expires anyway."""
         endpoint = self.router.pick_endpoint() or self.router.seeds[0]
@@ -263,6 +275,8 @@ class Connection:
             self.transport.call(CLOSE_SESSION, request, AttemptParams(endpoint, CLIENT_CLOSE_TIMEOUT_S, None))
         except AttemptFailed:
             pass
+
+    forget_session = try_close_session  # alias for compatibility with 0.4.0
 
     def open_session(self, deadline: Deadline) -> int:
         """Opens a session on the cluster and returns its ID. Raises Unavailable."""

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante.client.flow_messages import Flow, keys_of, pack_flow_key, to_invalid_argument
+from rocinante.client.flow_messages import Flow, encode_flow_keys, pack_flow_key, to_invalid_argument
 from rocinante.client.types import FlowEntry
 from rocinante.errors import Internal, InvalidArgument
 from rocinante.flows import (
@@ -45,7 +45,7 @@ def pack_keys(flows: bytes | FlowColumns | Flow | Iterable[Flow]) -> bytes:
     if isinstance(flows, Flow):
         return pack_flow_key(flows, "flows")
     flow_list = list(flows) if isinstance(flows, Iterable) else flows
-    keys = keys_of(flow_list)
+    keys = encode_flow_keys(flow_list)
     # flows specified with IPv4-mapped addresses may be mixed with IPv6 flows
     if len({len(key) for key in keys}) > 1:
         keys = [alternate_key(key) if _is_ipv4_mapped(flow) else key for flow, key in zip(flow_list, keys, strict=True)]
@@ -68,7 +68,7 @@ def _is_ipv4_mapped(flow: Flow) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class FlowsFound:
+class FlowLookupResult:
     """The result of a bulk flow lookup. Flows are identified by their position in the request."""
 
     packed: flow_pb2.PackedFlows
@@ -146,6 +146,9 @@ class FlowsFound:
             raise Internal(
                 f"cannot decode the flows in the response ({error}): the client may be older than the node"
             ) from None
+
+
+FlowsFound = FlowLookupResult  # alias for compatibility with 0.4.0
 
 
 def _iter_batch_pairs(batch: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -214,7 +214,7 @@ class ExpiredRecordCounter:
             self.count += 0 < record.deadline_ms <= self._now_ms
 
 
-def keys_of(flows: Flow | Iterable[Flow]) -> list[bytes]:
+def encode_flow_keys(flows: Flow | Iterable[Flow]) -> list[bytes]:
     """Returns the binary table keys of one or more flows. Raises InvalidArgument."""
     if isinstance(flows, Flow):
         return [pack_flow_key(flows, "flows")]

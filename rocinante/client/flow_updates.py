@@ -13,14 +13,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.client.connection import Connection
-from rocinante.client.flow_lookup import FlowsFound
+from rocinante.client.flow_lookup import FlowLookupResult
 from rocinante.client.flow_messages import (
     FLOW_UPDATE,
     Flow,
     as_records,
+    encode_flow_keys,
     entry_from_pb,
     is_single_flow,
-    keys_of,
     to_invalid_argument,
 )
 from rocinante.client.key_types import Ttl, ttl_to_exact_seconds
@@ -185,7 +185,7 @@ def build_key_only_records(flows: Flow | Iterable[Flow] | FlowColumns) -> FlowRe
     """Returns empty records that contain only the keys of the given flows."""
     if isinstance(flows, FlowColumns):
         return flows
-    records = [FlowRecord(unpack_key(key)) for key in keys_of(flows)]
+    records = [FlowRecord(unpack_key(key)) for key in encode_flow_keys(flows)]
     return records[0] if is_single_flow(flows) else records
 
 
@@ -236,4 +236,4 @@ def _create_record_decoder(response: flow_pb2.UpdateFlowsResponse) -> Callable[[
     """Returns a function that decodes the resulting flow record at a given position of an update response."""
     if results := response.results:  # only responses over REST use `results`
         return lambda number: entry_from_pb(results[number].flow) if results[number].HasField("flow") else None
-    return FlowsFound(response.packed, response.index, 0).decoder()
+    return FlowLookupResult(response.packed, response.index, 0).decoder()

@@ -18,7 +18,7 @@ from rocinante.client.cluster import ClusterClient
 from rocinante.client.connection import Connection
 from rocinante.client.constants import MIRROR_BYTES_MAX
 from rocinante.client.flow_barrier import check_barrier_target, wait_applied
-from rocinante.client.flow_lookup import FlowsFound, pack_keys
+from rocinante.client.flow_lookup import FlowLookupResult, pack_keys
 from rocinante.client.flow_messages import (
     FLOW_COUNT,
     FLOW_DELETE,
@@ -32,9 +32,9 @@ from rocinante.client.flow_messages import (
     FlowConditions,
     FlowSelection,
     as_records,
+    encode_flow_keys,
     entry_from_pb,
     is_single_flow,
-    keys_of,
     selected,
     selection_to_pb,
     to_invalid_argument,
@@ -313,7 +313,7 @@ class CommonFlows:
     ) -> FlowEntry | tuple[FlowEntry | None, ...] | None:
         """Returns the entry of a flow, or None if it does not exist. For several flows, returns one result per flow in
         request order. If several datacenters have a flow, the newest record wins."""
-        entries = self._get_entries(keys_of(flows), stale, timeout_s)
+        entries = self._get_entries(encode_flow_keys(flows), stale, timeout_s)
         return entries[0] if is_single_flow(flows) else entries
 
     def _get_entries(self, keys: Sequence[bytes], stale: bool, timeout_s: Timeout) -> tuple[FlowEntry | None, ...]:
@@ -334,7 +334,7 @@ class CommonFlows:
         """Returns one page of the selected flows and the cursor for the next page."""
         request = flow_pb2.ListFlowsRequest(
             filter=selection_to_pb(selected(selection, conditions)),
-            limit=checked_limit(limit),
+            limit=validate_page_size(limit),
             cursor=cursor,
             consistency=_consistency_to_pb(stale),
         )
@@ -404,7 +404,7 @@ class CommonFlows:
         request = flow_pb2.RankFlowsRequest(
             filter=selection_to_pb(selected(selection, conditions)),
             order=order,
-            limit=checked_limit(limit),
+            limit=validate_page_size(limit),
             consistency=_consistency_to_pb(stale),
         )
         return tuple(map(entry_from_pb, self._connection.read(FLOW_RANK, request, timeout_s).flows))
@@ -417,7 +417,7 @@ class CommonFlows:
 
         `origin` is needed only for flows that were written to this cluster under a different origin. Flows that do not
         exist are not counted in the result."""
-        keys = keys_of(flows)
+        keys = encode_flow_keys(flows)
         deleted = index = 0
         deadline = self._connection.caller.deadline(timeout_s)
         for offset in range(0, len(keys), self._DELETE_KEYS_MAX):
@@ -473,13 +473,13 @@ class FlowTableClient(CommonFlows):
         stale: bool = False,
         endpoint: str | None = None,
         timeout_s: float | None = None,
-    ) -> FlowsFound:
+    ) -> FlowLookupResult:
         """Looks up many flows of one address family in a single request, up to FLOW_LOOKUP_KEYS_MAX.
 
         `flows` is concatenated packed keys, columns of flow tuples, or anything that `get` accepts. The result is
         decoded on demand, as columns or as objects. With `endpoint` (HOST:PORT), only that node is queried. Raises
         InvalidArgument or Unavailable."""
-        node = None if endpoint is None else self._connection.only(endpoint)
+        node = None if endpoint is None else self._connection.resolve_endpoint(endpoint)
         return self._get_by_binary_keys(pack_keys(flows), stale=stale, endpoint=node, timeout_s=timeout_s)
 
     def _get_by_binary_keys(
@@ -490,19 +490,19 @@ class FlowTableClient(CommonFlows):
         endpoint: str | None = None,
         timeout_s: float | None,
         is_once: bool = False,
-    ) -> FlowsFound:
+    ) -> FlowLookupResult:
         if not packed_keys:
-            return FlowsFound(flow_pb2.PackedFlows(), 0, 0)
+            return FlowLookupResult(flow_pb2.PackedFlows(), 0, 0)
         request = flow_pb2.GetFlowsRequest(packed_keys=packed_keys, consistency=_consistency_to_pb(stale))
         if endpoint is None:
             response = self._connection.read(FLOW_GET, request, timeout_s, is_once=is_once)
         else:
-            response = self._connection.ask(FLOW_GET, request, endpoint, timeout_s)
-        return FlowsFound(response.packed, response.index, response.age_ms, response.now_ms)
+            response = self._connection.query_node(FLOW_GET, request, endpoint, timeout_s)
+        return FlowLookupResult(response.packed, response.index, response.age_ms, response.now_ms)
 
     def lookup(
         self, flows: bytes | FlowColumns | Flow | Iterable[Flow], *, timeout_s: float | None = None
-    ) -> Future[FlowsFound]:
+    ) -> Future[FlowLookupResult]:
         """Starts a bulk lookup like `get_many` without blocking, and returns a future for the result.
 
         Each node is tried at most once, starting with the leader. Call the method again to retry. Raises
@@ -744,7 +744,7 @@ def _find_flows_to_cut(
         if flows == FlowSelection() and not everything:
             raise InvalidArgument("flows", "has no condition: pass everything=True to cut all connections")
         return table.list(flows, timeout_s=timeout_s)
-    keys = keys_of(flows)
+    keys = encode_flow_keys(flows)
     pages = (keys[offset : offset + FLOW_GET_KEYS_MAX] for offset in range(0, len(keys), FLOW_GET_KEYS_MAX))
     return (entry for page in pages for entry in table.get(page, timeout_s=timeout_s) if entry is not None)
 
@@ -755,7 +755,7 @@ def _encode_key_value_pairs(entries: Iterable[FlowEntry]) -> Iterator[tuple[byte
         yield from iter_pairs(batch, validate_batch(batch, **limits))
 
 
-def checked_limit(limit: int) -> int:
+def validate_page_size(limit: int) -> int:
     """Validates and returns a page size. Raises InvalidArgument if it is out of range."""
     if not 1 <= limit <= FLOW_LIST_RECORDS_MAX:
         raise InvalidArgument("limit", f"is {limit}, must be from 1 to {FLOW_LIST_RECORDS_MAX}")

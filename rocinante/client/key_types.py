@@ -50,7 +50,7 @@ Ttl = float | timedelta | str
 """A time to live: a number of seconds, a timedelta, or text such as `10m`."""
 
 
-def seconds_of(ttl: Ttl) -> int:
+def ttl_to_seconds(ttl: Ttl) -> int:
     """Converts a time to live to whole seconds, rounding up, as leases require. Raises InvalidArgument."""
     return math.ceil(ttl_to_exact_seconds(ttl))
 
@@ -207,7 +207,7 @@ def prefix_end(prefix: bytes) -> bytes:
     return UNBOUNDED_RANGE_END
 
 
-def smaller_page(page: int, refusal: ResourceExhausted) -> int:
+def reduce_page_size(page: int, refusal: ResourceExhausted) -> int:
     """Returns a smaller page size after a page was rejected as too large. Re-raises the error if it had another
     cause."""
     if page == 1 or error_fragments.ASKS_FOR_PAGES not in refusal.message:

@@ -28,9 +28,9 @@ from rocinante.client.key_types import (
     key_range,
     prefix_end,
     put_request,
-    seconds_of,
-    smaller_page,
+    reduce_page_size,
     to_bytes,
+    ttl_to_seconds,
 )
 from rocinante.client.kv_watch import KvWatch
 from rocinante.errors import Internal, InvalidArgument, ResourceExhausted
@@ -91,7 +91,7 @@ class KvClient:
         deadline = self._connection.caller.deadline(timeout_s)
         if ttl is not None:
             # If the response is lost, the retry grants a second lease, and the first one simply expires.
-            lease_request = rpc_pb2.LeaseGrantRequest(TTL=seconds_of(ttl))
+            lease_request = rpc_pb2.LeaseGrantRequest(TTL=ttl_to_seconds(ttl))
             request.lease = self._connection.read(KV_GRANT_LEASE, lease_request, deadline).ID
         return PutResult.from_pb(self._connection.write(KV_PUT, request, deadline))
 
@@ -215,7 +215,7 @@ class KvClient:
             try:
                 response = self._connection.read(KV_RANGE, request, timeout_s)
             except ResourceExhausted as error:
-                page = smaller_page(page, error)
+                page = reduce_page_size(page, error)
                 continue
             revision = revision or response.header.revision
             yield RangeResult.from_pb(response, revision)

@@ -74,10 +74,12 @@ class KvWatch(ResumableWatch[KvEvent]):
             KV_WATCH, request, endpoint, metadata=RESUMABLE_METADATA, is_open=True
         )
 
-    def ask_progress(self) -> None:
+    def request_progress(self) -> None:
         """Requests a progress notification with the node's current revision, even if no key has changed.
         Thread-safe."""
         self.stream.send(_PROGRESS_REQUEST)
+
+    ask_progress = request_progress  # alias for compatibility with 0.4.0
 
     def _handle_response(self, response: rpc_pb2.WatchResponse) -> Iterator[KvEvent]:
         if response.canceled:

@@ -137,7 +137,7 @@ class RateLimitCountWatcher(StreamingMirror):
         response = self._connection.read(STICK_LIST, _PROBE_REQUEST, timeout_s or _TICK_S, is_once=is_once)
         self._clock.observe_cluster_time(response.now_ms, sent_ms, self._clock.monotonic_ms())
         if self.watch is not None:
-            self.watch.go_to_leader()
+            self.watch.move_to_leader()
         return response.index
 
     def _consume_stream(self) -> None:
@@ -151,7 +151,7 @@ class RateLimitCountWatcher(StreamingMirror):
         )
         snapshot_counts: RemoteCounts | None = None
         own_counts: dict[tuple[int, bytes], int] = {}
-        for changes in self._iter_messages(watch.stream, watch.answers()):
+        for changes in self._iter_messages(watch.stream, watch.iter_responses()):
             for change in changes:
                 if change.kind is EventKind.RESET:
                     snapshot_counts, own_counts = self._counts.create_remote_counts(), {}

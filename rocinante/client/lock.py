@@ -36,7 +36,7 @@ from rocinante.client.key_types import (
     KV_RANGE,
     Ttl,
     key_range,
-    seconds_of,
+    ttl_to_seconds,
 )
 from rocinante.client.kv_watch import KvReadApi
 from rocinante.client.sync import TaskAwareEvent
@@ -138,7 +138,7 @@ class DistributedLock(ClosingContext):
     ) -> None:
         self._connection, self._kv, self._on_lost = connection, kv, on_lost
         self._name, _ = key_range(name)
-        self._ttl_s, self._wait_s = seconds_of(ttl), wait_s
+        self._ttl_s, self._wait_s = ttl_to_seconds(ttl), wait_s
         self._lease: _LockLease | None = None
         self._predecessor_key = b""
         """The key that was ahead of this client in the queue at the last check."""

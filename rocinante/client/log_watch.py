@@ -79,15 +79,17 @@ class LogWatch(ResumableWatch[C]):
             self._method, self._request, endpoint, metadata=RESUMABLE_METADATA
         )
 
-    def answers(self) -> Iterator[Iterator[C]]:
+    def iter_responses(self) -> Iterator[Iterator[C]]:
         while True:
             try:
-                yield from super().answers()
+                yield from super().iter_responses()
                 return
             except OutOfRange:
                 if not self._may_reset:
                     raise
                 self._needs_snapshot = True
+
+    answers = iter_responses  # alias for compatibility with 0.4.0
 
     def _handle_response(self, response: Any) -> Iterator[C]:
         if response.state == response.FELL_BEHIND:
@@ -111,9 +113,9 @@ class LogWatch(ResumableWatch[C]):
             self._index = response.index
             if self._request.early:
                 self._connection.discover(self._connection.caller.deadline())
-                self.go_to_leader()
+                self.move_to_leader()
 
-    def go_to_leader(self) -> None:
+    def move_to_leader(self) -> None:
         """Moves the watch to the leader if it is reading from another node. An unreachable leader is tried only once.
         Thread-safe."""
         leader, now_s = self._connection.router.leader, time.monotonic()
@@ -124,6 +126,8 @@ class LogWatch(ResumableWatch[C]):
         elif now_s - self._last_move_s >= LEADER_MOVE_INTERVAL_S:
             self._tried_leader, self._last_move_s = leader, now_s
             self.stream.move_to_preferred_node()
+
+    go_to_leader = move_to_leader  # alias for compatibility with 0.4.0
 
     @abstractmethod
     def _create_snapshot_marker(self, kind: EventKind, index: int) -> C:

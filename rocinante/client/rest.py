@@ -19,21 +19,29 @@ from rocinante.client.constants import CLIENT_ENDPOINTS_MAX, CLIENT_RANGE_PAGE_K
 from rocinante.client.flow_messages import (
     Flow,
     FlowSelection,
-    keys_of,
+    encode_flow_keys,
     selection_to_pb,
 )
 from rocinante.client.flows import CommonFlows
-from rocinante.client.key_types import DeleteResult, KeyValue, PutResult, Ttl, seconds_of, smaller_page, to_bytes
+from rocinante.client.key_types import (
+    DeleteResult,
+    KeyValue,
+    PutResult,
+    Ttl,
+    reduce_page_size,
+    to_bytes,
+    ttl_to_seconds,
+)
 from rocinante.client.rest_transport import (
     BYTES,
     HTTP,
     JSON,
     Ask,
     RestTransport,
+    build_query,
     bytes_from_json,
-    conditions_of,
+    filter_to_query,
     key_path,
-    query_of,
 )
 from rocinante.client.retry import Timeout
 from rocinante.client.types import CutFlowsResult, FlowEntry, Member, Members
@@ -49,7 +57,7 @@ from rocinante.client.constants import CLIENT_LIST_PAGE_RECORDS as CLIENT_LIST_P
 from rocinante.client.flow_messages import AllConditions as AllConditions
 from rocinante.client.flow_messages import entry_from_json as entry_from_json
 from rocinante.client.flow_messages import selected as selected
-from rocinante.client.flows import checked_limit as checked_limit
+from rocinante.client.flows import validate_page_size as checked_limit
 from rocinante.client.types import FlowCount as FlowCount
 from rocinante.client.types import FlowCounts as FlowCounts
 from rocinante.client.types import FlowPage as FlowPage
@@ -58,6 +66,9 @@ from rocinante.flows import TcpState as TcpState
 from rocinante.flows import parse_address as parse_address
 from rocinante.tables.aggregation import ORDERS as ORDERS
 # isort: on
+
+conditions_of, query_of, keys_of = filter_to_query, build_query, encode_flow_keys
+seconds_of, smaller_page = ttl_to_seconds, reduce_page_size
 
 __all__ = ["RestClient", "RestFlows", "RestKv"]
 # Not public, but kept for compatibility with `import *` in versions up to 0.4.0.
@@ -106,11 +117,13 @@ class RestConnection(Connection):
         self.transport.after_fork()
         super().after_fork()
 
-    def take_members(self, answer: cluster_pb2.MembersResponse) -> None:
+    def update_members(self, answer: cluster_pb2.MembersResponse) -> None:
         self._urls = {
             super(RestConnection, self).endpoint_of(member): self.endpoint_of(member) for member in answer.members
         }
-        super().take_members(answer)
+        super().update_members(answer)
+
+    take_members = update_members  # alias for compatibility with 0.4.0
 
     def endpoint_of(self, member: cluster_pb2.Member | Member) -> str:
         """Returns the base URL of a member, or "" if it has no REST port."""
@@ -138,7 +151,7 @@ class RestKv:
     ) -> PutResult:
         """Writes a key. `ttl` is the same as for `Client.kv.put`. Raises InvalidArgument, OutcomeUnknown, Unavailable
         or ResourceExhausted."""
-        query = query_of(ttl=None if ttl is None else seconds_of(ttl))
+        query = build_query(ttl=None if ttl is None else ttl_to_seconds(ttl))
         request = Ask("PUT", _build_key_path(key), query, body=to_bytes(value, "value"), content_type=BYTES)
         return PutResult(int(self._connection.write(HTTP, request, timeout_s)["revision"]), None)
 
@@ -147,7 +160,7 @@ class RestKv:
     ) -> KeyValue | None:
         """Returns a key with its current value, or its value at `revision`. Returns None if the key does not exist.
         Raises OutOfRange."""
-        request = Ask("GET", _build_key_path(key), query_of(revision=revision, serializable=serializable))
+        request = Ask("GET", _build_key_path(key), build_query(revision=revision, serializable=serializable))
         try:
             return key_from_json(self._connection.read(HTTP, request, timeout_s))
         except NotFound:
@@ -174,7 +187,7 @@ class RestKv:
             raise InvalidArgument("page", f"is {page}, must be at least 1")
         cursor = ""
         while True:
-            query = query_of(
+            query = build_query(
                 prefix=prefix,
                 limit=page,
                 cursor=cursor,
@@ -185,7 +198,7 @@ class RestKv:
             try:
                 response = self._connection.read(HTTP, Ask("GET", "/v1/kv", query), timeout_s)
             except ResourceExhausted as error:
-                page = smaller_page(page, error)
+                page = reduce_page_size(page, error)
                 continue
             revision = revision or int(response["revision"])
             yield from map(key_from_json, response["keys"])
@@ -216,13 +229,13 @@ class RestFlows(CommonFlows):
     ) -> CutFlowsResult:
         """Terminates connections on all gateways, like `Client.flows.cut`."""
         if isinstance(flows, FlowSelection):
-            params = {**conditions_of(selection_to_pb(flows)), "all": everything}
+            params = {**filter_to_query(selection_to_pb(flows)), "all": everything}
         else:
-            params = {"id": [key.hex() for key in keys_of(flows)]}
+            params = {"id": [key.hex() for key in encode_flow_keys(flows)]}
         cut = index = 0
         cursor = ""
         while True:
-            request = Ask("POST", "/v1/flows/cut", query_of(cursor=cursor, **params), b"{}", JSON)
+            request = Ask("POST", "/v1/flows/cut", build_query(cursor=cursor, **params), b"{}", JSON)
             response = self._connection.read(HTTP, request, timeout_s)
             cut, index = cut + int(response["cut"]), max(index, int(response["index"]))
             cursor = str(response["cursor"])

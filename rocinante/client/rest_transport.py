@@ -96,12 +96,12 @@ def key_path(key: bytes | str) -> str:
     return quote(key, safe="").replace(".", "%2E")
 
 
-def query_of(**values: Any) -> dict[str, str | int | list[str]]:
+def build_query(**values: Any) -> dict[str, str | int | list[str]]:
     """Builds query parameters, omitting empty and zero values. True is encoded as `true`."""
     return {name: "true" if value is True else value for name, value in values.items() if value}
 
 
-def conditions_of(filter_: flow_pb2.FlowFilter | None) -> dict[str, Any]:
+def filter_to_query(filter_: flow_pb2.FlowFilter | None) -> dict[str, Any]:
     """Converts a flow filter to query parameters."""
     if filter_ is None:
         return {}
@@ -132,21 +132,21 @@ def translate_request(request: Any) -> tuple[Ask, Callable[[Any], Any]]:
             return Ask("DELETE", path), lambda _: cluster_pb2.CloseSessionResponse()
         case flow_pb2.WaitAppliedRequest():
             wait_ms, datacenter = min(request.timeout_ms, int(1000 * REQUEST_TIMEOUT_S_MAX)), request.datacenter
-            query = query_of(index=request.index, timeout_ms=wait_ms, datacenter=datacenter)
+            query = build_query(index=request.index, timeout_ms=wait_ms, datacenter=datacenter)
             return Ask("GET", "/v1/applied", query), (
                 lambda body: flow_pb2.WaitAppliedResponse(index=int(body["index"]), datacenter=datacenter)
             )
         case flow_pb2.PutFlowsRequest():
-            http_request = Ask("POST", "/v1/flows", query_of(origin=request.origin), request.batch, BYTES)
+            http_request = Ask("POST", "/v1/flows", build_query(origin=request.origin), request.batch, BYTES)
             return http_request, lambda body: flow_pb2.PutFlowsResponse(records=body["records"], index=body["index"])
         case flow_pb2.UpdateFlowsRequest():
             return _translate_update_request(request), _update_response_from_json
         case flow_pb2.DeleteFlowsRequest(keys=[key]):
-            http_request = Ask("DELETE", f"/v1/flows/{key.hex()}", query_of(origin=request.origin))
+            http_request = Ask("DELETE", f"/v1/flows/{key.hex()}", build_query(origin=request.origin))
             return http_request, lambda body: flow_pb2.DeleteFlowsResponse(deleted=body["deleted"], index=body["index"])
         case flow_pb2.DeleteFlowsRequest():
-            params = conditions_of(request.filter) | {"origin": request.origin, "all": request.all}
-            http_request = Ask("DELETE", "/v1/flows", query_of(cursor=request.cursor.decode(), **params))
+            params = filter_to_query(request.filter) | {"origin": request.origin, "all": request.all}
+            http_request = Ask("DELETE", "/v1/flows", build_query(cursor=request.cursor.decode(), **params))
             return http_request, lambda body: flow_pb2.DeleteFlowsResponse(
                 cursor=body["cursor"].encode(),
                 **{name: body[name] for name in ("deleted", "index", "looked_at", "places")},
@@ -157,7 +157,7 @@ def translate_request(request: Any) -> tuple[Ask, Callable[[Any], Any]]:
                 results=[{"found": True, "flow": _flow_from_json(body)}]
             )
         case flow_pb2.ListFlowsRequest():
-            cursor, params = request.cursor.decode("ascii", "replace"), conditions_of(request.filter)
+            cursor, params = request.cursor.decode("ascii", "replace"), filter_to_query(request.filter)
             return Ask(
                 "GET", "/v1/flows", _build_read_query(request, limit=request.limit, cursor=cursor, **params)
             ), _flows_from_json
@@ -165,11 +165,11 @@ def translate_request(request: Any) -> tuple[Ask, Callable[[Any], Any]]:
             if request.order not in ORDERS:  # without an order, the node would treat this as a list request
                 raise InvalidArgument("order", f"is {request.order!r}, must be one of {', '.join(ORDERS)}")
             query = _build_read_query(
-                request, limit=request.limit, order=request.order, **conditions_of(request.filter)
+                request, limit=request.limit, order=request.order, **filter_to_query(request.filter)
             )
             return Ask("GET", "/v1/flows", query), _flows_from_json
         case flow_pb2.CountFlowsRequest():
-            http_request = Ask("GET", "/v1/flows/count", _build_read_query(request, **conditions_of(request.filter)))
+            http_request = Ask("GET", "/v1/flows/count", _build_read_query(request, **filter_to_query(request.filter)))
             return http_request, lambda body: _counts_from_json(
                 body, by_backend=request.by_backend, by_state=request.by_tcp_state
             )
@@ -212,7 +212,7 @@ def _members_from_json(body: Any) -> cluster_pb2.MembersResponse:
 
 
 def _build_read_query(request: Any, **query: Any) -> dict[str, str | int | list[str]]:
-    return query_of(consistency="stale" if request.consistency == flow_pb2.STALE else "", **query)
+    return build_query(consistency="stale" if request.consistency == flow_pb2.STALE else "", **query)
 
 
 def _flow_from_json(item: Any) -> flow_pb2.FlowRecord:
@@ -224,11 +224,11 @@ def _flow_from_json(item: Any) -> flow_pb2.FlowRecord:
 
 def _translate_update_request(request: flow_pb2.UpdateFlowsRequest) -> Ask:
     ttl = f"{request.ttl_ms}ms" if request.ttl_ms else ""
-    query = query_of(origin=request.origin, if_backend=request.if_backend, ttl=ttl)
+    query = build_query(origin=request.origin, if_backend=request.if_backend, ttl=ttl)
     if request.fields:
-        query |= query_of(fields=list(request.fields), create=request.if_absent, if_unassigned=request.if_unassigned)
+        query |= build_query(fields=list(request.fields), create=request.if_absent, if_unassigned=request.if_unassigned)
         return Ask("PATCH", "/v1/flows", query, request.batch, BYTES)
-    return Ask("POST", "/v1/flows", query | query_of(if_absent=request.if_absent), request.batch, BYTES)
+    return Ask("POST", "/v1/flows", query | build_query(if_absent=request.if_absent), request.batch, BYTES)
 
 
 def _update_response_from_json(body: Any) -> flow_pb2.UpdateFlowsResponse:
@@ -360,8 +360,10 @@ class RestTransport:
         self._lock = threading.Lock()
         self._pool = self._previous_pool = None
 
-    def keep_only(self, _endpoints: Sequence[str]) -> None:
+    def close_other_connections(self, _endpoints: Sequence[str]) -> None:
         """Does nothing, because idle HTTP connections expire on their own."""
+
+    keep_only = close_other_connections  # alias for compatibility with 0.4.0
 
     def http(self) -> httpx.Client:
         with self._lock:

@@ -258,7 +258,7 @@ class ResumableWatch(ABC, Generic[C]):
     def _handle_response(self, response: Any) -> Iterator[C]:
         """Yields the changes in a response that have not been delivered yet, and advances the position of the watch."""
 
-    def answers(self) -> Iterator[Iterator[C]]:
+    def iter_responses(self) -> Iterator[Iterator[C]]:
         """Yields one iterator of changes per response, as an alternative to iterating over the watch. The position of
         the watch is accurate once such an iterator is exhausted."""
         try:
@@ -266,8 +266,10 @@ class ResumableWatch(ABC, Generic[C]):
         finally:
             self.stream.restart()
 
+    answers = iter_responses  # alias for compatibility with 0.4.0
+
     def _iter_changes(self) -> Iterator[C]:
-        for changes in self.answers():
+        for changes in self.iter_responses():
             yield from changes
 
     def __iter__(self) -> Iterator[C]:

@@ -311,7 +311,7 @@ class GrpcClientTransport:
             max(2 * elapsed_s, CLIENT_CONNECT_TIMEOUT_S), CLIENT_CONNECT_TIMEOUT_S_MAX
         )
 
-    def keep_only(self, endpoints: Collection[str]) -> None:
+    def close_other_connections(self, endpoints: Collection[str]) -> None:
         """Closes the connections to all nodes that are not in `endpoints`."""
         with self._lock:
             obsolete = [
@@ -326,7 +326,7 @@ class GrpcClientTransport:
     def close(self) -> None:
         """Closes all connections, which fails the calls in flight. Idempotent."""
         self._is_closed = True
-        self.keep_only(())
+        self.close_other_connections(())
 
 
 def _encode_request(request: Any) -> bytes:

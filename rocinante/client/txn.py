@@ -23,8 +23,8 @@ from rocinante.client.key_types import (
     TxnResult,
     key_range,
     put_request,
-    seconds_of,
     to_bytes,
+    ttl_to_seconds,
 )
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
@@ -39,6 +39,7 @@ __all__ += [
     "Iterator", "PutResult", "RangeResult", "RocinanteError", "Self", "Ttl", "TxnResult", "annotations", "dataclass",
     "key_range", "put_request", "seconds_of", "suppress", "to_bytes",
 ]  # fmt: skip
+seconds_of = ttl_to_seconds
 
 Operation = rpc_pb2.RequestOp
 Condition = rpc_pb2.Compare
@@ -125,7 +126,7 @@ def put(key: bytes | str, value: bytes | str, *, previous: bool = False, ttl: Tt
     again."""
     request = put_request(key, value, previous=previous)
     if ttl is not None:
-        request.lease = -seconds_of(ttl)  # placeholder until `commit` grants a lease
+        request.lease = -ttl_to_seconds(ttl)  # placeholder until `commit` grants a lease
     return Operation(request_put=request)
 
 

@@ -122,7 +122,7 @@ class KeyConflicts(NamedTuple):
     """Total number of conflicts, including those that are no longer in the list."""
 
 
-class LinkDone(NamedTuple):
+class LinkActionResult(NamedTuple):
     """The progress of an administrative action, such as a flow takeover, on a replication link between datacenters."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index
@@ -135,6 +135,9 @@ class LinkDone(NamedTuple):
     def remaining(self) -> int:
         """The number of flows that remain to be processed. Same as `left`."""
         return self.left
+
+
+LinkDone = LinkActionResult  # alias for compatibility with 0.4.0
 
 
 def link_to_json(view: LinkView) -> dict[str, Any]:

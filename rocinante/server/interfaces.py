@@ -17,7 +17,7 @@ from rocinante.errors import InvalidArgument
 from rocinante.formats.agents import AgentView
 from rocinante.formats.datacenter_links import KeyConflicts as KeyConflicts
 from rocinante.formats.datacenter_links import LinkAction as LinkAction
-from rocinante.formats.datacenter_links import LinkDone as LinkDone
+from rocinante.formats.datacenter_links import LinkActionResult as LinkActionResult
 from rocinante.formats.datacenter_links import LinkState as LinkState
 from rocinante.formats.datacenter_links import LinkView as LinkView
 from rocinante.formats.health import ClusterEvent as ClusterEvent
@@ -283,7 +283,7 @@ class DatacenterLinksInterface(Protocol):
     def conflicts(self) -> KeyConflicts:
         """Returns the conflicts caused by concurrent writes to the same key in several datacenters."""
 
-    def control_link(self, datacenter: str, action: LinkAction) -> Future[LinkDone]:
+    def control_link(self, datacenter: str, action: LinkAction) -> Future[LinkActionResult]:
         """Executes an administrative action on the replication link to a datacenter. Raises or fails with NotFound
         (unknown datacenter), FailedPrecondition, Unavailable or OutcomeUnknown."""
 

@@ -5,8 +5,22 @@ from types import SimpleNamespace
 
 import pytest
 
-from rocinante.client import cluster, flows, limits, stick_tables, types
+from rocinante import client
+from rocinante.client import (
+    cluster,
+    connection,
+    flows,
+    kv_watch,
+    limits,
+    log_watch,
+    rest,
+    rest_transport,
+    stick_tables,
+    streams,
+    types,
+)
 from rocinante.client.aio import client as aio
+from rocinante.client.writer import writer
 from rocinante.formats import agents, datacenter_links
 from rocinante.sticks import batch
 
@@ -20,10 +34,29 @@ FIELD_ALIASES = {
     "scanned": "looked_at",
     "ttl_ms": "left_ms",
 }
-METHOD_ALIASES = {"deleted": "gone", "lookup": "look_up", "refund": "give_back", "report_agent": "tell_agent"}
+METHOD_ALIASES = {
+    "access_key": "sees",
+    "call_non_idempotent": "change",
+    "close_other_connections": "keep_only",
+    "command_node": "act",
+    "deleted": "gone",
+    "in_flight_count": "under_way",
+    "iter_responses": "answers",
+    "lookup": "look_up",
+    "move_to_leader": "go_to_leader",
+    "query_node": "ask",
+    "refund": "give_back",
+    "report_agent": "tell_agent",
+    "request_progress": "ask_progress",
+    "resolve_endpoint": "only",
+    "try_close_session": "forget_session",
+    "update_members": "take_members",
+}
+MODULES = [agents, aio, batch, cluster, connection, datacenter_links, flows, kv_watch, limits, log_watch, rest]
+MODULES += [rest_transport, stick_tables, streams, types, writer]
 CLASSES = [
     value
-    for module in (agents, aio, batch, cluster, flows, limits, datacenter_links, stick_tables, types)
+    for module in MODULES
     for value in vars(module).values()
     if isinstance(value, type) and value.__module__ == module.__name__
 ]
@@ -50,3 +83,10 @@ def test_released_method_is_the_standard_method(standard, released):
     assert owners
     for cls in owners:
         assert vars(cls)[released] is vars(cls)[standard], cls
+
+
+@pytest.mark.parametrize(
+    ("standard", "released"), [("FlowLookupResult", "FlowsFound"), ("LinkActionResult", "LinkDone")]
+)
+def test_released_class_is_the_standard_class(standard, released):
+    assert getattr(client, released) is getattr(client, standard)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from rocinante import error_fragments
-from rocinante.client.key_types import smaller_page
+from rocinante.client.key_types import reduce_page_size
 from rocinante.client.rest_transport import classify_error_response
 from rocinante.client.retry import RetryAction, classify_node_error
 from rocinante.client.transport import classify_grpc_status
@@ -221,7 +221,7 @@ def test_oversized_response_triggers_pagination() -> None:
     error = response_too_large()
     assert "page through" in error.message
     assert classify_node_error(error.code, error.message).action is RetryAction.STOP
-    assert smaller_page(100, error) < 100
+    assert reduce_page_size(100, error) < 100
 
 
 def test_oversized_message_is_not_retried() -> None:

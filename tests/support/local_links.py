@@ -6,7 +6,14 @@ from concurrent.futures import Future
 from typing import TypeVar
 
 from rocinante.errors import NotFound, RocinanteError
-from rocinante.server.interfaces import KeyConflicts, LinkAction, LinkDone, LinkView, ReadPoint, RemoteLogPosition
+from rocinante.server.interfaces import (
+    KeyConflicts,
+    LinkAction,
+    LinkActionResult,
+    LinkView,
+    ReadPoint,
+    RemoteLogPosition,
+)
 
 T = TypeVar("T")
 
@@ -37,7 +44,7 @@ class LocalLinks:
         self.key_conflicts = KeyConflicts((), 0)
         self.control_calls: list[tuple[str, LinkAction]] = []
         self.wait_calls: list[tuple[str, int]] = []
-        self.control_results: list[LinkDone] = []
+        self.control_results: list[LinkActionResult] = []
         """Results that `control` returns first, in order."""
         self.subscribers: dict[str, LocalSubscriber] = {}
         self.error: RocinanteError | None = None
@@ -61,13 +68,13 @@ class LocalLinks:
     def conflicts(self) -> KeyConflicts:
         return self.key_conflicts
 
-    def control_link(self, datacenter: str, action: LinkAction) -> Future[LinkDone]:
+    def control_link(self, datacenter: str, action: LinkAction) -> Future[LinkActionResult]:
         self._check_request(datacenter)
         self.control_calls.append((datacenter, action))
         if self.control_results:
             return _completed_future(self.control_results.pop(0))
         return _completed_future(
-            LinkDone(len(self.control_calls), 3 if action in (LinkAction.TAKEOVER, LinkAction.FORGET) else 0)
+            LinkActionResult(len(self.control_calls), 3 if action in (LinkAction.TAKEOVER, LinkAction.FORGET) else 0)
         )
 
     def wait_remote_applied(self, datacenter: str, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:

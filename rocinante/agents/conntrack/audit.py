@@ -20,7 +20,7 @@ from rocinante.agents.conntrack.constants import AUDIT_SAMPLE_SIZE, AUDIT_SETTLE
 from rocinante.agents.conntrack.convert import CLOSED_STATES, has_same_forwarding, is_tuple_reused
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.local_flows import LocalFlows
-from rocinante.client import FlowsFound
+from rocinante.client import FlowLookupResult
 from rocinante.errors import OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.flows import FlowTuple, iter_pairs, validate_batch
 from rocinante.flows.extensions import read_cut_time_ms
@@ -49,7 +49,7 @@ class FlowAuditor:
 
     def __init__(self, local_flows: LocalFlows) -> None:
         self._local_flows = local_flows
-        self._lookups: list[tuple[list[tuple[LocalFlow, bytes]], Future[FlowsFound]]] = []
+        self._lookups: list[tuple[list[tuple[LocalFlow, bytes]], Future[FlowLookupResult]]] = []
         self.result = FlowAuditResult()
 
     @property
@@ -62,7 +62,7 @@ class FlowAuditor:
         """Whether all lookup responses have arrived, so that `finish` can compare them."""
         return bool(self._lookups) and all(future.done() for _, future in self._lookups)
 
-    def start(self, look_up: Callable[[Sequence[bytes]], Future[FlowsFound]]) -> None:
+    def start(self, look_up: Callable[[Sequence[bytes]], Future[FlowLookupResult]]) -> None:
         """Starts an audit by looking up a random sample of flows with `look_up` (see `FlowCluster`)."""
         if self._lookups:
             return
@@ -119,7 +119,7 @@ def _is_connection_cut(flow: LocalFlow, record: bytes) -> bool:
     return cut_ms is not None and not flow.is_created_after(cut_ms) and flow.written_ms < times_ms(record)[1]
 
 
-def _iter_records(response: FlowsFound) -> Iterator[tuple[bytes, bytes]]:
+def _iter_records(response: FlowLookupResult) -> Iterator[tuple[bytes, bytes]]:
     for batch in (response.packed.batch, response.packed.variable):
         if batch:
             yield from iter_pairs(batch, validate_batch(batch, records_max=1 << 20, bytes_max=GRPC_MESSAGE_BYTES_MAX))
@@ -136,10 +136,10 @@ class ClusterProbe:
     `now_s` is monotonic time."""
 
     def __init__(
-        self, look_up: Callable[[Sequence[bytes]], Future[FlowsFound]], clock: HostClock, now_s: float
+        self, look_up: Callable[[Sequence[bytes]], Future[FlowLookupResult]], clock: HostClock, now_s: float
     ) -> None:
         self._look_up, self._clock = look_up, clock
-        self._future: Future[FlowsFound] | None = None
+        self._future: Future[FlowLookupResult] | None = None
         self._due_s = self._last_response_s = now_s
         self._sent_ms = 0
         """Estimated cluster time at which the last probe was sent."""

@@ -14,7 +14,7 @@ from typing import Final
 
 from rocinante.agents.conntrack.convert import encode_records
 from rocinante.agents.writer import ClientFlowCluster, FlowChangeStream
-from rocinante.client import Client, FlowChange, FlowSelection, FlowsFound, PutFlowsResult
+from rocinante.client import Client, FlowChange, FlowLookupResult, FlowSelection, PutFlowsResult
 from rocinante.flows import BatchKind, FlowError, FlowRecord
 from rocinante.flows.batch import FRAME_HEADER, HEADER_BYTES, PAIRS, iter_pairs, peek_header, validate_batch
 from rocinante.flows.key import GROUP_ZONES
@@ -48,9 +48,9 @@ class GatewayGroupConnection(ClientFlowCluster):
         super().__init__(client, timeout_s)
         self._group_zone, self._kernel_zone = group_zone, kernel_zone
 
-    def look_up(self, keys: Sequence[bytes], /) -> Future[FlowsFound]:
+    def look_up(self, keys: Sequence[bytes], /) -> Future[FlowLookupResult]:
         zone = self._group_zone.to_bytes(_ZONE_BYTES)
-        result: Future[FlowsFound] = Future()
+        result: Future[FlowLookupResult] = Future()
         lookup = super().look_up([zone + key[_ZONE_BYTES:] for key in keys])
         lookup.add_done_callback(lambda done: self._finish_zone_mapped_lookup(done, result))
         return result
@@ -68,7 +68,7 @@ class GatewayGroupConnection(ClientFlowCluster):
         batch = rewrite_zone(change.batch, self._kernel_zone) if change.batch else b""
         return replace(change, batch=batch, keys=tuple(zone + key[_ZONE_BYTES:] for key in change.keys))
 
-    def _finish_zone_mapped_lookup(self, done: Future[FlowsFound], result: Future[FlowsFound]) -> None:
+    def _finish_zone_mapped_lookup(self, done: Future[FlowLookupResult], result: Future[FlowLookupResult]) -> None:
         if (error := done.exception()) is not None:
             result.set_exception(error)
             return

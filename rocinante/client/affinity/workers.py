@@ -19,7 +19,7 @@ from typing import Final, Protocol
 from rocinante.client import constants
 from rocinante.client.affinity.assignment import AffinityConflict, FlowAssignment
 from rocinante.client.affinity.table import AssignmentTable, iter_batches
-from rocinante.client.flow_lookup import FlowsFound
+from rocinante.client.flow_lookup import FlowLookupResult
 from rocinante.client.flow_updates import FlowOutcomes
 from rocinante.client.retry import ClientCallContext
 from rocinante.client.types import DeleteFlowsResult
@@ -34,7 +34,7 @@ _REQUEST_TIMEOUT_S: Final = constants.AFFINITY_REQUEST_TIMEOUT_S
 class AffinityFlowApi(Protocol):
     """The subset of the flow table API (`client.flows`) that the affinity's background threads use."""
 
-    def get_many(self, flows: bytes, *, timeout_s: float) -> FlowsFound: ...
+    def get_many(self, flows: bytes, *, timeout_s: float) -> FlowLookupResult: ...
 
     def update(
         self,

@@ -40,7 +40,7 @@ from rocinante.client.aio.bridge import (
     wrap_property,
 )
 from rocinante.client.connection import Options
-from rocinante.client.flow_lookup import FlowsFound
+from rocinante.client.flow_lookup import FlowLookupResult
 from rocinante.client.flow_messages import Flow
 from rocinante.client.flow_updates import FlowOutcome, FlowOutcomes, FlowRecords
 from rocinante.client.flows import FlowWriteOptions
@@ -210,7 +210,8 @@ class FlowWriter(AsyncContextWrapper):
     close = wrap_blocking(writer.FlowWriter.close)
     metrics = wrap_nonblocking(writer.FlowWriter.metrics)
     waiting = wrap_property(writer.FlowWriter.waiting)
-    under_way = wrap_property(writer.FlowWriter.under_way)
+    in_flight_count = wrap_property(writer.FlowWriter.in_flight_count)
+    under_way = in_flight_count  # alias for compatibility with 0.4.0
 
     async def submit(self, flows: FlowInput, *, timeout_s: float | None = None) -> asyncio.Future[PutFlowsResult]:
         """Queues records like `put`, and returns a future that is resolved when all of them are committed."""
@@ -357,7 +358,7 @@ class AsyncFlows(AsyncWrapper):
 
     async def lookup(
         self, flows: bytes | FlowColumns | Flow | Iterable[Flow], *, timeout_s: float | None = None
-    ) -> FlowsFound:
+    ) -> FlowLookupResult:
         """Looks up flows like `get_many`, but tries each node at most once."""
         return await run_in_greenlet(lambda: wait_for_result(self._wrapped.lookup(flows, timeout_s=timeout_s)))
 

@@ -30,7 +30,7 @@ from numpy.typing import NDArray
 from rocinante.client import atfork
 from rocinante.client.connection import Connection
 from rocinante.client.constants import CLIENT_LIST_PAGE_RECORDS, MIRROR_APPLY_BYTES_MAX
-from rocinante.client.flow_lookup import FlowsFound, pack_keys
+from rocinante.client.flow_lookup import FlowLookupResult, pack_keys
 from rocinante.client.flow_messages import (
     FLOW_GET,
     FLOW_WATCH,
@@ -302,18 +302,18 @@ class FlowMirror(BaseMirror):
         index: int = self._table.index
         return index
 
-    def get_many(self, flows: bytes | FlowColumns | Flow | Iterable[Flow]) -> FlowsFound:
+    def get_many(self, flows: bytes | FlowColumns | Flow | Iterable[Flow]) -> FlowLookupResult:
         """Looks up many flows in the mirror, like `client.flows.get_many`."""
         table, packed_keys = self._table, pack_keys(flows)
         age_ms = int(1000 * min(self.age_s, 1e12))
         index = table.index  # changes applied during the lookup may or may not be in the result
         if not packed_keys:
-            return FlowsFound(flow_pb2.PackedFlows(), index, age_ms)
+            return FlowLookupResult(flow_pb2.PackedFlows(), index, age_ms)
         result = table.lookup_packed_flows(packed_keys, 0)
         packed = flow_pb2.PackedFlows(
             found=result.found, origins=result.origins, batch=result.batch, variable=result.variable
         )
-        return FlowsFound(packed, index, age_ms)
+        return FlowLookupResult(packed, index, age_ms)
 
     def get_columns(
         self, flows: bytes | FlowColumns | Flow | Iterable[Flow], only: Sequence[str] = ()

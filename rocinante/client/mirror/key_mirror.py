@@ -150,7 +150,7 @@ class KeyMirror(StreamingMirror):
 
     def _request_progress(self) -> None:
         if self._watch is not None:
-            self._watch.ask_progress()
+            self._watch.request_progress()
 
     def _consume_stream(self) -> None:
         if self._needs_full_load:
@@ -162,7 +162,7 @@ class KeyMirror(StreamingMirror):
         )
         events: list[KvEvent] = []
         try:
-            for new_events in self._iter_messages(watch.stream, watch.answers()):
+            for new_events in self._iter_messages(watch.stream, watch.iter_responses()):
                 events += new_events
                 # Buffer the events of a partially received revision until the rest arrives.
                 complete_count = sum(event.item.mod_revision < watch.next_revision for event in events)

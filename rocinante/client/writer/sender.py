@@ -171,7 +171,7 @@ class BatchSender:
         waiting."""
         self.is_closed = True
         if session := self._sessions.detach():
-            self._connection.forget_session(session)
+            self._connection.try_close_session(session)
 
 
 def _is_outage(call: RetryingCall, error: RocinanteError) -> bool:

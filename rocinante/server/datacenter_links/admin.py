@@ -14,7 +14,7 @@ from typing import Final
 
 from rocinante.config import ClusterConfig
 from rocinante.flows import FlowFilter
-from rocinante.formats.datacenter_links import KeyConflict, KeyConflicts, KeyWrite, LinkAction, LinkDone
+from rocinante.formats.datacenter_links import KeyConflict, KeyConflicts, KeyWrite, LinkAction, LinkActionResult
 from rocinante.server.interfaces import NodeInterface, ProposalOutcome
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import (
@@ -39,7 +39,7 @@ _LINK_SET_ACTIONS: Final = {
 
 async def execute_link_action(
     node: NodeInterface, local_datacenter: str, datacenter: str, action: LinkAction
-) -> LinkDone:
+) -> LinkActionResult:
     """Executes an administrative action on the link from `datacenter`.
 
     Raises RocinanteError. Some flows may already have been taken over or deleted by then, and the action can be
@@ -48,7 +48,7 @@ async def execute_link_action(
         outcome = await propose_command(
             node, CommandKind.LINK_SET, encode_link_action(datacenter, _LINK_SET_ACTIONS[action])
         )
-        return LinkDone(outcome.index, 0)
+        return LinkActionResult(outcome.index, 0)
     deadline_s = asyncio.get_running_loop().time() + ACTION_STEP_S
     if action is LinkAction.TAKEOVER:
         # Do not pause the link, so that replication resumes automatically when the datacenter comes back.
@@ -69,7 +69,7 @@ async def execute_link_action(
         )
     if not is_finished:
         duplicate_count = node.state.count_duplicate_flows() if action is LinkAction.TAKEOVER else 0
-        return LinkDone(
+        return LinkActionResult(
             node.state.position.index,
             flow_count,
             max(1, node.state.count_flows_by_origin().get(datacenter, 0) - duplicate_count),
@@ -77,7 +77,7 @@ async def execute_link_action(
     if action is LinkAction.FORGET and datacenter not in {view.datacenter for view in node.links.link_statuses()}:
         # The datacenter is no longer in the configuration, so delete its link state too.
         await propose_command(node, CommandKind.LINK_SET, encode_link_action(datacenter, LinkSetAction.FORGET))
-    return LinkDone(node.state.position.index, flow_count)
+    return LinkActionResult(node.state.position.index, flow_count)
 
 
 async def take_over_flows(

@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 
 from rocinante.config import ClusterConfig, DatacenterConfig
 from rocinante.errors import NotFound, RocinanteError
-from rocinante.formats.datacenter_links import KeyConflicts, LinkAction, LinkDone, LinkState, LinkView
+from rocinante.formats.datacenter_links import KeyConflicts, LinkAction, LinkActionResult, LinkState, LinkView
 from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.datacenter_links.admin import (
@@ -132,7 +132,7 @@ class LinkManager:
         """Returns the recent write conflicts on keys that are replicated between datacenters."""
         return list_key_conflicts(self._node)
 
-    def control_link(self, datacenter: str, action: LinkAction) -> Future[LinkDone]:
+    def control_link(self, datacenter: str, action: LinkAction) -> Future[LinkActionResult]:
         """Executes an administrative action, such as pause or resume, on the replication link from `datacenter`."""
         self._check_datacenter(datacenter)
         loop = self._replication_waiter.loop

@@ -13,7 +13,7 @@ from rocinante.formats.datacenter_links import (
     KeyConflicts,
     KeyWrite,
     LinkAction,
-    LinkDone,
+    LinkActionResult,
     LinkState,
     LinkView,
     link_to_json,
@@ -139,7 +139,7 @@ def test_rejected_action_exits_1(cluster_cli: RunCli, cluster: InProcessCluster)
 
 def test_takeover_reports_progress_on_stderr(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
     cluster.node.links.link_views = (DC2_LINK,)
-    cluster.node.links.control_results = [LinkDone(1, 5, 7)]
+    cluster.node.links.control_results = [LinkActionResult(1, 5, 7)]
     result = cluster_cli("link", "takeover", "--yes", "dc2")
     assert (result.status, result.text) == (0, "dc2: 8 flows taken over\n")
     assert result.err == "dc2: 5 flows taken over, about 7 remaining\n"

@@ -162,12 +162,12 @@ def fork_with_buffered_records(client: Client) -> None:
     writer.put([make_record(number) for number in range(1, 9)])
 
     def child() -> None:
-        assert (writer.waiting, writer.under_way) == (0, 0)
+        assert (writer.waiting, writer.in_flight_count) == (0, 0)
         assert writer.flush(timeout_s=WAIT_TIMEOUT_S).records == 0
         writer.close()
 
     wait_for_children(run_in_child(child))
-    assert writer.waiting + writer.under_way == 8
+    assert writer.waiting + writer.in_flight_count == 8
     os._exit(0)  # a normal close would block until a node accepts the records
 
 

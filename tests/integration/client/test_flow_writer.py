@@ -104,12 +104,12 @@ def test_writer_lingers_only_while_batch_in_flight(client: Client, single_node: 
         writer.put(make_record(0), until="committed", timeout_s=WAIT_TIMEOUT_S)
         single_node.node.be_slow()
         writer.put(make_record(1))
-        wait_until(lambda: writer.under_way == 1)
+        wait_until(lambda: writer.in_flight_count == 1)
         for number in range(2, 11):
             writer.put(make_record(number))
-        assert (writer.under_way, writer.waiting) == (1, 9), "the other records wait for a full batch"
+        assert (writer.in_flight_count, writer.waiting) == (1, 9), "the other records wait for a full batch"
         writer.put(make_record(11))
-        wait_until(lambda: writer.under_way == 11)
+        wait_until(lambda: writer.in_flight_count == 11)
         single_node.node.be_normal()
         writer.flush()
     assert [len(batch) for batch in written_batches(single_node)] == [1, 1, 10]
@@ -154,10 +154,10 @@ def test_writer_coalesces_updates_of_same_flow(client: Client, single_node: InPr
         writer.put(make_record(0), until="committed")
         single_node.node.be_slow()
         writer.put(make_record(1))
-        wait_until(lambda: writer.under_way == 1)
+        wait_until(lambda: writer.in_flight_count == 1)
         for count in range(1, 50):
             writer.put([make_record(1, count), make_record(2, count)])
-        wait_until(lambda: writer.under_way == 2)
+        wait_until(lambda: writer.in_flight_count == 2)
         # The second flow was sent at some point in the loop. Its later updates wait, like those of the first flow.
         assert writer.waiting in (1, 2), "an update must wait while its flow is in flight"
         for count in range(50, 100):
@@ -197,7 +197,7 @@ def test_superseded_record_resolves_with_its_replacement(client: Client, single_
         writer.put(make_record(1), until="committed")
         single_node.node.be_slow()
         writer.put(make_record(1, 2))
-        wait_until(lambda: writer.under_way == 1)
+        wait_until(lambda: writer.in_flight_count == 1)
         early = writer.submit([make_record(1, 3), make_record(2, 3)])
         late = writer.submit(make_record(1, 4))
         assert not early.done()
@@ -312,7 +312,7 @@ def test_writer_close_times_out_during_outage(single_node: InProcessCluster) -> 
         writer.put(make_record(0), until="committed")
         single_node.node.be_slow()
         sent = writer.submit(make_record(1))
-        wait_until(lambda: writer.under_way == 1)
+        wait_until(lambda: writer.in_flight_count == 1)
         queued = writer.submit(make_record(1, 2))
         with pytest.raises(RocinanteError):
             writer.close(timeout_s=0.2)
@@ -328,7 +328,7 @@ def test_client_close_reports_unwritten_records(single_node: InProcessCluster) -
     writer.put(make_record(0), until="committed")
     single_node.node.be_slow()
     writer.put(make_record(1))
-    wait_until(lambda: writer.under_way == 1)
+    wait_until(lambda: writer.in_flight_count == 1)
     with pytest.raises(OutcomeUnknown):
         client.close()
     with pytest.raises(Unavailable, match="closed"):

@@ -15,7 +15,7 @@ from rocinante.client import (
     RestClient,
 )
 from rocinante.errors import InvalidArgument, NotFound, OutcomeUnknown
-from rocinante.formats.datacenter_links import LinkDone
+from rocinante.formats.datacenter_links import LinkActionResult
 from tests.integration.client.servers import InProcessCluster
 
 pytestmark = pytest.mark.slow
@@ -80,11 +80,11 @@ def test_multi_step_action_repeats_until_complete(rest: RestClient, rest_cluster
     links.link_views = (LINK,)
     with Client(rest_cluster.endpoints) as grpc:
         for client in (grpc, rest):
-            links.control_results = [LinkDone(1, 5, 7), LinkDone(2, 4, 3)]
-            steps: list[LinkDone] = []
+            links.control_results = [LinkActionResult(1, 5, 7), LinkActionResult(2, 4, 3)]
+            steps: list[LinkActionResult] = []
             result = client.control_link("dc2", "takeover", on_step=steps.append)
             assert (result.flows, result.left) == (12, 0)
             assert [(step.flows, step.left) for step in steps] == [(5, 7), (9, 3), (12, 0)]
-        links.control_results = [LinkDone(1, 1, 9)] * 10_000
+        links.control_results = [LinkActionResult(1, 1, 9)] * 10_000
         with pytest.raises(OutcomeUnknown, match=r"processed \d+ flows, about 9 remain: repeat the command"):
             grpc.control_link("dc2", "takeover", timeout_s=0.3)

@@ -68,7 +68,7 @@ def test_writer_sends_no_early_flows_by_default(single_node: InProcessCluster, c
         skip_snapshot(uncommitted_watch)
         single_node.node.be_slow()
         written = writer.submit(tcp_record(1))
-        wait_until(lambda: writer.under_way == 1)
+        wait_until(lambda: writer.in_flight_count == 1)
         single_node.node.be_normal()
         written.result(WAIT_TIMEOUT_S)
         assert not next(uncommitted_watch).is_uncommitted

@@ -151,7 +151,7 @@ def test_call_fails_over_from_removed_member(
             """Closes the connection just before the first call."""
             if not closed_channels:
                 closed_channels.append(channel)
-                client._connection.transport.keep_only([])
+                client._connection.transport.close_other_connections([])
             return original_call(channel, *args, **options)
 
         monkeypatch.setattr(ClientChannel, "call", close_then_call)

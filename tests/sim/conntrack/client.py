@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from operator import attrgetter
 from typing import Any, Final
 
-from rocinante.client import FlowChange, FlowsFound, PutFlowsResult
+from rocinante.client import FlowChange, FlowLookupResult, PutFlowsResult
 from rocinante.errors import OutcomeUnknown, Unavailable
 from rocinante.flows import BatchKind, FlowRecord
 from rocinante.pb.v1 import flow_pb2
@@ -135,8 +135,8 @@ class FakeClusterClient:
         self._schedule_in_order(write)
         return future
 
-    def look_up(self, keys: Sequence[bytes], /) -> Future[FlowsFound]:
-        future: Future[FlowsFound] = Future()
+    def look_up(self, keys: Sequence[bytes], /) -> Future[FlowLookupResult]:
+        future: Future[FlowLookupResult] = Future()
 
         def run_lookup() -> None:
             if self.is_disconnected:
@@ -151,7 +151,7 @@ class FakeClusterClient:
                 batch=b"".join(batches.values()),
                 variable=variable,
             )
-            result = FlowsFound(packed, len(self._site.history), 0, self._site.now_ms())
+            result = FlowLookupResult(packed, len(self._site.history), 0, self._site.now_ms())
             if self.lookup_delay_s:
                 self._scheduler.schedule(self.lookup_delay_s, self._host, "answer", lambda: future.set_result(result))
             else:

@@ -285,7 +285,7 @@ class SharedFlowMirror(FlowMirror):
             raise InvalidArgument("shared", f"must be True or a directory, not {type(shared).__name__}")
         filter_message = selection_to_pb(selection)
         encoded_filter = b"" if filter_message is None else filter_message.SerializeToString(deterministic=True)
-        identity = repr((__version__, _LAYOUT_VERSION, connection.sees, encoded_filter)).encode()
+        identity = repr((__version__, _LAYOUT_VERSION, connection.access_key, encoded_filter)).encode()
         self._name = f"flows-{sha256(identity).hexdigest()[:24]}"
         self._connection, self._selection = connection, selection
         self._directory = DEFAULT_DIRECTORY if isinstance(shared, bool) else Path(shared)

@@ -34,6 +34,7 @@ from rocinante.state.auth_store import OLD_AUTH_REVISION_ERROR
 from rocinante.state.command import CommandKind, wrap_with_auth_revision
 
 if TYPE_CHECKING:
+    from rocinante.server.api.rest.login import RequestCredentials
     from rocinante.server.api.rest.routing import RouteParameter
 
 disable_created_metrics()  # type: ignore[no-untyped-call]  # omit the unused `_created` series of each counter
@@ -223,10 +224,10 @@ class RestContext:
         environ: Mapping[str, Any],
         path_args: Mapping[str, str],
         by: Principal,
-        credentials: Any,
+        credentials: RequestCredentials,
     ) -> None:
         """Initializes the context from a WSGI `environ`. `path_args` holds the matched path parameters, and `principal`
-        is the authenticated caller. `credentials` (a `login.RequestCredentials`) lets long-running requests look up the
+        is the authenticated caller. `credentials` lets long-running requests look up the
         caller's current permissions."""
         self._environ, self.path_args = environ, path_args
         self.server, self.node = server, server.node

@@ -15,7 +15,7 @@ from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
 from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.scope import ReplicationScope, VirtualAddressTracker
-from rocinante.client import FlowsFound
+from rocinante.client import FlowLookupResult
 from rocinante.errors import Unavailable
 from rocinante.flows import parse_address
 from rocinante.pb.v1 import flow_pb2
@@ -155,15 +155,15 @@ def test_address_removed_after_virtual_is_not_static() -> None:
 
 
 def test_probe_detects_unresponsive_cluster() -> None:
-    lookups: list[Future[FlowsFound]] = []
+    lookups: list[Future[FlowLookupResult]] = []
 
-    def look_up(_keys: object) -> Future[FlowsFound]:
+    def look_up(_keys: object) -> Future[FlowLookupResult]:
         lookups.append(Future())
         return lookups[-1]
 
     probe = ClusterProbe(look_up, HostClock(), 0.0)
     probe.poll(PROBE_INTERVAL_S)
-    lookups[0].set_result(FlowsFound(flow_pb2.PackedFlows(), 0, 0, 0))
+    lookups[0].set_result(FlowLookupResult(flow_pb2.PackedFlows(), 0, 0, 0))
     probe.poll(2 * PROBE_INTERVAL_S)
     assert not probe.is_unresponsive(2 * PROBE_INTERVAL_S + PROBE_TIMEOUT_S)
     lookups[1].set_exception(Unavailable("away"))

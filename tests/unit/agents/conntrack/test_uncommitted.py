@@ -15,7 +15,7 @@ from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.scope import ReplicationScope
-from rocinante.client import FlowsFound
+from rocinante.client import FlowLookupResult
 from rocinante.flows import BatchKind
 from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, build_cut_batch, mark_as_cut
 from rocinante.pb.v1 import flow_pb2
@@ -145,12 +145,12 @@ def test_audit_does_not_rewrite_recently_cut_connection(started_ms: int, is_writ
     gateway.flush()
     gateway.local_flows.now_ms = NOW + 10_000
 
-    def look_up(_keys: Sequence[bytes]) -> Future[FlowsFound]:
-        future: Future[FlowsFound] = Future()
+    def look_up(_keys: Sequence[bytes]) -> Future[FlowLookupResult]:
+        future: Future[FlowLookupResult] = Future()
         packed = flow_pb2.PackedFlows(
             found=b"\1", origins=["dc1"], variable=encode_records(BatchKind.VARIABLE, [(key, cut)])
         )
-        future.set_result(FlowsFound(packed, 1, 0, NOW))
+        future.set_result(FlowLookupResult(packed, 1, 0, NOW))
         return future
 
     audit = FlowAuditor(gateway.local_flows)
