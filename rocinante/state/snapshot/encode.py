@@ -64,7 +64,7 @@ _ROWS_PER_LOCK: Final = 4 * ROWS_PER_SECTION
 """Number of rows copied per lock acquisition (0.2 ms, or 1 ms if all of them have changed since the freeze). The lock
 is available only briefly while `apply` is busy."""
 FREE_ROWS_PER_SECTION: Final = 65_536
-MARKS_PER_SECTION: Final = 65_536
+STALE_FLAGS_PER_SECTION: Final = 65_536
 NUMBER_LAYOUT: Final = struct.Struct(">Q")
 END_LAYOUT: Final = struct.Struct(">QQQQ")
 TOMBSTONES_LAYOUT: Final = struct.Struct(">BQQ")
@@ -294,11 +294,11 @@ class FrozenState:
                 yield Tag.ROWS, payload
         for first in range(0, len(free), FREE_ROWS_PER_SECTION):
             yield Tag.FREE_ROWS, free[first : first + FREE_ROWS_PER_SECTION].astype(">u4").tobytes()
-        for first in range(0, store.used, MARKS_PER_SECTION):
+        for first in range(0, store.used, STALE_FLAGS_PER_SECTION):
             with self._lock:
-                marks = store.read_stale_flags(first, first + MARKS_PER_SECTION)
-            if marks.any():
-                yield Tag.MARKS, NUMBER_LAYOUT.pack(first) + np.packbits(marks).tobytes()
+                flags = store.read_stale_flags(first, first + STALE_FLAGS_PER_SECTION)
+            if flags.any():
+                yield Tag.STALE_FLAGS, NUMBER_LAYOUT.pack(first) + np.packbits(flags).tobytes()
 
 
 def read_cluster_version(chunks: Iterable[bytes]) -> int:

@@ -127,7 +127,7 @@ class Tag(IntEnum):
     (`tables/mmap_array.py`)."""
     FREE_ROWS = 8
     """The free list of a row store, most recently freed row last: `u32 row…`."""
-    MARKS = 12
+    STALE_FLAGS = 12
     """A bitmap of marked rows, most significant bit first: `u64 first row | bits`. Present only if rows are marked
     because a full sync is in progress."""
     STICK = 19

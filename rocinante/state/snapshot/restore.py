@@ -35,7 +35,7 @@ from rocinante.tables.flow_rows import ROWS_MAX, FlowTable
 from rocinante.tables.link_history import EpochPosition, decode_history, decode_positions
 from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RowChunk, RowStore
 
-_TAGS_AFTER_META: Final = frozenset(tag for tag in Tag if tag > Tag.END) - {Tag.MARKS, Tag.STICK}
+_TAGS_AFTER_META: Final = frozenset(tag for tag in Tag if tag > Tag.END) - {Tag.STALE_FLAGS, Tag.STICK}
 
 
 def restore_state(chunks: Iterable[bytes], source: BackendFactory = IN_MEMORY) -> ReplicatedState:
@@ -143,7 +143,7 @@ class _StateBuilder:
     def add_section(self, tag: int, payload: bytes) -> None:
         if tag in _TAGS_AFTER_META:
             is_allowed = self._last_tag == Tag.META
-        elif tag == Tag.MARKS:
+        elif tag == Tag.STALE_FLAGS:
             is_allowed = self._last_tag in (Tag.ROWS, Tag.FREE_ROWS)
         else:
             is_allowed = tag >= self._last_tag or tag in (Tag.TABLE, Tag.STORE)
@@ -158,7 +158,7 @@ class _StateBuilder:
         if handler is None:
             raise SnapshotError(f"snapshot: unknown section tag {tag}")
         handler(payload)
-        if tag not in (*_TAGS_AFTER_META, Tag.MARKS):
+        if tag not in (*_TAGS_AFTER_META, Tag.STALE_FLAGS):
             self._last_tag = Tag.STORE if tag == Tag.STICK else tag
 
     def finish(self) -> ReplicatedState:
@@ -394,8 +394,8 @@ class _StateBuilder:
 
     def load_stale_flags(self, payload: bytes) -> None:
         (first,) = encode.NUMBER_LAYOUT.unpack_from(payload)
-        marks = np.unpackbits(np.frombuffer(payload, np.uint8, offset=encode.NUMBER_LAYOUT.size))
-        self._require_row_store().load_stale_flags(first, marks.astype(np.bool_))
+        flags = np.unpackbits(np.frombuffer(payload, np.uint8, offset=encode.NUMBER_LAYOUT.size))
+        self._require_row_store().load_stale_flags(first, flags.astype(np.bool_))
 
     def _require_row_store(self) -> RowStore:
         if self._store is None:

@@ -142,7 +142,7 @@ def test_capacity_counts_each_flow_once():
 
 
 def finish_digest(frozen):
-    while frozen.step():
+    while frozen.hash_next_chunk():
         pass
     frozen.close()
     return frozen
