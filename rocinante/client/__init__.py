@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from rocinante.client.key_types import DeleteResult, EventKind, KeyValue, KvEvent, PutResult, RangeResult, TxnResult
     from rocinante.client.kv import SortTarget
     from rocinante.client.kv_watch import KvWatch
-    from rocinante.client.limits import Decision
     from rocinante.client.log_watch import FlowWatch
     from rocinante.client.mirror.flow_mirror import FlowMirror
     from rocinante.client.mirror.key_mirror import KeyMirror
     from rocinante.client.mirror.table import MirroredFlow
+    from rocinante.client.rate_limits import Decision
     from rocinante.client.rest import RestClient
     from rocinante.client.stick_tables import FoundStick, StickChange, StickPage, StickTableInfo, StickWatch
     from rocinante.client.txn import Txn
@@ -61,7 +61,7 @@ _LAZY_EXPORTS: Final = {
     "client.key_types": "DeleteResult EventKind KeyValue KvEvent PutResult RangeResult TxnResult",
     "client.kv": "SortTarget",
     "client.kv_watch": "KvWatch",
-    "client.limits": "Decision",
+    "client.rate_limits": "Decision",
     "client.log_watch": "FlowWatch",
     "client.mirror.flow_mirror": "FlowMirror",
     "client.mirror.table": "MirroredFlow",

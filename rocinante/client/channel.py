@@ -29,7 +29,7 @@ from functools import partial
 from math import inf
 from typing import Final, Self
 
-from rocinante.client import atfork, sync
+from rocinante.client import atfork, blocking_primitives
 from rocinante.client.constants import CLIENT_IDLE_TIMEOUT_S
 from rocinante.identity import is_ip, split_endpoint
 from rocinante.limits import CLIENT_KEEPALIVE_IDLE_S, CLIENT_KEEPALIVE_TIMEOUT_S, KIB
@@ -67,7 +67,7 @@ class ClientCall:
         self._channel, self.stream_id = channel, stream_id
         self.messages: deque[MessageReceived] = deque()
         self.end_event: CallEnded | None = None
-        self.condition: sync.TaskAwareCondition | None = None
+        self.condition: blocking_primitives.TaskAwareCondition | None = None
         """Created the first time the caller has to wait while another thread reads the socket."""
         self.started_s = time.monotonic()
         self.deadline_s = inf if timeout_s is None else self.started_s + timeout_s
@@ -221,7 +221,7 @@ class ClientChannel:
             call = self._calls[stream_id] = ClientCall(self, stream_id, timeout_s)
             if is_background_read:
                 self._assign_to_reader_thread(call)
-            if (task := sync.current_task()) is None:
+            if (task := blocking_primitives.current_task()) is None:
                 self._flush_output_blocking(call)
             else:
                 task.call_soon(partial(self._send_deferred_request, call))
@@ -363,7 +363,7 @@ class ClientChannel:
 
     def _wait_for_message(self, call: ClientCall) -> None:
         """Waits until the call has a message or has ended."""
-        in_background = sync.current_task() is not None or call.stream_id in self._background_calls
+        in_background = blocking_primitives.current_task() is not None or call.stream_id in self._background_calls
         try:
             while not (call.messages or call.end_event):
                 if (remaining_s := call.deadline_s - time.monotonic()) <= 0:
@@ -381,7 +381,7 @@ class ClientChannel:
 
     def _wait_for_reader(self, call: ClientCall, remaining_s: float, *, in_background: bool) -> None:
         """Blocks until the thread that reads the socket wakes this call, or `remaining_s` has passed."""
-        call.condition = call.condition or sync.TaskAwareCondition(self._lock)
+        call.condition = call.condition or blocking_primitives.TaskAwareCondition(self._lock)
         if in_background:
             self._assign_to_reader_thread(call)
         else:

@@ -26,7 +26,7 @@ from rocinante.client.kv import KvClient
 if TYPE_CHECKING:
     from rocinante.client.cluster import AdminClient, ClusterClient
     from rocinante.client.flows import FlowTableClient
-    from rocinante.client.limits import RateLimitClient
+    from rocinante.client.rate_limits import RateLimitClient
     from rocinante.client.stick_tables import StickTableClient
     from rocinante.formats.datacenter_links import KeyConflicts, LinkAction, LinkActionResult, LinkView
 
@@ -161,6 +161,6 @@ class Client(CommonClient):
     @_LazySubclient
     def limits(self) -> RateLimitClient:
         """The API for rate limits that are enforced across all processes."""
-        from rocinante.client.limits import RateLimitClient
+        from rocinante.client.rate_limits import RateLimitClient
 
         return RateLimitClient(self._connection)

@@ -14,10 +14,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.client import constants
+from rocinante.client.blocking_primitives import run_in_background
 from rocinante.client.cluster import ClusterClient
 from rocinante.client.connection import Connection
 from rocinante.client.constants import MIRROR_BYTES_MAX
-from rocinante.client.flow_barrier import check_barrier_target, wait_applied
 from rocinante.client.flow_lookup import FlowLookupResult, pack_keys
 from rocinante.client.flow_messages import (
     FLOW_COUNT,
@@ -49,8 +49,8 @@ from rocinante.client.flow_updates import (
 )
 from rocinante.client.key_types import Ttl
 from rocinante.client.log_watch import FlowWatch
+from rocinante.client.replication_wait import check_barrier_target, wait_applied
 from rocinante.client.retry import Timeout
-from rocinante.client.sync import run_in_background
 from rocinante.client.types import (
     CutFlowsResult,
     DeleteFlowsResult,
@@ -174,7 +174,7 @@ class CommonFlows:
         - `ttl`: sets the deadlines relative to the cluster time, in seconds or as text such as "10m".
         - `origin`: the owner of the flows. The default, "", is the cluster's own datacenter.
         - `until`: how far the write must have propagated before the call returns: "committed", "applied:<member or
-          datacenter>" or "all" (client/flow_barrier.py).
+          datacenter>" or "all" (client/replication_wait.py).
 
         Records of different kinds (IPv4, IPv6, with names or data) are sent in separate batches. Each batch is applied
         atomically and only once. If one fails, the earlier batches remain written. Writing no records does nothing.

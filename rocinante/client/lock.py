@@ -27,6 +27,7 @@ from collections.abc import Callable
 from typing import Final, Self
 
 from rocinante.client import atfork
+from rocinante.client.blocking_primitives import TaskAwareEvent
 from rocinante.client.connection import ClosingContext, Connection
 from rocinante.client.key_types import (
     KV_END_LEASE,
@@ -39,7 +40,6 @@ from rocinante.client.key_types import (
     ttl_to_seconds,
 )
 from rocinante.client.kv_watch import KvReadApi
-from rocinante.client.sync import TaskAwareEvent
 from rocinante.errors import FailedPrecondition, NotFound, OutOfRange, RocinanteError, Unavailable
 from rocinante.pb.etcd import rpc_pb2
 

@@ -30,10 +30,10 @@ from enum import Enum
 from typing import Final, NamedTuple, TypeVar
 
 from rocinante import error_fragments
+from rocinante.client.blocking_primitives import TaskAwareEvent
 from rocinante.client.constants import CLIENT_ATTEMPTS_MAX, CLIENT_BACKOFF_S, CLIENT_BACKOFF_S_MAX
 from rocinante.client.endpoints import EndpointSelector
 from rocinante.client.session import InFlightWrite, SessionTracker, WriteRequestId
-from rocinante.client.sync import TaskAwareEvent
 from rocinante.errors import (
     Closed,
     Code,

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
-from rocinante.client.sync import TaskAwareCondition
+from rocinante.client.blocking_primitives import TaskAwareCondition
 from rocinante.errors import ResourceExhausted
 from rocinante.identity import format_id
 from rocinante.limits import SESSION_WINDOW_MAX

@@ -8,10 +8,10 @@ from typing import Final, NamedTuple
 
 from rocinante.client.connection import Connection
 from rocinante.client.constants import CLIENT_LIST_PAGE_RECORDS
-from rocinante.client.flow_barrier import check_barrier_target, wait_applied
 from rocinante.client.key_types import EventKind
 from rocinante.client.log_watch import LogWatch
 from rocinante.client.methods import ClientMethod
+from rocinante.client.replication_wait import check_barrier_target, wait_applied
 from rocinante.errors import Internal, InvalidArgument
 from rocinante.pb.v1 import stick_pb2
 from rocinante.sticks import StickError, StickTable, Value, constants, decode_data, read_table, table_bytes

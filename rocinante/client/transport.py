@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from rocinante import error_fragments
-from rocinante.client import sync
+from rocinante.client import blocking_primitives
 from rocinante.client.channel import RESPONSE_TIMEOUT_MESSAGE, ClientCall, ClientChannel, NonGrpcServerError
 from rocinante.client.constants import CLIENT_CONNECT_TIMEOUT_S, CLIENT_CONNECT_TIMEOUT_S_MAX, CLIENT_STREAMS_MAX
 from rocinante.client.endpoints import EndpointSelector
@@ -224,7 +224,9 @@ class GrpcClientTransport:
         if not is_dedicated:
             call = self._start_call(attempt, *call_args, timeout_s=timeout_s, is_open=is_open, is_background_read=True)
             return ClientResponseStream(self, method, call, None)
-        channel = sync.run_blocking(lambda: self._connect(endpoint, time.monotonic() + attempt.timeout_s))
+        channel = blocking_primitives.run_blocking(
+            lambda: self._connect(endpoint, time.monotonic() + attempt.timeout_s)
+        )
         with self._lock:
             self._dedicated_channels.add(channel)
         dedicated_call = None if self._is_closed else channel.call(*call_args, timeout_s=timeout_s, is_open=is_open)
@@ -253,7 +255,7 @@ class GrpcClientTransport:
         `options` are passed to `ClientChannel.call`. Raises `AttemptFailed`."""
         endpoint = attempt.endpoint
         for _ in range(2):
-            channel = self._channels.get(endpoint) or sync.run_blocking(
+            channel = self._channels.get(endpoint) or blocking_primitives.run_blocking(
                 lambda: self._open_shared_channel(endpoint, attempt.timeout_s)
             )
             if (call := channel.call(path, request, metadata, **options)) is not None:

@@ -276,7 +276,7 @@ def encode_headers(revision: int, count: int, /) -> list[bytes]:
 # --- on-disk keys
 
 def encode_changes(changes: Sequence[VersionChange], latest: dict[bytes, Version], /) -> list[tuple[bytes, bytes]]:
-    """Encode changes as the records that `state/kv/records.py` describes.
+    """Encode changes as the records that `state/kv/disk_layout.py` describes.
 
     `latest` has the last version of each key that was changed earlier in the same revision, and is updated."""
 
@@ -384,7 +384,7 @@ class SnapshotScanner:
     def __new__(
         cls, keys: NativeLevelDb, values: NativeLevelDb, /, *, compacted: int, revision: int, limit: int
     ) -> SnapshotScanner:
-        """`keys` holds the "k" records and `values` the "r" records (`state/kv/records.py`)."""
+        """`keys` holds the "k" records and `values` the "r" records (`state/kv/disk_layout.py`)."""
 
     def __iter__(self) -> SnapshotScanner: ...
     def __next__(self) -> tuple[bytes, int]: ...

@@ -1,4 +1,4 @@
-/* Encodes and decodes the on-disk key records that `state/kv/records.py` describes, and encodes key-value pairs for
+/* Encodes and decodes the on-disk key records that `state/kv/disk_layout.py` describes, and encodes key-value pairs for
    responses. */
 #include "glue.h"
 

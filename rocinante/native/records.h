@@ -1,4 +1,4 @@
-/* Layout of the on-disk key records, which `state/kv/records.py` describes. A position identifies a change: its main
+/* Layout of the on-disk key records, which `state/kv/disk_layout.py` describes. A position identifies a change: its main
    revision (uint64), and its sub revision (uint32), which counts the changes within the main revision. */
 #ifndef ROCINANTE_RECORDS_H
 #define ROCINANTE_RECORDS_H

@@ -1,4 +1,4 @@
-"""Binary layouts and codecs for the on-disk key records that `state/kv/records.py` describes."""
+"""Binary layouts and codecs for the on-disk key records that `state/kv/disk_layout.py` describes."""
 
 from __future__ import annotations
 

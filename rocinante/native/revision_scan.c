@@ -1,5 +1,5 @@
 /* The `RevisionScanner` type: reads key versions in revision order and encodes them as in etcd's database.
-   `state/kv/records.py` describes the records. All work is done without the GIL. */
+   `state/kv/disk_layout.py` describes the records. All work is done without the GIL. */
 #include "leveldb_store.h"
 
 #include "byte_buffer.h"

@@ -1,5 +1,5 @@
 /* The `SnapshotScanner` and `PositionScanner` types: scan all keys of a store for the versions that a snapshot needs.
-   `state/kv/records.py` describes the records.
+   `state/kv/disk_layout.py` describes the records.
 
    A node scans millions of keys this way while it serves requests, so all work is done without the GIL. */
 #include "leveldb_store.h"

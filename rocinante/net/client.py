@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Iterable
 from typing import Final
 
-from rocinante.net import direct_frames
+from rocinante.net import http2_extension_frames
 from rocinante.net.client_connection import ClientConnection
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallEnded, ConnectionDraining, ConnectionEvent, MessageReceived, ResponseStarted
@@ -55,8 +55,8 @@ class OutgoingCall:
         self.outcome: CallEnded | None = None
         """The call's final status, set after all messages have arrived."""
         self.direct_bytes_max = 0
-        """Maximum message size that the server accepts as a direct frame (`direct_frames.py`), or 0 if it accepts
-        none."""
+        """Maximum message size that the server accepts as a direct frame (`http2_extension_frames.py`), or 0 if it
+        accepts none."""
 
     async def write(self, *message: bytes) -> None:
         """Sends a message, optionally given in chunks, and waits for flow control.
@@ -103,7 +103,7 @@ class OutgoingCall:
             return False
         if protocol.transport is None or protocol._closed_at_s is not None:
             return False
-        protocol.write_now(direct_frames.encode_frame(self._stream, message))
+        protocol.write_now(http2_extension_frames.encode_frame(self._stream, message))
         return True
 
     def half_close(self) -> None:
@@ -250,7 +250,7 @@ class GrpcClientProtocol(GrpcProtocol[ClientConnection]):
                 call.on_message(event)  # type: ignore[arg-type]
             elif kind is ResponseStarted:
                 call.initial_metadata = event.metadata  # type: ignore[union-attr]
-                call.direct_bytes_max = direct_frames.max_payload_bytes(call.initial_metadata)
+                call.direct_bytes_max = http2_extension_frames.max_payload_bytes(call.initial_metadata)
             elif kind is CallEnded:
                 del self._calls[call._stream]
                 call.on_ended(event)  # type: ignore[arg-type]

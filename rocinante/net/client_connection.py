@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from rocinante import limits
-from rocinante.net import direct_frames
+from rocinante.net import http2_extension_frames
 from rocinante.net.codes import (
     GrpcStatus,
     Http2ErrorCode,
@@ -56,14 +56,14 @@ class ClientConnection(GrpcConnection):
     ) -> None:
         """Creates a connection to `authority`, the server's `HOST:PORT` as sent in requests.
 
-        Set `has_direct_frames` if the owner of the transport may send direct frames (`direct_frames.py`)."""
+        Set `has_direct_frames` if the owner of the transport may send direct frames (`http2_extension_frames.py`)."""
         super().__init__(
             is_client=True,
             now_s=now_s,
             keepalive=keepalive or KeepaliveOptions(),
             streams_max=0,
             message_bytes_max=message_bytes_max,
-            extra_settings={direct_frames.SETTING_ID: int(has_direct_frames)},
+            extra_settings={http2_extension_frames.SETTING_ID: int(has_direct_frames)},
         )
         self._pseudo_headers: Headers = (
             (b":method", b"POST"),

@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 
 from rocinante.net import constants
 from rocinante.net.codes import Http2ErrorCode
-from rocinante.net.direct_frames import FatalConnectionError
+from rocinante.net.http2_extension_frames import FatalConnectionError
 from rocinante.net.metadata import Headers
 
 __all__ = [

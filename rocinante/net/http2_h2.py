@@ -21,8 +21,8 @@ from hyperframe.frame import Frame, GoAwayFrame
 
 from rocinante.net import constants
 from rocinante.net.codes import Http2ErrorCode
-from rocinante.net.direct_frames import HEADER_BYTES, Http2FrameSplitter
 from rocinante.net.http2 import FatalConnectionError, Http2Connection, Http2EventListener, StreamClosed
+from rocinante.net.http2_extension_frames import HEADER_BYTES, Http2FrameSplitter
 from rocinante.net.keepalive import FrameRateLimiter
 from rocinante.net.metadata import Headers
 

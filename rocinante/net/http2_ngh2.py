@@ -16,8 +16,8 @@ import ngh2
 from rocinante.limits import KIB
 from rocinante.net import constants
 from rocinante.net.codes import Http2ErrorCode
-from rocinante.net.direct_frames import HEADER_BYTES, PREFACE, Http2FrameSplitter
 from rocinante.net.http2 import FatalConnectionError, Http2Connection, Http2EventListener, StreamClosed
+from rocinante.net.http2_extension_frames import HEADER_BYTES, PREFACE, Http2FrameSplitter
 from rocinante.net.metadata import Headers
 
 _SETTINGS_MAX: Final = 32

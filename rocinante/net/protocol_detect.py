@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from enum import Enum
 from typing import TYPE_CHECKING, Final, cast
 
-from rocinante.net import constants, direct_frames
+from rocinante.net import constants, http2_extension_frames
 from rocinante.net.http2 import SETTINGS_ENABLE_PUSH, SETTINGS_INITIAL_WINDOW_SIZE, SETTINGS_MAX_HEADER_LIST_SIZE
 from rocinante.net.listen import DESCRIPTOR_BUDGET
 from rocinante.net.transport import SharedBufferProtocol
@@ -49,7 +49,7 @@ def is_rocinante_client(settings: Mapping[int, int]) -> bool:
 
     grpcio cannot send custom settings, so clients that use it are identified by their maximum header list size."""
     is_native_grpcio = settings.get(SETTINGS_MAX_HEADER_LIST_SIZE) == constants.GRPCIO_HEADER_LIST_BYTES
-    return direct_frames.SETTING_ID in settings or is_native_grpcio or settings == _LEGACY_CLIENT_SETTINGS
+    return http2_extension_frames.SETTING_ID in settings or is_native_grpcio or settings == _LEGACY_CLIENT_SETTINGS
 
 
 class ProtocolDetector(SharedBufferProtocol):
@@ -98,9 +98,9 @@ class ProtocolDetector(SharedBufferProtocol):
             self.hand_off(is_http1=True)
         elif _PARTIAL_HTTP1_METHOD.match(self.initial_data):
             return
-        elif (settings := direct_frames.parse_client_settings(self.initial_data)) is not None:
+        elif (settings := http2_extension_frames.parse_client_settings(self.initial_data)) is not None:
             self.has_direct_frames, self.is_native_client = (
-                bool(settings.get(direct_frames.SETTING_ID)),
+                bool(settings.get(http2_extension_frames.SETTING_ID)),
                 is_rocinante_client(settings),
             )
             self.apply_accept_policy()

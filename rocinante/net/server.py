@@ -16,8 +16,8 @@ from rocinante import error_fragments
 from rocinante.net import constants
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallCanceled, CallStarted, ConnectionDraining, ConnectionEvent, MessageReceived
-from rocinante.net.direct_frames import FRAME_TYPE, LARGE_MESSAGE_BYTES_MAX, Http2FrameSplitter, decode_frame
 from rocinante.net.http2 import FatalConnectionError
+from rocinante.net.http2_extension_frames import FRAME_TYPE, LARGE_MESSAGE_BYTES_MAX, Http2FrameSplitter, decode_frame
 from rocinante.net.keepalive import KeepaliveOptions, next_check_time
 from rocinante.net.listen import SocketAcceptor, create_listening_socket
 from rocinante.net.protocol_detect import AcceptPolicy, ProtocolDetector

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from rocinante.identity import format_endpoint
-from rocinante.net import constants, direct_frames
+from rocinante.net import constants, http2_extension_frames
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallStarted
 from rocinante.net.http2 import StreamClosed
@@ -32,10 +32,12 @@ class RequestStream(ReceivedMessageQueue):
 
     def allow_direct_frames(self) -> None:
         """Allows the client to send small messages in extension frames that bypass the HTTP/2 library
-        (`direct_frames.py`), if it supports them. Call this only within `for_each`."""
+        (`http2_extension_frames.py`), if it supports them. Call this only within `for_each`."""
         if self._call.protocol.frame_splitter is not None:
             self.has_direct_frames = True
-            self._call.send_initial_metadata((direct_frames.ALLOWED_METADATA, direct_frames.LARGE_FRAMES_METADATA))
+            self._call.send_initial_metadata(
+                (http2_extension_frames.ALLOWED_METADATA, http2_extension_frames.LARGE_FRAMES_METADATA)
+            )
 
     def __aiter__(self) -> RequestStream:
         return self

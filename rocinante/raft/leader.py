@@ -14,13 +14,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from .leader_rotation import LeaderRotation, RotationAction
 from .membership import decode_config, encode_change, leave_joint, next_config
 from .node_state import NodeState, RoleState
 from .progress import PeerProgress, PeerProgressState
 from .quorum import joint_commit_index
 from .read_index import ReadIndexQueue
 from .replication import ReplicationTracker
-from .rotation import LeaderRotation, RotationAction
 from .types import (
     NONE,
     ConfigChange,

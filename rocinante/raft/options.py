@@ -12,7 +12,7 @@ from enum import StrEnum
 
 class LeaderRotationPolicy(StrEnum):
     """Specifies whether and how a leader periodically gives up leadership: by delaying heartbeats or by a leadership
-    transfer (see `rotation.py`)."""
+    transfer (see `leader_rotation.py`)."""
 
     OFF = "off"
     DELAY_HEARTBEATS = "delay_heartbeats"

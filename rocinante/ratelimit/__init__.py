@@ -1,19 +1,18 @@
 """Distributed rate limiting: the counters, the shared clock, and the stick tables through which all front-end processes
 exchange their counts. Performs no I/O.
 
-Each process counts its own requests and publishes the counts as stick table entries (`entries.py`). All other processes
-read them and keep the sums in memory (`counters.py`). A decision therefore needs no network round trip: it adds the
-local count to the latest counts of all other processes. Window numbers are the same everywhere, because all processes
-use the cluster's time (`clock.py`). Rejected requests are published in a second table with human-readable labels
-(`rejections.py`), from which credentials are removed (`redaction.py`).
+Each process counts its own requests and publishes the counts as stick table entries (`counter_encoding.py`). All other
+processes read them and keep the sums in memory (`counters.py`). A decision therefore needs no network round trip: it
+adds the local count to the latest counts of all other processes. Window numbers are the same everywhere, because all
+processes use the cluster's time (`clock.py`). Rejected requests are published in a second table with human-readable
+labels (`rejected_keys.py`), from which credentials are removed (`redaction.py`).
 
-`client.limits` (client/limits.py) adds the threads and the communication with the cluster."""
+`client.limits` (client/rate_limits.py) adds the threads and the communication with the cluster."""
 
 from __future__ import annotations
 
 from rocinante.ratelimit.clock import WindowClock
-from rocinante.ratelimit.counters import LimitCounts, RemoteCounts
-from rocinante.ratelimit.entries import (
+from rocinante.ratelimit.counter_encoding import (
     COUNTS_TABLE,
     REJECTIONS_TABLE,
     compute_key_digest,
@@ -22,8 +21,9 @@ from rocinante.ratelimit.entries import (
     get_window_id,
     make_clear_entry,
 )
+from rocinante.ratelimit.counters import LimitCounts, RemoteCounts
 from rocinante.ratelimit.redaction import redact
-from rocinante.ratelimit.rejections import (
+from rocinante.ratelimit.rejected_keys import (
     Limited,
     RejectionTracker,
     decode_rejection,

@@ -28,7 +28,13 @@ from itertools import islice
 from typing import Final, NamedTuple, TypeVar
 
 from rocinante.ratelimit import constants
-from rocinante.ratelimit.entries import decode_count, encode_count, get_window_end_ms, make_entry_key, split_entry_key
+from rocinante.ratelimit.counter_encoding import (
+    decode_count,
+    encode_count,
+    get_window_end_ms,
+    make_entry_key,
+    split_entry_key,
+)
 from rocinante.sticks import StickError
 
 T = TypeVar("T", bound=Sized)

@@ -125,8 +125,8 @@ class ObservedPeerStatus:
     applied: int = 0
     version: str = ""
     report: bytes = b""
-    """The peer's last encoded health report (rocinante/server/monitoring/reports.py). Empty if the peer runs an older
-    version."""
+    """The peer's last encoded health report (rocinante/server/monitoring/health_reports.py). Empty if the peer runs an
+    older version."""
     problem: str = ""
     """The reason why this node cannot connect to the peer, if more is known than that it does not respond."""
     is_report_overdue: bool = False
@@ -166,7 +166,7 @@ class NodeStatus:
     lineage: str = ""
     """The lineage label under which the cluster was restored from a backup, or "" if it started empty."""
     rules: int = 1
-    """The cluster version, which determines how commands are applied (state/versions.py)."""
+    """The cluster version, which determines how commands are applied (state/cluster_versions.py)."""
     recovering: bool = False
     """Whether the node started without data and does not vote yet (server/node/consensus/recovery.py)."""
     stall: str = ""
@@ -253,7 +253,7 @@ class RemoteLogPosition(NamedTuple):
     incarnation: int
     index: int  # type: ignore[assignment]  # hides tuple.index
     epoch: int = 0
-    """The epoch of the log at that position (`tables/link_history.py`), or 0 if the log has no epochs."""
+    """The epoch of the log at that position (`tables/replication_history.py`), or 0 if the log has no epochs."""
     own_index: int = 0
     """In a hub's confirmation, the index up to which a subscriber must also have the hub's own flows."""
 

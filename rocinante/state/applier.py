@@ -18,8 +18,9 @@ from google.protobuf.message import DecodeError, Message
 from rocinante import native
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import constants, etcd_alarms, flow_order, flow_update, time_correction
+from rocinante.state import constants, etcd_alarms, flow_causal_order, flow_update, time_correction
 from rocinante.state.auth_store import OLD_AUTH_REVISION_ERROR, apply_auth_request, decode_auth_request
+from rocinante.state.cluster_versions import decode_cluster_version, get_cluster_version
 from rocinante.state.command import (
     AppliedEntry,
     CommandError,
@@ -41,7 +42,6 @@ from rocinante.state.kv.writer import KvWriter, reject_oversized_response
 from rocinante.state.leases import decode_lease_grant, decode_lease_ids, decode_uptime
 from rocinante.state.replicated_state import ReplicatedState
 from rocinante.state.stick_tables.commands import StickTableChange
-from rocinante.state.versions import decode_cluster_version, get_cluster_version
 from rocinante.tables.datacenter_links import LinkPosition
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flows import FlowTables
@@ -100,7 +100,7 @@ class CommandApplier:
             CommandKind.AS_OF: (2, self._apply_at_auth_revision),
             CommandKind.UPTIME: (3, self._apply_uptime),
             CommandKind.KV_REFUSED: (3, reject_oversized_response),
-            CommandKind.FLOW_END: (5, self._make_flow_handler(flow_order.apply_flow_end)),
+            CommandKind.FLOW_END: (5, self._make_flow_handler(flow_causal_order.apply_flow_end)),
             CommandKind.FLOW_UPDATE: (5, self._apply_flow_update),
             CommandKind.ETCD_ALARM: (5, partial(etcd_alarms.apply_alarm_change, state)),
             CommandKind.LINK_EPOCH: (5, partial(recovery.start_log_epoch, state)),
@@ -381,7 +381,7 @@ class CommandApplier:
         return handle_flow_command
 
     def _apply_flow_put(self, body: memoryview) -> CommandValue:
-        count, change = flow_order.apply_flow_put(self._state.tables, body)
+        count, change = flow_causal_order.apply_flow_put(self._state.tables, body)
         self.flow_records += count
         self._record_flow_changes([change])
         return count

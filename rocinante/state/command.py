@@ -104,8 +104,8 @@ class CommandKind(IntEnum):
     LINK_TIME = 54
     """Sets the write time with which the following commands of the log entry stamp replicated keys."""
     LINK_EPOCH = 55
-    """Starts a log epoch (`tables/link_history.py`). Body: `u64 id`. LINK_EPOCH, LINK_REWIND and LINK_RECOVER require
-    cluster version 5."""
+    """Starts a log epoch (`tables/replication_history.py`). Body: `u64 id`. LINK_EPOCH, LINK_REWIND and LINK_RECOVER
+    require cluster version 5."""
     LINK_REWIND = 56
     """Assigns a new incarnation to a cluster whose log was rewound. `datacenter_links/recovery.py` defines the body."""
     LINK_RECOVER = 57

@@ -10,7 +10,7 @@ from rocinante.limits import KIB, MIB
 TXN_DEPTH_MAX: Final = 8
 RANGE_RESPONSE_BYTES_MAX: Final = 16 * MIB
 """Maximum size of a range response that is built in one step. A larger response is read and sent in chunks
-(`kv/view.py`), or rejected if it is part of a transaction."""
+(`kv/revision_reader.py`), or rejected if it is part of a transaction."""
 RANGE_TRUNCATE_BYTES: Final = 19 * MIB
 """Size at which a range response is truncated for clients that accept at most `GRPC_MESSAGE_BYTES_MAX` and request the
 remaining keys separately."""

@@ -51,7 +51,7 @@ from rocinante.flows.matching import match_records
 from rocinante.flows.record import HAS_BACKEND, U16_MAX, U64_MAX
 from rocinante.flows.value import NARROW_BYTES, is_past, widen_value
 from rocinante.pb.v1 import flow_pb2 as pb
-from rocinante.state import flow_order
+from rocinante.state import flow_causal_order
 from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.flow_commands import decode_prefixed_bytes, decode_put, encode_prefixed_bytes
 from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkFlowLookup, BulkLookupResult
@@ -308,7 +308,7 @@ class _FlowUpdater:
         self._tables.check_capacity(self._origin, batches)
         is_unchanged = True
         for batch in batches:
-            self.changes.append(change := flow_order.write_local_batch(self._tables, self._origin, batch))
+            self.changes.append(change := flow_causal_order.write_local_batch(self._tables, self._origin, batch))
             is_unchanged &= change.raw_batch is batch.raw_batch
         return is_unchanged
 

@@ -19,6 +19,7 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants
 from rocinante.state.applier import CommandApplier
 from rocinante.state.auth_store import AuthStore
+from rocinante.state.cluster_versions import ClusterVersion
 from rocinante.state.command import AppliedEntry
 from rocinante.state.datacenter_links.digest import FlowDigest
 from rocinante.state.datacenter_links.export import LinkExportReads
@@ -27,16 +28,15 @@ from rocinante.state.kv import errors
 from rocinante.state.kv.backend import IN_MEMORY, BackendFactory
 from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.kv.prev_kv import DeletingRequest, PrevKvReader, should_defer_prev_kv
+from rocinante.state.kv.revision_reader import KvView, LargeRangeReader, PinnedKvView, read_events_since, read_range
 from rocinante.state.kv.validation import check_range_request, check_txn_request, txn_is_readonly
 from rocinante.state.kv.versions import Version
-from rocinante.state.kv.view import KvView, LargeRangeReader, PinnedKvView, read_events_since, read_range
 from rocinante.state.kv.writer import check_txn_branch, execute_txn_branch, select_txn_branch
 from rocinante.state.lease_reads import LeaseReads
 from rocinante.state.replicated_state import Alarms, ReplicatedState
 from rocinante.state.snapshot.encode import FrozenState
 from rocinante.state.snapshot.restore import restore_state
 from rocinante.state.stick_tables.reads import StickTableReads
-from rocinante.state.versions import ClusterVersion
 from rocinante.tables import constants as table_constants
 from rocinante.tables.flow_reads import AppliedPosition, FlowReadMixin
 

@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from rocinante.state.auth_store import AuthStore
+from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, ClusterVersion
 from rocinante.state.kv.mvcc import KvStore
 from rocinante.state.leases import LeaseTable
 from rocinante.state.replicated_keys.keys import ReplicatedKeys
 from rocinante.state.sessions import SessionTable
 from rocinante.state.stick_tables.store import StickTables
-from rocinante.state.versions import FIRST_CLUSTER_VERSION, ClusterVersion
-from rocinante.tables.duplicates import DuplicateFlowCounter
+from rocinante.tables.duplicate_flows import DuplicateFlowCounter
 from rocinante.tables.flow_rows import FlowRowStore
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import CurrentLogEntry

@@ -5,7 +5,7 @@
     log/            WAL segments (wal.py) and the number of acknowledged writes (`WalHighWaterMark`)
     snapshots/      snapshot files (snapshots.py)
     keys/           keys and values (leveldb.py)
-    RESTORING       exists while a restore is replacing the contents (replacement.py)
+    RESTORING       exists while a restore is replacing the contents (directory_replacement.py)
     before-*/       previous contents, if the directory is a mount point
 
 Before data format 5, the keys are stored in the snapshots. Before data format 4, `log/` is a LevelDB database with the

@@ -1,4 +1,4 @@
-"""LevelDB implementation of the on-disk key store. `state/kv/records.py` describes the record layout.
+"""LevelDB implementation of the on-disk key store. `state/kv/disk_layout.py` describes the record layout.
 
 Writes are atomic but not synced. `settle` makes them durable, and the WAL is compacted only after that. A power failure
 may lose any later write, but never part of one, and the WAL still contains all of them.

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from rocinante.tables.link_history import EpochHistory, EpochPosition, ReplicaInfo
+from rocinante.tables.replication_history import EpochHistory, EpochPosition, ReplicaInfo
 
 _UNRESPONSIVE_MS: Final = 7_000
 SKEW_MS_MAX: Final = 3_600_000

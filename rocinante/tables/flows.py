@@ -22,7 +22,7 @@ from rocinante.flows.batch import split_payload, view_value_fields
 from rocinante.native.fallback.batch_dtypes import FIXED_KINDS
 from rocinante.tables import constants
 from rocinante.tables.datacenter_links import LinkRegistry, is_recovery_origin
-from rocinante.tables.duplicates import DuplicateFlowCounter
+from rocinante.tables.duplicate_flows import DuplicateFlowCounter
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 from rocinante.tables.flow_commands import (
     KEY_LENGTHS,
@@ -69,7 +69,7 @@ class FlowTables:
         self.links = LinkRegistry()
         self.tombstones = Tombstones()
         self.causal_links = False
-        """Value of `ClusterVersion.causal_links` (`state/versions.py`) for the entry being applied."""
+        """Value of `ClusterVersion.causal_links` (`state/cluster_versions.py`) for the entry being applied."""
         self.duplicates: DuplicateFlowCounter | None = None
         """Counter of duplicate records. Set only on nodes, which need it to enforce quotas."""
         self.retired_stores: list[RowStore] = []

@@ -6,7 +6,7 @@ create a *tombstone*: the key, the record's update time and the log index of the
 tombstones for one origin and key length form a *tombstone log*.
 
 From cluster version 5 onward, the tombstone of a deleted flow stores the deletion timestamp, which is also used to
-order writes (`state/flow_order.py`).
+order writes (`state/flow_causal_order.py`).
 
 The number of tombstones is limited to a fraction of the number of flows, and the oldest are discarded first. A
 datacenter that needs discarded tombstones gets a full sync, which is no more expensive at that point."""

@@ -17,8 +17,9 @@ BROAD_EXCEPTS: dict[str, str] = {
     "rocinante/client/affinity/workers.py: AffinityWorkers._run_worker_loop": "thread entry point: logged and retried",
     "rocinante/client/affinity/workers.py: AffinityWorkers._report_conflicts": "application callback: logged",
     "rocinante/client/aio/bridge.py: drive_greenlet": "re-raised in the waiting caller",
-    "rocinante/client/sync.py: run_in_background.run_and_set_result": "re-raised in the waiting caller",
-    "rocinante/client/limits_sync.py: RateLimitCountExchange._run_publisher": "thread entry point: logged and retried",
+    "rocinante/client/blocking_primitives.py: run_in_background.run_and_set_result": "re-raised in the waiting caller",
+    "rocinante/client/rate_limit_sync.py: "
+    "RateLimitCountExchange._run_publisher": "thread entry point: logged and retried",
     "rocinante/client/mirror/base.py: "
     "StreamingMirror._run_stream_loop": "thread entry point: logged, and the mirror resyncs",
     "rocinante/client/mirror/base.py: "

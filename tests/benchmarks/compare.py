@@ -4,7 +4,7 @@
 Three nodes of each system run simultaneously on the local host, on the loopback interface and the same file system:
 Debian's Redis (a primary and two replicas, appendfsync always, WAIT 1), Debian's etcd, and Rocinante with its defaults.
 One system at a time is loaded in a closed loop, with requests that are built before the run. All systems store the same
-90 bytes per record (docs/internals/flow-format.md, IPv4), drawn from the traffic mix in tools/bench/traffic.py.
+90 bytes per record (docs/internals/flow-format.md, IPv4), drawn from the traffic mix in tools/bench/synthetic_flows.py.
 Rocinante receives packed batches, as the client's writer sends them, or unpacked ones with `--encoding plain`. All keys
 are new: the system is cleared before each run, and afterwards every node must hold as many records as were
 acknowledged.

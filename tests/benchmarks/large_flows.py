@@ -40,7 +40,7 @@ EXPIRY_DELAY_S: Final = 30
 _INTERNAL_SERVICE_PREFIX: Final = b"\x0a\0\0"
 """Prefix of the services that sort below all clients and so are the first endpoint in a key.
 
-The other services sort above the clients (see tools/bench/traffic.py)."""
+The other services sort above the clients (see tools/bench/synthetic_flows.py)."""
 
 
 def with_cluster(

@@ -11,8 +11,8 @@ from rocinante.client import (
     connection,
     flows,
     kv_watch,
-    limits,
     log_watch,
+    rate_limits,
     rest,
     rest_transport,
     stick_tables,
@@ -52,7 +52,7 @@ METHOD_ALIASES = {
     "try_close_session": "forget_session",
     "update_members": "take_members",
 }
-MODULES = [agents, aio, batch, cluster, connection, datacenter_links, flows, kv_watch, limits, log_watch, rest]
+MODULES = [agents, aio, batch, cluster, connection, datacenter_links, flows, kv_watch, rate_limits, log_watch, rest]
 MODULES += [rest_transport, stick_tables, streams, types, writer]
 CLASSES = [
     value

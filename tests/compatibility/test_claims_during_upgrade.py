@@ -10,7 +10,7 @@ from rocinante.agents.sniffer.cluster import SnifferCluster
 from rocinante.client import Client, RestClient
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.flows import FlowRecord
-from rocinante.state.versions import LATEST_CLUSTER_VERSION
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.compatibility.released import extract_release
 from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster

@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 
 from rocinante import __version__
-from rocinante.state.versions import LATEST_CLUSTER_VERSION
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.compatibility.released import extract_release
 from tests.integration.links.sites import (
     TIMERS,

@@ -10,7 +10,7 @@ import pytest
 from rocinante.client import Client, FlowSelection
 from rocinante.errors import EXIT_DATA, FailedPrecondition
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.state.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
+from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
 from rocinante.sticks import KeyType, StickTable
 from rocinante.sticks.batch import StickEntry
 from rocinante.storage.directory import SEGMENTS_FORMAT

@@ -11,9 +11,9 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import peer_pb2
 from rocinante.raft.types import MessageType
 from rocinante.state import command
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
-from rocinante.state.versions import LATEST_CLUSTER_VERSION
 from rocinante.tables.flow_commands import RowRange, encode_delete, encode_delete_where, encode_expire, encode_put
 from rocinante.version import PROTOCOL_VERSION
 

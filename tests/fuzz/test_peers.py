@@ -25,7 +25,7 @@ from rocinante.server.interfaces import ClusterMember
 from rocinante.server.node import constants
 from rocinante.server.node.persistence.snapshot_stream import encode_members
 from rocinante.state import command
-from rocinante.state.versions import LATEST_CLUSTER_VERSION
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.version import PROTOCOL_VERSION
 from tests.fuzz.manual_node import ManualNode, StreamRejected
 from tests.fuzz.runs import fuzz_settings

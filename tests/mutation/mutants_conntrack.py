@@ -31,7 +31,11 @@ TAKE_OVERS: Final = (
         "conntrack",
         "an event without extensions clears the connection's TCP sequence adjustment",
         "found here: SYNPROXY and FTP connections break during a takeover",
-        ("agents/conntrack/convert.py", "    return inherit_extension_fields(value, previous)\n", "    return value\n"),
+        (
+            "agents/conntrack/record_conversion.py",
+            "    return inherit_extension_fields(value, previous)\n",
+            "    return value\n",
+        ),
         script=f"{_TESTS}test_convert.py::test_event_without_extensions_inherits_previous_ones",
     ),
     agent_mutant(
@@ -62,7 +66,7 @@ TAKE_OVERS: Final = (
         "found here: an idle call is dropped",
         ("agents/conntrack/local_flows.py", "if needs_write and remote_value is not None:", "if False:"),
         (
-            "agents/conntrack/convert.py",
+            "agents/conntrack/record_conversion.py",
             "return inherit_policy_timeout(inherit_omitted_fields(value, remote_value), remote_value)",
             "return inherit_omitted_fields(value, remote_value)",
         ),
@@ -152,7 +156,7 @@ ENDS: Final = (
         "an event without counters resets the flow's counters to 0",
         "found here: a flow's byte count drops from 5 MB to 0",
         (
-            "agents/conntrack/convert.py",
+            "agents/conntrack/record_conversion.py",
             "map(max, _COUNTERS.unpack_from(value, 24), _COUNTERS.unpack_from(previous, 24))",
             "_COUNTERS.unpack_from(value, 24)",
         ),

@@ -12,13 +12,13 @@ PLACES: Final = (
         "a link resumes from its old position after the source was replaced or restored",
         "cilium #32005, nats-server #6206, patroni #1749, kafka #22248, etcd #13271",
         (
-            "server/api/grpc/link_export.py",
+            "server/api/grpc/replication_export.py",
             "            or position.incarnation != self._incarnation\n            or not "
             "self._log_contains_position(position.epoch, position.index)\n",
             "",
         ),
         (
-            "server/api/grpc/link_export.py",
+            "server/api/grpc/replication_export.py",
             "        if position.index > self._state.position.index:\n",
             "        if False:\n",
         ),
@@ -28,7 +28,7 @@ PLACES: Final = (
         "the reported link position is ahead of the changes sent",
         "consul-replicate #29",
         (
-            "server/api/grpc/link_export.py",
+            "server/api/grpc/replication_export.py",
             "        position = self._build_log_position(index)\n",
             "        position = self._build_log_position(index + 1)\n",
         ),
@@ -61,11 +61,11 @@ TABLES: Final = (
             "        if False:\n",
         ),
         (
-            "server/api/grpc/link_export.py",
+            "server/api/grpc/replication_export.py",
             "is_recovering = self._is_local_origin and (is_ahead or not self._incarnation)",
             "is_recovering = False",
         ),
-        ("server/api/grpc/link_export.py", " or (self._prefixes and not self._incarnation)):", "):"),
+        ("server/api/grpc/replication_export.py", " or (self._prefixes and not self._incarnation)):", "):"),
         script="tests/integration/grpc/test_link.py::test_hub_without_incarnation_rejects_other_subscribers",
     ),
     linked_mutant(
@@ -133,7 +133,7 @@ LARGE: Final = (
     linked_mutant(
         "a delayed bulk deletion step removes the version stamp of a rewritten key",
         "found here: the nodes of a cluster diverge",
-        ("state/replicated_keys/prefix.py", " and key not in self._stamped_keys]", "]"),
+        ("state/replicated_keys/prefix_versions.py", " and key not in self._stamped_keys]", "]"),
         script="tests/unit/state/test_replicated_bulk_delete.py::test_replicas_converge_regardless_of_step_timing[0]",
     ),
     linked_mutant(
@@ -162,7 +162,7 @@ LARGE: Final = (
         "the link position is sent before the last chunk of a bulk deletion",
         "found here: the remaining deletions are lost if the link disconnects",
         (
-            "server/api/grpc/link_export.py",
+            "server/api/grpc/replication_export.py",
             "Response(mode=Response.CHANGED, now_ms=now_ms, changes=changes, records=records)",
             "Response(position=self._build_log_position(index), now_ms=now_ms, changes=changes, records=records)",
         ),
@@ -241,7 +241,7 @@ FAILOVER: Final = (
     _failover_bug(
         "flow writes are ordered by wall clock instead of causally",
         2,
-        ("state/flow_order.py", "if tables.causal_links and tables.links.imports:", "if False:"),
+        ("state/flow_causal_order.py", "if tables.causal_links and tables.links.imports:", "if False:"),
         ("flows/timeouts.py", "[missing_updated] = now_ms + ahead_ms", "[missing_updated] = now_ms"),
     ),
     _failover_bug(

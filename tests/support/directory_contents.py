@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from rocinante.storage.directory import list_contents
-from rocinante.storage.replacement import replace_directory
+from rocinante.storage.directory_replacement import replace_directory
 
 FILE_NAMES = ("identity.json", "log/mark", "log/segment", "snapshots/first")
 OLD_FILES, NEW_FILES = dict.fromkeys(FILE_NAMES, "old"), dict.fromkeys(FILE_NAMES, "new")

@@ -45,14 +45,14 @@ from rocinante.server.interfaces import (
 from rocinante.server.monitoring import ClusterMonitor
 from rocinante.server.monitoring.stats import NodeCounters
 from rocinante.server.node import constants as node_constants
-from rocinante.server.node.persistence.watch import WatchCursor
+from rocinante.server.node.persistence.watch_dispatcher import WatchCursor
 from rocinante.server.node.requests.read_index import AppliedIndexTracker
 from rocinante.server.node.status import AgentRegistry
 from rocinante.state import command
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.command import CommandKind, CommandValue, serialize_kv_response
 from rocinante.state.machine import StateMachine
 from rocinante.state.time_correction import TimeCorrection
-from rocinante.state.versions import LATEST_CLUSTER_VERSION
 from tests.support.local_links import LocalLinks
 from tests.support.local_watch import LocalWatchHub
 

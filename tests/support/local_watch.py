@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from rocinante.server.node.persistence.watch import WatchCursor, WatchDispatcher
+from rocinante.server.node.persistence.watch_dispatcher import WatchCursor, WatchDispatcher
 
 
 class LocalWatchHub(WatchDispatcher):

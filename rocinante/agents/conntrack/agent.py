@@ -19,9 +19,9 @@ from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.conntrack.metrics import ConntrackMetrics
 from rocinante.agents.conntrack.packet_hold import NetfilterQueue
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.saved_state import SavedStateStore, get_table_id
-from rocinante.agents.conntrack.scope import ReplicationScope
 from rocinante.agents.conntrack.sysctl import read_default_timeouts, read_free_entry_count
 from rocinante.agents.conntrack.watcher import ClusterFlowWatcher
 from rocinante.agents.control_server import ControlResponse

@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from dataclasses import replace
 from typing import Final
 
-from rocinante.agents.conntrack.convert import encode_records
+from rocinante.agents.conntrack.record_conversion import encode_records
 from rocinante.agents.writer import ClientFlowCluster, FlowChangeStream
 from rocinante.client import Client, FlowChange, FlowLookupResult, FlowSelection, PutFlowsResult
 from rocinante.flows import BatchKind, FlowError, FlowRecord

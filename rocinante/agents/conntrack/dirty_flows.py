@@ -11,7 +11,9 @@ from itertools import chain, islice
 from typing import Final
 
 from rocinante.agents.conntrack.constants import COUNTER_REFRESH_S, ENDED_FLOWS_MAX, SCAN_INTERVAL_S, SHORT_TIMEOUT_S
-from rocinante.agents.conntrack.convert import (
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.flow import NO_TRAFFIC_EPOCH, ConntrackCounters, LocalFlow, OrphanedFlow
+from rocinante.agents.conntrack.record_conversion import (
     CLOSED_STATES,
     STICKY_FLAGS,
     STICKY_FLAGS_OFFSET,
@@ -25,11 +27,9 @@ from rocinante.agents.conntrack.convert import (
     state_differs,
     with_update_time,
 )
-from rocinante.agents.conntrack.entry import ConntrackEntry
-from rocinante.agents.conntrack.flow import NO_TRAFFIC_EPOCH, ConntrackCounters, LocalFlow, OrphanedFlow
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
-from rocinante.agents.conntrack.scope import ReplicationScope
 from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, mark_as_cut
 from rocinante.flows.value import STATE_OFFSET, times_ms
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from rocinante.agents.conntrack.convert import with_update_time
+from rocinante.agents.conntrack.record_conversion import with_update_time
 from rocinante.flows.value import times_ms
 
 NO_TRAFFIC_EPOCH: Final = -(1 << 62)

@@ -12,7 +12,7 @@ from math import inf
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack import constants
-from rocinante.agents.conntrack.audit import ClusterProbe, FlowAuditor
+from rocinante.agents.conntrack.consistency_check import ClusterProbe, FlowAuditor
 from rocinante.agents.conntrack.ctnetlink import (
     ConntrackEventReader,
     ConntrackTableDumper,
@@ -27,6 +27,7 @@ from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.metrics import RAISE_MAX_HINT, TABLE_FULL_MESSAGE, ConntrackMetrics
 from rocinante.agents.conntrack.packet_hold import NetfilterQueue, ReplyPacketHolder
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
+from rocinante.agents.conntrack.replication_scope import HostAddresses, ReplicationScope, VirtualAddressTracker
 from rocinante.agents.conntrack.roles import GatewayRole, InstallMode
 from rocinante.agents.conntrack.saved_state import (
     ConntrackSavedState,
@@ -34,7 +35,6 @@ from rocinante.agents.conntrack.saved_state import (
     collect_cut_record_ids,
     collect_recent_record_ids,
 )
-from rocinante.agents.conntrack.scope import HostAddresses, ReplicationScope, VirtualAddressTracker
 from rocinante.agents.conntrack.sysctl import ConntrackWarningReporter, KernelTimeouts
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
 from rocinante.agents.conntrack.watcher import FlowChangeSource, Pollable

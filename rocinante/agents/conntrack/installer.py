@@ -16,7 +16,11 @@ from itertools import islice
 from typing import Final
 
 from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, INSTALL_BATCH_SIZE
-from rocinante.agents.conntrack.convert import (
+from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NO_TRAFFIC_EPOCH, LocalFlow
+from rocinante.agents.conntrack.local_flows import LocalFlows
+from rocinante.agents.conntrack.record_conversion import (
     CLOSED_STATES,
     STICKY_FLAGS,
     STICKY_FLAGS_OFFSET,
@@ -27,12 +31,8 @@ from rocinante.agents.conntrack.convert import (
     record_to_entry,
     state_differs,
 )
-from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import ConntrackEntry
-from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NO_TRAFFIC_EPOCH, LocalFlow
-from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
-from rocinante.agents.conntrack.scope import ReplicationScope
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, read_cut_time_ms, read_extensions
 from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms

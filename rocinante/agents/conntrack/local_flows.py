@@ -21,7 +21,10 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, SHORT_TIMEOUT_S
-from rocinante.agents.conntrack.convert import (
+from rocinante.agents.conntrack.dirty_flows import DEADLINE_TOLERANCE_MS, DirtyFlows
+from rocinante.agents.conntrack.entry import NO_STATE, UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NO_TRAFFIC_EPOCH, LocalFlow
+from rocinante.agents.conntrack.record_conversion import (
     CLOSED_STATES,
     ESTABLISHED_TIMEOUT_INDEX,
     HALF_OPEN_STATES,
@@ -43,11 +46,8 @@ from rocinante.agents.conntrack.convert import (
     record_to_entry,
     state_differs,
 )
-from rocinante.agents.conntrack.dirty_flows import DEADLINE_TOLERANCE_MS, DirtyFlows
-from rocinante.agents.conntrack.entry import NO_STATE, UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus
-from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NO_TRAFFIC_EPOCH, LocalFlow
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
-from rocinante.agents.conntrack.scope import ReplicationScope
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import read_cut_time_ms
 from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms

@@ -1,4 +1,5 @@
-"""The roles of a gateway, and what each role may do with replicated connections (scope.py). Performs no I/O."""
+"""The roles of a gateway, and what each role may do with replicated connections (replication_scope.py). Performs no
+I/O."""
 
 from __future__ import annotations
 

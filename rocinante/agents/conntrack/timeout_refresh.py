@@ -15,10 +15,10 @@ from rocinante.agents.conntrack.constants import (
     POLICY_CHECK_INTERVAL_S_MAX,
     POLICY_CHECK_INTERVAL_S_MIN,
 )
-from rocinante.agents.conntrack.convert import record_to_entry
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus, default_timeout_index
 from rocinante.agents.conntrack.flow import LocalFlow
+from rocinante.agents.conntrack.record_conversion import record_to_entry
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, unpack_extensions
 from rocinante.flows.value import WIDE_BYTES

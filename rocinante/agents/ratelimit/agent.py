@@ -18,12 +18,12 @@ from rocinante.agents.ratelimit import constants
 from rocinante.agents.ratelimit.config import load_rules, stat_limit_files
 from rocinante.agents.ratelimit.config_reload import load_rules_in_subprocess, run_in_time_slices
 from rocinante.agents.ratelimit.metrics import RatelimitCounters, RatelimitMetrics, format_limit_count
-from rocinante.agents.ratelimit.priority import enable_realtime_priority
 from rocinante.agents.ratelimit.server import RatelimitHttpHandler, RatelimitServer
 from rocinante.agents.ratelimit.service import RatelimitDecider
+from rocinante.agents.ratelimit.thread_priority import enable_realtime_priority
 from rocinante.agents.runner import Agent
 from rocinante.client import Client
-from rocinante.client.limits import RateLimitClient
+from rocinante.client.rate_limits import RateLimitClient
 from rocinante.errors import ConfigError, RocinanteError
 from rocinante.net.tls import TlsFiles, TlsManager
 

@@ -28,7 +28,7 @@ _PAUSE_S: Final = 0.002
 proxy."""
 _DESCRIPTORS_PER_CHUNK: Final = 50
 _PROGRAM: Final = f"""
-from rocinante.agents.ratelimit.priority import lower_priority
+from rocinante.agents.ratelimit.thread_priority import lower_priority
 lower_priority()
 from {__name__} import send_rules
 send_rules()

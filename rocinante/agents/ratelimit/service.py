@@ -29,12 +29,12 @@ from rocinante.agents.ratelimit.rules import (
     TimeUnit,
     decode_for_display,
 )
-from rocinante.client.limits import RateLimitClient
+from rocinante.client.rate_limits import RateLimitClient
 from rocinante.errors import InvalidArgument
 from rocinante.formats.protobuf_wire import encode_varint
 from rocinante.pb.envoy import ratelimit_pb2 as pb
 from rocinante.ratelimit import get_window_id
-from rocinante.ratelimit.entries import compute_descriptor_digest, format_descriptor
+from rocinante.ratelimit.counter_encoding import compute_descriptor_digest, format_descriptor
 from rocinante.ratelimit.redaction import redact_entries
 
 log = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
 from rocinante.agents.conntrack.cluster_view import DefaultGatewayConnection, GatewayGroupConnection
 from rocinante.agents.conntrack.constants import REPORT_INTERVAL_S
-from rocinante.agents.conntrack.scope import ReplicationScope
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.sysctl import check_sysctls
 from rocinante.agents.control_client import default_socket_path
 from rocinante.agents.errors import AgentError

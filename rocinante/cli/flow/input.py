@@ -118,7 +118,7 @@ def write_flows_from_file(
 ) -> None:
     """Writes the flows in a file to the cluster and prints their count, even if the command is interrupted or fails
     partway."""
-    from rocinante.client.flow_barrier import validate_until_argument
+    from rocinante.client.replication_wait import validate_until_argument
 
     validate_until_argument(until)
     written = 0

@@ -25,11 +25,11 @@ from rocinante.client.affinity.assignment import AffinityConflict, AffinityStats
 from rocinante.client.affinity.table import AssignmentTable
 from rocinante.client.affinity.view import AffinityMirror
 from rocinante.client.affinity.workers import AffinityFlowApi, AffinityWorkers
+from rocinante.client.blocking_primitives import run_blocking, wait_for_result
 from rocinante.client.connection import ClosingContext, Connection
 from rocinante.client.flow_messages import FlowSelection, pack_flow_key
 from rocinante.client.key_types import Ttl, ttl_to_exact_seconds
 from rocinante.client.retry import CLIENT_CLOSED_MESSAGE, check_timeout
-from rocinante.client.sync import run_blocking, wait_for_result
 from rocinante.errors import Closed, InvalidArgument, RocinanteError
 from rocinante.flows import Backend, FlowError, FlowTuple
 from rocinante.flows.key import ADDRESS_BYTES, fast_ipv4_key, parse_endpoint, unmap_address

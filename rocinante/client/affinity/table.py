@@ -26,9 +26,9 @@ from rocinante.client.affinity.assignment import (
     FlowAssignment,
     FlowReleaseRequest,
 )
+from rocinante.client.blocking_primitives import TaskAwareCondition
 from rocinante.client.flow_updates import FlowOutcome
 from rocinante.client.mirror.table import MirroredFlow
-from rocinante.client.sync import TaskAwareCondition
 from rocinante.flows import Backend, FlowTuple
 
 T = TypeVar("T")

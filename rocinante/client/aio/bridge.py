@@ -1,8 +1,8 @@
 """Greenlet bridge that runs the synchronous client in asyncio tasks without blocking the event loop.
 
-The client code runs in a greenlet. When it needs to wait (see client/sync.py), it passes an awaitable to the task. An
-exception raised by the await, such as a cancellation, is re-raised in the greenlet at the point where it waits. Threads
-and tasks therefore share one client implementation with the same guarantees."""
+The client code runs in a greenlet. When it needs to wait (see client/blocking_primitives.py), it passes an awaitable to
+the task. An exception raised by the await, such as a cancellation, is re-raised in the greenlet at the point where it
+waits. Threads and tasks therefore share one client implementation with the same guarantees."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 
 from greenlet import getcurrent, greenlet
 
-from rocinante.client import kv_watch, log_watch, stick_tables, sync
+from rocinante.client import blocking_primitives, kv_watch, log_watch, stick_tables
 from rocinante.client.key_types import KvEvent
 from rocinante.client.types import FlowChange
 
@@ -95,7 +95,7 @@ def _get_current_greenlet() -> ClientGreenlet | None:
     return client_greenlet if isinstance(client_greenlet, ClientGreenlet) else None
 
 
-sync.current_task = _get_current_greenlet
+blocking_primitives.current_task = _get_current_greenlet
 
 
 async def run_in_greenlet(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

@@ -23,7 +23,8 @@ from typing import (
 )
 
 from rocinante import client as sync_client
-from rocinante.client import cluster, flows, kv, limits, lock, txn
+from rocinante.client import cluster, flows, kv, lock, txn
+from rocinante.client import rate_limits as limits
 from rocinante.client import stick_tables as sticks
 from rocinante.client.affinity import affinity
 from rocinante.client.aio.bridge import (
@@ -39,6 +40,7 @@ from rocinante.client.aio.bridge import (
     wrap_nonblocking,
     wrap_property,
 )
+from rocinante.client.blocking_primitives import wait_for_result
 from rocinante.client.connection import Options
 from rocinante.client.flow_lookup import FlowLookupResult
 from rocinante.client.flow_messages import Flow
@@ -47,7 +49,6 @@ from rocinante.client.flows import FlowWriteOptions
 from rocinante.client.key_types import DeleteResult, PutResult, Ttl, TxnResult
 from rocinante.client.mirror import flow_mirror, key_mirror
 from rocinante.client.mirror.shared import mirror
-from rocinante.client.sync import wait_for_result
 from rocinante.client.types import DeleteFlowsResult, PutFlowsResult
 from rocinante.client.writer import writer
 from rocinante.client.writer.pending import FlowInput, WriterCounters

@@ -23,9 +23,9 @@ from types import NoneType
 from typing import Any, Final, Never, Self, TypeVar
 
 from rocinante.client import atfork, constants
+from rocinante.client.blocking_primitives import TaskAwareCondition, run_blocking
 from rocinante.client.connection import Connection
 from rocinante.client.streams import ResumableStream
-from rocinante.client.sync import TaskAwareCondition, run_blocking
 from rocinante.errors import (
     Closed,
     FailedPrecondition,

@@ -34,11 +34,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from rocinante.client import atfork, constants, shutdown
+from rocinante.client.blocking_primitives import TaskAwareCondition, run_blocking, wait_for_result
 from rocinante.client.connection import ClosingContext, Connection
-from rocinante.client.flow_barrier import check_barrier_target, wait_applied
 from rocinante.client.flow_updates import build_update_request
+from rocinante.client.replication_wait import check_barrier_target, wait_applied
 from rocinante.client.retry import Deadline
-from rocinante.client.sync import TaskAwareCondition, run_blocking, wait_for_result
 from rocinante.client.types import PutFlowsResult
 from rocinante.client.writer.pending import (
     RECORD_BYTES_MAX,
@@ -194,9 +194,9 @@ class FlowWriter(ClosingContext):
         writing.
 
         If `until` is None, returns as soon as the records are buffered. Otherwise waits for "committed",
-        "applied:<member or datacenter>" or "all" (client/flow_barrier.py), while other threads' records continue to be
-        sent. `timeout_s` covers both the wait for buffer space and the wait for `until`, and defaults to the writer's
-        timeout.
+        "applied:<member or datacenter>" or "all" (client/replication_wait.py), while other threads' records continue to
+        be sent. `timeout_s` covers both the wait for buffer space and the wait for `until`, and defaults to the
+        writer's timeout.
 
         Raises InvalidArgument naming the record and field (nothing is queued), ResourceExhausted if no buffer space
         became available in time (if the records span several batches, the first ones may be queued), or Unavailable if

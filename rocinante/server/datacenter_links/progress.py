@@ -9,7 +9,7 @@ from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.tables.datacenter_links import LinkImportState
-from rocinante.tables.link_history import ReplicaInfo
+from rocinante.tables.replication_history import ReplicaInfo
 
 IDLE_LAG_THRESHOLD_S: Final = 1.5
 """Idle time after which a lack of messages counts as lag. A source normally sends a message every half second, and the

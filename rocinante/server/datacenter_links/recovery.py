@@ -34,7 +34,7 @@ from rocinante.state.datacenter_links.history_messages import replica_from_messa
 from rocinante.state.datacenter_links.recovery import FlowRecoveryStep, encode_link_recover, encode_link_rewind
 from rocinante.tables.datacenter_links import LinkImportState, format_recovery_origin
 from rocinante.tables.flow_commands import encode_delete_where
-from rocinante.tables.link_history import ReplicaInfo
+from rocinante.tables.replication_history import ReplicaInfo
 
 logger = logging.getLogger(__name__)
 

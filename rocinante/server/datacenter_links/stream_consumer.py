@@ -47,14 +47,14 @@ from rocinante.state.datacenter_links.history_messages import (
     replica_to_message,
 )
 from rocinante.tables.datacenter_links import FULL_SYNC_PART_MAX, LinkImportState, LinkPosition
-from rocinante.tables.link_history import ReplicaInfo
+from rocinante.tables.replication_history import ReplicaInfo
 
 logger = logging.getLogger(__name__)
 
 PULL_METHOD: Final = "/rocinante.v1.Link/Pull"
 LINK_PROTOCOL_VERSION: Final = 1
 LINK_CLUSTER_VERSION_MIN: Final = 2
-"""Minimum cluster version (`state/versions.py`) that can import flows over a link."""
+"""Minimum cluster version (`state/cluster_versions.py`) that can import flows over a link."""
 IN_FLIGHT_COMMANDS_MAX: Final = 8
 """Maximum number of import commands in flight."""
 _IDLE_PERSIST_INTERVAL_S: Final = 5.0

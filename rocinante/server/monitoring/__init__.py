@@ -7,7 +7,7 @@ event_log      the events of all nodes, and their file
 incidents      groups events into incidents with a start and an end
 stats          collects a node's metrics, including write latency
 stats_history  one day of metrics for all nodes, and their file
-reports        the health reports that nodes exchange
+health_reports the health reports that nodes exchange
 top_talkers    the busiest backends, services and clients
 anomalies      backends, services and clients whose flow counts differ from the previous hour
 constants      the limits and intervals of this package

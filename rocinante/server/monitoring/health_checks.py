@@ -41,8 +41,8 @@ from rocinante.server.monitoring.alert_catalog import (
     format_resolved_text,
 )
 from rocinante.server.monitoring.anomalies import BackendSurge
+from rocinante.server.monitoring.health_reports import HealthReport
 from rocinante.server.monitoring.incidents import alert_key
-from rocinante.server.monitoring.reports import HealthReport
 from rocinante.version import __version__
 
 DISK_FAILED: Final = "disk-failed"

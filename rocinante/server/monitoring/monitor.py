@@ -53,8 +53,8 @@ from rocinante.server.monitoring.health_checks import (
     merge_alerts,
     should_record_alert,
 )
+from rocinante.server.monitoring.health_reports import HealthReport, decode_report, encode_report, truncate_text
 from rocinante.server.monitoring.incidents import IncidentTimeline
-from rocinante.server.monitoring.reports import HealthReport, decode_report, encode_report, truncate_text
 from rocinante.server.monitoring.stats import NodeCounters, NodeMetricsCollector, WriteLatencySampler, to_metric_tuple
 from rocinante.server.monitoring.stats_history import MetricsHistory
 from rocinante.server.monitoring.top_talkers import TrafficSampler

@@ -36,14 +36,14 @@ from rocinante.server.node.consensus.peer_service import PeerService
 from rocinante.server.node.consensus.recovery import DataLossRecovery
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
 from rocinante.server.node.persistence.compaction import LogCompactor
-from rocinante.server.node.persistence.watch import WatchDispatcher
+from rocinante.server.node.persistence.watch_dispatcher import WatchDispatcher
 from rocinante.server.node.requests.admission import AdmissionControl, IngressQueue, Promise, fail_future
 from rocinante.server.node.requests.proposer import Proposer
 from rocinante.server.node.requests.quotas import QuotaManager
 from rocinante.server.node.requests.read_index import AppliedIndexTracker, PendingRead, ReadCoordinator
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.command import CommandKind, encode_framed_command
 from rocinante.state.datacenter_links.commands import encode_link_time
-from rocinante.state.versions import LATEST_CLUSTER_VERSION
 from rocinante.version import PROTOCOL_VERSION, __version__
 
 

@@ -44,8 +44,8 @@ from rocinante.storage import (
     read_identity,
 )
 from rocinante.storage.directory import RESTORE_KEYS_DIR, list_contents
+from rocinante.storage.directory_replacement import replace_directory
 from rocinante.storage.leveldb import KeyStoreManager
-from rocinante.storage.replacement import replace_directory
 from rocinante.storage.types import KeyStoreError
 from rocinante.storage.wal_files import temporary_writable_view
 

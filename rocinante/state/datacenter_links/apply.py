@@ -35,7 +35,7 @@ from rocinante.state.datacenter_links.commands import (
     iter_changes,
 )
 from rocinante.state.events import KvRevisionChanges
-from rocinante.state.flow_order import end_late_records
+from rocinante.state.flow_causal_order import end_late_records
 from rocinante.state.replicated_keys.writes import ReplicatedKeyFrame, decode_key_frame
 from rocinante.state.replicated_state import ReplicatedState
 from rocinante.state.stick_tables import link_codec
@@ -54,8 +54,8 @@ from rocinante.tables.flow_rows import (
     parse_batch,
 )
 from rocinante.tables.flows import FlowTables
-from rocinante.tables.link_history import EpochPosition
 from rocinante.tables.mmap_array import I64, U64
+from rocinante.tables.replication_history import EpochPosition
 from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RawArray, RowStore
 
 _TAKEOVER_BATCH_RECORDS: Final = 32_768

@@ -43,7 +43,7 @@ from rocinante.tables.flow_commands import (
     encode_prefixed_bytes,
     encode_row_range,
 )
-from rocinante.tables.link_history import ReplicaInfo, decode_positions, encode_positions
+from rocinante.tables.replication_history import ReplicaInfo, decode_positions, encode_positions
 
 _CHANGE_HEADER: Final = struct.Struct(">BI")
 _IMPORT_LAYOUT: Final = struct.Struct(">QQIQQIQQB")

@@ -46,8 +46,8 @@ from rocinante.tables.flow_commands import KEY_LENGTHS, RowRange
 from rocinante.tables.flow_reads import RemovalScanPage
 from rocinante.tables.flow_rows import contains_keys
 from rocinante.tables.flows import FlowTables
-from rocinante.tables.link_history import ReplicaInfo
 from rocinante.tables.mmap_array import I64, changed_since
+from rocinante.tables.replication_history import ReplicaInfo
 from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RawArray, RowStore, find_last_occurrences
 
 

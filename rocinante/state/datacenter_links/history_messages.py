@@ -1,11 +1,11 @@
-"""Converts replica descriptions and epoch positions (`tables/link_history.py`) to and from protobuf messages."""
+"""Converts replica descriptions and epoch positions (`tables/replication_history.py`) to and from protobuf messages."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.tables.link_history import EPOCHS_MAX, EpochPosition, ReplicaInfo
+from rocinante.tables.replication_history import EPOCHS_MAX, EpochPosition, ReplicaInfo
 
 
 def positions_to_messages(positions: Iterable[EpochPosition]) -> list[pb.LinkEpoch]:

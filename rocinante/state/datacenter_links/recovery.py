@@ -2,9 +2,9 @@
 (LINK_REWIND, LINK_RECOVER).
 
 Recovery is the same for an empty disk, a backup and an old volume snapshot. It runs once for each replica that this
-cluster's history does not cover (`tables/link_history.py`), in any order. The replica is imported under a temporary
-origin. A local record is *outdated* if the replica's history contains the write that created it. The replica then
-replaces the record, or deletes it if the replica lacks the flow. For all other records, the later timestamp wins.
+cluster's history does not cover (`tables/replication_history.py`), in any order. The replica is imported under a
+temporary origin. A local record is *outdated* if the replica's history contains the write that created it. The replica
+then replaces the record, or deletes it if the replica lacks the flow. For all other records, the later timestamp wins.
 Recovered rows stay marked until they are written again, so that a more recent replica can replace them later.
 
     LINK_REWIND:  u64 new incarnation | history of the replica
@@ -35,8 +35,8 @@ from rocinante.tables.flow_commands import (
 )
 from rocinante.tables.flow_rows import contains_keys, find_live_rows
 from rocinante.tables.flows import FlowTables
-from rocinante.tables.link_history import Epoch, EpochPosition, ReplicaInfo, decode_positions, encode_positions
 from rocinante.tables.mmap_array import I64, changed_since
+from rocinante.tables.replication_history import Epoch, EpochPosition, ReplicaInfo, decode_positions, encode_positions
 from rocinante.tables.rows import RawArray, RowStore
 
 _NUMBER_BYTES: Final = 8

@@ -16,9 +16,9 @@ from numpy.typing import NDArray
 
 from rocinante.native.ordered_store import BulkScanner
 from rocinante.state import constants
+from rocinante.state.kv.disk_layout import get_common_scan_end
 from rocinante.state.kv.index import BlockKeyCounter, BlockKeyCounts, KeyIndex
 from rocinante.state.kv.overlay import KeyOverlay
-from rocinante.state.kv.records import get_common_scan_end
 from rocinante.state.kv.revision_scan import (
     RevisionOrderedVersions,
     SortedVersionPositions,

@@ -21,9 +21,9 @@ from rocinante.limits import MIB
 from rocinante.native.ordered_store import BulkScanner, OrderedKeyValueStore
 from rocinante.state import constants
 from rocinante.state.kv.backend import EMPTY_BASE, DiskReference, KeyBackend
+from rocinante.state.kv.disk_layout import DISK_OVERHEAD_BYTES, size_on_disk
 from rocinante.state.kv.index import BlockKeyCounter, RecentKeyIndex
 from rocinante.state.kv.overlay import KeyOverlay
-from rocinante.state.kv.records import DISK_OVERHEAD_BYTES, size_on_disk
 from rocinante.state.kv.revision_scan import (
     RevisionOrderedVersions,
     SortedVersionPositions,

@@ -1,5 +1,5 @@
 """The multi-version (MVCC) key-value store, equivalent to etcd's mvcc package. There is one writer at a time. Readers
-either hold the state machine lock or use a view (`view.py`).
+either hold the state machine lock or use a view (`revision_reader.py`).
 
 A store starts at revision 1. Every write that changes something (a put, a delete or a transaction) creates one new
 revision `main`, whose changes are numbered by `sub`. Before `commit`, the changes are visible to reads at

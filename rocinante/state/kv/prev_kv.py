@@ -18,9 +18,9 @@ from rocinante.formats import protobuf_wire
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants
 from rocinante.state.kv.mvcc import KvStore
+from rocinante.state.kv.revision_reader import KvView, PinnedKvView, read_changed_keys, read_range
 from rocinante.state.kv.validation import DELETE, PUT, RANGE, TxnOperation, iter_operations
 from rocinante.state.kv.versions import KeySpan, Version, VersionPair, add_key_values, merge_storage_layers
-from rocinante.state.kv.view import KvView, PinnedKvView, read_changed_keys, read_range
 from rocinante.state.kv.writer import flatten_txn_branch, select_txn_branch
 
 DeletingRequest = rpc_pb2.DeleteRangeRequest | rpc_pb2.TxnRequest

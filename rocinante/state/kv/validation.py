@@ -14,8 +14,8 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants
+from rocinante.state.cluster_versions import ClusterVersion
 from rocinante.state.kv import errors
-from rocinante.state.versions import ClusterVersion
 
 PUT: Final = "request_put"
 RANGE: Final = "request_range"

@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 from rocinante import native
 from rocinante.native.ordered_store import OrderedKeyValueStore
 from rocinante.state import constants
+from rocinante.state.kv.disk_layout import RecordStore
 from rocinante.state.kv.overlay import KeyOverlay
-from rocinante.state.kv.records import RecordStore
 from rocinante.state.kv.versions import FROM_KEY, UNREAD, KeySpan, Version, VersionChange, VersionPair
 
 _SECRET_BYTES: Final = 16

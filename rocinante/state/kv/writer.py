@@ -13,9 +13,11 @@ from operator import itemgetter
 from typing import Final, NamedTuple, NoReturn
 
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.state.cluster_versions import ClusterVersion
 from rocinante.state.events import KvRevisionChanges
 from rocinante.state.kv import errors, validation
 from rocinante.state.kv.mvcc import KvStore, PutItem
+from rocinante.state.kv.revision_reader import KvView, read_range
 from rocinante.state.kv.validation import DELETE, PUT, RANGE, TXN, TxnOperation
 from rocinante.state.kv.versions import (
     ABSENT_VERSION,
@@ -25,8 +27,6 @@ from rocinante.state.kv.versions import (
     add_key_values,
     fill_key_value,
 )
-from rocinante.state.kv.view import KvView, read_range
-from rocinante.state.versions import ClusterVersion
 
 _COMPARE_FIELDS: Final = {
     rpc_pb2.Compare.VERSION: ("version", "version"),

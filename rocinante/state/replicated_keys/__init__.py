@@ -2,7 +2,7 @@
 Performs no I/O.
 
 - `keys.py`: conflict resolution.
-- `prefix.py`: the stamps and tombstones under one prefix.
+- `prefix_versions.py`: the stamps and tombstones under one prefix.
 - `writes.py`: write stamps, and the encoding of writes for other datacenters.
 - `export.py`: collects the data to send to other datacenters.
 - `snapshot_format.py`: snapshot encoding.

@@ -16,11 +16,12 @@ from typing import Final, NamedTuple
 
 from rocinante import limits
 from rocinante.state import constants
+from rocinante.state.cluster_versions import ClusterVersion
 from rocinante.state.events import KvRevisionChanges
 from rocinante.state.kv.lazy_delete import DeferredDeletion
 from rocinante.state.kv.mvcc import KvStore
 from rocinante.state.kv.versions import KeySpan, VersionChange, read_all_versions
-from rocinante.state.replicated_keys.prefix import BulkDeletion, BulkDeletionPart, ReplicatedPrefixState
+from rocinante.state.replicated_keys.prefix_versions import BulkDeletion, BulkDeletionPart, ReplicatedPrefixState
 from rocinante.state.replicated_keys.writes import (
     ENTRY_OVERHEAD_BYTES,
     DeferredTombstones,
@@ -33,7 +34,6 @@ from rocinante.state.replicated_keys.writes import (
     next_version_stamp,
     reissued_version_stamp,
 )
-from rocinante.state.versions import ClusterVersion
 
 _GC_FREEZE_ENTRIES: Final = 4096
 """`gc.freeze` is called after this many writes from other datacenters. Their objects are long-lived, and rescanning

@@ -8,11 +8,11 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from rocinante.state import constants
+from rocinante.state.cluster_versions import ClusterVersion
 from rocinante.state.replicated_keys.keys import ConflictingWrite, ReplicatedKeys, WriteConflict
-from rocinante.state.replicated_keys.prefix import BulkTombstones, ReplicatedPrefixState
+from rocinante.state.replicated_keys.prefix_versions import BulkTombstones, ReplicatedPrefixState
 from rocinante.state.replicated_keys.writes import decode_version_stamp
 from rocinante.state.snapshot.format import Tag
-from rocinante.state.versions import ClusterVersion
 from rocinante.tables.flow_commands import decode_origin, decode_prefixed_bytes, encode_origin, encode_prefixed_bytes
 
 _HEADER: Final = struct.Struct(">QQQ")

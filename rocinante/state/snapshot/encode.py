@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from rocinante import limits
 from rocinante.state.auth_store import encode_auth_header, encode_auth_records
+from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, decode_cluster_version, encode_cluster_version
 from rocinante.state.etcd_alarms import ALARM_LAYOUT
 from rocinante.state.kv.backend import KeyBackend, iter_retained_versions, iter_retained_with_values
 from rocinante.state.kv.disk import DiskBackend
@@ -43,10 +44,9 @@ from rocinante.state.snapshot.format import (
     rechunk,
 )
 from rocinante.state.stick_tables.store import freeze_tables
-from rocinante.state.versions import FIRST_CLUSTER_VERSION, decode_cluster_version, encode_cluster_version
 from rocinante.tables.datacenter_links import LinkImportState
 from rocinante.tables.flow_commands import KEY_LENGTHS, decode_origin, encode_origin, encode_prefixed_bytes
-from rocinante.tables.link_history import EpochHistory, encode_history, encode_positions
+from rocinante.tables.replication_history import EpochHistory, encode_history, encode_positions
 from rocinante.tables.rows import FrozenRowView, RowChunk
 from rocinante.tables.tombstones import FrozenTombstoneLog
 

@@ -14,6 +14,7 @@ from rocinante.errors import InvalidArgument
 from rocinante.flows.batch import SLOT_BYTES
 from rocinante.state import constants
 from rocinante.state.auth_store import decode_auth_header, decode_auth_records
+from rocinante.state.cluster_versions import decode_cluster_version, get_cluster_version
 from rocinante.state.command import decode_outcome
 from rocinante.state.etcd_alarms import ALARM_LAYOUT
 from rocinante.state.kv.backend import IN_MEMORY, BackendFactory, DiskReference, KeyBackend
@@ -26,13 +27,12 @@ from rocinante.state.sessions import SavedOutcome, SavedSession, SessionTable
 from rocinante.state.snapshot import encode
 from rocinante.state.snapshot.format import SnapshotError, Tag, find_section_loaders, parse_sections
 from rocinante.state.stick_tables.store import decode_section_header
-from rocinante.state.versions import decode_cluster_version, get_cluster_version
 from rocinante.tables import constants as table_constants
 from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
-from rocinante.tables.duplicates import DuplicateFlowCounter
+from rocinante.tables.duplicate_flows import DuplicateFlowCounter
 from rocinante.tables.flow_commands import KEY_LENGTHS, decode_origin, decode_prefixed_bytes
 from rocinante.tables.flow_rows import ROWS_MAX, FlowTable
-from rocinante.tables.link_history import EpochPosition, decode_history, decode_positions
+from rocinante.tables.replication_history import EpochPosition, decode_history, decode_positions
 from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RowChunk, RowStore
 
 _TAGS_AFTER_META: Final = frozenset(tag for tag in Tag if tag > Tag.END) - {Tag.STALE_FLAGS, Tag.STICK}

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from rocinante.errors import InvalidArgument, ResourceExhausted
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, ClusterVersion
 from rocinante.state.stick_tables import constants
 from rocinante.state.stick_tables.commands import (
     StickTableChange,
@@ -35,7 +36,6 @@ from rocinante.state.stick_tables.rows import (
     partition_stick_write,
     tombstone_retention_ms,
 )
-from rocinante.state.versions import LATEST_CLUSTER_VERSION, ClusterVersion
 from rocinante.sticks import StickError, StickTable
 from rocinante.sticks.batch import (
     DELETED_LENGTH,

@@ -6,7 +6,7 @@ Shared infrastructure:
 - worker_pool: the processes that generate load
 - load: closed-loop and open-loop request generators
 - flows: the load that writes flows
-- payloads, traffic: the flow records that all loads use
+- payloads, synthetic_flows: the flow records that all loads use
 - stats: percentiles, node metrics and reports
 - clusters: local clusters and helper processes
 

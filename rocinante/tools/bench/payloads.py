@@ -1,4 +1,4 @@
-"""Encodes the benchmark flows from traffic.py as batches and keys.
+"""Encodes the benchmark flows from synthetic_flows.py as batches and keys.
 
 Each flow has a sequence number, and a given number and kind always produce the same key. Each batch has a stamp, stored
 in the `mark` field of all its records, by which a reader identifies the write. Batches are encoded like those of the
@@ -28,7 +28,7 @@ from rocinante.tools.bench.constants import (
     BENCH_PREPARED_BYTES_MAX,
     BENCH_ZONE,
 )
-from rocinante.tools.bench.traffic import AGE_MS_MAX, FRAME_BYTES, TrafficModel
+from rocinante.tools.bench.synthetic_flows import AGE_MS_MAX, FRAME_BYTES, TrafficModel
 
 _MARK_OFFSET: Final = 16
 """Offset of the `mark` field in a record's value (docs/internals/flow-format.md)."""

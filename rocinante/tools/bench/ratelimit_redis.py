@@ -16,10 +16,10 @@ import uvloop
 
 from rocinante.agents.ratelimit.config import load_rules
 from rocinante.agents.ratelimit.metrics import RatelimitCounters
-from rocinante.agents.ratelimit.priority import enable_realtime_priority
 from rocinante.agents.ratelimit.server import RatelimitHttpHandler, RatelimitServer
 from rocinante.agents.ratelimit.service import RatelimitDecider
-from rocinante.client.limits import RateLimitClient
+from rocinante.agents.ratelimit.thread_priority import enable_realtime_priority
+from rocinante.client.rate_limits import RateLimitClient
 from rocinante.tools.dev.layout import ADDRESS
 
 

@@ -25,9 +25,9 @@ from rocinante.config.node_lock import default_interface
 from rocinante.errors import EXIT_OK, RocinanteError
 from rocinante.identity import server_id
 from rocinante.tools.dev import layout
-from rocinante.tools.dev.forwarder import DatacenterLinkProxy, ForwardedPort
 from rocinante.tools.dev.layout import DevError, NodeLayout
 from rocinante.tools.dev.line_editor import CommandInput
+from rocinante.tools.dev.partition_proxy import DatacenterLinkProxy, ForwardedPort
 from rocinante.tools.dev.process import ChildProcess, ProcessState
 from rocinante.tools.dev.status_poller import NodeStatusPoller
 from rocinante.tools.dev.view import (

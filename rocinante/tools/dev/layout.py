@@ -10,9 +10,9 @@ directory each.
 A node's identity is its address and port, and its data is tied to that identity. A directory that has data therefore
 keeps its ports: they are read from its YAML, and a run with conflicting options is rejected.
 
-Datacenters reach each other through the ports of `forwarder.py`. These ports are written to the YAML of the datacenter
-that connects to them and stay fixed as long as its data exists. Their target nodes are resolved at every start, so a
-single datacenter can be reset by deleting its directory."""
+Datacenters reach each other through the ports of `partition_proxy.py`. These ports are written to the YAML of the
+datacenter that connects to them and stay fixed as long as its data exists. Their target nodes are resolved at every
+start, so a single datacenter can be reset by deleting its directory."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ import yaml
 
 from rocinante.config import StorageEngine, load_config
 from rocinante.errors import EXIT_FAILED, EXIT_USAGE, ConfigError
-from rocinante.tools.dev.forwarder import ForwardedPort
+from rocinante.tools.dev.partition_proxy import ForwardedPort
 from rocinante.tools.dev.process import ChildProcess
 
 ADDRESS: Final = "127.0.0.1"

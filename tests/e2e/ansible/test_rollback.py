@@ -14,7 +14,7 @@ import pytest
 
 from rocinante.errors import FailedPrecondition
 from rocinante.storage.directory import list_contents, lock_exclusive
-from rocinante.storage.replacement import replace_directory
+from rocinante.storage.directory_replacement import replace_directory
 from tests.e2e.ansible.commands import COLLECTION
 
 SCRIPT: Final = COLLECTION / "roles" / "backup" / "files" / "rollback.sh"

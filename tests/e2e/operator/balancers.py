@@ -19,7 +19,7 @@ from typing import Final, Self
 from rocinante.agents.control_client import send_control_request
 from rocinante.agents.errors import AgentError
 from rocinante.client import Client
-from rocinante.state.versions import LATEST_CLUSTER_VERSION
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.integration.agents.haproxy.processes import ADDRESS, STICKY_CONFIG, LoadBalancer, create_backend_servers
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port

@@ -17,7 +17,7 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.ratelimit import REJECTIONS_TABLE, RejectionTracker, compute_key_digest, get_window_id
 from rocinante.server.api.handlers.stick_tables import build_put_body
 from rocinante.server.interfaces import ClusterMember, NodeStatus, ObservedPeerStatus
-from rocinante.server.monitoring.reports import HealthReport, encode_report
+from rocinante.server.monitoring.health_reports import HealthReport, encode_report
 from rocinante.state.command import CommandKind
 from rocinante.sticks import TYPES, Column, KeyType, Rate, StickTable, Value, encode_data, table_bytes
 from rocinante.sticks.batch import StickEntry, encode_entries

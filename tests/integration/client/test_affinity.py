@@ -15,8 +15,8 @@ from unittest import mock
 import pytest
 
 from rocinante.client import AffinityConflict, Client, FlowAffinity, aio
+from rocinante.client.blocking_primitives import wait_for_result
 from rocinante.client.mirror.flow_mirror import StreamingFlowMirror
-from rocinante.client.sync import wait_for_result
 from rocinante.errors import Closed, FailedPrecondition, InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.server.interfaces import ProposalOutcome

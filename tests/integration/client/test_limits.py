@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from rocinante.client import Client, aio, limits_sync
+from rocinante.client import Client, aio, rate_limit_sync
 from rocinante.client.connection import Connection
 from rocinante.client.stick_tables import STICK_PUT
 from rocinante.errors import InvalidArgument, NotFound, Unavailable
 from rocinante.pb.v1 import stick_pb2
 from rocinante.ratelimit import COUNTS_TABLE, REJECTIONS_TABLE, compute_key_digest, constants, get_window_id
-from rocinante.ratelimit.entries import encode_count, make_entry_key
+from rocinante.ratelimit.counter_encoding import encode_count, make_entry_key
 from rocinante.sticks import StickEntry, table_bytes
 from rocinante.sticks.batch import decode_stick_columns, encode_pairs
 from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
@@ -276,7 +276,7 @@ def test_counts_are_published_before_rejections(client: Client, monkeypatch: pyt
         return write(connection, method, request, timeout_s)
 
     client.limits.wait()
-    monkeypatch.setattr(limits_sync, "_HOUSEKEEPING_DELAY_S_MAX", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(rate_limit_sync, "_HOUSEKEEPING_DELAY_S_MAX", WAIT_TIMEOUT_S)
     monkeypatch.setattr(Connection, "write", slow_write)
     assert client.limits.take("login", "ann", limit=2, window_s=DAY_S)
     assert is_writing.wait(WAIT_TIMEOUT_S)

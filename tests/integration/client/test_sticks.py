@@ -10,7 +10,7 @@ from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, OutO
 from rocinante.pb.v1.stick_pb2 import StickBatch
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.stick_table import split_batches
-from rocinante.state.versions import FIRST_CLUSTER_VERSION
+from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION
 from rocinante.sticks import TYPES, Column, KeyType, Rate, StickTable, encode_data
 from rocinante.sticks import constants as stick_constants
 from rocinante.sticks.batch import StickEntry

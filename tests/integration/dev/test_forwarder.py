@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from rocinante.tools.dev.forwarder import ADDRESS, BUFFER_BYTES, DatacenterLinkProxy, ForwardedPort
+from rocinante.tools.dev.partition_proxy import ADDRESS, BUFFER_BYTES, DatacenterLinkProxy, ForwardedPort
 from tests.support.ports import free_ports
 
 TIMEOUT_S = 30.0

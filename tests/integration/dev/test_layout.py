@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from rocinante.config import StorageEngine, load_config
-from rocinante.tools.dev.forwarder import ForwardedPort
 from rocinante.tools.dev.layout import (
     DevError,
     NodeLayout,
@@ -21,6 +20,7 @@ from rocinante.tools.dev.layout import (
     wipe_directory,
 )
 from rocinante.tools.dev.layout import plan_layout as lay_out_all
+from rocinante.tools.dev.partition_proxy import ForwardedPort
 from tests.support.ports import free_port_range
 
 DISK, MEMORY = StorageEngine.LEVELDB, StorageEngine.MEMORY

@@ -38,8 +38,8 @@ from rocinante.server.auth.policy import AccessFileEntry, hash_token
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.node.consensus.log_view import describe_entry
 from rocinante.state.auth_store import encode_auth_request
+from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION
 from rocinante.state.command import CommandKind, wrap_with_auth_revision
-from rocinante.state.versions import FIRST_CLUSTER_VERSION
 from tests.integration.grpc.raw_client import RawGrpcClient, parse_rpc_error
 from tests.integration.grpc.watch_client import WatchClient
 from tests.support.local_node import LocalNode

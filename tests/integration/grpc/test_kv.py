@@ -12,7 +12,7 @@ from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.pb.v1 import cluster_pb2
 from rocinante.server.api.grpc.call import GrpcContext
 from rocinante.server.api.grpc.etcd.service import TIMED_OUT
-from rocinante.state.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
+from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
 from tests.integration.grpc.kv_calls import PUT, RANGE, TXN, get, put, put_op, range_op
 from tests.integration.grpc.raw_client import RawGrpcClient
 from tests.integration.grpc.transports import either_transport

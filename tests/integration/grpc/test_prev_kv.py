@@ -12,10 +12,10 @@ from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.pb.v1 import cluster_pb2
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state import constants
+from rocinante.state.cluster_versions import get_cluster_version
 from rocinante.state.command import AppliedEntry
 from rocinante.state.kv.prev_kv import PrevKvReader
 from rocinante.state.machine import StateMachine
-from rocinante.state.versions import get_cluster_version
 from tests.integration.grpc.kv_calls import COMPACT, DELETE, TXN, get, put, put_op
 from tests.integration.grpc.raw_client import Metadata, RawGrpcClient, RpcFailure
 from tests.support.local_node import LocalNode

@@ -30,7 +30,7 @@ from rocinante.server.api.grpc.grpcio_transport import GRPC_LOGGER_NAME
 from rocinante.server.api.grpc.request import make_entry_count_check
 from rocinante.server.api.grpc.server import SERVICES, GrpcServer
 from rocinante.server.api.handlers import context
-from rocinante.state.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
+from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
 from tests.integration.grpc.raw_client import WAIT_S, RawGrpcClient, parse_rpc_error
 from tests.integration.grpc.transports import either_transport
 from tests.support.local_node import LocalNode

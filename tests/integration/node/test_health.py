@@ -19,7 +19,7 @@ from rocinante.raft.types import MessageType, RaftRole
 from rocinante.server.api.rest.health import _run_node_checks
 from rocinante.server.api.rest.server import RestServer
 from rocinante.server.interfaces import NodeStatus
-from rocinante.server.monitoring.reports import decode_report
+from rocinante.server.monitoring.health_reports import decode_report
 from rocinante.server.node.health import ActivityDependency, MonitoredActivity, StallDetector
 from rocinante.server.node.persistence.apply import ApplyCallback
 from rocinante.state.command import CommandKind

@@ -26,9 +26,9 @@ from rocinante.server.node.persistence import key_writer
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory, KeyStoreWriter
 from rocinante.server.node.persistence.snapshot_stream import FullSnapshotReader, encode_snapshot_header
 from rocinante.server.node.restore import create_data_directories, load_snapshot_state, open_stopped_node
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.state.kv.backend import BackendFactory
 from rocinante.state.machine import StateMachine
-from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.storage import NodeIdentity, open_disk_engine
 from rocinante.storage import constants as storage_constants
 from rocinante.storage.directory import KEYS_FORMAT, SEGMENTS_FORMAT

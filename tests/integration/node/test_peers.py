@@ -15,8 +15,8 @@ from rocinante import limits
 from rocinante.identity import cluster_id
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import MessageType
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.snapshot.format import VERSION, frame_sections
-from rocinante.state.versions import LATEST_CLUSTER_VERSION
 from rocinante.version import PROTOCOL_VERSION
 from tests.integration.node.helpers import get_metrics, other_nodes, repair_cluster
 from tests.support.cluster import Cluster

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rocinante.errors import EXIT_DATA
-from rocinante.state.versions import LATEST_CLUSTER_VERSION
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.version import DATA_FORMAT, PROTOCOL_VERSION, __version__
 from tests.integration.node.helpers import FAST_TIMERS, ConcurrentWriters, wait_log
 from tests.support.cluster import Cluster

@@ -16,8 +16,8 @@ from rocinante import limits
 from rocinante.errors import StorageError
 from rocinante.formats.snapshot_file import HEADER_BYTES, read_content, read_header
 from rocinante.server.interfaces import SnapshotInfo
+from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
 from rocinante.state.machine import StateMachine
-from rocinante.state.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
 from tests.integration.rest.harness import NO_TLS, RestHarness
 
 KEYS = [

@@ -11,9 +11,9 @@ from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackStatus, default_timeout_index
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.gateway import Gateway
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.saved_state import SavedStateStore
-from rocinante.agents.conntrack.scope import ReplicationScope
 from rocinante.agents.writer import ClusterWriter
 from tests.sim.scheduler import EPOCH_NS, Scheduler
 from tests.sim.state_file import MemoryStateFile

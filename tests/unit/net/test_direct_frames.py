@@ -13,12 +13,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante.net import direct_frames
+from rocinante.net import http2_extension_frames
 from rocinante.net.client import CallFailed, GrpcClientProtocol, OutgoingCall
 from rocinante.net.client_connection import ClientConnection
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.dial import dial
-from rocinante.net.direct_frames import (
+from rocinante.net.http2 import FatalConnectionError
+from rocinante.net.http2_extension_frames import (
     FRAME_TYPE,
     LARGE_MESSAGE_BYTES_MAX,
     MESSAGE_BYTES_MAX,
@@ -27,7 +28,6 @@ from rocinante.net.direct_frames import (
     encode_frame,
     parse_client_settings,
 )
-from rocinante.net.http2 import FatalConnectionError
 from rocinante.net.server import AsyncGrpcServer
 from rocinante.net.server_call import IncomingCall, RequestStream
 from rocinante.net.server_connection import ServerConnection
@@ -91,8 +91,8 @@ def test_oversized_frame_is_rejected_by_library() -> None:
 
 
 def test_release_0_3_0_gets_no_large_frames() -> None:
-    assert direct_frames.max_payload_bytes((direct_frames.ALLOWED_METADATA,)) == MESSAGE_BYTES_MAX
-    assert direct_frames.max_payload_bytes(()) == 0
+    assert http2_extension_frames.max_payload_bytes((http2_extension_frames.ALLOWED_METADATA,)) == MESSAGE_BYTES_MAX
+    assert http2_extension_frames.max_payload_bytes(()) == 0
 
 
 def test_client_settings_announce_direct_frames() -> None:
@@ -100,8 +100,8 @@ def test_client_settings_announce_direct_frames() -> None:
         preface = ClientConnection(0, "x", has_direct_frames=has_frames).data_to_send()
         settings = parse_client_settings(preface)
         assert settings is not None
-        assert settings[direct_frames.SETTING_ID] == has_frames
-        size = len(PREFACE) + direct_frames.HEADER_BYTES + 6 * len(settings)
+        assert settings[http2_extension_frames.SETTING_ID] == has_frames
+        size = len(PREFACE) + http2_extension_frames.HEADER_BYTES + 6 * len(settings)
         assert parse_client_settings(preface[:size]) == settings
         assert [parse_client_settings(preface[:length]) for length in range(size)] == [None] * size
     assert parse_client_settings(b"SSH-2.0") == parse_client_settings(PREFACE + PING) == {}

@@ -21,8 +21,7 @@ from rocinante.ratelimit import (
     get_window_end_ms,
     get_window_id,
 )
-from rocinante.ratelimit.counters import DirtyCounts, EncodedCountBatch
-from rocinante.ratelimit.entries import (
+from rocinante.ratelimit.counter_encoding import (
     CLEAR_MARKER_IDENTITY,
     compute_descriptor_digest,
     encode_count,
@@ -30,6 +29,7 @@ from rocinante.ratelimit.entries import (
     make_entry_key,
     split_entry_key,
 )
+from rocinante.ratelimit.counters import DirtyCounts, EncodedCountBatch
 
 NOW_MS = 1_800_000_000_000
 WINDOW = get_window_id(60, NOW_MS)

@@ -9,10 +9,10 @@ from itertools import count
 from rocinante.errors import RocinanteError
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import command
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.state.command import AppliedEntry, CommandKind, CommandValue
 from rocinante.state.events import AppliedEvents
 from rocinante.state.machine import StateMachine
-from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 
 
 class Driver:

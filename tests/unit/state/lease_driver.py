@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from rocinante.pb.etcd import rpc_pb2 as pb
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.leases import UptimeProposal, encode_lease_grant, encode_lease_ids, encode_uptime
-from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from tests.unit.state.harness import Driver
 
 TERM = 1

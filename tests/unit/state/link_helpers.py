@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterable, Iterator
 
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.state.command import AppliedEntry, CommandKind
 from rocinante.state.datacenter_links.commands import (
     FlowExportChunk,
@@ -19,7 +20,6 @@ from rocinante.state.datacenter_links.export import coalesce_flow_changes
 from rocinante.state.delete_by_filter import FilteredFlowDeletion
 from rocinante.state.events import AppliedEvents
 from rocinante.state.machine import StateMachine
-from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.tables.datacenter_links import FULL_SYNC_PART_MAX, LinkImportState, LinkPosition
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 from rocinante.tables.flow_commands import encode_delete, encode_put

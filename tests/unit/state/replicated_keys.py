@@ -1,6 +1,6 @@
 """Simulates key replication between datacenters, each represented by one state machine.
 
-The links advance one step at a time and mirror `server/api/grpc/link_export.py` and
+The links advance one step at a time and mirror `server/api/grpc/replication_export.py` and
 `server/datacenter_links/stream_consumer.py`."""
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from random import Random
 
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
@@ -26,7 +27,6 @@ from rocinante.state.replicated_keys.export import (
     merge_writer_progress,
 )
 from rocinante.state.replicated_keys.writes import ReplicatedKeyFrame, ReplicatedKeyWrites
-from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.tables.datacenter_links import LinkPosition
 from tests.unit.state.harness import snapshot_chunks
 from tests.unit.state.link_helpers import Cluster, link_position

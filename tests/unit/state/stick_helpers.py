@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rocinante.state.cluster_versions import encode_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
 from rocinante.state.stick_tables.commands import (
@@ -11,7 +12,6 @@ from rocinante.state.stick_tables.commands import (
     encode_stick_expire,
     encode_stick_put,
 )
-from rocinante.state.versions import encode_cluster_version
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, table_bytes
 from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
 from tests.unit.state.harness import Driver

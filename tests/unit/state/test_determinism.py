@@ -10,10 +10,10 @@ import pytest
 from rocinante.errors import RocinanteError
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.state.command import encode_outcome
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import FrozenState
-from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from tests.support.limits import find_limit_module
 from tests.support.native_backends import use_backend
 from tests.unit.state.harness import copy_machine, state_digest

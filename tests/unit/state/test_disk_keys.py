@@ -18,18 +18,18 @@ from rocinante.native.records import encode_descending_position
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory, KeyStoreWriter
 from rocinante.state import constants
+from rocinante.state.cluster_versions import encode_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import encode_replicated_prefixes
-from rocinante.state.kv import index, records
+from rocinante.state.kv import disk_layout, index
 from rocinante.state.kv.disk import DiskBackend
+from rocinante.state.kv.disk_layout import RecordStore
 from rocinante.state.kv.index import BlockKeyCounter, split_into_blocks
-from rocinante.state.kv.records import RecordStore
+from rocinante.state.kv.revision_reader import PinnedKvView
 from rocinante.state.kv.versions import NO_LOCK, KeySpan, Version, VersionChange, versions_between
-from rocinante.state.kv.view import PinnedKvView
 from rocinante.state.leases import encode_lease_grant
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import inline_key_versions
-from rocinante.state.versions import encode_cluster_version
 from rocinante.storage.leveldb import KeyStoreManager
 from tests.support.memory_store import MemoryKeyStoreManager
 from tests.support.native_backends import compare_backends, require_c_extension
@@ -243,12 +243,12 @@ def test_extension_and_fallback_encode_identical_records() -> None:
             versions[key] = version
             if value is None:
                 del versions[key]
-    batches = compare_backends(lambda: list(records.encode_batches(changes, 7)))
+    batches = compare_backends(lambda: list(disk_layout.encode_batches(changes, 7)))
     heads = sorted(item for items in batches for item in items if item[0].startswith(b"k"))
     for limit in map(encode_descending_position, (1, 50, 200)):
         for last in (b"", b"kab\0\0"):
             for max_count in (5, 99):
-                newest = compare_backends(partial(records.decode_latest_versions, heads, limit, last, max_count))
+                newest = compare_backends(partial(disk_layout.decode_latest_versions, heads, limit, last, max_count))
     assert len(newest) > 30
 
 
@@ -390,7 +390,7 @@ def test_key_stays_deleted_if_crash_restores_value() -> None:
     stored = MemoryKeyStoreManager().create_store()
     record_store, put = RecordStore(stored), Version(2, 0, 2, 1, b"value", 0)
     changes = [VersionChange(b"k", put, None), VersionChange(b"k", Version(3, 0, 0, 0, None, 0), put)]
-    for items in records.encode_batches(changes, 10):
+    for items in disk_layout.encode_batches(changes, 10):
         stored.write(items)
     values, _ = stored.scan(b"r", b"s", 10)
     record_store.compact_batch(record_store.get_compaction_start(0), 4, 0, 10)

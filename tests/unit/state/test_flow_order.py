@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 
 from rocinante.flows import encode_batch, packed, times_ms
+from rocinante.state.cluster_versions import encode_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import encode_incarnation
 from rocinante.state.machine import StateMachine
-from rocinante.state.versions import encode_cluster_version
 from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.flow_commands import encode_flow_end, encode_put
 from tests.unit.state.harness import snapshot_chunks, state_digest

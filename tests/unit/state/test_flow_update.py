@@ -15,9 +15,9 @@ from rocinante.flows.filter import BackendMatch
 from rocinante.flows.ipv4_mapped import to_mapped_keys, widen_values
 from rocinante.server.api.handlers.flow_updates import iter_live_entries
 from rocinante.state import flow_update
+from rocinante.state.cluster_versions import encode_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_flow_update
-from rocinante.state.versions import encode_cluster_version
 from rocinante.tables.flow_commands import encode_put
 from tests.unit.state.harness import state_digest
 from tests.unit.state.link_helpers import Cluster, flow, import_changes, linked_cluster, new_cluster, put, put_changes

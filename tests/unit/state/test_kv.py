@@ -13,10 +13,10 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument, OutOfRange, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.kv.overlay import ChangeLog
 from rocinante.state.kv.validation import check_put_request, check_range_request, check_txn_request, txn_is_readonly
 from rocinante.state.kv.versions import Version, VersionChange, add_key_values
-from rocinante.state.versions import LATEST_CLUSTER_VERSION
 from tests.support.native_backends import compare_backends, require_c_extension
 from tests.unit.state.harness import Driver, copy_machine, state_digest
 

@@ -18,8 +18,8 @@ import pytest
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
-from rocinante.state.kv import records
-from rocinante.state.kv.records import RecordStore
+from rocinante.state.kv import disk_layout
+from rocinante.state.kv.disk_layout import RecordStore
 from rocinante.state.kv.versions import UNREAD, Version, VersionChange
 from rocinante.state.machine import StateMachine
 from rocinante.storage import is_transient_error
@@ -200,7 +200,7 @@ def test_missing_value_is_corruption_unless_compacted() -> None:
     last = Version(4, 0, 0, 0, None, 0)
     changes = [VersionChange(b"k", first, None), VersionChange(b"k", second, first), VersionChange(b"k", last, second)]
     changes.append(VersionChange(b"other", Version(5, 0, 5, 1, b"3", 0), None))
-    for items in records.encode_batches(changes, 10):
+    for items in disk_layout.encode_batches(changes, 10):
         stored.write(items)
     values, _ = stored.scan(b"r", b"s", 10)
     stored.write([], [name for name, _ in values])

@@ -10,13 +10,13 @@ import pytest
 from rocinante.errors import OutOfRange
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants
+from rocinante.state.cluster_versions import encode_cluster_version
 from rocinante.state.command import AppliedEntry, CommandKind
 from rocinante.state.datacenter_links.commands import encode_incarnation, encode_replicated_prefixes
 from rocinante.state.kv import mvcc
 from rocinante.state.leases import encode_lease_grant
 from rocinante.state.machine import StateMachine
 from rocinante.state.replicated_keys.keys import DELETED_SIZE
-from rocinante.state.versions import encode_cluster_version
 from tests.unit.state.harness import Driver, copy_machine, snapshot_chunks, state_digest
 from tests.unit.state.replicated_keys import (
     PREFIX,

@@ -10,6 +10,7 @@ import pytest
 from rocinante import limits
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import KEYS_KIND, encode_key_changes, encode_replicated_prefixes
 from rocinante.state.leases import UptimeProposal, encode_lease_grant, encode_uptime
@@ -22,7 +23,6 @@ from rocinante.state.replicated_keys.writes import (
     VersionStamp,
     encode_key_frame,
 )
-from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from tests.unit.state.harness import Driver, copy_machine, snapshot_chunks, state_digest
 from tests.unit.state.link_helpers import flow, import_changes, put
 from tests.unit.state.replicated_keys import (

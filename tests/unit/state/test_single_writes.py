@@ -15,12 +15,12 @@ from rocinante.errors import RocinanteError
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state import command
+from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.state.command import CommandKind, decode_outcome, encode_outcome
 from rocinante.state.datacenter_links.commands import encode_incarnation, encode_link_time, encode_replicated_prefixes
 from rocinante.state.kv.versions import NO_LOCK
 from rocinante.state.leases import encode_lease_grant
 from rocinante.state.machine import StateMachine
-from rocinante.state.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION, encode_cluster_version
 from tests.support.memory_store import MemoryKeyStoreManager
 from tests.support.native_backends import use_backend
 from tests.unit.state.harness import Driver, state_digest

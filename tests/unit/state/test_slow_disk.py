@@ -10,12 +10,12 @@ import pytest
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state import constants
+from rocinante.state.cluster_versions import encode_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import encode_replicated_prefixes
 from rocinante.state.kv import mvcc
 from rocinante.state.leases import encode_lease_grant
 from rocinante.state.machine import StateMachine
-from rocinante.state.versions import encode_cluster_version
 from tests.support.memory_store import MemoryKeyStore, MemoryKeyStoreManager
 from tests.unit.state.harness import Driver
 from tests.unit.state.two_stores import new_disk_machine

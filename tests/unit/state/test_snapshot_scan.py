@@ -10,7 +10,7 @@ import pytest
 from rocinante import native
 from rocinante.errors import StorageError
 from rocinante.state.kv.backend import iter_retained_with_values
-from rocinante.state.kv.records import encode_batches
+from rocinante.state.kv.disk_layout import encode_batches
 from rocinante.state.kv.versions import NO_LOCK, Version, VersionChange
 from rocinante.state.snapshot import encode
 from rocinante.state.snapshot.format import Tag

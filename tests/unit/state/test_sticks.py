@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rocinante.errors import InvalidArgument, ResourceExhausted
+from rocinante.state.cluster_versions import encode_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.stick_tables import constants
 from rocinante.state.stick_tables.commands import StickTableClear, encode_stick_clear, encode_stick_put
-from rocinante.state.versions import encode_cluster_version
 from rocinante.sticks import KeyType, StickTable, table_bytes
 from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
 from tests.unit.state.harness import Driver, copy_machine, state_digest

@@ -7,11 +7,11 @@ import pytest
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch, unpack_record
 from rocinante.flows.timeouts import NO_DEADLINE
+from rocinante.state.cluster_versions import encode_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
 from rocinante.state.stick_tables import commands as stick_bodies
 from rocinante.state.time_correction import CORRECTION_CLUSTER_VERSION, TimeCorrection, wrap_in_clock_fence
-from rocinante.state.versions import encode_cluster_version
 from rocinante.sticks import TYPES, Column, KeyType, StickTable
 from rocinante.sticks.batch import StickEntry, encode_entries
 from rocinante.sticks.table import table_bytes

@@ -7,9 +7,9 @@ import pytest
 from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.format import SnapshotError
-from rocinante.state.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.version import DATA_FORMAT, PROTOCOL_VERSION_NEWEST
 from tests.unit.state.harness import Driver, copy_machine, snapshot_chunks, state_digest, upgrade_driver
 

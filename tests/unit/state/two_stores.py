@@ -10,12 +10,12 @@ from rocinante.errors import RocinanteError
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state import constants
+from rocinante.state.cluster_versions import encode_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.kv.versions import Version
 from rocinante.state.leases import encode_lease_grant
 from rocinante.state.machine import StateMachine
-from rocinante.state.versions import encode_cluster_version
 from tests.unit.state.harness import Driver, snapshot_chunks, state_digest
 from tests.unit.state.replicated_keys import normalize_writes
 from tests.unit.state.requests import KINDS, Request, RequestGenerator

@@ -8,7 +8,7 @@ import pytest
 
 from rocinante.errors import StorageError
 from rocinante.raft.types import EntryKind, HardState, RaftEntry
-from rocinante.state.versions import encode_cluster_version
+from rocinante.state.cluster_versions import encode_cluster_version
 from rocinante.storage import LogWrite, NodeStorage, constants
 from rocinante.storage.wal import PreparedWalWrite
 

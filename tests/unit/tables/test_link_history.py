@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rocinante.tables.link_history import (
+from rocinante.tables.replication_history import (
     Epoch,
     EpochHistory,
     EpochPosition,

@@ -13,7 +13,7 @@ from rocinante.flows import check_records, decode_batch, unpacked, validate_batc
 from rocinante.flows.columnar import is_columnar
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, WRITER_PACK_RECORDS_MIN
 from rocinante.pb.v1 import flow_pb2
-from rocinante.tools.bench import traffic
+from rocinante.tools.bench import synthetic_flows
 from rocinante.tools.bench.constants import BENCH_FLOWS_MAX
 from rocinante.tools.bench.failover import FailoverWatchResult, count_watch_events
 from rocinante.tools.bench.load import CallStats
@@ -53,7 +53,7 @@ def test_generated_request_is_valid_batch(kind: FlowKind, first: int) -> None:
     assert info.count == 50
     records = list(decode_batch(batch))
     assert {(record.original.zone, record.mark) for record in records} == {(ZONE, 12_345)}
-    assert all(NOW_MS - traffic.AGE_MS_MAX < record.updated_ms <= NOW_MS for record in records)
+    assert all(NOW_MS - synthetic_flows.AGE_MS_MAX < record.updated_ms <= NOW_MS for record in records)
     assert all(record.deadline_ms > END_MS for record in records), "flows must not expire during the benchmark"
     assert b"".join(record.key for record in records) == generator.pack_keys(range(first, first + 50))
     assert len({record.key for record in records}) == 50
@@ -89,7 +89,7 @@ def test_records_follow_traffic_mix() -> None:
     records = list(decode_batch(create_generator(FlowKind.IPV4, 4_096).build_batch(0, 1)))
     tcp = [record for record in records if record.original.protocol == 6]
     assert len(tcp) / len(records) == pytest.approx(0.73, abs=0.05)
-    for state, (share, _) in traffic.TCP_STATES.items():
+    for state, (share, _) in synthetic_flows.TCP_STATES.items():
         assert sum(record.tcp_state is state for record in tcp) / len(tcp) == pytest.approx(share / 100, abs=0.03)
     assert len({record.original.source[:3] for record in records}) > 900, "prefixes"
     servers = Counter(record.original.destination for record in records)

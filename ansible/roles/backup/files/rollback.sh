@@ -3,7 +3,7 @@
 # Undoes a complete or interrupted `rocinante snapshot restore --force --lineage LINEAGE`, and prints `lineage=WORD` if
 # DATA then holds a node's data. `keep` moves the restored data aside instead of deleting it.
 #
-# The file RESTORING has the format of rocinante/storage/replacement.py. So if this script is interrupted, no node
+# The file RESTORING has the format of rocinante/storage/directory_replacement.py. So if this script is interrupted, no node
 # starts on the partial directory, and another rollback or restore continues from there.
 set -eu
 data=$1 lineage=$2 restored=$3

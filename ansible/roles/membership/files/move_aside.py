@@ -1,4 +1,4 @@
-"""Moves the contents of data directories aside, as rocinante/storage/replacement.py does. Runs on the host.
+"""Moves the contents of data directories aside, as rocinante/storage/directory_replacement.py does. Runs on the host.
 
 Arguments: a label, and the directories. A directory itself stays, because a mount point cannot be renamed. Its contents
 end up in DIRECTORY.before-LABEL, or in DIRECTORY/before-LABEL if it is a mount point. Prints the new paths.

@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from rocinante.client import atfork, shutdown
+from rocinante.client.blocking_primitives import run_blocking
 from rocinante.client.connection import Connection
 from rocinante.client.constants import MIRROR_TAKEOVER_POLL_S
 from rocinante.client.flow_messages import Flow, FlowSelection, pack_flow_key, selection_to_pb
@@ -45,7 +46,6 @@ from rocinante.client.mirror.shared.header import GENERATION_BITS, SharedHeader
 from rocinante.client.mirror.shared.layout import SharedMemoryFull, SharedTableFile
 from rocinante.client.mirror.table import MirroredFlow
 from rocinante.client.retry import Deadline
-from rocinante.client.sync import run_blocking
 from rocinante.errors import FailedPrecondition, InvalidArgument, RocinanteError
 from rocinante.flows.key import fast_ipv4_key
 from rocinante.version import __version__

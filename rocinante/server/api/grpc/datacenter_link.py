@@ -13,12 +13,12 @@ from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod
 from rocinante.server.api.grpc.futures import WakeupEvent
-from rocinante.server.api.grpc.link_annotations import PullResponseAnnotator
-from rocinante.server.api.grpc.link_export import ReplicationStreamSender
+from rocinante.server.api.grpc.replication_export import ReplicationStreamSender
+from rocinante.server.api.grpc.replication_metadata import PullResponseAnnotator
 from rocinante.server.auth.permissions import ADMIN, ANY_PERMISSION, LINK, READ_ALL_KEYS
 from rocinante.server.interfaces import RemoteLogPosition
-from rocinante.state.versions import FIRST_CLUSTER_VERSION
-from rocinante.tables.link_history import EpochPosition
+from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION
+from rocinante.tables.replication_history import EpochPosition
 
 LINK_PROTOCOL_VERSION: Final = 1
 """The protocol version of the `Pull` stream."""

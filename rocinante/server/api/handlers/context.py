@@ -77,8 +77,8 @@ class RequestContext(Protocol):
 
 
 async def wait_for_cluster_version(ctx: RequestContext, version: int) -> bool:
-    """Returns whether the cluster version (`state/versions.py`) is at least `version`, which requires that all nodes
-    support it.
+    """Returns whether the cluster version (`state/cluster_versions.py`) is at least `version`, which requires that all
+    nodes support it.
 
     A new cluster reaches its version within the first second, so this waits briefly. A cluster that is being upgraded
     reaches it after its last node."""

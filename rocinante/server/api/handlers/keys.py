@@ -36,7 +36,7 @@ T = TypeVar("T")
 _CHEAP_READ_KEYS_MAX: Final = 64
 """A range read that is limited to at most this many keys is considered cheap."""
 _LARGE_VALUE_CLUSTER_VERSION: Final = 2
-"""The minimum cluster version (`state/versions.py`) that accepts large values."""
+"""The minimum cluster version (`state/cluster_versions.py`) that accepts large values."""
 _KV_REFUSED_CLUSTER_VERSION: Final = 3
 """The minimum cluster version that supports KV_REFUSED. Older clusters may have nodes that would replay an outcome
 without its values."""

@@ -1,4 +1,5 @@
-"""Upgrades the cluster version (state/versions.py) as soon as every member reports that it supports a newer one.
+"""Upgrades the cluster version (state/cluster_versions.py) as soon as every member reports that it supports a newer
+one.
 
 After an upgrade, older releases are locked out in three ways: the handshake of every peer stream rejects them, they
 cannot read the upgrade's log entry, and the data directory has a newer format."""
@@ -10,8 +11,8 @@ import logging
 from rocinante.raft.core import Raft
 from rocinante.raft.types import EntryKind, ProposalDropped, RaftRole
 from rocinante.server.peers import PeerTransport
+from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.state.machine import StateMachine
-from rocinante.state.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.version import PROTOCOL_VERSION
 
 logger = logging.getLogger(__name__)

@@ -24,7 +24,7 @@ from rocinante.server.node import constants
 from rocinante.server.node.fatal import abort_on_error
 from rocinante.server.node.persistence.key_writer import KeyStoreWriter
 from rocinante.server.node.persistence.snapshot_stream import split_snapshot
-from rocinante.server.node.persistence.watch import WatchDispatcher
+from rocinante.server.node.persistence.watch_dispatcher import WatchDispatcher
 from rocinante.server.node.requests.admission import Promise
 from rocinante.server.node.requests.proposer import Proposer
 from rocinante.server.node.requests.read_index import AppliedIndexTracker

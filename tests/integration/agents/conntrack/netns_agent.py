@@ -23,15 +23,15 @@ import pytest
 from rocinante import limits
 from rocinante.agents import writer
 from rocinante.agents.clock import HostClock
-from rocinante.agents.conntrack import audit, constants, ctnetlink, packet_hold
+from rocinante.agents.conntrack import consistency_check, constants, ctnetlink, packet_hold
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
-from rocinante.agents.conntrack.convert import entry_to_record
 from rocinante.agents.conntrack.ctnetlink import ConntrackEventReader, ConntrackTableDumper, CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.packet_hold import NetfilterQueue
+from rocinante.agents.conntrack.record_conversion import entry_to_record
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
-from rocinante.agents.conntrack.scope import ReplicationScope
 from rocinante.agents.conntrack.sysctl import check_sysctls
 from rocinante.agents.control_client import send_control_request
 from rocinante.agents.errors import AgentError
@@ -90,7 +90,7 @@ class AgentThread:
 def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(constants, "SCAN_INTERVAL_S", 0.2)
     monkeypatch.setattr(constants, "FINAL_FLUSH_S", 0.5)
-    monkeypatch.setattr(audit, "AUDIT_SETTLED_S", 0.0)
+    monkeypatch.setattr(consistency_check, "AUDIT_SETTLED_S", 0.0)
 
 
 @pytest.fixture
@@ -289,13 +289,13 @@ def test_coverage_drops_when_cluster_lacks_flows(
             lambda: agent.coverage == 1.0 and agent.gateway._auditor.result.compared == 40, "coverage is complete"
         )
         coverages = []
-        original_finish = audit.FlowAuditor.finish_audit
+        original_finish = consistency_check.FlowAuditor.finish_audit
 
-        def recording_finish(self: audit.FlowAuditor) -> None:
+        def recording_finish(self: consistency_check.FlowAuditor) -> None:
             original_finish(self)
             coverages.append(self.result.coverage)
 
-        monkeypatch.setattr(audit.FlowAuditor, "finish_audit", recording_finish)
+        monkeypatch.setattr(consistency_check.FlowAuditor, "finish_audit", recording_finish)
         # Otherwise the flows are rewritten immediately.
         monkeypatch.setattr(LocalFlows, "handle_deleted_records", lambda _self, _keys: set())
         flow_server.client.flows.delete([remote_record(item) for item in make_entries(10)])

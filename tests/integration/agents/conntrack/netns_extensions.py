@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.agents.conntrack.convert import entry_to_record
 from rocinante.agents.conntrack.ctnetlink import ConntrackTableDumper, CtnetlinkClient
 from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry, default_timeout_index
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.netlink_requests import encode_create
+from rocinante.agents.conntrack.record_conversion import entry_to_record
 from rocinante.agents.conntrack.sysctl import check_sysctls, read_default_timeouts
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
 from rocinante.flows.extensions import ExtensionKind, pack_extensions, unpack_extensions

@@ -15,8 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rocinante.agents.conntrack.cluster_view import DefaultGatewayConnection, GatewayGroupConnection, rewrite_zone
-from rocinante.agents.conntrack.convert import encode_records, entry_to_record, get_batch_kind
 from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.record_conversion import encode_records, entry_to_record, get_batch_kind
 from rocinante.agents.errors import AgentError
 from rocinante.agents.writer import ClientFlowCluster
 from rocinante.cli.agent import conntrack_run

@@ -16,7 +16,7 @@ import pytest
 
 from rocinante.agents.haproxy.cluster import ClientStickBackend
 from rocinante.client import Client
-from rocinante.state.versions import LATEST_CLUSTER_VERSION
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.integration.agents.haproxy.fake_peer import COUNTERS, FakeHaproxy
 from tests.integration.agents.haproxy.processes import (
     ADDRESS,

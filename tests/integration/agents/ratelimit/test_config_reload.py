@@ -71,7 +71,7 @@ def test_rule_metrics_exist_before_first_hit(path: Path, monkeypatch: pytest.Mon
 
 PRIORITY_SCRIPT = """
 import json, threading
-from rocinante.agents.ratelimit.priority import enable_realtime_priority, has_realtime_priority
+from rocinante.agents.ratelimit.thread_priority import enable_realtime_priority, has_realtime_priority
 enabled, others = enable_realtime_priority(), []
 thread = threading.Thread(target=lambda: others.append(has_realtime_priority()))
 thread.start()

@@ -19,9 +19,9 @@ from rocinante.ratelimit import (
     decode_rejection,
     find_digests_for_text,
     get_window_id,
-    rejections,
+    rejected_keys,
 )
-from rocinante.ratelimit.entries import compute_descriptor_digest, format_descriptor
+from rocinante.ratelimit.counter_encoding import compute_descriptor_digest, format_descriptor
 from rocinante.ratelimit.redaction import is_secret
 from tests.integration.agents.ratelimit.harness import get_status, run_agent
 from tests.integration.client.servers import WAIT_TIMEOUT_S, in_process_cluster
@@ -128,7 +128,7 @@ def test_reader_hides_plaintext_from_older_agent(monkeypatch: pytest.MonkeyPatch
     entries = [(b"route", b"/cart"), (b"user", value.encode())]
     digest, now_ms = compute_descriptor_digest(b"shop", entries), 1_800_000_000_000
     with monkeypatch.context() as patch:
-        patch.setattr(rejections, "redact", lambda name, key, _digest: (name, key))
+        patch.setattr(rejected_keys, "redact", lambda name, key, _digest: (name, key))
         writer = RejectionTracker(b"12345678", "lb1")
         writer.record_rejection(
             get_window_id(60, now_ms), digest, f"shop.route.user_{value}", format_descriptor(entries), 3, 1

@@ -12,7 +12,7 @@ from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
-from rocinante.agents.conntrack.scope import ReplicationScope
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.flows import FlowRecord, decode_batch, encode_batch
 from tests.support.conntrack_entries import NOW
 

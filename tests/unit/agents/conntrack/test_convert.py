@@ -6,7 +6,9 @@ from typing import Any
 
 import pytest
 
-from rocinante.agents.conntrack.convert import (
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.flow import LocalFlow
+from rocinante.agents.conntrack.record_conversion import (
     add_base_counters,
     encode_batches,
     encode_records,
@@ -21,8 +23,6 @@ from rocinante.agents.conntrack.convert import (
     replace_extension_fields,
     state_differs,
 )
-from rocinante.agents.conntrack.entry import ConntrackEntry
-from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.flows import BatchKind, FlowRecord, FlowTuple, decode_batch, encode_batch
 from rocinante.flows.extensions import ExtensionKind, pack_extensions, read_extensions, unpack_extensions
 from rocinante.flows.value import times_ms

@@ -10,12 +10,12 @@ from typing import cast
 import pytest
 
 from rocinante.agents.conntrack import installer
-from rocinante.agents.conntrack.convert import entry_to_record
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
 from rocinante.agents.conntrack.installer import FlowInstaller
+from rocinante.agents.conntrack.record_conversion import entry_to_record
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
-from rocinante.agents.conntrack.scope import ReplicationScope
 from rocinante.flows import unpack_record
 from tests.support.conntrack_entries import NOW, entry
 from tests.unit.agents.conntrack.fakes import FakeGateway, FakeKernel, run_takeover

@@ -7,10 +7,10 @@ import struct
 import pytest
 from hypothesis import given
 
-from rocinante.agents.conntrack.convert import entry_to_record, is_replicable, record_to_entry
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
+from rocinante.agents.conntrack.record_conversion import entry_to_record, is_replicable, record_to_entry
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
-from rocinante.agents.conntrack.scope import ReplicationScope
 from rocinante.flows import (
     FlowFilter,
     FlowFlag,

@@ -5,11 +5,11 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.agents.conntrack.convert import entry_to_record
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
 from rocinante.agents.conntrack.local_flows import LocalFlows
+from rocinante.agents.conntrack.record_conversion import entry_to_record
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
-from rocinante.agents.conntrack.scope import ReplicationScope
 from rocinante.flows import FlowFlag, TcpState, unpack_record
 from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, mark_as_cut, read_cut_time_ms
 from tests.support.conntrack_entries import NOW, entry

@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.agents.conntrack.convert import entry_to_record, has_newer_seqadj, is_earlier_connection_stage
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
+from rocinante.agents.conntrack.record_conversion import entry_to_record, has_newer_seqadj, is_earlier_connection_stage
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import TcpState, unpack_record
 from rocinante.flows.extensions import ExtensionKind, pack_extensions, read_extensions, unpack_extensions

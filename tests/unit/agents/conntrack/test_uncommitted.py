@@ -8,13 +8,13 @@ from typing import cast
 
 import pytest
 
-from rocinante.agents.conntrack.audit import FlowAuditor
+from rocinante.agents.conntrack.consistency_check import FlowAuditor
 from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S
-from rocinante.agents.conntrack.convert import encode_records, entry_to_record, get_batch_kind
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.installer import FlowInstaller
-from rocinante.agents.conntrack.scope import ReplicationScope
+from rocinante.agents.conntrack.record_conversion import encode_records, entry_to_record, get_batch_kind
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.client import FlowLookupResult
 from rocinante.flows import BatchKind
 from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, build_cut_batch, mark_as_cut

@@ -7,7 +7,7 @@ from pathlib import Path
 from rocinante.runtime_env import RuntimeEnv
 from rocinante.server.interfaces import ClusterMember, ObservedPeerStatus
 from rocinante.server.monitoring import ClusterMonitor
-from rocinante.server.monitoring.reports import HealthReport, encode_report
+from rocinante.server.monitoring.health_reports import HealthReport, encode_report
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
 from tests.support.local_node import LocalNode
 

@@ -9,7 +9,7 @@ import pytest
 from rocinante.formats.health import Alert, ClusterEvent, HealthLevel
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.event_log import EventBatch, EventLog, deduplicate_events
-from rocinante.server.monitoring.reports import HealthReport, decode_report, encode_report
+from rocinante.server.monitoring.health_reports import HealthReport, decode_report, encode_report
 
 
 def make_event(node: int, at_ms: int, text: str = "x", kind: str = "reload") -> ClusterEvent:

@@ -24,7 +24,7 @@ from rocinante.server.monitoring.health_checks import (
     check_node,
     merge_alerts,
 )
-from rocinante.server.monitoring.reports import HealthReport
+from rocinante.server.monitoring.health_reports import HealthReport
 from rocinante.version import __version__
 from tests.architecture.source import ROOT
 from tests.support.markdown import anchors

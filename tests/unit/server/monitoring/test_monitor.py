@@ -12,7 +12,7 @@ from rocinante.runtime_env import RuntimeEnv
 from rocinante.server.interfaces import LinkState, LinkView
 from rocinante.server.monitoring import ClusterMonitor, constants
 from rocinante.server.monitoring.event_log import EventBatch
-from rocinante.server.monitoring.reports import HealthReport, decode_report
+from rocinante.server.monitoring.health_reports import HealthReport, decode_report
 from tests.support.local_node import LocalNode
 from tests.unit.server.monitoring.fakes import HOUR_MS, NOW_MS, FakeHost, make_peer
 

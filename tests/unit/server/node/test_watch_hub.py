@@ -8,7 +8,7 @@ import pytest
 
 from rocinante.errors import OutOfRange, ResourceExhausted, Unavailable
 from rocinante.server.node import constants
-from rocinante.server.node.persistence.watch import EVICTION_BATCH_MAX, WatchDispatcher
+from rocinante.server.node.persistence.watch_dispatcher import EVICTION_BATCH_MAX, WatchDispatcher
 from rocinante.state.events import AppliedEvents
 
 

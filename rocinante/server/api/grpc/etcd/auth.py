@@ -44,7 +44,7 @@ _MUTATING_METHODS: Final = (
 _AUTH_NOT_ENABLED: Final = "etcdserver: authentication is not enabled"
 _AUTH_FAILED: Final = "etcdserver: authentication failed, invalid user ID or password"
 _AUTH_CLUSTER_VERSION: Final = 2
-"""The minimum cluster version (`state/versions.py`) that supports users and roles."""
+"""The minimum cluster version (`state/cluster_versions.py`) that supports users and roles."""
 _KDF_NAME: Final = "scrypt-14-8-1"
 """Identifies the key derivation parameters of a token: scrypt with n = 2**14, r = 8, p = 1, which takes about 40 ms."""
 _SALT_BYTES: Final = 16

@@ -13,7 +13,7 @@ from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcSharedResources
 from rocinante.state.datacenter_links.digest import FlowDigest
 from rocinante.state.datacenter_links.history_messages import positions_to_messages, replica_to_message
-from rocinante.tables.link_history import EpochHistory
+from rocinante.tables.replication_history import EpochHistory
 from rocinante.version import __version__
 
 _STATUS_REFRESH_S: Final = 0.5

@@ -17,9 +17,9 @@ from typing import Final
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.constants import AUDIT_SAMPLE_SIZE, AUDIT_SETTLED_S, PROBE_INTERVAL_S, PROBE_TIMEOUT_S
-from rocinante.agents.conntrack.convert import CLOSED_STATES, has_same_forwarding, is_tuple_reused
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.local_flows import LocalFlows
+from rocinante.agents.conntrack.record_conversion import CLOSED_STATES, has_same_forwarding, is_tuple_reused
 from rocinante.client import FlowLookupResult
 from rocinante.errors import OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.flows import FlowTuple, iter_pairs, validate_batch

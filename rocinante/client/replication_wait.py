@@ -19,11 +19,11 @@ from functools import partial
 from math import inf
 from typing import Final
 
+from rocinante.client.blocking_primitives import run_in_background, wait_for_result
 from rocinante.client.connection import Connection
 from rocinante.client.flow_messages import FLOW_WAIT_APPLIED
 from rocinante.client.methods import MEMBERS
 from rocinante.client.retry import AttemptFailed, AttemptParams, Deadline, RetryAction, RetryingCall
-from rocinante.client.sync import run_in_background, wait_for_result
 from rocinante.client.types import Member
 from rocinante.errors import InvalidArgument, NotApplied, NotFound, RocinanteError, Unavailable
 from rocinante.identity import format_id

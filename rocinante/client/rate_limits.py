@@ -8,7 +8,7 @@ A decision takes a few microseconds and never waits for the network: it adds thi
 counts of all other processes. Those counts arrive a few milliseconds late, so the requests allowed elsewhere during
 that delay can exceed the limit. No request is rejected before the processes together have reached the limit. While the
 cluster is unreachable, decisions use the last known counts, and the local counts are published after it recovers
-(`limits_sync.py`).
+(`rate_limit_sync.py`).
 
 Windows are fixed, contiguous and identical for all processes. For example, a 60 s window starts at each full minute of
 cluster time.
@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 from rocinante.client import atfork, shutdown
 from rocinante.client.connection import Connection
 from rocinante.client.key_types import to_bytes
-from rocinante.client.limits_sync import CountPublishUrgency, RateLimitCountExchange
+from rocinante.client.rate_limit_sync import CountPublishUrgency, RateLimitCountExchange
 from rocinante.errors import InvalidArgument, NotFound, RocinanteError
 from rocinante.ratelimit import (
     REJECTIONS_TABLE,
@@ -45,7 +45,7 @@ from rocinante.ratelimit import (
     merge_rejections,
     redact,
 )
-from rocinante.ratelimit.entries import IDENTITY_BYTES
+from rocinante.ratelimit.counter_encoding import IDENTITY_BYTES
 
 _NOT_COUNTED: Final = (0, b"")
 """The value of `Decision.place` for units that were not counted."""

@@ -104,7 +104,7 @@ def show_usage(
 
     The cluster knows a limit's size only while that limit is rejecting requests. At other times, the LEFT column
     requires the agent's limits file."""
-    from rocinante.cli.limit_usage import fetch_usage
+    from rocinante.cli.rate_limit_usage import fetch_usage
 
     files = files or ([LOCAL_LIMITS_FILE] if os.access(LOCAL_LIMITS_FILE, os.R_OK) else [])
     with get_settings(ctx).connect() as client:
@@ -132,7 +132,7 @@ def show_usage(
 @subcommand(app, "clear", "rocinante limit clear shop.user user=ann")
 def clear_counter(ctx: typer.Context, limit: LimitArgument, key: KeyArgument) -> None:
     """Reset a rate-limited client's counter for the current window."""
-    from rocinante.cli.limit_usage import build_no_usage_error
+    from rocinante.cli.rate_limit_usage import build_no_usage_error
     from rocinante.ratelimit import redact
 
     with get_settings(ctx).connect() as client:

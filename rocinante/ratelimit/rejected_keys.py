@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from rocinante.ratelimit import constants
-from rocinante.ratelimit.entries import DIGEST_BYTES, REJECTIONS_TABLE, get_window_end_ms
+from rocinante.ratelimit.counter_encoding import DIGEST_BYTES, REJECTIONS_TABLE, get_window_end_ms
 from rocinante.ratelimit.redaction import redact
 from rocinante.sticks import StickError, decode_data, encode_data
 

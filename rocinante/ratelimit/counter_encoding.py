@@ -5,7 +5,7 @@ entries.
 
     rocinante/limits    key: u32 window length in seconds | u32 window number since 1970 | digest | identity
                         gpc0: units allowed       gpc1: how many times the key had been cleared at that point
-    rocinante/limited   key: digest | identity    recently rejected keys, for display (`rejections.py`)
+    rocinante/limited   key: digest | identity    recently rejected keys, for display (`rejected_keys.py`)
 
 The *digest* is a hash of a limit's name and a key of any length. The *identity* is a random ID that each process
 generates at startup. No two processes therefore write the same entry, and the counts of an exited process remain until

@@ -20,11 +20,11 @@ from typing import Any, Final
 
 import numpy as np
 
+from rocinante.client.blocking_primitives import run_blocking
 from rocinante.client.connection import Connection
 from rocinante.client.key_types import EventKind
 from rocinante.client.mirror.base import StreamingMirror
 from rocinante.client.stick_tables import STICK_LIST, STICK_PUT, StickChange, StickTableClient, StickWatch
-from rocinante.client.sync import run_blocking
 from rocinante.errors import ResourceExhausted, RocinanteError, Unavailable
 from rocinante.pb.v1 import stick_pb2
 from rocinante.ratelimit import (
@@ -38,9 +38,9 @@ from rocinante.ratelimit import (
     get_window_end_ms,
     make_clear_entry,
 )
+from rocinante.ratelimit.counter_encoding import split_entry_key
 from rocinante.ratelimit.counters import DirtyCounts as Changes
 from rocinante.ratelimit.counters import EncodedCountBatch, PublishedCount
-from rocinante.ratelimit.entries import split_entry_key
 from rocinante.sticks import table_bytes
 from rocinante.sticks.batch import USE_TABLE_TTL, encode_pairs
 

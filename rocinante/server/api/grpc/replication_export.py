@@ -27,7 +27,7 @@ from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources
 from rocinante.server.api.grpc.futures import WakeupEvent
-from rocinante.server.api.grpc.link_annotations import PullResponseAnnotator, ReplicaCheckpointProducer
+from rocinante.server.api.grpc.replication_metadata import PullResponseAnnotator, ReplicaCheckpointProducer
 from rocinante.server.interfaces import NodeWatch, RemoteReplicaTracker
 from rocinante.state.datacenter_links.commands import encode_key_changes, encode_link_flow_changes
 from rocinante.state.datacenter_links.export import coalesce_flow_changes
@@ -42,7 +42,7 @@ from rocinante.state.replicated_keys.writes import ReplicatedKeyWrites
 from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
 from rocinante.tables.events import FlowChangeEvent
-from rocinante.tables.link_history import EpochPosition, ReplicaInfo
+from rocinante.tables.replication_history import EpochPosition, ReplicaInfo
 
 BATCH_BYTES_MAX: Final = 4 << 20
 """Approximate maximum size of the changes collected for one message. Only the last change of each flow is sent."""

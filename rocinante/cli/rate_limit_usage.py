@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rocinante.errors import NotFound
 from rocinante.ratelimit import get_window_end_ms, get_window_id, redact
-from rocinante.ratelimit.entries import format_descriptor, parse_descriptors
+from rocinante.ratelimit.counter_encoding import format_descriptor, parse_descriptors
 
 if TYPE_CHECKING:
     from rocinante.client import Client

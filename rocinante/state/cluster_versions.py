@@ -32,13 +32,13 @@ class ClusterVersion(NamedTuple):
     had seen (`stick_tables/rows.py`)."""
     incremental_stamps: bool = False
     """Whether the tombstones of a revision with more than `LINK_BULK_KEYS` changes are stored and purged as a group,
-    and stamped incrementally (`replicated_keys/prefix.py`)."""
+    and stamped incrementally (`replicated_keys/prefix_versions.py`)."""
     backdates_lease_expiry: bool = False
     """Whether the deletion of an expired lease's replicated keys is dated at the time they were written, so that a
     later write in another datacenter wins. This does not apply to a lease with more than `LINK_BULK_KEYS` keys."""
     causal_links: bool = False
-    """Whether flow writes are causally ordered (`flow_order.py`), link positions have epochs
-    (`tables/link_history.py`), and a flow table at capacity skips only the new flows of a link."""
+    """Whether flow writes are causally ordered (`flow_causal_order.py`), link positions have epochs
+    (`tables/replication_history.py`), and a flow table at capacity skips only the new flows of a link."""
 
 
 FIRST_CLUSTER_VERSION: Final = ClusterVersion(1, value_bytes_max=512 * limits.KIB)
