@@ -30,6 +30,6 @@ def test_nothing_imports_test_modules_or_conftest() -> None:
     assert violations == []
 
 
-def test_import_exemption_is_still_needed() -> None:
+def test_exempt_module_still_imports_from_test_module() -> None:
     (source,) = (source for source in sources_of_tests() if source.relative_path == EXEMPT_MODULE)
     assert any(is_from_test_module(imported) for imported in source.imports)

@@ -69,7 +69,7 @@ def list_fields(cls):
 
 
 @pytest.mark.parametrize(("standard", "released"), FIELD_ALIASES.items())
-def test_standard_property_returns_released_field(standard, released):
+def test_alias_property_returns_value_of_legacy_field(standard, released):
     owners = [cls for cls in CLASSES if released in list_fields(cls) and hasattr(cls, standard)]
     assert owners
     value = object()
@@ -78,7 +78,7 @@ def test_standard_property_returns_released_field(standard, released):
 
 
 @pytest.mark.parametrize(("standard", "released"), METHOD_ALIASES.items())
-def test_released_method_is_the_standard_method(standard, released):
+def test_legacy_method_name_is_alias_of_new_name(standard, released):
     owners = [cls for cls in CLASSES if released in vars(cls)]
     assert owners
     for cls in owners:
@@ -88,5 +88,5 @@ def test_released_method_is_the_standard_method(standard, released):
 @pytest.mark.parametrize(
     ("standard", "released"), [("FlowLookupResult", "FlowsFound"), ("LinkActionResult", "LinkDone")]
 )
-def test_released_class_is_the_standard_class(standard, released):
+def test_legacy_class_name_is_alias_of_new_name(standard, released):
     assert getattr(client, released) is getattr(client, standard)

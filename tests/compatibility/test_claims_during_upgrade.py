@@ -23,7 +23,7 @@ FLOW = "tcp 192.0.2.1:1000 > 198.51.100.7:443"
 FIRST, SECOND = FlowRecord(FLOW, backend="10.0.0.1:80"), FlowRecord(FLOW, backend="10.0.0.2:80")
 
 
-def test_claim_is_rejected_until_all_nodes_upgrade(tmp_path):
+def test_put_if_absent_is_rejected_until_all_nodes_upgrade(tmp_path):
     with Cluster(tmp_path, nodes=2, timers=FAST_TIMERS) as cluster:
         select_version(cluster, OLD, extract_release("0.4.0"))
         cluster.start()

@@ -135,7 +135,7 @@ ETCD_ERRORS = {
 """etcd's clients identify these errors by their full text."""
 
 
-def test_protocol_fragments_are_unchanged() -> None:
+def test_error_message_substring_constants_are_unchanged() -> None:
     assert {name: value for name, value in vars(error_fragments).items() if name.isupper()} == FRAGMENTS
 
 
@@ -167,11 +167,11 @@ def test_etcd_errors_are_unchanged() -> None:
         ("www/js/session.js", '"not asked"'),
     ],
 )
-def test_roles_and_web_ui_use_pinned_text(path: str, text: str) -> None:
+def test_ansible_roles_and_web_ui_contain_expected_error_substrings(path: str, text: str) -> None:
     assert text in (ROOT / path).read_text()
 
 
-def test_unready_node_rejection_has_known_outcome() -> None:
+def test_not_ready_error_is_classified_as_definite_failure() -> None:
     with pytest.raises(Unavailable, match=r"^not ready") as caught:
         AdmissionControl(CONFIG).admit()
     assert not classify_grpc_status("UNAVAILABLE", caught.value.message, (), "Put").outcome_unknown
@@ -179,7 +179,7 @@ def test_unready_node_rejection_has_known_outcome() -> None:
     assert classify_grpc_status("UNAVAILABLE", "any other text", (), "Put").outcome_unknown
 
 
-def test_not_ready_reasons_contain_pinned_fragments() -> None:
+def test_not_ready_reasons_contain_stable_substrings() -> None:
     admission = AdmissionControl(CONFIG)
     assert admission.rejection_reason.startswith("starting")
     admission.replayed.set()
@@ -230,7 +230,7 @@ def test_oversized_message_is_not_retried() -> None:
     assert classify_node_error(Code.RESOURCE_EXHAUSTED, str(caught.value)).action is RetryAction.STOP
 
 
-def test_auth_errors_contain_only_own_fragment() -> None:
+def test_only_matching_auth_errors_mention_expiry_or_cacert() -> None:
     policy = AccessPolicy(callers=[AccessFileEntry("app", certificates=("app",), expires_s=1.0, expires="1970-01-01")])
     assert "expired" in policy.authenticate("", ["app"]).auth_failure
     assert "--cacert" in TLS_REQUIRED_MESSAGE

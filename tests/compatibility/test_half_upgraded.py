@@ -84,7 +84,7 @@ def watch_cut_ports(client: Client) -> set[int]:
     return {entry.record.original.source_port for entry in entries if entry is not None}
 
 
-def test_flow_cut_reaches_gateways_on_both_versions(cluster: Cluster) -> None:
+def test_flow_cut_command_works_in_mixed_version_cluster(cluster: Cluster) -> None:
     with (
         Client(cluster.endpoint(OLD), discover=False) as old,
         Client(cluster.endpoint(NEW), discover=False) as new,
@@ -104,7 +104,9 @@ def test_flow_cut_reaches_gateways_on_both_versions(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize(("writer_node", "watcher_node"), [(OLD, NEW), (NEW, OLD), (OLD, OLD), (NEW, NEW)])
-def test_early_flows_reach_watchers_on_both_versions(cluster: Cluster, writer_node: int, watcher_node: int) -> None:
+def test_uncommitted_flow_watch_gets_writes_in_mixed_version_cluster(
+    cluster: Cluster, writer_node: int, watcher_node: int
+) -> None:
     """The old release does not support uncommitted flows and ignores the related fields."""
     port = 2_000 + 10 * writer_node + watcher_node
     with (

@@ -75,7 +75,9 @@ def assert_replicating(sites: Datacenters, flows: dict[int, int]) -> None:
 
 
 @pytest.mark.parametrize(("source", "subscriber"), DIRECTIONS, ids=["old-to-new", "new-to-old"])
-def test_mixed_link_replicates_flows_keys_and_sticks(sites: Datacenters, source: str, subscriber: str) -> None:
+def test_cross_version_link_replicates_flows_keys_and_stick_tables(
+    sites: Datacenters, source: str, subscriber: str
+) -> None:
     source_client, subscriber_client = sites.clients(source), sites.clients(subscriber)
     source_client.flows.put(make_records(flow_versions(range(100))), until=f"applied:{subscriber}")
     assert visible_flows(subscriber_client) == flow_versions(range(100))
@@ -120,7 +122,7 @@ def test_mixed_link_replicates_flows_keys_and_sticks(sites: Datacenters, source:
 
 
 @pytest.mark.parametrize("lost", [OLD, NEW], ids=["old", "new"])
-def test_empty_site_recovers_from_other_version(sites: Datacenters, lost: str) -> None:
+def test_wiped_datacenter_recovers_from_peer_on_other_version(sites: Datacenters, lost: str) -> None:
     flows = populate(sites)
     sites[lost].kill(1)
     sites[lost].wipe(1)

@@ -40,7 +40,7 @@ def test_released_api_surface_is_preserved(release: Path, current_surface: Surfa
 
 
 @for_each_release
-def test_released_node_files_open(release: Path, tmp_path: Path) -> None:
+def test_data_files_of_earlier_releases_can_be_opened(release: Path, tmp_path: Path) -> None:
     assert_files_open(release, tmp_path)
 
 

@@ -47,7 +47,7 @@ print(last)
 
 
 @pytest.mark.parametrize("version", COMMITS)
-def test_release_and_current_version_alternate_writes(tmp_path: Path, version: str) -> None:
+def test_old_and_current_versions_alternate_writes_to_data_directory(tmp_path: Path, version: str) -> None:
     """0.1.0 does not support the current log format, so it rejects the directory once this version has opened it."""
     release_dir = extract_release(version)
     data = tmp_path / "data"

@@ -64,7 +64,7 @@ def test_injector_without_rules_has_no_effect(disk: FaultyDisk) -> None:
     assert list(disk.unsynced_files()) == []
 
 
-def test_rule_honors_skip_and_times(disk: FaultyDisk) -> None:
+def test_injected_fault_starts_after_skip_count_and_repeats_n_times(disk: FaultyDisk) -> None:
     rule = disk.fail(Operation.WRITE, errno.ENOSPC, match="a", skip=1, times=2)
     assert run_script(disk, WRITE_SCRIPT) == (
         0,
@@ -79,7 +79,7 @@ def test_partial_write_is_followed_by_failure(disk: FaultyDisk) -> None:
     assert output == ["0 8", "1 4", "2 Input/output error", "3 Input/output error"]
 
 
-def test_rule_ignores_other_files_and_operations(disk: FaultyDisk, tmp_path: Path) -> None:
+def test_injected_fault_spares_other_files_and_operations(disk: FaultyDisk, tmp_path: Path) -> None:
     disk.fail(Operation.WRITE | Operation.SYNC, errno.EIO, match="b")
     disk.fail(Operation.RENAME, errno.EIO)
     assert run_script(disk, WRITE_SCRIPT)[1] == ["0 8", "1 8", "2 8", "3 8"]

@@ -58,7 +58,7 @@ def quick_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[st
 
 
 @pytest.mark.parametrize("name", QUICK_FAULTS)
-def test_quick_fault_causes_no_violations(name: str, quick_results: dict[str, dict[str, Any]]) -> None:
+def test_short_fault_scenario_violates_no_invariants(name: str, quick_results: dict[str, dict[str, Any]]) -> None:
     assert quick_results[name]["violations"] == [], json.dumps(quick_results[name], indent=1)
     assert quick_results[name]["writes"] > 0
 

@@ -89,7 +89,7 @@ def test_non_linearizable_history_fails(name: str) -> None:
         ([make_call("cas", (1, 3), "x", revision=5, output=False), make_call("put", (2, 4), "y", revision=5)], 0),
     ],
 )
-def test_revision_check_counts_violations(history: list[RecordedCall], problems: int) -> None:
+def test_checker_counts_revision_order_violations(history: list[RecordedCall], problems: int) -> None:
     assert len(check_revision_order(history)) == problems
 
 
@@ -112,7 +112,7 @@ def test_revision_check_counts_violations(history: list[RecordedCall], problems:
         ),
     ],
 )
-def test_flow_check_counts_violations(history: list[RecordedCall], problems: int) -> None:
+def test_checker_counts_inconsistent_flow_reads(history: list[RecordedCall], problems: int) -> None:
     assert len(check_flow_reads(history)) == problems
 
 

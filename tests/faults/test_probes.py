@@ -34,7 +34,7 @@ def make_observations(
     return {"node1": observe_node(OUTAGE, ready, dead), "node2": observe_node(range(0), range(0), range(0))}
 
 
-def test_timely_probes_pass() -> None:
+def test_probe_check_passes_when_health_probes_react_in_time() -> None:
     assert check_probes(make_observations()) == []
     assert count_polls_while_failing(make_observations()) > 0
     assert check_probes(make_observations(dead=TIMELY), stalled=["node1"]) == []
@@ -56,5 +56,5 @@ def test_short_election_is_not_violation() -> None:
         (make_observations(dead=TIMELY), "/livez of node1 failed without a local stall"),
     ],
 )
-def test_probe_disagreement_is_reported(seen: dict[str, NodeObservations], problem: str) -> None:
+def test_probe_check_reports_incorrect_health_probe_results(seen: dict[str, NodeObservations], problem: str) -> None:
     assert [violation for violation in check_probes(seen) if problem in violation]

@@ -214,7 +214,7 @@ def test_invalid_protobuf_gets_documented_status(target: NodeUnderTest, method: 
 
 
 @pytest.mark.parametrize("method", OTHER_METHODS)
-def test_other_and_unknown_methods_handle_invalid_bytes(target: NodeUnderTest, method: str) -> None:
+def test_invalid_bytes_get_documented_status_on_other_grpc_methods(target: NodeUnderTest, method: str) -> None:
     for raw in (b"", b"\xff\xff\xff", b"\x0a\x80\x80\x80\x80\x10"):
         assert target.unary(method, raw) in DOCUMENTED_CODES
         assert target.stream(method, [raw], responses_max=1) in DOCUMENTED_CODES

@@ -25,7 +25,7 @@ TAKE_OVERS: Final = (
         "an existing kernel entry is deleted and recreated instead of updated",
         "found here: SYNPROXY connections break when the agent restarts",
         ("agents/conntrack/installer.py", "if existing[_IDENTITY_FIELDS] == entry[_IDENTITY_FIELDS]:", "if False:"),
-        script=f"{_TESTS}test_installer.py::test_handshake_completed_elsewhere_is_updated",
+        script=f"{_TESTS}test_installer.py::test_takeover_updates_half_open_entry_established_on_other_gateway",
     ),
     agent_mutant(
         "conntrack",
@@ -47,7 +47,7 @@ TAKE_OVERS: Final = (
             "enumerate(entries) if entry.timeout_s <= _EXPIRING_TIMEOUT_S",
             "enumerate(entries) if False",
         ),
-        script="tests/sim/conntrack/test_netlink_requests.py::test_short_timeout_leaves_expected_entry_unchanged",
+        script="tests/sim/conntrack/test_netlink_requests.py::test_update_with_short_timeout_skips_entry_created_by_conntrack_expectation",
     ),
     agent_mutant(
         "conntrack",
@@ -58,7 +58,7 @@ TAKE_OVERS: Final = (
             "return remaining_s if remaining_s > entry.timeout_s else 0",
             "return 0",
         ),
-        script=f"{_TESTS}test_timeout_refresh.py::test_policy_timeout_is_restored_after_packet",
+        script=f"{_TESTS}test_timeout_refresh.py::test_custom_timeout_is_restored_after_packet_resets_it_to_default",
     ),
     agent_mutant(
         "conntrack",
@@ -70,7 +70,7 @@ TAKE_OVERS: Final = (
             "return inherit_policy_timeout(inherit_omitted_fields(value, remote_value), remote_value)",
             "return inherit_omitted_fields(value, remote_value)",
         ),
-        script=f"{_TESTS}test_two_writers.py::test_restarted_agent_writes_policy_timeout_after_scan",
+        script=f"{_TESTS}test_two_writers.py::test_restarted_agent_replicates_custom_timeout_after_scan",
     ),
     agent_mutant(
         "conntrack",
@@ -106,7 +106,7 @@ ENDS: Final = (
             "return super().submit(rewrite_zone(flows, self._group_zone))",
             "return super().submit(flows)",
         ),
-        script="tests/integration/agents/conntrack/test_cluster_view.py::test_groups_are_isolated[IPv4]",
+        script="tests/integration/agents/conntrack/test_cluster_view.py::test_gateway_groups_see_only_their_own_flows[IPv4]",
     ),
     agent_mutant(
         "conntrack",
@@ -117,7 +117,7 @@ ENDS: Final = (
             "return not self._is_standby or flow.epoch == self._epoch\n",
             "return True\n",
         ),
-        script=f"{_TESTS}test_teardown.py::test_flush_on_standby_cuts_nothing",
+        script=f"{_TESTS}test_teardown.py::test_conntrack_flush_on_standby_keeps_active_gateway_flows",
     ),
     agent_mutant(
         "conntrack",
@@ -128,14 +128,14 @@ ENDS: Final = (
             "self._removal_counts[_CAUSE_DELETED] += 1\n            self._handle_deleted_entry(flow, value)",
             "self._removal_counts[_CAUSE_DELETED] += 1\n            self._handle_ended_entry(flow, value)",
         ),
-        script=f"{_TESTS}test_teardown.py::test_deleted_entry_cuts_connection_on_all_gateways",
+        script=f"{_TESTS}test_teardown.py::test_manual_entry_deletion_propagates_to_other_gateways",
     ),
     agent_mutant(
         "conntrack",
         "connections that closed while the agent was down stay open in the cluster",
         "found here: 50 closed connections reappear as ESTABLISHED",
         ("agents/conntrack/local_flows.py", "if times_ms(value)[0] - self.grace_ms > self.now_ms:", "if False:"),
-        script=f"{_TESTS}test_teardown.py::test_flow_ended_during_agent_downtime_is_ended",
+        script=f"{_TESTS}test_teardown.py::test_record_expires_if_connection_closed_while_agent_was_down",
     ),
     agent_mutant(
         "conntrack",
@@ -149,7 +149,7 @@ ENDS: Final = (
         "a new connection that reuses the tuple of a cut connection is not replicated",
         "found here: the connection is never written to the cluster",
         ("agents/conntrack/local_flows.py", "self.entries_to_recheck.append(entry)", "pass"),
-        script="tests/sim/conntrack/test_vip_failover.py::test_port_reuse_after_cut_is_forwarded_and_written[2]",
+        script="tests/sim/conntrack/test_vip_failover.py::test_connection_reusing_ports_of_killed_flow_is_forwarded_and_stored[2]",
     ),
     agent_mutant(
         "conntrack",

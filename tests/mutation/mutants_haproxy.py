@@ -70,7 +70,7 @@ BALANCERS: Final = (
             "max(now_ms * US_PER_MS + _CLEAR_AHEAD_US, newest)",
             "max(now_ms * US_PER_MS, newest)",
         ),
-        script="tests/unit/state/test_stick_clears.py::test_in_flight_remote_write_stays_cleared",
+        script="tests/unit/state/test_stick_clears.py::test_in_flight_remote_write_does_not_revive_cleared_entry",
     ),
     agent_mutant(
         "haproxy",

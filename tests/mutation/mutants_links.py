@@ -22,7 +22,7 @@ PLACES: Final = (
             "        if position.index > self._state.position.index:\n",
             "        if False:\n",
         ),
-        script="tests/integration/grpc/test_link.py::test_position_from_other_incarnation_triggers_full_sync",
+        script="tests/integration/grpc/test_link.py::test_position_from_before_source_reset_triggers_full_sync",
     ),
     linked_mutant(
         "the reported link position is ahead of the changes sent",
@@ -38,7 +38,7 @@ PLACES: Final = (
         "a link import with an unexpected position is applied",
         "haproxy #1497: duplicate updates were counted twice",
         ("state/datacenter_links/apply.py", "old_link.link_position != command.expected_position", "False"),
-        script="tests/unit/state/test_link_import.py::test_duplicate_or_out_of_position_import_is_ignored",
+        script="tests/unit/state/test_link_import.py::test_replayed_import_is_ignored",
     ),
 )
 TABLES: Final = (
@@ -66,7 +66,7 @@ TABLES: Final = (
             "is_recovering = False",
         ),
         ("server/api/grpc/replication_export.py", " or (self._prefixes and not self._incarnation)):", "):"),
-        script="tests/integration/grpc/test_link.py::test_hub_without_incarnation_rejects_other_subscribers",
+        script="tests/integration/grpc/test_link.py::test_newly_bootstrapped_hub_refuses_to_relay_flows",
     ),
     linked_mutant(
         "a full key sync deletes local keys that the source has never seen",
@@ -76,7 +76,7 @@ TABLES: Final = (
             "if frame.seen.get(local_stamp.writer, 0) >= local_stamp.sequence:",
             "if True:",
         ),
-        script="tests/unit/state/test_replicated_keys.py::test_empty_or_interrupted_listing_deletes_nothing",
+        script="tests/unit/state/test_replicated_keys.py::test_sync_from_wiped_or_partly_synced_datacenter_deletes_no_keys",
     ),
 )
 DELETIONS: Final = (
@@ -116,7 +116,7 @@ DELETIONS: Final = (
             'return stamp.ms, names.get(stamp.writer, ""), stamp.writer, stamp.sequence',
             'return stamp.ms, "", 0, 0',
         ),
-        script="tests/unit/state/test_replicated_keys.py::test_name_breaks_ties_and_equal_values_never_conflict",
+        script="tests/unit/state/test_replicated_keys.py::test_simultaneous_writes_resolve_by_datacenter_name",
     ),
 )
 LARGE: Final = (
@@ -146,7 +146,7 @@ LARGE: Final = (
         "evicted bulk deletion tombstones do not use their latest timestamp",
         "found here: datacenters diverge after a clock ran ahead",
         ("state/replicated_keys/keys.py", "        self.latest_ms = max(self.latest_ms, stamp.ms)\n", ""),
-        script="tests/unit/state/test_replicated_bulk_delete.py::test_evicted_tombstones_use_their_latest_timestamp",
+        script="tests/unit/state/test_replicated_bulk_delete.py::test_datacenters_converge_after_evicting_tombstone_with_clock_skew",
     ),
     linked_mutant(
         "the cluster incarnation is set before pending bulk deletions finish",
@@ -156,7 +156,7 @@ LARGE: Final = (
             "        self._state.store.finish_deletions()\n        links.incarnation = incarnation\n",
             "        links.incarnation = incarnation\n",
         ),
-        script="tests/unit/state/test_replicated_bulk_delete.py::test_incarnation_or_prefix_change_sees_all_stamps[48]",
+        script="tests/unit/state/test_replicated_bulk_delete.py::test_replicas_match_if_incarnation_or_prefixes_change_during_deletion[48]",
     ),
     linked_mutant(
         "the link position is sent before the last chunk of a bulk deletion",
@@ -178,7 +178,7 @@ TIME: Final = (
             "if import_state is None or not now_ms or not import_state.source_ms:",
             "if True:",
         ),
-        script="tests/unit/state/test_link_import.py::test_unresponsive_source_clock_pauses_for_hold_time",
+        script="tests/unit/state/test_link_import.py::test_imported_flows_get_expiry_grace_period_if_source_is_unresponsive",
     ),
     linked_mutant(
         "a link does not restart when a node regains leadership",
@@ -188,7 +188,7 @@ TIME: Final = (
             "        self._running_pullers.pop(name).task.cancel()\n",
             "        self._running_pullers[name].task.cancel()\n",
         ),
-        script="tests/integration/links/test_leader_change.py::test_puller_runs_only_while_leader",
+        script="tests/integration/links/test_leader_change.py::test_replication_client_runs_only_on_leader",
     ),
     linked_mutant(
         "a stalled link stream never times out",
@@ -198,13 +198,13 @@ TIME: Final = (
             "async with asyncio.timeout(_STALL_TIMEOUT_S):",
             "async with asyncio.timeout(None):",
         ),
-        script="tests/integration/links/test_source_selection.py::test_puller_switches_away_from_unresponsive_node",
+        script="tests/integration/links/test_source_selection.py::test_subscriber_switches_away_from_unresponsive_source_node",
     ),
     linked_mutant(
         "the reported lag does not grow while a link is stalled",
         "milvus #46116, cloudnative-pg #2003",
         ("server/datacenter_links/progress.py", "(idle_ms if is_late else 0)", "0"),
-        script="tests/integration/links/test_lag.py::test_lag_grows_when_unresponsive_but_not_idle",
+        script="tests/integration/links/test_lag.py::test_lag_grows_for_unresponsive_source_but_not_for_idle_source",
     ),
 )
 

@@ -101,7 +101,7 @@ REQUESTS: Final = (
         "a command of an expired session is retried under a new request ID even if it may have been applied",
         "a retried request is applied twice",
         ("server/node/requests/proposer.py", "        if proposal.attempts != 1:\n", "        if False:\n"),
-        script="tests/unit/server/node/test_proposer.py::test_expired_node_session_retries_only_single_attempt",
+        script="tests/unit/server/node/test_proposer.py::test_proposal_is_retried_after_session_expiry_only_if_sent_once",
     ),
     mutant(
         "a node serves linearizable reads from stale local state",
@@ -127,7 +127,7 @@ REQUESTS: Final = (
             "            proposal.attempts -= 1\n",
             "            proposal.attempts = 0\n",
         ),
-        script="tests/unit/server/node/test_proposer.py::test_rejection_cancels_only_rejected_attempt",
+        script="tests/unit/server/node/test_proposer.py::test_outcome_stays_unknown_if_only_resent_proposal_is_rejected",
     ),
 )
 

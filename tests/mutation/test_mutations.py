@@ -48,13 +48,13 @@ def test_inapplicable_patch_raises_error(patch: Patch, message: str) -> None:
 
 
 @pytest.mark.slow
-def test_worker_crash_is_not_detection() -> None:
+def test_worker_crash_does_not_count_as_detected_mutant() -> None:
     [detection] = run_jobs([MutationJob("unknown mutant")])
     assert not detection.script_failure
     assert "KeyError" in detection.error
 
 
-def test_undefined_name_raises_broken_patch(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_name_error_in_mutant_is_reported_as_broken_patch(monkeypatch: pytest.MonkeyPatch) -> None:
     def fake_run_golden_file(_path: Path) -> str:
         try:
             return nonsense  # type: ignore[name-defined,no-any-return]
@@ -66,7 +66,7 @@ def test_undefined_name_raises_broken_patch(monkeypatch: pytest.MonkeyPatch) -> 
         detectors.detect_with_script("tables/vote")
 
 
-def test_unmodified_code_causes_no_detection() -> None:
+def test_unmutated_code_is_not_flagged_as_mutant() -> None:
     assert detectors.detect_with_script("tables/vote") == ""
 
 

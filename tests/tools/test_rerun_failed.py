@@ -57,6 +57,6 @@ def test_rerun_reports_flaky_test(tmp_path: Path) -> None:
     [(FAILED_MAX + 1, "call", 1), (1, "teardown", 1), (1, "call", 2), (1, "call", None), (0, "call", 0)],
     ids=["too many failures", "teardown failure", "interrupted run", "killed", "none"],
 )
-def test_ineligible_run_selects_no_reruns(count: int, when: str, status: int | None) -> None:
+def test_nothing_is_rerun_after_mass_failure_or_abnormal_run(count: int, when: str, status: int | None) -> None:
     failures = [{"test": f"test_{number}", "when": when} for number in range(count)]
     assert select_reruns(failures, status) == []

@@ -148,7 +148,7 @@ SALVAGE_PLAYBOOK: Final = """\
 """
 
 
-def test_failed_salvage_starts_no_empty_node(hosts: LocalHosts) -> None:
+def test_failed_quorum_loss_recovery_starts_no_empty_node(hosts: LocalHosts) -> None:
     assert_serves(hosts, b"current")
     hosts.systemctl("stop", "b", "c")
     for name in "bc":

@@ -175,7 +175,7 @@ def test_example_inventory_renders_valid_configurations(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["rotate_secrets", "rotate_authority"])
-def test_rotation_checks_host_limit_before_health_gate(name: str) -> None:
+def test_rotation_verifies_all_nodes_are_in_play_before_health_check(name: str) -> None:
     tasks = [task["name"] for task in load_yaml("playbooks", f"{name}.yml")[0]["tasks"]]
     assert tasks.index("Verify that the play includes all affected nodes") < tasks.index(
         "Verify that the cluster is healthy"

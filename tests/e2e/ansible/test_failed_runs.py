@@ -74,7 +74,7 @@ def run_plays(root: Path, plays: list[dict[str, Any]], variables: dict[str, Any]
         ({"rocinante_rest_port": 9001}, "--limit=a", ""),
     ],
 )
-def test_site_validates_before_any_change(
+def test_site_playbook_validates_before_any_change(
     tmp_path: Path, variables: dict[str, Any], options: str, message: str
 ) -> None:
     for name in "ab":
@@ -89,7 +89,9 @@ def test_site_validates_before_any_change(
 
 
 @pytest.mark.parametrize(("limit", "message"), [("b", ""), ("c", "a cannot be reached, and may have a cluster")])
-def test_limited_site_rejects_new_host_if_peer_unreachable(tmp_path: Path, limit: str, message: str) -> None:
+def test_site_playbook_with_limit_rejects_new_host_if_peer_unreachable(
+    tmp_path: Path, limit: str, message: str
+) -> None:
     """A fake ssh script is used, so no connection is made."""
     if not message:
         create_data_directory(tmp_path / "b", "b")
@@ -136,7 +138,7 @@ def test_rolling_restart_recovers_node_after_failure(
         assert list(tmp_path.glob("rocinante.yaml.*")) == []
 
 
-def test_roll_prints_recovery_command_before_connection_loss(tmp_path: Path) -> None:
+def test_rolling_update_prints_recovery_command_before_ssh_is_lost(tmp_path: Path) -> None:
     """The rolled task stops the node and then switches to a fake ssh that simulates a lost connection."""
     (tmp_path / "state").write_text("active")
     (tmp_path / "ssh").write_text("#!/bin/sh\nexit 255\n")

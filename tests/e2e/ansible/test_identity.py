@@ -124,7 +124,7 @@ def test_joining_host_identity_checked_only_if_enabled(hosts: Path) -> None:
     assert "but other in" in format_problems(make_node(hosts, "a"), make_node(hosts, "c", joins=True))
 
 
-def test_identity_reports_data_under_previous_name(hosts: Path) -> None:
+def test_identity_check_finds_data_directory_of_previous_node_name(hosts: Path) -> None:
     result = compare_identities(make_node(hosts, "a"), make_node(hosts, "b", units=[], joins=True, name="second"))["b"]
     assert (result["problems"], result["directories"]) == ([], [str(hosts / "b/data/b")])
 
@@ -148,7 +148,7 @@ def test_bootstrap_rejected_while_existing_cluster_is_unresponsive(hosts: Path) 
     )
 
 
-def test_move_aside_completes_interrupted_move(tmp_path: Path) -> None:
+def test_data_directory_archiving_resumes_after_interruption(tmp_path: Path) -> None:
     directory = create_data_directory(tmp_path, "a")
     (directory / "before-incomplete").mkdir()
     (directory / "identity.json").rename(directory / "before-incomplete/identity.json")
@@ -162,7 +162,7 @@ def test_move_aside_completes_interrupted_move(tmp_path: Path) -> None:
 
 @pytest.mark.root
 @pytest.mark.parametrize("has_data", [False, True])
-def test_move_aside_keeps_data_on_mounted_disk(tmp_path: Path, has_data: bool) -> None:
+def test_mounted_data_directory_is_archived_on_same_disk(tmp_path: Path, has_data: bool) -> None:
     disk = create_data_directory(tmp_path, "a") if has_data else tmp_path / "disk"
     (disk / "lost+found").mkdir(parents=True)
     (mounted := tmp_path / "mounted").mkdir()

@@ -73,7 +73,7 @@ PER_DATACENTER_TOKENS: Final = (
         ("dc1:!dc1c", PER_DATACENTER_TOKENS, "dc1c"),
     ],
 )
-def test_limit_that_would_disconnect_nodes_is_rejected(
+def test_secret_rotation_rejects_host_limit_that_disconnects_nodes(
     limit: str, tokens: str | None, excluded: str, tmp_path: Path
 ) -> None:
     """Datacenters that have their own tokens can be changed one at a time."""

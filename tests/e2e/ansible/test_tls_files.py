@@ -74,7 +74,7 @@ def test_check_rejects_new_ca_with_unreachable_host(site: TlsSite) -> None:
 
 
 @pytest.mark.slow
-def test_joining_host_may_have_old_ca(site: TlsSite) -> None:
+def test_deploy_accepts_unknown_ca_only_on_joining_host(site: TlsSite) -> None:
     replace_with_foreign_ca(site.hosts["a"], "authority.crt")
     with pytest.raises(TlsPlanError, match="a trusts a certificate authority"):
         site.deploy()

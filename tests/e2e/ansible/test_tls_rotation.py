@@ -62,7 +62,7 @@ def test_rotation_resumes_after_interruption(site: TlsSite, pki: OperatorPki, ta
     assert trusted != old
 
 
-def test_rotation_resumes_after_key_rename(site: TlsSite) -> None:
+def test_rotation_resumes_if_interrupted_after_ca_key_is_replaced(site: TlsSite) -> None:
     site.rotate(False)
     list(itertools.islice(site.rotation_steps(True), 4))
     (site.directory / "next.key").replace(site.directory / "authority.key")

@@ -23,7 +23,7 @@ EXPOSURE_MAX = {
 
 @requires("systemd-analyze")
 @pytest.mark.parametrize("unit", EXPOSURE_MAX)
-def test_unit_exposure_within_limit(unit: str) -> None:
+def test_systemd_security_exposure_score_is_within_limit(unit: str) -> None:
     command = ["systemd-analyze", "--no-pager", "security", "--offline=true", str(UNIT_DIR / unit)]
     output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     match = re.search(r"Overall exposure level for .*: ([0-9.]+)", output)

@@ -57,7 +57,7 @@ def test_c_extension_works_across_python_versions(
     assert json.loads(run_isolated(environment.python, "-I", CALLS_SCRIPT)) == expected_results
 
 
-def test_node_runs_wheel_from_most_distant_python(
+def test_node_runs_from_wheel_built_with_other_python_version(
     runtime: tuple[str, VirtualEnv], wheel_of: Callable[[str], Path]
 ) -> None:
     version, environment = runtime

@@ -80,7 +80,7 @@ def read_backup_metric(host: SystemdHost, name: str) -> float:
     return next(float(line.split()[1]) for line in lines if line.startswith(f"rocinante_backup_{name} "))
 
 
-def test_timer_saves_prunes_and_reports_until_disabled(host: SystemdHost, lab: Lab, tmp_path: Path) -> None:
+def test_backup_timer_creates_and_prunes_backups_until_disabled(host: SystemdHost, lab: Lab, tmp_path: Path) -> None:
     playbook = tmp_path / "schedule.yml"
     playbook.write_text(SCHEDULE_PLAYBOOK)
     settings = {

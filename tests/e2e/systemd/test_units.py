@@ -361,7 +361,9 @@ def test_unit_waits_for_disk_and_takes_ownership(host: SystemdHost) -> None:
     assert host.sh("stat -c %U /srv/disk /srv/disk/lost+found").split() == ["rocinante", "root"]
 
 
-def test_uninstall_rejects_member_and_removes_datacenter(host: SystemdHost, lab: Lab, tmp_path: Path) -> None:
+def test_uninstall_rejects_single_member_but_accepts_whole_datacenter(
+    host: SystemdHost, lab: Lab, tmp_path: Path
+) -> None:
     variables = {
         "ansible_host": host.machine.address,
         "ansible_user": "admin",

@@ -108,7 +108,7 @@ def test_zone_and_filter_options_apply(tmp_path: Path, flow_server: FlowServer, 
     assert flow_server.format_flows() == ["udp [2001:db8::1]:5353 > [2001:db8::2]:53 zone 7 NONE 1/1"]
 
 
-def test_long_capture_writes_expired_flows(
+def test_flows_that_ended_early_in_long_capture_are_still_written(
     tmp_path: Path, flow_server: FlowServer, sniff_in_process: SniffRunner
 ) -> None:
     """The file is read faster than it was recorded, so a flow that ended long before the end of the file is also

@@ -25,7 +25,7 @@ BALANCER_RECORD = FlowRecord(
 )
 
 
-def test_sniffer_keeps_fields_written_after_lookup(flow_server):
+def test_sniffer_preserves_fields_written_concurrently_by_balancer(flow_server):
     class RacingCluster(SnifferCluster):
         def submit(self, flows, /):
             flow_server.client.flows.put(BALANCER_RECORD)

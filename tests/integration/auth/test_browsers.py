@@ -114,7 +114,7 @@ def test_cross_site_form_is_rejected_without_authentication(rest: RestHarness) -
     assert rest.http.post("/v1/sessions", json={}, headers=behind_proxy).status_code == 201
 
 
-def test_session_cookie_is_portable_expiring_and_unforgeable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_cookie_works_on_any_node_unless_expired_or_forged(monkeypatch: pytest.MonkeyPatch) -> None:
     policy = make_policy_store().policy
     first_node, second_node = BrowserSessionManager(), BrowserSessionManager()
     cookie = first_node.create_session(policy, hash_token(TOKENS["reads keys"]))

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 __all__ = ["nodes", "unreachable_endpoint"]
 
 
-def test_flows_runs_each_combination_and_cleans_up(nodes: Cluster, tmp_path: Path) -> None:
+def test_flows_benchmark_runs_each_option_combination_and_cleans_up(nodes: Cluster, tmp_path: Path) -> None:
     plot = tmp_path / "flows.svg"
     document = run_bench_json(
         "flows", "--cluster", ",".join(nodes.endpoints()), "--batch", "50,500", "--in-flight", "2", "--kind", "ipv6",

@@ -53,7 +53,7 @@ def test_slow_system_is_measured_until_it_responds() -> None:
     assert 0 < row.runs[0]["per_second"] < 20 / 0.25
 
 
-def test_last_system_is_compared_with_others() -> None:
+def test_throughput_ratio_compares_last_system_with_each_other_system() -> None:
     class DoublingWorkload:
         """A fake workload whose rate on a system doubles with each run."""
 
@@ -73,7 +73,7 @@ def test_last_system_is_compared_with_others() -> None:
     assert (old.to_json()["ratio"]["per_second"], new.to_json()["ratio"]) == (3, {})
 
 
-def test_docs_table_matches_goal_rows() -> None:
+def test_documented_benchmark_table_matches_defined_performance_goals() -> None:
     text = goals.BENCHMARKS_DOC.read_text()
     table_lines = (
         text.partition(goals.TABLE_START_MARKER)[2].partition(goals.TABLE_END_MARKER)[0].strip().splitlines()[2:]
@@ -88,7 +88,7 @@ BENCH_GOALS = [row for row in goals.GOALS if row.command_line.startswith("bench 
 
 
 @pytest.mark.parametrize("row", BENCH_GOALS, ids=lambda row: row.name)
-def test_goal_command_uses_valid_options(
+def test_benchmark_command_of_each_performance_goal_has_valid_options(
     row: goals.GoalRow, capfd: pytest.CaptureFixture[str], unreachable_endpoint: str
 ) -> None:
     """Runs each command without a cluster. A benchmark that starts its own nodes rejects `--cluster`, and the others
@@ -101,7 +101,7 @@ def test_goal_command_uses_valid_options(
     assert ("starts its own three-node cluster" if starts_own_cluster else "connection refused") in error
 
 
-def test_latency_goal_uses_half_writer_rate() -> None:
+def test_latency_benchmark_runs_at_half_of_measured_write_throughput() -> None:
     with pytest.raises(goals.RowNotMeasured, match="run the row `writer` first"):
         GOALS_BY_NAME["latency"].build_command({})
     args = GOALS_BY_NAME["latency"].build_command(WRITER_RESULTS)

@@ -118,7 +118,7 @@ def test_snapshot_under_load_contains_full_table() -> None:
 
 
 @requires("redis-server")
-def test_mirror_receives_all_writes_and_compares_redis(nodes: Cluster) -> None:
+def test_mirror_benchmark_misses_no_writes_and_measures_redis_baseline(nodes: Cluster) -> None:
     document = run_bench_json(
         "mirror", "--cluster", nodes.endpoint(1), "--flows", "3000", "--processes", "2", "--rate", "2000",
         "--batch", "100", "--seconds", "0.5",
@@ -131,7 +131,7 @@ def test_mirror_receives_all_writes_and_compares_redis(nodes: Cluster) -> None:
 
 
 @requires("redis-server")
-def test_limit_measures_all_scenarios_and_redis() -> None:
+def test_rate_limit_benchmark_measures_all_scenarios_and_redis_baseline() -> None:
     document = run_bench_json("limit", "--rate", "100", "--seconds", "2", "--nodes", "1")
     assert set(document["parts"]) == {"quiet", "leader", "agent", "linked", "datacenter", "redis"}
     for part in document["parts"].values():
@@ -141,7 +141,7 @@ def test_limit_measures_all_scenarios_and_redis() -> None:
 
 
 @requires("haproxy")
-def test_stick_measures_agent_and_native_peers() -> None:
+def test_stick_table_benchmark_measures_agent_and_haproxy_peers() -> None:
     document = run_bench_json("stick", "--entries", "1000", "--pulses", "10", "--nodes", "1")
     for system in ("agent", "peers"):
         assert min(document[system]["delays"]["p50_ms"], document[system]["restart_s"]) > 0

@@ -11,7 +11,7 @@ from tests.support.tools import requires
 pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 
-def test_client_view_shows_flows_sticks_and_limits(page: DemoPage) -> None:
+def test_client_view_shows_flows_stick_entries_and_rate_limits(page: DemoPage) -> None:
     address = "192.0.2.7"
     flows = make_flows(3)
     page.node.put_flows(flows)

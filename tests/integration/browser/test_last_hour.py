@@ -21,7 +21,7 @@ return Object.fromEntries([...document.querySelectorAll('#timeline-bands > li')]
 GET_INCIDENTS = "return [...document.querySelectorAll('#recent-incidents-rows li')].map((row) => row.innerText)"
 
 
-def test_alert_highlights_band_and_links_to_charts(page: DemoPage) -> None:
+def test_alert_is_marked_on_node_timeline_and_links_to_charts(page: DemoPage) -> None:
     page.node.monitor.queue_event("leader", "node1 became the leader in term 2, replacing node3")
     page.node.peer_alerts["node3"] = (
         alert_from_alarm("node3", "the disk is nearly full: 10 MiB are free; writes are rejected"),
@@ -81,7 +81,9 @@ def test_more_than_three_nodes_use_compact_layout(chromium: webdriver.Chrome) ->
         assert page.run_script("return document.querySelector('.node').offsetHeight") < 80
 
 
-def test_band_is_colored_only_during_episodes(page: DemoPage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_timeline_is_colored_only_while_incident_is_active(
+    page: DemoPage, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def minutes_ago(minutes: int) -> int:
         return now_ms - 60_000 * minutes
 

@@ -72,7 +72,7 @@ def test_remote_datacenter_text_is_escaped(page: DemoPage) -> None:
     assert page.console_errors() == []
 
 
-def test_card_shows_skew_mismatches_and_outbound_problems(page: DemoPage) -> None:
+def test_link_card_shows_clock_skew_divergence_and_remote_pause(page: DemoPage) -> None:
     link = replace(DC2_LINK, clock_skew_ms=-6500, verifications_total=9, mismatches_total=1, diverged=True)
     page.node.links.link_views = (replace(link, out_ahead=True, out_state=LinkState.PAUSED),)
     page.open()

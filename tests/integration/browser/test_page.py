@@ -90,7 +90,7 @@ def test_unresponsive_node_is_shown_as_unreachable(page: DemoPage) -> None:
     )
 
 
-def test_unreachable_node_links_to_view_on_peer(page: DemoPage) -> None:
+def test_web_ui_links_to_another_node_when_its_own_is_unreachable(page: DemoPage) -> None:
     page.node.unreachable_peers.add("node3")
     page.open()
     page.wait_text("health", "node3 is not responding")
@@ -289,7 +289,7 @@ def test_nodes_with_host_names_are_linked(page: DemoPage) -> None:
 DISPLAYS = ((1400, "light"), (1400, "dark"), (1024, "light"), (360, "light"), (360, "dark"))
 
 
-def test_views_fit_and_are_accessible(page: DemoPage) -> None:
+def test_views_fit_viewport_and_pass_accessibility_checks(page: DemoPage) -> None:
     page.node.advance_minutes(12)
     page.node.put_flows(make_flood())
     page.node.advance_minutes(1)

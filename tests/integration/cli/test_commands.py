@@ -211,7 +211,7 @@ def test_members_lists_nodes(cluster_cli: RunCli, cluster: InProcessCluster, arg
 
 
 @pytest.mark.slow
-def test_membership_changes_and_leadership_transfer(cluster_cli: RunCli) -> None:
+def test_member_can_be_added_promoted_made_leader_and_removed(cluster_cli: RunCli) -> None:
     assert "learner" in cluster_cli("members", "add", "127.0.0.1:35077", "--name", "node7", "--rest", "8077").text
     assert cluster_cli("members", "add", "127.0.0.1:35077").status == 1
     assert "voter" in cluster_cli("members", "promote", "node7").text.splitlines()[-1]

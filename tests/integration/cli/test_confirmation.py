@@ -105,7 +105,9 @@ def test_yes_option_skips_prompt(
 
 
 @pytest.mark.parametrize("name", ["keys", "table", "member"])
-def test_script_continues_with_notice(populated_cluster: InProcessCluster, cluster_cli: RunCli, name: str) -> None:
+def test_destructive_command_without_terminal_proceeds_with_notice(
+    populated_cluster: InProcessCluster, cluster_cli: RunCli, name: str
+) -> None:
     before = get_cluster_state(populated_cluster)
     result = cluster_cli(*DESTRUCTIVE_COMMANDS[name][0])
     assert result.status == 0

@@ -85,7 +85,7 @@ def test_list_sorts_by_each_order(cluster_cli: RunCli, cluster: InProcessCluster
         assert entry.record == make_flow(8)
 
 
-def test_service_name_ports_and_unknown_update_time(cluster_cli: RunCli) -> None:
+def test_cli_resolves_named_ports_and_shows_dash_for_unknown_time(cluster_cli: RunCli) -> None:
     """An update time of 0 means unknown. A takeover adds a millisecond to it, so 1 must be shown as unknown as well."""
     tuple_options = ["--protocol", "tcp", "--source", "192.0.2.1:41234", "--destination", "198.51.100.7:https"]
     cluster_cli("flow", "put", *tuple_options, "--backend", "10.0.0.5:https")

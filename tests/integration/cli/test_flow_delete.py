@@ -66,7 +66,7 @@ def test_delete_removes_matching_flows(
         (["--all"], 40),
     ],
 )
-def test_cut_marks_matching_flows(
+def test_flow_cut_command_marks_matching_flows_as_terminated(
     cluster_cli: RunCli, cluster: InProcessCluster, arguments: list[str], cut: int
 ) -> None:
     put_sample_flows(cluster)
@@ -79,7 +79,7 @@ def test_cut_marks_matching_flows(
     assert cluster_cli("flow", "list").text.count("cut off") == cut
 
 
-def test_delete_reports_skipped_flows_of_other_origins(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
+def test_delete_reports_skipped_flows_of_other_datacenters(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
     put_sample_flows(cluster, "dc2")
     for filters in (["--protocol", "udp"], ["--protocol", "udp", "--address", "198.51.100.7:443"]):
         result = cluster_cli("flow", "del", *filters)
@@ -91,7 +91,7 @@ def test_delete_reports_skipped_flows_of_other_origins(cluster_cli: RunCli, clus
     assert (result.status, "skipped 40 flows" in result.err) == (0, True)
 
 
-def test_cut_fails_without_gateway(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
+def test_flow_cut_command_fails_without_connected_gateway(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
     put_sample_flows(cluster)
     cluster.node.agents.record_report(AgentView("haproxy", "lb1", instance=2))
     result = cluster_cli("flow", "cut", "--protocol", "udp", "--yes")
@@ -101,7 +101,7 @@ def test_cut_fails_without_gateway(cluster_cli: RunCli, cluster: InProcessCluste
     assert (result.status, json.loads(result.out)["cut"], json.loads(result.out)["gateways"]) == (1, 20, 0)
 
 
-def test_cut_result_counts_gateways_in_both_clients() -> None:
+def test_flow_cut_reports_connected_gateway_count_over_grpc_and_rest() -> None:
     with (
         in_process_cluster(rest=True) as cluster,
         Client(cluster.endpoints) as grpc,
@@ -115,7 +115,7 @@ def test_cut_result_counts_gateways_in_both_clients() -> None:
             cluster.node.agents.record_report(AgentView("conntrack", f"gateway{gateways}", instance=gateways + 1))
 
 
-def test_connected_gateways_excludes_silent_agents() -> None:
+def test_connected_gateway_count_excludes_unresponsive_agents() -> None:
     assert count_connected_gateways([GATEWAY, replace(GATEWAY, heard_ms=AGENT_SILENT_MS + 1)]) == 1
 
 

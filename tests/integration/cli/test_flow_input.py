@@ -139,7 +139,7 @@ def test_flows_before_invalid_line_are_written(cluster_cli: RunCli, tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_flow_and_address_as_positional_arguments(cluster_cli: RunCli) -> None:
+def test_flow_commands_accept_tuple_or_address_as_positional_arguments(cluster_cli: RunCli) -> None:
     flow = ("tcp", "192.0.2.1:1", "192.0.2.2:https")
     assert cluster_cli("flow", "put", *flow, "--backend", "10.0.0.5:80").text.startswith("wrote 1 ")
     assert "10.0.0.5:80" in cluster_cli("flow", "list", "192.0.2.1").text
@@ -152,7 +152,7 @@ def test_flow_and_address_as_positional_arguments(cluster_cli: RunCli) -> None:
     assert cluster_cli("flow", "del", "tcp", "192.0.2.1:1", "192.0.2.2:443").text == "deleted 1\n"
 
 
-def test_put_reports_past_deadline(cluster_cli: RunCli, tmp_path: Path) -> None:
+def test_put_reports_already_expired_flows(cluster_cli: RunCli, tmp_path: Path) -> None:
     file = tmp_path / "flows.json"
     file.write_text(json.dumps([TCP_FLOW | {"deadline_ms": int(time.time() * 1000) - 5000}]))
     assert "; 1 had already expired" in cluster_cli("flow", "put", str(file)).text
@@ -161,7 +161,7 @@ def test_put_reports_past_deadline(cluster_cli: RunCli, tmp_path: Path) -> None:
     assert len(json.loads(cluster_cli("flow", "list", "-o", "json").out)) == 1
 
 
-def test_deleting_remote_flow_suggests_origin(cluster_cli: RunCli) -> None:
+def test_deleting_flow_of_other_datacenter_suggests_origin_option(cluster_cli: RunCli) -> None:
     tuple_options = ("--protocol", "tcp", "--source", "192.0.2.1:1", "--destination", "192.0.2.2:443")
     assert cluster_cli("flow", "put", *tuple_options, "--origin", "dc2").status == 0
     result = cluster_cli("flow", "del", *tuple_options)

@@ -108,5 +108,5 @@ def test_live_top_exits_3_when_cluster_stops(cluster: InProcessCluster) -> None:
     ("number", "text"),
     [(0, "0"), (7.46, "7.46"), (999.4, "999"), (999.6, "1 k"), (1254, "1.25 k"), (43e6, "43 M"), (2e19, "2e+04 P")],
 )
-def test_amount_has_three_significant_digits(number: float, text: str) -> None:
+def test_scaled_number_is_formatted_with_three_significant_digits(number: float, text: str) -> None:
     assert format_scaled_number(number) == text

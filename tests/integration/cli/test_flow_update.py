@@ -24,7 +24,7 @@ def get_stored_flow(cluster_cli: RunCli) -> Any:
     return flow
 
 
-def test_put_if_absent_prints_winner(cluster_cli: RunCli) -> None:
+def test_put_if_absent_prints_existing_flow_on_conflict(cluster_cli: RunCli) -> None:
     result = cluster_cli("flow", "put", *FLOW, "--backend", BACKEND_A, "--if-absent", "--ttl", "1h")
     assert (result.status, result.err, result.text.splitlines()[1].split()[0]) == (0, "", "yes")
     result = cluster_cli("flow", "put", *FLOW, "--backend", BACKEND_B, "--if-absent")

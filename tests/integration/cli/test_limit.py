@@ -123,7 +123,9 @@ def test_get_shows_remaining_quota(cluster_cli: RunCli, cluster: InProcessCluste
 
 
 @pytest.mark.slow
-def test_clear_and_get_suggest_counted_key(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
+def test_clear_and_get_suggest_correction_for_mistyped_limit_or_key(
+    cluster_cli: RunCli, cluster: InProcessCluster
+) -> None:
     with Client(cluster.endpoints) as client:
         assert client.limits.take("shop/user", "ann", limit=3, window_s=YEAR_S)
     for command, name, key, problem in (

@@ -42,7 +42,7 @@ def test_list_shows_state_of_each_link(cluster_cli: RunCli, cluster: InProcessCl
     assert document == {"datacenter": "dc1", "links": [link_to_json(DC2_LINK), link_to_json(DC3_LINK)]}
 
 
-def test_list_shows_skew_if_large_or_wide(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
+def test_list_shows_clock_skew_only_if_large_or_in_wide_output(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
     cluster.node.links.link_views = (replace(DC2_LINK, clock_skew_ms=40, verifications_total=9, mismatches_total=1),)
     assert "SKEW" not in cluster_cli("link").text
     titles, row = map(split_columns, cluster_cli("link", "list", "-o", "wide").text.splitlines())
@@ -122,7 +122,9 @@ def test_irreversible_action_requires_yes_without_terminal(cluster_cli: RunCli, 
 
 
 @pytest.mark.slow
-def test_delete_by_filter_suggests_linked_origin(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
+def test_delete_by_filter_suggests_origin_option_for_remote_flows(
+    cluster_cli: RunCli, cluster: InProcessCluster
+) -> None:
     cluster_cli("flow", "put", *TUPLE_OPTIONS, "--origin", "dc2")
     cluster.node.links.link_views = (DC2_LINK,)
     result = cluster_cli("flow", "del", "--protocol", "tcp")

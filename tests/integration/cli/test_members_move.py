@@ -54,7 +54,7 @@ def test_move_requires_majority_of_remaining_nodes(count: int, connected: set[in
         _check_move_is_safe(make_fake_client(cluster_members, connected=connected), cluster_members[2], NEW_ENDPOINT)
 
 
-def test_move_rejects_unsupported_cases() -> None:
+def test_address_change_is_rejected_when_preconditions_fail() -> None:
     single_node, three_nodes = make_members(1), make_members(3)
     with pytest.raises(FailedPrecondition, match="node1 is the only voter"):
         _check_move_is_safe(make_fake_client(single_node, connected=set()), single_node[0], NEW_ENDPOINT)

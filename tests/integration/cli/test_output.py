@@ -42,7 +42,7 @@ def test_later_wide_cell_widens_column(capfdbinary: BinaryCapture, monkeypatch: 
 
 
 @pytest.mark.parametrize("rows", [[], [("a", 1)]])
-def test_table_with_zero_or_one_row(capfdbinary: BinaryCapture, rows: list[tuple[str, int]]) -> None:
+def test_table_prints_header_with_zero_or_one_row(capfdbinary: BinaryCapture, rows: list[tuple[str, int]]) -> None:
     print_table(OutputTable(["KEY", "N"], rows))
     assert capfdbinary.readouterr().out == b"KEY  N\n" + b"a    1\n" * len(rows)
 

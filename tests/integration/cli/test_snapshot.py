@@ -198,7 +198,7 @@ def run_restore(cluster_cli: RunCli, file: Path, config: Path, *options: str) ->
     return result.status, result.err
 
 
-def test_restore_of_all_nodes_generates_lineage(
+def test_restore_of_all_nodes_generates_one_new_cluster_id(
     cluster_cli: RunCli, snapshot_cluster: InProcessCluster, config: Path, tmp_path: Path
 ) -> None:
     file, base = tmp_path / "backup.snap", tmp_path / "data"
@@ -237,7 +237,7 @@ def test_force_moves_existing_directory_aside(
     assert not (tmp_path / "node1.before-third").exists()
 
 
-def test_restore_rejects_reused_lineage(
+def test_restore_rejects_reusing_identity_of_saved_cluster(
     cluster_cli: RunCli, snapshot_cluster: InProcessCluster, config: Path, tmp_path: Path
 ) -> None:
     file, second_file = tmp_path / "backup.snap", tmp_path / "again.snap"

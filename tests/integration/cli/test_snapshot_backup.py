@@ -49,7 +49,9 @@ def get_backup_path(result: CliResult) -> Path:
 
 
 @pytest.mark.slow
-def test_backup_keeps_newest_and_unrelated_files(run_backup: RunCli, cli: RunCli, tmp_path: Path) -> None:
+def test_backup_pruning_keeps_newest_backups_and_unrelated_files(
+    run_backup: RunCli, cli: RunCli, tmp_path: Path
+) -> None:
     first = get_backup_path(run_backup())
     copy = Path(shutil.copy(first, tmp_path / "test-dc1-20200101T000000Z-0000.snap"))
     second = get_backup_path(run_backup("--keep", "2"))
@@ -61,7 +63,7 @@ def test_backup_keeps_newest_and_unrelated_files(run_backup: RunCli, cli: RunCli
 
 
 @pytest.mark.slow
-def test_backup_neither_counts_nor_deletes_changed_files(run_backup: RunCli, tmp_path: Path) -> None:
+def test_backup_pruning_ignores_externally_modified_files(run_backup: RunCli, tmp_path: Path) -> None:
     good, truncated, replaced, removed = (get_backup_path(run_backup()) for _ in range(4))
     truncated.write_bytes(truncated.read_bytes()[:-1])
     shutil.copy(good, replaced)
@@ -101,13 +103,13 @@ def test_backup_leaves_minimum_free_space(run_backup: RunCli, tmp_path: Path, mo
     assert list(tmp_path.glob("*.snap")) == [first]
 
 
-def test_backup_minimum_free_space_follows_disk_reserve(cli: RunCli, tmp_path: Path) -> None:
+def test_backup_minimum_free_space_is_derived_from_disk_reserve_setting(cli: RunCli, tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, storage={"diskReserveBytes": 2**40}) as cluster:
         result = cli("snapshot", "backup", str(tmp_path / "backups"), "--config", str(cluster.config))
     assert (result.status, f"{2**21} MiB must remain free" in result.err) == (1, True)
 
 
-def test_backup_rejects_concurrency_corrupt_history_zero_keep(run_backup: RunCli, tmp_path: Path) -> None:
+def test_rejected_backup_run_leaves_existing_backups_unchanged(run_backup: RunCli, tmp_path: Path) -> None:
     first = get_backup_path(run_backup())
     with open_backup_directory(tmp_path, None, 1, 0):
         assert "another backup is using" in run_backup("--keep", "1").err
@@ -118,7 +120,7 @@ def test_backup_rejects_concurrency_corrupt_history_zero_keep(run_backup: RunCli
 
 
 @pytest.mark.slow
-def test_backup_needs_leader_but_not_first_node(cli: RunCli, tmp_path: Path) -> None:
+def test_backup_requires_leader_but_tolerates_first_node_being_down(cli: RunCli, tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         command = ("snapshot", "backup", str(tmp_path), "--config", str(cluster.config), "--min-free-mib", "1")
         cluster.start(2)
@@ -131,7 +133,7 @@ def test_backup_needs_leader_but_not_first_node(cli: RunCli, tmp_path: Path) -> 
         assert json.loads(cli(*command, "-o", "json").out)["keys"] == 1
 
 
-def test_backup_metrics_follow_timer_and_history(run_backup: RunCli, tmp_path: Path) -> None:
+def test_backup_metrics_report_schedule_and_last_successful_backup(run_backup: RunCli, tmp_path: Path) -> None:
     timer, history = tmp_path / "timer", tmp_path / "history.json"
 
     def get_metrics(datacenter: str = "dc1") -> tuple[float, ...]:

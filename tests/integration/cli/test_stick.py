@@ -84,7 +84,7 @@ def test_clear_removes_key_source_or_table(cluster_cli: RunCli) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("sample_entries")
-def test_clear_drains_server(cluster_cli: RunCli) -> None:
+def test_clear_with_server_option_removes_only_entries_of_that_server(cluster_cli: RunCli) -> None:
     result = cluster_cli("stick", "clear", "mypeers/web", "--server", "s1")
     assert (result.text, result.err) == ("cleared 5 entries in mypeers/web for server s1\n", "")
     assert cluster_cli("stick", "list", "mypeers/web", "--server", "s1").text == "no entries\n"

@@ -145,6 +145,6 @@ def test_long_key_is_truncated_for_each_table(cluster_cli: RunCli) -> None:
 
 
 @pytest.mark.usefixtures("sample_tables")
-def test_list_of_sum_table_suggests_sum_option(cluster_cli: RunCli) -> None:
+def test_listing_aggregate_table_suggests_source_table_with_sum_option(cluster_cli: RunCli) -> None:
     result = cluster_cli("stick", "list", "everywhere")
     assert (result.status, "`rocinante stick list per_lb --sum`" in result.err) == (1, True)

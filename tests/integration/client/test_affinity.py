@@ -118,7 +118,7 @@ def test_affinity_racing_balancers_agree(client: Client, single_node: InProcessC
         assert [affinity.stats.conflicts for affinity, _ in balancers] == [0, 0]
 
 
-def test_affinity_asyncio_batches_and_shares_claims(single_node: InProcessCluster) -> None:
+def test_async_affinity_batches_and_deduplicates_concurrent_assignments(single_node: InProcessCluster) -> None:
     choices = itertools.count(1)
 
     async def main() -> None:
@@ -159,7 +159,9 @@ def test_affinity_serves_known_flow_without_cluster(client: Client, single_node:
 
 
 @pytest.mark.parametrize("outage", ["at startup", "down", "hanging"])
-def test_affinity_falls_back_and_reconciles(client: Client, single_node: InProcessCluster, outage: str) -> None:
+def test_affinity_assigns_locally_during_outage_and_reconciles_later(
+    client: Client, single_node: InProcessCluster, outage: str
+) -> None:
     conflicts: list[AffinityConflict] = []
     client.flows.put(FlowRecord(make_flow(1), backend=B))
     if outage == "at startup":
@@ -189,7 +191,7 @@ def test_affinity_falls_back_and_reconciles(client: Client, single_node: InProce
 
 
 @pytest.mark.parametrize("error", [FailedPrecondition("a node is older"), ResourceExhausted("larger than max")])
-def test_affinity_falls_back_on_rejected_claims(
+def test_affinity_assigns_locally_when_cluster_rejects_writes(
     client: Client, single_node: InProcessCluster, error: Exception
 ) -> None:
     conflicts: list[AffinityConflict] = []
@@ -235,7 +237,7 @@ def test_affinity_frees_idle_flows(client: Client) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("selection", [{}, {"port": 1}], ids=["mirrored", "not mirrored"])
-def test_affinity_reclaims_vanished_flow(client: Client, selection: dict[str, Any]) -> None:
+def test_affinity_rewrites_flow_missing_from_cluster(client: Client, selection: dict[str, Any]) -> None:
     with open_affinity(client, ttl=2, **selection) as affinity:
         affinity.get_or_assign(make_flow(), choose=lambda: A)
         client.flows.put(FlowRecord(make_flow(), backend=A, deadline_ms=1))
@@ -245,7 +247,7 @@ def test_affinity_reclaims_vanished_flow(client: Client, selection: dict[str, An
 
 
 @pytest.mark.slow
-def test_affinity_reclaims_flow_expired_during_outage(client: Client, single_node: InProcessCluster) -> None:
+def test_affinity_rewrites_flow_that_expired_during_outage(client: Client, single_node: InProcessCluster) -> None:
     with open_affinity(client, ttl=1) as affinity:
         affinity.get_or_assign(make_flow(), choose=lambda: A)
         with rejecting_updates(single_node, FailedPrecondition("not now")):
@@ -290,7 +292,7 @@ def test_affinity_reports_reassignment_by_another_balancer(client: Client) -> No
         assert (second.get(make_flow()), first.stats.conflicts) == (C, 0)
 
 
-def test_affinity_stale_mirror_keeps_local_changes(client: Client) -> None:
+def test_affinity_keeps_local_changes_while_its_mirror_lags(client: Client) -> None:
     with open_affinity(client) as affinity:
         client.flows.put([FlowRecord(make_flow(n), backend=A) for n in range(3)])
         wait_for_mirror(client, affinity)
@@ -392,7 +394,7 @@ def test_affinity_memory_is_bounded(client: Client, single_node: InProcessCluste
         assert stats.evictions > 900
 
 
-def test_affinity_works_when_mirror_exceeds_bytes_max(client: Client) -> None:
+def test_affinity_works_when_mirror_exceeds_memory_limit(client: Client) -> None:
     client.flows.put(FlowRecord(make_flow(), backend=B))
     affinity = open_affinity(client, bytes_max=1)
     wait_until(lambda: isinstance(affinity.problem, ResourceExhausted))

@@ -50,7 +50,7 @@ def test_async_api_matches_blocking_api() -> None:
                     assert getattr(async_api, name).__doc__ or not method.__doc__
 
 
-def test_basic_operations(single_node: InProcessCluster) -> None:
+def test_async_client_supports_kv_flow_cluster_and_admin_calls(single_node: InProcessCluster) -> None:
     async def work(client: Client) -> None:
         assert (await client.kv.put("greeting", "hello")).revision > 0
         greeting = await client.kv.get("greeting")

@@ -22,9 +22,9 @@ EXCLUDED_TESTS: Final = {
     "test_writer_backs_off_from_busy_cluster": "inspects the writer thread, which both clients share",
     "test_writer_reopens_evicted_session": "inspects the writer thread, which both clients share",
     "test_concurrent_threads_share_writers": "specific to threads",
-    "test_flow_watch_resumes_within_large_change": "slow, and both clients share the code",
-    "test_flow_mirror_equals_table_at_each_index": "slow, and both clients share the code",
-    "test_flow_mirror_applies_split_entry_atomically": "slow, and both clients share the code",
+    "test_flow_watch_resumes_in_middle_of_multi_response_write": "slow, and both clients share the code",
+    "test_flow_mirror_matches_cluster_table_after_each_write": "slow, and both clients share the code",
+    "test_flow_mirror_applies_multi_response_write_atomically": "slow, and both clients share the code",
 }
 
 

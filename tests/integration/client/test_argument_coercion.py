@@ -71,7 +71,7 @@ def test_flow_calls_accept_single_flow(any_client: Client | RestClient) -> None:
     assert any_client.flows.delete(entry).deleted == 1
 
 
-def test_selection_accepts_single_values(any_client: Client | RestClient) -> None:
+def test_flow_filter_accepts_scalars_in_place_of_lists(any_client: Client | RestClient) -> None:
     any_client.flows.put([FlowRecord(FLOW), FlowRecord(OTHER)])
     selection = FlowSelection(address="192.0.2.1", port=443, protocol="tcp", tcp_state="NONE")
     assert [entry.record.original for entry in any_client.flows.list(selection)] == [FLOW]
@@ -120,7 +120,7 @@ def test_record_repr_is_compact() -> None:
     assert repr(FLOW._replace(source=b"x")).startswith("FlowTuple(zone=0, protocol=6, source=b'x'")
 
 
-def test_delete_all_error_suggests_everything_argument(any_client: Client | RestClient) -> None:
+def test_unfiltered_delete_error_suggests_explicit_delete_all_flag(any_client: Client | RestClient) -> None:
     with pytest.raises(InvalidArgument, match=r"^selection: is empty: pass everything=True to delete all flows"):
         any_client.flows.delete_where()
     with pytest.raises(TypeError, match=r"unexpected keyword argument 'all': .*; everything=True deletes all flows"):
@@ -236,7 +236,7 @@ def test_invalid_flow_argument_error_names_field(any_client: Client | RestClient
             operation(value)
 
 
-def test_conditions_accepted_as_keyword_arguments(any_client: Client | RestClient) -> None:
+def test_flow_filters_are_accepted_as_keyword_arguments(any_client: Client | RestClient) -> None:
     any_client.flows.delete_where(everything=True)
     any_client.flows.put([FlowRecord(FLOW, backend=BACKEND), FlowRecord(OTHER)])
     assert [entry.record.original for entry in any_client.flows.list(backend="10.0.0.5:8443")] == [FLOW]
@@ -247,7 +247,7 @@ def test_conditions_accepted_as_keyword_arguments(any_client: Client | RestClien
     assert any_client.flows.delete_where(port=443, origin="*").deleted == 1
 
 
-def test_put_accepts_columns(any_client: Client | RestClient) -> None:
+def test_flow_put_accepts_columnar_input(any_client: Client | RestClient) -> None:
     columns = FlowColumns(source=["192.0.2.1", "2001:db8::1"], destination=["198.51.100.7", "2001:db8::7"], protocol=6)
     assert any_client.flows.put(columns).records == 2
     assert any_client.flows.delete_where(protocol="tcp", address=["192.0.2.1", "2001:db8::1"]).deleted == 2
@@ -289,7 +289,7 @@ def test_states_and_flags_format_as_names() -> None:
     assert json.dumps([record.tcp_state, record.flags]) == "[3, 6]"
 
 
-def test_values_equal_their_string_form() -> None:
+def test_enums_backends_and_flow_tuples_equal_their_string_form() -> None:
     for value, text, number in (
         (EventKind.PUT, "PUT", 0),
         (TcpState.ESTABLISHED, "ESTABLISHED", 3),

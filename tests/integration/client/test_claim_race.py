@@ -47,7 +47,7 @@ def run_race(cluster: Cluster, directory: Path) -> None:
         assert [racer.wait(TIMEOUT_S) for racer in racers] == [0] * len(racers)
 
 
-def test_claims_have_one_winner_despite_leader_kills(tmp_path: Path) -> None:
+def test_racing_put_if_absent_has_one_winner_despite_leader_kills(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         cluster.start()
         cluster.wait_cluster_version(5)

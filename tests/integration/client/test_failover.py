@@ -153,7 +153,7 @@ def test_node_specific_calls_do_not_fail_over(three_nodes: InProcessCluster) -> 
             client.admin.log(endpoint=three_nodes.endpoints[1])
 
 
-def test_membership_changes_and_leadership_transfer(single_node: InProcessCluster) -> None:
+def test_member_can_be_added_promoted_made_leader_and_removed(single_node: InProcessCluster) -> None:
     with Client(single_node.endpoints) as client:
         added = client.cluster.add(HOST, 35077, name="node7", rest=8077)
         seventh = next(member for member in added.members if member.name == "node7")
@@ -166,7 +166,7 @@ def test_membership_changes_and_leadership_transfer(single_node: InProcessCluste
         assert [member.name for member in client.cluster.remove(seventh.id).members] == ["node1"]
 
 
-def test_admin_calls(single_node: InProcessCluster) -> None:
+def test_admin_api_serves_log_digest_snapshot_and_stop_requests(single_node: InProcessCluster) -> None:
     with Client(single_node.endpoints) as client:
         client.kv.put("a", "1")
         entries = client.admin.log(5, committed=True)

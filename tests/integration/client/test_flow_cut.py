@@ -20,7 +20,7 @@ def list_cut_records(client: Client | RestClient) -> list[FlowRecord]:
     return [entry.record for entry in client.flows.list() if is_cut(entry.record)]
 
 
-def test_cut_by_selection(client: Client) -> None:
+def test_flow_cut_terminates_connections_matching_filter(client: Client) -> None:
     client.flows.put([*WITH_REPLY, FULL_RECORD, tcp_record(99, tcp_state=TcpState.TIME_WAIT)])
     progress: list[int] = []
     result = client.flows.cut(FlowSelection(port=[40003, 40004, 5353]), on_progress=progress.append)
@@ -41,7 +41,7 @@ def test_cut_by_selection(client: Client) -> None:
     assert client.flows.cut(FlowSelection(), everything=True).cut == 28, "a closed connection does not need to be cut"
 
 
-def test_cut_by_flow(client: Client) -> None:
+def test_flow_cut_terminates_connections_given_by_tuple_or_key(client: Client) -> None:
     client.flows.put(WITH_REPLY)
     assert client.flows.cut(WITH_REPLY[0].original.turned()).cut == 1
     assert client.flows.cut([WITH_REPLY[0].key, WITH_REPLY[1].key.hex(), tcp_record(200)]).cut == 1
@@ -55,14 +55,14 @@ def test_cut_counts_flow_once_across_datacenters(client: Client) -> None:
     assert all(entry is not None and is_cut(entry.record) for entry in client.flows.get(WITH_REPLY[:3]))
 
 
-def test_cut_without_condition_requires_everything(client: Client) -> None:
+def test_flow_cut_rejects_empty_filter_by_default(client: Client) -> None:
     client.flows.put(WITH_REPLY[:1])
     with pytest.raises(InvalidArgument, match="everything=True"):
         client.flows.cut(FlowSelection())
     assert not list_cut_records(client)
 
 
-def test_cut_over_rest(rest: RestClient) -> None:
+def test_flow_cut_terminates_connections_over_rest(rest: RestClient) -> None:
     rest.flows.put([*WITH_REPLY, FULL_RECORD])
     assert rest.flows.cut(FlowSelection(port=[40003, 40004])).cut == 2
     assert rest.flows.cut([WITH_REPLY[3], WITH_REPLY[5]]).cut == 1

@@ -31,7 +31,7 @@ def make_columns(count: int) -> FlowColumns:
 
 
 @pytest.mark.parametrize("stale", [False, True])
-def test_lookup_returns_columns_and_objects(client: Client, stale: bool) -> None:
+def test_bulk_lookup_returns_flows_in_columnar_and_object_form(client: Client, stale: bool) -> None:
     stored = [make_record(number, updated_ms=1) for number in range(3_000) if number % 3]
     stored[10].backend_name = "web"
     client.flows.put(stored)

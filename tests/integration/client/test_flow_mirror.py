@@ -48,7 +48,7 @@ def replay_changes(changes: list[FlowChange]) -> dict[str, FlowRecord]:
 
 
 @pytest.mark.slow
-def test_flow_mirror_equals_table_at_each_index(client: Client, mirror: FlowMirror) -> None:
+def test_flow_mirror_matches_cluster_table_after_each_write(client: Client, mirror: FlowMirror) -> None:
     rng = random.Random(7)
     candidates = [
         *(tcp_record(number) for number in range(40)),
@@ -92,7 +92,7 @@ def test_flow_mirror_survives_callback_exception(client: Client) -> None:
         assert tcp_record(2) in mirror
 
 
-def test_flow_mirror_drops_flows_leaving_selection(client: Client) -> None:
+def test_flow_mirror_drops_flows_that_stop_matching_filter(client: Client) -> None:
     """The flows' keys still match the selection, but their updated state or backend does not."""
     selection = FlowSelection(port=443, tcp_state="ESTABLISHED", backend="10.0.0.0/24")
     matching = {"tcp_state": TcpState.ESTABLISHED, "backend": Backend(b"\n\0\0\5", 80)}
@@ -115,7 +115,7 @@ def test_flow_mirror_drops_flows_leaving_selection(client: Client) -> None:
         assert sum(len(change.keys) for change in changes) == 5, "only mirrored flows are reported as deleted"
 
 
-def test_flow_mirror_selects_origin_or_newest_record(client: Client, mirror: FlowMirror) -> None:
+def test_flow_mirror_returns_newest_record_unless_filtered_by_origin(client: Client, mirror: FlowMirror) -> None:
     local, remote = tcp_record(1, mark=1), tcp_record(1, mark=2)
     remote.updated_ms += 1
     client.flows.put(local)
@@ -177,7 +177,7 @@ def test_flow_mirror_finds_ipv4_mapped_flow(single_node: InProcessCluster, clien
     assert mirror.get(plain) is not None
 
 
-def test_flow_mirror_returns_columns(client: Client, mirror: FlowMirror) -> None:
+def test_flow_mirror_bulk_lookup_returns_columnar_results(client: Client, mirror: FlowMirror) -> None:
     mirror.wait(
         client.flows.put([tcp_record(number, backend=Backend(b"\n\0\0\5", number + 1)) for number in range(50)])
     )
@@ -205,7 +205,7 @@ def test_flow_mirror_returns_columns(client: Client, mirror: FlowMirror) -> None
         mirror.get_columns(keys, ["backends"])
 
 
-def test_merged_events_yield_same_table() -> None:
+def test_merging_events_yields_same_table_as_applying_them_one_by_one() -> None:
     """Merging events yields the same table as applying them one by one: the last record of each flow wins."""
     rng = random.Random(7)
     events = []
@@ -228,7 +228,7 @@ def test_merged_events_yield_same_table() -> None:
     assert [event for group in group_mergeable_events(events) for event in group] == events
 
 
-def test_flow_mirror_applies_split_entry_atomically(
+def test_flow_mirror_applies_multi_response_write_atomically(
     single_node: InProcessCluster, client: Client, mirror: FlowMirror, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """When a write is too large for one response, readers of the mirror see either all of it or none of it."""

@@ -48,7 +48,7 @@ def http(cluster):
         yield client
 
 
-def test_claim_returns_winning_record(flows):
+def test_put_if_absent_returns_existing_record_on_conflict(flows):
     first = flows.put(make_record(1, A), if_absent=True)
     second = flows.put(FlowRecord(make_record(1).original.turned(), backend=B), if_absent=True)
     assert (first.applied, first.backend, second.applied, second.backend) == (True, A, False, A)
@@ -56,7 +56,7 @@ def test_claim_returns_winning_record(flows):
     assert second.index > first.index
 
 
-def test_mixed_claim_preserves_request_order(flows):
+def test_put_if_absent_returns_results_in_order_for_mixed_record_types(flows):
     v6 = FlowRecord("udp [2001:db8::1]:1 > [2001:db8::2]:2", backend=B)
     flows.put([make_record(2, A), replace(v6, backend=C)])
     outcomes = flows.put(
@@ -74,7 +74,7 @@ def test_mixed_claim_preserves_request_order(flows):
 
 
 @pytest.mark.parametrize("form", [list, bytes, decode_columns])
-def test_claim_splits_large_batch(client, form):
+def test_put_if_absent_splits_large_batch(client, form):
     records = [make_record(number, A) for number in range(FLOW_UPDATE_RECORDS_MAX + 50)]
     client.flows.put(replace(records[-2], backend=B))
     outcomes = client.flows.put(records if form is list else form(encode_batch(records)[0]), if_absent=True)
@@ -83,7 +83,7 @@ def test_claim_splits_large_batch(client, form):
     assert outcomes[-1].record.original == records[-1].original
 
 
-def test_compare_and_set_moves_flow_once(flows):
+def test_compare_and_set_changes_backend_only_for_first_caller(flows):
     failed_backend = flows.put(make_record(1, A), if_absent=True).backend
     outcomes = [flows.put(make_record(1, new), if_backend=failed_backend) for new in (B, C)]
     assert [(outcome.applied, outcome.backend) for outcome in outcomes] == [(True, B), (False, B)]
@@ -102,7 +102,7 @@ def test_update_changes_only_named_fields(flows):
     assert flows.update(make_record(2, B), fields="mark", create=True).backend == B
 
 
-def test_unassigned_record_is_claimed_once(flows):
+def test_update_if_unassigned_sets_backend_only_once(flows):
     flows.put(make_record(1, bytes_reply=9))
     outcomes = [flows.update(make_record(1, new), fields="backend", if_unassigned=True) for new in (A, B)]
     assert [(outcome.applied, outcome.backend, outcome.record.bytes_reply) for outcome in outcomes] == [
@@ -121,7 +121,7 @@ def test_renew_sets_deadline_without_creating_flows(flows):
     assert not flows.renew(make_record(1).key, "2h", if_backend=B).applied
 
 
-def test_writer_with_fields_preserves_other_fields(client):
+def test_writer_with_field_mask_preserves_other_fields(client):
     client.flows.put(make_record(0, A))
     count = FLOW_UPDATE_RECORDS_MAX + 1
     with client.flows.writer(fields=["mark"], batch_records=10_000) as writer:
@@ -149,7 +149,7 @@ def test_update_rejects_invalid_options(client, options, message):
     assert client.flows.get(make_record(1)) is None
 
 
-def test_grpc_update_with_messages_returns_messages(client):
+def test_grpc_update_returns_protobuf_flows_for_protobuf_input(client):
     messages = [record_to_message(make_record(1, backend)) for backend in (A, B)]
     response = client._connection.write(FLOW_UPDATE, flow_pb2.UpdateFlowsRequest(flows=messages, if_absent=True))
     assert [result.applied for result in response.results] == [True, False]
@@ -189,7 +189,7 @@ def test_rest_rejects_ambiguous_requests(http, method, query, body, message):
     assert http.get("/v1/flows").json()["flows"] == []
 
 
-def test_retried_claim_returns_original_result(http):
+def test_retried_put_if_absent_returns_original_result(http):
     headers = {"Rocinante-Session": http.post("/v1/sessions", json={}).json()["session"], "Rocinante-Seq": "1"}
     first, retry = (http.post("/v1/flows?if_absent", json=[FLOW], headers=headers).json() for _ in range(2))
     assert first["results"][0]["applied"]

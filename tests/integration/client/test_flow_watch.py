@@ -57,7 +57,7 @@ def test_idle_flow_watch_resumes_from_progress_index(single_node: InProcessClust
 @pytest.mark.parametrize(
     "records_max", [constants.FLOW_WATCH_RECORDS_MAX, 700], ids=["same chunk size", "different chunk size"]
 )
-def test_flow_watch_resumes_within_large_change(
+def test_flow_watch_resumes_in_middle_of_multi_response_write(
     single_node: InProcessCluster, client: Client, monkeypatch: pytest.MonkeyPatch, records_max: int
 ) -> None:
     sources = [(10 << 24 | number).to_bytes(4, "big") for number in range(LARGE_WRITE_FLOWS)]
@@ -78,7 +78,9 @@ def test_flow_watch_resumes_within_large_change(
     assert source_ports([last]) == [40002]
 
 
-def test_watch_index_excludes_partially_read_write(single_node: InProcessCluster, client: Client) -> None:
+def test_watch_resume_index_does_not_skip_partially_received_write(
+    single_node: InProcessCluster, client: Client
+) -> None:
     records = [tcp_record(number) for number in range(3 * constants.FLOW_WATCH_RECORDS_MAX)]
     with client.flows.watch(from_index=write_to_node(single_node, tcp_record(1))) as changes:
         write_to_node(single_node, *records)
@@ -90,7 +92,7 @@ def test_watch_index_excludes_partially_read_write(single_node: InProcessCluster
             seen_ports.update(source_ports([next(changes)]))
 
 
-def test_early_watch_follows_leader_without_gaps(
+def test_uncommitted_flow_watch_follows_leader_without_gaps(
     three_nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The second round's leader is stopped; the others only transfer leadership."""
@@ -118,7 +120,7 @@ def test_early_watch_follows_leader_without_gaps(
     assert numbers == list(range(written))
 
 
-def test_early_watch_ignores_frequent_leader_changes(
+def test_uncommitted_flow_watch_throttles_reconnects_to_new_leader(
     three_nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_watch, "LEADER_MOVE_INTERVAL_S", float("inf"))

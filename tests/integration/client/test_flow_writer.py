@@ -61,7 +61,7 @@ def test_writer_accepts_all_input_forms(client: Client, flows: Any, records: int
         assert writer.counters.acknowledged == records
 
 
-def test_large_batch_is_packed_and_restored(client: Client, single_node: InProcessCluster) -> None:
+def test_large_batch_is_compressed_and_decompressed_losslessly(client: Client, single_node: InProcessCluster) -> None:
     watch = single_node.node.watch()
     numbers = np.arange(WRITER_PACK_RECORDS_MIN)
     large = FlowColumns(
@@ -178,7 +178,9 @@ def test_writer_coalesces_updates_of_same_flow(client: Client, single_node: InPr
         assert seen == sorted(seen)
 
 
-def test_writer_coalesces_across_record_kinds(client: Client, single_node: InProcessCluster) -> None:
+def test_writer_keeps_latest_update_of_flow_across_record_formats(
+    client: Client, single_node: InProcessCluster
+) -> None:
     """The backend name changes the record's kind and thus its batch, but the latest record still wins."""
     with client.flows.writer(linger_s=0) as writer:
         writer.put(make_record(0), until="committed")
@@ -459,14 +461,14 @@ def test_concurrent_threads_share_writers(client: Client) -> None:
 
 
 @pytest.mark.parametrize("until", ["committed", "all", "applied:node1"])
-def test_put_and_barrier_accept_until(client: Client, until: str) -> None:
+def test_put_and_barrier_accept_each_acknowledgment_level(client: Client, until: str) -> None:
     with client.flows.writer() as writer:
         writer.put(make_record(1), until=until)
         writer.barrier(until)
     assert stored_counts(client) == {1: 1}
 
 
-def test_until_accepts_member_id_and_endpoint(client: Client, single_node: InProcessCluster) -> None:
+def test_put_waits_for_apply_on_member_given_by_id_or_endpoint(client: Client, single_node: InProcessCluster) -> None:
     with client.flows.writer() as writer:
         writer.put(make_record(1), until=f"applied:{format_id(single_node.node.member.id)}")
         writer.put(make_record(2), until=f"applied:{single_node.endpoints[0]}")
@@ -474,7 +476,7 @@ def test_until_accepts_member_id_and_endpoint(client: Client, single_node: InPro
 
 
 @pytest.mark.parametrize("until", ["", "applied", "applied:", "everywhere"])
-def test_invalid_until_writes_nothing(client: Client, until: str) -> None:
+def test_put_with_invalid_acknowledgment_level_writes_nothing(client: Client, until: str) -> None:
     with client.flows.writer() as writer:
         with pytest.raises(InvalidArgument, match="until: "):
             writer.put(make_record(1), until=until)
@@ -484,7 +486,7 @@ def test_invalid_until_writes_nothing(client: Client, until: str) -> None:
 
 
 @pytest.mark.slow
-def test_until_error_names_unknown_or_unreachable_member(three_nodes: InProcessCluster) -> None:
+def test_wait_for_apply_error_names_unknown_or_unreachable_member(three_nodes: InProcessCluster) -> None:
     with Client(three_nodes.endpoints, timeout_s=WAIT_TIMEOUT_S) as client, client.flows.writer() as writer:
         with pytest.raises(InvalidArgument, match=r"until: 'node9' is neither a member \(node1, node2"):
             writer.put(make_record(1), until="applied:node9")
@@ -500,7 +502,9 @@ def test_until_error_names_unknown_or_unreachable_member(three_nodes: InProcessC
         assert stored_counts(client) == {1: 1, 2: 1}
 
 
-def test_until_all_queries_members_concurrently(three_nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_for_apply_on_all_members_queries_them_concurrently(
+    three_nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """If they were queried in turn, an unresponsive member would use up the timeout of the others."""
     node, all_queried = three_nodes.node, threading.Barrier(3)
     wait_applied = node.wait_applied
@@ -515,7 +519,7 @@ def test_until_all_queries_members_concurrently(three_nodes: InProcessCluster, m
 
 
 @pytest.mark.slow
-def test_barrier_waits_for_members_after_commit(three_nodes: InProcessCluster) -> None:
+def test_barrier_on_all_members_fails_if_one_is_down_despite_commit(three_nodes: InProcessCluster) -> None:
     with Client(three_nodes.endpoints, timeout_s=WAIT_TIMEOUT_S) as client, client.flows.writer() as writer:
         writer.put(make_record(1), until="committed")
         three_nodes.stop_server(1)

@@ -36,7 +36,7 @@ def test_encoded_batch_is_stored_unchanged(client: Client) -> None:
     assert len(decode_batch(change.batch)) == 10
 
 
-def test_flows_are_scoped_by_origin(client: Client) -> None:
+def test_flow_delete_is_scoped_to_origin_datacenter(client: Client) -> None:
     client.flows.put([tcp_record(1)], origin="dc2")
     assert client.flows.get([tcp_record(1)])[0].origin == "dc2"
     assert client.flows.delete([tcp_record(1)]).deleted == 0, "the flow belongs to another datacenter"

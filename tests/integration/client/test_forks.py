@@ -89,11 +89,11 @@ def test_fork_waits_for_concurrent_import(cluster: Cluster) -> None:
     run_program("importing", cluster)
 
 
-def test_buffered_records_stay_with_parent(cluster: Cluster) -> None:
+def test_forked_child_does_not_inherit_buffered_records(cluster: Cluster) -> None:
     run_program("waiting", cluster)
 
 
-def test_watch_stays_with_parent(cluster: Cluster, client: Client) -> None:
+def test_forked_child_does_not_inherit_watch(cluster: Cluster, client: Client) -> None:
     run_program("watching", cluster)
 
 

@@ -33,7 +33,7 @@ def test_strings_are_encoded_as_utf8(client: Client) -> None:
     assert client.kv.get("grün".encode()).value == b"ja"
 
 
-def test_previous_values_are_available(client: Client) -> None:
+def test_put_and_delete_return_previous_value_on_request(client: Client) -> None:
     assert client.kv.put("a", "1", previous=True).previous is None
     assert client.kv.put("a", "2", previous=True).previous == KeyValue(b"a", b"1", 2, 2, 1)
     assert client.kv.put("a", "", keep_value=True).revision == 4
@@ -94,7 +94,9 @@ def test_prefix_end_increments_last_byte(prefix: bytes, end: bytes) -> None:
         (lambda kv: kv.txn().then(put("a", "1"), put("a", "2")).commit(), "duplicate key"),
     ],
 )
-def test_invalid_kv_call_names_field(client: Client, single_node: InProcessCluster, call, message: str) -> None:
+def test_invalid_kv_argument_error_names_field(
+    client: Client, single_node: InProcessCluster, call, message: str
+) -> None:
     with pytest.raises(InvalidArgument, match=message):
         call(client.kv)
     assert single_node.node.state_machine.revision == 1
@@ -165,7 +167,7 @@ def test_put_if_absent_first_writer_wins(client: Client) -> None:
         client.kv.put("other", "", keep_value=True, if_absent=True)
 
 
-def test_ttl_creates_leases_in_transactions(client: Client, single_node: InProcessCluster) -> None:
+def test_put_with_ttl_creates_lease_also_in_transaction(client: Client, single_node: InProcessCluster) -> None:
     client.kv.put("put", "1", ttl="1h30m")
     inner = client.kv.txn().then(put("nested", "1", ttl=timedelta(minutes=5)))
     client.kv.txn().then(

@@ -61,7 +61,7 @@ def test_limit_is_shared_by_all_processes(client: Client, other: Client) -> None
         assert client.limits.take(name, key, limit=1, window_s=window_s), "must be counted separately"
 
 
-def test_already_used_units_can_exceed_limit(client: Client, other: Client) -> None:
+def test_usage_recorded_after_the_fact_can_exceed_rate_limit(client: Client, other: Client) -> None:
     for peer in (client, other):
         peer.limits.wait()
     budget: dict[str, Any] = {"limit": 500, "window_s": DAY_S}
@@ -75,7 +75,7 @@ def test_already_used_units_can_exceed_limit(client: Client, other: Client) -> N
 
 
 @pytest.mark.slow
-def test_counts_are_read_from_leader(three_nodes: InProcessCluster) -> None:
+def test_rate_limit_counter_watch_follows_leader(three_nodes: InProcessCluster) -> None:
     """The leader is the first node to know what is committed."""
 
     def watch_endpoint(client: Client) -> str:
@@ -96,7 +96,9 @@ def test_counts_are_read_from_leader(three_nodes: InProcessCluster) -> None:
         wait_until(lambda: remaining_units(client) == 40)
 
 
-def test_urgent_counts_arrive_before_commit(client: Client, other: Client, single_node: InProcessCluster) -> None:
+def test_large_counter_increase_reaches_other_clients_before_commit(
+    client: Client, other: Client, single_node: InProcessCluster
+) -> None:
     for peer in (client, other):
         peer.limits.wait()
     assert client.limits.take("login", "ann", limit=100, window_s=DAY_S)
@@ -118,7 +120,7 @@ def test_urgent_counts_arrive_before_commit(client: Client, other: Client, singl
 
 
 @pytest.mark.slow
-def test_ignored_uncommitted_count_is_discarded(client: Client, other: Client) -> None:
+def test_uncommitted_counter_update_from_before_clear_is_discarded(client: Client, other: Client) -> None:
     """A front end that has missed a clear publishes a count from before it."""
     for peer in (client, other):
         peer.limits.wait()
@@ -230,7 +232,7 @@ assert not child or os.waitpid(child, 0)[1] == 0
 
 
 @pytest.mark.slow
-def test_yearly_counts_are_renewed_before_expiry(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_yearly_rate_limit_counter_is_renewed_before_expiry(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Stick entries cannot live for a year, so any client that sees an entry about to expire before its window ends
     rewrites it."""
     window = get_window_id(YEAR_S, client.limits.now_ms())
@@ -243,7 +245,7 @@ def test_yearly_counts_are_renewed_before_expiry(client: Client, monkeypatch: py
 
 
 @pytest.mark.slow
-def test_limited_lists_rejected_keys(client: Client, other: Client) -> None:
+def test_rate_limiter_lists_throttled_keys_with_rejection_counts(client: Client, other: Client) -> None:
     client.limits.front_end, other.limits.front_end = "lb1", "lb2"
     for _ in range(3):
         assert not client.limits.take("login", "ann", limit=0, window_s=DAY_S)
@@ -263,7 +265,9 @@ def test_limited_lists_rejected_keys(client: Client, other: Client) -> None:
     assert by_key["ann"].per_second > 0
 
 
-def test_counts_are_published_before_rejections(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_usage_counters_are_published_before_rejection_statistics(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Other processes keep allowing requests until they receive these counts."""
     written: list[str] = []
     is_writing, resume, write = threading.Event(), threading.Event(), Connection.write
@@ -306,7 +310,7 @@ def test_clear_resets_single_key(client: Client, other: Client) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("clear_all", "force_reload"), [(False, False), (True, True)])
-def test_clear_applies_to_partitioned_front_end(
+def test_counter_reset_applies_to_partitioned_client(
     three_nodes: InProcessCluster, clear_all: bool, force_reload: bool
 ) -> None:
     with (
@@ -365,7 +369,7 @@ def test_limits_reject_invalid_arguments(client: Client) -> None:
 
 
 @pytest.mark.slow
-def test_wait_explains_timeout_during_outage(single_node: InProcessCluster) -> None:
+def test_wait_for_counters_times_out_with_reason_during_outage(single_node: InProcessCluster) -> None:
     single_node.stop_server(0)
     with Client(single_node.endpoints, timeout_s=0.2) as client:
         assert client.limits.take("login", "ann", limit=1, window_s=60)
@@ -373,7 +377,7 @@ def test_wait_explains_timeout_during_outage(single_node: InProcessCluster) -> N
             client.limits.wait()
 
 
-def test_asyncio_take_needs_no_await(client: Client, single_node: InProcessCluster) -> None:
+def test_asyncio_rate_limit_check_is_synchronous(client: Client, single_node: InProcessCluster) -> None:
     async def main() -> None:
         async with aio.Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as async_client:
             await async_client.limits.wait()

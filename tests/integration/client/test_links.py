@@ -53,14 +53,14 @@ CONFLICTS = KeyConflicts(
 )
 
 
-def test_both_clients_list_same_conflicts(rest: RestClient, rest_cluster: InProcessCluster) -> None:
+def test_grpc_and_rest_clients_list_same_key_conflicts(rest: RestClient, rest_cluster: InProcessCluster) -> None:
     with Client(rest_cluster.endpoints) as grpc:
         assert grpc.link_conflicts() == rest.link_conflicts() == KeyConflicts((), 0)
         rest_cluster.node.links.key_conflicts = CONFLICTS
         assert grpc.link_conflicts() == rest.link_conflicts() == CONFLICTS
 
 
-def test_both_clients_list_and_control_links(rest: RestClient, rest_cluster: InProcessCluster) -> None:
+def test_grpc_and_rest_clients_list_and_control_links(rest: RestClient, rest_cluster: InProcessCluster) -> None:
     links = rest_cluster.node.links
     links.link_views = (LINK, LinkView("dc3", "dc3"))
     with Client(rest_cluster.endpoints) as grpc:
@@ -75,7 +75,7 @@ def test_both_clients_list_and_control_links(rest: RestClient, rest_cluster: InP
     assert links.control_calls == [("dc2", LinkAction.TAKEOVER), ("dc3", LinkAction.PAUSE)] * 2
 
 
-def test_multi_step_action_repeats_until_complete(rest: RestClient, rest_cluster: InProcessCluster) -> None:
+def test_client_repeats_link_takeover_until_no_flows_remain(rest: RestClient, rest_cluster: InProcessCluster) -> None:
     links = rest_cluster.node.links
     links.link_views = (LINK,)
     with Client(rest_cluster.endpoints) as grpc:

@@ -133,7 +133,7 @@ def test_base_url_with_path_raises_precondition_error(rest_cluster: InProcessClu
                 call()
 
 
-def test_unknown_path_suggests_older_node() -> None:
+def test_unknown_path_error_suggests_node_is_older_than_client() -> None:
     body = b'{"error":{"code":"NOT_FOUND","message":"there is nothing at /v1/links/conflicts"}}'
     error = classify_error_response(404, body).error
     assert isinstance(error, FailedPrecondition)
@@ -223,7 +223,7 @@ def test_rest_close_ends_session(rest_cluster: InProcessCluster) -> None:
         (500, b'{"error":"?"}', "Unavailable", RetryAction.TRY_OTHER_NODE, True),
     ],
 )
-def test_error_response_classification(
+def test_http_error_maps_to_exception_and_retry_action(
     status: int, body: bytes, error: str, action: RetryAction, unknown: bool
 ) -> None:
     failed = classify_error_response(status, body)

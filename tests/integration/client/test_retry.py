@@ -156,7 +156,7 @@ class ScriptedTransport:
         ("each node once", [BUSY], ResourceExhausted, 1),
     ],
 )
-def test_retry_outcome_matches_script(
+def test_failure_sequence_gives_expected_outcome_and_attempt_count(
     kind: str, script: list[AttemptFailed | str], outcome: str | type[RocinanteError], attempt_count: int | None
 ) -> None:
     transport = ScriptedTransport(script)
@@ -173,7 +173,7 @@ def test_retry_outcome_matches_script(
         assert transport.clock_s <= 10.1
 
 
-def test_request_id_changes_only_with_session() -> None:
+def test_retry_keeps_request_id_unless_session_expired() -> None:
     transport = ScriptedTransport([LOST, DOWN, BUSY, "ok"])
     transport.run("write")
     assert {attempt.ref for attempt in transport.attempts} == {(1, 1, 1)}
@@ -214,7 +214,9 @@ def test_closed_client_raises_closed() -> None:
 
 
 @pytest.mark.parametrize(("kind", "outcome"), [("write", OutcomeUnknown), ("read", Unavailable)])
-def test_close_during_attempt_reports_outcome(kind: str, outcome: type[RocinanteError]) -> None:
+def test_client_close_fails_in_flight_read_and_leaves_write_outcome_unknown(
+    kind: str, outcome: type[RocinanteError]
+) -> None:
     transport = ScriptedTransport([LOST])
     del transport.caller._closed.wait
     send = transport.send

@@ -26,7 +26,7 @@ def deadline_in(seconds: float = 5.0) -> Deadline:
     return Deadline(seconds, time.monotonic)
 
 
-def test_ack_is_lowest_in_flight_seq() -> None:
+def test_ack_is_lowest_in_flight_sequence_number() -> None:
     sessions = SessionTracker(FakeSessionOpener())
     first, second, third = (sessions.begin_write(deadline_in()) for _ in range(3))
     assert [ticket.ref() for ticket in (first, second, third)] == [(16, 1, 1), (16, 2, 1), (16, 3, 1)]
@@ -102,7 +102,7 @@ def test_in_flight_writes_are_limited_to_window() -> None:
     assert done.is_set()
 
 
-def test_abandoned_write_is_superseded_after_older_writes() -> None:
+def test_abandoned_write_is_fenced_once_older_writes_finish() -> None:
     """Only then does the ack of every later write make the cluster reject the abandoned one."""
     sessions = SessionTracker(lambda _deadline: 7)
     older, abandoned = sessions.begin_write(deadline_in()), sessions.begin_write(deadline_in())

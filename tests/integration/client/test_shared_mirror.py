@@ -92,7 +92,7 @@ def test_shared_mirror_outlives_updater_process(single_node: InProcessCluster, c
     assert file_suffixes(tmp_path) == set(), "the last process must remove the files"
 
 
-def test_other_mirror_takes_over_from_closed_updater(single_node: InProcessCluster, tmp_path: Path) -> None:
+def test_second_mirror_takes_over_updates_when_first_is_closed(single_node: InProcessCluster, tmp_path: Path) -> None:
     with (
         Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as client,
         Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as other,

@@ -49,7 +49,7 @@ def test_stick_entries_round_trip(client: Client) -> None:
 ADDRESSES = ("192.0.2.7", "::ffff:192.0.2.7", "[2001:db8::7]", "2001:0DB8:0:0:0:0:0:0007", "2001:db8::7")
 
 
-def test_keys_match_displayed_and_typed_forms(client: Client) -> None:
+def test_stick_key_is_found_by_any_text_representation(client: Client) -> None:
     v6 = StickTable("v6", KeyType.IPV6, 16, 0, ())
     for address in ADDRESSES:
         client.sticks.put(v6, [StickEntry(v6.key(ADDRESSES[0]), b""), StickEntry(v6.key(ADDRESSES[2]), b"")])
@@ -77,7 +77,9 @@ def test_keys_match_displayed_and_typed_forms(client: Client) -> None:
         assert {stored.key for stored in client.sticks.list("users")} == set(remaining)
 
 
-def test_list_and_clear_by_server(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stick_entries_are_listed_and_cleared_by_backend_server(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("rocinante.limits.FLOW_DELETE_CALL_S", 0.0)  # forces a separate call for each step
     monkeypatch.setattr("rocinante.server.api.handlers.stick_tables._CLEAR_STEP_ENTRIES", 300)
     for source in ("", "lb1"):

@@ -33,7 +33,7 @@ def skip_snapshot(watch: FlowWatch) -> FlowWatch:
     return watch
 
 
-def test_uncommitted_flow_reaches_only_other_uncommitted_watches(
+def test_uncommitted_flow_reaches_only_other_clients_that_opted_in(
     single_node: InProcessCluster, client: Client, other: Client
 ) -> None:
     with (
@@ -63,7 +63,9 @@ def test_uncommitted_flow_reaches_only_other_uncommitted_watches(
         assert mirror.get(tcp_record(1)) is not None
 
 
-def test_writer_sends_no_early_flows_by_default(single_node: InProcessCluster, client: Client, other: Client) -> None:
+def test_writer_disables_delivery_before_commit_by_default(
+    single_node: InProcessCluster, client: Client, other: Client
+) -> None:
     with open_writer(client) as writer, other.flows.watch(snapshot=True, uncommitted=True) as uncommitted_watch:
         skip_snapshot(uncommitted_watch)
         single_node.node.be_slow()
@@ -75,7 +77,7 @@ def test_writer_sends_no_early_flows_by_default(single_node: InProcessCluster, c
 
 
 @pytest.mark.slow
-def test_retried_batch_is_not_delivered_early_again(single_node: InProcessCluster, other: Client) -> None:
+def test_retried_batch_is_not_redelivered_before_commit(single_node: InProcessCluster, other: Client) -> None:
     """The batch may already be committed, and so may newer records of its flows."""
     with (
         Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S, try_timeout_s=0.1) as client,

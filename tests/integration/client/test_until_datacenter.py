@@ -50,7 +50,7 @@ def slow_links(single_node: InProcessCluster) -> Iterator[SlowLinks]:
         links.reached.set_result(ReadPoint(1, 0))
 
 
-def test_write_waits_for_its_own_index(client: Client, links: LocalLinks) -> None:
+def test_write_waits_until_remote_datacenter_applies_its_index(client: Client, links: LocalLinks) -> None:
     first = client.flows.put(make_record(1), until=f"applied:{REMOTE_DC}")
     with client.flows.writer() as writer:
         second = writer.put(make_record(2), until=f"applied:{REMOTE_DC}")
@@ -61,7 +61,7 @@ def test_write_waits_for_its_own_index(client: Client, links: LocalLinks) -> Non
     assert waited == [(REMOTE_DC, first.index), (REMOTE_DC, second.index), (REMOTE_DC, third.index)]
 
 
-def test_local_datacenter_needs_no_link(client: Client, links: LocalLinks) -> None:
+def test_wait_for_local_datacenter_does_not_use_link(client: Client, links: LocalLinks) -> None:
     client.flows.put(make_record(1), until=f"applied:{LOCAL_DC}")
     assert links.wait_calls == []
 
@@ -72,7 +72,7 @@ def test_member_name_takes_precedence_over_datacenter(client: Client, links: Loc
     assert links.wait_calls == []
 
 
-def test_down_link_fails_fast_after_commit(three_nodes: InProcessCluster) -> None:
+def test_datacenter_wait_fails_fast_after_commit_if_link_is_down(three_nodes: InProcessCluster) -> None:
     three_nodes.node.links.link_views = (LinkView(REMOTE_DC, REMOTE_DC),)
     three_nodes.node.links.error = Unavailable("the link to dc2 is down: connection refused")
     message = (
@@ -119,7 +119,7 @@ def test_timeout_error_names_lagging_datacenter(client: Client, slow_links: Slow
     assert stored_counts(client) == {1: 1}
 
 
-def test_older_node_cannot_confirm_datacenter(
+def test_datacenter_wait_fails_on_older_node_version(
     client: Client, links: LocalLinks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An older node ignores the unknown field and waits only for its own apply."""
@@ -130,7 +130,7 @@ def test_older_node_cannot_confirm_datacenter(
 
 
 @pytest.mark.slow
-def test_until_datacenter_over_rest(rest: RestClient, rest_cluster: InProcessCluster) -> None:
+def test_rest_put_waits_until_remote_datacenter_applies_it(rest: RestClient, rest_cluster: InProcessCluster) -> None:
     links = rest_cluster.node.links
     links.link_views = (LinkView(REMOTE_DC, REMOTE_DC),)
     index = rest.flows.put(make_record(1), until="applied:dc2").index

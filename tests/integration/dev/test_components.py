@@ -170,7 +170,7 @@ def test_very_narrow_terminal_truncates_last_column(render_view: RenderView) -> 
     assert max(map(len, lines)) <= 40
 
 
-def test_plain_view_prints_changes_and_summaries(capsys: pytest.CaptureFixture[str]) -> None:
+def test_non_interactive_view_prints_state_changes_and_summaries(capsys: pytest.CaptureFixture[str]) -> None:
     view = PlainDevView(interval_s=1_000)
     view.show_status(ROWS, "")
     view.show_status(ROWS, "")

@@ -62,7 +62,7 @@ def send_until_blocked(connection: socket.socket) -> int:
     return sent
 
 
-def test_partition_affects_only_routes_of_datacenter(
+def test_partition_blocks_only_connections_of_isolated_datacenter(
     node_socket: socket.socket, start_forwarder: Callable[..., DatacenterLinkProxy]
 ) -> None:
     port = node_socket.getsockname()[1]

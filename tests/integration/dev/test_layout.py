@@ -64,7 +64,7 @@ def test_default_ports_are_detected(ports: tuple[int, ...], is_default: bool, tm
     )
 
 
-def test_default_ports_must_reach_one_datacenter(tmp_path: Path) -> None:
+def test_default_ports_are_not_used_if_split_across_datacenters(tmp_path: Path) -> None:
     """Otherwise the CLI could connect to either datacenter."""
     one, two, four = (NodeLayout(n, 35_000 + n, 8_000 + n, tmp_path) for n in (1, 2, 4))
     assert not uses_default_ports([one], [two])
@@ -77,7 +77,7 @@ def test_existing_data_keeps_its_ports(tmp_path: Path) -> None:
     assert plan_single_cluster(tmp_path, 2, DISK, None) == first
 
 
-def test_renamed_node_keeps_its_layout(tmp_path: Path) -> None:
+def test_renamed_node_keeps_its_port_and_data(tmp_path: Path) -> None:
     (layout,) = plan_single_cluster(tmp_path, 1, DISK, free_port_range(6))
     layout.data_dir.mkdir()
     config = config_path(tmp_path)
@@ -109,7 +109,7 @@ def test_port_conflict_with_existing_data_fails(tmp_path: Path) -> None:
         (3, DISK, 60_000, "ports starting at .*, not 60000"),
     ],
 )
-def test_options_conflicting_with_data_are_rejected(
+def test_options_conflicting_with_existing_cluster_are_rejected(
     nodes: int, storage: StorageEngine, base_port: int | None, message: str, tmp_path: Path
 ) -> None:
     plan_single_cluster(tmp_path, 3, DISK, free_port_range(6))[2].data_dir.mkdir()
@@ -201,7 +201,7 @@ def test_datacenters_are_linked_through_forwarded_ports(tmp_path: Path) -> None:
             assert get_target_ports(routes, name, other) == expected
 
 
-def test_resetting_one_datacenter_keeps_other_ports(tmp_path: Path) -> None:
+def test_resetting_one_datacenter_keeps_ports_of_the_other(tmp_path: Path) -> None:
     base = free_port_range(7)
     layouts, routes = lay_out_all(tmp_path, 2, 1, DISK, base)
     create_data_dirs(layouts)
@@ -230,7 +230,7 @@ def test_resetting_one_datacenter_keeps_other_ports(tmp_path: Path) -> None:
         (2, 3, "dc1 contains data of a cluster with 1 nodes, not 3"),
     ],
 )
-def test_datacenter_options_conflicting_with_data_fail(
+def test_changed_datacenter_or_node_count_is_rejected_if_data_exists(
     datacenters: int, nodes: int, message: str, tmp_path: Path
 ) -> None:
     create_data_dirs(lay_out_all(tmp_path, 2, 1, DISK, free_port_range(6))[0])

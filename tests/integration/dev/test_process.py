@@ -100,7 +100,7 @@ def test_child_dies_with_killed_launcher(child_state: str, tmp_path: Path) -> No
     wait_until(lambda: read_proc_state(pid) in ("", "Z"), "the child ended")
 
 
-def test_shim_detects_already_exited_parent() -> None:
+def test_child_command_is_not_run_if_parent_already_exited() -> None:
     shim = Path(sys.modules[ChildProcess.__module__].__file__ or "").with_name("pdeathsig.py")
     run = subprocess.run(
         [sys.executable, "-I", "-S", str(shim), str(os.getpid() + 1), "1", sys.executable, "-c", "print('started')"],

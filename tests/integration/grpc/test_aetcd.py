@@ -20,7 +20,7 @@ aetcd: Any = pytest.importorskip("aetcd", reason="aetcd is a development depende
 WAIT_S = 60.0
 
 
-def test_same_message_names_coexist_in_separate_pools() -> None:
+def test_protobuf_descriptors_do_not_conflict_with_aetcd() -> None:
     aetcd_descriptor = descriptor_pool.Default().FindMessageTypeByName("etcdserverpb.PutRequest")
     our_descriptor = POOL.FindMessageTypeByName("etcdserverpb.PutRequest")
     assert aetcd_descriptor is not our_descriptor

@@ -260,7 +260,7 @@ def test_token_valid_on_all_nodes_until_password_change(node: LocalNode, serve: 
 
 
 @pytest.mark.slow
-def test_access_file_callers_work_with_auth_enabled(node: LocalNode, serve: Serve) -> None:
+def test_access_file_permissions_still_apply_with_etcd_auth_enabled(node: LocalNode, serve: Serve) -> None:
     entries = [
         AccessFileEntry("reader", (hash_token(READER_TOKEN),), permissions=(parse_permission("keys: read /b/"),)),
         AccessFileEntry("anonymous", permissions=(parse_permission("keys: read /public/"),)),
@@ -288,7 +288,7 @@ def test_access_file_callers_work_with_auth_enabled(node: LocalNode, serve: Serv
 
 
 @pytest.mark.slow
-def test_anonymous_caller_loses_only_key_and_admin_access(node: LocalNode, serve: Serve) -> None:
+def test_enabling_auth_revokes_only_anonymous_key_and_admin_access(node: LocalNode, serve: Serve) -> None:
     """Nodes without tokens, and load balancers that write flows, must keep working when etcd authentication is
     enabled."""
     server = serve(node)

@@ -230,7 +230,7 @@ def manual_proposer(node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> ManualP
 
 
 @pytest.mark.parametrize("delay_expires", [False, True])
-def test_burst_after_idle_is_proposed_in_halves(
+def test_put_burst_after_idle_is_split_into_two_proposals(
     manual_proposer: ManualProposer, server: GrpcServer, monkeypatch: pytest.MonkeyPatch, delay_expires: bool
 ) -> None:
     monkeypatch.setattr(kv, "_SECOND_HALF_DELAY_S", 0.0 if delay_expires else 1e6)
@@ -247,7 +247,7 @@ def test_burst_after_idle_is_proposed_in_halves(
     assert [caller.results.get(timeout=WAIT_S) for caller in calls[50:]] == [*range(51, 101)]
 
 
-def test_later_put_never_overtakes_delayed_half(
+def test_later_put_is_proposed_after_both_parts_of_split_batch(
     manual_proposer: ManualProposer, server: GrpcServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(kv, "_SECOND_HALF_DELAY_S", 1e6)

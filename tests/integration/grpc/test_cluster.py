@@ -180,7 +180,7 @@ def test_saved_backup_can_be_restored(grpc_client: RawGrpcClient) -> None:
     assert restored.keys_count() == 20
 
 
-def test_stop_and_set_grpc_reach_node(grpc_client: RawGrpcClient, node: LocalNode, server: GrpcServer) -> None:
+def test_admin_rpcs_disable_grpc_and_stop_node(grpc_client: RawGrpcClient, node: LocalNode, server: GrpcServer) -> None:
     switched = threading.Event()
 
     def switch(enabled: bool) -> None:

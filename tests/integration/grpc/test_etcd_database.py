@@ -120,7 +120,7 @@ def test_compaction_waits_until_snapshot_stream_closes(tmp_path: Path) -> None:
     assert get_disk_keys(disk).size_bytes < 100_000
 
 
-def test_snapshot_stream_closed_early_leaves_no_pins(tmp_path: Path) -> None:
+def test_snapshot_stream_closed_early_does_not_block_compaction(tmp_path: Path) -> None:
     disk = make_disk_driver(tmp_path / "keys", 0)
     disk.put(b"key", b"value")
     stream = EtcdSnapshotStream()

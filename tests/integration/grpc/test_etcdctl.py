@@ -42,7 +42,7 @@ def etcdctl(server: GrpcServer) -> EtcdctlRunner:
 
 
 @pytest.mark.slow
-def test_every_subcommand(node: LocalNode, serve: Serve) -> None:
+def test_every_etcdctl_subcommand_is_covered_and_works(node: LocalNode, serve: Serve) -> None:
     assert {
         step[0] for step in STEPS
     } | OFFLINE_SUBCOMMANDS | TESTED_ELSEWHERE.keys() == etcdctl_subcommands.list_subcommands(

@@ -89,7 +89,7 @@ def test_put_accepts_any_field_order(grpc_client: RawGrpcClient) -> None:
     assert grpc_client.expect_error(PUT, batch[:-1]).code == "INVALID_ARGUMENT"
 
 
-def test_large_put_as_objects_and_as_batch(grpc_client: RawGrpcClient, node: LocalNode) -> None:
+def test_large_put_is_accepted_as_messages_or_encoded_batch(grpc_client: RawGrpcClient, node: LocalNode) -> None:
     records = _make_records(2000)
     assert put_objects(grpc_client, *records).records == 2000
     assert put_batch(grpc_client, *records).records == 2000
@@ -288,7 +288,7 @@ def test_ipv4_mapped_addresses_are_normalized_in_all_requests(grpc_client: RawGr
     assert response.deleted == 1
 
 
-def test_delete_all_with_session_spans_multiple_commands(
+def test_delete_all_with_session_deletes_beyond_per_command_limit(
     grpc_client: RawGrpcClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(constants, "FLOW_EXPIRE_ROWS_MAX", 10)
@@ -324,7 +324,9 @@ def test_stale_read_sees_write_after_wait_applied(grpc_client: RawGrpcClient) ->
 
 
 @pytest.mark.parametrize(("timeout_ms", "deadline_s"), [(100, 3600.0), (0, 0.5)])
-def test_wait_applied_ends_at_earlier_timeout(grpc_client: RawGrpcClient, timeout_ms: int, deadline_s: float) -> None:
+def test_wait_applied_ends_at_earlier_of_timeout_and_deadline(
+    grpc_client: RawGrpcClient, timeout_ms: int, deadline_s: float
+) -> None:
     request = pb.WaitAppliedRequest(index=10**6, timeout_ms=timeout_ms)
     failure = grpc_client.expect_error(WAIT_APPLIED, request, timeout_s=deadline_s)
     assert failure.code in ("UNAVAILABLE", "DEADLINE_EXCEEDED")

@@ -52,7 +52,7 @@ def test_watch_delivers_batches_unchanged(grpc_client: RawGrpcClient, node: Loca
     assert not event.flows
 
 
-def test_watch_delivers_packed_batch_unpacked(grpc_client: RawGrpcClient, node: LocalNode) -> None:
+def test_watch_delivers_compressed_batch_decompressed(grpc_client: RawGrpcClient, node: LocalNode) -> None:
     flows = [
         make_record(number, mark=number << 24, deadline_ms=FAR_FUTURE_MS + (number << 20)) for number in range(1, 99)
     ]
@@ -206,7 +206,7 @@ def test_idle_watch_receives_progress_updates(grpc_client: RawGrpcClient, node: 
 
 
 @pytest.mark.slow
-def test_watch_reports_progress_applied_before_start(grpc_client: RawGrpcClient, node: LocalNode) -> None:
+def test_resumed_watch_without_events_reports_latest_applied_index(grpc_client: RawGrpcClient, node: LocalNode) -> None:
     first = put_batch(grpc_client, make_record(1)).index
     last = node.propose(CommandKind.SESSION_CLOSE, b"").result(WAIT_S).index
     response = FlowWatchClient(grpc_client, from_index=first).next()

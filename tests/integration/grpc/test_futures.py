@@ -78,7 +78,7 @@ class FakeCall:
     on_disconnect: Callable[[], object] | None = None
 
 
-def test_coroutine_awaiting_node_futures_needs_no_task() -> None:
+def test_coroutine_awaiting_thread_futures_creates_no_asyncio_task() -> None:
     async def scenario() -> None:
         bridge, call = FutureBridge(asyncio.get_running_loop()), FakeCall()
         futures: list[Future[int]] = [Future(), Future()]

@@ -91,7 +91,9 @@ def test_client_pages_through_truncated_range(
         assert {item.key: item.value for item in client.kv.prefix("k")} == stored
 
 
-def test_large_range_over_http(rest: httpx.Client, stored: dict[bytes, bytes]) -> None:
+def test_large_range_is_complete_in_v3_json_and_paginated_in_rest(
+    rest: httpx.Client, stored: dict[bytes, bytes]
+) -> None:
     request = {"key": b64encode(b"k").decode(), "range_end": b64encode(b"l").decode(), "limit": KEY_COUNT}
     response = rest.post("/v3/kv/range", json=request).raise_for_status().json()
     assert {b64decode(kv["key"]): b64decode(kv["value"]) for kv in response["kvs"]} == stored

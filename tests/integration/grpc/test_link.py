@@ -110,7 +110,7 @@ def test_full_sync_restarts_for_different_incarnation() -> None:
         assert len(extract_flow_versions(responses)) == FLOW_COUNT
 
 
-def test_recovering_datacenter_sends_new_writes_without_position() -> None:
+def test_recovering_datacenter_sends_writes_without_forcing_full_sync() -> None:
     """No message carries a position or starts a full sync, so the subscriber keeps its replica."""
     with LocalNode() as node:
         put_flows(node, range(3), 1)
@@ -216,7 +216,7 @@ def test_restored_datacenter_receives_own_earlier_entries() -> None:
         assert entry.key == (20).to_bytes(4)
 
 
-def test_hub_rejects_pull_for_never_synced_origin() -> None:
+def test_hub_refuses_to_relay_datacenter_it_never_synced() -> None:
     """The hub's own clock may be an hour ahead, and reporting it as the origin's time would expire the subscriber's
     flows of that origin."""
     with LocalNode() as node:
@@ -228,7 +228,7 @@ def test_hub_rejects_pull_for_never_synced_origin() -> None:
             asyncio.run(pull_first_response(node, origin="dc3"))
 
 
-def test_reached_returns_import_index_despite_later_writes() -> None:
+def test_replication_wait_returns_index_of_import_not_of_later_writes() -> None:
     """Subscribers of the hub acknowledge immediately after a change, but otherwise only every few seconds."""
     (batch,) = encode_batch([FlowRecord(FlowTuple.from_text("tcp", "10.0.0.1:1", "10.0.0.2:443"))])
     changes, _ = encode_link_flow_changes([FlowChangeEvent(FlowChangeKind.PUT, "dc2", batch)])
@@ -290,7 +290,7 @@ def test_lagging_node_catches_up_before_serving_recovery(node: LocalNode) -> Non
     assert count_synced_flows(node, "dc2") == 1
 
 
-def test_hub_without_data_never_reports_empty_origin(node: LocalNode) -> None:
+def test_hub_without_replica_returns_unavailable_instead_of_no_flows(node: LocalNode) -> None:
     """The hub's link was paused before it received anything. An empty response would make its subscribers delete live
     flows."""
     node.propose(CommandKind.LINK_INCARNATION, encode_incarnation(5)).result(30)
@@ -299,14 +299,14 @@ def test_hub_without_data_never_reports_empty_origin(node: LocalNode) -> None:
         count_synced_flows(node, "dc3")
 
 
-def test_hub_without_incarnation_rejects_other_subscribers(node: LocalNode) -> None:
+def test_newly_bootstrapped_hub_refuses_to_relay_flows(node: LocalNode) -> None:
     """The hub has no incarnation yet, so its positions could be confused with those of the next cluster that is started
     there."""
     with pytest.raises(Unavailable, match="has just started"):
         count_synced_flows(node, "dc3")
 
 
-def test_position_from_other_incarnation_triggers_full_sync(node: LocalNode) -> None:
+def test_position_from_before_source_reset_triggers_full_sync(node: LocalNode) -> None:
     """The datacenter has been wiped or restored since, and its log has reached the same index again."""
     node.propose(CommandKind.LINK_INCARNATION, encode_incarnation(5)).result(30)
     index_after_import = node.state.position.index + 1

@@ -165,7 +165,7 @@ def test_prev_kvs_reflect_revision_before_delete(
     assert not populated_state._state.store.pins
 
 
-def test_txn_with_overlapping_deletes_and_later_put(
+def test_txn_with_overlapping_deletes_returns_each_prev_kv_once(
     grpc_client: RawGrpcClient, populated_state: StateMachine, session: Metadata
 ) -> None:
     request = pb.TxnRequest()
@@ -199,7 +199,7 @@ def test_delete_with_oversized_prev_kvs_is_rejected(
 
 
 @for_each_delete_form
-def test_retry_ignores_keys_written_later(
+def test_retried_delete_ignores_keys_written_after_first_attempt(
     grpc_client: RawGrpcClient,
     populated_state: StateMachine,
     session: Metadata,

@@ -146,7 +146,7 @@ def test_lock_without_lease_gets_60_second_lease(server: GrpcServer) -> None:
     client.close()
 
 
-def test_lagging_node_rejects_waiter_with_revoked_lease(
+def test_lagging_node_does_not_grant_lock_to_waiter_with_revoked_lease(
     server: GrpcServer, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leases of both the holder and the waiter are revoked, but this node applies the waiter's revocation slightly

@@ -131,7 +131,7 @@ def test_server_starts_not_ready(node: LocalNode) -> None:
 
 
 @either_transport
-def test_not_serving_rejects_calls_and_closes_streams(
+def test_not_ready_server_rejects_calls_and_closes_streams(
     grpc_client: RawGrpcClient, server: GrpcServer, node: LocalNode
 ) -> None:
     finish_requests = threading.Event()
@@ -202,7 +202,7 @@ async def _echo_all(requests: Any) -> bytes:
 
 
 @either_transport
-def test_peer_methods_follow_serving_state(node: LocalNode, serve: Serve) -> None:
+def test_peer_rpcs_return_unavailable_when_server_is_not_ready(node: LocalNode, serve: Serve) -> None:
     server = serve(node, peer_handlers={"/test.Peer/Exchange": _echo_all})
     grpc_client = RawGrpcClient(f"127.0.0.1:{server.port}")
     exchange = grpc_client.channel.stream_unary("/test.Peer/Exchange", bytes, bytes)
@@ -389,7 +389,7 @@ def test_too_large_request_is_rejected_before_parsing(
     "entry",
     [b"\x12\x00", b"\x12\x03abc", b"\x12\x80\x01" + bytes(128), b"\x08\x80\x80\x01", b"\x0d1234", b"\x0912345678"],
 )
-def test_entry_count_check_handles_all_wire_types(entry: bytes) -> None:
+def test_repeated_field_limit_is_enforced_for_all_protobuf_wire_types(entry: bytes) -> None:
     check = make_entry_count_check(4, "flows")
     check(entry * 20)
     with pytest.raises(Exception, match="flows: must have at most 4 entries"):

@@ -81,7 +81,7 @@ def test_uncommitted_change_is_ordered_among_committed_events() -> None:
     asyncio.run(main())
 
 
-def test_uncommitted_change_is_not_sent_after_completion() -> None:
+def test_uncommitted_change_is_dropped_once_its_write_completes() -> None:
     async def main() -> None:
         reader, publisher = FakeWatchCall(), UncommittedChangePublisher[stick_pb2.StickBatch]()
         stream = make_stick_watch(reader)
@@ -158,7 +158,7 @@ def get_only_event(response: flow_pb2.WatchFlowsResponse) -> flow_pb2.FlowEvent:
 
 @pytest.mark.parametrize("batches", [True, False], ids=["watch batches", "watch objects"])
 @pytest.mark.parametrize("objects", [True, False], ids=["put objects", "put batch"])
-def test_flows_are_sent_before_and_after_commit(
+def test_opted_in_watch_receives_flows_before_and_after_commit(
     grpc_client: RawGrpcClient, node: LocalNode, batches: bool, objects: bool
 ) -> None:
     before = put_batch(grpc_client, make_record(1)).index

@@ -67,7 +67,7 @@ def test_history_and_live_events_are_contiguous(grpc_client: RawGrpcClient, watc
     assert [revision for _, revision, _ in watch_client.events(17)] == list(range(5, 22))
 
 
-def test_parked_streams_read_only_matching_events(
+def test_idle_watch_streams_do_not_scan_unrelated_changes(
     grpc_client: RawGrpcClient, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(constants, "WATCH_PARKING_STREAMS_MIN", 2)
@@ -197,7 +197,9 @@ def test_progress_request_returns_delivered_revision(grpc_client: RawGrpcClient,
     assert (progress.watch_id, progress.header.revision, len(progress.events)) == (-1, last + 1, 0)
 
 
-def test_progress_waits_until_all_watches_start(grpc_client: RawGrpcClient, watch_client: WatchClient) -> None:
+def test_progress_response_waits_for_watch_with_future_start_revision(
+    grpc_client: RawGrpcClient, watch_client: WatchClient
+) -> None:
     watch_client.create(key=b"k")
     watch_client.create(key=b"future", start_revision=4)
     watch_client.request_progress()

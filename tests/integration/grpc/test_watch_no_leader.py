@@ -58,7 +58,7 @@ def test_leaderless_key_watch_sends_history_then_closes(grpc_client: RawGrpcClie
     default_watch.end()
 
 
-def test_leader_loss_timeout_restarts_per_loss_and_watch() -> None:
+def test_no_leader_timeout_restarts_for_each_outage_and_new_watch() -> None:
     """Even a watch that starts long after the leader was lost waits for the full timeout before it is closed."""
     now_s, has_leader = [0.0], [True]
 

@@ -52,7 +52,7 @@ def test_takeover_adopts_flows_without_pausing_link(node: LocalNode) -> None:
     assert asyncio.run(execute_link_action(node, "dc1", "dc2", LinkAction.TAKEOVER)).flows == 0
 
 
-def test_forget_deletes_flows_and_pauses_link(node: LocalNode) -> None:
+def test_forgetting_datacenter_deletes_its_flows_and_pauses_link(node: LocalNode) -> None:
     assert asyncio.run(execute_link_action(node, "dc1", "dc2", LinkAction.FORGET)).flows == FLOW_COUNT
     assert node.state.count_flows_by_origin() == {"dc3": FLOW_COUNT}
     assert node.state.imports["dc2"].paused
@@ -62,7 +62,7 @@ def test_forget_deletes_flows_and_pauses_link(node: LocalNode) -> None:
 
 
 @pytest.mark.parametrize("action", [LinkAction.TAKEOVER, LinkAction.FORGET])
-def test_large_table_action_reports_remaining_per_step(
+def test_link_action_on_large_table_reports_remaining_flows_per_step(
     node: LocalNode, action: LinkAction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asyncio.run(execute_link_action(node, "dc1", "dc3", LinkAction.FORGET))

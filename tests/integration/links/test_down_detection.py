@@ -7,7 +7,7 @@ from rocinante.server.datacenter_links.stream_consumer import PullStreamResult, 
 DISCONNECTED = PullStreamResult("Stream removed", disconnected=True)
 
 
-def test_single_disconnect_restarts_failure_count() -> None:
+def test_disconnect_after_receiving_data_resets_failure_count() -> None:
     counter = StreamFailureCounter()
     assert [counter.record(DISCONNECTED, active_s) for active_s in (60.0, 0.5, 60.0)] == [1, 1, 1]
     assert [counter.record(PullStreamResult("unreachable"), -1.0) for _ in range(3)] == [2, 3, 4]

@@ -97,7 +97,7 @@ def test_hub_relays_records_once_and_preserves_ttl(datacenters: Datacenters) -> 
         )
 
 
-def test_hub_flow_deletion_is_confirmed_after_arrival(tmp_path: Path) -> None:
+def test_remote_write_barrier_covers_earlier_delete_relayed_by_hub(tmp_path: Path) -> None:
     """The deletion reaches dc3 in the stream of the hub's own flows, which has a backlog here."""
     overrides = {SITE_AHEAD: {"links": {"via": HUB}}, SITE_BEHIND: {"links": {"via": HUB, "bytesPerSecond": 100_000}}}
     with Datacenters(tmp_path, NAMES, 1, own=overrides) as datacenters:

@@ -142,7 +142,7 @@ def test_stalled_link_does_not_expire_live_flows(
     assert dc1_client.flows.get(make_flow(300)) is None
 
 
-def test_moved_flow_does_not_reappear_after_removal(
+def test_flow_moved_between_datacenters_stays_deleted_or_expired(
     datacenters: Datacenters, dc1_client: Client, dc2_client: Client
 ) -> None:
     """Covers both deletion and expiry in the datacenter that the flow moved to."""

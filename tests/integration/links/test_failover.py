@@ -71,7 +71,7 @@ def make_updates(count: int, rng: random.Random) -> FlowColumns:
 # --- capacity
 
 
-def test_over_capacity_link_applies_updates_and_recovers(tmp_path: Path) -> None:
+def test_full_subscriber_applies_updates_and_later_syncs_skipped_flows(tmp_path: Path) -> None:
     with linked_sites(tmp_path, own={"dc2": {"flows": CAPACITY}}) as sites:
         dc1, dc2 = sites.clients("dc1"), sites.clients("dc2")
         dc1.flows.put(make_records(flow_versions(range(920))))
@@ -93,7 +93,7 @@ def test_over_capacity_link_applies_updates_and_recovers(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("takeover", [True, False], ids=["takeover", "no-takeover"])
-def test_lost_site_flows_need_no_extra_capacity(tmp_path: Path, takeover: bool) -> None:
+def test_taking_over_flows_of_failed_site_does_not_count_them_twice(tmp_path: Path, takeover: bool) -> None:
     with linked_sites(tmp_path, flows=CAPACITY) as sites:
         dc1, dc2 = sites.clients("dc1"), sites.clients("dc2")
         dc1.flows.put(make_records(flow_versions(range(400))), until="applied:dc2")
@@ -129,7 +129,7 @@ def test_write_supersedes_record_with_future_timestamp(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("takeover", [True, False], ids=["takeover", "no-takeover"])
-def test_returning_skewed_site_preserves_survivor_changes(tmp_path: Path, takeover: bool) -> None:
+def test_failover_writes_survive_return_of_site_with_clock_skew(tmp_path: Path, takeover: bool) -> None:
     with linked_sites(tmp_path) as sites:
         dc1, dc2 = sites.clients("dc1"), sites.clients("dc2")
         dc1.flows.put(make_records(flow_versions(range(100)), SKEW_MS), until="applied:dc2")
@@ -284,7 +284,7 @@ def test_lag_includes_delay_on_saturated_network(tmp_path: Path) -> None:
         assert 3_000 <= link["lagMs"] <= 1_000 * (time.monotonic() - written_s[0] + 2), link
 
 
-def test_batched_update_uses_at_most_35_bytes(tmp_path: Path) -> None:
+def test_batched_flow_update_uses_at_most_35_bytes_on_wire(tmp_path: Path) -> None:
     """The byte count includes gRPC and HTTP/2 framing and the subscriber's acknowledgments."""
     with linked_sites(tmp_path) as sites:
         dc1, dc2, rng = sites.clients("dc1"), sites.clients("dc2"), random.Random(1)

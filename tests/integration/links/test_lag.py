@@ -26,7 +26,9 @@ from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
         (9_800, 30.0, 30_200),
     ],
 )
-def test_lag_grows_when_unresponsive_but_not_idle(waits_since_ms: int, silent_s: float, lag_ms: int) -> None:
+def test_lag_grows_for_unresponsive_source_but_not_for_idle_source(
+    waits_since_ms: int, silent_s: float, lag_ms: int
+) -> None:
     """The source has reported a current time of 10 s and the time of its oldest pending write."""
     metrics = InboundLinkMetrics()
     metrics.source_ms, metrics.oldest_pending_ms, metrics.last_message_s = 10_000, waits_since_ms, 100.0
@@ -50,7 +52,7 @@ def test_new_leader_measures_lag_from_last_import() -> None:
     assert stored_replica_age_ms(LinkImportState(paused=True), 10_000) == stored_replica_age_ms(None, 10_000) == 0
 
 
-def test_new_leader_knows_replica_age_during_sync() -> None:
+def test_replica_age_is_computed_from_stored_state_during_sync() -> None:
     import_state = LinkImportState(link_position=LinkPosition(5, 9, 3), source_ms=4_000, local_ms=9_990)
     assert stored_replica_age_ms(import_state, 10_000) == 6_000
     assert stored_replica_age_ms(import_state._replace(link_position=LinkPosition(5, 9)), 10_000) == 10

@@ -29,6 +29,6 @@ async def track_puller_across_leadership(node: LocalNode) -> list[bool]:
     return is_running
 
 
-def test_puller_runs_only_while_leader() -> None:
+def test_replication_client_runs_only_on_leader() -> None:
     with LocalNode() as node:
         assert asyncio.run(track_puller_across_leadership(node)) == [False, True, False, True]

@@ -132,7 +132,7 @@ def test_first_sync_uses_source_time_after_pause() -> None:
         assert node.source_times_ms == [1] * COMMAND_COUNT
 
 
-def test_sync_after_outage_keeps_sticks_and_flow_clock() -> None:
+def test_sync_after_outage_expires_neither_stick_entries_nor_flows() -> None:
     """After an outage of an hour, the flow expiry clock stays paused during the sync. Stick table entries use the
     current time: by the time of the last import, they would have expired half an hour ago."""
     sticks = StickTable("web", KeyType.IPV4, 4, 1_800_000, ())

@@ -32,11 +32,11 @@ def synced_datacenters(view: LinkView, *, peer_views: tuple[LinkView, ...] = (),
         (replace(DC2, state=LinkState.REFUSED, since_ms=999_000), False),
     ],
 )
-def test_link_is_synced_when_current_or_unavailable(view: LinkView, has_arrived: bool) -> None:
+def test_link_counts_as_ready_if_caught_up_paused_or_down_for_long(view: LinkView, has_arrived: bool) -> None:
     assert synced_datacenters(view) == ({"dc2"} if has_arrived else set())
 
 
-def test_restarted_node_trusts_peers_once_caught_up() -> None:
+def test_restarted_node_adopts_link_readiness_of_peers_once_caught_up() -> None:
     down = replace(DC2, state=LinkState.DOWN)
     assert synced_datacenters(down, peer_views=(down,)) == set()
     assert synced_datacenters(down, peer_views=(down, replace(down, arrived=True))) == {"dc2"}

@@ -96,7 +96,7 @@ def run_puller(dial: Any) -> InboundLinkMetrics:
         return runner.run(pull(node))
 
 
-def test_puller_switches_away_from_unresponsive_node() -> None:
+def test_subscriber_switches_away_from_unresponsive_source_node() -> None:
     dialed: list[str] = []
 
     async def dial(endpoint: str, **_options: object) -> Any:
@@ -128,7 +128,7 @@ class _SingleResponseConnection(_UnresponsiveConnection):
 
 
 @pytest.mark.parametrize("leaders", [1, 2])
-def test_puller_prefers_follower_over_leader(leaders: int) -> None:
+def test_subscriber_prefers_replicating_from_follower_over_leader(leaders: int) -> None:
     """The puller switches only once, even if leadership moves to the next node, so it does not cycle through the
     nodes."""
     dialed: list[str] = []

@@ -26,7 +26,7 @@ def get_readiness(datacenters: Datacenters, name: str, path: str = "/readyz?link
         connection.close()
 
 
-def test_readiness_and_takeover_across_datacenter_loss(
+def test_datacenter_is_ready_after_sync_and_takes_over_failed_peer(
     tmp_path: Path,
 ) -> None:
     with Datacenters(tmp_path, nodes=1) as datacenters:

@@ -57,7 +57,7 @@ def test_reconnected_subscriber_keeps_last_confirmed_lag() -> None:
     assert outbound_status(registry, timeline, 1500) == (LinkState.LIVE, 0, 0)
 
 
-def test_forgotten_subscriber_is_not_reported_as_down() -> None:
+def test_removed_subscriber_is_not_reported_as_down() -> None:
     registry = SubscriberRegistry()
     subscriber = registry.add("dc2")
     subscriber.record_applied(7)

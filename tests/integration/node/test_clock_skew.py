@@ -78,7 +78,7 @@ def wait_time_correct(cluster: Cluster) -> None:
     )
 
 
-def test_restart_with_clock_ahead_keeps_time_and_flows(tmp_path: Path) -> None:
+def test_restart_with_host_clock_ahead_does_not_expire_flows(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1, timers=FAST_TIMERS) as cluster, Client(cluster.endpoints()) as client:
         cluster.start()
         put_with_ttl(client, 1)
@@ -101,7 +101,7 @@ def test_restart_with_clock_ahead_keeps_time_and_flows(tmp_path: Path) -> None:
         assert remaining_ms(client, 2)
 
 
-def test_time_follows_clock_after_bootstrap_in_1970(tmp_path: Path) -> None:
+def test_cluster_time_follows_corrected_clock_after_bootstrap_in_1970(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1, timers=FAST_TIMERS) as cluster, Client(cluster.endpoints()) as client:
         clock = FakeWallClock(cluster, HOUR_MS - now_ms())
         cluster.start()
@@ -112,7 +112,7 @@ def test_time_follows_clock_after_bootstrap_in_1970(tmp_path: Path) -> None:
         assert remaining_ms(client, 2) is None
 
 
-def test_time_set_and_restore_fix_future_time(tmp_path: Path) -> None:
+def test_future_cluster_time_is_corrected_by_time_set_or_restore(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=2, timers=FAST_TIMERS) as cluster, Client(cluster.endpoints()) as client:
         clock, backup = FakeWallClock(cluster, YEAR_MS), str(tmp_path / "backup.snap")
         cluster.start()

@@ -39,7 +39,7 @@ def test_renamed_node_moves_its_data_directory(base: Path) -> None:
     )
 
 
-def test_renumbered_nodes_find_data_after_removal(base: Path) -> None:
+def test_renumbered_nodes_find_their_data_after_member_removal(base: Path) -> None:
     shrunk = make_cluster_config(base, {"node1": 2, "node2": 3})
     assert open_data_directory(shrunk, "node1") == (base / "test-node2", False), (
         "the expected path still holds the removed node's data"
@@ -49,7 +49,7 @@ def test_renumbered_nodes_find_data_after_removal(base: Path) -> None:
     assert open_data_directory(shrunk, "node1") == (base / "test-node1", False)
 
 
-def test_renumbered_nodes_find_data_after_insertion(base: Path) -> None:
+def test_renumbered_nodes_find_their_data_after_member_addition(base: Path) -> None:
     grown = make_cluster_config(base, {"node1": 9, "node2": 1, "node3": 2, "node4": 3})
     new = grown.controllers[0]
     assert open_data_directory(grown, "node1") == (base / f"test-node1-{format_id(new.id)}", True)
@@ -74,7 +74,7 @@ def test_changed_address_is_rejected_with_advice(base: Path) -> None:
 
 
 @pytest.mark.parametrize("aside", ["test-node1.bad", "old-node1"])
-def test_directory_set_aside_is_ignored(base: Path, aside: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_manually_renamed_data_directory_is_ignored(base: Path, aside: str, caplog: pytest.LogCaptureFixture) -> None:
     (base / "test-node1").rename(base / aside)
     assert open_data_directory(make_cluster_config(base), "node1") == (base / "test-node1", True)
     assert f"ignoring {base / aside}, which contains data of 127.0.0.1:35001" in caplog.text
@@ -111,7 +111,7 @@ def test_two_matching_directories_are_rejected(base: Path) -> None:
         open_data_directory(renamed, "alpha")
 
 
-def test_changed_data_dir_rejected_if_data_remains(
+def test_data_dir_change_is_rejected_if_old_directory_has_data(
     base: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = tmp_path_factory.mktemp("disk")

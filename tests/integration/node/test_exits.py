@@ -92,7 +92,7 @@ def test_locked_data_directory_exits_75(stopped_cluster: Cluster) -> None:
     assert "is in use by another process" in lines[0]
 
 
-def test_foreign_data_directory_exits_65(stopped_cluster: Cluster) -> None:
+def test_data_directory_of_another_node_exits_65(stopped_cluster: Cluster) -> None:
     status, lines = run_failing_node(stopped_cluster, 3, stopped_cluster.nodes[1].data)
     assert (status, len(lines)) == (EXIT_DATA, 1)
     assert "belongs to node" in lines[0]

@@ -156,7 +156,7 @@ def test_quorum_loss_does_not_fail_liveness(leader: ManualLeader) -> None:
     assert (status.unavailable_reason, status.stall, status.local_stall) == ("no leader is known", "", "")
 
 
-def test_new_leader_alone_does_not_restore_readiness(leader: ManualLeader) -> None:
+def test_node_with_new_leader_stays_unready_until_a_read_completes(leader: ManualLeader) -> None:
     """Under packet loss, a node may occasionally receive a heartbeat and still be unable to serve requests."""
     leader.run(8, leader.driven.settle)
     leader.driven.feed(raft_message(MessageType.HEARTBEAT, term=3))

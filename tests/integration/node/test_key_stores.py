@@ -56,7 +56,7 @@ def count_keys(cluster: Cluster, number: int) -> int:
 
 
 @pytest.mark.slow
-def test_key_store_larger_than_cache_is_preserved(tmp_path: Path) -> None:
+def test_keys_exceeding_cache_size_survive_crash_and_follower_wipe(tmp_path: Path) -> None:
     """The keys survive a kill, reach a wiped follower and are included in a backup."""
     storage = {"compactEntries": 100, "keepEntries": 0, "cacheBytes": MIB}
     with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS, storage=storage) as cluster:
@@ -80,7 +80,7 @@ def test_key_store_larger_than_cache_is_preserved(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_keys_migrate_on_first_start_after_upgrade(tmp_path: Path) -> None:
+def test_keys_migrate_to_disk_store_on_first_restart_after_upgrade(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", nodes=1, timers=FAST_TIMERS) as cluster:
         select_version(cluster, 1, extract_release("0.2.0"))
         cluster.start()

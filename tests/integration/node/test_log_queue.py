@@ -36,7 +36,7 @@ def stderr_to(path: Path) -> Iterator[None]:
         yield
 
 
-def test_stalled_reader_drops_and_counts_oldest_lines(tmp_path: Path) -> None:
+def test_oldest_log_lines_are_dropped_and_counted_when_reader_stalls(tmp_path: Path) -> None:
     log = tmp_path / "log"
     with LogPipe(log) as pipe, stderr_to(pipe.path), queued_output("stderr"):
         pipe.stall()
@@ -52,7 +52,7 @@ def test_stalled_reader_drops_and_counts_oldest_lines(tmp_path: Path) -> None:
     assert sum(map(int, re.findall(r"(\d+) log lines were dropped", text))) == dropped
 
 
-def test_closed_reader_counts_lines_as_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_lines_written_to_closed_pipe_are_counted_as_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     reader, writer = os.pipe()
     os.close(reader)
     with os.fdopen(writer, "w") as stream:
@@ -113,7 +113,7 @@ def test_fatal_exit_waits_for_reader_with_timeout(tmp_path: Path, resumes: bool)
                 process.kill()
 
 
-def test_agent_reports_without_blocking(tmp_path: Path) -> None:
+def test_agent_output_does_not_block_on_stalled_stderr_pipe(tmp_path: Path) -> None:
     class FakeCliSettings:
         create_client = None
 

@@ -23,7 +23,7 @@ VALUE: Final = b"x" * 16 * limits.KIB
 PUTS: Final = 3 * ENTRY_CACHE_BYTES // len(VALUE)
 
 
-def test_catch_up_and_restart_read_evicted_entries(tmp_path: Path) -> None:
+def test_follower_catches_up_from_log_entries_evicted_from_cache(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(SITECUSTOMIZE)
     storage = {"compactEntries": 1_000_000, "compactBytes": 16 * ENTRY_CACHE_BYTES, "keepRevisions": 0}
     with Cluster(tmp_path, timers=FAST_TIMERS, storage=storage, environment={"PYTHONPATH": str(tmp_path)}) as cluster:

@@ -13,7 +13,7 @@ from tests.support.cluster import Cluster
 pytestmark = pytest.mark.slow
 
 
-def test_restarted_memory_node_catches_up_before_voting(tmp_path: Path) -> None:
+def test_node_with_in_memory_storage_catches_up_before_voting_after_restart(tmp_path: Path) -> None:
     with Cluster(tmp_path, timers=FAST_TIMERS, storage="memory") as cluster:
         cluster.start()
         leader = cluster.wait_leader()

@@ -18,7 +18,7 @@ from tests.support.cluster import Cluster
 pytestmark = pytest.mark.slow
 
 
-def test_native_and_fallback_nodes_have_equal_state(tmp_path: Path) -> None:
+def test_c_extension_and_python_fallback_nodes_reach_same_state(tmp_path: Path) -> None:
     now_ms = time.time_ns() // 10**6
     rng = random.Random(7)
     with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster:

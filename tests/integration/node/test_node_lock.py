@@ -71,7 +71,7 @@ def blocker() -> Iterator[ExitStack]:
 
 
 @pytest.mark.slow
-def test_concurrent_processes_claim_distinct_nodes(config: ClusterConfig) -> None:
+def test_concurrent_processes_lock_distinct_node_identities(config: ClusterConfig) -> None:
     claimers = ClaimerProcesses(config, 4)
     try:
         outputs = sorted(claimers.claim_all(), key=len)
@@ -83,7 +83,7 @@ def test_concurrent_processes_claim_distinct_nodes(config: ClusterConfig) -> Non
         claimers.end()
 
 
-def test_claim_is_released_on_process_exit(config: ClusterConfig) -> None:
+def test_node_lock_is_released_on_process_exit(config: ClusterConfig) -> None:
     claimers = ClaimerProcesses(config, 1)
     try:
         assert claimers.claim_all() == ["node1"]
@@ -96,7 +96,9 @@ def test_claim_is_released_on_process_exit(config: ClusterConfig) -> None:
 
 
 @pytest.mark.parametrize("port_field", ["port", "rest"])
-def test_claim_skips_node_with_port_in_use(config: ClusterConfig, blocker: ExitStack, port_field: str) -> None:
+def test_node_selection_skips_node_whose_port_is_in_use(
+    config: ClusterConfig, blocker: ExitStack, port_field: str
+) -> None:
     port = getattr(config.controllers[0], port_field)
     blocker.enter_context(socket.create_server(("127.0.0.1", port)))
     with claim_node(config) as own_claim:
@@ -105,7 +107,7 @@ def test_claim_skips_node_with_port_in_use(config: ClusterConfig, blocker: ExitS
         claim_node(config, "node1")
 
 
-def test_claim_error_names_process_using_port(config: ClusterConfig) -> None:
+def test_port_conflict_error_names_process_using_port(config: ClusterConfig) -> None:
     node = config.controllers[0]
     code = f"import socket, sys; s = socket.create_server(('', {node.rest})); print(flush=True); sys.stdin.read()"
     other = subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -121,7 +123,7 @@ def test_claim_error_names_process_using_port(config: ClusterConfig) -> None:
         other.communicate()
 
 
-def test_failed_claim_releases_its_locks(config: ClusterConfig) -> None:
+def test_node_locks_are_released_after_port_conflict(config: ClusterConfig) -> None:
     with socket.create_server(("127.0.0.1", config.controllers[0].rest)), pytest.raises(NodeClaimError):
         claim_node(config, "node1")
     with claim_node(config, "node1") as own_claim:
@@ -134,7 +136,7 @@ def test_unknown_node_name_gets_suggestion(config: ClusterConfig) -> None:
         claim_node(config, "nod2")
 
 
-def test_claim_skips_nodes_of_other_hosts(config: ClusterConfig) -> None:
+def test_node_selection_skips_nodes_with_non_local_addresses(config: ClusterConfig) -> None:
     # TEST-NET-1 and the IPv6 documentation prefix (RFC 5737, RFC 3849) are not assigned to any interface.
     remote_nodes = (NodeConfig("far", "192.0.2.1", 7000, 7001), NodeConfig("far6", "2001:db8::1", 7000, 7001))
     with claim_node(ClusterConfig("test", (*remote_nodes, *config.controllers))) as own_claim:
@@ -145,7 +147,7 @@ def test_claim_skips_nodes_of_other_hosts(config: ClusterConfig) -> None:
         claim_node(ClusterConfig("test", remote_nodes))
 
 
-def test_claim_error_explains_privileged_port(config: ClusterConfig) -> None:
+def test_bind_error_explains_that_port_is_privileged(config: ClusterConfig) -> None:
     if int(Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").read_text()) <= 1:
         pytest.skip("this host has no privileged ports")
     node = NodeConfig("low", "127.0.0.1", 1, config.controllers[0].rest)

@@ -208,7 +208,9 @@ def format_case_id(case: object) -> str | None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", EXCHANGE_CASES, ids=format_case_id)
-def test_invalid_exchange_stream_is_rejected_and_counted(cluster: Cluster, peer: FakePeer, case: RejectionCase) -> None:
+def test_invalid_raft_message_stream_is_rejected_and_counted(
+    cluster: Cluster, peer: FakePeer, case: RejectionCase
+) -> None:
     _assert_rejected_without_harm(cluster, peer, "Exchange", case)
 
 

@@ -152,7 +152,7 @@ def test_removed_node_can_be_added_again(tmp_path: Path, wiped: bool) -> None:
         assert cluster.get(3, "rejoin/after") == "v"
 
 
-def test_restarted_removed_node_participates_until_rejected(tmp_path: Path) -> None:
+def test_removed_node_runs_raft_after_restart_until_peers_reject_it(tmp_path: Path) -> None:
     """After a restart, the other nodes may not know of the removal yet and may need the removed node's vote, for
     example if there were only two voters."""
     with Cluster(tmp_path, timers=FAST_TIMERS) as cluster:

@@ -69,7 +69,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("new_config", "changed", "needs_restart"), CASES)
-def test_reload_plan_lists_options_by_key(
+def test_reload_separates_applied_options_from_those_requiring_restart(
     new_config: ClusterConfig, changed: list[str], needs_restart: list[str]
 ) -> None:
     first_plan = plan_reload(BASE, new_config)

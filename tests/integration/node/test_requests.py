@@ -21,7 +21,7 @@ from tests.support.cluster import Cluster
 WAIT_S = 30.0
 
 
-def test_promise_runs_early_and_late_callbacks() -> None:
+def test_promise_runs_callbacks_added_before_and_after_completion() -> None:
     promise: Promise[int] = Promise()
     notified: list[Future[int]] = []
     promise.add_done_callback(notified.append)

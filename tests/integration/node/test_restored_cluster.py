@@ -184,7 +184,7 @@ def test_offline_backup_recovers_from_quorum_loss(scenario: RestoreScenario) -> 
     assert cluster.put(1, "and on", "it goes") > RESTORE_SKIP + last
 
 
-def test_old_backup_expires_flows_and_keeps_sessions(tmp_path: Path) -> None:
+def test_restoring_old_backup_expires_overdue_flows_and_keeps_sessions(tmp_path: Path) -> None:
     """Restores a three-day-old backup with one flow that has since expired, one that has not, and one without a
     deadline."""
     now_ms = time.time_ns() // 1_000_000

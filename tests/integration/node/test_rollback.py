@@ -51,7 +51,7 @@ def assert_out_of_service(cluster: Cluster, number: int, witness: int) -> None:
 
 
 @pytest.mark.parametrize("compacted", [False, True], ids=["log", "snapshot"])
-def test_log_conflict_alarms_and_recovery_keeps_data(tmp_path: Path, compacted: bool) -> None:
+def test_log_conflict_after_disk_rollback_raises_alarm_and_is_recoverable(tmp_path: Path, compacted: bool) -> None:
     with Cluster(tmp_path, timers=FAST_TIMERS, storage={"keepEntries": 0}) as cluster:
         cluster.start()
         a = cluster.wait_leader()
@@ -91,7 +91,7 @@ def test_log_conflict_alarms_and_recovery_keeps_data(tmp_path: Path, compacted: 
         assert [version and version.value for version in versions] == [b"acknowledged"] * 20
 
 
-def test_rolled_back_follower_exits_with_advice(tmp_path: Path) -> None:
+def test_follower_with_rolled_back_disk_exits_with_recovery_instructions(tmp_path: Path) -> None:
     with Cluster(tmp_path, timers=FAST_TIMERS) as cluster:
         cluster.start()
         leader = cluster.wait_leader()

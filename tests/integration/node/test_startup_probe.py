@@ -56,7 +56,7 @@ def test_rest_serves_connections_opened_during_handover(port: int) -> None:
         rest_server.stop()
 
 
-def test_no_handover_if_any_address_is_taken(port: int) -> None:
+def test_probe_server_hands_over_no_sockets_if_any_bind_fails(port: int) -> None:
     """The REST server then reports the error."""
     with (
         socket.create_server(("127.0.0.2", port)),

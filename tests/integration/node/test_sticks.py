@@ -39,7 +39,7 @@ def compacting_cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-def test_entries_survive_leader_kill_and_wipe(compacting_cluster: Cluster) -> None:
+def test_stick_table_entries_survive_leader_crash_and_disk_wipe(compacting_cluster: Cluster) -> None:
     cluster = compacting_cluster
     cluster.wait_cluster_version(2)
     leader = cluster.wait_leader()

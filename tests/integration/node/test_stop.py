@@ -90,7 +90,7 @@ def test_stopping_leader_skips_unresponsive_follower(cluster: Cluster) -> None:
     assert f"transferred leadership to node{successor}" in log_since(cluster, leader, offset)
 
 
-def test_rest_stop_exits_cleanly(cluster: Cluster) -> None:
+def test_node_exits_0_after_rest_stop_request(cluster: Cluster) -> None:
     follower = other_nodes(cluster, cluster.wait_leader())[0]
     assert send_rest(cluster, follower, "POST", "/v1/admin/stop", {}).status == 202
     assert cluster.wait_exit(follower) == 0

@@ -158,7 +158,7 @@ class FakeDriver:
 
 
 @pytest.mark.slow
-def test_watchdog_pings_stop_while_driver_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watchdog_pings_stop_while_raft_loop_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The watchdog thread keeps running when the driver hangs, and must not hide the hang."""
     manager, driver = FakeServiceManager(tmp_path / "notify"), FakeDriver()
     monkeypatch.setenv("NOTIFY_SOCKET", str(manager.path))
@@ -275,7 +275,9 @@ def test_invalid_utf8_message_does_not_raise(journal: socket.socket, capfd: pyte
     assert journal.fileno() >= 0
 
 
-def test_journal_used_only_if_stderr_matches_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_journal_is_used_only_if_journal_stream_env_var_matches_stderr(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with (tmp_path / "stderr").open("w") as stderr:
         monkeypatch.setattr(sys, "stderr", stderr)
         state = os.fstat(stderr.fileno())

@@ -97,7 +97,7 @@ def test_requests_without_valid_token_are_rejected(secured_cluster: tuple[Cluste
     assert not any(OLD_TOKEN in node.log.read_text() for node in cluster.nodes.values())
 
 
-def test_etcd_token_metadata_and_anonymous_health_check(secured_cluster: tuple[Cluster, Path]) -> None:
+def test_grpc_requires_valid_token_metadata_except_for_health_check(secured_cluster: tuple[Cluster, Path]) -> None:
     cluster, _ = secured_cluster
     with grpc.insecure_channel(cluster.endpoint(1)) as channel:
         status = channel.unary_unary("/rocinante.v1.Cluster/Status", response_deserializer=bytes)

@@ -171,7 +171,9 @@ async def probe_exiting_peer(accepts_max: int, resets: bool) -> list[int]:
 
 @pytest.mark.parametrize("resets", [False, True], ids=["", "resets"])
 @pytest.mark.parametrize(("accepts_max", "exit_count"), [(0, 1), (1, 1), (2, 1), (-1, 0)])
-def test_exit_is_detected_despite_briefly_accepted_connections(accepts_max: int, exit_count: int, resets: bool) -> None:
+def test_peer_exit_is_detected_even_if_its_port_briefly_stays_open(
+    accepts_max: int, exit_count: int, resets: bool
+) -> None:
     """A killed process closes its sockets one by one, so the probe retries before it relies on the election timeout."""
     assert len(asyncio.run(probe_exiting_peer(accepts_max, resets))) == exit_count
 
@@ -181,7 +183,7 @@ def test_exit_is_detected_despite_briefly_accepted_connections(accepts_max: int,
     [(GrpcStatus.FAILED_PRECONDITION, []), (GrpcStatus.UNAVAILABLE, [2])],
     ids=["refused", "ended"],
 )
-def test_exit_of_different_node_is_not_reported(status: GrpcStatus, expected: list[int]) -> None:
+def test_peer_exit_is_not_reported_if_address_belongs_to_another_node(status: GrpcStatus, expected: list[int]) -> None:
     """The peer's name still resolves to an address that now belongs to another node, which rejects the stream."""
     member, exited = ClusterMember(2, "node2", "node2", free_ports(1)[0], 0), list[int]()
     outbox = PeerOutbox(messages_max=1, bytes_max=1)
@@ -219,7 +221,7 @@ def test_messages_wait_for_send_capacity() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("grpcio_nodes", [1, 3])
-def test_mixed_transports_form_one_cluster(tmp_path: Path, grpcio_nodes: int) -> None:
+def test_nodes_with_different_grpc_implementations_form_one_cluster(tmp_path: Path, grpcio_nodes: int) -> None:
     with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster:
         lean_config = tmp_path / "lean.yaml"
         cluster.write_config(lean_config)

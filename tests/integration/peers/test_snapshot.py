@@ -170,7 +170,7 @@ class FakeReceiver(PeerService):
     abort = finish
 
 
-def test_cancellation_at_end_releases_snapshot_slot() -> None:
+def test_snapshot_receive_is_cleaned_up_if_canceled_before_writer_finishes() -> None:
     """The stream is canceled before the writer thread has finished. A node receives only one snapshot at a time."""
     receiver, busy = FakeReceiver(), threading.Event()
 

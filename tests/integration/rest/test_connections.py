@@ -79,7 +79,9 @@ def test_idle_connection_is_evicted_for_new_request(
     assert first.recv(1) == b""
 
 
-def test_request_gets_429_without_idle_connection(rest: RestHarness, exit_stack: ExitStack) -> None:
+def test_request_gets_429_at_connection_limit_if_no_connection_is_idle(
+    rest: RestHarness, exit_stack: ExitStack
+) -> None:
     slow = open_connections(rest, exit_stack, CONNECTIONS_MAX, SLOW_BODY)
     response = get_on_new_connection(rest, "/v1/kv")
     assert (response.status_code, response.headers["retry-after"]) == (429, "1")
@@ -214,7 +216,7 @@ def test_queued_request_is_dropped_on_client_disconnect(
     assert get_on_new_connection(rest, "/v1/kv/left").status_code == 404
 
 
-def test_requests_share_pool_connections_without_free_descriptors(
+def test_requests_succeed_when_file_descriptor_budget_is_exhausted(
     rest: RestHarness, exit_stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert rest.http.get("/v1/kv").status_code == 200

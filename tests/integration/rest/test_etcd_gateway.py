@@ -167,7 +167,7 @@ def test_watch_threads_start_on_demand_and_exit(gateway_url: str, monkeypatch: p
     wait_until(lambda: count_workers() <= before)
 
 
-def test_lease_is_renewed_while_all_workers_wait(gateway_url: str, local_node: LocalNode) -> None:
+def test_lease_keepalive_is_accepted_while_writes_saturate_workers(gateway_url: str, local_node: LocalNode) -> None:
     assert post(gateway_url, "lease/grant", ID=7, TTL=60).status_code == 200
     local_node.be_slow()
     with ThreadPoolExecutor(60) as pool:

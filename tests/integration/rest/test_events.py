@@ -32,7 +32,7 @@ def open_event_stream(
 
 
 @pytest.mark.slow
-def test_stream_sends_role_then_indexed_changes(rest: RestHarness) -> None:
+def test_stream_sends_raft_role_first_then_changes_with_log_index_as_id(rest: RestHarness) -> None:
     with open_event_stream(rest) as stream:
         assert next(stream)[:2] == ("role", {"role": "leader", "term": 2, **get_leader_fields(rest)})
         put = rest.http.put("/v1/kv/a%0Ab", content=b"1\n2")
@@ -83,7 +83,7 @@ def test_stream_without_matching_events_can_resume(rest: RestHarness) -> None:
         assert next(stream).data["key"] == "b2"
 
 
-def test_large_batch_has_id_only_on_last_part(rest: RestHarness) -> None:
+def test_batch_split_across_events_has_event_id_only_on_last_event(rest: RestHarness) -> None:
     count = constants.REST_EVENT_FLOWS_MAX + 10
     with open_event_stream(rest, "types=flow") as stream:
         rest.json("POST", "/v1/flows", json=[make_flow_json(port=port) for port in range(1, count + 1)])
@@ -94,7 +94,7 @@ def test_large_batch_has_id_only_on_last_part(rest: RestHarness) -> None:
 
 
 @pytest.mark.slow
-def test_stream_supports_prefix_summary_and_status(rest: RestHarness) -> None:
+def test_stream_sends_only_requested_keys_flow_summaries_and_status(rest: RestHarness) -> None:
     with open_event_stream(rest, "types=kv,flow,status&prefix=a/&flows=summary") as stream:
         rest.http.put("/v1/kv/b", content=b"")
         rest.json("POST", "/v1/flows", json=[make_flow_json(), make_flow_json(port=2)])
@@ -166,7 +166,7 @@ def test_server_stop_closes_streams(rest: RestHarness) -> None:
 
 
 @pytest.mark.slow
-def test_unready_node_streams_status_and_counts_once_ready(rest: RestHarness) -> None:
+def test_status_stream_opened_on_unready_node_counts_changes_once_ready(rest: RestHarness) -> None:
     rest.node.be_not_ready("replaying the log")
     assert "not ready: replaying the log" in rest.error("GET", "/v1/events?types=kv,status", 503)
     with open_event_stream(rest, "types=role,status") as stream:
@@ -180,7 +180,7 @@ def test_unready_node_streams_status_and_counts_once_ready(rest: RestHarness) ->
         assert next(event for event in stream if event.name == "status" and event.data["counts"]["kv_events"])
 
 
-def test_flow_events_use_list_filters(rest: RestHarness) -> None:
+def test_flow_events_are_filtered_by_address_state_and_origin(rest: RestHarness) -> None:
     query = "types=flow&address=192.0.2.0/30&state=ESTABLISHED&origin=dc1"
     with open_event_stream(rest, query) as stream:
         matching = make_flow_json("192.0.2.1", tcp_state="ESTABLISHED")

@@ -51,13 +51,13 @@ def test_interrupted_delete_reports_progress(rest: RestHarness, monkeypatch: pyt
         assert client.flows.delete_where(everything=True).deleted == 2
 
 
-def test_delete_without_progress_returns_error(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bulk_delete_returns_503_if_first_proposal_fails(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     write_flows(rest, make_flow_json())
     fail_one_proposal(rest, monkeypatch, CommandKind.FLOW_DELETE_WHERE, after=0)
     assert "the leader has changed" in rest.error("DELETE", "/v1/flows?all", 503)
 
 
-def test_cut_continues_from_cursor(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bulk_connection_termination_resumes_from_cursor(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(flows, "_CUT_PAGE_RECORDS", 10)
     monkeypatch.setattr(limits, "FLOW_DELETE_CALL_S", 0.0)
     write_flows(rest, *(make_flow_json(f"192.0.2.{number}") for number in range(1, 36)))
@@ -78,13 +78,17 @@ def test_cut_continues_from_cursor(rest: RestHarness, monkeypatch: pytest.Monkey
         ("?all&colour=red", "colour"),
     ],
 )
-def test_invalid_cut_names_parameter_and_cuts_nothing(shared: RestHarness, query: str, text: str) -> None:
+def test_connection_termination_with_invalid_parameter_has_no_effect(
+    shared: RestHarness, query: str, text: str
+) -> None:
     write_flows(shared, make_flow_json())
     assert text in shared.error("POST", f"/v1/flows/cut{query}", 400)
     assert "application_data" not in shared.json("GET", "/v1/flows")["flows"][0]
 
 
-def test_interrupted_cut_reports_progress(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_connection_termination_returns_count_and_cursor(
+    rest: RestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(flows, "_CUT_PAGE_RECORDS", 10)
     write_flows(rest, *(make_flow_json(f"192.0.2.{number}") for number in range(1, 36)))
     fail_one_proposal(rest, monkeypatch, CommandKind.FLOW_PUT, after=2)

@@ -29,7 +29,7 @@ def test_flow_round_trips_through_write_and_read(rest: RestHarness) -> None:
     assert "NOT_FOUND" in rest.error("GET", f"/v1/flows/{record['id']}", 404)
 
 
-def test_each_origin_has_separate_record(rest: RestHarness) -> None:
+def test_same_flow_is_stored_separately_per_origin_datacenter(rest: RestHarness) -> None:
     rest.json("POST", "/v1/flows?origin=dc2", json=[make_flow_json(mark=2, updated_ms=2)])
     rest.json("POST", "/v1/flows", json=[make_flow_json(mark=1, updated_ms=1)])
     (newest,) = {item["id"] for item in rest.json("GET", "/v1/flows")["flows"]}
@@ -141,7 +141,7 @@ def test_client_sending_full_body_first_receives_413(rest: RestHarness) -> None:
     connection.close()
 
 
-def test_post_accepts_list_response_and_ignores_nulls(rest: RestHarness) -> None:
+def test_post_accepts_get_response_body_and_null_optional_fields(rest: RestHarness) -> None:
     rest.json("POST", "/v1/flows", json=[FULL_FLOW, make_flow_json("2001:db8::5")])
     response = rest.json("GET", "/v1/flows")
     assert rest.json("POST", "/v1/flows", json=response)["records"] == 2
@@ -154,13 +154,13 @@ def test_post_accepts_list_response_and_ignores_nulls(rest: RestHarness) -> None
 
 
 @pytest.mark.parametrize("prefix", [b"{", b'{"total":', b'{"flows":'])
-def test_extract_flow_list_passes_through_other_bodies(prefix: bytes) -> None:
+def test_body_without_flow_list_wrapper_is_returned_unchanged(prefix: bytes) -> None:
     """The body is so long that a search from every offset would not finish."""
     body = prefix + b" " * (constants.REST_BODY_BYTES_MAX - len(prefix))
     assert _extract_flow_list(body) is body
 
 
-def test_delete_reports_other_origin_of_flow(rest: RestHarness) -> None:
+def test_deleting_flow_of_another_datacenter_only_reports_its_owner(rest: RestHarness) -> None:
     rest.json("POST", "/v1/flows?origin=dc2", json=[make_flow_json()])
     (record,) = rest.json("GET", "/v1/flows")["flows"]
     response = rest.json("DELETE", f"/v1/flows/{record['id']}")
@@ -190,7 +190,9 @@ def test_count_groups_by_backend_and_state(rest: RestHarness) -> None:
     assert rest.json("GET", "/v1/flows/count?backend=10.0.0.0/24&address=::1")["flows"] == 0
 
 
-def test_listing_flows_holds_no_consensus_slot(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flow_table_scan_does_not_count_toward_request_concurrency_limit(
+    rest: RestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     slots_held, list_flows = [0], rest.node.state.list_flows
     seen = []
 

@@ -171,7 +171,7 @@ HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 
 
 @pytest.mark.parametrize("is_tls", [False, True], ids=["plain", "tls"])
-def test_both_ports_listen_on_initial_and_added_addresses(tmp_path: Path, is_tls: bool) -> None:
+def test_grpc_and_rest_listen_on_initial_and_added_addresses(tmp_path: Path, is_tls: bool) -> None:
     authority = CertificateAuthority(tmp_path)
     files = authority.files(addresses=HOSTS)
     tls = authority.tls() if is_tls else None
@@ -231,7 +231,7 @@ def test_allowed_hosts_include_node_hostname() -> None:
 
 
 @pytest.mark.parametrize("port_attribute", ["grpc_port", "rest_port"], ids=["gRPC port", "REST port"])
-def test_half_close_keeps_pipelined_requests(
+def test_pipelined_requests_get_responses_after_client_half_close(
     servers: ServerPair, port_attribute: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rocinante.server.api.rest.constants.REST_IDLE_BEFORE_EVICTION_S", 60)

@@ -243,7 +243,7 @@ def test_snapshot_downloads_are_limited_and_release_slots(rest: RestHarness, mon
         time.sleep(0.05)
 
 
-def test_large_folder_does_not_hide_later_keys(rest: RestHarness) -> None:
+def test_list_with_delimiter_returns_keys_after_large_common_prefix(rest: RestHarness) -> None:
     keys = ["a", "orders/", *(f"orders/{number:03}" for number in range(120)), "session/1", "session/deep/2", "z"]
     for key in keys:
         rest.json("PUT", f"/v1/kv/f/{key}", content=b"x")

@@ -57,7 +57,7 @@ def test_link_fields_are_returned_in_camel_case(rest: RestHarness) -> None:
 
 
 @pytest.mark.parametrize("action", LinkAction)
-def test_link_action_reaches_node_and_returns_result(rest: RestHarness, action: LinkAction) -> None:
+def test_link_admin_request_is_passed_to_node_and_returns_result(rest: RestHarness, action: LinkAction) -> None:
     rest.node.links.link_views = (DC2,)
     response = rest.http.post(f"/v1/links/dc2/{action}", json={})
     flows = 3 if action in (LinkAction.TAKEOVER, LinkAction.FORGET) else 0
@@ -78,7 +78,7 @@ def test_rejected_link_action_has_no_effect(rest: RestHarness) -> None:
     assert rest.node.links.control_calls == []
 
 
-def test_link_readiness_waits_for_all_remote_flows(rest: RestHarness) -> None:
+def test_readyz_links_check_fails_until_remote_datacenters_are_synced(rest: RestHarness) -> None:
     def check_readiness(path: str = "/readyz?links") -> tuple[int, list[str]]:
         response = rest.http.get(path)
         return response.status_code, [line for line in response.text.splitlines() if "link" in line]
@@ -104,7 +104,7 @@ def test_link_readiness_waits_for_all_remote_flows(rest: RestHarness) -> None:
     )
 
 
-def test_applied_waits_for_remote_datacenter_via_link(rest: RestHarness) -> None:
+def test_applied_endpoint_waits_until_remote_datacenter_applies_index(rest: RestHarness) -> None:
     links = rest.node.links
     links.link_views = (LinkView("dc2", "dc2"),)
     assert rest.json("GET", "/v1/applied?index=7&datacenter=dc2")["index"] == 1007
@@ -117,7 +117,7 @@ def test_applied_waits_for_remote_datacenter_via_link(rest: RestHarness) -> None
     assert "the link to dc2 is down" in rest.error("GET", "/v1/applied?index=7&datacenter=dc2", 503)
 
 
-def test_write_with_until_waits_for_remote_datacenter(rest: RestHarness) -> None:
+def test_write_can_wait_until_remote_datacenter_has_applied_it(rest: RestHarness) -> None:
     links = rest.node.links
     links.link_views = (LinkView("dc2", "dc2"),)
     index = rest.json("POST", "/v1/flows?until=applied:dc2", json=[make_flow_json()])["index"]
@@ -133,14 +133,16 @@ def test_write_with_until_waits_for_remote_datacenter(rest: RestHarness) -> None
 
 
 @pytest.mark.parametrize("until", ["applied:dc3", "applied:", "applied:node1", "dc2", "all"])
-def test_invalid_until_writes_nothing(shared: RestHarness, until: str) -> None:
+def test_write_with_invalid_wait_condition_gets_400_and_has_no_effect(shared: RestHarness, until: str) -> None:
     shared.node.links.link_views = (LinkView("dc2", "dc2"),)
     error = shared.error("POST", f"/v1/flows?until={until}", 400, json=[make_flow_json()])
     assert "until: must be one of committed, applied:dc1, applied:dc2, not" in error
     assert shared.json("GET", "/v1/flows")["total"] == 0
 
 
-def test_request_without_consensus_slot_starts_no_wait(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replication_wait_is_rejected_with_429_at_concurrency_limit(
+    rest: RestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def exhausted_slot(_context: RestServerState) -> NoReturn:
         raise ResourceExhausted("too many requests are waiting")
 

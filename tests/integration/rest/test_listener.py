@@ -108,7 +108,9 @@ def test_half_closed_client_receives_response(shared: RestHarness, monkeypatch: 
 
 
 @pytest.mark.slow
-def test_half_close_keeps_slow_write(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_write_gets_response_after_client_half_close(
+    rest: RestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rest.node.be_slow()
     before = rest.node.proposals
     with connect(rest) as connection, connection.makefile("rb") as responses:
@@ -236,7 +238,7 @@ with socket.socket(socket.AF_UNIX) as connection:
 """
 
 
-def test_only_listener_can_reach_application_sockets() -> None:
+def test_internal_unix_sockets_reject_direct_connections() -> None:
     def list_abstract_sockets() -> set[str]:
         return {
             connection.laddr[1:]

@@ -213,7 +213,7 @@ def test_real_responses_match_document(rest: RestHarness) -> None:
             identifier = response.json()["flows"][0]["id"]
 
 
-def test_scenario_covers_every_operation() -> None:
+def test_conformance_scenario_covers_every_documented_operation() -> None:
     assert {(method, route) for method, route, *_ in SCENARIO} == set(documented_operations())
 
 

@@ -98,7 +98,7 @@ def test_full_ingress_buffer_returns_429(rest: RestHarness) -> None:
 
 
 @pytest.mark.slow
-def test_exhausted_slots_return_429_while_health_responds(rest: RestHarness) -> None:
+def test_writes_over_concurrency_limit_get_429_while_health_responds(rest: RestHarness) -> None:
     rest.node.be_slow()
     slots = count_consensus_slots(8)
     excess = 12
@@ -148,7 +148,7 @@ def test_transfer_accepts_name_endpoint_or_id(rest: RestHarness) -> None:
     )
 
 
-def test_admin_routes_toggle_grpc_snapshot_and_stop(rest: RestHarness) -> None:
+def test_admin_routes_toggle_grpc_take_snapshot_and_stop_node(rest: RestHarness) -> None:
     assert rest.json("POST", "/v1/admin/grpc", 202, json={"enabled": False}) == {"enabled": False}
     assert rest.json("GET", "/v1/role")["role"] == "not_ready"
     rest.json("POST", "/v1/admin/grpc", 202, json={"enabled": True})
@@ -299,7 +299,9 @@ def test_stop_lets_running_request_finish(rest: RestHarness) -> None:
         stopping.result()
 
 
-def test_wwwroot_falls_back_and_hides_private_files(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_custom_web_root_needs_index_html_and_serves_no_private_files(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     custom_root = tmp_path / "www"
     custom_root.mkdir()
     (tmp_path / "secret").write_text("no")
@@ -367,7 +369,7 @@ def as_follower(status: NodeStatus, **leader: object) -> NodeStatus:
     ],
     ids=["leader", "follower", "lag at limit", "behind", "no report from leader", "without data", "not a member"],
 )
-def test_caught_up_check_requires_current_voter(
+def test_readyz_caught_up_check_passes_only_on_up_to_date_voter(
     rest: RestHarness, monkeypatch: pytest.MonkeyPatch, adjust_status: Callable[[NodeStatus], NodeStatus], reason: str
 ) -> None:
     status = adjust_status(rest.node.status())

@@ -54,7 +54,7 @@ def test_table_name_can_start_with_slash(rest: RestHarness) -> None:
     assert [item["key"] for item in rest.json("GET", "/v1/stick/%2Fweb")["entries"]] == ["a"]
 
 
-def test_entries_are_paginated_filtered_summed_and_cleared(rest: RestHarness) -> None:
+def test_stick_table_api_supports_filtered_queries_and_deletion(rest: RestHarness) -> None:
     for source, count in (("lb1", 30), ("lb2", 20)):
         entries = [
             make_entry(f"192.0.2.{n}", conn_cnt=n, server_key=f"s{n % 2}", http_req_rate=Rate(0, n, 0))
@@ -76,7 +76,9 @@ def test_entries_are_paginated_filtered_summed_and_cleared(rest: RestHarness) ->
     assert rest.json("GET", WEB_TABLE_PATH)["entries"] == []
 
 
-def test_clear_by_server_removes_its_entries(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_delete_by_backend_server_removes_its_stick_table_entries(
+    rest: RestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("rocinante.limits.FLOW_DELETE_CALL_S", 0.0)
     monkeypatch.setattr("rocinante.server.api.handlers.stick_tables._CLEAR_STEP_ENTRIES", 2)
     names = ("s1", "s\udcff1", "s1", "s\udcff1", "s1", "s1")
@@ -99,7 +101,7 @@ def test_interrupted_clear_reports_progress(rest: RestHarness, monkeypatch: pyte
     assert rest.json("DELETE", f"{WEB_TABLE_PATH}?server=s1&cursor={first['cursor']}")["cleared"] == 3
 
 
-def test_clear_by_server_keeps_concurrently_moved_entry(rest: RestHarness) -> None:
+def test_delete_by_backend_server_keeps_concurrently_reassigned_entry(rest: RestHarness) -> None:
     put_entries(rest, WEB_TABLE, *[make_entry(f"192.0.2.{n}", server_key="s2") for n in range(3)])
     bodies, _ = build_clear_bodies(rest.node, WEB_TABLE.name, "s2", None, b"")
     put_entries(rest, WEB_TABLE, make_entry("192.0.2.1", server_key="s1"))

@@ -85,7 +85,9 @@ def test_watches_and_event_streams_share_one_limit(rest: RestHarness, monkeypatc
     wait_until(lambda: rest.node.watchers == 0)
 
 
-def test_streams_leave_thread_headroom(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_streams_are_rejected_near_process_thread_limit(
+    rest: RestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def start_limited(function: Callable[[], None], arguments: tuple[()]) -> int:
         started.append(function)
         if len(started) > constants.REST_ON_DEMAND_POOL_THREADS + constants.REST_THREAD_HEADROOM:

@@ -55,7 +55,7 @@ engine.close()
 """
 
 
-def test_failed_write_rejects_later_writes(tmp_path: Path) -> None:
+def test_log_rejects_further_writes_after_io_error(tmp_path: Path) -> None:
     """A file size limit makes the kernel fail a real write (EFBIG) in the middle of a record."""
     path = tmp_path / "data"
     result = subprocess.run(
@@ -130,7 +130,7 @@ def test_full_disk_keeps_acknowledged_entries(small_disk: Path, tmp_path: Path) 
 
 
 @pytest.mark.root
-def test_first_start_on_full_disk_leaves_nothing(small_disk: Path) -> None:
+def test_first_start_on_full_disk_fails_without_leaving_files(small_disk: Path) -> None:
     from rocinante.storage import open_disk_engine
 
     with (small_disk / "filler").open("wb", buffering=0) as file, contextlib.suppress(OSError):

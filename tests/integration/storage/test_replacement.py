@@ -22,7 +22,7 @@ MOUNTS = {
 
 @pytest.mark.root
 @pytest.mark.parametrize("kind", MOUNTS)
-def test_replacement_works_when_directory_rename_fails(tmp_path: Path, kind: str) -> None:
+def test_data_directory_is_replaced_even_if_it_cannot_be_renamed(tmp_path: Path, kind: str) -> None:
     mount, backup, directory = MOUNTS[kind]
     write_files(tmp_path / "lower" / "node1", OLD_FILES)
     for name in ("lower/node1/lost+found", "merged/node1", "upper", "work"):

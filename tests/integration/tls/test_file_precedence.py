@@ -30,6 +30,6 @@ def test_omitted_files_default_to_environment(
         resolve_client_tls_files(None, "C", None)
 
 
-def test_plaintext_rejection_has_no_token_hint() -> None:
+def test_tls_required_error_does_not_suggest_access_token() -> None:
     assert error_hint(Unauthenticated(TLS_REQUIRED_MESSAGE)) == ""
     assert "--token-file" in error_hint(Unauthenticated("no token was presented"))

@@ -111,7 +111,7 @@ def test_restoring_previous_files_clears_alarm(tmp_path: Path) -> None:
     assert tls.alarms == ()
 
 
-def test_invalid_initial_files_allow_any_replacement(tmp_path: Path) -> None:
+def test_reload_accepts_invalid_certificate_if_current_one_is_invalid(tmp_path: Path) -> None:
     authority, installed = CertificateAuthority(tmp_path), TlsDirectory(tmp_path / "node")
     installed.install(authority.files("name", addresses=("127.0.0.9",)))
     tls = TlsManager(installed.files, address=ADDRESS)

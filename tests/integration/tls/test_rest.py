@@ -56,7 +56,9 @@ def https_client(port: int, context: ssl.SSLContext, token: str = "") -> httpx.C
     return httpx.Client(base_url=f"https://127.0.0.1:{port}", verify=context, timeout=30, headers=headers)
 
 
-def test_large_bodies_and_certificate_authorization(port: int, authority: CertificateAuthority) -> None:
+def test_large_value_access_is_authorized_by_token_or_client_certificate(
+    port: int, authority: CertificateAuthority
+) -> None:
     value = bytes(range(256)) * (VALUE_BYTES_MAX // 256)
     with https_client(port, create_client_context(authority.files("other", addresses=())), ADMIN_TOKEN) as admin:
         assert admin.put("/v1/kv/large", content=value).status_code == 200

@@ -56,7 +56,7 @@ def test_gateway_with_missing_flows_reports_not_ready(
     assert (recovered.reported_health().ready, recovered.missing, recovered.coverage) == (True, 0, 1.0)
 
 
-def test_active_gateway_with_full_table_keeps_address() -> None:
+def test_gateway_with_full_conntrack_table_stays_ready_only_while_active() -> None:
     scheduler, injector, traffic = start_gateway_pair(KernelSettings())
     first, second = injector.hosts
     scheduler.run_until(3.0)

@@ -46,7 +46,7 @@ def test_kernel_without_zones_rejects_only_zoned_entries(zones: bool, expected_e
         lambda client, entry: client.create([entry._replace(timeout_s=30, mark=9)]),
     ],
 )
-def test_short_timeout_leaves_expected_entry_unchanged(
+def test_update_with_short_timeout_skips_entry_created_by_conntrack_expectation(
     send_request: Callable[[CtnetlinkClient, ConntrackEntry], object],
 ) -> None:
     """For an FTP data connection, the kernel rejects a status change, but only after it has applied the new timeout."""
@@ -75,7 +75,7 @@ def test_large_batch_errors_map_to_entry_indexes() -> None:
     assert sorted(client.look_up(entries)) == list(range(150))
 
 
-def test_expected_entry_accepts_update_from_other_gateway() -> None:
+def test_entry_created_by_conntrack_expectation_can_be_updated() -> None:
     netlink = create_kernel(KernelSettings())
     syn = Packet(TCP, USER, SERVER, 1000, 80, SYN, 1, window=100)
     netlink.kernel.expectations.add(syn.ct_tuple)

@@ -55,7 +55,7 @@ SEEDS = (
 REPEATED_SEEDS = (3, 40)
 
 
-def test_gateway_seeds_satisfy_invariants() -> None:
+def test_gateway_simulation_keeps_invariants_for_fixed_seeds() -> None:
     total = run_seeds(run, SEEDS, repeat_seeds=REPEATED_SEEDS)
     assert not total.failures, "\n\n".join(total.failures.values())
     assert total.seeds == len(SEEDS)

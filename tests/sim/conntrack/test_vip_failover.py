@@ -133,7 +133,7 @@ def start_pair_with_tcp_session(
 
 
 @pytest.mark.parametrize("events", [1, 2])
-def test_port_reuse_after_cut_is_forwarded_and_written(events: int) -> None:
+def test_connection_reusing_ports_of_killed_flow_is_forwarded_and_stored(events: int) -> None:
     scheduler, injector, traffic, session = start_pair_with_tcp_session(KernelSettings(events=events))
     host = injector.active_host
     assert host is not None
@@ -188,7 +188,7 @@ def test_late_seq_adjustment_does_not_revive_closed_flow(slow_s: float) -> None:
 
 
 @pytest.mark.parametrize("seed", [46])
-def test_seq_adjustment_reaches_starting_agent(seed: int) -> None:
+def test_tcp_seq_adjustment_is_applied_if_received_during_agent_startup(seed: int) -> None:
     """Both agents restart after the failover, and both have changes to write. With these seeds, the adjustment arrives
     when the second agent has read its entry but not the full table."""
     random = Random(seed)

@@ -51,7 +51,7 @@ def test_regression_seed_passes(seed: int) -> None:
     assert not run(seed).failures
 
 
-def test_subscriber_logs_source_recovery(caplog: pytest.LogCaptureFixture) -> None:
+def test_subscriber_logs_that_source_datacenter_is_recovering(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "rocinante.server.datacenter_links.stream_consumer")
     run(1931, verbose=True)  # dc1 returns with an older disk
     assert "dc1 is recovering its flows" in caplog.text
@@ -69,7 +69,7 @@ def test_subscriber_logs_source_recovery(caplog: pytest.LogCaptureFixture) -> No
         (True, Evidence.SAW, 1, "flow revived"),
     ],
 )
-def test_history_classifies_lookup(
+def test_oracle_reports_which_consistency_invariant_a_read_violates(
     *, is_end: bool, evidence: Evidence, visible_version: int, invariant: str | None
 ) -> None:
     item = Item(ItemKind.FLOW, "flow0", b"")
@@ -79,7 +79,7 @@ def test_history_classifies_lookup(
     assert (violation and violation.invariant) == invariant
 
 
-def test_history_accepts_either_concurrent_write() -> None:
+def test_oracle_accepts_read_of_either_concurrent_write() -> None:
     item = Item(ItemKind.KEY, "key0", b"")
     for site in ("dc1", "dc2"):
         item.learn("dc3", item.begin_write(site, 0.0, 0, is_end=False, is_timed=False), Evidence.SAW)

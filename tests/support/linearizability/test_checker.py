@@ -89,7 +89,7 @@ CASES: list[tuple[str, Verdict, list[Operation]]] = [
 
 
 @pytest.mark.parametrize(("verdict", "history"), [case[1:] for case in CASES], ids=[case[0] for case in CASES])
-def test_check_returns_expected_verdict(verdict: Verdict, history: list[Operation]) -> None:
+def test_checker_classifies_known_histories_as_linearizable_or_not(verdict: Verdict, history: list[Operation]) -> None:
     assert check(history) is verdict
 
 

@@ -30,7 +30,9 @@ PLAYBOOK = """\
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("after", "written"), [(False, ["a"]), (True, ["a", "b"])])
-def test_injection_fails_discovered_task_on_one_host(tmp_path: Path, after: bool, written: list[str]) -> None:
+def test_failure_is_injected_into_selected_ansible_task_on_one_host(
+    tmp_path: Path, after: bool, written: list[str]
+) -> None:
     (tmp_path / "play.yml").write_text(PLAYBOOK)
     (output_dir := tmp_path / "written").mkdir()
     command = [str(Path(sys.executable).with_name("ansible-playbook")), "-i", "a,b", "play.yml"]
@@ -46,7 +48,7 @@ def test_injection_fails_discovered_task_on_one_host(tmp_path: Path, after: bool
     assert result.cases() == [runs.FailureCase(task, "a")]
 
 
-def test_outages_maps_names_to_recovery_commands() -> None:
+def test_outage_parser_extracts_recovery_command_per_node_or_cluster() -> None:
     message = (
         "It failed. dc1a is down. Bring it back with: dpkg --install /c/r_0.4.deb && systemctl start r@dc1a "
         "dc1 is down. Remove the cause, then run: ansible-playbook playbooks/restore.yml -e backup_file=/b/x.snap."
@@ -58,6 +60,6 @@ def test_outages_maps_names_to_recovery_commands() -> None:
     assert parse_outages("dc1a is serving.") == {}
 
 
-def test_outages_rejects_message_without_command() -> None:
+def test_outage_parser_rejects_message_without_recovery_command() -> None:
     with pytest.raises(InvariantViolation, match="no command for dc1b"):
         parse_outages("dc1b is down. Good luck.")

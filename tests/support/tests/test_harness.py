@@ -73,7 +73,7 @@ def test_missing_tool_fails_in_ci(tmp_path: Path) -> None:
     assert "apt-get install etcd-client" in result.stdout
 
 
-def test_requires_rejects_unlisted_tool() -> None:
+def test_declaring_dependency_on_unknown_tool_raises_error() -> None:
     with pytest.raises(LookupError):
         tools.requires("no-such-tool")
 

@@ -55,7 +55,7 @@ def test_wildcard_listen_address_covers_specific_ones() -> None:
     assert parse_listen_addresses(["10.0.0.1", "0.0.0.0", "0::0"]) == ("::",)
 
 
-def test_claim_selects_node_that_resolves_locally(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_runs_as_first_node_whose_name_resolves_to_this_host(monkeypatch: pytest.MonkeyPatch) -> None:
     # Documentation addresses (RFC 5737) are never assigned to an interface.
     fake_resolver.install_fake_dns(monkeypatch, far="192.0.2.1", near="203.0.113.77 127.0.0.1", here="127.0.0.1")
     with claim_node(with_host_names(loopback_config(3), "far", "near", "here")) as claimed:
@@ -78,7 +78,7 @@ def test_host_names_are_resolved_concurrently(monkeypatch: pytest.MonkeyPatch) -
     assert local_node_addresses(with_host_names(loopback_config(3), "slow1", "slow2", "slow3")) == ["slow2", "slow3"]
 
 
-def test_unresolved_host_name_is_transient_claim_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_selection_error_is_transient_for_unresolved_host_name(monkeypatch: pytest.MonkeyPatch) -> None:
     records = fake_resolver.install_fake_dns(monkeypatch, far="192.0.2.1")
     config = with_host_names(loopback_config(2), "far", "late")
     for name, pattern in (
@@ -98,7 +98,7 @@ def test_unresolved_host_name_is_transient_claim_error(monkeypatch: pytest.Monke
         assert claimed.node.name == "node2"
 
 
-def test_listen_address_allows_claim_without_dns_record(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_with_listen_address_needs_no_dns_record(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_resolver.install_fake_dns(monkeypatch)
     config = with_host_names(loopback_config(1), "late", listen=("0.0.0.0",))
     with claim_node(config, "node1") as claimed:

@@ -218,7 +218,7 @@ INVALID_FILES: dict[str, tuple[str | bytes, list[str]]] = {
 }
 
 
-def test_invalid_cases_are_loaded_from_file() -> None:
+def test_invalid_config_fixture_has_at_least_50_cases() -> None:
     assert len(INVALID_FILES) >= 50
 
 
@@ -252,7 +252,7 @@ artifact:
     ]
 
 
-def test_errors_beyond_limit_are_counted(tmp_path: Path) -> None:
+def test_error_list_is_truncated_with_count_of_omitted_errors(tmp_path: Path) -> None:
     errors = load_errors(tmp_path, yaml_with_options(*(f"k{i}: 1" for i in range(150))))
     assert len(errors) == constants.CONFIG_PROBLEMS_MAX + 1
     assert errors[-1] == " and 50 more errors"
@@ -314,7 +314,7 @@ def test_example_lists_every_option_with_default() -> None:
     assert document["cluster"]["flows"]["timeouts"] == defaults
 
 
-def test_timeout_fields_match_batch_timeout_names() -> None:
+def test_flow_timeout_options_match_names_used_by_flow_encoding() -> None:
     assert tuple(field.name for field in dataclasses.fields(FlowTimeouts)) == TIMEOUT_NAMES
 
 
@@ -410,13 +410,13 @@ artifact:
 """
 
 
-def test_load_accepts_merge_keys_empty_sections_and_trailing_separator(tmp_path: Path) -> None:
+def test_config_with_common_yaml_idioms_loads(tmp_path: Path) -> None:
     config, _ = load_config(write_config(tmp_path, COMMON_YAML))
     nodes = tuple(NodeConfig(f"node{n}", f"127.0.0.{n}", 35_001, rest) for n, rest in enumerate((8001, 8001, 8003), 1))
     assert config == ClusterConfig("test", nodes, "fra")
 
 
-def test_pod_extends_file_with_merge_keys(tmp_path: Path) -> None:
+def test_node_can_be_added_to_config_that_uses_yaml_merge_keys(tmp_path: Path) -> None:
     text = add_nodes_to_yaml(write_config(tmp_path, COMMON_YAML), {"node4": "127.0.0.4"})
     assert load_config(write_config(tmp_path, text))[0].controllers[3] == NodeConfig("node4", "127.0.0.4", 35_001, 8001)
 

@@ -94,7 +94,7 @@ def test_batches_split_at_record_and_byte_limits() -> None:
     assert encode_batch([]) == []
 
 
-def test_encoder_ignores_caller_layout_flags() -> None:
+def test_encoder_derives_backend_and_direction_flags_itself() -> None:
     decoded = decode_batch(
         encode_one(FlowRecord(V4, flags=FlowFlag.HAS_BACKEND | FlowFlag.REVERSED | FlowFlag.ASSURED))
     )
@@ -233,7 +233,7 @@ def test_random_bytes_are_rejected_or_round_trip(noise: bytes) -> None:
             assert_round_trip(batch)
 
 
-def test_record_check_parses_string_fields() -> None:
+def test_record_validation_reports_malformed_address_strings() -> None:
     FlowRecord("tcp 10.0.0.1:7 > 10.0.0.2:80", backend="10.0.0.3:80").check()
     for record, field in (
         (FlowRecord("tcp 10.0.0.1 > 10.0.0.2:80"), "original.source"),

@@ -57,7 +57,7 @@ def test_packing_matches_reference_and_round_trips(kind: int, count: int, spans:
     assert bytes(unpacked(actual)) == batch
 
 
-def test_variable_batch_is_not_packed() -> None:
+def test_variable_length_batch_is_not_converted_to_columnar_form() -> None:
     batch = struct.pack(">4sBBHI", b"RFB1", 1, BatchKind.VARIABLE, 0, 1) + bytes(200)
     assert packed(batch) is batch
     assert unpacked(batch) is batch

@@ -55,12 +55,12 @@ def parse_record(fields: dict[str, Any]) -> FlowRecord:
     return result
 
 
-def test_vectors_cover_every_batch_kind() -> None:
+def test_documented_examples_cover_every_batch_kind() -> None:
     assert {bytes.fromhex(batch)[5] for _, _, batch in VECTORS} == {1, 2, 3, 4, 5}
 
 
 @pytest.mark.parametrize(("text", "batch"), [pytest.param(*rest, id=name) for name, *rest in VECTORS])
-def test_vector_encodes_and_decodes(text: str, batch: str) -> None:
+def test_documented_example_matches_encoder_and_decoder(text: str, batch: str) -> None:
     flows = [parse_record(fields) for fields in json.loads(text)]
     documented = bytes.fromhex(batch)
     fixed = bytes(unpacked(documented))

@@ -147,7 +147,7 @@ def test_batch_timeouts_agree_with_per_record_lookup(flows: list[FlowRecord]) ->
 
 
 @given(st.lists(flow_records(), min_size=1, max_size=40))
-def test_no_timeouts_sets_only_update_time(flows: list[FlowRecord]) -> None:
+def test_only_update_time_is_filled_when_no_timeouts_are_configured(flows: list[FlowRecord]) -> None:
     for batch in encode_batch(flows):
         filled = TimeoutTable(None).fill_times_any_encoding(batch, NOW_MS, records_max=65_536, bytes_max=1 << 23)
         assert decode_batch(filled) == [

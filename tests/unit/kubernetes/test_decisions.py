@@ -88,7 +88,7 @@ def test_only_initial_pods_bootstrap_new_cluster(
 
 
 @pytest.mark.parametrize("has_quorum", [True, False])
-def test_failed_data_moved_aside_only_with_quorum(tmp_path: Path, has_quorum: bool) -> None:
+def test_data_directory_is_quarantined_after_disk_error_only_with_quorum(tmp_path: Path, has_quorum: bool) -> None:
     data = tmp_path / "app-0"
     for name in (data.name, "app-0.failed"):  # left over from an earlier disk failure
         (tmp_path / name).mkdir()

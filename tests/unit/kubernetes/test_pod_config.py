@@ -50,7 +50,7 @@ YAML_STYLES = {
 
 @pytest.mark.parametrize("text", YAML_STYLES.values(), ids=YAML_STYLES)
 @pytest.mark.parametrize("line_ending", ["\n", "\r\n"], ids=["LF", "CRLF"])
-def test_generated_config_adds_only_unlisted_pod(tmp_path: Path, text: str, line_ending: str) -> None:
+def test_adding_pod_to_config_leaves_other_settings_unchanged(tmp_path: Path, text: str, line_ending: str) -> None:
     file, copy = tmp_path / "cluster.yaml", tmp_path / "copy.yaml"
     file.write_bytes(b"\xef\xbb\xbf" * (line_ending != "\n") + text.replace("\n", line_ending).encode())
     before, _ = load_config(file)
@@ -63,7 +63,7 @@ def test_generated_config_adds_only_unlisted_pod(tmp_path: Path, text: str, line
     assert set(after.controllers) == {added, *before.controllers}
 
 
-def test_unlisted_pods_complete_odd_node_count() -> None:
+def test_scale_up_adds_pods_to_config_until_node_count_is_odd() -> None:
     listed = {"app-0", "app-1", "app-2"}
     expected = {"app-3": "app-3.app.shop.svc", "app-4": "app-4.app.shop.svc"}
     assert find_unlisted_pods(listed, "app", 3, "app-3.app.shop.svc") == expected

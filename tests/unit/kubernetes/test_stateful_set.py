@@ -71,7 +71,7 @@ def test_rejected_request_error_includes_path_and_reason(api: FakeKubernetesApi)
         stateful_set.fetch_replicas()
 
 
-def test_cluster_ca_is_not_verified_strictly(api: FakeKubernetesApi, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_api_client_disables_strict_x509_checks(api: FakeKubernetesApi, monkeypatch: pytest.MonkeyPatch) -> None:
     """From version 3.13, Python by default rejects CA certificates that lack certain extensions."""
     contexts = []
 

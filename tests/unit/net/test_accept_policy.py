@@ -41,7 +41,7 @@ async def deferred_go_client(
         writer.close()
 
 
-def test_native_clients_are_identified_by_settings() -> None:
+def test_rocinante_clients_are_identified_by_http2_settings() -> None:
     assert is_rocinante_client({0xF7F7: 1, 6: 16384, 4: 4194304, 2: 0}), "0.3.0 node"
     assert is_rocinante_client({6: 16384, 4: 4194304, 2: 0}), "0.2.0 node or 0.3.0 Python client"
     assert not is_rocinante_client({2: 0, 3: 0, 4: 4194304, 5: 4194304, 6: 16384, 0xFE03: 1}), "grpcio client"
@@ -56,7 +56,7 @@ async def is_closed(reader: asyncio.StreamReader) -> bool:
 
 
 @pytest.mark.parametrize("is_tls", [False, True], ids=["plain", "TLS"])
-def test_unready_server_serves_only_native_clients(tmp_path: Path, is_tls: bool) -> None:
+def test_unready_server_defers_third_party_clients_but_serves_own(tmp_path: Path, is_tls: bool) -> None:
     authority = CertificateAuthority(tmp_path)
     tls = authority.tls() if is_tls else None
 
@@ -86,7 +86,7 @@ def test_unready_server_serves_only_native_clients(tmp_path: Path, is_tls: bool)
     run_async(scenario)
 
 
-def test_deferred_client_is_accepted_or_closed() -> None:
+def test_deferred_connection_is_accepted_or_closed_when_policy_changes() -> None:
     async def scenario() -> None:
         async with running_echo_server() as (server, _, port):
             server.accept_policy = AcceptPolicy.DEFER
@@ -141,7 +141,7 @@ def test_eviction_finishes_unary_calls_and_closes_streams() -> None:
     run_async(scenario)
 
 
-def test_third_party_client_survives_long_pause() -> None:
+def test_keepalive_tolerates_long_pause_of_third_party_client() -> None:
     async def scenario() -> None:
         async with running_echo_server() as (server, _, port):
             _, writer = await asyncio.open_connection("127.0.0.1", port)

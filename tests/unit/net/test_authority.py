@@ -50,7 +50,7 @@ def test_call_is_accepted_with_any_authority(authority: str, chunk_bytes: int) -
 
 
 @pytest.mark.parametrize("authority", [*INVALID_AUTHORITIES, "127.0.0.1:35001"])
-def test_later_calls_keep_correct_headers(authority: str) -> None:
+def test_successive_calls_keep_their_metadata_with_any_authority(authority: str) -> None:
     calls = start_calls(authority, 1000, calls=CALL_COUNT)
     assert [dict(call.metadata)["number"] for call in calls] == [str(number) for number in range(CALL_COUNT)]
     assert all(dict(call.metadata)["long"] == f"{number}" * 100 for number, call in enumerate(calls))

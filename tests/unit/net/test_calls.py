@@ -111,7 +111,7 @@ def test_error_response_is_trailers_only() -> None:
 
 
 @pytest.mark.parametrize("letter", ["a", "ä", "%"])
-def test_status_arrives_with_oversized_message(letter: str) -> None:
+def test_oversized_status_message_is_truncated_and_code_preserved(letter: str) -> None:
     pair = ConnectionPair()
     stream = send_request(pair)
     pair.server_options.finish(stream, GrpcStatus.NOT_FOUND, "b" + letter * 70_000)
@@ -220,7 +220,7 @@ def test_cancellation_is_reported_once() -> None:
     assert pair.client.open_call_count == pair.server_options.open_call_count == 0
 
 
-def test_call_and_cancellation_in_one_read() -> None:
+def test_call_canceled_within_same_read_reports_events_in_order() -> None:
     pair = ConnectionPair()
     stream = pair.client.start_call(PATH)
     pair.client.send(stream, b"x", last=True)
@@ -509,7 +509,7 @@ def test_closed_connection_is_freed_without_gc() -> None:
         gc.enable()
 
 
-def test_status_follows_response_of_any_size() -> None:
+def test_status_precedes_stream_reset_near_send_buffer_limit() -> None:
     """The client has not half-closed, so the server resets the stream. The reset must follow the status."""
     for size in range(constants.SOCKET_HIGH_WATER_BYTES - 1_200, constants.SOCKET_HIGH_WATER_BYTES + 100, 25):
         pair = ConnectionPair()

@@ -44,7 +44,7 @@ def test_dial_fails_without_listener() -> None:
     run_async(scenario)
 
 
-def test_large_messages_over_tls(tmp_path: Path) -> None:
+def test_large_and_small_messages_round_trip_concurrently_over_tls(tmp_path: Path) -> None:
     """Each large message spans many TLS records and reads, while a second connection sends small messages."""
     tls = CertificateAuthority(tmp_path).tls()
     large, small = bytes(range(256)) * 12_345, b"small"

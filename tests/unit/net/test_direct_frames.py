@@ -80,7 +80,7 @@ def test_invalid_direct_frame_is_rejected(frame: bytes) -> None:
         split_frames([PREFACE + PING + frame])
 
 
-def test_oversized_frame_is_rejected_by_library() -> None:
+def test_oversized_frame_triggers_goaway_with_frame_size_error() -> None:
     sent = PREFACE + b"\0\0\0\4\0\0\0\0\0" + encode_frame(1, bytes(MESSAGE_BYTES_MAX + 1))
     assert split_frames([sent]) == ([], sent)
     server = ServerConnection(0)
@@ -90,7 +90,7 @@ def test_oversized_frame_is_rejected_by_library() -> None:
     assert goaway + bytes(4) + frame_size_error in server.data_to_send()
 
 
-def test_release_0_3_0_gets_no_large_frames() -> None:
+def test_payload_limit_is_zero_unless_peer_advertises_support() -> None:
     assert http2_extension_frames.max_payload_bytes((http2_extension_frames.ALLOWED_METADATA,)) == MESSAGE_BYTES_MAX
     assert http2_extension_frames.max_payload_bytes(()) == 0
 
@@ -234,7 +234,7 @@ def test_frames_for_finished_call_are_dropped() -> None:
     run_async(scenario)
 
 
-def test_stalled_server_pauses_direct_frames() -> None:
+def test_frame_sender_gets_backpressure_while_server_is_not_reading() -> None:
     async def scenario() -> None:
         async with open_call("/each") as (service, channel, call):
             await enable_direct_frames(service, call)
@@ -264,7 +264,7 @@ def test_direct_frame_is_not_sent_after_connection_error() -> None:
     run_async(scenario)
 
 
-def test_direct_frame_is_written_before_the_iteration_ends() -> None:
+def test_frame_is_written_to_socket_without_waiting_for_event_loop() -> None:
     async def scenario() -> None:
         async with open_call("/each") as (service, channel, call):
             await enable_direct_frames(service, call)

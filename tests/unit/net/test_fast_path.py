@@ -27,7 +27,7 @@ class FastPathPair:
             self.client.receive(to_client, 0.0)
 
 
-def test_complete_request_is_served_without_event() -> None:
+def test_complete_unary_request_is_served_inline_without_queuing_events() -> None:
     pair = FastPathPair()
     stream = pair.client.start_call(METHOD)
     pair.client.send(stream, b"ann", last=True)

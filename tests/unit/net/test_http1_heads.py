@@ -56,7 +56,7 @@ def test_valid_head_is_parsed_only_when_complete(parse: Parser) -> None:
     assert request[:4] == ("GET", "/b", b"c", {b"host": b"a:1", b"x": b"1 2, 3"})
 
 
-def test_small_server_accepts_bytes_that_nginx_forwards() -> None:
+def test_parser_accepts_non_ascii_and_control_bytes_forwarded_by_nginx() -> None:
     """Rejecting the request would let a client bypass its rate limit, because nginx admits a request if the agent
     fails."""
     request = parse_with_small_server(b"GET /auth/shop?user=\xc3\xa9#1 HTTP/1.0\r\nX-User: \x01\xff\r\n\r\n")

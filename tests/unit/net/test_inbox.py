@@ -20,7 +20,7 @@ async def run_ready_tasks() -> None:
         await asyncio.sleep(0)
 
 
-def test_delivery_is_immediate_and_releases_window() -> None:
+def test_message_is_delivered_synchronously_and_frees_flow_control_window() -> None:
     async def scenario() -> None:
         released: list[bytes] = []
         delivered: list[bytes] = []

@@ -212,7 +212,7 @@ CASES: Final[list[Case]] = [
 
 @pytest.mark.parametrize(("builtin_server", "builtin_client"), PAIRS, ids=["lean-grpcio", "grpcio-lean", "lean-lean"])
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__)
-def test_interop_case_passes(case: Case, builtin_server: bool, builtin_client: bool) -> None:
+def test_builtin_grpc_interoperates_with_grpcio(case: Case, builtin_server: bool, builtin_client: bool) -> None:
     async def scenario() -> None:
         async with running_server(builtin_server) as (service, endpoint):
             channel = await dial(endpoint) if builtin_client else GrpcioChannel(endpoint)

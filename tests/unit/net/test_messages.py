@@ -38,7 +38,7 @@ def test_messages_survive_arbitrary_chunking(messages: list[bytes], offsets: lis
     assert reader.buffered_bytes == 0
 
 
-def test_partial_message_is_not_at_boundary() -> None:
+def test_reader_buffers_partial_message_until_complete() -> None:
     reader = MessageReader(1_000)
     assert reader.feed(b"".join(frame_message(b"one")) + b"\0") == [b"one"]
     assert not reader.at_message_boundary

@@ -49,7 +49,7 @@ def test_flush_callbacks_run_after_chained_callbacks() -> None:
     assert (executed, loop.iterations) == (["answer", "another", "follow-up", "send"], 1)
 
 
-def test_call_now_needs_no_extra_iteration() -> None:
+def test_call_now_runs_synchronously_unless_callbacks_are_queued() -> None:
     loop, loop_scheduler, executed = make_scheduler()
     loop_scheduler.call_now(lambda: loop_scheduler.call_soon(lambda: executed.append("follow-up")))
     assert (executed, loop.iterations) == (["follow-up"], 0)

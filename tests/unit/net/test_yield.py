@@ -10,7 +10,7 @@ import pytest
 from rocinante.net.scheduler import _CpuYielder
 
 
-def test_slow_yield_suspends_yielding_for_one_second(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_sched_yield_disables_cpu_yielding_for_one_second(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s, yield_duration_s, yield_count = 100.0, 0.0002, 0
 
     def fake_sched_yield() -> None:

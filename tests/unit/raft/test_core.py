@@ -81,7 +81,7 @@ def test_restart_restores_already_applied_membership_changes() -> None:
     assert not restarted.has_ready()
 
 
-def test_commit_waits_for_disk_only_after_acks() -> None:
+def test_leader_reports_commit_blocked_on_disk_only_after_quorum_acks() -> None:
     """A completed write needs to wake the driver only if nothing else is outstanding. Otherwise the follower
     acknowledgments will wake it."""
     cluster = InMemoryCluster([1, 2, 3])
@@ -258,7 +258,7 @@ def test_persisting_unknown_ready_is_fatal() -> None:
     node.report_persisted(number)  # idempotent
 
 
-def test_persisted_covers_all_earlier_writes() -> None:
+def test_reporting_write_as_persisted_also_covers_earlier_writes() -> None:
     cluster = InMemoryCluster([1])
     node = cluster.elect(1).raft
     numbers = []
@@ -305,7 +305,7 @@ def test_term_never_decreases() -> None:
     assert node.term == 7
 
 
-def test_unready_role_rejects_messages() -> None:
+def test_stepping_message_before_node_is_ready_is_fatal() -> None:
     with pytest.raises(FatalInconsistency, match="while the node is not ready"):
         make_raft().role_state.step(Message(MessageType.HEARTBEAT, 1, 2, 1))
 
@@ -339,7 +339,7 @@ def get_rotation_ticks(raft: Raft) -> int:
     return raft.role_state.rotation.ticks_until_rotation
 
 
-def test_rotation_intervals_cover_full_range() -> None:
+def test_random_leader_rotation_intervals_cover_configured_range() -> None:
     options = RaftOptions(rotation=LeaderRotationPolicy.TRANSFER, rotation_min_ticks=5, rotation_max_ticks=9)
     seen = set()
     for seed in range(60):
@@ -390,7 +390,7 @@ def test_rotation_makes_every_node_leader(mode: LeaderRotationPolicy, size: int)
     assert len({node.machine.index for node in cluster.nodes.values()}) <= 2
 
 
-def test_single_node_does_not_rotate() -> None:
+def test_single_node_does_not_rotate_leadership() -> None:
     options = RaftOptions(rotation=LeaderRotationPolicy.DELAY_HEARTBEATS, rotation_min_ticks=5, rotation_max_ticks=5)
     cluster = InMemoryCluster([1], options=options)
     leader = cluster.elect(1).raft
@@ -400,7 +400,7 @@ def test_single_node_does_not_rotate() -> None:
     assert leader.term == 1
 
 
-def test_acks_are_deferrable_after_commit() -> None:
+def test_leader_may_defer_ack_processing_once_all_entries_are_committed() -> None:
     """Once all entries are committed, further acknowledgments change nothing."""
     cluster = InMemoryCluster([1, 2, 3])
     follower, leader = cluster.nodes[2].raft, cluster.elect(1).raft

@@ -151,7 +151,7 @@ def test_restore_discards_log_and_pending_writes() -> None:
         raft_log.restore(SnapshotMeta(5, 3))
 
 
-def test_second_restore_stays_pending_until_persisted() -> None:
+def test_newer_snapshot_stays_pending_when_older_one_is_persisted() -> None:
     raft_log = make_log([])
     raft_log.restore(SnapshotMeta(5, 1))
     raft_log.take_pending_writes(1)

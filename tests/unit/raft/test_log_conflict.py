@@ -106,7 +106,7 @@ def test_follower_responds_to_consistent_leader(message: Message) -> None:
         (3, 9, True),
     ],
 )
-def test_term_start_is_checked_against_committed_log(term: int, start: int, halts: bool) -> None:
+def test_follower_halts_if_leader_term_start_contradicts_committed_log(term: int, start: int, halts: bool) -> None:
     node = make_follower()
     node.check_leader_term_start(term, start)
     assert (bool(node.log_conflict), node.role is RaftRole.NOT_READY) == (halts, halts)

@@ -62,7 +62,7 @@ def test_clock_follows_cluster_time_correction() -> None:
         assert abs(host.offset_ms - offset_ms) <= 5
 
 
-def test_clock_follows_faster_datacenter_temporarily() -> None:
+def test_clock_temporarily_adopts_later_time_of_remote_datacenter() -> None:
     host = SimulatedHost(9_000)
     host.clock.observe_remote_timestamp(make_stamp(host.true_ms + 2_000))
     host.sync_clock(1, 1)
@@ -112,7 +112,7 @@ def record_rejection(tracker: RejectionTracker, key: str, units: int = 1) -> Non
     tracker.record_rejection(YEAR, compute_key_digest(b"login", key.encode()), "login", key, 5, units)
 
 
-def test_new_limited_key_is_published_at_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newly_throttled_key_is_published_when_tracker_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(constants, "REJECTED_KEYS_MAX", 3)
     tracker = RejectionTracker(b"12345678", "lb1")
     for key in ("ann", "bob", "cid"):
@@ -124,7 +124,7 @@ def test_new_limited_key_is_published_at_capacity(monkeypatch: pytest.MonkeyPatc
     assert publish_limited(tracker) == {"dan": 1}
 
 
-def test_lost_limited_keys_are_republished_once() -> None:
+def test_throttled_keys_are_retried_once_after_failed_publish() -> None:
     tracker = RejectionTracker(b"12345678", "lb1")
     for key in ("ann", "bob"):
         record_rejection(tracker, key)
@@ -137,7 +137,7 @@ def test_lost_limited_keys_are_republished_once() -> None:
     assert publish_limited(tracker) == {}
 
 
-def test_limited_keys_beyond_publish_limit_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_older_throttled_keys_are_dropped_when_report_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(constants, "REJECTED_KEYS_PUBLISHED_MAX", 1)
     tracker = RejectionTracker(b"12345678", "lb1")
     record_rejection(tracker, "ann")
@@ -149,13 +149,13 @@ def test_limited_keys_beyond_publish_limit_are_dropped(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("key", ["é" * 100_000, ("é" * 100_000).encode()])
-def test_long_limited_key_is_truncated(key: str | bytes) -> None:
+def test_long_throttled_key_is_truncated_for_display(key: str | bytes) -> None:
     tracker = RejectionTracker(b"12345678", "lb1")
     tracker.record_rejection(YEAR, compute_key_digest(b"login", b"long"), "login", key, 5, 1)
     assert publish_limited(tracker) == {"é" * constants.DISPLAY_CHARACTERS_MAX + "…": 1}
 
 
-def test_rejected_units_are_capped_at_limit_max() -> None:
+def test_reported_rejection_count_saturates_at_maximum() -> None:
     tracker = RejectionTracker(b"12345678", "lb1")
     record_rejection(tracker, "ann", 2**64 - 1)
     assert publish_limited(tracker) == {"ann": constants.LIMIT_MAX}

@@ -45,7 +45,7 @@ def test_window_ends_when_next_one_starts() -> None:
         assert get_window_id(length_s, get_window_end_ms(window)) == window + 1
 
 
-def test_digest_separates_name_from_key() -> None:
+def test_digest_differs_for_name_key_pairs_with_same_concatenation() -> None:
     pairs = [(b"a", b"bc"), (b"ab", b"c"), (b"abc", b""), (b"", b"abc"), (b"1:a", b""), (b"", b"1:a")]
     assert len({compute_key_digest(*pair) for pair in pairs}) == len(pairs)
 
@@ -151,7 +151,7 @@ STEPS = st.lists(
 @pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(STEPS)
-def test_each_unit_is_counted_exactly_once(steps: Steps) -> None:
+def test_each_hit_is_counted_exactly_once(steps: Steps) -> None:
     table = FakeTable()
     processes = [SimulatedProcess(table) for _ in range(3)]
     exited_units: Counter[bytes] = Counter()
@@ -180,7 +180,9 @@ def test_each_unit_is_counted_exactly_once(steps: Steps) -> None:
 @pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(STEPS, STEPS, PROCESS, PROCESS)
-def test_clear_applies_to_all_processes(before: Steps, after: Steps, clearer: int, writer: int) -> None:
+def test_counter_reset_reaches_all_processes_despite_in_flight_writes(
+    before: Steps, after: Steps, clearer: int, writer: int
+) -> None:
     """Units that a process counted before it received the clear do not reappear, even if a write was in flight."""
     table = FakeTable()
     processes = [SimulatedProcess(table) for _ in range(3)]
@@ -202,7 +204,7 @@ def test_clear_applies_to_all_processes(before: Steps, after: Steps, clearer: in
     ] * 4
 
 
-def test_refund_is_capped_at_counted_units() -> None:
+def test_refund_never_takes_counter_below_zero() -> None:
     table = FakeTable()
     one, other = SimulatedProcess(table), SimulatedProcess(table)
     assert one.counts.take(WINDOW, KEYS[0], LIMIT, 8) == (True, 8)
@@ -223,7 +225,7 @@ def test_refund_is_capped_at_counted_units() -> None:
     assert third.counts.take(WINDOW, KEYS[0], LIMIT, 1) == (False, 10)
 
 
-def test_already_used_units_count_beyond_limit() -> None:
+def test_usage_reported_after_the_fact_is_counted_beyond_limit() -> None:
     counts = LimitCounts(b"12345678")
     assert counts.take(WINDOW, KEYS[0], LIMIT, 8, already_used=True) == (True, 8)
     assert counts.take(WINDOW, KEYS[0], LIMIT, 8, already_used=True) == (False, 16)
@@ -236,7 +238,7 @@ def test_already_used_units_count_beyond_limit() -> None:
     assert other.take(WINDOW, KEYS[1], constants.LIMIT_MAX, 1)[0] is False
 
 
-def test_forked_child_counts_parent_units_once() -> None:
+def test_forked_child_does_not_double_count_parent_usage() -> None:
     table = FakeTable()
     parent = SimulatedProcess(table)
     parent.counts.take(WINDOW, KEYS[0], LIMIT, 6)
@@ -248,7 +250,7 @@ def test_forked_child_counts_parent_units_once() -> None:
     assert child.take(WINDOW, KEYS[0], LIMIT, 1) == (False, 10)
 
 
-def test_all_windows_are_published_together() -> None:
+def test_counters_of_different_time_windows_share_write_batches() -> None:
     counts = LimitCounts(b"12345678")
     for length_s in (60, 3_600, 86_400):
         for key in KEYS:
@@ -304,7 +306,7 @@ def test_cleared_entries_count_from_zero() -> None:
 
 @pytest.mark.parametrize("clear_all", [True, False])
 @pytest.mark.parametrize("reloads", [True, False])
-def test_in_flight_count_does_not_survive_clear(clear_all: bool, reloads: bool) -> None:
+def test_counter_reset_eventually_discards_in_flight_count(clear_all: bool, reloads: bool) -> None:
     table = FakeTable()
     one, other = SimulatedProcess(table), SimulatedProcess(table)
     one.counts.take(WINDOW, KEYS[0], LIMIT, 10)
@@ -323,7 +325,7 @@ def test_in_flight_count_does_not_survive_clear(clear_all: bool, reloads: bool) 
     assert other.counts.take(WINDOW, KEYS[0], LIMIT, 10) == (True, 10)
 
 
-def test_full_process_keeps_remote_counts_after_reload() -> None:
+def test_remote_counts_survive_reload_when_key_table_is_full() -> None:
     counts, digests = (
         LimitCounts(b"12345678", keys_max=3),
         [compute_key_digest(b"", b"%d" % number) for number in range(6)],
@@ -347,7 +349,7 @@ def test_malformed_entry_does_not_hide_valid_ones() -> None:
     assert [counts.take(WINDOW, digest, LIMIT, 0)[1] for digest in KEYS] == [1, 0, 3]
 
 
-def test_failed_write_leaves_units_unpublished() -> None:
+def test_usage_from_failed_write_counts_toward_publish_threshold() -> None:
     counts = LimitCounts(b"12345678")
     counts.take(WINDOW, KEYS[0], 1_000, 1)
     counts.begin_publish()
@@ -361,7 +363,7 @@ def test_failed_write_leaves_units_unpublished() -> None:
     assert counts.urgent
 
 
-def test_exceeded_limit_is_urgent_until_published() -> None:
+def test_exceeding_limit_requests_immediate_publish_once() -> None:
     counts = LimitCounts(b"12345678")
     for units, is_urgent in ((1, False), (LIMIT, True), (1, False)):
         counts.take(WINDOW, KEYS[0], LIMIT, units, already_used=True)
@@ -401,7 +403,9 @@ ENTRIES = st.lists(st.tuples(WORDS, st.text("ab.,= é", max_size=6)), min_size=1
 
 
 @given(WORDS, ENTRIES, st.text("ab._", max_size=4))
-def test_descriptor_text_resolves_to_its_digest(domain: str, entries: list[tuple[str, str]], rule: str) -> None:
+def test_counter_key_is_found_from_formatted_envoy_descriptor(
+    domain: str, entries: list[tuple[str, str]], rule: str
+) -> None:
     """The name of a rule consists of its descriptor keys and may also include values."""
     counted = [(key.encode(), value.encode()) for key, value in entries]
     name, text = f"{domain}.{entries[0][0]}{rule}", format_descriptor(counted).decode()
@@ -409,12 +413,12 @@ def test_descriptor_text_resolves_to_its_digest(domain: str, entries: list[tuple
 
 
 @given(st.text(), st.text())
-def test_arbitrary_name_and_key_resolve_to_digest(name: str, key: str) -> None:
+def test_counter_key_is_found_from_any_limit_name_and_key(name: str, key: str) -> None:
     assert compute_key_digest(name.encode(), key.encode()) in find_digests_for_text(name, key)
 
 
 @pytest.mark.parametrize("length", [50, 10_000])
-def test_digest_search_time_is_bounded(length: int) -> None:
+def test_counter_key_lookup_time_is_bounded_for_ambiguous_input(length: int) -> None:
     start_s = time.process_time()
     assert find_digests_for_text("a." * 100, "a=, " * length)
     assert time.process_time() - start_s < 5

@@ -65,7 +65,7 @@ def test_auth_change_requires_hashed_password() -> None:
             apply_auth_requests(driver, request)
 
 
-def test_user_role_and_grant_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_users_roles_and_grants_beyond_limits_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     driver = driver_with_users()
     monkeypatch.setattr(constants, "USERS_MAX", 2)
     monkeypatch.setattr(constants, "ROLES_MAX", 1)

@@ -46,7 +46,7 @@ def apply_random_changes(cluster: Cluster, rng: random.Random, entries: int) -> 
         ((1 << 32) + 5, (1 << 32) - 1, (1 << 32) + 5, True),
     ],
 )
-def test_changed_since_compares_row_index_with_position(
+def test_rows_changed_since_index_are_detected_across_wraparound(
     change_index: int, position: int, index: int, expected: bool
 ) -> None:
     """Includes positions at which the 32-bit indexes wrap around."""
@@ -69,7 +69,7 @@ def test_change_tracking_is_identical_after_snapshot_restore() -> None:
     assert state_digest(other) == state_digest(cluster.machine) == state_digest(copy_machine(cluster.machine))
 
 
-def test_tracking_requires_links_and_resets_on_restore() -> None:
+def test_change_indexes_are_stored_only_with_links_and_reset_on_restore() -> None:
     unlinked, cluster = new_cluster(), linked_cluster()
     for target in (unlinked, cluster):
         apply_random_changes(target, random.Random(4), 9)

@@ -200,7 +200,7 @@ def test_writes_skip_disk_lookups_after_cache_warmup(monkeypatch: pytest.MonkeyP
     assert looked_up == names[:1]
 
 
-def test_table_that_grows_during_reload_stays_on_disk() -> None:
+def test_reload_into_memory_is_aborted_if_keys_outgrow_cache() -> None:
     """Otherwise, the reload could use unbounded memory before it completes."""
     cache_bytes = 20_000
     pair = MachinePair(MemoryKeyStoreManager(), cache_bytes, Random(9))
@@ -385,7 +385,7 @@ def test_space_reclaim_is_bounded_after_skipped_revisions() -> None:
     assert 1 < sum(1 for _ in steps) < 20_000
 
 
-def test_key_stays_deleted_if_crash_restores_value() -> None:
+def test_key_stays_deleted_if_crash_undoes_compaction_of_its_value() -> None:
     """Keys and values are in separate databases, which can lose different unsynced writes."""
     stored = MemoryKeyStoreManager().create_store()
     record_store, put = RecordStore(stored), Version(2, 0, 2, 1, b"value", 0)

@@ -47,7 +47,7 @@ def test_memory_accounting_matches_documentation() -> None:
     assert machine.sizes()["flow_bytes"] == 2 * V4_BYTES
 
 
-def test_overflow_storage_has_deterministic_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flow_put_beyond_application_data_limit_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(constants, "FLOW_OVERFLOW_BYTES_MAX", 2_000)
     driver = Driver()
     put(driver, "dc1", flow(1, data=b"x" * 900))

@@ -76,7 +76,7 @@ def test_cluster_version_4_keeps_writer_timestamp():
     assert lookup_flow(local, flow(1)) == ("dc1", 0, 500)
 
 
-def test_deletion_suppresses_late_record():
+def test_deleted_flow_is_not_revived_by_older_replicated_record():
     local = linked_cluster()
     import_changes(local)
     put(local, "dc2", flow(1, 10), flow(2, 10))
@@ -89,7 +89,7 @@ def test_deletion_suppresses_late_record():
     assert state_digest(local.machine) == state_digest(restarted.machine)
 
 
-def test_put_keeps_timestamp_after_earlier_local_deadline():
+def test_put_keeps_its_timestamp_after_local_update_shortened_deadline():
     local = linked_cluster()
     import_changes(local)
     put(local, "dc2", flow(1, 10, 900), flow(2, 10))
@@ -103,7 +103,7 @@ def test_put_keeps_timestamp_after_earlier_local_deadline():
     assert state_digest(local.machine) == state_digest(restarted.machine)
 
 
-def test_required_import_index_includes_imported_flow_deletion():
+def test_deleting_imported_flow_advances_index_that_replicas_must_reach():
     local = linked_cluster()
     import_changes(local, put_changes(flow(1, 10)))
     put(local, "dc2", flow(2, 10))

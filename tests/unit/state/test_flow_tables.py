@@ -270,7 +270,7 @@ def test_malformed_command_names_field(kind: CommandKind, body: bytes, field: st
     assert driver.machine.count_flow_records() == 0
 
 
-def test_origin_and_record_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_put_beyond_origin_or_record_limit_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(constants, "FLOW_ORIGINS_MAX", 2)
     monkeypatch.setattr(limits, "FLOW_RECORDS_MAX", 10)
     driver = Driver()

@@ -47,7 +47,7 @@ def result_backends(results):
 
 
 @pytest.mark.parametrize("count", [1, 100])
-def test_claim_keeps_first_backend_until_expiry(count):
+def test_put_if_absent_keeps_first_backend_until_flow_expires(count):
     cluster = new_cluster()
     assert result_backends(apply_update(cluster, CLAIM._replace(deadline_ms=2000), ipv4_flows(count, backend=A))) == {
         (True, A)
@@ -63,13 +63,13 @@ def test_claim_keeps_first_backend_until_expiry(count):
 
 
 @pytest.mark.parametrize("count", [1, 100])
-def test_duplicate_claims_in_batch_have_one_winner(count):
+def test_put_if_absent_applies_once_for_duplicate_keys_in_batch(count):
     results = apply_update(new_cluster(), CLAIM, ipv4_flows(count, backend=A) + ipv4_flows(count, backend=B))
     assert (result_backends(results[:count]), result_backends(results[count:])) == ({(True, A)}, {(False, A)})
 
 
 @pytest.mark.parametrize("count", [1, 100])
-def test_claim_loses_to_flow_with_mapped_addresses(count):
+def test_put_if_absent_fails_if_flow_exists_with_ipv4_mapped_addresses(count):
     cluster = new_cluster()
     keys, values = split_batch(encode_batch(ipv4_flows(count, backend=A))[0], 1)
     mapped = build_fixed_width_batch(to_mapped_keys(keys), widen_values(values))
@@ -81,7 +81,7 @@ def test_claim_loses_to_flow_with_mapped_addresses(count):
 
 
 @pytest.mark.parametrize("count", [1, 100])
-def test_replicated_flow_blocks_claim_but_allows_move(count):
+def test_replicated_flow_fails_put_if_absent_but_allows_compare_and_swap(count):
     cluster = linked_cluster()
     import_changes(cluster, put_changes(*ipv4_flows(count, updated_ms=9_000_000, backend=A)))
     assert {result[:2] for result in apply_update(cluster, CLAIM, ipv4_flows(count, backend=B))} == {(False, "dc1")}
@@ -92,7 +92,7 @@ def test_replicated_flow_blocks_claim_but_allows_move(count):
 
 
 @pytest.mark.parametrize("count", [1, 100])
-def test_result_is_independent_of_local_hold_time(count):
+def test_conditional_update_ignores_node_local_expiry_grace_period(count):
     digests = set()
     for hold_ms in (0, 1_000_000):
         cluster = linked_cluster()

@@ -230,7 +230,7 @@ def test_entry_indexes_must_increase() -> None:
     assert driver.machine.position == (7, 2)
 
 
-def test_every_seed_command_has_effect(machine: StateMachine) -> None:
+def test_every_seed_corpus_command_applies_successfully(machine: StateMachine) -> None:
     """The seed commands must be valid. Otherwise, mutating them would be no better than random input."""
     for kind, body in BODIES.items():
         machine.restore(INITIAL_SNAPSHOT)

@@ -213,7 +213,7 @@ def test_invalid_events_request_is_rejected(key: bytes, limit: int) -> None:
         Driver().machine.kv_events_since(1, key, b"", limit)
 
 
-def test_large_deletion_allows_reads_during_preparation() -> None:
+def test_reads_see_all_keys_until_large_range_deletion_commits() -> None:
     driver = Driver()
     machine = driver.machine
     for number in range(300):
@@ -269,7 +269,7 @@ def driver_with_history() -> Driver:
 
 
 @pytest.mark.parametrize("skip", [0, 1, 10**9])
-def test_skip_keeps_keys_and_drops_history(skip: int) -> None:
+def test_revision_bump_keeps_keys_and_compacts_history(skip: int) -> None:
     machine = driver_with_history().machine
     index, revision = machine.position.index, machine.revision
     assert machine.advance_index_and_revision(skip, skip) == (index + skip, 1)
@@ -294,13 +294,13 @@ def test_writes_and_watches_continue_after_skipped_revisions() -> None:
     assert change.revision == revision + 1
 
 
-def test_skipped_state_survives_snapshot_restore() -> None:
+def test_revision_bump_survives_snapshot_restore() -> None:
     machine = driver_with_history().machine
     machine.advance_index_and_revision(7, 9)
     assert state_digest(copy_machine(machine)) == state_digest(machine)
 
 
-def test_skip_is_rejected_while_store_is_read() -> None:
+def test_revision_bump_is_rejected_while_snapshot_is_open() -> None:
     machine = driver_with_history().machine
     with machine.freeze(), pytest.raises(ValueError, match="being read"):
         machine.advance_index_and_revision(1, 1)

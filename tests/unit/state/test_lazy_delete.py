@@ -95,7 +95,7 @@ def test_write_between_deletion_steps_is_kept() -> None:
     assert 4 < write_step < 99
 
 
-def test_rolled_back_deletion_is_not_executed_concurrently() -> None:
+def test_background_deletion_keeps_keys_of_rolled_back_transaction() -> None:
     store = KvStore()
     for number in range(100):
         store.put(b"k%03d" % number, b"value", 0)

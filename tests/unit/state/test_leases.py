@@ -63,7 +63,7 @@ def test_lease_expiry_ignores_wall_clocks() -> None:
     assert driver.remaining_ms(7) == 10_000
 
 
-def test_uptime_from_deposed_leader_is_ignored() -> None:
+def test_lease_clock_update_from_deposed_leader_is_ignored() -> None:
     driver = LeaseDriver()
     driver.grant(7, 10)
     driver.advance_uptime(1_000)
@@ -187,7 +187,7 @@ def test_version_2_ttl_excludes_leaderless_time() -> None:
     assert leases.expiry_time_ms(leases.all[1]) == 137_000
 
 
-def test_version_2_preserves_total_of_many_outages() -> None:
+def test_version_2_extends_lease_by_all_outages_despite_history_limit() -> None:
     leases = StateMachine()._state.leases
     leases.grant(1, 10, 0)
     for number in range(1, 101):
@@ -196,7 +196,7 @@ def test_version_2_preserves_total_of_many_outages() -> None:
     assert leases.expiry_time_ms(leases.all[1]) == 10_000 + 100 * 2_000
 
 
-def test_pinned_lease_records_key_only_on_detach() -> None:
+def test_lease_key_snapshot_lists_key_once_despite_rewrites_and_detach() -> None:
     """A digest of a large table can pin the leases for minutes, while services keep re-registering."""
     driver = LeaseDriver()
     driver.grant(7, 60)

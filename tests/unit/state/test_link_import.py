@@ -64,7 +64,7 @@ def test_imported_deletion_reports_record_timestamps() -> None:
     assert list(dump_flows(local.machine)) == [flow(1).key]
 
 
-def test_duplicate_or_out_of_position_import_is_ignored() -> None:
+def test_replayed_import_is_ignored() -> None:
     local = new_cluster()
     changes, _ = encode_link_flow_changes(put_changes(flow(1)))
     body = encode_link_import(
@@ -198,7 +198,7 @@ def test_table_is_exported_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     assert source.machine.export_flow_chunk("dc9").cursor == b""
 
 
-def test_required_import_index_is_origins_last_change() -> None:
+def test_index_that_replicas_must_reach_is_last_write_of_origin() -> None:
     source = new_cluster()
     put(source, "dc1", flow(1, deadline_ms=5))
     write_index = source.machine.position.index
@@ -265,7 +265,7 @@ def visible_flows(machine: StateMachine, now_ms: int) -> set[int]:
     return visible
 
 
-def test_unresponsive_source_clock_pauses_for_hold_time(local: Cluster) -> None:
+def test_imported_flows_get_expiry_grace_period_if_source_is_unresponsive(local: Cluster) -> None:
     machine = local.machine
     assert visible_flows(machine, NOW) == {1, 2, 12}
     assert visible_flows(machine, NOW + 60_000) == {2, 12}
@@ -293,7 +293,7 @@ def test_expiry_scan_uses_origin_clock(local: Cluster) -> None:
     assert visible_flows(machine, 0) == {1, 12}
 
 
-def test_local_downtime_does_not_consume_hold_time(local: Cluster) -> None:
+def test_local_downtime_does_not_consume_expiry_grace_period(local: Cluster) -> None:
     """All nodes were down and restarted with a clock that is one hour ahead."""
     machine = local.machine
     machine.links.started_ms = NOW + HOUR
@@ -410,7 +410,7 @@ def newer_than_source(local: Cluster, source: Cluster) -> list[bytes]:
     ]
 
 
-def test_incremental_syncs_of_two_pullers_never_mix(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chunks_of_concurrent_incremental_syncs_are_never_mixed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The slow puller's first part has an older version of a flow, so the other puller's remaining parts must not
     continue it."""
     monkeypatch.setattr(limits, "FLOW_BATCH_ROWS", 1)

@@ -150,7 +150,7 @@ def test_full_sync_converges_under_concurrent_writes(seed: int) -> None:
         frozen.close()
 
 
-def test_link_pause_resume_resync_and_forget() -> None:
+def test_link_admin_commands_update_import_state() -> None:
     local = cluster_with_imported_flows(1, 2)
     before = link_position(local)
     assert local.do(CommandKind.LINK_SET, encode_link_action("dc1", LinkSetAction.PAUSE)) == 1
@@ -198,7 +198,7 @@ def test_dropping_paused_replica_keeps_local_flows() -> None:
     assert link_position(local) == LinkPosition(), "a resumed link must start with a full sync, however short the pause"
 
 
-def test_snapshot_keeps_links_and_restore_resets_incarnation() -> None:
+def test_backup_restore_keeps_link_state_but_resets_cluster_incarnation() -> None:
     local = cluster_with_imported_flows(1, 2, 3)
     local.do(CommandKind.LINK_INCARNATION, encode_incarnation(5))
     local.do(CommandKind.LINK_SET, encode_link_action("dc3", LinkSetAction.PAUSE))
@@ -214,7 +214,7 @@ def test_snapshot_keeps_links_and_restore_resets_incarnation() -> None:
     assert other.imports == local.machine.imports
 
 
-def test_link_sections_are_optional_and_checksummed() -> None:
+def test_link_state_in_snapshot_is_optional_and_checksummed() -> None:
     unlinked, local = new_cluster(), cluster_with_imported_flows(1)
     snapshot = b"".join(snapshot_chunks(local.machine))
     assert snapshot.count(b"dc1") == b"".join(snapshot_chunks(unlinked.machine)).count(b"dc1") + 4
@@ -265,7 +265,7 @@ def pair() -> DatacenterPair:
 @pytest.mark.parametrize("number", [1, 2, 17])
 @pytest.mark.parametrize("is_partitioned", [False, True])
 @pytest.mark.parametrize("end_mode", ["deleted", "expired"])
-def test_moved_and_ended_flow_does_not_reappear(
+def test_flow_removed_after_moving_to_other_datacenter_does_not_reappear(
     pair: DatacenterPair, number: int, is_partitioned: bool, end_mode: str
 ) -> None:
     put(pair.one, "dc1", flow(number, 10, 9000, backend_name="web" if number == 2 else ""))
@@ -341,7 +341,7 @@ def test_superseded_record_expires_at_deadline(pair: DatacenterPair) -> None:
     assert not machine._state.tables.count_superseded()
 
 
-def test_full_sync_through_hub_relays_ended_flows(pair: DatacenterPair) -> None:
+def test_full_sync_through_hub_propagates_flow_deletions(pair: DatacenterPair) -> None:
     """While its link to dc1 was down, the hub learned that the flow moved to dc3 and ended there."""
     third, hub = new_cluster(), pair.two
     to_hub = FlowLink(third, hub, "dc3")
@@ -392,7 +392,7 @@ def test_takeover_moves_flows_to_local_origin(pair: DatacenterPair) -> None:
     assert pair.lookup_origins(flow(1)) == ["", ""]
 
 
-def test_takeover_saturates_maximum_timestamps(pair: DatacenterPair) -> None:
+def test_takeover_does_not_overflow_maximum_timestamps(pair: DatacenterPair) -> None:
     """A flow whose deadline or update time is at or near the maximum must not expire because of a takeover."""
     last = U64_MAX - 1
     put(pair.one, "dc1", flow(5, 20, U64_MAX), flow(6, 20, U64_MAX, backend_name="web"), flow(9, U64_MAX, last))

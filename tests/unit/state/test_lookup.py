@@ -178,7 +178,7 @@ def driver() -> Driver:
     return result
 
 
-def test_get_finds_flows_by_either_key_form(driver: Driver) -> None:
+def test_get_finds_flows_by_ipv4_or_ipv4_mapped_key(driver: Driver) -> None:
     for keys in ([flow(n).key for n in range(1, 21)], [alternate_key(flow(n).key) for n in range(1, 21)]):
         *found, missing = driver.machine.get_flows(keys, 10)
         assert missing is None
@@ -186,7 +186,7 @@ def test_get_finds_flows_by_either_key_form(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("mapped", [False, True])
-def test_packed_lookup_finds_either_key_form(driver: Driver, mapped: bool) -> None:
+def test_packed_lookup_finds_flows_by_ipv4_or_ipv4_mapped_key(driver: Driver, mapped: bool) -> None:
     driver.do(CommandKind.FLOW_PUT, encode_put("dc2", encode_batch([flow(30, v6_backend=True)])[0]))
     keys = [flow(n).key for n in (1, 3, 15, 21, 30)]
     response = driver.machine.lookup_packed_flows(b"".join(map(alternate_key, keys)) if mapped else b"".join(keys), 10)
@@ -209,20 +209,22 @@ def test_packed_lookup_finds_either_key_form(driver: Driver, mapped: bool) -> No
     ],
     ids=str,
 )
-def test_filters_list_and_delete_mapped_flows(driver: Driver, conditions: dict[str, object], count: int) -> None:
+def test_list_and_delete_filters_match_flows_with_ipv4_mapped_addresses(
+    driver: Driver, conditions: dict[str, object], count: int
+) -> None:
     flow_filter = FlowFilter.parse(**conditions)  # type: ignore[arg-type]
     assert len(driver.machine.list_flows(flow_filter, 100, b"", 10).flows) == count
     assert delete_where(driver, flow_filter).deleted == count
     assert driver.machine.count_flow_records() == 21 - count
 
 
-def test_delete_removes_flow_under_both_key_forms(driver: Driver) -> None:
+def test_delete_removes_flow_under_both_ipv4_and_ipv4_mapped_keys(driver: Driver) -> None:
     keys = driver.machine.resolve_stored_flow_keys([flow(1).key, flow(3).key, flow(15).key, flow(25).key], "dc1")
     assert len(keys) == 6
     assert driver.do(CommandKind.FLOW_DELETE, encode_delete("dc1", keys)) == 4
 
 
-def test_fully_mapped_batch_converts_to_ipv4() -> None:
+def test_batch_is_converted_to_ipv4_only_if_all_addresses_are_ipv4_mapped() -> None:
     records = [flow(n) for n in range(1, 200)]
     stored, (plain,) = encode_mapped_batch(*records), encode_batch(records)
     assert unmap_batch(stored) == plain

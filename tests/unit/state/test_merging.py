@@ -101,7 +101,7 @@ def test_deletion_is_kept_when_flow_is_rewritten() -> None:
     assert [(entry.origin, times_ms(entry.value)[1]) for entry in entries] == [("dc2", 30)]
 
 
-def test_record_with_backend_name_keeps_its_position() -> None:
+def test_coalescing_does_not_reorder_record_with_backend_name() -> None:
     updates = [change for updated_ms in range(1, 100) for change in put_changes(flow(1, updated_ms))]
     named = put_changes(flow(1, 100, backend_name="web"))
     original = [*updates, *named, *delete_changes(flow(1, 100)), *updates]

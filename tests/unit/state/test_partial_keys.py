@@ -77,7 +77,7 @@ def start_and_read_keys(path: Path, base: list[bytes], log: list[bytes], cache_b
 
 
 @pytest.mark.slow
-def test_live_copy_is_complete_or_rejected(tmp_path: Path) -> None:
+def test_directory_copied_during_writes_is_complete_or_rejected(tmp_path: Path) -> None:
     """The directories are copied in random order while the node keeps writing."""
     complete = rejected = 0
     for seed in range(30):
@@ -219,7 +219,7 @@ def test_missing_value_is_corruption_unless_compacted() -> None:
             read(b"other", changes[-1].version)
 
 
-def test_store_reads_keys_only_mark_of_0_3_0() -> None:
+def test_store_reads_synced_revision_written_by_release_0_3_0() -> None:
     """Version 0.3.0 marks only the keys database. It may have written the store before or after this version did."""
     stored = MemoryKeyStoreManager().create_store()
     record_store = RecordStore(stored)

@@ -147,7 +147,7 @@ def test_full_sync_includes_pending_deletions() -> None:
     assert conflicts(two) == [(b"k/3", b"older", DELETED_SIZE)]
 
 
-def test_evicted_tombstones_use_their_latest_timestamp(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_datacenters_converge_after_evicting_tombstone_with_clock_skew(monkeypatch: pytest.MonkeyPatch) -> None:
     """A key was written with a clock that was ahead, so its deletion has an even later timestamp."""
     monkeypatch.setattr(constants, "LINK_TOMBSTONES_MAX", 2)
     one, two, offline = datacenters = [Datacenter(name) for name in ("dc1", "dc2", "dc3")]
@@ -173,7 +173,7 @@ def test_evicted_tombstones_use_their_latest_timestamp(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("kind", [CommandKind.LINK_INCARNATION, CommandKind.LINK_KEYS])
-def test_incarnation_or_prefix_change_sees_all_stamps(kind: CommandKind) -> None:
+def test_replicas_match_if_incarnation_or_prefixes_change_during_deletion(kind: CommandKind) -> None:
     """The twin node executed the deletion immediately."""
     datacenter = TwoNodeDatacenter("dc1", Random(2))
     put_keys(datacenter)
@@ -189,7 +189,7 @@ def test_incarnation_or_prefix_change_sees_all_stamps(kind: CommandKind) -> None
     datacenter.compare()
 
 
-def test_lease_revocation_stamps_keys_in_steps() -> None:
+def test_lease_revocation_deletes_keys_incrementally_and_replicates() -> None:
     one, two = Datacenter("dc1"), Datacenter("dc2")
     links = mesh_links(one, two)
     one.do(CommandKind.LEASE_GRANT, encode_lease_grant(0, rpc_pb2.LeaseGrantRequest(ID=7, TTL=60).SerializeToString()))
@@ -229,7 +229,7 @@ def test_snapshot_restore_aborts_deletion_export() -> None:
         list(parts)
 
 
-def test_older_cluster_version_stamps_deletions_immediately() -> None:
+def test_cluster_version_2_writes_per_key_tombstones_synchronously() -> None:
     """This matches the behavior of nodes that run an older release."""
     digests = []
     for sync_delete_max in (0, NEVER):

@@ -93,7 +93,7 @@ def test_lease_expiry_keeps_later_remote_write(at_ms: int, remaining: dict[bytes
     assert one.keys() == two.keys() == remaining
 
 
-def test_name_breaks_ties_and_equal_values_never_conflict() -> None:
+def test_simultaneous_writes_resolve_by_datacenter_name() -> None:
     one, two, three = datacenters = three_datacenters()
     for datacenter in datacenters:
         datacenter.set_link_time(7000)
@@ -180,7 +180,7 @@ def test_deleted_keys_stay_deleted_after_long_outage(tombstones_max: int, monkey
     )
 
 
-def test_empty_or_interrupted_listing_deletes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sync_from_wiped_or_partly_synced_datacenter_deletes_no_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(constants, "KV_CHUNK_KEYS", 2)
     one, two, _ = datacenters = three_datacenters()
     links = mesh_links(*datacenters)
@@ -365,7 +365,7 @@ def test_fuzzed_frames_never_crash_node() -> None:
     assert state_digest(copy_machine(datacenter.machine)) == state_digest(datacenter.machine)
 
 
-def test_required_import_index_includes_replicated_keys() -> None:
+def test_replicated_key_write_advances_index_that_replicas_must_reach() -> None:
     one, two = Datacenter("dc1"), Datacenter("dc2")
     put(one, "dc1", flow(1))
     one.put(b"k/a", b"linked")

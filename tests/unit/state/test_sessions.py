@@ -120,7 +120,7 @@ def test_reopen_keeps_outcomes_and_close_drops_them(driver: Driver) -> None:
         driver.do(CommandKind.KV_PUT, encode_put(b"a"), SESSION, 2)
 
 
-def test_session_window_is_limited(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_evicts_oldest_cached_results_beyond_limit(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SESSION_WINDOW_MAX", 3)
     for seq in (1, 2, 3, 4, 5):
         driver.do(CommandKind.KV_PUT, encode_put(b"a"), SESSION, seq)

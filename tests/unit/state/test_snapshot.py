@@ -104,7 +104,7 @@ def test_snapshot_is_consistent_during_concurrent_apply(monkeypatch: pytest.Monk
     assert state_digest(copy_machine(driver.machine)) == state_digest(driver.machine)
 
 
-def test_freezes_are_limited_and_close_is_idempotent() -> None:
+def test_open_snapshot_views_are_limited_and_close_is_idempotent() -> None:
     machine = populated_machine(entries=50)
     frozen_states = [machine.freeze() for _ in range(constants.FROZEN_STATES_MAX)]
     with pytest.raises(ResourceExhausted):
@@ -119,7 +119,7 @@ def test_freezes_are_limited_and_close_is_idempotent() -> None:
         frozen.close()
 
 
-def test_frozen_state_survives_restore() -> None:
+def test_open_snapshot_view_is_unchanged_by_restore() -> None:
     machine = populated_machine(seed=1)
     other = snapshot_chunks(populated_machine(seed=2, entries=310))
     expected = state_digest(machine)

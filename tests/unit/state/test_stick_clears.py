@@ -46,7 +46,7 @@ def max_stamp(node: Driver) -> int:
 
 
 @pytest.mark.parametrize("is_full_clear", [False, True])
-def test_write_applies_only_if_writer_saw_clear(*, is_full_clear: bool) -> None:
+def test_write_to_cleared_entry_is_ignored_unless_writer_saw_the_clear(*, is_full_clear: bool) -> None:
     node = new_driver(cluster_version=3)
     put(node, TABLE, OLD)
     assert clear(node, TABLE.name, *() if is_full_clear else (KEY,)) == 1
@@ -67,7 +67,7 @@ def test_write_applies_only_if_writer_saw_clear(*, is_full_clear: bool) -> None:
     assert next(iter(list_entries(node.machine).values()))[0] == b"old", "a write without a seen stamp is unconditional"
 
 
-def test_in_flight_remote_write_stays_cleared() -> None:
+def test_in_flight_remote_write_does_not_revive_cleared_entry() -> None:
     local, remote = Datacenter("dc1", 0, 3), Datacenter("dc2", 0, 3)
     put(local.driver, TABLE, OLD, OTHER)
     local.record_local_changes()
@@ -90,7 +90,7 @@ def test_in_flight_remote_write_stays_cleared() -> None:
     assert {data for data, _ in list_entries(local.driver.machine, late_ms).values()} == {b"new", b"other"}
 
 
-def test_repeated_clears_do_not_advance_table_stamps() -> None:
+def test_repeated_clears_do_not_advance_timestamps_of_other_entries() -> None:
     node = new_driver(cluster_version=3)
     put(node, TABLE, OLD, OTHER)
     for _ in range(100):
@@ -102,7 +102,7 @@ def test_repeated_clears_do_not_advance_table_stamps() -> None:
     assert constants.CLEAR_AHEAD_MS < ahead_ms < 4 * constants.CLEAR_AHEAD_MS
 
 
-def test_cluster_version_2_lacks_clear_protection() -> None:
+def test_cluster_version_2_does_not_fence_stale_writes_after_clear() -> None:
     node = new_driver()
     with pytest.raises(InvalidArgument, match="is no time"):
         put(node, TABLE, OLD, seen=1)
@@ -111,7 +111,7 @@ def test_cluster_version_2_lacks_clear_protection() -> None:
     assert max_stamp(node) == FIRST_STAMP + 1
 
 
-def test_starting_agent_receives_active_clears() -> None:
+def test_initial_listing_for_agent_includes_tombstones_of_cleared_entries() -> None:
     """Otherwise, the first change to such an entry would be lost."""
     node = new_driver(cluster_version=3)
     put(node, TABLE, OLD)

@@ -240,7 +240,7 @@ def test_entry_expired_during_outage_stays_deleted() -> None:
     assert list_entries(local.driver.machine, now_ms) == list_entries(remote.driver.machine, now_ms) == {}
 
 
-def test_late_entry_keeps_remaining_ttl_of_source() -> None:
+def test_entry_replicated_with_delay_keeps_remaining_ttl_of_source() -> None:
     local, remote = Datacenter("dc1", 0), Datacenter("dc2", 0)
     put(remote.driver, TABLE, *(StickEntry(key, b"1", 50_000) for key in KEYS[:2]))
     remote.record_local_changes()
@@ -250,7 +250,7 @@ def test_late_entry_keeps_remaining_ttl_of_source() -> None:
     assert list_entries(local.driver.machine, NOW_MS + 20_000) == {(TABLE, "", KEYS[0]): (b"1", 30_000)}
 
 
-def test_late_entry_reports_its_last_writer() -> None:
+def test_entry_replicated_with_delay_is_published_with_its_last_writer() -> None:
     local, remote = Datacenter("dc1", 0), Datacenter("dc2", 0)
     put(remote.driver, TABLE, *(StickEntry(key, b"1") for key in KEYS[:2]), writer="lb1")
     remote.record_local_changes()

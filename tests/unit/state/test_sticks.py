@@ -194,7 +194,7 @@ def test_invalid_request_is_explained_and_changes_nothing() -> None:
         node.machine.list_stick_entries("", None, 1, b"x", NOW_MS)
 
 
-def test_table_and_entry_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_put_beyond_table_or_entry_limit_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(constants, "TABLES_MAX", 2)
     monkeypatch.setattr(constants, "ENTRIES_MAX", 3)
     node = new_driver()
@@ -208,7 +208,7 @@ def test_table_and_entry_limits(monkeypatch: pytest.MonkeyPatch) -> None:
         put(node, TABLES[0], entry._replace(key=b"\0\0\0\3"))
 
 
-def test_overflow_limit_is_identical_after_restore(
+def test_entry_data_size_limit_is_enforced_identically_after_restore(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Each entry uses 18 bytes in addition to its data."""

@@ -170,7 +170,7 @@ def test_preload_never_evicts_entries() -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("is_compiled")
-def test_cache_is_incomplete_after_eviction() -> None:
+def test_evicted_keys_are_still_found_after_cache_is_marked_complete() -> None:
     cache, versions = create_undersized_cache(FakeRecordStore())
     cache.update_cache(versions)
     cache.mark_cache_complete()

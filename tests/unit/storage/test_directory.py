@@ -242,7 +242,7 @@ def test_partly_initialized_foreign_directory_is_rejected(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("cleanup", [True, False])
-def test_abandoned_first_start_honors_cleanup_option(tmp_path: Path, cleanup: bool) -> None:
+def test_aborted_first_start_removes_directory_only_if_cleanup_is_enabled(tmp_path: Path, cleanup: bool) -> None:
     engine = open_disk_engine(tmp_path / "data", NODE_IDENTITY, cleanup_on_failure=cleanup)
     engine.log.load()
     append_entries(engine, 1, 1)

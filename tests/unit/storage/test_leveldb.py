@@ -229,7 +229,7 @@ def test_every_read_method_records_lookup_time(tmp_path: Path) -> None:
     ("last_read_s", "last_wait_s", "expected"),
     [(0.0, 0.0, False), (99.5, 0.0, True), (99.5, 98.0, True), (99.5, 99.5, False), (98.0, 0.0, False)],
 )
-def test_fast_reads_require_recent_nonblocking_lookup(
+def test_store_reports_fast_reads_only_after_recent_nonblocking_lookup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, last_read_s: float, last_wait_s: float, expected: bool
 ) -> None:
     store = KeyStoreManager(tmp_path / "keys").create_store()

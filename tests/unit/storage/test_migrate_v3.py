@@ -53,7 +53,7 @@ def test_migration_keeps_entries_for_slow_followers(tmp_path: Path) -> None:
     assert index_range(reload_log(path).entries) == (311, 320)
 
 
-def test_migration_of_empty_log_with_snapshot(tmp_path: Path) -> None:
+def test_migration_of_empty_log_keeps_snapshot_and_hard_state(tmp_path: Path) -> None:
     hard = HardState(1, 0, 2**40)
     create_legacy_directory(tmp_path / "data", (), hard, make_snapshot_meta(2**40))
     assert reload_log(tmp_path / "data") == LoadedLog(hard, make_snapshot_meta(2**40), [], is_new=False)

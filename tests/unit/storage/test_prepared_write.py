@@ -21,7 +21,7 @@ def prepare_append(engine: NodeStorage, first: int, last: int, term: int = 1) ->
     return prepared
 
 
-def test_only_small_appends_can_be_prepared(tmp_path: Path) -> None:
+def test_wal_fast_path_accepts_only_small_appends(tmp_path: Path) -> None:
     engine, _ = open_and_load(tmp_path / "data")
     append_entries(engine, 1, 3)
     hard, version_entry = HardState(1, 1, 0), RaftEntry(4, 1, EntryKind.RULES, encode_cluster_version(2))
@@ -39,7 +39,7 @@ def test_only_small_appends_can_be_prepared(tmp_path: Path) -> None:
     engine.close()
 
 
-def test_failed_prepared_write_rejects_later_writes(tmp_path: Path) -> None:
+def test_wal_rejects_writes_after_failed_fast_path_write(tmp_path: Path) -> None:
     engine, _ = open_and_load(tmp_path / "data")
     append_entries(engine, 1, 3)
     assert "disk full" in str(prepare_append(engine, 4, 4).on_failure(OSError(28, "disk full")))
@@ -50,7 +50,7 @@ def test_failed_prepared_write_rejects_later_writes(tmp_path: Path) -> None:
     engine.close()
 
 
-def test_write_beyond_preallocation_cannot_be_prepared(tmp_path: Path) -> None:
+def test_wal_fast_path_declines_write_beyond_preallocated_space(tmp_path: Path) -> None:
     engine, _ = open_and_load(tmp_path / "data")
     append_entries(engine, 1, 1)
     data, index = bytes(constants.LOG_PREPARED_WRITE_BYTES // 2), 2
@@ -65,7 +65,7 @@ def test_write_beyond_preallocation_cannot_be_prepared(tmp_path: Path) -> None:
     assert index_range(reload_log(tmp_path / "data").entries) == (1, index)
 
 
-def test_small_writes_use_zero_filled_space(tmp_path: Path) -> None:
+def test_small_wal_writes_take_fast_path_within_zero_filled_space(tmp_path: Path) -> None:
     engine, _ = open_and_load(tmp_path / "data")
     sizes = [*[10_000] * 40, constants.LOG_SMALL_WRITE_BYTES + 1, constants.LOG_ZERO_FILL_BYTES, *[10_000] * 10]
     written = [RaftEntry(index, 1, EntryKind.NORMAL, bytes([index]) * size) for index, size in enumerate(sizes, 1)]

@@ -24,7 +24,7 @@ class Crash(BaseException):
 
 
 @pytest.mark.parametrize("renames_directories", [True, False], ids=["plain", "overlay"])
-def test_crashed_replacement_keeps_data_and_retry_succeeds(
+def test_crash_while_replacing_data_directory_loses_no_data_and_is_retryable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, renames_directories: bool
 ) -> None:
     calls_remaining = 0

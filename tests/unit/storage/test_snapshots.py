@@ -374,7 +374,7 @@ def test_missing_snapshot_recovers_only_with_retained_log(tmp_path: Path, keep_f
         assert reload_log(tmp_path).snapshot.index == 20
 
 
-def test_unrecorded_snapshot_is_discarded(tmp_path: Path) -> None:
+def test_snapshot_not_recorded_in_log_is_discarded_on_startup(tmp_path: Path) -> None:
     """Simulates a crash after the file was written but before the log recorded it. The file must not be used, because
     the log may conflict with it."""
     create_compacted_directory(tmp_path, keep_from=31)

@@ -26,7 +26,7 @@ def covers(history, epoch, index):
     return history.covers_position(EpochPosition(epoch, index), INCARNATION, applied=400)
 
 
-def test_history_covers_epoch_up_to_last_index():
+def test_history_contains_positions_only_up_to_last_index_of_each_epoch():
     assert [covers(REWOUND, *position) for position in ((10, 100), (20, 150), (30, 400))] == [True] * 3
     assert [covers(REWOUND, *position) for position in ((20, 151), (40, 160), (30, 401))] == [False] * 3
 
@@ -37,7 +37,7 @@ def test_fork_point_is_last_shared_index():
     assert REWOUND.find_fork_point(make_replica((50, 300))) is None
 
 
-def test_restored_history_covers_backup_without_fork():
+def test_restored_history_contains_positions_only_up_to_backup_index():
     restored = REWOUND.for_restored_cluster(INCARNATION, 200)
     assert restored.inherited == (EpochPosition(30, 200),)
     assert restored.covers_position(EpochPosition(30, 200), 8, 10**9)
@@ -45,13 +45,13 @@ def test_restored_history_covers_backup_without_fork():
     assert restored.find_fork_point(make_replica((30, 300))) is None
 
 
-def test_merged_history_covers_replica_and_earlier_positions():
+def test_history_merged_with_replica_contains_positions_replica_reached():
     merged = REWOUND.merge_replica(make_replica((10, 100), (20, 180), (40, 300)))
     assert [covers(merged, *position) for position in ((20, 170), (40, 300), (40, 301))] == [True, True, False]
     assert decode_history(encode_history(merged)) == merged
 
 
-def test_incomplete_replica_does_not_cover_complete_one():
+def test_history_from_partial_replica_excludes_position_of_complete_replica():
     incomplete = make_replica((40, 300), incomplete=True)
     merged = REWOUND.merge_replica(incomplete)
     assert covers(merged, *incomplete.recovered_positions[-1])

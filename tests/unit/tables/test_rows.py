@@ -155,7 +155,7 @@ def test_row_assignment_is_deterministic() -> None:
     assert first.freeze().free.tolist() == second.freeze().free.tolist()
 
 
-def test_put_one_matches_single_record_batch() -> None:
+def test_single_put_and_batch_of_one_produce_identical_rows() -> None:
     """Nodes must end up with the same rows regardless of which method they use."""
     single, batch = CheckedStore(), CheckedStore()
     rng = random.Random(9)
@@ -180,7 +180,7 @@ def test_put_one_matches_single_record_batch() -> None:
     assert read_frozen(first.frozen_views[0]) == read_frozen(second.frozen_views[0])
 
 
-def test_deadline_is_read_from_slot_prefix() -> None:
+def test_expiry_scan_reads_row_deadlines_and_treats_zero_as_never() -> None:
     deadlines = [0, 1, 5, (1 << 64) - 1, 1_700_000_000_000]
     slots = np.frombuffer(b"".join(make_slot(3, deadline) for deadline in deadlines), f"V{SLOT}")
     assert get_slot_deadlines(slots).tolist() == [int(NEVER), 1, 5, int(NEVER), 1_700_000_000_000]
@@ -235,5 +235,5 @@ def test_store_supports_other_record_layouts(monkeypatch: pytest.MonkeyPatch, ke
     """A store relies only on the record properties that `rows.py` documents, not on the flow format."""
     monkeypatch.setitem(globals(), "KEY", key_bytes)
     monkeypatch.setitem(globals(), "SLOT", slot_bytes)
-    test_put_one_matches_single_record_batch()
-    test_deadline_is_read_from_slot_prefix()
+    test_single_put_and_batch_of_one_produce_identical_rows()
+    test_expiry_scan_reads_row_deadlines_and_treats_zero_as_never()

@@ -77,7 +77,7 @@ def test_packed_request_equals_plain_records(kind: FlowKind) -> None:
     )
 
 
-def test_restamping_changes_only_stamp() -> None:
+def test_changing_write_marker_keeps_batch_size_and_record_count() -> None:
     template = create_generator(FlowKind.IPV4, 600, BatchEncoding.PACKED).build_template(0, request=False)
     one, other = template.with_write_marker(1), template.with_write_marker(2)
     assert len(one) == len(other)
@@ -124,7 +124,7 @@ def test_rewritten_flow_has_different_counters() -> None:
     assert sum(a.bytes_original == b.bytes_original for a, b in zip(first_write, second_write, strict=True)) < 5
 
 
-def test_timestamp_round_trips_through_stamp() -> None:
+def test_elapsed_time_is_recovered_from_encoded_timestamp() -> None:
     for at_s in (0.0, 12.5, 42_949.6, 1e6):
         assert seconds_since_stamp(time_to_stamp(at_s), at_s + 0.25) == pytest.approx(0.25, abs=2e-5)
 
@@ -176,7 +176,7 @@ def test_longest_gap_handles_interval_boundaries(times: list[float], expected: f
     assert longest_gap_s(times, 0, 10) == pytest.approx(expected)
 
 
-def test_node_costs_are_deltas_between_samples() -> None:
+def test_resource_usage_per_record_is_computed_from_metric_deltas() -> None:
     before = NodeMetricsSample("node1", {"cpu_s": 5.0, "log_bytes": 100.0, "memory_bytes": 7.0}, 10.0)
     after = NodeMetricsSample("node1", {"cpu_s": 6.0, "log_bytes": 300.0, "memory_bytes": 9.0}, 20.0)
     delta = after.delta_since(before)

@@ -193,7 +193,7 @@ def test_takeover_installs_remote_flows(
         )
 
 
-def test_install_always_applies_remote_changes(
+def test_always_install_mode_applies_remote_flow_changes_to_kernel(
     flow_server: FlowServer, external_client: CtnetlinkClient, tmp_path: Path
 ) -> None:
     flow = entry(tcp_state=2)
@@ -217,7 +217,7 @@ def test_install_always_applies_remote_changes(
         wait_until(has_final_timeout, "the entry has its short final timeout")
 
 
-def test_externally_deleted_connection_stays_cut(
+def test_externally_deleted_conntrack_entry_is_not_reinstalled(
     flow_server: FlowServer, external_client: CtnetlinkClient, tmp_path: Path
 ) -> None:
     """This also holds with `InstallMode.ALWAYS`. A new connection with the same tuple is not affected."""
@@ -239,7 +239,7 @@ def test_externally_deleted_connection_stays_cut(
         assert agent.cut == 1
 
 
-def test_restarted_agent_keeps_entries_and_ends_missing(
+def test_restarted_agent_keeps_live_flows_and_removes_closed_ones(
     flow_server: FlowServer, external_client: CtnetlinkClient, tmp_path: Path
 ) -> None:
     scope = ReplicationScope(frozenset({parse_address("10.1.0.1", "")}))  # an address of this host
@@ -277,7 +277,7 @@ def pack_key_value(source: FlowRecord) -> tuple[bytes, bytes]:
     return key, value
 
 
-def test_coverage_drops_when_cluster_lacks_flows(
+def test_audit_lowers_replication_coverage_when_cluster_lacks_flows(
     flow_server: FlowServer, external_client: CtnetlinkClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The flows are deleted without the agent noticing. Its audit detects that, lowers the coverage, and writes them

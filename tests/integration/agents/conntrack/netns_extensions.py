@@ -66,14 +66,14 @@ def test_extensions_round_trip_through_kernel(installer: CtnetlinkClient) -> Non
     assert changed in [unpack_extensions(item.extras) for item in dump_table()]
 
 
-def test_entry_is_installed_without_missing_helper(installer: CtnetlinkClient) -> None:
+def test_entry_is_installed_when_its_conntrack_helper_is_unavailable(installer: CtnetlinkClient) -> None:
     helper = pack_extensions({ExtensionKind.HELPER: b"unheard-of", ExtensionKind.SEQ_ADJUST: bytes(23) + b"\1"})
     assert installer.create([entry("192.0.2.8:1 > 203.0.113.9:21"), entry()._replace(extras=helper)]) == {}
     assert sorted(len(unpack_extensions(item.extras)) for item in dump_table()) == [0, 1]
     assert not installer.failed
 
 
-def test_helper_entry_is_updated_but_not_ended(installer: CtnetlinkClient) -> None:
+def test_expected_ftp_data_entry_accepts_update_but_rejects_closing(installer: CtnetlinkClient) -> None:
     """For an FTP data connection, the kernel rejects a status without the EXPECTED flag."""
     control, data = entry("192.0.2.8:1 > 203.0.113.9:21"), entry("192.0.2.8:2 > 203.0.113.9:20")
     installer.create([control])
@@ -94,7 +94,7 @@ def test_helper_entry_is_updated_but_not_ended(installer: CtnetlinkClient) -> No
     ]
 
 
-def test_policy_timeout_is_kept_for_installed_entries(installer: CtnetlinkClient) -> None:
+def test_custom_conntrack_timeout_is_kept_for_installed_entries(installer: CtnetlinkClient) -> None:
     """`set_timeouts` simulates a packet, which resets the entry to the kernel's default timeout."""
     default_timeouts_s = read_default_timeouts()
     default_s = default_timeouts_s[default_timeout_index(17, 14)]
@@ -126,7 +126,7 @@ def test_policy_timeout_is_kept_for_installed_entries(installer: CtnetlinkClient
     )
 
 
-def test_timeout_above_default_is_read_as_policy(installer: CtnetlinkClient) -> None:
+def test_timeout_above_kernel_default_is_dumped_as_custom_timeout(installer: CtnetlinkClient) -> None:
     default_timeouts_s = read_default_timeouts()
     assert (
         default_timeouts_s[default_timeout_index(6, 14)]

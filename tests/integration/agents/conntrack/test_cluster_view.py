@@ -101,7 +101,7 @@ def views(flow_server: FlowServer) -> Iterator[dict[str, ClientFlowCluster]]:
 
 
 @pytest.mark.parametrize("sample", SAMPLE_ENTRIES, ids=["IPv4", "IPv6", "with extensions"])
-def test_groups_are_isolated(
+def test_gateway_groups_see_only_their_own_flows(
     flow_server: FlowServer, views: dict[str, ClientFlowCluster], sample: ConntrackEntry
 ) -> None:
     now_ms = 2 * NOW
@@ -141,7 +141,7 @@ def test_groups_are_isolated(
     )
 
 
-def test_group_zone_permission_is_sufficient() -> None:
+def test_gateway_group_needs_permission_only_for_its_zone() -> None:
     token, group_zone = "a-token-of-twenty-letters", zone_for_group("site-a")
     permissions = (parse_permission(f"flows: write zone {group_zone}"),)
     caller = AccessFileEntry("gateways", (hash_token(token),), (), permissions)
@@ -181,7 +181,7 @@ def test_group_zone_collision_is_detected(flow_server: FlowServer) -> None:
     assert raised.value.status == EXIT_USAGE
 
 
-def test_group_replicates_single_kernel_zone() -> None:
+def test_gateway_group_replicates_only_one_conntrack_zone() -> None:
     scope = build_replication_scope([], {"zone": 5}, [], [], "site-a")
     assert [scope.matches_filters(entry_to_record(entry(zone=zone), NOW, 0)[0]) for zone in (0, 5)] == [False, True]
     scope = build_replication_scope([], {"zone": None}, [], [], "site-a")

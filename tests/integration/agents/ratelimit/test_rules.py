@@ -67,7 +67,7 @@ def test_wildcard_values_share_counter_only_with_share_threshold(rules: LimitRul
     assert free.limit == LimitDefinition(0, is_unlimited=True, replaces=("anns",))
 
 
-def test_file_serialized_by_go_program_is_accepted(tmp_path: Path) -> None:
+def test_loader_accepts_yaml_with_explicit_go_zero_values(tmp_path: Path) -> None:
     path = tmp_path / "limits.yaml"
     path.write_text("""\
 domain: shop

@@ -124,7 +124,9 @@ def test_secret_keys_are_hidden_and_can_be_cleared(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("value", [LONG_TOKEN, 'Digest username="ann", response="opensesame"'], ids=["long", "commas"])
-def test_reader_hides_plaintext_from_older_agent(monkeypatch: pytest.MonkeyPatch, value: str) -> None:
+def test_decoding_redacts_secret_written_in_plaintext_by_older_agent(
+    monkeypatch: pytest.MonkeyPatch, value: str
+) -> None:
     entries = [(b"route", b"/cart"), (b"user", value.encode())]
     digest, now_ms = compute_descriptor_digest(b"shop", entries), 1_800_000_000_000
     with monkeypatch.context() as patch:

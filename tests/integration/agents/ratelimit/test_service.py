@@ -183,7 +183,7 @@ def test_duplicate_descriptors_are_summed(service: ServiceRunner) -> None:
     assert service.counters.rules["shop", "user"].total_hits == 5
 
 
-def test_budget_charged_after_response_is_enforced(service: ServiceRunner) -> None:
+def test_hits_reported_after_response_count_toward_limit(service: ServiceRunner) -> None:
     """Envoy checks the limit with 0 hits before a request and reports the tokens afterward (`apply_on_stream_done`)."""
     cost = pb.Descriptor.Number(value=4)
     allowed = 0
@@ -233,7 +233,7 @@ def test_quota_mode_allows_while_any_quota_remains(service: ServiceRunner) -> No
     assert service.send_request("model=c", "user=ann", hits=2).overall_code == OK
 
 
-def test_zero_negative_and_per_descriptor_hits(service: ServiceRunner) -> None:
+def test_zero_hits_consume_no_quota_and_negative_hits_refund_it(service: ServiceRunner) -> None:
     assert service.send_request("user=ann", hits=4).overall_code == OVER
     assert service.send_request("user=ann", hits=3).statuses[0].limit_remaining == 0
     assert service.send_request("user=ann", hits_addend=pb.Descriptor.Number(value=0)).overall_code == OK
@@ -242,7 +242,7 @@ def test_zero_negative_and_per_descriptor_hits(service: ServiceRunner) -> None:
     assert service.counters.rules["shop", "user"].given_back == 3
 
 
-def test_unlimited_shadow_replaced_and_override_limits(service: ServiceRunner) -> None:
+def test_service_honors_unlimited_shadow_replace_and_override_options(service: ServiceRunner) -> None:
     for _ in range(5):
         assert service.send_request("user=vip").statuses[0].limit_remaining == 2**32 - 1
         assert service.send_request("nobody=1").overall_code == OK
@@ -466,7 +466,9 @@ def test_domain_may_contain_non_ascii_characters(tmp_path: Path) -> None:
         (b"GET /ready HTTP/1.1\r\n\r\nHEAD /ready HTTP/1.1\r\nConnection: close\r\n\r\n", b"200"),
     ],
 )
-def test_unusual_request_gets_response_then_close(service: ServiceRunner, sent: bytes, status: bytes) -> None:
+def test_unusual_http_request_gets_status_and_connection_is_closed(
+    service: ServiceRunner, sent: bytes, status: bytes
+) -> None:
     import socket
 
     with socket.create_connection(("127.0.0.1", service.port), 30) as connection:

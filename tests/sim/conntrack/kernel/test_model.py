@@ -18,7 +18,7 @@ GENERATED_SCRIPTS = 15
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_model_matches_recorded_script(path: Path) -> None:
+def test_simulated_kernel_matches_recorded_real_kernel_output(path: Path) -> None:
     script = path.read_text()
     assert run_on_simulated_kernel(parse_steps(script)) == script
 

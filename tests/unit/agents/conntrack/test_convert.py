@@ -67,7 +67,7 @@ def test_replacing_extensions_preserves_backend() -> None:
     assert replace_extension_fields(cut, {}) == batch[28:]
 
 
-def test_flows_are_batched_by_kind() -> None:
+def test_flows_are_batched_by_ip_version_and_record_layout() -> None:
     sources = [
         entry(),
         entry(**IPV6_ADDRESSES),
@@ -124,7 +124,7 @@ def test_older_agent_record_keeps_local_extensions() -> None:
     )
 
 
-def test_longest_observed_timeout_is_policy_timeout() -> None:
+def test_record_keeps_longest_observed_timeout() -> None:
     def value_with_timeout(seconds: int) -> bytes:
         return record_value(entry(), extras=pack_extensions({ExtensionKind.TIMEOUT: seconds.to_bytes(4)}))
 
@@ -135,7 +135,7 @@ def test_longest_observed_timeout_is_policy_timeout() -> None:
     assert state_differs(value_with_timeout(60), value_with_timeout(50))
 
 
-def test_merged_record_keeps_policy_deadline() -> None:
+def test_merge_keeps_longer_custom_timeout_of_remote_record() -> None:
     known = record_value(entry(), timeout_s=200, extras=pack_extensions({ExtensionKind.TIMEOUT: (200).to_bytes(4)}))
     after = merge_remote_record(record_value(entry(), timeout_s=10), known)
     assert (times_ms(after), read_extensions(after)) == (times_ms(known), read_extensions(known))

@@ -95,7 +95,7 @@ def test_conflicting_entry_is_replaced_only_if_stale() -> None:
     assert run_takeover(first, FakeKernel(existing)) == [("set_liberal", 1), ("set_liberal", 3), ("create", 2)]
 
 
-def test_handshake_completed_elsewhere_is_updated() -> None:
+def test_takeover_updates_half_open_entry_established_on_other_gateway() -> None:
     """`LocalFlows` does not track handshakes."""
     first, _ = gateways_after_failback()
     existing = entry("192.0.2.2:2 > 203.0.113.9:443", tcp_state=1)

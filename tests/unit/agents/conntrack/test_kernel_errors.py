@@ -101,7 +101,7 @@ def test_missing_nat_support_suggests_module() -> None:
         assert "load the nf_nat module" in line
 
 
-def test_missing_helper_does_not_block_install() -> None:
+def test_flow_is_installed_when_kernel_lacks_conntrack_helper() -> None:
     kernel = KernelWithoutFeature(HELP)
     assert install_warnings(entry()._replace(extras=pack_extensions({ExtensionKind.HELPER: b"ftp"})), kernel) == []
     assert len(kernel.accepted) == 1

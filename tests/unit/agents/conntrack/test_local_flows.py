@@ -89,7 +89,7 @@ def test_idle_flow_is_not_rewritten() -> None:
         assert not gateway.flush()
 
 
-def test_only_last_writer_writes_flow_end() -> None:
+def test_flow_expiry_is_published_only_by_gateway_that_last_wrote_it() -> None:
     first, second = FakeGateway(), FakeGateway()
     first.local_flows.on_entry(entry())
     (record,) = first.flush()
@@ -129,7 +129,7 @@ def test_failed_write_is_requeued() -> None:
     assert gateway.flush()[0].deadline_ms == NOW, "the cluster may have the flow, so its end must be written"
 
 
-def test_full_cluster_receives_only_updates() -> None:
+def test_new_flows_are_deferred_but_updates_sent_when_cluster_is_full() -> None:
     gateway = FakeGateway()
     old, new = entry("192.0.2.1:1 > 203.0.113.9:443"), entry("192.0.2.2:1 > 203.0.113.9:443")
     gateway.local_flows.on_entry(old)
@@ -145,7 +145,7 @@ def test_full_cluster_receives_only_updates() -> None:
     assert take_hosts(full=False) == [2]
 
 
-def test_full_cluster_gets_updates_after_late_confirmation() -> None:
+def test_update_is_sent_to_full_cluster_once_watch_confirms_flow() -> None:
     """The watch delivers the flow's first record only after a batch with its next record has been rejected."""
     gateway = FakeGateway()
     gateway.local_flows.on_entry(entry())
@@ -160,7 +160,7 @@ def test_full_cluster_gets_updates_after_late_confirmation() -> None:
     assert [record.mark for record in decode_batch(update)] == [7]
 
 
-def test_full_cluster_gets_updates_after_full_sync() -> None:
+def test_update_is_sent_to_full_cluster_once_resync_confirms_flow() -> None:
     """So many batches have been rejected that the agent no longer recognizes the cluster's record as its own."""
     gateway = FakeGateway()
     gateway.local_flows.on_entry(entry())
@@ -226,7 +226,7 @@ def test_non_forwarded_connections_are_not_written(changes: dict[str, str], reas
     assert len(gateway.flush()) == 1
 
 
-def test_only_gateway_records_are_installed() -> None:
+def test_load_balancer_record_yields_no_conntrack_entry() -> None:
     (batch,) = encode_batch([FlowRecord(make_tuple("tcp"), deadline_ms=NOW + 9_000, backend="10.0.0.5:80")])
     gateway = FakeGateway()
     (key,) = gateway.remote_flows.apply_batch("dc1", batch, NOW)
@@ -268,7 +268,7 @@ def test_expired_record_is_distinguished_from_flow_end(updated_ms: int, is_repor
     assert bool(FakeGateway().remote_flows.apply_batch("dc1", batch, NOW)) == is_reported
 
 
-def test_stale_event_is_written_on_standby() -> None:
+def test_standby_replicates_flow_from_delayed_conntrack_event() -> None:
     gateway = FakeGateway()
     gateway.local_flows.set_role(GatewayRole.STANDBY)
     gateway.local_flows.on_stale_event(entry(protocol=17, tcp_state=NO_STATE))

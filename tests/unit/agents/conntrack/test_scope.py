@@ -81,7 +81,7 @@ def test_install_never_replaces_local_connection(connection: ConntrackEntry) -> 
 
 
 @pytest.mark.parametrize("connection", LOCAL_CONNECTIONS.values(), ids=LOCAL_CONNECTIONS)
-def test_deleting_local_connection_cuts_no_remote_flow(connection: ConntrackEntry) -> None:
+def test_deleting_host_local_connection_is_not_replicated(connection: ConntrackEntry) -> None:
     first, second = FakeGateway(), FakeGateway(make_scope())
     first.replicate_to(second, connection)
     second.local_flows.on_destroy(connection, deleter_port=77)
@@ -89,7 +89,7 @@ def test_deleting_local_connection_cuts_no_remote_flow(connection: ConntrackEntr
     assert not second.flush()
 
 
-def test_flows_end_when_address_proves_static() -> None:
+def test_replicated_flow_expires_once_its_address_is_known_host_local() -> None:
     scope_under_test = make_scope(is_static=False)
     gateway = FakeGateway(scope_under_test)
     gateway.local_flows.on_entry(LOCAL_CONNECTIONS["container"])
@@ -132,7 +132,9 @@ class FakeAddressMonitor:
         ({LOCAL_ADDRESS: 5.0, VIRTUAL_ADDRESS: 60.0}, False, False),
     ],
 )
-def test_address_is_static_unless_added_with_virtual(ages: dict[bytes, float], at_start: bool, is_static: bool) -> None:
+def test_address_is_static_unless_added_together_with_virtual_ip(
+    ages: dict[bytes, float], at_start: bool, is_static: bool
+) -> None:
     scope_under_test = ReplicationScope(frozenset({VIRTUAL_ADDRESS}))
     tracker = VirtualAddressTracker(scope_under_test, FakeAddressMonitor(ages))
     tracker.refresh(1_000.0)
@@ -140,7 +142,7 @@ def test_address_is_static_unless_added_with_virtual(ages: dict[bytes, float], a
     assert scope_under_test.static_addresses == frozenset({LOCAL_ADDRESS} if is_static else ())
 
 
-def test_address_removed_after_virtual_is_not_static() -> None:
+def test_address_is_static_only_after_delay_following_virtual_ip_removal() -> None:
     """The operator has configured only one of two addresses that move together."""
     scope_under_test, ages = (
         ReplicationScope(frozenset({VIRTUAL_ADDRESS})),
@@ -172,7 +174,7 @@ def test_probe_detects_unresponsive_cluster() -> None:
 
 
 @pytest.mark.parametrize("default_timeout_s", [0xFFFF_FFFF, 432_000])
-def test_mark_event_with_unacked_data_keeps_deadline(default_timeout_s: int) -> None:
+def test_connmark_event_with_short_timeout_does_not_shorten_flow_expiry(default_timeout_s: int) -> None:
     gateway = FakeGateway()
     gateway.local_flows._default_timeouts_s = [default_timeout_s] * 512
     gateway.local_flows.on_entry(entry(timeout_s=432_000))
@@ -183,7 +185,7 @@ def test_mark_event_with_unacked_data_keeps_deadline(default_timeout_s: int) -> 
     assert (marked.mark, marked.deadline_ms >= before.deadline_ms) == (7, True)
 
 
-def test_destroy_event_without_details_keeps_flow() -> None:
+def test_destroy_event_without_timeout_or_state_keeps_flow() -> None:
     """On Linux 5.10, an event without timeout and state means that the kernel removed the entry early."""
     gateway = FakeGateway()
     gateway.local_flows.on_entry(entry())

@@ -30,7 +30,7 @@ def active_and_standby(connection: ConntrackEntry) -> tuple[FakeGateway, FakeGat
 
 
 @pytest.mark.parametrize("connection", [entry(), UDP_ENTRY], ids=["tcp", "udp"])
-def test_deleted_entry_cuts_connection_on_all_gateways(connection: ConntrackEntry) -> None:
+def test_manual_entry_deletion_propagates_to_other_gateways(connection: ConntrackEntry) -> None:
     first, second = active_and_standby(connection)
     key = second.install_remote_flow()
     first.local_flows.now_ms += 100
@@ -48,7 +48,7 @@ def test_deleted_entry_cuts_connection_on_all_gateways(connection: ConntrackEntr
     assert not second.flush(), "the agent's own deletion must not be written"
 
 
-def test_new_connection_reusing_cut_tuple_survives() -> None:
+def test_new_connection_survives_late_deletion_of_same_tuple() -> None:
     first, second = active_and_standby(entry())
     first.local_flows.on_destroy(entry(), DELETER_PORT)
     (record,) = first.flush()
@@ -68,7 +68,7 @@ def test_new_connection_reusing_cut_tuple_survives() -> None:
 
 
 @pytest.mark.parametrize("is_standby", [True, False])
-def test_late_cut_applies_to_newer_installed_record(is_standby: bool) -> None:
+def test_delayed_deletion_removes_entry_installed_from_newer_record(is_standby: bool) -> None:
     """The gateway that made the cut could not reach the cluster, and the connection continued through the first
     gateway."""
     first, second = active_and_standby(entry())
@@ -82,7 +82,7 @@ def test_late_cut_applies_to_newer_installed_record(is_standby: bool) -> None:
     assert not second.flush(), "a write would revive the connection"
 
 
-def test_returning_agent_cuts_only_older_connections() -> None:
+def test_restarted_agent_applies_deletion_only_to_older_connections() -> None:
     first, second = active_and_standby(entry())
     first.local_flows.on_destroy(entry(), DELETER_PORT)
     second.receive(*first.flush())
@@ -95,7 +95,7 @@ def test_returning_agent_cuts_only_older_connections() -> None:
         assert len(returned.local_flows.entries_to_delete) == deleted
 
 
-def test_flush_on_standby_cuts_nothing() -> None:
+def test_conntrack_flush_on_standby_keeps_active_gateway_flows() -> None:
     first, second = active_and_standby(entry())
     first.local_flows.set_role(GatewayRole.STANDBY)
     first.local_flows.on_destroy(entry(), DELETER_PORT)
@@ -108,7 +108,7 @@ def test_flush_on_standby_cuts_nothing() -> None:
     first.receive(*second.flush())
 
 
-def test_events_before_pause_do_not_imply_forwarding() -> None:
+def test_standby_flush_keeps_flows_seen_before_agent_pause() -> None:
     """The traffic moved to another gateway while the agent was paused."""
     gateway = FakeGateway()
     gateway.local_flows.set_role(GatewayRole.STANDBY)
@@ -119,7 +119,7 @@ def test_events_before_pause_do_not_imply_forwarding() -> None:
     assert not gateway.flush(), "a flush must cut nothing"
 
 
-def test_events_before_release_do_not_imply_forwarding() -> None:
+def test_standby_flush_keeps_flows_seen_before_demotion() -> None:
     gateway = FakeGateway()
     gateway.local_flows.on_entry(entry())
     gateway.local_flows.set_role(GatewayRole.STANDBY, has_event_backlog=True)
@@ -132,7 +132,7 @@ def test_events_before_release_do_not_imply_forwarding() -> None:
     assert not gateway.flush(), "a flush must cut nothing"
 
 
-def test_stray_packet_does_not_claim_connection_permanently() -> None:
+def test_standby_flush_keeps_flow_after_earlier_stray_packet() -> None:
     """A neighbor kept sending packets to the previous gateway for a moment."""
     gateway = FakeGateway()
     gateway.local_flows.set_role(GatewayRole.STANDBY)
@@ -153,7 +153,7 @@ def test_replied_udp_flow_survives_flush_on_standby() -> None:
     assert len(first.remote_flows) == 1, "the flow must be installed when the traffic returns"
 
 
-def test_unreported_flush_ends_nothing_after_takeover() -> None:
+def test_entries_flushed_without_events_stay_replicated_after_takeover() -> None:
     """The kernel sends no events for entries that are older than the agent."""
     gateway = FakeGateway()
     gateway.local_flows.on_entry(entry())
@@ -194,7 +194,7 @@ def test_missed_deletions_inherit_cause_from_observed_events(
     assert [bool(record.application_data) for record in ended] == [cut] * len(ended)
 
 
-def test_standby_entry_is_unwritten_until_packets_arrive() -> None:
+def test_standby_does_not_replicate_entry_until_it_sees_packets() -> None:
     gateway = FakeGateway()
     gateway.local_flows.set_role(GatewayRole.STANDBY)
     for remaining_s in (300, 290, 280):
@@ -205,7 +205,7 @@ def test_standby_entry_is_unwritten_until_packets_arrive() -> None:
     assert len(gateway.flush()) == 1
 
 
-def test_flow_ended_during_agent_downtime_is_ended() -> None:
+def test_record_expires_if_connection_closed_while_agent_was_down() -> None:
     first, second = active_and_standby(entry())
     (key,) = (key for key, _ in second.remote_flows.items())
     first.local_flows.end_missing_flow(key, second.remote_flows.get(key) or b"")
@@ -253,7 +253,7 @@ def test_older_own_record_is_not_considered_remote() -> None:
 
 
 @pytest.mark.parametrize("width", [4, 16])
-def test_cut_record_has_expected_fields(width: int) -> None:
+def test_teardown_record_has_close_state_and_teardown_time(width: int) -> None:
     addresses = {name: bytes([number] * width) for number, name in enumerate(ADDRESS_FIELDS, 1)}
     key, value = entry_to_record(entry(**addresses), NOW, 0)
     cut_value = mark_as_cut(key, value, NOW + 1, NOW + 2, 1_000)
@@ -275,7 +275,7 @@ def test_deleted_record_of_live_connection_is_rewritten() -> None:
     assert not second.flush(), "a standby gateway must not rewrite the record"
 
 
-def test_deletion_before_first_scan_cuts_connection() -> None:
+def test_entry_deletion_before_first_scan_is_replicated() -> None:
     """The agent has just started and has not received the cluster's flows yet."""
     before, after = FakeGateway(), FakeGateway()
     before.local_flows.on_entry(entry())
@@ -330,7 +330,7 @@ def test_takeover_writes_connection_missing_from_cluster() -> None:
     assert len(gateway.flush()) == 1
 
 
-def test_remotely_ended_flow_needs_packets_for_rewrite() -> None:
+def test_remotely_closed_flow_is_republished_only_after_new_packets() -> None:
     gateway = FakeGateway()
     gateway.local_flows.set_role(GatewayRole.STANDBY)
     gateway.local_flows.on_scanned_entry(entry())
@@ -353,7 +353,7 @@ def test_write_merges_higher_remote_counters() -> None:
     assert (record.tcp_state, record.packets_original, record.packets_reply) == (TcpState.ESTABLISHED, 9, 5)
 
 
-def test_in_flight_record_does_not_undo_cut() -> None:
+def test_in_flight_update_does_not_revive_deleted_connection() -> None:
     first, second = active_and_standby(entry())
     key = second.install_remote_flow()
     first.local_flows.now_ms += 100

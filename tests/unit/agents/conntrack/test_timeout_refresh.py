@@ -53,7 +53,7 @@ def make_refresher() -> tuple[SingleEntryKernel, TimeoutRefresher]:
     return kernel, refresher
 
 
-def test_policy_timeout_is_restored_after_packet() -> None:
+def test_custom_timeout_is_restored_after_packet_resets_it_to_default() -> None:
     kernel, refresher = make_refresher()
     assert not kernel.set_timeouts_s
     kernel.current = kernel.current._replace(timeout_s=DEFAULT_TIMEOUT_S - 4)  # a packet arrived four seconds ago
@@ -73,7 +73,7 @@ def test_shortened_timeout_is_not_refreshed() -> None:
     assert not kernel.set_timeouts_s
 
 
-def test_remote_extension_is_not_considered_local_policy() -> None:
+def test_timeout_extended_by_other_gateway_is_still_restored_after_packet() -> None:
     """Packets have passed through another gateway, whose record has a later deadline."""
     kernel, refresher = make_refresher()
     kernel.current = kernel.current._replace(timeout_s=POLICY_TIMEOUT_S)

@@ -107,7 +107,7 @@ def test_later_seq_adjustment_wins_despite_older_record(start_offset_ms: int, ex
 
 @pytest.mark.parametrize("lasts_longer", [False, True])
 @pytest.mark.parametrize("lost", [adjusted_entry(), entry(packets_original=18)])
-def test_record_replaced_by_less_complete_is_rewritten(lost: ConntrackEntry, lasts_longer: bool) -> None:
+def test_record_is_republished_if_remote_overwrite_loses_data(lost: ConntrackEntry, lasts_longer: bool) -> None:
     """The other gateway did not receive the record in time, and now carries the traffic."""
     first, second = FakeGateway(), FakeGateway()
     first.local_flows.on_entry(lost)
@@ -161,7 +161,7 @@ def test_older_record_does_not_shorten_udp_flow() -> None:
     assert first.remote_flows.get(key) is None, "the gateway's own record is newer"
 
 
-def test_record_behind_local_entry_is_rewritten() -> None:
+def test_remote_record_with_outdated_tcp_state_is_overwritten() -> None:
     """A gateway that could not reach the cluster writes late, with a record from before the traffic moved away from
     it."""
     first, second = FakeGateway(), FakeGateway()
@@ -176,7 +176,7 @@ def test_record_behind_local_entry_is_rewritten() -> None:
     assert record.tcp_state == 3
 
 
-def test_short_deadline_is_rewritten_when_packets_arrive() -> None:
+def test_early_expiring_remote_record_is_extended_when_packets_arrive() -> None:
     udp = entry(protocol=17, tcp_state=NO_STATE)
     first, second = FakeGateway(), FakeGateway()
     second.local_flows.now_ms -= 5
@@ -191,7 +191,7 @@ def test_short_deadline_is_rewritten_when_packets_arrive() -> None:
     assert len(first.flush()) == 1
 
 
-def test_record_uses_policy_timeout_after_first_packet() -> None:
+def test_record_uses_custom_timeout_after_first_packet() -> None:
     """The kernel initially gives its default timeout to an entry that was installed from another gateway."""
     policy = pack_extensions({ExtensionKind.TIMEOUT: (600).to_bytes(4)})
     first, second = FakeGateway(), FakeGateway()
@@ -204,7 +204,7 @@ def test_record_uses_policy_timeout_after_first_packet() -> None:
     assert record.deadline_ms == NOW + 600_000 + second.local_flows.grace_ms
 
 
-def test_restarted_agent_writes_policy_timeout_after_scan() -> None:
+def test_restarted_agent_replicates_custom_timeout_after_scan() -> None:
     """A packet reset the entry to the kernel's default timeout while no agent was running."""
     policy = pack_extensions({ExtensionKind.TIMEOUT: (600).to_bytes(4)})
     udp = entry(protocol=17, tcp_state=NO_STATE, timeout_s=30)
@@ -251,7 +251,9 @@ def test_seq_adjustments_are_ordered_by_position() -> None:
     [((300, 300, 300, 300), True), ((305, 295), False)],
     ids=["packets arrive", "no packets arrive"],
 )
-def test_orphaned_connection_survives_only_with_packets(timeouts_s: tuple[int, ...], *, survives: bool) -> None:
+def test_entry_of_deleted_record_survives_only_if_traffic_continues(
+    timeouts_s: tuple[int, ...], *, survives: bool
+) -> None:
     """The flow belonged to another gateway until its record was deleted. Its entry slightly outlives the record that it
     was installed from."""
     first, second = FakeGateway(), FakeGateway()

@@ -56,7 +56,7 @@ def remote_batch(source: ConntrackEntry) -> bytes:
     return batch
 
 
-def test_commit_of_installed_flow_changes_nothing() -> None:
+def test_flow_installed_before_commit_is_not_reinstalled_on_commit() -> None:
     gateway, batch = EagerGateway(), remote_batch(entry())
     [key] = gateway.receive_uncommitted(batch)
     assert gateway.kernel.calls == [("create", 7)]
@@ -70,7 +70,7 @@ def test_commit_of_installed_flow_changes_nothing() -> None:
     assert gateway.receive_uncommitted(batch) == [], "a duplicate batch must be ignored"
 
 
-def test_entry_of_failed_write_expires_soon() -> None:
+def test_entry_gets_short_timeout_if_its_record_never_commits() -> None:
     gateway = EagerGateway()
     [key] = gateway.receive_uncommitted(remote_batch(entry()))
     assert gateway.remote_flows.take_timed_out_flows(COMMIT_DEADLINE_S - 0.1) == []
@@ -80,7 +80,7 @@ def test_entry_of_failed_write_expires_soon() -> None:
     assert (dict(gateway.remote_flows.items()), gateway.flush()) == ({}, [])
 
 
-def test_forwarding_gateway_rewrites_failed_remote_write() -> None:
+def test_forwarding_gateway_writes_flow_if_remote_write_never_commits() -> None:
     gateway = EagerGateway()
     gateway.receive_uncommitted(remote_batch(entry()))
     gateway.local_flows.on_entry(entry())
@@ -134,7 +134,7 @@ def test_uncommitted_record_never_replaces_conflicting_entry() -> None:
 @pytest.mark.parametrize(
     ("started_ms", "is_written"), [(NOW, False), (NOW + 2_000, True)], ids=["same connection", "earlier connection"]
 )
-def test_audit_does_not_rewrite_recently_cut_connection(started_ms: int, is_written: bool) -> None:
+def test_consistency_check_does_not_revive_recently_deleted_flow(started_ms: int, is_written: bool) -> None:
     """The watch has not delivered the cut yet."""
     gateway = FakeGateway()
     key, value = entry_to_record(entry(), NOW, 0)

@@ -267,7 +267,7 @@ def test_deduplicator_matches_vlan_tagged_copy() -> None:
 
 
 @pytest.mark.slow
-def test_deduplicator_expires_entries_once_drained() -> None:
+def test_deduplicator_expires_entries_only_when_drained_or_full() -> None:
     deduplicator = PacketDeduplicator()
     deduplicator.expire(100.0, drained=True)
     assert count_new(deduplicator, "eth0") == 1

@@ -158,7 +158,7 @@ TCP_SCENARIOS = {
 
 
 @pytest.mark.parametrize("name", TCP_SCENARIOS)
-def test_tracker_follows_tcp_scenario(name: str) -> None:
+def test_tcp_packet_sequence_yields_expected_flow_states(name: str) -> None:
     tracker = make_tracker()
     for number, line in enumerate(filter(str.strip, TCP_SCENARIOS[name].splitlines()), 1):
         step, expected = line.split("|")
@@ -200,7 +200,7 @@ UDP_SCENARIOS = {
 
 
 @pytest.mark.parametrize("name", UDP_SCENARIOS)
-def test_tracker_follows_udp_scenario(name: str) -> None:
+def test_udp_packet_sequence_yields_expected_flow_records(name: str) -> None:
     tracker = make_tracker()
     for line in UDP_SCENARIOS[name].strip().splitlines():
         step, expected = line.split("|")
@@ -231,7 +231,7 @@ def test_later_fragments_count_toward_first_fragment_flow() -> None:
     assert (record.packets_original, record.bytes_original) == (2, 1_128)
 
 
-def test_state_changes_flush_immediately_counters_after_refresh() -> None:
+def test_state_changes_flush_immediately_but_counters_periodically() -> None:
     tracker = make_tracker(refresh_ms=5_000)
     send_packet(tracker, 0, f"tcp {CLIENT} > {SERVER} S seq=1")
     send_packet(tracker, 0, f"tcp {SERVER} > {CLIENT} SA seq=1 ack=2")
@@ -276,7 +276,7 @@ def test_batch_size_is_bounded() -> None:
     assert [len(tracker.take_due_flows(10)) for _ in range(4)] == [10, 10, 5, 0]
 
 
-def test_record_times_can_be_rebased() -> None:
+def test_record_timestamps_shift_to_given_reference_time() -> None:
     tracker = make_tracker()
     send_packet(tracker, 5, f"tcp {CLIENT} > {SERVER} S seq=1")
     (record,) = tracker.build_records(tracker.take_due_flows(1), as_of_ms=1_000_000)
@@ -296,7 +296,7 @@ def test_full_tracker_evicts_earliest_deadline() -> None:
     assert tracker.unwritten_count == 3
 
 
-def test_excluded_endpoints_skip_only_tcp_both_directions() -> None:
+def test_excluded_endpoint_ignores_tcp_in_both_directions_but_not_udp() -> None:
     tracker = make_tracker()
     tracker.excluded_endpoints = frozenset({(bytes([10, 0, 0, 2]), 80)})
     send_packet(tracker, 0, f"tcp {CLIENT} > {SERVER} S")

@@ -107,7 +107,7 @@ INVALID_FILES = [
 
 
 @pytest.mark.parametrize(("text", "problem"), INVALID_FILES, ids=[problem for _, problem in INVALID_FILES])
-def test_error_names_line_and_key_without_token(text: str, problem: str, tmp_path: Path) -> None:
+def test_config_error_locates_problem_without_leaking_token(text: str, problem: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as caught:
         load_policy(tmp_path, text)
     assert problem in str(caught.value)

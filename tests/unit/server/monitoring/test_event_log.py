@@ -52,7 +52,7 @@ def test_events_propagate_through_intermediate_node() -> None:
     assert log1.events_missing_from_peers([log2.latest_timestamps(), log3.latest_timestamps()]) == EventBatch()
 
 
-def test_returning_node_skips_events_after_gap() -> None:
+def test_lagging_node_ignores_newer_events_until_gap_is_filled() -> None:
     """The first report that it receives may be intended for peers that already have more events."""
     lagging, current, other = (EventLog(number) for number in (1, 2, 3))
     current.record(make_event(2, 10))

@@ -16,7 +16,9 @@ from tests.support.local_node import LocalNode
 from tests.unit.server.monitoring.fakes import HOUR_MS, NOW_MS, FakeHost, make_peer
 
 
-def test_backend_surge_keeps_age_across_leader_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backend_surge_alert_keeps_start_time_across_leader_changes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     host = FakeHost()
     with LocalNode() as node:
         status, monitor = replace(node.status(), uptime_ms=HOUR_MS), host.start_monitor(node, tmp_path)
@@ -32,7 +34,9 @@ def test_backend_surge_keeps_age_across_leader_changes(tmp_path: Path, monkeypat
     assert (incident.from_ms, incident.to_ms, incident.times) == (pytest.approx(NOW_MS, abs=5), 0, 1)
 
 
-def test_unreached_peer_is_recorded_after_grace_period(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_never_connected_peer_is_logged_only_after_grace_period(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     host, unreached_peer = FakeHost(), replace(make_peer(None, connected=False), heard_ms=-1)
     with LocalNode() as node:
         status, monitor = replace(node.status(), peers=(unreached_peer,)), host.start_monitor(node, tmp_path)
@@ -45,7 +49,7 @@ def test_unreached_peer_is_recorded_after_grace_period(tmp_path: Path, monkeypat
 
 
 @pytest.mark.parametrize("out_state", [LinkState.DOWN, LinkState.SYNCING, LinkState.LIVE])
-def test_lag_alert_uses_link_down_advice(out_state: LinkState) -> None:
+def test_lag_alert_of_down_link_gives_same_advice_as_link_down_alert(out_state: LinkState) -> None:
     down, behind = check_datacenter_links(
         [LinkView("dc2", "dc2", LinkState.DOWN, out_state=out_state, out_lag_ms=40_000)], 0
     )

@@ -129,7 +129,7 @@ def test_partition_is_distinguished_from_dead_node() -> None:
     )
 
 
-def test_missing_leader_reported_per_cluster_or_node() -> None:
+def test_no_leader_alert_distinguishes_cluster_wide_from_single_node() -> None:
     no_leader_alert = Alert("no-leader", HealthLevel.BAD, "node2", "node2 has no leader")
     leaderless = replace(STATUS, role="follower", leader=0)
     summary = summarize_health(leaderless, {2: HealthReport((no_leader_alert,))})
@@ -193,13 +193,13 @@ def test_live_link_with_problem_raises_warning(fields: dict[str, Any], text: str
     assert summarize_health(external_alerts=alerts).level is HealthLevel.WARN
 
 
-def test_small_skew_and_repaired_mismatch_are_healthy() -> None:
+def test_link_with_small_clock_skew_and_past_mismatch_raises_no_alert() -> None:
     link = LinkView("dc2", "dc2", LinkState.LIVE, clock_skew_ms=5_000, mismatches_total=1)
     assert check_datacenter_links([link], NOW_MS, "dc1") == []
 
 
 @pytest.mark.parametrize(("via", "command"), [("dc2", "rocinante -c 192.0.2.20:35001 link resume dc1"), ("hub", "")])
-def test_remote_pause_advice_names_both_datacenters(via: str, command: str) -> None:
+def test_remotely_paused_link_alert_advises_resume_in_remote_datacenter(via: str, command: str) -> None:
     link = LinkView("dc2", via, LinkState.LIVE, endpoint="192.0.2.20:35001", out_state=LinkState.PAUSED)
     (alert,) = check_datacenter_links([link], NOW_MS, "dc1")
     assert (alert.advice, alert.command) == ("run `rocinante link resume dc1` in dc2", command)
@@ -227,7 +227,7 @@ def test_lag_alert_persists_until_link_is_stable() -> None:
     assert tracker.recently_cleared_alerts([]) == []
 
 
-def test_low_gateway_coverage_raises_alert() -> None:
+def test_alert_is_raised_if_gateway_failover_would_lose_flows() -> None:
     agent = AgentView("conntrack", "gateway1", instance=1, coverage=0.957, up_ms=3_600_000)
     assert check_agents([agent], (), NOW_MS)[0].text == "only 95.7 % of the flows of gateway1 would survive a failover"
     assert check_agents([replace(agent, up_ms=5_000)], (), NOW_MS) == []
@@ -259,7 +259,7 @@ def test_every_cataloged_alarm_is_raised_somewhere(kind: str) -> None:
     assert any(reference in text for text in sources)
 
 
-def test_unreached_peer_after_startup_has_unknown_health() -> None:
+def test_health_is_unknown_while_peer_is_not_yet_connected_at_startup() -> None:
     summary = summarize_health(
         replace(STATUS, uptime_ms=2_000, peers=(make_peer(2), make_peer(3, connected=False, heard_ms=-1)))
     )

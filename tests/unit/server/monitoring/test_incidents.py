@@ -71,7 +71,7 @@ def test_incident_lists_episodes_of_recurring_alert() -> None:
     assert ongoing.episodes == (IncidentEpisode(60_000, 70_000), IncidentEpisode(400_000, 0))
 
 
-def test_second_reporter_does_not_count_as_recurrence() -> None:
+def test_same_alert_from_two_nodes_counts_as_one_occurrence() -> None:
     events = [
         make_link_event(60, is_down=True),
         replace(make_link_event(90, is_down=True), node=2),

@@ -154,7 +154,7 @@ def test_peer_report_supplies_cluster_time_before_leader(tmp_path: Path, monkeyp
     assert event.at_ms == NOW_MS
 
 
-def test_early_events_of_crashed_runs_are_kept(tmp_path: Path) -> None:
+def test_events_recorded_before_clock_sync_survive_crashes(tmp_path: Path) -> None:
     """A node that crashes while applying its log never learns the cluster time from a leader."""
     with LocalNode() as node:
         for _ in range(3):
@@ -244,7 +244,7 @@ def track_checks(monitor: ClusterMonitor) -> list[None]:
     return checks
 
 
-def test_checks_run_rarely_unless_state_changes() -> None:
+def test_health_checks_are_throttled_unless_state_changes_or_is_queried() -> None:
     time = FakeClock()
     with LocalNode() as node:
         monitor = ClusterMonitor(node, node.member.id, env=time.runtime_env())

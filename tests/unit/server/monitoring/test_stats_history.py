@@ -34,7 +34,7 @@ def test_series_aggregates_means_and_peaks_per_step() -> None:
     assert all(map(math.isnan, values["keys"]))
 
 
-def test_long_series_limits_points_and_omits_expired() -> None:
+def test_series_is_downsampled_and_omits_samples_outside_time_range() -> None:
     history = make_history(2 * 86_400, step_s=30)
     now_ms = START_MS + 2 * 86_400_000
     series = history.get_series(86_400_000, now_ms, ["flows"], 240)

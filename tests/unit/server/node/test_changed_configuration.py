@@ -14,7 +14,9 @@ from rocinante.server.node.bootstrap import load_node_storage
 from tests.support.node_startup import make_cluster_config, open_data_directory
 
 
-def test_cluster_name_mismatch_skips_missing_data_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_cluster_name_mismatch_is_not_logged_as_empty_data_directory(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO)
     open_data_directory(make_cluster_config(tmp_path), "node1", tmp_path / "node1")
     assert "has no data yet" in caplog.text

@@ -249,7 +249,7 @@ def test_slow_catch_up_raises_no_alarm() -> None:
         assert not host.clock.alarm
 
 
-def test_entries_from_before_downtime_allow_time_step() -> None:
+def test_time_steps_forward_after_downtime_despite_replaying_old_entries() -> None:
     """The whole cluster was down. This node stopped first, and the others kept proposing times for a while."""
     host = SimulatedHost(0, jumped_ms=9 * HOUR_MS)
     host.observe(40_000, from_leader=False)
@@ -371,7 +371,7 @@ def test_alarm_blames_clock_that_majority_contradicts(jumped_ms: int, peers: lis
     assert ("rocinante time set" in host.clock.alarm) == alarm.startswith("the cluster's")
 
 
-def test_restored_cluster_adopts_clock_in_both_directions() -> None:
+def test_restored_cluster_adopts_wall_clock_whether_ahead_or_behind() -> None:
     old = SimulatedHost(0, jumped_ms=YEAR_MS, restored=True)
     old.update()
     assert (old.now, old.clock.alarm, old.clock.automatic_correction()) == (YEAR_MS, "", None)

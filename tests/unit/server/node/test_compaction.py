@@ -59,7 +59,7 @@ def test_retained_entries_are_limited_to_snapshot_size(leader: InMemoryNode, mon
     assert compact_log(leader, 20 * (ENTRY_BYTES + 24)) == leader.raft.log.last_index - 19
 
 
-def test_inactive_follower_retains_only_keep_entries(leader: InMemoryNode) -> None:
+def test_compaction_keeps_no_extra_entries_for_inactive_follower(leader: InMemoryNode) -> None:
     assert isinstance(leader.raft.role_state, LeaderState)
     for _ in range(2):  # no contact between two quorum checks
         leader.raft.role_state.replication.set_all_peers_active(False)

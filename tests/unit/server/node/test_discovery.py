@@ -38,7 +38,7 @@ class ScriptedDnsClock:
         self._records.update(self._steps.pop(0))
 
 
-def test_claim_waits_for_hostname_and_logs_reason(
+def test_startup_waits_until_hostname_resolves_locally_and_logs_reason(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     records = fake_resolver.install_fake_dns(monkeypatch, node2="192.0.2.1")
@@ -56,7 +56,7 @@ def test_claim_waits_for_hostname_and_logs_reason(
     ]
 
 
-def test_health_probes_respond_while_claim_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_probes_respond_while_startup_waits_for_dns(monkeypatch: pytest.MonkeyPatch) -> None:
     config = make_config("node1", "node2")
     port = config.controllers[0].rest
     records, responses = fake_resolver.install_fake_dns(monkeypatch), {}
@@ -79,7 +79,7 @@ def test_health_probes_respond_while_claim_waits(monkeypatch: pytest.MonkeyPatch
         socket.create_server(("127.0.0.1", port)).close()
 
 
-def test_waiting_node_releases_address_owned_by_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_waiting_for_dns_releases_address_owned_by_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     config = make_config("node1", "node2")
     first, second = config.controllers
     config = replace(config, controllers=(first, replace(second, rest=first.rest)))
@@ -100,7 +100,7 @@ def test_waiting_node_releases_address_owned_by_peer(monkeypatch: pytest.MonkeyP
         assert reached == [True, False]
 
 
-def test_waiting_node_serves_only_listen_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_waiting_for_dns_binds_only_configured_listen_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     config = make_config("node1")
     port = config.controllers[0].rest
     reached = dict[str, bool]()
@@ -119,7 +119,7 @@ def test_waiting_node_serves_only_listen_addresses(monkeypatch: pytest.MonkeyPat
         assert reached == {"127.0.0.1": False, "127.0.0.2": True}
 
 
-def test_waiting_node_does_not_block_colocated_node(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_waiting_for_dns_does_not_block_other_node_on_same_host(monkeypatch: pytest.MonkeyPatch) -> None:
     """The nodes use the same port on different addresses."""
     config = make_config("node1", "node2")
     first, second = config.controllers
@@ -171,7 +171,7 @@ def test_running_node_listens_on_new_hostname_address(
         assert grpc == ["127.0.0.2"], "an explicit `listen` must not follow the host name"
 
 
-def test_claim_does_not_retry_permanent_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_startup_fails_without_retry_if_node_is_already_running(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_resolver.install_fake_dns(monkeypatch, node1="127.0.0.1")
     config = make_config("node1")
     with claim_node_with_retry(config, "node1"), pytest.raises(NodeClaimError, match="is claimed by this process"):
@@ -191,13 +191,15 @@ def config(monkeypatch: pytest.MonkeyPatch) -> ClusterConfig:
     return replace(config, controllers=(own, replace(other, address="other")))
 
 
-def test_lineage_discovery_skips_nonexistent_hostname(config: ClusterConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restore_id_discovery_skips_nonexistent_hostname(
+    config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
     fake_resolver.install_fake_dns(monkeypatch)
     monkeypatch.setattr(discovery, "sleep", pytest.fail)
     assert discover_restore_id(config, config.controllers[0], "") == ""
 
 
-def test_lineage_discovery_retries_temporary_dns_failure(
+def test_restore_id_discovery_retries_temporary_dns_failure(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     records, ready = fake_resolver.install_fake_dns(monkeypatch, other="192.0.2.1"), threading.Event()

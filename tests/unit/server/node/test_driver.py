@@ -100,7 +100,7 @@ def test_redundant_append_ack_does_not_wake_leader() -> None:
         assert len(ingress.drain().messages) == 2
 
 
-def test_heartbeat_responses_are_deferred_when_caught_up() -> None:
+def test_heartbeat_response_does_not_wake_leader_if_followers_caught_up() -> None:
     with ManualNode.leader() as node:
         ingress, wakeups = node.node.replica.ingress, []
         ingress.on_work = lambda: wakeups.append(1)
@@ -206,7 +206,7 @@ def test_driver_applies_single_key_transactions_inline(range_end: bytes, is_inli
         )
 
 
-def test_third_forward_is_sent_when_first_completes() -> None:
+def test_queued_proposal_is_forwarded_when_in_flight_proposal_completes() -> None:
     """At most two forwards can be in flight. The third must not wait for the next tick."""
     with ManualNode.follower() as node:
         replica, sent, callbacks = node.node.replica, list[pb.PeerMessage](), list[Callable[[], None]]()
@@ -255,7 +255,7 @@ def test_membership_change_is_retryable_until_leader_applies() -> None:
 
 
 @pytest.mark.parametrize("in_driver_loop", [True, False], ids=["disabled", "stopped"])
-def test_leaving_node_fails_requests_still_in_ingress(in_driver_loop: bool) -> None:
+def test_leaving_node_fails_queued_requests_with_unavailable(in_driver_loop: bool) -> None:
     with ManualNode.follower() as node:
         replica = node.node.replica
         write, read = node.node.propose(CommandKind.KV_PUT, b""), node.node.read()

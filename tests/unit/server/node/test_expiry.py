@@ -60,7 +60,7 @@ def test_lease_expires_by_monotonic_clock() -> None:
     assert leader.remaining_ms(7) == -1
 
 
-def test_uptime_is_proposed_each_second_and_on_renewal() -> None:
+def test_leader_proposes_lease_clock_update_each_second_and_on_renewal() -> None:
     leader = FakeLeader()
     leader.grant(7, 100)
     leader.run_for(3.25)
@@ -79,7 +79,7 @@ def test_long_process_stall_barely_counts_toward_ttl(stall_s: float, counted_ms:
     assert leader.uptimes[-1] == 1_000 + counted_ms
 
 
-def test_only_one_uptime_proposal_is_in_flight() -> None:
+def test_only_one_lease_clock_update_is_in_flight() -> None:
     leader = FakeLeader()
     leader.grant(7, 10)
     leader.partitioned = True
@@ -91,7 +91,7 @@ def test_only_one_uptime_proposal_is_in_flight() -> None:
     assert leader.uptimes == [0, 20_000]
 
 
-def test_new_leader_continues_from_committed_uptime() -> None:
+def test_new_leader_resumes_lease_clock_from_committed_value() -> None:
     old = FakeLeader()
     old.grant(7, 10)
     old.run_for(5.75)

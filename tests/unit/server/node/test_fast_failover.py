@@ -96,7 +96,7 @@ def test_follower_ahead_of_candidate_campaigns_immediately(candidate_index: int)
     ("ticks_since_leader", "candidate_index", "campaigns"),
     [(ELECTION_TICKS, LAST_INDEX - 1, 1), (ELECTION_TICKS, LAST_INDEX, 0), (ELECTION_TICKS - 1, LAST_INDEX - 1, 0)],
 )
-def test_follower_ahead_campaigns_after_leader_host_failure(
+def test_follower_with_longer_log_campaigns_on_pre_vote_if_leader_is_down(
     ticks_since_leader: int, candidate_index: int, campaigns: int
 ) -> None:
     """No connection error reveals the leader's failure. The candidate's election timeout has elapsed, but its log is

@@ -11,7 +11,7 @@ from rocinante.server.node.consensus.inflight_writes import InflightWalWrites
 
 
 @pytest.mark.parametrize("steps", list(product("wte", repeat=4)), ids="".join)
-def test_urgent_writes_are_reported_once_in_order(steps: tuple[str, ...]) -> None:
+def test_completed_wal_writes_reach_driver_exactly_once_in_order(steps: tuple[str, ...]) -> None:
     """Covers every order in which the WAL writer writes (w), and the driver takes writes (t) and ends an iteration (e).
     The driver runs again only if it is woken."""
     writes, unwritten, taken = InflightWalWrites(), [Ready(1), Ready(2)], []
@@ -34,14 +34,14 @@ def test_urgent_writes_are_reported_once_in_order(steps: tuple[str, ...]) -> Non
 
 
 @pytest.mark.parametrize("is_urgent", [True, False])
-def test_driver_is_woken_only_for_urgent_writes(is_urgent: bool) -> None:
+def test_completed_wal_write_wakes_driver_only_if_wakeup_was_requested(is_urgent: bool) -> None:
     writes = InflightWalWrites()
     writes.add()
     assert not writes.set_wakeup(is_urgent=is_urgent)
     assert writes.on_written([Ready(1)]) is is_urgent
 
 
-def test_write_completed_during_iteration_triggers_another() -> None:
+def test_wal_write_completed_during_loop_iteration_wakes_driver_again() -> None:
     writes = InflightWalWrites()
     writes.add()
     assert not writes.set_wakeup(is_urgent=False)

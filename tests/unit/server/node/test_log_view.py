@@ -50,7 +50,7 @@ KEY = FlowTuple.from_text("tcp", "192.0.2.1:1", "192.0.2.2:2").key()
         (CommandKind.FLOW_DELETE_WHERE, b"\x10", "flow delete where (malformed)"),
     ],
 )
-def test_flow_command_descriptions(kind: CommandKind, body: bytes, line: str) -> None:
+def test_flow_commands_are_formatted_as_readable_lines(kind: CommandKind, body: bytes, line: str) -> None:
     assert describe_command(kind, body) == line
 
 
@@ -91,7 +91,7 @@ def make_import(source: str, next_position: LinkPosition) -> bytes:
         ),
     ],
 )
-def test_link_command_descriptions(kind: CommandKind, body: bytes, line: str) -> None:
+def test_link_commands_are_formatted_as_readable_lines(kind: CommandKind, body: bytes, line: str) -> None:
     assert describe_command(kind, body) == line
 
 

@@ -113,7 +113,7 @@ def test_unsent_proposal_fails_with_unavailable() -> None:
     assert isinstance(proposal.future.exception(0), Unavailable)
 
 
-def test_immediate_timeout_reports_missing_leader() -> None:
+def test_proposal_timeout_without_leader_fails_with_no_leader_error() -> None:
     harness = ProposerHarness(leader=None)
     proposal = harness.add()
     harness.proposer.expire_and_resend(proposal.deadline)
@@ -222,7 +222,7 @@ def test_oversized_batch_leaves_no_pending_state() -> None:
     harness.add(count=100)
 
 
-def test_rejection_cancels_only_rejected_attempt() -> None:
+def test_outcome_stays_unknown_if_only_resent_proposal_is_rejected() -> None:
     """The command from the other attempt may be in the log."""
     harness = ProposerHarness(leader=2)
     proposal = harness.add()
@@ -236,7 +236,7 @@ def test_rejection_cancels_only_rejected_attempt() -> None:
     assert isinstance(proposal.future.exception(0), OutcomeUnknown)
 
 
-def test_delete_is_resent_without_rejected_put() -> None:
+def test_delete_batched_with_over_quota_put_is_resent_alone() -> None:
     """The leader rejects a frame as a whole, so the delete must be resent without the put."""
     harness = ProposerHarness(leader=2)
     put, delete = harness.add(), harness.add(kind=CommandKind.KV_DELETE)
@@ -254,7 +254,9 @@ def test_delete_is_resent_without_rejected_put() -> None:
 
 
 @pytest.mark.parametrize("over_limit", [False, True])
-def test_dropped_proposal_status_ignores_message_text(over_limit: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dropped_proposal_error_code_does_not_depend_on_message_text(
+    over_limit: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def drop(_core: Raft, _data: bytes) -> None:
         raise ProposalDropped("busy" if over_limit else "some bytes", over_limit=over_limit)
 
@@ -270,7 +272,7 @@ def test_dropped_proposal_status_ignores_message_text(over_limit: bool, monkeypa
     assert harness.frames[-1][1].dropped.exhausted is over_limit
 
 
-def test_uncommitted_bytes_limit_sets_over_limit() -> None:
+def test_proposal_exceeding_uncommitted_bytes_limit_is_dropped() -> None:
     core = ProposerHarness(leader=1).core
     core.propose(b"first")
     with pytest.raises(ProposalDropped) as dropped:
@@ -289,7 +291,7 @@ def test_leader_over_quota_accepts_deletes() -> None:
 
 
 @pytest.mark.parametrize(("attempts", "is_retried"), [(1, True), (2, False)])
-def test_expired_node_session_retries_only_single_attempt(attempts: int, is_retried: bool) -> None:
+def test_proposal_is_retried_after_session_expiry_only_if_sent_once(attempts: int, is_retried: bool) -> None:
     """After two attempts, the first may have been applied before the session expired."""
     harness = ProposerHarness()
     proposal = harness.add()

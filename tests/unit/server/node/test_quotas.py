@@ -153,7 +153,7 @@ def test_flow_table_never_exceeds_max_records(max_records: int, pack: Callable[[
     assert is_accepted(quotas, CommandKind.FLOW_PUT, bodies[0]), "updates must still be accepted"
 
 
-def test_log_ratio_depends_on_free_disk_space(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_max_log_to_state_size_ratio_depends_on_free_disk_space(monkeypatch: pytest.MonkeyPatch) -> None:
     def log_ratio(free_bytes: int | None) -> float:
         return make_quotas(free_bytes=free_bytes).max_log_to_state_ratio(limits.MIB)
 

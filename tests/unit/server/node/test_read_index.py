@@ -69,7 +69,7 @@ def test_read_ignores_response_to_earlier_request() -> None:
     assert (early.done(), late.done()) == (True, False)
 
 
-def test_one_retry_completes_all_overdue_rounds() -> None:
+def test_response_to_one_retry_completes_all_overdue_reads() -> None:
     follower = FollowerHarness()
     reads = [follower.read() for _ in range(3)]
     follower.sweep(0.6)

@@ -172,7 +172,7 @@ def test_restored_node_withholds_vote_if_peers_advanced(tmp_path: Path, entries:
     assert recovery.active
 
 
-def test_legacy_marker_defaults_to_bootstrap_position(tmp_path: Path) -> None:
+def test_missing_or_legacy_catch_up_marker_defaults_to_index_and_term_1(tmp_path: Path) -> None:
     path = tmp_path / "CATCHING-UP"
     assert CatchUpMarker(path).read_initial_snapshot_meta() == (1, 1)
     path.write_text("this node started without data and has not caught up with its cluster yet\n")

@@ -88,7 +88,7 @@ def test_slow_preferred_follower_keeps_write_latency_low() -> None:
 
 
 @pytest.mark.parametrize("slow_count", [1, 4])
-def test_occasional_slow_acks_do_not_suspend_deferral(slow_count: int) -> None:
+def test_leader_keeps_preferred_follower_despite_occasional_slow_acks(slow_count: int) -> None:
     leader = FakeLeader(preferred_s=0.001, other_s=0.001)
     for _ in range(3):
         leader.preferred_s = 0.03
@@ -100,7 +100,7 @@ def test_occasional_slow_acks_do_not_suspend_deferral(slow_count: int) -> None:
     assert not leader.suspension_times, "the next entry must go to the preferred follower first again"
 
 
-def test_consecutive_slow_acks_suspend_deferral() -> None:
+def test_leader_replicates_to_all_followers_after_consecutive_slow_acks() -> None:
     leader = FakeLeader(preferred_s=0.001, other_s=0.001)
     for _ in range(100):
         leader.put()
@@ -109,7 +109,7 @@ def test_consecutive_slow_acks_suspend_deferral() -> None:
 
 
 @pytest.mark.parametrize("disk_latency_s", [0.001, 0.01])
-def test_equally_slow_followers_keep_deferral(disk_latency_s: float) -> None:
+def test_leader_keeps_preferred_follower_if_all_are_equally_slow(disk_latency_s: float) -> None:
     leader = FakeLeader(disk_latency_s, disk_latency_s)
     for _ in range(1000):
         leader.put()

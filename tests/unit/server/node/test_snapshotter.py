@@ -121,7 +121,7 @@ def test_request_during_snapshot_gets_newer_snapshot(tmp_path: Path, monkeypatch
         assert [future.result(60).meta.index for future in (in_progress, queued, coalesced)] == [7, 9, 9]
 
 
-def test_request_completes_after_log_compaction(tmp_path: Path) -> None:
+def test_snapshot_request_completes_only_after_log_compaction(tmp_path: Path) -> None:
     """A node that crashes after the response restarts from this snapshot. A node that stops earlier fails the
     request."""
     written: SimpleQueue[Callable[[bool], None]] = SimpleQueue()
@@ -189,7 +189,7 @@ def test_snapshot_threshold_scales_with_flow_table_size(
             assert snapshotter.snapshots_taken == freezes
 
 
-def test_small_snapshot_without_keys_is_due_earlier(
+def test_key_writes_trigger_snapshot_sooner_if_flow_table_is_small(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unsaved: FakeApplyWorker
 ) -> None:
     keys = unsaved.state.disk_keys
@@ -217,7 +217,7 @@ def test_small_snapshot_without_keys_is_due_earlier(
             assert snapshotter.snapshots_taken == taken
 
 
-def test_head_start_offsets_snapshot_schedule(tmp_path: Path, unsaved: FakeApplyWorker) -> None:
+def test_schedule_offset_advances_first_snapshot_and_keeps_interval(tmp_path: Path, unsaved: FakeApplyWorker) -> None:
     assert unsaved.state.disk_keys is not None
     unsaved.state.disk_keys.is_in_snapshot = True
     with run_snapshotter(
@@ -234,7 +234,9 @@ def test_head_start_offsets_snapshot_schedule(tmp_path: Path, unsaved: FakeApply
             assert snapshotter.snapshots_taken == taken
 
 
-def test_snapshot_pause_matches_work_time_within_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_throttle_sleeps_as_long_as_it_worked_up_to_maximum(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The pauses let client writes proceed during the snapshot."""
     pauses: list[float] = []
     now_s = 0.0
@@ -269,7 +271,9 @@ def unsaved() -> FakeApplyWorker:
     return applied
 
 
-def test_unreferenced_keys_trigger_exactly_one_snapshot(tmp_path: Path, unsaved: FakeApplyWorker) -> None:
+def test_key_store_not_covered_by_snapshot_triggers_exactly_one_snapshot(
+    tmp_path: Path, unsaved: FakeApplyWorker
+) -> None:
     """A snapshot can hold a gigabyte of flows, so no second one starts until the log has been compacted."""
     written: SimpleQueue[Callable[[bool], None]] = SimpleQueue()
     keys = unsaved.state.disk_keys
@@ -291,7 +295,7 @@ def test_unreferenced_keys_trigger_exactly_one_snapshot(tmp_path: Path, unsaved:
         assert keys.is_in_snapshot
 
 
-def test_leader_snapshot_does_not_reference_local_keys(tmp_path: Path, unsaved: FakeApplyWorker) -> None:
+def test_node_takes_own_snapshot_after_receiving_one_from_leader(tmp_path: Path, unsaved: FakeApplyWorker) -> None:
     """A snapshot request is served by the leader's snapshot, but the node must still take its own."""
     written: SimpleQueue[Callable[[bool], None]] = SimpleQueue()
     keys = unsaved.state.disk_keys

@@ -49,7 +49,7 @@ def test_dead_leader_lag_is_equal_on_all_nodes(progress: dict[int, Any]) -> None
     assert (view.lag, view.connected) == (150, False)
 
 
-def test_report_stays_overdue_until_arrivals_are_timely() -> None:
+def test_peer_status_stays_overdue_until_reports_arrive_on_time() -> None:
     timer = StatusReportTimeout()
     assert not timer.is_overdue(100)
     timer.record_report(100)
@@ -94,7 +94,7 @@ def make_agent(instance: int, host: str = "a", **values: object) -> AgentView:
     return AgentView("haproxy", host, instance=instance, **values)  # type: ignore[arg-type]
 
 
-def test_agent_state_follows_reports_and_silence(agents: AgentRegistry) -> None:
+def test_agent_without_reports_is_marked_unresponsive_then_removed(agents: AgentRegistry) -> None:
     agents.record_report(make_agent(1, "b", ready=False, problem="why"))
     set_time(10)
     agents.record_report(make_agent(2))
@@ -110,7 +110,7 @@ def test_agent_state_follows_reports_and_silence(agents: AgentRegistry) -> None:
     assert [view.instance for view in agents.list_reports()] == [3]
 
 
-def test_restarted_agent_replaces_silent_instance(agents: AgentRegistry) -> None:
+def test_restarted_agent_replaces_unresponsive_instance(agents: AgentRegistry) -> None:
     agents.record_report(make_agent(1))
     set_time(5)
     agents.record_report(make_agent(2))

@@ -90,7 +90,7 @@ def test_stale_read_age_includes_idle_time() -> None:
         assert replica.read_stale().age_ms >= 250
 
 
-def test_core_learns_applied_index_promptly() -> None:
+def test_raft_core_receives_applied_index_within_two_ticks() -> None:
     """Until it does, the core neither delivers more entries nor leaves a joint configuration."""
     with ManualNode.follower() as node:
         loop, replica = FakeLoop(node), node.node.replica
