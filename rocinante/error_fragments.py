@@ -4,8 +4,9 @@ Released clients and agents, the web UI and the Ansible roles base decisions on 
 protocol and must not change. The rest of each message is for humans and may be reworded. New code should use an error
 code or a field instead. `tests/compatibility/test_error_fragments.py` pins the values.
 
-The errors that the state machine raises while it applies a command must not change either. Client sessions store them,
-so their full text is part of the replicated state and of its digest."""
+The errors that the state machine raises while it applies a well-formed command must not change either. Client sessions
+store them, so their full text is part of the replicated state and of its digest. Errors about malformed input may be
+reworded, because a node rejects such input before it proposes a command."""
 
 from __future__ import annotations
 

@@ -252,7 +252,7 @@ def validate_batch(batch: Buffer, *, records_max: int, bytes_max: int) -> BatchI
             raise FlowError("batch", f"{payload} bytes of records; {count} × {PAIRS[kind].size} are expected")
     elif kind == BatchKind.VARIABLE:
         if not count * _VARIABLE_BYTES_MIN <= payload <= count * _VARIABLE_BYTES_MAX:
-            raise FlowError("batch", f"{payload} bytes of records cannot be {count} of the variable kind")
+            raise FlowError("batch", f"{payload} bytes is not a possible size for {count} variable-size records")
     else:
         raise FlowError(
             "batch.kind", f"{kind} is not one of {', '.join(str(int(valid_kind)) for valid_kind in BatchKind)}"
@@ -273,17 +273,17 @@ def _parse_variable_pairs(batch: bytes, count: int) -> list[tuple[bytes, bytes]]
     offset, end = HEADER_BYTES, len(batch)
     for index in range(count):
         if end - offset < FRAME_HEADER.size:
-            raise FlowError("batch", "ends within the record", index)
+            raise FlowError("batch", "is truncated in the middle of a record", index)
         key_bytes, value_bytes = FRAME_HEADER.unpack_from(batch, offset)
         offset += FRAME_HEADER.size
         if key_bytes not in (KEY_V4_BYTES, KEY_V6_BYTES):
             raise FlowError("key", f"{key_bytes} bytes; a key has {KEY_V4_BYTES} or {KEY_V6_BYTES}", index)
         if value_bytes != WIDE_BYTES and value_bytes < WIDE_BYTES + TAIL_BYTES_MIN:
             raise FlowError(
-                "value", f"{value_bytes} bytes; one of the variable kind has {WIDE_BYTES} and a tail", index
+                "value", f"{value_bytes} bytes; a variable-size value needs {WIDE_BYTES} and its variable part", index
             )
         if end - offset < key_bytes + value_bytes:
-            raise FlowError("batch", "ends within the record", index)
+            raise FlowError("batch", "is truncated in the middle of a record", index)
         value_offset = offset + key_bytes
         value = batch[value_offset : value_offset + value_bytes]
         try:
@@ -317,7 +317,7 @@ def check_records(
         if invalid_index >= 0:
             keys, values = split_batch(batch, info.kind)
             _check_key_and_value(keys[invalid_index].tobytes(), values[invalid_index].tobytes(), invalid_index)
-            raise FlowError("record", "is not valid", invalid_index)
+            raise FlowError("record", "violates the flow record format", invalid_index)
         return
     for index, (key, value) in enumerate(iter_pairs(batch, info)):
         _check_key_and_value(key, value, index)

@@ -75,10 +75,10 @@ def parse_columnar_batch(
     count = check_header(batch, records_max).count
     size = unpacked_bytes(batch)
     if size > bytes_max:
-        raise FlowError("batch", f"{size} bytes, unpacked; at most {bytes_max}")
+        raise FlowError("batch", f"{size} bytes after decoding; at most {bytes_max}")
     if len(batch) * COMPRESSION_RATIO_MAX < size:
         raise FlowError(
-            "batch", f"{len(batch)} bytes for {size}: more than {COMPRESSION_RATIO_MAX} times is not packed"
+            "batch", f"{len(batch)} bytes decode to {size}, which exceeds the maximum ratio of {COMPRESSION_RATIO_MAX}"
         )
     if not native.compiled.is_canonical_packed(batch):
         raise FlowError("batch", describe_packing_error(batch))

@@ -273,7 +273,7 @@ def decode_filter(data: bytes) -> FlowFilter:
     reader = _FilterReader(data)
     version, has_zone, zone = _HEADER.unpack(reader.read_bytes(_HEADER.size))
     if version != _VERSION or has_zone > 1:
-        raise FlowError("filter", f"version {version} is not one that this node knows")
+        raise FlowError("filter", f"version {version} is not supported by this node")
     protocols, states, ports = (reader.read_int_set(width) for width in (1, 1, 2))
     if any(state > max(TcpState) for state in states):
         raise FlowError("filter", f"TCP state {max(states)} is not known")
@@ -290,7 +290,7 @@ class _FilterReader:
     def read_bytes(self, count: int) -> bytes:
         chunk = self._data[self._offset : self._offset + count]
         if len(chunk) != count:
-            raise FlowError("filter", "is cut off")
+            raise FlowError("filter", "is truncated")
         self._offset += count
         return chunk
 
@@ -300,7 +300,7 @@ class _FilterReader:
     def read_count(self) -> int:
         count = self.read_int(2)
         if count > CONDITION_VALUES_MAX:
-            raise FlowError("filter", f"{count} choices; at most {CONDITION_VALUES_MAX}")
+            raise FlowError("filter", f"{count} values for one condition; at most {CONDITION_VALUES_MAX}")
         return count
 
     def read_int_set(self, width: int) -> frozenset[int]:
@@ -323,8 +323,8 @@ class _FilterReader:
         if kind in (_BACKEND_ADDRESS, _BACKEND_ENDPOINT) and len(content) in _KEY_BYTES:
             port = self.read_int(2)
             return BackendMatch(address=content, port=port if kind == _BACKEND_ENDPOINT else None)
-        raise FlowError("filter", "its backend cannot be read")
+        raise FlowError("filter", "has an invalid backend")
 
     def expect_end(self) -> None:
         if self._offset != len(self._data):
-            raise FlowError("filter", f"{len(self._data) - self._offset} bytes follow its end")
+            raise FlowError("filter", f"{len(self._data) - self._offset} unexpected trailing bytes")

@@ -179,11 +179,11 @@ def unpack_variable_fields(value: bytes) -> tuple[bytes, bytes]:
         return b"", b""
     name_end = WIDE_BYTES + 1 + value[WIDE_BYTES]
     if len(value) < name_end + 2:
-        raise FlowError("backend_name", "is cut off")
+        raise FlowError("backend_name", "is truncated")
     data_offset = name_end + 2
     (length,) = _DATA_LENGTH.unpack_from(value, name_end)
     if len(value) != data_offset + length:
-        raise FlowError("application_data", f"{len(value) - data_offset} bytes; its length says {length}")
+        raise FlowError("application_data", f"{len(value) - data_offset} bytes; its length field is {length}")
     return value[WIDE_BYTES + 1 : name_end], value[data_offset:]
 
 
@@ -203,9 +203,11 @@ def check_value(key: bytes, value: bytes) -> None:
     fields."""
     narrow = len(value) == NARROW_BYTES
     if not narrow and len(value) != WIDE_BYTES and len(value) < WIDE_BYTES + TAIL_BYTES_MIN:
-        raise FlowError("value", f"{len(value)} bytes is neither narrow ({NARROW_BYTES}), wide ({WIDE_BYTES}) nor more")
+        raise FlowError(
+            "value", f"{len(value)} bytes is not a valid size: expected {NARROW_BYTES}, {WIDE_BYTES} or more"
+        )
     if narrow and len(key) != KEY_V4_BYTES:
-        raise FlowError("value", "a narrow value stands behind an IPv4 key only")
+        raise FlowError("value", "the compact IPv4 layout requires an IPv4 key")
     fields = (NARROW_LAYOUT if narrow else WIDE_LAYOUT).unpack_from(value)
     flags, state, reserved = fields[3:6]
     if flags & ~KNOWN_FLAGS:
@@ -236,6 +238,6 @@ def _check_optional_field(
         raise FlowError(field, f"its bytes are not zero, and the flag HAS_{field.upper()} is not set")
     if is_v4:
         if narrow or not present:
-            raise FlowError("flags", f"{field.upper()}_V4 is set where there is no wide {field}")
+            raise FlowError("flags", f"{field.upper()}_V4 is set without an IPv6-sized {field}")
         if any(address[4:] != _IPV4_PADDING for address in addresses):
             raise FlowError(field, f"{field.upper()}_V4 is set, and the last 12 bytes of its address are not zero")

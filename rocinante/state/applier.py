@@ -354,7 +354,7 @@ class CommandApplier:
         except CommandError as error:
             raise InvalidArgument("body", str(error)) from None
         if kind == CommandKind.AS_OF:
-            raise InvalidArgument("kind", "a command of a user within another one")
+            raise InvalidArgument("kind", "authenticated commands cannot be nested")
         accounts = self._state.auth_store
         if accounts.enabled and accounts.revision != revision:
             raise InvalidArgument("", OLD_AUTH_REVISION_ERROR)

@@ -185,7 +185,7 @@ def strip_length_prefix(frame: bytes) -> memoryview:
 def decode_command(data: bytes) -> LogCommand:
     """Decodes a command without a length prefix. Raises `CommandError` if `data` is shorter than the header."""
     if len(data) < HEADER_BYTES:
-        raise CommandError(f"a command has at least {HEADER_BYTES} bytes, this one {len(data)}")
+        raise CommandError(f"a command needs at least {HEADER_BYTES} bytes, got {len(data)}")
     kind, session, seq, ack = _HEADER.unpack_from(data)
     return LogCommand(kind, session, seq, ack, memoryview(data)[HEADER_BYTES:])
 
@@ -212,7 +212,7 @@ def wrap_with_auth_revision(revision: int, kind: CommandKind, body: bytes) -> tu
 def unwrap_auth_revision(body: bytes | memoryview) -> tuple[int, int, memoryview]:
     """Decodes an AS_OF body into (auth revision, inner kind, inner body). Raises `CommandError`."""
     if len(body) < _AUTH_REVISION_LAYOUT.size:
-        raise CommandError("a command of a user is cut off")
+        raise CommandError("an authenticated command is truncated")
     revision, kind = _AUTH_REVISION_LAYOUT.unpack_from(body)
     return revision, kind, memoryview(body)[_AUTH_REVISION_LAYOUT.size :]
 
@@ -233,7 +233,7 @@ def unpack_commands(data: bytes, offset: int = 0) -> Iterator[LogCommand]:
     view = memoryview(data)
     while offset < end:
         if offset + 4 > end:
-            raise CommandError("a frame's length is cut off")
+            raise CommandError("a frame's length is truncated")
         (length,) = _LENGTH.unpack_from(data, offset)
         offset += 4
         if length < HEADER_BYTES or offset + length > end:

@@ -360,7 +360,7 @@ def encode_lease_grant(now_ms: int, request: bytes) -> bytes:
 def decode_lease_grant(body: memoryview) -> tuple[int, rpc_pb2.LeaseGrantRequest]:
     """Decodes the body of a LEASE_GRANT command. Raises InvalidArgument."""
     if len(body) < _TIMESTAMP_LAYOUT.size:
-        raise InvalidArgument("now", "is cut off")
+        raise InvalidArgument("now", "is truncated")
     try:
         request = rpc_pb2.LeaseGrantRequest.FromString(bytes(body[_TIMESTAMP_LAYOUT.size :]))
     except DecodeError:
@@ -390,7 +390,7 @@ def encode_uptime(proposal: UptimeProposal, expired_ids: Iterable[int]) -> bytes
 def decode_uptime(body: memoryview) -> tuple[UptimeProposal, list[int]]:
     """Decodes the body of an UPTIME command. Raises InvalidArgument."""
     if len(body) < _PROPOSAL_LAYOUT.size or (len(body) - _PROPOSAL_LAYOUT.size) % _LEASE_ID_LAYOUT.size:
-        raise InvalidArgument("uptime", f"{len(body)} bytes are no uptime and leases")
+        raise InvalidArgument("uptime", f"{len(body)} bytes is not a valid length for an uptime and a lease list")
     expired_ids = [lease_id for (lease_id,) in _LEASE_ID_LAYOUT.iter_unpack(body[_PROPOSAL_LAYOUT.size :])]
     return UptimeProposal._make(_PROPOSAL_LAYOUT.unpack_from(body)), expired_ids
 
@@ -403,7 +403,7 @@ def encode_lease_ids(now_ms: int, lease_ids: Iterable[int]) -> bytes:
 def decode_lease_ids(body: memoryview) -> tuple[int, list[int]]:
     """Decodes the body of a LEASE_KEEP or LEASE_EXPIRE command. Raises InvalidArgument."""
     if len(body) < _TIMESTAMP_LAYOUT.size or (len(body) - _TIMESTAMP_LAYOUT.size) % _LEASE_ID_LAYOUT.size:
-        raise InvalidArgument("leases", f"{len(body)} bytes are no list of them")
+        raise InvalidArgument("leases", f"{len(body)} bytes is not a valid length for a lease list")
     return _TIMESTAMP_LAYOUT.unpack_from(body)[0], [
         lease_id for (lease_id,) in _LEASE_ID_LAYOUT.iter_unpack(body[_TIMESTAMP_LAYOUT.size :])
     ]

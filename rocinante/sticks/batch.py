@@ -131,7 +131,10 @@ def encode_entries(entries: Iterable[StickEntry]) -> bytes:
     keys, data = [entry.key for entry in entry_list], [entry.data for entry in entry_list]
     for position, entry in enumerate(entry_list):
         if len(entry.key) > constants.KEY_BYTES_MAX or len(entry.data) > constants.DATA_BYTES_MAX:
-            raise StickError(f"entries[{position}]", f"a key of {len(entry.key)} and data of {len(entry.data)} bytes")
+            raise StickError(
+                f"entries[{position}]",
+                f"the key ({len(entry.key)} bytes) or the data ({len(entry.data)} bytes) is too long",
+            )
         if entry.left_ms is not None and entry.left_ms < 0:
             raise StickError(f"entries[{position}].left_ms", f"{entry.left_ms} is negative")
     return encode_pairs(keys, data, [entry.left_ms for entry in entry_list])
@@ -180,16 +183,16 @@ def encode_stick_columns(columns: StickColumns) -> bytes:
 def decode_stick_columns(batch: Buffer) -> StickColumns:
     """Decodes a batch into columns. Validates its structure and length, but not the keys or data. Raises StickError."""
     if len(batch) < _BATCH_HEADER.size:
-        raise StickError("batch", "is cut off")
+        raise StickError("batch", "is truncated")
     batch_format, count = _BATCH_HEADER.unpack_from(batch)
     if batch_format not in (_FORMAT_UNSTAMPED, _FORMAT_STAMPED):
-        raise StickError("batch", f"its form {batch_format} is not known")
+        raise StickError("batch", f"the format version {batch_format} is not known")
     if not 0 < count <= constants.BATCH_ENTRIES_MAX:
         raise StickError("batch", f"has {count} entries, 1 to {constants.BATCH_ENTRIES_MAX} are expected")
     offset = _BATCH_HEADER.size
     columns_bytes = count * (8 + 8 * (batch_format == _FORMAT_STAMPED))
     if len(batch) < offset + columns_bytes:
-        raise StickError("batch", "is cut off")
+        raise StickError("batch", "is truncated")
     stamps = None
     if batch_format == _FORMAT_STAMPED:
         stamps = np.frombuffer(batch, ">u8", count, offset).astype(np.uint64)

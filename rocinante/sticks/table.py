@@ -172,7 +172,7 @@ def read_table(data: bytes | memoryview, at: int = 0) -> tuple[StickTable, tuple
     if not 0 < length <= constants.NAME_BYTES_MAX:
         raise StickError("name", f"has {length} bytes, 1 to {constants.NAME_BYTES_MAX} are expected")
     if at + length > len(data):
-        raise StickError("name", "is cut off")
+        raise StickError("name", "is truncated")
     try:
         name = bytes(data[at : at + length]).decode()
     except UnicodeDecodeError:
@@ -189,7 +189,7 @@ def read_table(data: bytes | memoryview, at: int = 0) -> tuple[StickTable, tuple
         and (unknown := [number for number in numbers if number not in TYPES])
         and unknown[0] < known_types[-1].number
     ):
-        raise StickError("data types", f"{unknown[0]} is not known, and others stand behind it")
+        raise StickError("data types", f"{unknown[0]} is unknown, so the types after it cannot be decoded")
     columns = tuple(_decode_columns(data, at, known_types))
     return StickTable(name, key_type, key_bytes, expire_ms, columns), tuple(numbers[len(known_types) :])
 
@@ -211,7 +211,7 @@ def _decode_columns(data: bytes | memoryview, offset: int, types: list[DataType]
         if data_type.is_array or data_type.shape is Shape.RATE:
             number, offset = read_varint(data, offset)
             if number != data_type.number:
-                raise StickError(data_type.name, f"its description is of the type {number}")
+                raise StickError(data_type.name, f"has the parameters of data type {number} instead of its own")
             if data_type.is_array:
                 items, offset = read_varint(data, offset)
                 if not 0 < items <= constants.ARRAY_ITEMS_MAX:

@@ -63,7 +63,7 @@ def decode_data(table: StickTable, data: bytes | memoryview) -> dict[str, Value]
         else:
             values[column.type.name], offset = _decode_column_element(column, data, offset)
     if offset != len(data):
-        raise StickError("data", f"{len(data) - offset} bytes stand behind the last column")
+        raise StickError("data", f"{len(data) - offset} unexpected bytes after the last column")
     return values
 
 
@@ -73,7 +73,7 @@ def _decode_column_element(column: Column, data: bytes | memoryview, offset: int
         return first, offset
     if column.type.shape is Shape.TEXT:
         if offset + first > len(data):
-            raise StickError(column.type.name, "is cut off")
+            raise StickError(column.type.name, "is truncated")
         return bytes(data[offset : offset + first]).decode(errors="surrogateescape"), offset + first
     current, offset = read_varint(data, offset)
     previous, offset = read_varint(data, offset)
@@ -85,7 +85,7 @@ def encode_data(table: StickTable, values: Mapping[str, Value]) -> bytes:
     StickError."""
     unknown = set(values) - {column.type.name for column in table.columns}
     if unknown:
-        raise StickError(min(unknown), f"is no column of {table.name}")
+        raise StickError(min(unknown), f"is not a column of the table {table.name}")
     parts = []
     for column in table.columns:
         value = values.get(column.type.name, _get_default_value(column))
@@ -145,7 +145,7 @@ def parse_server(text: str) -> ServerMatcher:
     try:
         names = parse_key_candidates(KeyType.STRING, text)
     except ValueError:
-        raise StickError("server", f"{text!r:.80} is no valid text") from None
+        raise StickError("server", f"{text!r:.80} is not a valid server name") from None
     number = text[1:] if text.startswith("#") else ""
     is_number = number.isascii() and number.isdigit() and len(number) <= _DIGITS_MAX
     return ServerMatcher(tuple(names), int(number) if is_number else None)

@@ -45,7 +45,7 @@ def read_varint(data: bytes | memoryview, at: int) -> tuple[int, int]:
             if shift > 64:
                 raise StickError("number", "has more than 64 bits")
     except IndexError:
-        raise StickError("number", "is cut off") from None
+        raise StickError("number", "is truncated") from None
     if number >> 64:
         raise StickError("number", "has more than 64 bits")
     return number, at

@@ -35,7 +35,7 @@ def decode_origin(body: bytes | memoryview, offset: int) -> tuple[str, int]:
     """Decodes the length-prefixed name of an origin (owning datacenter) at `offset` and returns it with the next
     offset."""
     if len(body) <= offset or len(body) < offset + 1 + body[offset]:
-        raise InvalidArgument("origin", "is cut off")
+        raise InvalidArgument("origin", "is truncated")
     end = offset + 1 + body[offset]
     if body[offset] > limits.FLOW_ORIGIN_BYTES_MAX:
         raise InvalidArgument("origin", f"{body[offset]} bytes; at most {limits.FLOW_ORIGIN_BYTES_MAX}")
@@ -55,7 +55,7 @@ def decode_prefixed_bytes(body: bytes | memoryview, offset: int) -> tuple[bytes,
     start = offset + _LENGTH.size
     end = start + int.from_bytes(body[offset:start])
     if end > len(body):
-        raise InvalidArgument("body", "is cut off")
+        raise InvalidArgument("body", "is truncated")
     return bytes(body[start:end]), end
 
 
@@ -63,7 +63,7 @@ def decode_delete(body: bytes) -> tuple[str, list[bytes]]:
     """Decodes a FLOW_DELETE body into (origin, keys). An empty origin means all origins."""
     origin, offset = decode_origin(body, 0)
     if len(body) < offset + _COUNT.size:
-        raise InvalidArgument("count", "is cut off")
+        raise InvalidArgument("count", "is truncated")
     (count,) = _COUNT.unpack_from(body, offset)
     if count > limits.FLOW_BATCH_RECORDS_MAX:
         raise InvalidArgument("count", f"{count} keys; at most {limits.FLOW_BATCH_RECORDS_MAX}")
@@ -71,7 +71,7 @@ def decode_delete(body: bytes) -> tuple[str, list[bytes]]:
     keys: list[bytes] = []
     for _ in range(count):
         if offset >= len(body):
-            raise InvalidArgument(f"keys[{len(keys)}]", "is cut off")
+            raise InvalidArgument(f"keys[{len(keys)}]", "is truncated")
         end = offset + 1 + body[offset]
         keys.append(body[offset + 1 : end])
         offset = end
@@ -90,7 +90,7 @@ def decode_put(body: bytes | memoryview) -> tuple[str, memoryview]:
 def decode_row_range(body: bytes | memoryview, offset: int = 0) -> tuple[RowRange, int]:
     """Decodes the row range at `offset` and returns it with the next offset."""
     if len(body) < offset + _ROW_RANGE.size:
-        raise InvalidArgument("rows", "are cut off")
+        raise InvalidArgument("rows", "are truncated")
     key_bytes, first, stop = _ROW_RANGE.unpack_from(body, offset)
     origin, end = decode_origin(body, offset + _ROW_RANGE.size)
     if key_bytes not in KEY_LENGTHS:

@@ -524,9 +524,9 @@ def _decode_cursor(cursor: bytes) -> tuple[str, int, int]:
     if not cursor:
         return "", 0, 0
     if len(cursor) < _CURSOR.size or cursor[0] != _CURSOR_VERSION:
-        raise InvalidArgument("cursor", "is not one that a list has given")
+        raise InvalidArgument("cursor", "is not a cursor returned by a previous list request")
     _, key_bytes, row = _CURSOR.unpack_from(cursor)
     try:
         return cursor[_CURSOR.size :].decode(), key_bytes, row
     except UnicodeDecodeError as error:
-        raise InvalidArgument("cursor", "is not one that a list has given") from error
+        raise InvalidArgument("cursor", "is not a cursor returned by a previous list request") from error

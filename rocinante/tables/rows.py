@@ -498,7 +498,7 @@ class RowStore:
             self.marks = np.zeros(self.used, np.bool_)
         marked_rows = np.flatnonzero(marks) + first
         if not marked_rows.size or marked_rows[-1] >= self.used or not self.states[marked_rows].all():
-            raise ValueError("the row marks are empty or refer to a row without a flow")
+            raise ValueError("the stale flags are empty or refer to a row without a flow")
         self.marks[marked_rows] = True
 
     def check_loaded(self) -> None:

@@ -294,9 +294,9 @@ def decode_link_import(body: memoryview, *, causal_links: bool = True) -> LinkIm
     origin, offset = decode_origin(body, 0)
     source, offset = decode_origin(body, offset)
     if not origin or not source:
-        raise InvalidArgument("origin", "is empty, or the source's name is")
+        raise InvalidArgument("origin", "the origin and the source datacenter must not be empty")
     if len(body) < offset + _IMPORT_LAYOUT.size:
-        raise InvalidArgument("place", "is cut off")
+        raise InvalidArgument("place", "is truncated")
     numbers = _IMPORT_LAYOUT.unpack_from(body, offset)
     expected_position, next_position, (source_ms, local_ms, flags) = (
         LinkPosition(*numbers[:3]),
@@ -317,7 +317,7 @@ def decode_link_import(body: memoryview, *, causal_links: bool = True) -> LinkIm
         and (changes or flags)
         and flags != LinkImportFlags.FULL_SYNC_START | LinkImportFlags.FULL_SYNC_DONE
     ):
-        raise InvalidArgument("following", "is the place that is expected: it would be applied twice")
+        raise InvalidArgument("following", "equals the expected position, so the changes would be applied twice")
     return LinkImportCommand(
         origin,
         source,
@@ -352,10 +352,10 @@ def decode_incarnation(body: memoryview) -> int:
 
 def decode_link_action(body: memoryview) -> tuple[LinkSetAction, str]:
     if not body or body[0] not in LinkSetAction.__members__.values():
-        raise InvalidArgument("action", "is none")
+        raise InvalidArgument("action", "is missing or invalid")
     origin, end = decode_origin(body, 1)
     if not origin or end != len(body):
-        raise InvalidArgument("origin", "is empty, or something follows it")
+        raise InvalidArgument("origin", "is empty or has trailing bytes")
     return LinkSetAction(body[0]), origin
 
 
@@ -367,18 +367,18 @@ def decode_replicated_prefixes(body: memoryview) -> tuple[str, tuple[bytes, ...]
         offset += _LENGTH.size + length
         prefixes.append(bytes(body[offset - length : offset]))
     if not local_datacenter or offset != len(body):
-        raise InvalidArgument("own", "is empty, or the prefixes are cut off")
+        raise InvalidArgument("own", "is empty, or the prefixes are truncated")
     if len(prefixes) > limits.LINK_PREFIXES_MAX or max(map(len, prefixes), default=0) > limits.KEY_BYTES_MAX:
         raise InvalidArgument("prefixes", "are too many, or too long")
     if any(next_prefix.startswith(prefix) or next_prefix < prefix for prefix, next_prefix in pairwise(prefixes)):
-        raise InvalidArgument("prefixes", "are not in order, or one begins with another")
+        raise InvalidArgument("prefixes", "must be sorted and must not overlap")
     return local_datacenter, tuple(prefixes)
 
 
 def decode_link_time(body: memoryview) -> int:
     now_ms: int = _U64.unpack(body)[0] if len(body) == _U64.size else STAMP_MS_MAX + 1
     if now_ms > STAMP_MS_MAX:
-        raise InvalidArgument("now_ms", "is none")
+        raise InvalidArgument("now_ms", "is out of range")
     return now_ms
 
 
@@ -386,7 +386,7 @@ def decode_link_takeover(body: bytes | memoryview) -> tuple[RowRange, str, int]:
     rows, offset = decode_row_range(body)
     local_origin, end = decode_origin(body, offset)
     if not local_origin or local_origin == rows.origin or end + _U64.size != len(body):
-        raise InvalidArgument("own", "is empty, the same origin, or not followed by how much later")
+        raise InvalidArgument("own", "is empty, equals the origin, or lacks the deadline extension")
     deadline_shift_ms: int = _U64.unpack_from(body, end)[0]
     if deadline_shift_ms > DEADLINE_SHIFT_MS_MAX:
         raise InvalidArgument("later_ms", f"{deadline_shift_ms}; at most {DEADLINE_SHIFT_MS_MAX}")

@@ -71,11 +71,9 @@ def decode_table_definition(definition: Buffer) -> StickTable:
     if unknown:
         raise InvalidArgument("table", f"its data types {', '.join(map(str, unknown))} are not known")
     if table.expire_ms > constants.EXPIRE_MS_MAX:
-        raise InvalidArgument(
-            "table", f"its entries live for {table.expire_ms} ms, at most {constants.EXPIRE_MS_MAX} can be"
-        )
+        raise InvalidArgument("table", f"the expiry is {table.expire_ms} ms; the maximum is {constants.EXPIRE_MS_MAX}")
     if table_bytes(table) != bytes(definition):
-        raise InvalidArgument("table", "its definition is not written as it should be")
+        raise InvalidArgument("table", "the definition is not in canonical encoding")
     return table
 
 
@@ -167,25 +165,25 @@ def decode_stick_expire(body: memoryview) -> StickTableExpire:
     definition, offset = decode_prefixed_bytes(body, _EXPIRE_HEADER.size)
     source, offset = read_name(body, offset, "source")
     if offset != len(body) or not 0 <= stop - first <= table_constants.FLOW_EXPIRE_ROWS_MAX:
-        raise InvalidArgument("rows", f"{first} to {stop} cannot be")
+        raise InvalidArgument("rows", f"{first} to {stop} is not a valid row range")
     return StickTableExpire(now_ms, definition, source, first, stop)
 
 
 def _unpack(layout: struct.Struct, body: memoryview, offset: int) -> tuple[int, ...]:
     if len(body) < offset + layout.size:
-        raise InvalidArgument("body", "is cut off")
+        raise InvalidArgument("body", "is truncated")
     return layout.unpack_from(body, offset)
 
 
 def _check_timestamp(now_ms: int) -> int:
     if now_ms > constants.NOW_MS_MAX:
-        raise InvalidArgument("now", f"{now_ms} ms is no time")
+        raise InvalidArgument("now", f"{now_ms} ms is not a valid timestamp")
     return now_ms
 
 
 def _read_byte(body: memoryview, offset: int) -> int:
     if offset >= len(body):
-        raise InvalidArgument("body", "is cut off")
+        raise InvalidArgument("body", "is truncated")
     return body[offset]
 
 

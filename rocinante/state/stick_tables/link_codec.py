@@ -47,13 +47,13 @@ def encode_change(change: StickTableChange) -> bytes:
 def decode_change(content: memoryview, origin: str) -> StickTableChange:
     """Decodes a stick table change without decoding its batch. Raises InvalidArgument if it is malformed."""
     if len(content) < _STAMP.size:
-        raise InvalidArgument("stamp", "is cut off")
+        raise InvalidArgument("stamp", "is truncated")
     definition, offset = decode_prefixed_bytes(content, _STAMP.size)
     source, offset = read_name(content, offset, "source")
     writer, offset = read_name(content, offset, "writer")
     (stamp,) = _STAMP.unpack_from(content)
     if stamp > constants.STAMP_MAX:
-        raise InvalidArgument("stamp", f"{stamp} is of no time")
+        raise InvalidArgument("stamp", f"{stamp} is not a valid timestamp")
     return StickTableChange(
         decode_table_definition(definition), definition, source, content[offset:], stamp, writer, origin
     )

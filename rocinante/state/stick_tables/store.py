@@ -151,7 +151,7 @@ class StickTables:
         store = self._get_or_create(command.definition, command.source)
         entries = decode_batch(command.batch)
         if entries.stamps is not None:
-            raise InvalidArgument("batch", "the cluster gives the stamps")
+            raise InvalidArgument("batch", "must not contain timestamps, which the cluster assigns")
         self._reserve_capacity(store, entries)
         stamp = store.stamp = max((command.now_ms + self._ahead_ms()) * US_PER_MS, store.stamp + 1)
         if (
@@ -214,7 +214,7 @@ class StickTables:
         stamps = entries.stamps
         assert stamps is not None
         if int(stamps.max()) > constants.STAMP_MAX:
-            raise InvalidArgument("stamps", f"{stamps.max()} is of no time")
+            raise InvalidArgument("stamps", f"{stamps.max()} is not a valid timestamp")
         indexes = store.rows.select_newer(entries) if store.rows.used else np.arange(entries.size)
         indexes = indexes[stamps[indexes] > store.clear_stamp]
         if not indexes.size:

@@ -132,7 +132,7 @@ def test_undecodable_entry_is_returned_as_raw_data(rest: RestHarness) -> None:
     put_entries(rest, WEB_TABLE, StickEntry(WEB_TABLE.key("192.0.2.1"), b"\x01"), make_entry("192.0.2.2"))
     broken, intact = rest.json("GET", WEB_TABLE_PATH)["entries"]
     assert (broken["values"], broken["data"]) == ({}, "01")
-    assert "cut off" in broken["problem"]
+    assert "truncated" in broken["problem"]
     assert intact["values"]["conn_cnt"] == 0
 
 

@@ -131,7 +131,7 @@ def test_unpack_rejects_malformed_batch(build_batch: Callable[[], bytes], messag
 
 
 def test_unpack_enforces_size_limit() -> None:
-    with pytest.raises(FlowError, match="unpacked; at most 1000"):
+    with pytest.raises(FlowError, match="after decoding; at most 1000"):
         unpacked(PACKED, bytes_max=1000)
 
 
@@ -139,7 +139,7 @@ def test_compression_ratio_is_limited() -> None:
     """Without a maximum ratio, a limit on the request size would not limit the work that a request causes."""
     uniform = struct.pack(">4sBBHI", b"RFB1", 1, 1, 0, 1000) + bytes(90) * 1000
     assert packed(uniform) is uniform
-    with pytest.raises(FlowError, match="more than 16 times is not packed"):
+    with pytest.raises(FlowError, match="maximum ratio of 16"):
         unpacked(reference_encoder.pack_batch(uniform))
 
 

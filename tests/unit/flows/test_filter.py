@@ -160,7 +160,7 @@ def test_decode_rejects_truncated_or_trailing_bytes(flow_filter: FlowFilter, dat
     encoded = encode_filter(flow_filter)
     with pytest.raises(FlowError):
         decode_filter(encoded[: data.draw(st.integers(0, len(encoded) - 1))])
-    with pytest.raises(FlowError, match="follow its end"):
+    with pytest.raises(FlowError, match="trailing bytes"):
         decode_filter(encoded + b"\0")
 
 
@@ -180,7 +180,7 @@ def test_random_bytes_decode_or_raise_filter_error(data: bytes) -> None:
     ("data", "problem"),
     [
         (b"\2" + encode_filter(FlowFilter())[1:], "version 2"),
-        (bytes((1, 0, 0, 0, 1, 1)), "257 choices"),
+        (bytes((1, 0, 0, 0, 1, 1)), "257 values"),
         (bytes((1, 0, 0, 0, 0, 0, 0, 1, 10)) + bytes(5), "TCP state 10"),
         (bytes((1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 5)) + bytes(20), "4 or 16 bytes"),
         (bytes((1, 0, 0, 0)) + bytes(8) + bytes((4, 0)), "backend"),

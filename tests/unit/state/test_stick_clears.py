@@ -104,7 +104,7 @@ def test_repeated_clears_do_not_advance_timestamps_of_other_entries() -> None:
 
 def test_cluster_version_2_does_not_fence_stale_writes_after_clear() -> None:
     node = new_driver()
-    with pytest.raises(InvalidArgument, match="is no time"):
+    with pytest.raises(InvalidArgument, match="not a valid timestamp"):
         put(node, TABLE, OLD, seen=1)
     put(node, TABLE, OLD)
     clear(node, TABLE.name, KEY)

@@ -178,7 +178,7 @@ def test_invalid_request_is_explained_and_changes_nothing() -> None:
     definition = table_bytes(TABLES[0])
     before = state_digest(node.machine)
     for body, problem in (
-        (b"", "cut off"),
+        (b"", "truncated"),
         (encode_stick_put(0, definition[:-1], "", "", good), "table: "),
         (encode_stick_put(0, definition, "", "", good[:-1]), "bytes"),
         (encode_stick_put(0, definition, "", "", good + b"1"), "bytes"),

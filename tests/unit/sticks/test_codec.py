@@ -45,7 +45,7 @@ def test_varint_round_trip(number: int, prefix: bytes) -> None:
     assert read_varint(prefix + varint(number) + b"\xff", len(prefix)) == (number, len(prefix) + len(varint(number)))
 
 
-@pytest.mark.parametrize(("data", "problem"), [("", "cut off"), ("ff", "cut off"), ("ff" * 20, "more than 64 bits")])
+@pytest.mark.parametrize(("data", "problem"), [("", "truncated"), ("ff", "truncated"), ("ff" * 20, "more than 64 bits")])
 def test_invalid_varint_is_rejected(data: str, problem: str) -> None:
     with pytest.raises(StickError, match=problem):
         read_varint(bytes.fromhex(data), 0)
@@ -71,11 +71,11 @@ def test_unknown_data_types_are_skipped_and_reported() -> None:
     ("data", "problem"),
     [
         ("00", "name: has 0 bytes"),
-        ("05 7765", "name: is cut off"),
+        ("05 7765", "name: is truncated"),
         ("02 ff6f 04 04 00 00", "is not UTF-8"),
         ("01 74 09 04 00 00", "key type: 9"),
         ("01 74 04 05 00 00", "cannot have 5 bytes"),
-        ("01 74 04 04 08 00", "number: is cut off"),
+        ("01 74 04 04 08 00", "number: is truncated"),
         ("01 74 04 04 08 00 05 00", "its description is of the type 5"),
     ],
 )
@@ -128,7 +128,7 @@ def test_table_and_entry_round_trip(table_and_values: tuple[StickTable, dict[str
 @pytest.mark.parametrize(
     ("values", "problem"),
     [
-        ({"gpc0": 1}, "gpc0: is no column of web"),
+        ({"gpc0": 1}, "gpc0: is not a column of the table web"),
         ({"conn_cnt": -1}, "conn_cnt: -1: expected a number"),
         ({"conn_cnt": Rate(1, 2, 3)}, "conn_cnt: .*expected a number"),
         ({"bytes_out_rate": 1}, "expected a rate"),
