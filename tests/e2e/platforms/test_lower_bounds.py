@@ -37,7 +37,7 @@ TESTS_BY_LIBRARY: Final = {
     "cypcap-dpkt": ("tests/integration/agents/test_sniff_file.py",),
     "plyvel": ("tests/unit/storage/test_leveldb.py", "tests/unit/storage/test_migrate_v3.py"),
     "psutil": ("tests/integration/dev/test_process.py",),
-    "matplotlib": ("tests/integration/bench/test_bench_flows.py", "-k", "each_combination"),
+    "matplotlib": ("tests/integration/bench/test_bench_flows.py", "-k", "each_option_combination"),
     "ansible-core": ("tests/e2e/ansible/test_collection.py", "-k", "playbooks_pass_syntax_check or example_inventory"),
 }
 """pytest arguments, keyed by the libraries that the selected tests exercise."""

@@ -44,8 +44,8 @@ def test_corrupt_batch_is_rejected_or_round_trips(entries: list[StickEntry], dat
     ("entries", "problem"),
     [
         ([], "0 in a batch"),
-        ([StickEntry(b"k" * 1025, b"")], "a key of 1025"),
-        ([StickEntry(b"", b"d" * 8193)], "data of 8193"),
+        ([StickEntry(b"k" * 1025, b"")], r"key \(1025 bytes"),
+        ([StickEntry(b"", b"d" * 8193)], r"data \(8193 bytes"),
         ([StickEntry(b"", b"", -1)], "negative"),
     ],
     ids=["empty", "long-key", "long-data", "negative-ttl"],

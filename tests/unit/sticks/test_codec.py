@@ -76,7 +76,7 @@ def test_unknown_data_types_are_skipped_and_reported() -> None:
         ("01 74 09 04 00 00", "key type: 9"),
         ("01 74 04 05 00 00", "cannot have 5 bytes"),
         ("01 74 04 04 08 00", "number: is truncated"),
-        ("01 74 04 04 08 00 05 00", "its description is of the type 5"),
+        ("01 74 04 04 08 00 05 00", "parameters of data type 5"),
     ],
 )
 def test_invalid_table_definition_is_rejected(data: str, problem: str) -> None:
