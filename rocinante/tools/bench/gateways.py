@@ -19,6 +19,7 @@ from typing import Annotated, Final
 import psutil
 
 from rocinante.agents.control_client import send_control_request
+from rocinante.errors import Unavailable
 from rocinante.tools.bench.constants import BENCH_FILL_TIMEOUT_S, BENCH_POLL_S, check_range
 from rocinante.tools.bench.gateway_load import ARRIVAL_TIMEOUT_S
 from rocinante.tools.bench.harness import BenchContext
@@ -194,9 +195,9 @@ def _measure_latency(gateways: list[LabGateway], pulses: int) -> LatencySummary:
     sender_output, _ = sender.communicate()
     watcher_output, _ = watcher.communicate()
     sent_ns, arrived_ns = _parse_timestamps(sender_output), _parse_timestamps(watcher_output)
-    return summarize_latency(
-        [(arrived_ns[number] - sent_ns[number]) / 1e9 for number in sent_ns if number in arrived_ns]
-    )
+    if missing := pulses - len(arrived_ns.keys() & sent_ns.keys()):
+        raise Unavailable(f"{missing} of {pulses} connections did not reach the other gateway")
+    return summarize_latency([(arrived_ns[number] - sent_ns[number]) / 1e9 for number in sent_ns])
 
 
 def _parse_timestamps(text: bytes) -> dict[int, int]:
