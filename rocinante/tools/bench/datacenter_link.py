@@ -3,7 +3,10 @@
 All records are written in `dc1` and count once `dc2` has them, which a final write with `until="applied:dc2"` detects.
 The link throughput therefore includes the time to write. Lag is the time from a batch's scheduled send time in dc1
 until a watcher in dc2 has read it. To measure catch-up, dc2 pauses the link while records are written. A full sync
-transfers the entire table again."""
+transfers the entire table again.
+
+The mirror latency is the time from the start of a single write in dc1 until a mirror in dc2 has the flow. Both
+datacenters are on the loopback interface, so it excludes the network delay."""
 
 from __future__ import annotations
 
@@ -11,10 +14,12 @@ import time
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
+from queue import Empty, SimpleQueue
 from typing import Annotated, Final
 
 import numpy as np
 
+from rocinante.client import EventKind, FlowChange, FlowMirror
 from rocinante.errors import NotApplied, Unavailable
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.tools.bench import constants
@@ -40,6 +45,9 @@ LATENCY_SAMPLES: Final = 100
 LATENCY_WARM_UP_WRITES: Final = 10
 """Number of unmeasured warm-up writes that precede the latency samples."""
 WARM_UP_S: Final = 1.0
+MIRROR_PAUSE_S: Final = 0.02
+"""Pause between the writes that measure the mirror latency, so that each one finds the link idle."""
+_PROBE_PORT: Final = 53
 
 TransferResult = dict[str, float]
 """JSON result of a transfer to the remote datacenter: number of flows, duration and rate."""
@@ -47,6 +55,11 @@ TransferResult = dict[str, float]
 
 def _build_throughput_result(flows: int, seconds: float) -> TransferResult:
     return {"flows": flows, "seconds": round(seconds, 3), "per_second": round(flows / seconds, 1)}
+
+
+def _has_record(mirror: FlowMirror, record: FlowRecord) -> bool:
+    mirrored = mirror.get(record.original)
+    return mirrored is not None and mirrored.record.updated_ms >= record.updated_ms
 
 
 class _LinkBenchmark:
@@ -91,7 +104,7 @@ class _LinkBenchmark:
         """Returns a probe record for one of a small set of flows outside the zone used by the benchmark load. It
         carries no write timestamp."""
         self._marker_count += 1
-        flow = FlowTuple.from_text("udp", f"198.51.100.{self._marker_count % 250}:1", "192.0.2.1:53")
+        flow = FlowTuple.from_text("udp", f"198.51.100.{self._marker_count % 250}:1", f"192.0.2.1:{_PROBE_PORT}")
         now_ms = time.time_ns() // 1_000_000
         return FlowRecord(flow, updated_ms=now_ms, deadline_ms=now_ms + constants.BENCH_FLOW_TTL_MS)
 
@@ -114,6 +127,31 @@ class _LinkBenchmark:
             started_s = time.monotonic()
             self._bench.client.flows.put(self._next_probe_record(), until=until)
             latencies_s.append(time.monotonic() - started_s)
+        return summarize_latency(latencies_s[LATENCY_WARM_UP_WRITES:])
+
+    def measure_mirror_latency(self) -> LatencySummary:
+        """Measures the time from the start of a single write until a mirror in the remote datacenter has its record.
+        Raises `Unavailable` if a record does not arrive."""
+        arrivals_s = SimpleQueue[float]()
+
+        def record_arrival(change: FlowChange) -> None:
+            if change.kind is EventKind.PUT:
+                arrivals_s.put(time.monotonic())
+
+        latencies_s, count = [], LATENCY_WARM_UP_WRITES + LATENCY_SAMPLES
+        with self._remote.client.flows.mirror(zone=0, port=_PROBE_PORT, on_change=record_arrival) as mirror:
+            for number in range(count):
+                self._bench.progress(f"latency until a mirror in {REMOTE_DC} has a write", number, count)
+                time.sleep(MIRROR_PAUSE_S)
+                record, started_s = self._next_probe_record(), time.monotonic()
+                self._bench.client.flows.put(record)
+                arrived_s = 0.0
+                while arrived_s < started_s or not _has_record(mirror, record):
+                    try:
+                        arrived_s = arrivals_s.get(timeout=constants.BENCH_WATCH_DRAIN_TIMEOUT_S)
+                    except Empty:
+                        raise Unavailable(f"a committed write did not reach the mirror in {REMOTE_DC}") from None
+                latencies_s.append(arrived_s - started_s)
         return summarize_latency(latencies_s[LATENCY_WARM_UP_WRITES:])
 
     def measure_lag(self, plan: FlowLoadPlan, seconds: float) -> tuple[float, LatencySummary]:
@@ -157,7 +195,8 @@ def link(
 ) -> BenchReport:
     """Measure replication between two local datacenters of three nodes each.
 
-    Reports throughput, replication lag, catch-up time and the duration of a full sync.
+    Reports the time until a write reaches a mirror in the other datacenter, throughput, replication lag, catch-up time
+    and the duration of a full sync.
 
     Examples:
         rocinante bench link
@@ -192,6 +231,8 @@ def _run_measurements(
         link.measure_write_latency(f"applied:{REMOTE_DC}"),
         link.measure_write_latency("committed"),
     )
+    link.wait_replicated()
+    mirror_latency = link.measure_mirror_latency()
     table = min(flows, LAG_TABLE_MAX)
     lag_plan = FlowLoadPlan(batch=min(LAG_BATCH, table), rate=rate, updates=True, table=table)
     per_second, lag = link.measure_lag(lag_plan, seconds)
@@ -205,12 +246,15 @@ def _run_measurements(
         "over_link": throughput,
         "until_applied": applied_latency,
         "until_committed": committed_latency,
+        "until_mirrored": mirror_latency,
         "lag": lag,
         "written_per_second": round(per_second, 1),
         "catch_up": catch_up,
         "full_sync": full_sync,
     }
     lines = {
+        f"write in {SOURCE_DC} to mirror in {REMOTE_DC} (p50, p99)": f"{mirror_latency['p50_ms']:.1f} ms, "
+        f"{mirror_latency['p99_ms']:.1f} ms",
         "link throughput (records/s)": f"{throughput['per_second']:,.0f}",
         f"lag at {rate:,.0f}/s (p50, p99)": f"{lag['p50_ms']:.0f} ms, {lag['p99_ms']:.0f} ms",
         "  actual write rate (records/s)": f"{per_second:,.0f}",

@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 
 from rocinante.cli.main import run
-from tests.benchmarks import compare, goals
+from tests.benchmarks import compare, goals, optimizations
 from tests.benchmarks.harness import METRIC_FORMATS, RunMetrics, run_interleaved
 from tests.integration.cli.runner import unreachable_endpoint
 
@@ -112,3 +112,11 @@ def test_goals_table_shows_failed_and_missing_results() -> None:
     results = {"memory": {"document": {"memory_bytes_per_flow": 100}, "status": 1}}
     assert GOALS_BY_NAME["memory"].format_result(results) == "100 bytes; exit status 1"
     assert "| not measured | `writer latency` |" in goals.format_table(results)
+
+
+@pytest.mark.slow
+def test_cluster_serves_puts_with_each_optimization_switched_off(tmp_path) -> None:
+    masks = {name: 1 << bit for bit, name in enumerate(optimizations.OPTIMIZATIONS)}
+    blocks = optimizations.measure(tmp_path, masks, "follower", rounds=1, puts=3)
+    assert {name: len(rounds[0]) for name, rounds in blocks.items()} == dict.fromkeys(masks, 3)
+    assert not any("sitecustomize" in log.read_text() for log in (tmp_path / "nodes").glob("*.log"))

@@ -150,7 +150,7 @@ def test_stick_table_benchmark_measures_agent_and_haproxy_peers() -> None:
 def test_link_replicates_all_flows() -> None:
     document = run_bench_json("link", "--flows", "3000", "--rate", "2000", "--seconds", "1")
     assert [document[name]["flows"] for name in ("over_link", "catch_up", "full_sync")] == [3000] * 3
-    assert min(document["until_applied"]["p50_ms"], document["until_committed"]["p50_ms"]) > 0
+    assert min(document[name]["p50_ms"] for name in ("until_applied", "until_committed", "until_mirrored")) > 0
     assert document["lag"]["p99_ms"] > 0
 
 

@@ -45,7 +45,9 @@ def test_varint_round_trip(number: int, prefix: bytes) -> None:
     assert read_varint(prefix + varint(number) + b"\xff", len(prefix)) == (number, len(prefix) + len(varint(number)))
 
 
-@pytest.mark.parametrize(("data", "problem"), [("", "truncated"), ("ff", "truncated"), ("ff" * 20, "more than 64 bits")])
+@pytest.mark.parametrize(
+    ("data", "problem"), [("", "truncated"), ("ff", "truncated"), ("ff" * 20, "more than 64 bits")]
+)
 def test_invalid_varint_is_rejected(data: str, problem: str) -> None:
     with pytest.raises(StickError, match=problem):
         read_varint(bytes.fromhex(data), 0)
