@@ -21,3 +21,11 @@ HEALTH_INTERVAL_S_MIN: Final = 7.0
 HEALTH_TIMEOUT_S: Final = 5.0
 FINAL_HEALTH_TIMEOUT_S: Final = 1.0
 """How long a stopping agent waits for its final health report to be sent."""
+WATCH_QUEUE_MAX: Final = 256
+"""Maximum number of watch events queued for the agent's loop. The watch stops reading while the queue is full."""
+WATCH_RETRY_DELAY_S: Final = 1.0
+"""Delay before the agent restarts a watch that has ended."""
+PROBE_INTERVAL_S: Final = 1.0
+"""Interval at which an agent checks that the cluster is reachable."""
+PROBE_TIMEOUT_S: Final = 4.0
+"""Time without a response from the cluster after which a standby agent reports that it is not ready."""

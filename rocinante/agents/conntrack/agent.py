@@ -3,7 +3,7 @@ kernel.
 
 Each loop iteration waits for conntrack events, address changes, table dump data or changes from other gateways. The
 loop never blocks on the cluster, and traffic never blocks on the agent. Writes run on the client's threads, and the
-`conntrack-watch` thread watches the cluster (`watcher.py`). All replication logic is in `gateway.py`."""
+`flow-watch` thread watches the cluster (`flow_watcher.py`). All replication logic is in `gateway.py`."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.saved_state import SavedStateStore, get_table_id
 from rocinante.agents.conntrack.sysctl import read_default_timeouts, read_free_entry_count
-from rocinante.agents.conntrack.watcher import ClusterFlowWatcher
 from rocinante.agents.control_server import ControlResponse
+from rocinante.agents.flow_watcher import ClusterFlowWatcher
 from rocinante.agents.runner import Agent
 from rocinante.agents.state_file import JsonStateFile
 from rocinante.agents.writer import ClientFlowCluster, ClusterWriter

@@ -24,8 +24,6 @@ BATCH_RECORDS_MAX: Final = 8_192
 ENDED_FLOWS_MAX: Final = 200_000
 """Maximum number of ended flows that wait for their final write. Beyond it, the oldest is dropped and its record
 expires at its deadline."""
-WATCH_QUEUE_MAX: Final = 256
-"""Maximum number of watch events queued for the agent's loop. The watch stops reading while the queue is full."""
 FLUSH_INTERVAL_S_MIN: Final = 0.002
 """Minimum delay between two write batches."""
 FLUSH_DELAY_PER_RECORD_S: Final = 0.000_5
@@ -55,10 +53,6 @@ COUNTER_REFRESH_S: Final = 60.0
 """Maximum age of the packet and byte counters in the cluster, if conntrack accounting is enabled."""
 ADDRESS_MOVE_WINDOW_S: Final = 10.0
 """Addresses that were added within this period of each other may belong to the same failover group."""
-PROBE_INTERVAL_S: Final = 1.0
-"""Interval at which a standby gateway checks that the cluster is reachable."""
-PROBE_TIMEOUT_S: Final = 4.0
-"""Time without a response from the cluster after which a standby gateway reports that it is not ready."""
 PAUSE_THRESHOLD_S: Final = 2.0
 """A gap between loop iterations longer than this means that the process was paused, for example by a host suspend."""
 SCAN_DELAY_AFTER_PAUSE_S: Final = 1.0
@@ -71,8 +65,6 @@ RECENT_FLOWS_MAX: Final = 65_536
 """Maximum number of recent record IDs in the saved state."""
 ENDED_FLOW_TIMEOUT_S: Final = 30
 """Timeout set on a local conntrack entry after its flow has ended on another gateway."""
-WATCH_RETRY_DELAY_S: Final = 1.0
-"""Delay before the agent restarts a watch that has ended."""
 FINAL_FLUSH_S: Final = 5.0
 REPORT_INTERVAL_S: Final = 5.0
 TAKEOVER_TIMEOUT_S: Final = 120.0

@@ -12,7 +12,7 @@ from math import inf
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack import constants
-from rocinante.agents.conntrack.consistency_check import ClusterProbe, FlowAuditor
+from rocinante.agents.conntrack.consistency_check import FlowAuditor
 from rocinante.agents.conntrack.ctnetlink import (
     ConntrackEventReader,
     ConntrackTableDumper,
@@ -37,7 +37,9 @@ from rocinante.agents.conntrack.saved_state import (
 )
 from rocinante.agents.conntrack.sysctl import ConntrackWarningReporter, KernelTimeouts
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
-from rocinante.agents.conntrack.watcher import FlowChangeSource, Pollable
+from rocinante.agents.constants import WATCH_QUEUE_MAX
+from rocinante.agents.flow_watcher import FlowChangeSource, Pollable
+from rocinante.agents.probe import ClusterProbe
 from rocinante.agents.writer import ClusterWriter
 from rocinante.client import EventKind, FlowChange
 
@@ -557,7 +559,7 @@ class Gateway:
     def _read_remote_changes(self) -> None:
         self._update_clock()
         create = self._local_flows.role.installs_flows and self._has_scanned
-        for change in self._watcher.read_changes(constants.WATCH_QUEUE_MAX):
+        for change in self._watcher.read_changes(WATCH_QUEUE_MAX):
             keys = self._apply_change(change)
             if not self._has_scanned:  # the first scan compares the entries that it has not reached yet
                 keys = [key for key in keys if self._local_flows.get(key) is not None]

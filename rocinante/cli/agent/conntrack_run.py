@@ -4,10 +4,9 @@ slow, and the other subcommands only query a running agent."""
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
@@ -15,19 +14,14 @@ from rocinante.agents.conntrack.cluster_view import DefaultGatewayConnection, Ga
 from rocinante.agents.conntrack.constants import REPORT_INTERVAL_S
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.sysctl import check_sysctls
-from rocinante.agents.control_client import default_socket_path
-from rocinante.agents.errors import AgentError
 from rocinante.agents.writer import ClientFlowCluster
+from rocinante.cli.agent.groups import check_zone_collision, format_location
 from rocinante.cli.agent.run import AgentRunner
 from rocinante.cli.common import CliSettings
 from rocinante.client import Client
-from rocinante.errors import EXIT_USAGE, InvalidArgument, RocinanteError
+from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, FlowFilter, parse_address
 from rocinante.flows.key import zone_for_group
-
-_GROUP_PREFIX: Final = "group "
-_LOCATION_SEPARATOR: Final = ", "
-_COLLISION_CHECK_TIMEOUT_S: Final = 2.0
 
 
 def run_conntrack_agent(cli_settings: CliSettings, options: ConntrackOptions, group: str, *, quiet: bool) -> None:
@@ -35,8 +29,6 @@ def run_conntrack_agent(cli_settings: CliSettings, options: ConntrackOptions, gr
 
     `group` names the gateways that take over each other's connections. If it is empty, these are all gateways without a
     group."""
-    parts = [f"{_GROUP_PREFIX}{group}"] if group else []
-    parts += [str(options.control)] if options.control != default_socket_path("conntrack") else []
     make_cluster: Callable[[Client, float], ClientFlowCluster] = DefaultGatewayConnection
     if group:
         make_cluster = partial(
@@ -46,40 +38,16 @@ def run_conntrack_agent(cli_settings: CliSettings, options: ConntrackOptions, gr
         cli_settings,
         make_cluster,
         "conntrack",
-        _LOCATION_SEPARATOR.join(parts),
+        format_location("conntrack", group, options.control),
         report_interval_s=REPORT_INTERVAL_S,
         quiet=quiet,
     ) as runner:
         if group:
-            _check_zone_collision(cli_settings, group)
+            check_zone_collision(cli_settings, "conntrack", group)
             runner.report.print_line(f"group {group}: its flows are stored in cluster zone {zone_for_group(group)}")
         agent = ConntrackAgent(runner.open_cluster_connection(), options, runner.report.print_line, HostClock())
         title = f"sharing this host's connections through {', '.join(cli_settings.resolve_endpoints())}"
         runner.run(agent, title, check_sysctls(), control=options.control, metrics=options.metrics)
-
-
-def _check_zone_collision(cli_settings: CliSettings, group: str) -> None:
-    """Raises AgentError if gateways of a different group map to the same zone as `group`.
-
-    If the cluster does not respond, the agent starts anyway, because collisions are rare and the next start repeats the
-    check."""
-    try:
-        with closing(cli_settings.create_client()) as client:
-            agents = client.cluster.agents(timeout_s=_COLLISION_CHECK_TIMEOUT_S)
-    except RocinanteError:
-        return
-    for location in (agent.place for agent in agents if agent.kind == "conntrack"):
-        other_group = location.partition(_LOCATION_SEPARATOR)[0].removeprefix(_GROUP_PREFIX)
-        if (
-            location.startswith(_GROUP_PREFIX)
-            and other_group != group
-            and zone_for_group(other_group) == zone_for_group(group)
-        ):
-            raise AgentError(
-                f'--group {group}: its flows would be mixed with those of group "{other_group}" (both names map to '
-                f"zone {zone_for_group(group)}): choose a different name",
-                EXIT_USAGE,
-            )
 
 
 def build_replication_scope(

@@ -19,8 +19,8 @@ from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.record_conversion import encode_records, entry_to_record, get_batch_kind
 from rocinante.agents.errors import AgentError
 from rocinante.agents.writer import ClientFlowCluster
-from rocinante.cli.agent import conntrack_run
 from rocinante.cli.agent.conntrack_run import build_replication_scope
+from rocinante.cli.agent.groups import check_zone_collision
 from rocinante.cli.common import CliSettings
 from rocinante.client import AgentView, Client, EventKind, FlowSelection
 from rocinante.errors import EXIT_USAGE, InvalidArgument, PermissionDenied
@@ -171,13 +171,14 @@ def test_group_zone_collision_is_detected(flow_server: FlowServer) -> None:
     for location in (f"group {other}, /run/control", "group site-a", ""):
         view = AgentView("conntrack", "gateway1", location, instance=len(location) + 1)
         flow_server.client.cluster.report_agent(view, ends=False, timeout_s=WAIT_S)
-    check_collision = conntrack_run._check_zone_collision
-    check_collision(settings, other)
-    check_collision(settings, "site-b")
+    check_zone_collision(settings, "conntrack", other)
+    check_zone_collision(settings, "conntrack", "site-b")
+    with pytest.raises(AgentError, match='group "site-a" of the conntrack agent'):
+        check_zone_collision(settings, "ipvs", "site-a")
     with pytest.raises(
         AgentError, match=f'--group {name}: its flows would be mixed with those of group "{other}"'
     ) as raised:
-        check_collision(settings, name)
+        check_zone_collision(settings, "conntrack", name)
     assert raised.value.status == EXIT_USAGE
 
 

@@ -9,12 +9,12 @@ from typing import cast
 import pytest
 
 from rocinante.agents.clock import HostClock
-from rocinante.agents.conntrack.consistency_check import ClusterProbe
-from rocinante.agents.conntrack.constants import PROBE_INTERVAL_S, PROBE_TIMEOUT_S
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
 from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.replication_scope import ReplicationScope, VirtualAddressTracker
+from rocinante.agents.constants import PROBE_INTERVAL_S, PROBE_TIMEOUT_S
+from rocinante.agents.probe import ClusterProbe
 from rocinante.client import FlowLookupResult
 from rocinante.errors import Unavailable
 from rocinante.flows import parse_address

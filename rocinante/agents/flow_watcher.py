@@ -1,6 +1,6 @@
 """Watches the cluster's flows on a separate thread and passes the changes to the agent's loop.
 
-The thread (`conntrack-watch`) uses a bounded queue. While the agent is slow, the node buffers the changes. If too many
+The thread (`flow-watch`) uses a bounded queue. While the agent is slow, the node buffers the changes. If too many
 accumulate, or after a cluster outage, the node performs a full sync."""
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Protocol
 
-from rocinante.agents.conntrack.constants import WATCH_QUEUE_MAX, WATCH_RETRY_DELAY_S
+from rocinante.agents.constants import WATCH_QUEUE_MAX, WATCH_RETRY_DELAY_S
 from rocinante.agents.writer import FlowChangeStream
 from rocinante.client import EventKind, FlowChange
 from rocinante.errors import RocinanteError
@@ -51,7 +51,7 @@ class ClusterFlowWatcher:
         self._event_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._stopped = threading.Event()
         self._watch: FlowChangeStream | None = None
-        self._thread = threading.Thread(target=self._run_watch_loop, name="conntrack-watch", daemon=True)
+        self._thread = threading.Thread(target=self._run_watch_loop, name="flow-watch", daemon=True)
         self.is_live = False
         """Whether the full sync has completed and changes are arriving as they happen."""
         self.problem = ""
