@@ -583,7 +583,7 @@ class FlowTableClient(CommonFlows):
         on_progress: Callable[[int], None] | None = None,
         timeout_s: float | None = None,
     ) -> CutFlowsResult:
-        """Terminates connections on all gateways that run the conntrack agent. `flows` is a selection, one flow or
+        """Terminates connections on all hosts that run the conntrack or IPVS agent. `flows` is a selection, one flow or
         several flows. A gateway that is offline terminates them when it reconnects, if that is within a day.
 
         New connections are not blocked, even if they use the same addresses and ports. An empty selection requires

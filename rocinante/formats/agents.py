@@ -26,7 +26,7 @@ class AgentView:
     """The last status report of an agent, received `heard_ms` ago. The annotations also serve as field descriptions in
     the OpenAPI document."""
 
-    kind: Annotated[str, "conntrack, haproxy or sniff"]
+    kind: Annotated[str, "conntrack, haproxy, ipvs, ratelimit or sniff"]
     host: str
     place: Annotated[str, "Where the agent listens or captures; empty for the default"] = ""
     ready: bool = True
@@ -73,9 +73,9 @@ def latest_agent_reports(views: Iterable[AgentView]) -> tuple[AgentView, ...]:
 
 
 def count_connected_gateways(views: Iterable[AgentView]) -> int:
-    """Returns the number of conntrack agents that are still reporting. Only these agents can forcibly close connections
-    for `flow cut`."""
-    return sum(view.kind == "conntrack" and view.state is not AgentState.SILENT for view in views)
+    """Returns the number of conntrack and IPVS agents that are still reporting. Only these agents can close
+    connections that have been cut."""
+    return sum(view.kind in ("conntrack", "ipvs") and view.state is not AgentState.SILENT for view in views)
 
 
 def _agent_identity(view: AgentView) -> tuple[str, str, str]:

@@ -7,7 +7,7 @@ const describeGateways = (gateways) => (gateways === 1 ? "1 gateway is connected
 /** Describes the effect of a cut. The cached agent list may be 30 s old, so it is used only if the request fails. */
 export async function cutWarning(store) {
   const { agents } = await get("/v1/agents").catch(() => store);
-  const gateways = agents.filter((agent) => agent.kind === "conntrack" && agent.state !== "silent").length;
+  const gateways = agents.filter((agent) => ["conntrack", "ipvs"].includes(agent.kind) && agent.state !== "silent").length;
   if (!gateways) return "No gateway is connected to this cluster, so no connection will be closed here. The records are only marked as cut.";
   return `${describeGateways(gateways)}. Gateways close the connections permanently, and both endpoints see them drop. New connections from the same client are not blocked.`;
 }

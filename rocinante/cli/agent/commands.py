@@ -1,6 +1,7 @@
 """The `rocinante agent` command group, for processes that run outside the cluster and write to it.
 
-This module defines `list` and `sniff`. The `conntrack`, `haproxy` and `ratelimit` agents have their own modules."""
+This module defines `list` and `sniff`. The `conntrack`, `haproxy`, `ipvs` and `ratelimit` agents have their own
+modules."""
 
 from __future__ import annotations
 
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from rocinante.cli import constants
-from rocinante.cli.agent import conntrack, haproxy, ratelimit
+from rocinante.cli.agent import conntrack, haproxy, ipvs, ratelimit
 from rocinante.cli.agent.control import QuietOption
 from rocinante.cli.common import get_settings, print_result, subcommand
 from rocinante.cli.help import CliGroup, auto_named_option, option
@@ -40,6 +41,7 @@ _OPTIONAL_COLUMNS: Final = ("VERSION", "UP", "DOES", "HEARD")
 
 app.add_typer(conntrack.app, name="conntrack")
 app.add_typer(haproxy.app, name="haproxy")
+app.add_typer(ipvs.app, name="ipvs")
 app.add_typer(ratelimit.app, name="ratelimit")
 
 

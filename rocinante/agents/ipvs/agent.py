@@ -1,0 +1,307 @@
+"""The IPVS agent, which writes the kernel's connections to the cluster and installs those of other directors.
+
+At startup it loads the cluster's snapshot, scans the kernel's table, and then installs the snapshot. The loop never
+blocks on the cluster, and traffic never blocks on the agent. The decisions are in `table.py`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pwd
+import socket
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack, suppress
+from typing import Any, Final
+
+from rocinante.agents.clock import HostClock
+from rocinante.agents.constants import TASK_POLL_S
+from rocinante.agents.errors import AgentError
+from rocinante.agents.flow_watcher import ClusterFlowWatcher
+from rocinante.agents.ipvs import constants
+from rocinante.agents.ipvs.convert import entries_to_records
+from rocinante.agents.ipvs.kernel import IpvsKernel, Services, is_standby
+from rocinante.agents.ipvs.metrics import IpvsMetrics
+from rocinante.agents.ipvs.sync_protocol import MalformedDatagram, SyncEntry, decode_datagram
+from rocinante.agents.ipvs.sync_sockets import EntryInjector, open_receiver
+from rocinante.agents.ipvs.table import ConnectionTable
+from rocinante.agents.probe import ClusterProbe
+from rocinante.agents.runner import Agent
+from rocinante.agents.writer import ClientFlowCluster, ClusterWriter, FlowChangeStream
+from rocinante.client import Client, EventKind, FlowLookupResult, FlowSelection
+from rocinante.flows import BatchKind
+from rocinante.flows.batch import build_batch
+from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
+
+_DATAGRAM_BYTES_MAX: Final = 0xFFFF
+
+
+class DirectorGroupCluster(ClientFlowCluster):
+    """Cluster connection of an IPVS director, which reads only the zone of its group."""
+
+    def __init__(self, client: Client, timeout_s: float, zone: int) -> None:
+        super().__init__(client, timeout_s)
+        self.zone = zone
+
+    def look_up(self, keys: Sequence[bytes], /) -> Future[FlowLookupResult]:
+        return super().look_up([self.zone.to_bytes(2) + key[2:] for key in keys])
+
+    def watch(self) -> FlowChangeStream:
+        return self._open_watch(FlowSelection(zone=self.zone))
+
+
+class IpvsAgent(Agent[DirectorGroupCluster]):
+    """Connects a `ConnectionTable` to the kernel and the cluster, to be run by `AgentDriver`. `log_line` receives
+    messages for the operator."""
+
+    _receiver: socket.socket
+    _injector: EntryInjector
+
+    def __init__(self, cluster: DirectorGroupCluster, kernel: IpvsKernel, log_line: Callable[[str], None]) -> None:
+        self._kernel, self._zone, self._log_line = kernel, cluster.zone, log_line
+        self._table, self._clock = ConnectionTable(), HostClock()
+        self._writer = ClusterWriter[Any](cluster, outage_note="traffic is not affected")
+        self._watcher = ClusterFlowWatcher(cluster.watch)
+        self._probe = ClusterProbe(self._writer.look_up, self._clock, time.monotonic())
+        self._resources = ExitStack()
+        self._resources.callback(self._writer.close)
+        self._resources.callback(self._watcher.close)
+        self._wakeup = asyncio.Event()
+        self._wait_s = 0.0
+        self._services: Services = {}
+        self._refresh_s = 0
+        self._is_standby = False
+        self._setting_problems: list[str] = []
+        self._scan: Iterator[tuple[list[SyncEntry], list[SyncEntry]]] | None = None
+        self._needs_scan = True
+        self._has_missed_reports = False
+        self._has_snapshot = False
+        """Whether a snapshot has been loaded. Until then, the kernel's reports are left to the first scan."""
+        self._is_restored = self._was_ready = False
+        """Whether the kernel has all records of the latest snapshot, and whether it has ever been ready."""
+        self._check_due_s = self._flush_due_s = self._scan_due_s = self._sweep_due_s = 0.0
+        self._startup_deadline_s = time.monotonic() + constants.STARTUP_WAIT_S
+        self._received = self._skipped = self._malformed = self._overruns = 0
+
+    @property
+    def is_started(self) -> bool:
+        return self._is_restored or time.monotonic() >= self._startup_deadline_s
+
+    async def start(self) -> None:
+        if not self._kernel.is_loaded:
+            raise AgentError(f"the kernel has not loaded IPVS: {_format_setup_hint()}")
+        self._receiver = self._resources.enter_context(open_receiver(self._kernel.master_port))
+        self._injector = EntryInjector(self._kernel, self._table)
+        self._resources.callback(self._injector.close)
+        loop = asyncio.get_running_loop()
+        for source in (self._receiver, self._watcher):
+            loop.add_reader(source.fileno(), self._wakeup.set)
+            self._resources.callback(loop.remove_reader, source.fileno())
+        self._check_kernel()
+        self._watcher.start()
+
+    async def run_iteration(self) -> bool:
+        timer = asyncio.get_running_loop().call_later(self._wait_s, self._wakeup.set)
+        await self._wakeup.wait()
+        self._wakeup.clear()
+        timer.cancel()
+        now_s, table = time.monotonic(), self._table
+        self._probe.poll(now_s)
+        self._read_reports()
+        self._read_changes()
+        if now_s >= self._check_due_s:
+            self._check_due_s = now_s + constants.KERNEL_CHECK_INTERVAL_S
+            self._check_kernel()
+        if now_s >= self._sweep_due_s:
+            self._sweep_due_s = now_s + constants.SWEEP_INTERVAL_S
+            table.start_sweep()
+        is_sweeping = table.sweep(constants.SWEEP_KEYS_MAX, self._clock.cluster_ms())
+        self._advance_scan(now_s)
+        # After an outage, the watch must first deliver the records that supersede local ones.
+        if self._is_synced and (now_s >= self._flush_due_s or len(table.dirty) >= constants.BATCH_RECORDS_MAX):
+            self._flush(now_s)
+        is_scanning = self._scan is not None or (self._needs_scan and not self._was_ready)
+        self._injector.poll(self._clock.cluster_ms(), is_scanning=is_scanning)
+        if self._is_synced and not (self._is_restored or is_scanning or table.has_backlog or self._injector.is_busy):
+            self._is_restored = True
+        if not self._was_ready and not self._find_readiness_problem():
+            self._was_ready = True
+            self._log_line(f"ready: the kernel has {len(table.local):,} local and {len(table.remote):,} remote entries")
+        if is_sweeping or self._scan is not None:
+            self._wait_s = 0
+        elif self._injector.is_busy:
+            self._wait_s = constants.BURST_POLL_S
+        else:
+            self._wait_s = constants.FLUSH_INTERVAL_S if table.dirty or self._writer.unacked_flow_count else TASK_POLL_S
+        return True
+
+    @property
+    def _is_synced(self) -> bool:
+        return self._has_snapshot and self._watcher.is_live and not self._table.is_in_snapshot
+
+    def _read_reports(self) -> None:
+        """Applies the datagrams of the master daemon."""
+        entries: list[SyncEntry] = []
+        for _ in range(constants.READ_DATAGRAMS_MAX):
+            try:
+                entries += decode_datagram(self._receiver.recv(_DATAGRAM_BYTES_MAX))
+            except BlockingIOError:
+                break
+            except MalformedDatagram as error:
+                if not self._malformed:
+                    self._log_line(f"ignoring a malformed sync datagram, and only counting further ones: {error}")
+                self._malformed += 1
+        self._received += len(entries)
+        if entries and self._has_snapshot and self._probe.has_responded:
+            records = entries_to_records(entries, self._zone, self._clock.cluster_ms(), self._refresh_s)
+            self._skipped += len(entries) - len(records)
+            self._table.apply_reports(records)
+
+    def _read_changes(self) -> None:
+        for change in self._watcher.read_changes(constants.READ_CHANGES_MAX):
+            if change.kind is EventKind.PUT:
+                self._table.apply_batch(change.batch, self._clock.cluster_ms() if self._probe.has_responded else 0)
+            elif change.kind is EventKind.DELETE:
+                self._table.apply_deletes(change.keys)
+            elif change.kind is EventKind.RESET:
+                self._table.start_snapshot()
+                self._is_restored = False
+            elif change.kind is EventKind.SYNCED:
+                self._table.finish_snapshot()
+                self._has_snapshot = True
+
+    def _advance_scan(self, now_s: float) -> None:
+        """Reads the next page of the kernel's table, after starting a scan if one is needed."""
+        if self._scan is None:
+            if not (self._needs_scan and self._is_synced and self._probe.has_responded and now_s >= self._scan_due_s):
+                return
+            self._needs_scan, self._scan = False, self._kernel.scan_connections(self._services)
+        if (page := next(self._scan, None)) is None:
+            self._scan, self._scan_due_s = None, now_s + constants.RESCAN_DELAY_S
+            return
+        now_ms = self._clock.cluster_ms()
+        self._table.apply_scan(entries_to_records(page[0], self._zone, now_ms, self._refresh_s), began_here=True)
+        self._table.apply_scan(entries_to_records(page[1], self._zone, now_ms, 0), began_here=False)
+
+    def _flush(self, now_s: float) -> None:
+        """Writes a batch of dirty records for each address family, if the writer accepts one."""
+        table = self._table
+        table.mark_dirty(self._writer.take_failed_flows())
+        if not table.dirty or not self._writer.can_write:
+            return
+        self._flush_due_s = now_s + constants.FLUSH_INTERVAL_S
+        dirty_keys = table.take_dirty_keys(constants.BATCH_RECORDS_MAX)
+        for kind, key_bytes in ((BatchKind.V4, KEY_V4_BYTES), (BatchKind.V6, KEY_V6_BYTES)):
+            if keys := [key for key in dirty_keys if len(key) == key_bytes]:
+                self._writer.write_encoded(keys, build_batch(kind, len(keys), [key + table.local[key] for key in keys]))
+
+    def _check_kernel(self) -> None:
+        """Reacts to new real servers and lost datagrams, and checks the kernel's settings."""
+        kernel, previous = self._kernel, self._services
+        self._services, self._refresh_s = kernel.read_services(), max(kernel.read_refresh_period_s(), 0)
+        self._is_standby = is_standby(self._services)
+        if added := {
+            address
+            for service, servers in self._services.items()
+            for address, _ in servers.keys() - previous.get(service, {}).keys()
+        }:
+            self._table.resend_to_servers(added)
+        if (receiver := kernel.read_socket(kernel.master_port)) is not None and receiver.drops > self._overruns:
+            if not self._overruns:
+                self._log_line(
+                    "the socket buffer for the kernel's sync messages overflowed, so the agent scans the table: "
+                    f"set net.core.rmem_max={constants.RECEIVE_BUFFER_BYTES} and restart the agent"
+                )
+            self._overruns, self._needs_scan = receiver.drops, True
+        self._injector.check_daemon()
+        problems = [
+            f'{effect}: run `sysctl net.ipv4.vs.{name}="{value}"`'
+            for name, value, effect in kernel.find_wrong_sysctls()
+        ]
+        if not kernel.has_master_daemon():
+            problems.append(f"the master sync daemon does not send on the loopback interface: {_format_setup_hint()}")
+        if problems:  # connections go unreported until the problem is fixed
+            self._has_missed_reports = True
+        elif self._has_missed_reports:
+            self._has_missed_reports, self._needs_scan = False, True
+        if self._injector.problem:
+            problems.append(f"{self._injector.problem}: {_format_setup_hint()}")
+        elif not self._injector.is_port_protected():
+            problems.append(f"every local user can send to the sync daemons: {_format_setup_hint()}")
+        for problem in problems:
+            if problem not in self._setting_problems:
+                self._log_line(problem)
+        self._setting_problems = problems
+
+    def _find_cluster_problem(self) -> str:
+        if self._probe.is_unresponsive(time.monotonic()):
+            return "the cluster does not respond"
+        if not self._is_synced:
+            return self._watcher.problem or "loading the cluster's connections"
+        if self._writer.is_cluster_full:
+            return "the cluster's flow table is full: raise flows.max"
+        return ""
+
+    def _find_readiness_problem(self) -> str:
+        """Returns the reason why this director should not get the traffic, or "" if it is ready.
+
+        A director that has the traffic stays ready in an outage, because no other one has a better table."""
+        if self._was_ready and not self._is_standby:
+            return ""
+        if self._injector.problem:
+            return f"{self._injector.problem}: {_format_setup_hint()}"
+        if not self._is_synced or self._probe.is_unresponsive(time.monotonic()):
+            return self._find_cluster_problem()
+        if not self._is_restored:
+            return "scanning the kernel's table" if self._scan else "installing the cluster's connections"
+        return "" if any(self._services.values()) else "the kernel has no virtual service with a real server"
+
+    def collect_metrics(self) -> IpvsMetrics:
+        table, writer, injector = self._table, self._writer, self._injector
+        not_ready = self._find_readiness_problem()
+        problem = not_ready or self._find_cluster_problem() or next(iter(self._setting_problems), "")
+        waiting = len(table.dirty) + writer.unacked_flow_count
+        return IpvsMetrics(
+            ready=not not_ready,
+            healthy=not problem,
+            problem=problem,
+            local=len(table.local),
+            remote=len(table.remote),
+            waiting=waiting,
+            uninstalled=table.uninstalled_count,
+            coverage=max(1 - waiting / len(table.local), 0.0) if table.local else 1.0,
+            lag_s=writer.lag_s,
+            received=self._received,
+            skipped=self._skipped,
+            malformed=self._malformed,
+            overruns=self._overruns,
+            records=writer.totals.records,
+            failures=writer.totals.failures,
+            installed=injector.installed_count,
+            resent=injector.resent_count,
+            stale=table.stale_count,
+            cut=table.cut_count,
+        )
+
+    def replace_cluster(self, cluster: DirectorGroupCluster) -> None:
+        self._writer.replace_cluster(cluster)
+        self._watcher.replace_cluster(cluster.watch)
+
+    async def stop(self, should_abort: Callable[[], bool]) -> None:
+        with self._resources:
+            if self._has_snapshot:
+                self._read_reports()
+            deadline_s = time.monotonic() + constants.FINAL_FLUSH_S
+            while (self._table.dirty or self._writer.unacked_flow_count) and not should_abort():
+                if (now_s := time.monotonic()) >= deadline_s:
+                    break
+                self._flush(now_s)
+                self._writer.wait(constants.FLUSH_INTERVAL_S)
+
+
+def _format_setup_hint() -> str:
+    user = str(os.geteuid())
+    with suppress(KeyError):
+        user = pwd.getpwuid(os.geteuid()).pw_name
+    return f"run `rocinante agent ipvs setup --user {user}` as root"

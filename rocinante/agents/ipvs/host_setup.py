@@ -1,0 +1,76 @@
+"""Prepares a director for the IPVS agent: the sync settings, the firewall rules and the sync daemons. Requires root.
+
+The daemons accept datagrams from every local user, who could then redirect connections. The rules are therefore loaded
+before the daemons start."""
+
+from __future__ import annotations
+
+import pwd
+import subprocess
+from collections.abc import Iterator
+from typing import Final
+
+from rocinante.agents.errors import AgentError
+from rocinante.agents.ipvs.constants import SYNC_ADDRESS
+from rocinante.agents.ipvs.kernel import SYSCTL_DIRECTORY, IpvsKernel
+from rocinante.errors import EXIT_USAGE
+
+_PACKAGES: Final = {"ipvsadm": "ipvsadm", "nft": "nftables"}
+# A UDP length of 16 is a datagram without entries, with which the agent checks that the rules are loaded. The master
+# daemon's socket has no owner, so the last rule does not match it.
+_RULES: Final = """\
+table ip rocinante_ipvs
+delete table ip rocinante_ipvs
+table ip rocinante_ipvs {{
+  chain output {{
+    type filter hook output priority filter;
+    ip daddr {address} udp dport {backup_port} udp length > 16 meta skuid {uid} accept
+    ip daddr {address} udp dport {backup_port} drop
+    ip daddr {address} udp dport {master_port} meta skuid != 0 drop
+  }}
+}}
+"""
+
+
+def set_up_director(kernel: IpvsKernel, user: str) -> Iterator[str]:
+    """Prepares this host for an agent that runs as `user`, and yields a line for each step. Can be repeated. Raises
+    `AgentError`."""
+    try:
+        uid = pwd.getpwnam(user).pw_uid
+    except KeyError:
+        raise AgentError(f"--user {user}: no such user; name the user that runs the agent", EXIT_USAGE) from None
+    daemons = _run("ipvsadm", "--list", "--daemon").splitlines()  # also loads the module
+    missing_daemons = {}
+    for role, port in (("master", kernel.master_port), ("backup", kernel.backup_port)):
+        if (line := next((line for line in daemons if line.startswith(role)), None)) is None:
+            missing_daemons[role] = port
+        elif not all(part in line for part in ("mcast=lo,", "syncid=0,", f"group={SYNC_ADDRESS},", f"port={port},")):
+            raise AgentError(
+                f"another {line.strip()} is running: remove lvs_sync_daemon from keepalived's configuration, and run "
+                f"`ipvsadm --stop-daemon {role}`"
+            )
+    for name, value, _ in kernel.find_wrong_sysctls():
+        try:
+            (kernel.proc / SYSCTL_DIRECTORY / name).write_text(value)
+        except OSError as error:
+            raise AgentError(f"cannot set net.ipv4.vs.{name}: {error.strerror}") from None
+        yield f"set net.ipv4.vs.{name} = {value}"
+    ports = {"master_port": kernel.master_port, "backup_port": kernel.backup_port}
+    _run("nft", "--file", "-", text=_RULES.format(address=SYNC_ADDRESS, uid=uid, **ports))
+    yield f"restricted the backup sync daemon to the user {user} (nftables table rocinante_ipvs)"
+    if "master" not in missing_daemons and not kernel.has_master_daemon():
+        _run("ipvsadm", "--stop-daemon", "master")
+        missing_daemons["master"] = kernel.master_port
+    for role, port in missing_daemons.items():
+        _run("ipvsadm", "--start-daemon", role, "--mcast-interface", "lo", "--mcast-port", str(port))
+        yield f"started the {role} sync daemon on lo, port {port}"
+
+
+def _run(*command: str, text: str = "") -> str:
+    try:
+        result = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
+    except FileNotFoundError:
+        raise AgentError(f"{command[0]} is missing: install the package {_PACKAGES[command[0]]}") from None
+    if result.returncode:
+        raise AgentError(f"`{' '.join(command)}` failed: {' '.join(result.stderr.split()) or result.returncode}")
+    return result.stdout

@@ -1,0 +1,197 @@
+"""Reads the state of IPVS from /proc: its services, connections, sync sockets and settings."""
+
+from __future__ import annotations
+
+import socket
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from rocinante.agents.ipvs.constants import BACKUP_PORT, MASTER_PORT, REFRESH_PERIOD_S, SCAN_BYTES, SYNC_ADDRESS
+from rocinante.agents.ipvs.convert import IPVS_STATES, PROTOCOL_FWMARK
+from rocinante.agents.ipvs.sync_protocol import ENTRY_LAYOUTS, METHOD_DIRECT, METHOD_NAT, TEMPLATE, SyncEntry
+from rocinante.flows import format_address
+from rocinante.flows.key import PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP
+
+LOOPBACK_ADDRESS: Final = "127.0.0.1"
+SYSCTL_DIRECTORY: Final = "sys/net/ipv4/vs"
+_PROTOCOLS: Final = {"TCP": PROTOCOL_TCP, "UDP": PROTOCOL_UDP, "SCTP": PROTOCOL_SCTP, "IP": PROTOCOL_FWMARK}
+_TEMPLATE_STATES: Final = {"NONE": 0, "ASSURED": 1}
+_REQUIRED_SYSCTLS: Final = {
+    "sync_version": ("1", "the kernel uses an old sync protocol"),
+    "sync_threshold": ("0 0", "the kernel does not report connections with few packets"),
+    "sync_persist_mode": ("0", "the kernel does not report the connections of persistent services"),
+    "sync_ports": ("1", "the kernel reports most connections to other ports"),
+}
+"""The value that each sysctl must have, and the effect of any other value."""
+_ROUNDING_S: Final = 2
+"""Amount by which an installed entry can outlive its record, because its timeout is rounded up and applied later."""
+
+VirtualService = tuple[int, bytes, int]
+"""The protocol, address and port of a service. A fwmark service has its mark as the address."""
+Services = dict[VirtualService, dict[tuple[bytes, int], int]]
+"""The forwarding method of each real server, by service and by the server's address and port."""
+
+
+class WrongSysctl(NamedTuple):
+    """A sysctl in net.ipv4.vs whose value keeps connections from being shared."""
+
+    name: str
+    required_value: str
+    effect: str
+
+
+class UdpSocketState(NamedTuple):
+    """The receive queue of a UDP socket."""
+
+    inode: str
+    queued_bytes: int
+    drops: int
+
+
+@dataclass(frozen=True)
+class IpvsKernel:
+    """The IPVS of this network namespace, whose sync daemons use the given ports on the loopback interface."""
+
+    proc: Path = Path("/proc")
+    master_port: int = MASTER_PORT
+    backup_port: int = BACKUP_PORT
+
+    @property
+    def is_loaded(self) -> bool:
+        return (self.proc / "net/ip_vs").exists()
+
+    def _read_text(self, name: str) -> str:
+        try:
+            return (self.proc / name).read_text()
+        except FileNotFoundError:  # the module was unloaded
+            return ""
+
+    def read_refresh_period_s(self) -> int:
+        return int(self._read_text(f"{SYSCTL_DIRECTORY}/sync_refresh_period") or 0)
+
+    def find_wrong_sysctls(self) -> list[WrongSysctl]:
+        wrong = [
+            WrongSysctl(name, value, effect)
+            for name, (value, effect) in _REQUIRED_SYSCTLS.items()
+            if self._read_text(f"{SYSCTL_DIRECTORY}/{name}").split() != value.split()
+        ]
+        if self.read_refresh_period_s() <= 0:
+            effect = "the kernel does not report connections again before they expire"
+            wrong.append(WrongSysctl("sync_refresh_period", str(REFRESH_PERIOD_S), effect))
+        return wrong
+
+    def read_socket(self, port: int) -> UdpSocketState | None:
+        """Returns the state of the socket that receives sync datagrams on `port`, or None if there is none."""
+        endpoint = f"{_format_proc_address(SYNC_ADDRESS)}:{port:04X}"
+        for fields in self._find_udp_sockets(endpoint):
+            if fields[1] == endpoint:
+                return UdpSocketState(fields[9], int(fields[4].partition(":")[2], 16), int(fields[12]))
+        return None
+
+    def has_master_daemon(self) -> bool:
+        """Returns whether a master daemon can send to the agent's port.
+
+        The daemon binds to an arbitrary address of the host, and cannot send once that address is removed."""
+        endpoint = f"{_format_proc_address(SYNC_ADDRESS)}:{self.master_port:04X}"
+        sources = (fields[1][:8] for fields in self._find_udp_sockets(endpoint) if fields[2] == endpoint)
+        return any(_is_local_address(int(source, 16).to_bytes(4, sys.byteorder)) for source in sources)
+
+    def _find_udp_sockets(self, endpoint: str) -> list[list[str]]:
+        return [line.split() for line in self._read_text("net/udp").splitlines() if endpoint in line]
+
+    def read_services(self) -> Services:
+        services: Services = {}
+        servers: dict[tuple[bytes, int], int] = {}
+        for line in self._read_text("net/ip_vs").splitlines()[3:]:
+            kind, endpoint, method, *_ = line.split()
+            if kind == "->":
+                servers[_parse_endpoint(endpoint)] = METHOD_NAT if method == "Masq" else METHOD_DIRECT
+            elif kind == "FWM":
+                servers = services.setdefault((PROTOCOL_FWMARK, bytes.fromhex(endpoint), 0), {})
+            else:
+                servers = services.setdefault((_PROTOCOLS.get(kind, -1), *_parse_endpoint(endpoint)), {})
+        return services
+
+    def scan_connections(self, services: Services) -> Iterator[tuple[list[SyncEntry], list[SyncEntry]]]:
+        """Yields the kernel's table page by page: the entries that began here, and those that were installed.
+
+        The time grows with the square of the table's size, because the kernel walks the table from its start for each
+        page."""
+        with suppress(FileNotFoundError), (self.proc / "net/ip_vs_conn_sync").open("rb", buffering=0) as file:
+            rest = ""
+            while page := file.read(SCAN_BYTES):
+                *lines, rest = (rest + page.decode()).split("\n")
+                entries: tuple[list[SyncEntry], list[SyncEntry]] = [], []
+                for fields in map(str.split, lines):
+                    if (entry := _parse_connection(fields, services)) is not None:
+                        entries[fields[-2] == "SYNC"].append(entry)
+                yield entries
+
+
+def is_standby(services: Services) -> bool:
+    """Returns whether the services have addresses and this host holds none of them, so that it gets no traffic."""
+    addresses = {address for protocol, address, _ in services if protocol != PROTOCOL_FWMARK}
+    return bool(addresses) and not any(map(_is_local_address, addresses))
+
+
+def _is_local_address(address: bytes) -> bool:
+    family = socket.AF_INET if len(address) == 4 else socket.AF_INET6
+    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.bind((format_address(address), 0))
+        return True
+    return False
+
+
+def _format_proc_address(address: str) -> str:
+    return f"{int.from_bytes(socket.inet_aton(address), sys.byteorder):08X}"
+
+
+def _parse_address(text: str) -> bytes:
+    return bytes.fromhex(text.strip("[]").replace(":", ""))
+
+
+def _parse_endpoint(text: str) -> tuple[bytes, int]:
+    address, _, port = text.rpartition(":")
+    return _parse_address(address), int(port, 16)
+
+
+def _parse_connection(fields: list[str], services: Services) -> SyncEntry | None:
+    """Parses a line of ip_vs_conn_sync. Returns None for the heading and for entries that are not shared."""
+    if len(fields) != 10 or (protocol := _PROTOCOLS.get(fields[0])) is None:
+        return None
+    client, virtual, server = map(_parse_address, fields[1:7:2])
+    port, vport, dport = (int(text, 16) for text in fields[2:7:2])
+    state, timeout_s = fields[7], int(fields[9]) - (_ROUNDING_S if fields[8] == "SYNC" else 0)
+    if not port and state in _TEMPLATE_STATES:
+        flags, number = TEMPLATE, _TEMPLATE_STATES[state]
+    elif state in IPVS_STATES.get(protocol, ()):
+        flags, number = 0, IPVS_STATES[protocol][state][0]
+    else:
+        return None
+    if timeout_s <= 0 or len(server) != len(client):
+        return None
+    method, mark = _find_forwarding(services, (protocol, virtual, vport), server, dport)
+    is_v6 = int(len(client) != 4)
+    size = ENTRY_LAYOUTS[is_v6].size
+    return is_v6, protocol, size, flags | method, number, port, vport, dport, mark, timeout_s, client, virtual, server
+
+
+def _find_forwarding(services: Services, service: VirtualService, server: bytes, dport: int) -> tuple[int, int]:
+    """Infers the forwarding method and the fwmark of a connection from the services, because the table lacks them."""
+    protocol, virtual, vport = service
+    if protocol == PROTOCOL_FWMARK:
+        candidates = [(protocol, virtual[:4], 0)]
+    elif service in services:
+        candidates = [service]
+    else:
+        candidates = [(protocol, virtual, 0), *(other for other in services if other[0] == PROTOCOL_FWMARK)]
+    for candidate in candidates:
+        for (address, _), method in services.get(candidate, {}).items():
+            if address == server:
+                return method, int.from_bytes(candidate[1]) if candidate[0] == PROTOCOL_FWMARK else 0
+    mark = int.from_bytes(virtual[:4]) if protocol == PROTOCOL_FWMARK else 0
+    return METHOD_DIRECT if dport == vport else METHOD_NAT, mark

@@ -1,0 +1,321 @@
+"""Tracks the newest record of each connection and template, and decides what is written to the cluster and what is sent
+to the kernel. Performs no I/O.
+
+A record is *local* if this director's kernel reported it, and *remote* if another director wrote it. The newer record
+wins. Only remote records are sent to the kernel, and only local ones are written.
+
+The backup daemon overwrites a live connection with whatever it receives, so three rules protect local connections:
+
+- A remote record that is older than the local one is not installed, and the local one is written again.
+- The cluster's snapshot waits until a scan of the kernel's table has found the connections that predate the agent.
+- The kernel reports a connection up to 3 s late. An old record is therefore first installed as inactive, which cannot
+  displace a connection, and activated only if the kernel has not reported one by then."""
+
+from __future__ import annotations
+
+import struct
+from collections import deque
+from collections.abc import Collection, Iterable
+from enum import Enum, auto
+from typing import Final
+
+from rocinante.agents.ipvs.constants import KERNEL_REPORT_DELAY_MS, TEMPLATE_EXPIRY_MS
+from rocinante.agents.ipvs.convert import (
+    FlowPair,
+    has_same_server,
+    is_open,
+    is_template,
+    record_to_cut_entry,
+    record_to_entry,
+    server_address,
+    to_fixed_value,
+)
+from rocinante.flows import BatchKind, TcpState, iter_pairs, validate_batch
+from rocinante.flows.extensions import read_cut_time_ms
+from rocinante.flows.value import STATE_OFFSET, times_ms
+from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX
+
+# Timestamps are big endian, so their bytes compare like their numbers.
+_DEADLINE: Final = slice(0, 8)
+_UPDATED: Final = slice(8, 16)
+_CONTENT: Final = slice(16, None)
+_FORWARDING: Final = slice(16, STATE_OFFSET)
+"""The mark and the flags."""
+_TIMES: Final = struct.Struct(">QQ")
+_ESTABLISHED: Final = int(TcpState.ESTABLISHED)
+
+
+class KernelAction(Enum):
+    """What the kernel must do with the record of a key."""
+
+    INSTALL = auto()
+    REPLACE = auto()
+    """Install it in place of an entry that has another server."""
+    ACTIVATE = auto()
+    """Mark an established connection as active, after it was installed as inactive."""
+    CUT = auto()
+
+
+_INSTALL, _REPLACE, _ACTIVATE, _CUT = KernelAction
+
+
+class ConnectionTable:
+    """The connections and persistence templates of a group of IPVS directors, as one director knows them."""
+
+    def __init__(self) -> None:
+        self.local: dict[bytes, bytes] = {}
+        self.remote: dict[bytes, bytes] = {}
+        self.dirty: set[bytes] = set()
+        """Keys of the local records that must be written to the cluster."""
+        self._cuts: dict[bytes, bytes] = {}
+        """The latest record of each connection that an operator has cut."""
+        self._unconfirmed: set[bytes] = set()
+        """Keys of the local records that the current snapshot has not delivered yet."""
+        self._changes: dict[bytes, KernelAction] = {}
+        self._backlog: dict[bytes, KernelAction] = {}
+        """Bulk work, such as a snapshot, which must not delay `_changes`."""
+        self._activations: deque[tuple[int, list[bytes]]] = deque()
+        """Keys to activate, with the time at which they are due."""
+        self._expiring_templates: dict[bytes, int] = {}
+        """The time at which the kernel's old template has expired, by key and in that order."""
+        self._keys_to_sweep: list[bytes] = []
+        self.is_in_snapshot = False
+        self.cut_count = self.stale_count = 0
+
+    @property
+    def uninstalled_count(self) -> int:
+        """Number of records that wait to be sent to the kernel."""
+        return len(self._changes) + len(self._backlog) + len(self._expiring_templates)
+
+    @property
+    def has_backlog(self) -> bool:
+        return bool(self._backlog)
+
+    # --- from the kernel
+
+    def apply_reports(self, records: Iterable[FlowPair]) -> None:
+        """Applies the records that the master daemon has reported."""
+        local, remote, cuts, mark_dirty = self.local, self.remote, self._cuts, self.dirty.add
+        for key, value in records:
+            previous = local.get(key) or remote.pop(key, None)
+            if previous is None and cuts and (previous := cuts.get(key)) is not None:
+                age_ms = times_ms(value)[1] - times_ms(previous)[1]
+                if age_ms < KERNEL_REPORT_DELAY_MS and has_same_server(value, previous):
+                    continue  # the report was in the kernel's buffer when the connection was cut
+            local[key] = value if previous is None else _stamp_after(value, previous)
+            mark_dirty(key)
+
+    def apply_scan(self, records: Iterable[FlowPair], *, began_here: bool) -> None:
+        """Reconciles records from a scan of the kernel's table with the known ones.
+
+        A scan shows when an entry expires, but not when it was last used, so the later deadline wins. `began_here` is
+        False for entries that were installed by the backup daemon."""
+        for key, scanned in records:
+            value = scanned
+            known = self.local.get(key) or self.remote.get(key)
+            if known is None and (cut := self._cuts.get(key)) is not None and has_same_server(value, cut):
+                self._changes[key] = _CUT
+                continue
+            if known is not None:
+                is_newer = value[_DEADLINE] > known[_DEADLINE] if is_open(known) else began_here
+                if not (is_newer and is_open(value)):
+                    if key in self.remote and not has_same_server(value, known):
+                        self._backlog[key] = _REPLACE
+                    continue
+                if has_same_server(value, known):  # a scan can only guess the method and the mark
+                    value = value[: _FORWARDING.start] + known[_FORWARDING] + value[_FORWARDING.stop :]
+            self.apply_reports([(key, value)])
+
+    def resend_to_servers(self, addresses: Collection[bytes]) -> None:
+        """Queues the remote records of real servers that were just added, so that the kernel binds their entries."""
+        for key, value in self.remote.items():
+            if server_address(value) in addresses:
+                self._backlog.setdefault(key, _INSTALL)
+
+    # --- from the cluster
+
+    def start_snapshot(self) -> None:
+        self.is_in_snapshot, self._unconfirmed = True, set(self.local)
+
+    def finish_snapshot(self) -> None:
+        """Ends a snapshot, and marks the local records that the cluster lacks as dirty."""
+        self.mark_dirty(self._unconfirmed)
+        self.is_in_snapshot, self._unconfirmed = False, set()
+
+    def apply_batch(self, batch: bytes, now_ms: int) -> None:
+        """Applies a batch of records from the watch, which also delivers this director's own records."""
+        info = validate_batch(batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX)
+        if info.kind is not BatchKind.VARIABLE:
+            self._apply_records(iter_pairs(batch, info), now_ms)
+            return
+        for key, value in iter_pairs(batch, info):
+            if (fixed := to_fixed_value(key, value)) is None:
+                continue
+            if read_cut_time_ms(value) is None:
+                self._apply_records([(key, fixed)], now_ms)
+            else:
+                self._apply_cut(key, fixed)
+
+    def _apply_records(self, records: Iterable[FlowPair], now_ms: int) -> None:
+        local, remote, cuts, backlog, now = self.local, self.remote, self._cuts, self._backlog, now_ms.to_bytes(8)
+        queue = backlog if self.is_in_snapshot else self._changes
+        for key, value in records:
+            if (known := local.get(key)) is not None:
+                if value == known or (value[_DEADLINE] == known[_DEADLINE] and value[_CONTENT] == known[_CONTENT]):
+                    self._unconfirmed.discard(key)
+                    continue
+                if not self._resolve_conflict(key, known, value):
+                    continue
+            elif (known := remote.get(key) or (cuts.get(key) if cuts else None)) is not None:
+                if (value[_UPDATED], value) <= (known[_UPDATED], known):
+                    continue
+            elif value[_DEADLINE] <= now:
+                continue
+            remote[key] = value
+            if known is None:
+                queue[key] = _INSTALL
+            elif backlog.pop(key, None) is _REPLACE or queue.get(key) is _REPLACE or not has_same_server(value, known):
+                queue[key] = _REPLACE
+            else:
+                queue[key] = _INSTALL
+
+    def _resolve_conflict(self, key: bytes, local: bytes, received: bytes) -> bool:
+        """Drops a local record if the received one is newer and returns True. Otherwise, marks it as dirty."""
+        deadline_ms, updated_ms = times_ms(received)
+        # A cluster with links raises the timestamp of a record that overwrites a newer one, as happens when directors
+        # catch up after an outage. The lifetime then is no longer whole seconds, and only the deadline shows the age.
+        is_raised = (deadline_ms - updated_ms) % 1000 != 0
+        age_field = _DEADLINE if is_raised else _UPDATED
+        if (received[age_field], received) > (local[age_field], local):
+            del self.local[key]
+            self.dirty.discard(key)
+            return True
+        if is_raised:
+            self.local[key] = _stamp_after(local, received)
+        self.stale_count += not has_same_server(local, received)
+        self.dirty.add(key)
+        return False
+
+    def _apply_cut(self, key: bytes, cut: bytes) -> None:
+        if (previous := self._cuts.get(key)) is not None and previous[_UPDATED] >= cut[_UPDATED]:
+            return
+        self._cuts[key] = cut
+        if (known := self.local.get(key) or self.remote.get(key)) is None:
+            return
+        # A newer record belongs to a new connection, unless it is a refresh that could not be written yet.
+        if known[_UPDATED] > cut[_UPDATED] and not (key in self.dirty and has_same_server(known, cut)):
+            return
+        self.local.pop(key, None)
+        self.remote.pop(key, None)
+        self.dirty.discard(key)
+        self._changes[key] = _CUT
+
+    def apply_deletes(self, keys: Collection[bytes]) -> None:
+        """Applies the deletion of records from the cluster. Local ones are written again, because the kernel still has
+        their connections."""
+        self.mark_dirty(keys)
+        for key in keys:
+            self.remote.pop(key, None)
+            self._cuts.pop(key, None)
+
+    # --- to the cluster
+
+    def mark_dirty(self, keys: Iterable[bytes]) -> None:
+        self.dirty.update(key for key in keys if key in self.local)
+
+    def take_dirty_keys(self, limit: int) -> list[bytes]:
+        """Removes and returns up to `limit` keys of local records that must be written."""
+        keys = [self.dirty.pop() for _ in range(min(limit, len(self.dirty)))]
+        if not self.dirty:
+            self.dirty.clear()  # releases the memory
+        return keys
+
+    # --- to the kernel
+
+    def take_entries(
+        self, limit: int, now_ms: int, *, is_scanning: bool
+    ) -> tuple[dict[bytes, KernelAction], list[bytes]]:
+        """Removes about `limit` actions from the queues, and returns them with the entries for the backup daemon."""
+        actions = self._take_actions(limit, now_ms, is_scanning=is_scanning or self.is_in_snapshot)
+        entries: list[bytes] = []
+        inactive_keys: list[bytes] = []
+        recent = max(now_ms - KERNEL_REPORT_DELAY_MS, 0).to_bytes(8)
+        for key, action in actions.items():
+            if (value := self.remote.get(key)) is None:
+                if action is _CUT and key not in self.local and (cut := self._cuts.get(key)) is not None:
+                    entries.append(record_to_cut_entry(key, cut, now_ms))
+                    self.cut_count += 1
+            elif value[STATE_OFFSET] == _ESTABLISHED:
+                displace = action is _ACTIVATE or value[_UPDATED] >= recent
+                entries.append(record_to_entry(key, value, now_ms, displace=displace))
+                if not displace:
+                    inactive_keys.append(key)
+            elif action is _REPLACE and is_template(key, value):
+                # The kernel never changes the server of a template, so the old one must expire first.
+                entries.append(record_to_entry(key, value, now_ms, displace=False, expire=True))
+                self._expiring_templates.pop(key, None)
+                self._expiring_templates[key] = now_ms + TEMPLATE_EXPIRY_MS
+            elif key not in self._expiring_templates:
+                if action is _REPLACE and is_open(value):  # UDP, which is inactive again after the second entry
+                    entries.append(record_to_entry(key, value, now_ms, displace=True))
+                entries.append(record_to_entry(key, value, now_ms, displace=False))
+        if inactive_keys:
+            self._activations.append((now_ms + KERNEL_REPORT_DELAY_MS, inactive_keys))
+        return actions, list(filter(None, entries))
+
+    def _take_actions(self, limit: int, now_ms: int, *, is_scanning: bool) -> dict[bytes, KernelAction]:
+        expired_keys = []
+        for key, expired_ms in self._expiring_templates.items():
+            if expired_ms > now_ms:
+                break
+            expired_keys.append(key)
+        for key in expired_keys:
+            del self._expiring_templates[key]
+            self._changes.setdefault(key, _INSTALL)
+        actions: dict[bytes, KernelAction] = {}
+        for queue in (self._changes,) if is_scanning else (self._changes, self._backlog):
+            for _ in range(min(limit - len(actions), len(queue))):
+                key, action = queue.popitem()
+                actions.setdefault(key, action)
+            if not queue:
+                queue.clear()  # releases the memory
+        while not (actions or is_scanning) and self._activations and self._activations[0][0] <= now_ms:
+            due_ms, keys = self._activations.popleft()
+            actions = dict.fromkeys(keys[:limit], _ACTIVATE)
+            if len(keys) > limit:
+                self._activations.appendleft((due_ms, keys[limit:]))
+        return actions
+
+    def requeue(self, actions: dict[bytes, KernelAction]) -> None:
+        """Queues actions again whose entries may not have reached the kernel."""
+        for key, action in actions.items():
+            if action is _REPLACE or key not in self._changes:
+                self._backlog[key] = action
+
+    # --- expiry
+
+    def start_sweep(self) -> None:
+        self._keys_to_sweep = self._keys_to_sweep or [*self.local, *self.remote, *self._cuts]
+
+    def sweep(self, limit: int, now_ms: int) -> bool:
+        """Removes the expired records among the next `limit` keys of the sweep. Returns whether keys remain.
+
+        The kernel does not report that an entry has expired, and the cluster cannot while it is unreachable."""
+        keys, now = self._keys_to_sweep[-limit:], now_ms.to_bytes(8)
+        del self._keys_to_sweep[-limit:]
+        for records in filter(None, (self.local, self.remote, self._cuts)):
+            for key in keys:
+                if (value := records.get(key)) is not None and value < now:
+                    del records[key]
+                    if records is self.local:
+                        self.dirty.discard(key)
+        return bool(self._keys_to_sweep)
+
+
+def _stamp_after(value: bytes, previous: bytes) -> bytes:
+    """Returns a record with its timestamps moved forward if necessary, so that it is newer than `previous`."""
+    if value[_UPDATED] > previous[_UPDATED]:
+        return value
+    (deadline_ms, updated_ms), previous_ms = times_ms(value), times_ms(previous)[1]
+    shift_ms = previous_ms + 1 - updated_ms
+    return _TIMES.pack(deadline_ms + shift_ms, updated_ms + shift_ms) + value[_CONTENT]
