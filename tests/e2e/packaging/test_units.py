@@ -16,6 +16,7 @@ EXPOSURE_MAX = {
     "rocinante-sniffer@.service": 2.0,
     "rocinante-conntrack.service": 2.0,
     "rocinante-haproxy.service": 1.5,
+    "rocinante-ipvs.service": 1.5,
     "rocinante-backup.service": 1.5,
     "rocinante-ratelimit.service": 1.5,
 }
