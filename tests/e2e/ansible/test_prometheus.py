@@ -55,6 +55,7 @@ def test_scrape_configuration_lists_nodes_and_reachable_agents(tmp_path: Path) -
                 "lb2": {"balancer_options": "--metrics 127.0.0.1:9436"},
             }
         },
+        "directors": {"hosts": {"lvs1": {"director_options": "--metrics 192.0.2.31:9437"}}},
         "rate_limits": {"hosts": {"front.example.net": {"ratelimit_listen": "0.0.0.0:8081"}, "a": None}},
     }
     output = generate_scrape_config(
@@ -72,6 +73,7 @@ def test_scrape_configuration_lists_nodes_and_reachable_agents(tmp_path: Path) -
         "[2001:db8::2]:8001": {"cluster": "test", "datacenter": "no", "__scheme__": "http"},
         "[2001:db8::2]:9435": {"cluster": "test", "datacenter": "no", "agent": "conntrack"},
         "192.0.2.21:9436": {"cluster": "test", "agent": "haproxy"},
+        "192.0.2.31:9437": {"cluster": "test", "agent": "ipvs"},
         "front.example.net:8081": {"cluster": "test", "agent": "ratelimit"},
     }
     check_result = run_ansible(tmp_path, "promtool", "check", "config", str(tmp_path / "out" / "scrape.yml"))

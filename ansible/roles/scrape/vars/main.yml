@@ -21,6 +21,7 @@ scrape_token_hosts: >-
 scrape_agents:
   - {name: conntrack, group: gateways, options: gateway_options}
   - {name: haproxy, group: load_balancers, options: balancer_options}
+  - {name: ipvs, group: directors, options: director_options}
   - {name: ratelimit, group: rate_limits, options: ratelimit_options}
 scrape_authorities: >-
   {{ scrape_trusted.results | selectattr('content', 'defined') | map(attribute='content') | map('b64decode') | join('\n')

@@ -7,9 +7,16 @@
     name: install
     tasks_from: lock
 
-- name: Check whether the gateway role wrote keepalived's configuration
+- name: Check whether the gateway or director role wrote keepalived's configuration
   ansible.builtin.command:
-    argv: [grep, --quiet, --line-regexp, --fixed-strings, "# Of the role gateway.", /etc/keepalived/keepalived.conf]
+    argv:
+      - grep
+      - --quiet
+      - --line-regexp
+      - --fixed-strings
+      - "--regexp=# Of the role gateway."
+      - "--regexp=# Written by the director role."
+      - /etc/keepalived/keepalived.conf
   register: uninstall_gateway
   changed_when: false
   failed_when: false
@@ -28,13 +35,24 @@
 - name: Remove the package
   ansible.builtin.import_tasks: package.yml
 
+# The rules go last, because they keep other users from sending to the daemons.
+- name: Stop the sync daemons of the IPVS agent and remove its firewall rules
+  ansible.builtin.shell:
+    cmd: |
+      nft list table ip rocinante-ipvs >/dev/null 2>&1 || exit 0
+      ipvsadm --stop-daemon master
+      ipvsadm --stop-daemon backup
+      nft delete table ip rocinante-ipvs && echo removed
+  register: uninstall_ipvs
+  changed_when: uninstall_ipvs.stdout == 'removed'
+
 - name: Find the links, drop-ins and runtime files of the units
   ansible.builtin.shell:
     cmd: |
       for unit in {{ uninstall_units | map('quote') | join(' ') }}; do
           find /etc/systemd/system -maxdepth 2 \( -name "$unit" -o -name "$unit.d" -o -name "$unit.wants" \) -prune -print
       done
-      for agent in conntrack haproxy ratelimit; do
+      for agent in conntrack haproxy ipvs ratelimit; do
           ls -d /run/rocinante-$agent /run/private/rocinante-$agent 2>/dev/null || true
       done
       ls /var/lib/systemd/timers/stamp-rocinante-backup.timer 2>/dev/null || true
@@ -42,12 +60,13 @@
   changed_when: false
   check_mode: false
 
-- name: Remove the unit leftovers and the files of the gateway role
+- name: Remove the unit leftovers and the files of the gateway and director roles
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent
   loop: >-
     {{ uninstall_leftovers.stdout_lines + ['/etc/sysctl.d/60-rocinante-gateway.conf', '/etc/modules-load.d/rocinante-gateway.conf']
+       + ['/etc/sysctl.d/60-rocinante-director.conf']
        + (['/etc/keepalived/keepalived.conf'] if uninstall_gateway.rc == 0 else []) }}
 
 - name: Reload systemd and reset the failed units # noqa: command-instead-of-module  (the module has no reset-failed)

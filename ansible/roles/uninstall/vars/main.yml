@@ -36,6 +36,7 @@ uninstall_units:
   - rocinante-backup.service
   - rocinante-conntrack.service
   - rocinante-haproxy.service
+  - rocinante-ipvs.service
   - rocinante-ratelimit.service
   - rocinante-sniffer@*.service
   - rocinante@*.service

@@ -1,0 +1,48 @@
+---
+argument_specs:
+  main:
+    short_description: Configures a host as an IPVS director with connection failover
+    description:
+      - Configures the kernel and the IPVS agent, and keepalived if director_addresses is set. See docs/ipvs.md.
+      - Requires the package and the cluster configuration file on the host, as on every node.
+    options:
+      director_addresses:
+        type: list
+        elements: dict
+        default: []
+        description: >-
+          The virtual addresses that fail over between the directors. If empty, you manage keepalived, the services and
+          IP forwarding.
+        options:
+          address:
+            type: str
+            required: true
+            description: The IPv4 or IPv6 address with its prefix length, such as 192.0.2.1/24.
+          interface:
+            type: str
+            required: true
+            description: The interface that carries the address.
+      director_virtual_servers:
+        type: str
+        default: ""
+        description: The virtual_server blocks of keepalived's configuration. Required with director_addresses.
+      director_interface:
+        type: str
+        default: "{{ ansible_facts.default_ipv4.interface | default('eth0') }}"
+        description: The interface for VRRP advertisements.
+      director_priority:
+        type: int
+        default: 100
+        description: The VRRP priority, from 1 to 150 and unique per director. The ready director with the highest priority holds the addresses.
+      director_router_id:
+        type: int
+        default: 52
+        description: Keepalived's virtual_router_id. It must be the same for these directors and otherwise unique in their network.
+      director_group:
+        type: str
+        default: ipvs
+        description: The director group. Connections are shared only within a group.
+      director_options:
+        type: str
+        default: ""
+        description: Additional options of `rocinante agent ipvs`.
