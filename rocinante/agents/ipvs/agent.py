@@ -75,12 +75,12 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
         self._setting_problems: list[str] = []
         self._scan: Iterator[tuple[list[SyncEntry], list[SyncEntry]]] | None = None
         self._needs_scan = True
-        self._has_missed_reports = False
+        self._has_scanned = self._has_missed_reports = False
         self._has_snapshot = False
         """Whether a snapshot has been loaded. Until then, the kernel's reports are left to the first scan."""
         self._is_restored = self._was_ready = False
         """Whether the kernel has all records of the latest snapshot, and whether it has ever been ready."""
-        self._check_due_s = self._flush_due_s = self._scan_due_s = self._sweep_due_s = 0.0
+        self._check_due_s = self._flush_due_s = self._scan_due_s = self._sweep_due_s = self._all_written_s = 0.0
         self._startup_deadline_s = time.monotonic() + constants.STARTUP_WAIT_S
         self._received = self._skipped = self._malformed = self._overruns = 0
 
@@ -121,19 +121,21 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
         # After an outage, the watch must first deliver the records that supersede local ones.
         if self._is_synced and (now_s >= self._flush_due_s or len(table.dirty) >= constants.BATCH_RECORDS_MAX):
             self._flush(now_s)
-        is_scanning = self._scan is not None or (self._needs_scan and not self._was_ready)
+        is_scanning = self._scan is not None or not self._has_scanned
         self._injector.poll(self._clock.cluster_ms(), is_scanning=is_scanning)
         if self._is_synced and not (self._is_restored or is_scanning or table.has_backlog or self._injector.is_busy):
             self._is_restored = True
         if not self._was_ready and not self._find_readiness_problem():
             self._was_ready = True
             self._log_line(f"ready: the kernel has {len(table.local):,} local and {len(table.remote):,} remote entries")
+        if not (is_writing := bool(table.dirty or self._writer.unacked_flow_count)):
+            self._all_written_s = now_s
         if is_sweeping or self._scan is not None:
             self._wait_s = 0
         elif self._injector.is_busy:
             self._wait_s = constants.BURST_POLL_S
         else:
-            self._wait_s = constants.FLUSH_INTERVAL_S if table.dirty or self._writer.unacked_flow_count else TASK_POLL_S
+            self._wait_s = constants.FLUSH_INTERVAL_S if is_writing else TASK_POLL_S
         return True
 
     @property
@@ -178,7 +180,7 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
                 return
             self._needs_scan, self._scan = False, self._kernel.scan_connections(self._services)
         if (page := next(self._scan, None)) is None:
-            self._scan, self._scan_due_s = None, now_s + constants.RESCAN_DELAY_S
+            self._scan, self._has_scanned, self._scan_due_s = None, True, now_s + constants.RESCAN_DELAY_S
             return
         now_ms = self._clock.cluster_ms()
         self._table.apply_scan(entries_to_records(page[0], self._zone, now_ms, self._refresh_s), began_here=True)
@@ -207,6 +209,7 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
             for address, _ in servers.keys() - previous.get(service, {}).keys()
         }:
             self._table.resend_to_servers(added)
+            self._is_restored &= self._was_ready  # at boot, keepalived adds the servers after the first installation
         if (receiver := kernel.read_socket(kernel.master_port)) is not None and receiver.drops > self._overruns:
             if not self._overruns:
                 self._log_line(
@@ -262,6 +265,7 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
         not_ready = self._find_readiness_problem()
         problem = not_ready or self._find_cluster_problem() or next(iter(self._setting_problems), "")
         waiting = len(table.dirty) + writer.unacked_flow_count
+        is_behind = time.monotonic() - self._all_written_s > constants.COVERAGE_GRACE_S
         return IpvsMetrics(
             ready=not not_ready,
             healthy=not problem,
@@ -270,7 +274,7 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
             remote=len(table.remote),
             waiting=waiting,
             uninstalled=table.uninstalled_count,
-            coverage=max(1 - waiting / len(table.local), 0.0) if table.local else 1.0,
+            coverage=max(1 - waiting / len(table.local), 0.0) if table.local and is_behind else 1.0,
             lag_s=writer.lag_s,
             received=self._received,
             skipped=self._skipped,

@@ -34,6 +34,8 @@ BURST_POLL_S: Final = 0.001
 BATCH_RECORDS_MAX: Final = 8_192
 FLUSH_INTERVAL_S: Final = 0.02
 """Minimum delay between two write batches, unless a full batch is waiting."""
+COVERAGE_GRACE_S: Final = 1.0
+"""Writes that have been pending for less than this do not lower the coverage, so that a small table raises no alarm."""
 KERNEL_CHECK_INTERVAL_S: Final = 0.5
 """Interval at which the agent reads the kernel's services and checks its settings."""
 SCAN_BYTES: Final = 4_096

@@ -19,9 +19,9 @@ _PACKAGES: Final = {"ipvsadm": "ipvsadm", "nft": "nftables"}
 # A UDP length of 16 is a datagram without entries, with which the agent checks that the rules are loaded. The master
 # daemon's socket has no owner, so the last rule does not match it.
 _RULES: Final = """\
-table ip rocinante_ipvs
-delete table ip rocinante_ipvs
-table ip rocinante_ipvs {{
+table ip rocinante-ipvs
+delete table ip rocinante-ipvs
+table ip rocinante-ipvs {{
   chain output {{
     type filter hook output priority filter;
     ip daddr {address} udp dport {backup_port} udp length > 16 meta skuid {uid} accept
@@ -57,7 +57,7 @@ def set_up_director(kernel: IpvsKernel, user: str) -> Iterator[str]:
         yield f"set net.ipv4.vs.{name} = {value}"
     ports = {"master_port": kernel.master_port, "backup_port": kernel.backup_port}
     _run("nft", "--file", "-", text=_RULES.format(address=SYNC_ADDRESS, uid=uid, **ports))
-    yield f"restricted the backup sync daemon to the user {user} (nftables table rocinante_ipvs)"
+    yield f"restricted the backup sync daemon to the user {user} (nftables table rocinante-ipvs)"
     if "master" not in missing_daemons and not kernel.has_master_daemon():
         _run("ipvsadm", "--stop-daemon", "master")
         missing_daemons["master"] = kernel.master_port

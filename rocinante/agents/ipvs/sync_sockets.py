@@ -71,8 +71,6 @@ class EntryInjector:
             self._daemon = self._kernel.read_socket(self._kernel.backup_port)
             if self._daemon is None:
                 self.problem = "the backup sync daemon does not run on the loopback interface"
-            elif not self._table.uninstalled_count:
-                self.problem = ""
 
     def is_port_protected(self) -> bool:
         """Returns whether the firewall rules of `host_setup.py` are loaded, which reject a datagram without entries."""

@@ -4,8 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from rocinante.agents.ipvs.convert import entries_to_records
+from rocinante.agents.ipvs.sync_protocol import decode_datagram
+from rocinante.client import AgentView
+from rocinante.flows.key import zone_for_group
+from rocinante.flows.value import unpack_record
 from tests.integration.browser.demo_node import make_flows, put_rejections
 from tests.integration.browser.pages import GET_LOCATION_HASH, DemoPage, submit_search
+from tests.support.ipvs_kernel import build_datagram, connection, template
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
@@ -43,6 +49,25 @@ def test_client_view_cuts_all_flows_of_address(page: DemoPage) -> None:
     page.wait_dialog("No gateway is connected to this cluster, so no connection will be closed here.")
     page.click("dialog .danger")
     page.wait_text("toasts", "marked. No gateway is connected to this cluster")
+
+
+def test_ipvs_connections_and_templates_are_shown_and_cut(page: DemoPage) -> None:
+    address = "192.0.2.2"
+    fwmark = template(protocol=0, virtual="0.0.0.7", virtual_port=0, server_port=0, mark=7)
+    entries = decode_datagram(build_datagram([connection(client=address), template(), fwmark]))
+    pairs = entries_to_records(entries, zone_for_group("ipvs"), page.node.now_ms(), 60)
+    page.node.put_flows([unpack_record(*pair) for pair in pairs])
+    page.node.agents.record_report(AgentView("ipvs", "director1", "group ipvs", about="3 local", instance=99))
+    page.open()
+    page.wait_text("agents", "director1")
+    submit_search(page, address)
+    for text in (f"{address}:10000", f"{address}:0", "0.0.0.7:0", "10.1.0.21:8080"):
+        page.wait_text("client-flows", text)
+    page.click("#client-cut")
+    page.wait_dialog("1 gateway is connected")
+    page.click("dialog .danger")
+    page.wait_text("toasts", "1 gateway is connected")
+    assert page.console_errors() == []
 
 
 def test_search_finds_backend_network_and_key(page: DemoPage) -> None:

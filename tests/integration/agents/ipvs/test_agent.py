@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import socket
 import threading
 from collections.abc import Callable, Iterator
@@ -210,6 +211,7 @@ def test_directors_catch_up_after_outage(
         standby.wait(ready=False, problem="the cluster does not respond", local=1)
         active.kernel.open_connections(connection(2), udp_flow())
         active.wait(ready=True, healthy=False, local=3)
+        wait_until(lambda: read_status(active.kernel.ipvs)["coverage"] < 0.5)
         cluster.start()
         wait_until(lambda: standby.has(connection(1), connection(2), udp_flow()))
         with Client(cluster.endpoint(1)) as client:
@@ -261,6 +263,11 @@ def test_commands_show_and_cut_connections(tmp_path: Path, cli: RunCli) -> None:
             assert run("flow", "cut", "--backend", SERVER_A, "--yes").strip() == "cut 3; 1 gateway is connected"
             wait_until(
                 lambda: [bool(kernel.table.get(entry)) for entry in ENTRIES] == [False, True, False, False, True]
+            )
+            kernel.set_sysctl("sync_version", "0")
+            alert = re.compile(r"agent ipvs on .* is not ready: the kernel uses an old sync protocol")
+            wait_until(
+                lambda: alert.search(" ".join(cli("-c", cluster.endpoint(1), "status").text.split())), poll_s=0.2
             )
             kernel.open_connections(connection(9))
             process.terminate()
