@@ -29,7 +29,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all verify types checks format lock proto wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-test molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all verify types checks format lock proto wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-test molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -149,6 +149,10 @@ soak: setup-dev ## Check that memory and disk usage stay flat under sustained wr
 gateways: setup-dev ## Test failover between up to five active gateways (root; 2 minutes)
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/agents/conntrack/test_active_gateways.py $(ARGS)
+
+ipvs: setup-dev ## Test IPVS failover and flowtables on Debian's kernel in QEMU (root; 6 minutes; ARGS="-k reboot")
+	@$(BOOTSTRAP) apt qemu-system-x86 busybox-static kmod ipvsadm keepalived curl nftables iproute2
+	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/guest $(ARGS)
 
 operations: setup-dev ## Run random operator actions on real gateways and HAProxy (root; 30 minutes; ARGS="--minutes 5 --only balancers")
 	@$(BOOTSTRAP) apt-test

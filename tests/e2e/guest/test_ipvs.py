@@ -1,0 +1,280 @@
+"""The IPVS agent with the real kernel and keepalived."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final
+
+import pytest
+
+from rocinante.agents.ipvs.constants import BACKUP_PORT, DEFAULT_GROUP, MASTER_PORT, SYNC_ADDRESS
+from rocinante.client import FlowSelection
+from rocinante.flows import Backend, FlowRecord
+from rocinante.flows.key import zone_for_group
+from tests.e2e.guest.lab import AGENT_USER, SERVICES, VIP, VIP6
+from tests.e2e.guest.machine import GuestLab
+from tests.support.datacenters import Datacenters
+from tests.support.ipvs_kernel import build_datagram, connection
+from tests.support.polling import wait_until
+
+pytestmark = [pytest.mark.extended, pytest.mark.root]
+
+PERSISTENT: Final = [name for name, service in SERVICES.items() if service.is_persistent]
+ENTRIES: Final = len(SERVICES) + len(PERSISTENT)
+OTHER_SERVER: Final = {"server1": "server2", "server2": "server1"}
+
+
+def wait(condition: Callable[[], object], description: str | Callable[[], str]) -> None:
+    wait_until(condition, description, timeout_s=120.0, poll_s=0.5)
+
+
+class Directors:
+    """The directors of one test, which have a group of their own."""
+
+    def __init__(self, lab: GuestLab, datacenters: Datacenters, group: str) -> None:
+        self.lab, self._datacenters, self._group = lab, datacenters, group
+        self.client, self.zone = datacenters.clients("dc1"), zone_for_group(group)
+        self._has_booted = False
+
+    def boot(self, name: str, datacenter: str = "dc1", *, agent: bool = True) -> None:
+        """Boots a director in the order of the systemd units: keepalived starts once the table is installed.
+
+        All directors but the first begin with the other server, so that no match is a coincidence."""
+        self.lab.boot_director(name, self._datacenters[datacenter].nodes[1].grpc)
+        if agent:
+            self.set_up(name)
+            self.start_agent(name)
+            self.wait_status(name, problem="the kernel has no virtual service with a real server")
+        self.lab.start_keepalived(name, swap_servers=self._has_booted)
+        self._has_booted = True
+
+    def set_up(self, name: str) -> None:
+        status, output = self.lab.rocinante(name, "agent", "ipvs", "setup", "--user", AGENT_USER)
+        assert status == 0, output
+
+    def start_agent(self, name: str) -> None:
+        self.lab.start_agent(name, AGENT_USER, "ipvs", "--group", self._group)
+
+    def wait_status(self, name: str, **expected: object) -> None:
+        wait(lambda: expected.items() <= self.lab.status(name).items(), lambda: f"{name}: {self.lab.status(name)}")
+
+    def wait_active(self, name: str) -> None:
+        wait(lambda: all(self.lab.has_address(name, address) for address in (VIP, VIP6)), f"{name} has the addresses")
+
+    def table(self, name: str) -> set[tuple[str, ...]]:
+        """Returns the protocol and the three endpoints of each entry in a director's kernel."""
+        lines = self.lab.read_file(name, "/proc/thread-self/net/ip_vs_conn").splitlines()[1:]
+        return {tuple(line.split()[:7]) for line in lines}
+
+    def wait_same_table(self, name: str, other: str) -> None:
+        wait(lambda: self.table(name) == self.table(other), lambda: f"{self.table(name) ^ self.table(other)} differ")
+
+    def records(self) -> list[FlowRecord]:
+        return [entry.record for entry in self.client.flows.list(zone=self.zone)]
+
+    def start_with_connections(self, standby: str = "director2", datacenter: str = "dc1") -> dict[str, Any]:
+        """Boots two directors, opens every kind of connection, and waits until the standby has them."""
+        self.boot("director1")
+        self.wait_status("director1", healthy=True)
+        self.boot(standby, datacenter)
+        self.wait_active("director1")
+        opened: dict[str, Any] = self.lab.connect(*SERVICES)
+        self.wait_status(standby, healthy=True, remote=ENTRIES, uninstalled=0)
+        self.wait_same_table("director1", standby)
+        return opened
+
+    def assert_all_survive(self) -> None:
+        assert self.lab.check_connections() == dict.fromkeys(SERVICES, "alive")
+        assert self.lab.check_templates() == dict.fromkeys(PERSISTENT, "alive")
+
+
+@pytest.fixture
+def directors(lab: GuestLab, datacenters: Datacenters, request: pytest.FixtureRequest) -> Directors:
+    return Directors(lab, datacenters, request.node.name[:60])
+
+
+def test_connections_break_without_agent(directors: Directors, lab: GuestLab) -> None:
+    directors.boot("director1", agent=False)
+    directors.boot("director2", agent=False)
+    directors.wait_active("director1")
+    lab.connect(*SERVICES)
+    directors.assert_all_survive()
+    lab.power_off("director1")
+    directors.wait_active("director2")
+    assert lab.check_connections() == {**dict.fromkeys(SERVICES, "reset"), "udp": "moved"}
+    assert lab.check_templates() == dict.fromkeys(PERSISTENT, "moved")
+
+
+def test_connections_survive_killed_director_and_failback(directors: Directors, lab: GuestLab) -> None:
+    directors.start_with_connections()
+    lab.power_off("director1")
+    directors.wait_active("director2")
+    directors.assert_all_survive()
+
+    directors.boot("director1", agent=False)
+    # Without the check of /ready, the empty director would take over after its preempt_delay of 5 s.
+    deadline_s = time.monotonic() + 15
+    while time.monotonic() < deadline_s:
+        assert not lab.has_address("director1", VIP)
+        time.sleep(0.5)
+    directors.set_up("director1")
+    directors.start_agent("director1")
+    directors.wait_active("director1")
+    wait(lambda: not lab.has_address("director2", VIP), "director2 has released the address")
+    directors.assert_all_survive()
+
+
+def test_connections_survive_reboot_of_all_directors(directors: Directors, lab: GuestLab) -> None:
+    directors.start_with_connections()
+    table = directors.table("director1")
+    for name in ("director2", "director1"):
+        lab.power_off(name)
+    for name in ("director1", "director2"):
+        directors.boot(name)
+        directors.wait_status(name, ready=True)
+        assert directors.table(name) == table
+    directors.wait_active("director1")
+    directors.assert_all_survive()
+
+
+def test_connections_survive_move_to_other_datacenter(
+    directors: Directors, lab: GuestLab, datacenters: Datacenters
+) -> None:
+    directors.start_with_connections("director3", "dc2")
+    lab.power_off("director1")
+    datacenters["dc1"].kill(1)
+    directors.wait_active("director3")
+    directors.assert_all_survive()
+
+
+def test_large_table_is_restored_completely(directors: Directors, lab: GuestLab) -> None:
+    count = 20_000
+    directors.boot("director1")
+    directors.wait_status("director1", healthy=True)
+    directors.wait_active("director1")
+    lab.open_udp_flows(10_000, count)
+    directors.wait_status("director1", local=count, waiting=0)
+    table = directors.table("director1")
+    assert len(table) == count
+    lab.power_off("director1")
+    directors.boot("director1")
+    directors.wait_status("director1", ready=True)
+    assert directors.table("director1") == table
+
+
+def test_agent_shares_connections_that_predate_it_and_waits_for_servers(directors: Directors, lab: GuestLab) -> None:
+    directors.boot("director1", agent=False)
+    directors.wait_active("director1")
+    lab.connect(*SERVICES)
+    directors.set_up("director1")
+    directors.start_agent("director1")
+    directors.wait_status("director1", healthy=True, local=ENTRIES, waiting=0)
+
+    directors.boot("director2", agent=False)
+    wait(lambda: lab.run("director2", "ipvsadm", "-Sn").count("\n") == 3 * (len(SERVICES) + 1), "all services exist")
+    servers = [line for line in lab.run("director2", "ipvsadm", "-Sn").splitlines() if line.startswith("-a")]
+    late_servers = [line for line in servers if ":9 " not in line]
+    deletions = [" ".join(["-d", *line.split()[1:5]]) for line in late_servers]
+    lab.run("director2", "ipvsadm", "-R", text="\n".join(deletions) + "\n")
+    directors.set_up("director2")
+    directors.start_agent("director2")
+    directors.wait_status("director2", ready=True, remote=ENTRIES)
+    lab.run("director2", "ipvsadm", "-R", text="\n".join(late_servers) + "\n")
+
+    def count_bound_connections() -> int:
+        lines = lab.read_file("director2", "/proc/thread-self/net/ip_vs").splitlines()[3:]
+        return sum(int(count) for line in lines if "->" in line for count in line.split()[-2:])
+
+    wait(lambda: count_bound_connections() == len(SERVICES), "the connections are bound to their servers")
+    lab.power_off("director1")
+    directors.wait_active("director2")
+    directors.assert_all_survive()
+
+
+def test_newer_records_replace_entries_and_older_ones_do_not(directors: Directors, lab: GuestLab) -> None:
+    directors.boot("director1")
+    directors.wait_status("director1", healthy=True)
+    directors.wait_active("director1")
+    opened = lab.connect("nat", "udp")
+    wait(lambda: len(directors.records()) == len(opened), "the cluster has the connections")
+    tcp, udp = sorted(directors.records(), key=lambda record: record.original.protocol)
+
+    def with_other_server(record: FlowRecord, shift_ms: int) -> FlowRecord:
+        assert record.backend is not None
+        address = record.backend.address[:3] + bytes([21 + 22 - record.backend.address[3]])
+        times = {"updated_ms": record.updated_ms + shift_ms, "deadline_ms": record.deadline_ms + shift_ms}
+        return replace(record, backend=Backend(address, record.backend.port), **times)
+
+    template = replace(tcp, original=tcp.original._replace(source_port=0, destination_port=83), tcp_state=0)
+    directors.client.flows.put([template])
+    directors.wait_status("director1", remote=1, installed=1)
+    changes = [with_other_server(tcp, -60_000), with_other_server(udp, 1), with_other_server(template, 1)]
+    directors.client.flows.put(changes)
+    directors.wait_status("director1", stale=1, remote=2, uninstalled=0, waiting=0, installed=5)
+    assert lab.check_connections() == {"nat": "alive", "udp": "moved"}
+    assert tcp.backend in [record.backend for record in directors.records() if record.original == tcp.original]
+    (entry,) = (entry for entry in directors.table("director1") if entry[2] == "0000")
+    assert bytes.fromhex(entry[5]) == changes[2].backend.address
+
+
+def test_cut_ends_connections_on_all_directors(directors: Directors, lab: GuestLab) -> None:
+    directors.start_with_connections()
+    streams = [name for name in SERVICES if name != "udp"]
+    result = directors.client.flows.cut(FlowSelection(zone=directors.zone))
+    assert result.cut == ENTRIES
+    assert result.gateways >= 2
+    deadline_s = time.monotonic() + 60
+    while streams and time.monotonic() < deadline_s:  # the connections are busy, so a short timeout would not end them
+        streams = [name for name, state in lab.check_connections(*streams).items() if state != "reset"]
+    assert not streams
+
+    def list_forwarded() -> list[tuple[str, ...]]:
+        tables = directors.table("director1") | directors.table("director2")
+        return [entry for entry in tables if entry[5].strip("0:")]
+
+    wait(lambda: not list_forwarded(), lambda: str(list_forwarded()))
+    assert lab.connect("nat")
+
+
+def test_packaged_unit_shares_connections_without_privileges(lab: GuestLab, datacenters: Datacenters) -> None:
+    directors = Directors(lab, datacenters, DEFAULT_GROUP)
+    directors.boot("director1")
+    directors.wait_active("director1")
+    lab.connect(*SERVICES)
+    directors.boot("director2", agent=False)
+    lab.start_service("director2")
+    directors.wait_status("director2", healthy=True, remote=ENTRIES, uninstalled=0)
+    lab.power_off("director1")
+    directors.wait_active("director2")
+    directors.assert_all_survive()
+    wait(lambda: lab.status("director2")["records"] >= len(SERVICES), "the agent has written the connections")
+
+
+def test_setup_restricts_ports_and_agent_names_fixes(directors: Directors, lab: GuestLab) -> None:
+    def wait_problem(text: str) -> None:
+        wait(lambda: text in lab.status("director1")["problem"], lambda: str(lab.status("director1")))
+
+    directors.boot("director1")
+    directors.wait_status("director1", healthy=True)
+    datagram = build_datagram([connection(1)]).hex()
+    for user, port in (("daemon", BACKUP_PORT), ("root", BACKUP_PORT), ("daemon", MASTER_PORT)):
+        assert not lab.can_send("director1", user, SYNC_ADDRESS, port, datagram)
+    assert not directors.table("director1")
+
+    lab.run("director1", "nft", "delete", "table", "ip", "rocinante-ipvs")
+    wait_problem(f"every local user can send to the sync daemons: run `rocinante agent ipvs setup --user {AGENT_USER}`")
+    lab.run("director1", "ipvsadm", "--stop-daemon", "master")
+    wait_problem("the master sync daemon does not send")
+    lab.run("director1", "sysctl", "-qw", "net.ipv4.vs.sync_threshold=3 50")
+    wait_problem('run `sysctl net.ipv4.vs.sync_threshold="0 0"`')
+
+    lab.run("director1", "ipvsadm", "--start-daemon", "master", "--mcast-interface", "lan0")
+    status, output = lab.rocinante("director1", "agent", "ipvs", "setup", "--user", AGENT_USER)
+    assert status == 1
+    assert "remove lvs_sync_daemon" in output
+    lab.run("director1", "ipvsadm", "--stop-daemon", "master")
+    directors.set_up("director1")
+    directors.wait_status("director1", healthy=True)
+    assert lab.stop_agent("director1") == 0
