@@ -179,6 +179,7 @@ def test_wrong_setting_is_named_and_missed_connections_are_found(
     assert director.log.count(problem) == 1
 
 
+@pytest.mark.slow
 def test_unprotected_port_and_missing_backup_daemon_are_named(
     flow_server: FlowServer, new_director: NewDirector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
