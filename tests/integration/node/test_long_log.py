@@ -29,6 +29,7 @@ def test_follower_catches_up_from_log_entries_evicted_from_cache(tmp_path: Path)
     with Cluster(tmp_path, timers=FAST_TIMERS, storage=storage, environment={"PYTHONPATH": str(tmp_path)}) as cluster:
         cluster.start()
         cluster.wait_leader()
+        cluster.wait_equal_digests()  # a new node votes only after it has caught up
         first = get_status_int(cluster, 1, "first_index")
         cluster.kill(3)
         put_entries(cluster, PUTS, prefix="long", value=VALUE)

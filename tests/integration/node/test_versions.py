@@ -64,7 +64,7 @@ def test_rolling_upgrade_and_downgrade_under_writes(tmp_path: Path, next_version
 def add_cluster_version(package_root: Path) -> None:
     """Adds a cluster version to the package at `package_root`. The data format changes when a node applies the upgrade
     entry."""
-    path = package_root / "rocinante" / "state" / "versions.py"
+    path = package_root / "rocinante" / "state" / "cluster_versions.py"
     text, anchor = path.read_text(), "\n)\nLATEST_CLUSTER_VERSION: Final"
     assert text.count(anchor) == 1
     path.write_text(
