@@ -12,13 +12,13 @@ from typing import Any
 
 from rocinante.agents.control_client import send_control_request
 from rocinante.agents.errors import AgentError
-from rocinante.agents.ipvs import kernel, sync_sockets
+from rocinante.agents.ipvs import kernel_state, sync_sockets
 from rocinante.cli.main import main
 from tests.support.tools import ROOT
 
 
 @contextmanager
-def run_agent_process(ipvs: kernel.IpvsKernel, endpoint: str) -> Iterator[subprocess.Popen[bytes]]:
+def run_agent_process(ipvs: kernel_state.IpvsKernel, endpoint: str) -> Iterator[subprocess.Popen[bytes]]:
     """Runs an agent whose control socket is `control` in the kernel's /proc directory."""
     command = [sys.executable, "-m", __name__, str(ipvs.proc), str(ipvs.master_port), str(ipvs.backup_port)]
     command += ["-c", endpoint, "agent", "ipvs", "--quiet", "--control", str(ipvs.proc / "control")]
@@ -29,7 +29,7 @@ def run_agent_process(ipvs: kernel.IpvsKernel, endpoint: str) -> Iterator[subpro
             process.kill()
 
 
-def read_status(ipvs: kernel.IpvsKernel) -> Any:
+def read_status(ipvs: kernel_state.IpvsKernel) -> Any:
     """Returns the status of the agent on a kernel, or an empty dict if it does not respond."""
     with suppress(AgentError):
         return send_control_request(ipvs.proc / "control", "GET", "/status", 30.0)[1]
@@ -38,6 +38,6 @@ def read_status(ipvs: kernel.IpvsKernel) -> Any:
 
 if __name__ == "__main__":
     _, proc, master_port, backup_port, *sys.argv[1:] = sys.argv
-    kernel.IpvsKernel = partial(kernel.IpvsKernel, Path(proc), int(master_port), int(backup_port))
+    kernel_state.IpvsKernel = partial(kernel_state.IpvsKernel, Path(proc), int(master_port), int(backup_port))
     sync_sockets.EntryInjector.is_port_protected = lambda _: True
     main()

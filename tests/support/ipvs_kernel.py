@@ -14,7 +14,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from rocinante.agents.ipvs.kernel import IpvsKernel
+from rocinante.agents.ipvs.kernel_state import IpvsKernel
 
 NAT, LOCAL, TUNNEL, DIRECT, INACTIVE, TEMPLATE = 0, 1, 2, 3, 0x100, 0x1000
 TCP, UDP, SCTP = 6, 17, 132

@@ -1,7 +1,7 @@
 """The IPVS agent, which writes the kernel's connections to the cluster and installs those of other directors.
 
 At startup it loads the cluster's snapshot, scans the kernel's table, and then installs the snapshot. The loop never
-blocks on the cluster, and traffic never blocks on the agent. The decisions are in `table.py`."""
+blocks on the cluster, and traffic never blocks on the agent. The decisions are in `connection_table.py`."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from rocinante.agents.constants import TASK_POLL_S
 from rocinante.agents.errors import AgentError
 from rocinante.agents.flow_watcher import ClusterFlowWatcher
 from rocinante.agents.ipvs import constants
-from rocinante.agents.ipvs.convert import entries_to_records
-from rocinante.agents.ipvs.kernel import IpvsKernel, Services, is_standby
+from rocinante.agents.ipvs.connection_table import ConnectionTable
+from rocinante.agents.ipvs.kernel_state import IpvsKernel, Services, is_standby
 from rocinante.agents.ipvs.metrics import IpvsMetrics
+from rocinante.agents.ipvs.record_conversion import entries_to_records
 from rocinante.agents.ipvs.sync_protocol import MalformedDatagram, SyncEntry, decode_datagram
 from rocinante.agents.ipvs.sync_sockets import EntryInjector, open_receiver
-from rocinante.agents.ipvs.table import ConnectionTable
 from rocinante.agents.probe import ClusterProbe
 from rocinante.agents.runner import Agent
 from rocinante.agents.writer import ClientFlowCluster, ClusterWriter, FlowChangeStream

@@ -12,7 +12,7 @@ from typing import Final
 
 from rocinante.agents.errors import AgentError
 from rocinante.agents.ipvs.constants import SYNC_ADDRESS
-from rocinante.agents.ipvs.kernel import SYSCTL_DIRECTORY, IpvsKernel
+from rocinante.agents.ipvs.kernel_state import SYSCTL_DIRECTORY, IpvsKernel
 from rocinante.errors import EXIT_USAGE
 
 _PACKAGES: Final = {"ipvsadm": "ipvsadm", "nft": "nftables"}

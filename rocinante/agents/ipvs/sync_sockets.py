@@ -8,15 +8,15 @@ from __future__ import annotations
 import socket
 
 from rocinante.agents.errors import AgentError
+from rocinante.agents.ipvs.connection_table import ConnectionTable, KernelAction
 from rocinante.agents.ipvs.constants import (
     BURST_DATAGRAMS_MAX,
     DATAGRAM_ENTRIES_MAX,
     RECEIVE_BUFFER_BYTES,
     SYNC_ADDRESS,
 )
-from rocinante.agents.ipvs.kernel import LOOPBACK_ADDRESS, IpvsKernel, UdpSocketState
+from rocinante.agents.ipvs.kernel_state import LOOPBACK_ADDRESS, IpvsKernel, UdpSocketState
 from rocinante.agents.ipvs.sync_protocol import encode_datagram
-from rocinante.agents.ipvs.table import ConnectionTable, KernelAction
 
 
 def open_receiver(port: int) -> socket.socket:

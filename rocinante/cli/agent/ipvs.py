@@ -58,7 +58,7 @@ def ipvs(
         return
     # Imported here because these modules are slow to load, and the subcommands only query a running agent.
     from rocinante.agents.ipvs.agent import DirectorGroupCluster, IpvsAgent
-    from rocinante.agents.ipvs.kernel import IpvsKernel
+    from rocinante.agents.ipvs.kernel_state import IpvsKernel
     from rocinante.cli.agent.groups import check_zone_collision, format_location
     from rocinante.cli.agent.run import AgentRunner
     from rocinante.flows import FlowError
@@ -87,7 +87,7 @@ def set_up(ctx: typer.Context, user: UserOption = SERVICE_USER) -> None:
     Requires root, ipvsadm and nft. The changes last until the next boot. rocinante-ipvs.service runs this command
     whenever it starts."""
     from rocinante.agents.ipvs.host_setup import set_up_director
-    from rocinante.agents.ipvs.kernel import IpvsKernel
+    from rocinante.agents.ipvs.kernel_state import IpvsKernel
 
     try:
         steps = list(set_up_director(IpvsKernel(), user))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.agents.ipvs.convert import entries_to_records
+from rocinante.agents.ipvs.record_conversion import entries_to_records
 from rocinante.agents.ipvs.sync_protocol import decode_datagram
 from rocinante.client import AgentView
 from rocinante.flows.key import zone_for_group

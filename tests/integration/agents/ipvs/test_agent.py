@@ -17,7 +17,7 @@ from rocinante.agents import probe
 from rocinante.agents.control_client import send_control_request
 from rocinante.agents.ipvs import constants, sync_sockets
 from rocinante.agents.ipvs.agent import DirectorGroupCluster, IpvsAgent
-from rocinante.agents.ipvs.kernel import IpvsKernel
+from rocinante.agents.ipvs.kernel_state import IpvsKernel
 from rocinante.agents.progress import ProgressPrinter
 from rocinante.agents.runner import AgentDriver
 from rocinante.client import Client

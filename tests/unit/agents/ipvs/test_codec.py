@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.agents.ipvs.convert import entries_to_records, record_to_entry
+from rocinante.agents.ipvs.record_conversion import entries_to_records, record_to_entry
 from rocinante.agents.ipvs.sync_protocol import MalformedDatagram, decode_datagram, encode_datagram
 from rocinante.flows import FlowFlag, FlowRecord, TcpState
 from rocinante.flows.value import unpack_record

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.agents.ipvs.convert import entries_to_records
-from rocinante.agents.ipvs.kernel import IpvsKernel, is_standby
+from rocinante.agents.ipvs.kernel_state import IpvsKernel, is_standby
+from rocinante.agents.ipvs.record_conversion import entries_to_records
 from rocinante.flows import FlowFlag
 from rocinante.flows.value import unpack_record
 

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from rocinante.agents.ipvs.convert import FlowPair, entries_to_records
+from rocinante.agents.ipvs.connection_table import ConnectionTable
+from rocinante.agents.ipvs.record_conversion import FlowPair, entries_to_records
 from rocinante.agents.ipvs.sync_protocol import decode_datagram, encode_datagram
-from rocinante.agents.ipvs.table import ConnectionTable
 from rocinante.flows import Backend, encode_batch
 from rocinante.flows.extensions import build_cut_batch
 from rocinante.flows.value import times_ms, unpack_record

@@ -20,7 +20,7 @@ from enum import Enum, auto
 from typing import Final
 
 from rocinante.agents.ipvs.constants import KERNEL_REPORT_DELAY_MS, TEMPLATE_EXPIRY_MS
-from rocinante.agents.ipvs.convert import (
+from rocinante.agents.ipvs.record_conversion import (
     FlowPair,
     has_same_server,
     is_open,

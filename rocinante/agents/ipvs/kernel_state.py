@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from rocinante.agents.ipvs.constants import BACKUP_PORT, MASTER_PORT, REFRESH_PERIOD_S, SCAN_BYTES, SYNC_ADDRESS
-from rocinante.agents.ipvs.convert import IPVS_STATES, PROTOCOL_FWMARK
+from rocinante.agents.ipvs.record_conversion import IPVS_STATES, PROTOCOL_FWMARK
 from rocinante.agents.ipvs.sync_protocol import ENTRY_LAYOUTS, METHOD_DIRECT, METHOD_NAT, TEMPLATE, SyncEntry
 from rocinante.flows import format_address
 from rocinante.flows.key import PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP

@@ -8,7 +8,7 @@
 | deadline | the timeout, plus the time by which packets can extend it before the kernel reports the entry again |
 
 A record has no reply tuple, so conntrack gateways never install it. Its lifetime is a whole number of seconds, which
-`table.py` relies on."""
+`connection_table.py` relies on."""
 
 from __future__ import annotations
 
