@@ -3,13 +3,13 @@
 | Modules | Purpose |
 | --- | --- |
 | agent, gateway | the process and its event loop; the replication logic |
-| roles, scope | which connections a gateway may install, replace and end; which are replicated at all |
+| roles, replication_scope | which connections a gateway may install, replace and end; which are replicated at all |
 | local_flows, dirty_flows, flow | the local kernel's connections, and those not yet written to the cluster |
 | remote_flows, cluster_view | the other gateways' connections, and the watch that delivers them |
 | installer, timeout_refresh | installing remote flows in the kernel, and maintaining their policy timeouts |
 | packet_hold | delaying a connection's first reply until its flow is committed |
-| convert | conversion between conntrack entries and flow records |
-| audit, metrics | replication coverage; the agent's metrics |
+| record_conversion | conversion between conntrack entries and flow records |
+| consistency_check, metrics | replication coverage; the agent's metrics |
 | saved_state | state that survives an agent restart |
 | ctnetlink, netlink, netlink_requests, entry | access to the conntrack table, and its netlink messages |
 | addresses, sysctl | the host's IP addresses; kernel settings |

@@ -6,10 +6,10 @@ and the backup daemon installs those of other directors. Neither needs a privile
 | Modules | Purpose |
 | --- | --- |
 | agent, metrics | the process, its event loop and its readiness; its metrics |
-| table | which record of a connection wins, and what is written to the cluster or sent to the kernel |
-| sync_protocol, convert | the daemons' datagrams; conversion between their entries and flow records |
+| connection_table | which record of a connection wins, and what is written to the cluster or sent to the kernel |
+| sync_protocol, record_conversion | the daemons' datagrams; conversion between their entries and flow records |
 | sync_sockets | receiving from the master daemon, and paced sending to the backup daemon |
-| kernel | the kernel's services, connections, sockets and settings in /proc |
+| kernel_state | the kernel's services, connections, sockets and settings in /proc |
 | host_setup | the privileged preparation of a director: sysctls, firewall rules and sync daemons |
 """
 
