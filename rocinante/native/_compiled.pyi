@@ -1,4 +1,5 @@
-"""The C extension: bulk operations on flows and keys. `fallback` implements the same API in Python.
+"""The C extension: bulk operations on flows, keys and stick table entries. `fallback` implements the same API in
+Python.
 
 No function accesses memory outside its arguments, whatever their values. Invalid arguments raise ValueError or
 IndexError before anything is modified, unless a docstring states otherwise.
@@ -9,7 +10,7 @@ of records release the GIL, so no other thread may use a buffer that a call writ
 A *position* identifies a change of a key: its main revision, and its sub revision within that.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from numpy.typing import NDArray
@@ -20,6 +21,8 @@ from rocinante.state.kv.versions import Version, VersionChange
 
 Buffer: TypeAlias = bytes | bytearray | memoryview | NDArray[Any]
 Counts: TypeAlias = tuple[int, int, int, int, int, int]
+EntryFormat: TypeAlias = tuple[int, bool, bytes]
+"""A `StickEntryFormat` (`agents/haproxy/entry_codec.py`)."""
 
 SOURCES: str
 """The hash of the C files that the extension was built from (`source_hash.py`)."""
@@ -30,6 +33,48 @@ def flow_key(flow: tuple[object, ...], /) -> bytes | None:
     """Return the packed key of an IPv4 FlowTuple, or None for any other tuple and for one that has no valid key.
 
     The Python fallback always returns None."""
+
+# --- HAProxy's peers protocol
+
+def decode_stick_updates(
+    data: bytes,
+    offset: int,
+    frame_bytes_max: int,
+    entry_format: EntryFormat,
+    update_id: int,
+    server_names: Mapping[bytes, bytes],
+    entries: dict[bytes, bytes],
+    ttls_ms: dict[bytes, int],
+    /,
+) -> tuple[int, int, int]:
+    """Decode the consecutive update frames at `offset` into `entries`, and the TTLs of timed updates into `ttls_ms`.
+
+    Stops at a frame that is incomplete, too large or not an update. `update_id` is the ID of the previous update. A
+    server field that is not empty is replaced, including its length, with `server_names[field]`. Unknown trailing
+    fields are dropped. Returns the offset after the last update, its ID, and the first explicit ID or -1. Raises
+    ValueError at an invalid update, after the earlier ones have been stored."""
+
+def encode_stick_updates(
+    keys: bytes,
+    slots: bytes,
+    count: int,
+    entry_format: EntryFormat,
+    first_id: int,
+    server_names: Mapping[bytes, bytes],
+    now_ms: int,
+    expire_ms: int,
+    rate_aging_threshold_ms: int,
+    /,
+) -> bytes:
+    """Encode `count` (at least one) padded keys and slots (`agents/haproxy/entry_store.py`) as update frames.
+
+    Every update has an explicit ID, because HAProxy 3.3 and later miscounts updates without one. Updates carry the
+    remaining TTL unless `expire_ms` is 0. Once an entry is `rate_aging_threshold_ms` old, its age is added to that of
+    its rates. A server name is replaced, including its length, with `server_names[name]`. A cleared entry is sent with
+    zeros, the server `server_names[b""]` and a TTL of 1 ms."""
+
+def find_invalid_stick_data(lengths: bytes, joined: bytes, entry_format: EntryFormat, /) -> list[int]:
+    """Return the indexes of the concatenated entry data that do not match the format. `lengths` holds uint16 values."""
 
 # --- Raft messages
 

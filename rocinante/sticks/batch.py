@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from rocinante.sticks import constants
 from rocinante.sticks.errors import StickError
+from rocinante.sticks.packed_bytes import PackedBytes
 from rocinante.sticks.table import StickTable
 
 Buffer = bytes | memoryview
@@ -92,9 +93,8 @@ class StickColumns(NamedTuple):
 
     def pairs(self) -> tuple[list[bytes], list[bytes]]:
         """Returns the keys and the data as two lists, for bulk processing. Cleared entries have empty data."""
-        return _split_by_lengths(bytes(self.keys), self.key_bytes), _split_by_lengths(
-            bytes(self.data), self.get_data_lengths()
-        )
+        data = PackedBytes.from_column(self.get_data_lengths().astype(np.uint16), self.data)
+        return PackedBytes.from_column(self.key_bytes, self.keys).to_list(), data.to_list()
 
     def entries(self) -> Iterator[StickEntry]:
         stamps = [0] * self.size if self.stamps is None else self.stamps.tolist()
@@ -118,11 +118,6 @@ class StickColumns(NamedTuple):
         return self.get_data_lengths()
 
 
-def _split_by_lengths(concatenated: bytes, lengths: NDArray[Any]) -> list[bytes]:
-    stops = np.cumsum(lengths, dtype=np.int64).tolist()
-    return [concatenated[start:stop] for start, stop in zip([0, *stops], stops, strict=False)]
-
-
 def encode_entries(entries: Iterable[StickEntry]) -> bytes:
     """Validates entries and encodes them as a batch without stamps. Raises StickError."""
     entry_list = list(entries)
@@ -143,26 +138,22 @@ def encode_entries(entries: Iterable[StickEntry]) -> bytes:
 def encode_pairs(keys: Sequence[bytes], data: Sequence[bytes], ttl_ms: Sequence[int | None] | None = None) -> bytes:
     """Encodes lists of keys and data as a batch without stamps, for bulk writers. They must already be valid for the
     table. `ttl_ms` holds each entry's TTL, where None selects the table's TTL."""
-    count = len(keys)
+    count, packed_keys, packed_data = len(keys), PackedBytes.pack(keys), PackedBytes.pack(data)
     if ttl_ms is None:
-        ttl_array = np.full(count, USE_TABLE_TTL, np.uint32)
+        ttl_column = USE_TABLE_TTL.to_bytes(4) * count
     else:
-        ttl_array = np.array(
-            [
-                USE_TABLE_TTL if entry_ttl_ms is None else min(entry_ttl_ms, USE_TABLE_TTL - 1)
-                for entry_ttl_ms in ttl_ms
-            ],
-            np.uint32,
+        ttls_ms = [USE_TABLE_TTL if item is None else min(item, USE_TABLE_TTL - 1) for item in ttl_ms]
+        ttl_column = struct.pack(f">{count}I", *ttls_ms)
+    return b"".join(
+        (
+            _BATCH_HEADER.pack(_FORMAT_UNSTAMPED, count),
+            ttl_column,
+            packed_keys.encode_lengths(),
+            packed_data.encode_lengths(),
+            packed_keys.joined,
+            packed_data.joined,
         )
-    columns = StickColumns(
-        None,
-        ttl_array,
-        np.fromiter(map(len, keys), np.uint16, count),
-        np.fromiter(map(len, data), np.uint16, count),
-        b"".join(keys),
-        b"".join(data),
     )
-    return encode_stick_columns(columns)
 
 
 def encode_stick_columns(columns: StickColumns) -> bytes:

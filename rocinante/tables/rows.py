@@ -244,10 +244,10 @@ class RowStore:
 
     # --- modifications
 
-    def put(self, keys: RawArray, slots: RawArray) -> None:
-        """Writes flows whose values fit in the fixed-width value array. If a key occurs more than once, the last value
+    def put(self, keys: RawArray, slots: RawArray) -> I64:
+        """Writes values that fit in their slots and returns their rows. If a key occurs more than once, the last value
         wins."""
-        self._write(native.compiled.write_values, keys, slots)
+        return self._write(native.compiled.write_values, keys, slots)
 
     def _write(self, write: Callable[..., bytes], keys: RawArray, values: object) -> I64:
         """Allocates rows for the keys, writes the values with a function from `native.compiled`, and returns the

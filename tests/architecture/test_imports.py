@@ -65,7 +65,7 @@ ALLOWED = {
     ),
     # The client and the programs that use it
     "client": "flows native net ratelimit sticks tables",
-    "agents": "client config flows net ratelimit sticks",
+    "agents": "client config flows native net ratelimit sticks tables",
     "kubernetes": "client config",
     "tools.dev": "agents client config",
     "tools.netns": "agents",

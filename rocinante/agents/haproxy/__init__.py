@@ -7,6 +7,7 @@ restart.
     entry_codec             layout of entry data and translation of server names
     session, peer           one peer connection, and the identity of its HAProxy
     tables                  local replicas of the stick tables, and sums across load balancers
+    entry_store             the entries of one replica, in flat arrays
     watcher                 applies the cluster's changes to the replicas
     update_sender           builds the updates for one HAProxy
     writer                  writes updates to the cluster and acknowledges them

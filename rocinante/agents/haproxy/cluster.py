@@ -8,7 +8,7 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final, Protocol
 
 import numpy as np
@@ -21,6 +21,8 @@ from rocinante.limits import CLIENT_TIMEOUT_S
 from rocinante.net.scheduler import yield_cpu
 from rocinante.sticks import StickTable
 from rocinante.sticks.batch import USE_TABLE_TTL, encode_pairs
+from rocinante.sticks.packed_bytes import PackedBytes
+from rocinante.tables.mmap_array import I64
 
 
 @dataclass(slots=True)
@@ -32,9 +34,9 @@ class WatchedTableChange:
     RESET include recently cleared entries, because a HAProxy may still hold them."""
     table: StickTable | None = None
     source: str = ""
-    keys: list[bytes] = field(default_factory=list)
-    data: list[bytes] = field(default_factory=list)
-    ages_ms: Sequence[int] | int = 0
+    keys: Sequence[bytes] = ()
+    data: Sequence[bytes] = ()
+    ages_ms: I64 | Sequence[int] | int = 0
     """Time since each entry was written."""
     writer: str = ""
     """Writer name of the batch that was passed to `put`."""
@@ -146,18 +148,21 @@ class ClientStickBackend:
 
 
 def _to_table_change(change: StickChange) -> WatchedTableChange:
-    result = WatchedTableChange(change.kind, change.table, change.source, list(change.keys), writer=change.writer)
+    result = WatchedTableChange(change.kind, change.table, change.source, change.keys, writer=change.writer)
     result.stamp, result.is_uncommitted = change.stamp, change.is_early
     if change.table is None or change.kind is not EventKind.PUT:
         return result
     if change.batch is None:
-        ttls_ms = np.array([USE_TABLE_TTL if entry.left_ms is None else entry.left_ms for entry in change.entries])
+        ttls_ms = np.array(
+            [USE_TABLE_TTL if entry.left_ms is None else entry.left_ms for entry in change.entries], np.uint32
+        )
         result.keys, result.data = [entry.key for entry in change.entries], [entry.data for entry in change.entries]
     else:
-        ttls_ms = change.batch.ttl_ms.astype(np.int64)
-        result.keys, result.data = change.batch.pairs()
+        ttls_ms = change.batch.ttl_ms
+        result.keys = PackedBytes.from_column(change.batch.key_bytes, change.batch.keys)
+        result.data = PackedBytes.from_column(change.batch.data_bytes, change.batch.data)
     # If the table has no expiry, derive the age from the TTL that the agents write.
     full_ttl_ms = change.table.expire_ms or constants.FALLBACK_TTL_MS
-    if (ttls_ms < full_ttl_ms).any():
-        result.ages_ms = np.maximum(full_ttl_ms - ttls_ms, 0).tolist()
+    if ttls_ms.tobytes() != USE_TABLE_TTL.to_bytes(4) * len(ttls_ms):
+        result.ages_ms = np.maximum(full_ttl_ms - ttls_ms.astype(np.int64), 0)
     return result

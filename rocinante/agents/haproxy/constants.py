@@ -13,8 +13,6 @@ HANDSHAKE_TIMEOUT_S: Final = 5.0
 """Time after which a connection that has not completed the handshake is closed."""
 CACHED_SERVER_NAMES_MAX: Final = 128
 """Number of server names that HAProxy caches per connection."""
-CACHED_TRANSLATIONS_MAX: Final = 16_384
-"""Maximum number of cached entry data translations per table and connection (see `entry_codec.py`)."""
 TABLES_MAX: Final = 1_000
 """Maximum number of table replicas that the agent keeps."""
 ANNOUNCED_TABLES_MAX: Final = 10_000
@@ -24,7 +22,7 @@ CHANGED_KEYS_MAX: Final = 262_144
 table for changes."""
 CLEANUP_INTERVAL_S: Final = 1.0
 """Interval between scans for expired entries and unused tables."""
-SWEEP_ENTRIES: Final = 20_000
+SWEEP_ENTRIES: Final = 200_000
 """Number of entries, across all tables, that one expiry scan checks."""
 PEERS_REMEMBERED_MAX: Final = 1_000
 BATCH_ENTRIES_MAX: Final = 16_384
@@ -111,6 +109,8 @@ LOGGED_REJECTIONS_MAX: Final = 10
 FALLBACK_TTL_MS: Final = 7 * 86_400_000
 """Time for which the cluster keeps an entry after its last write if its table has no expiry. HAProxy keeps such entries
 until the table is full."""
+TOMBSTONE_TTL_MS: Final = 600_000
+"""Time for which cleared entries are kept, so that a HAProxy that reconnects learns of the clear."""
 TABLE_IDLE_TIMEOUT_MS: Final = 600_000
 """Time after which the replica of an empty table is removed. The next entry recreates it."""
 READ_BUDGET_BYTES: Final = 32 * 1024

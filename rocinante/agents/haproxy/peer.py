@@ -27,6 +27,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from hashlib import blake2b
 from ipaddress import ip_address
+from itertools import count
 from math import inf
 from pathlib import Path
 from secrets import token_hex
@@ -131,6 +132,8 @@ class HaproxyPeer:
     expected_push: tuple[object, bytes, float] | None = None
     """Table replica, key and time of a new entry that another agent wrote under this HAProxy's name. If this HAProxy
     was really the writer, it pushes the entry to this agent as well."""
+    author_id: int = field(default_factory=count(1).__next__, init=False)
+    """Unique number that marks this peer's entries in the table replicas."""
 
     @property
     def writer_name(self) -> str:

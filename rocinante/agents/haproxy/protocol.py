@@ -3,8 +3,7 @@
 A frame starts with `class | type`. Types from 128 up are followed by a body length and a body. Variable-length integers
 use the encoding in `rocinante.sticks`.
 
-A single read can contain thousands of updates, so they are decoded in one loop that copies only the key and the data of
-each. Translations of recurring data are cached."""
+A single read can contain thousands of updates, so `native.compiled` decodes consecutive ones in one call."""
 
 from __future__ import annotations
 
@@ -13,9 +12,10 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
+from rocinante import native
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.entry_codec import EntryLayout, ServerNameDecoder, get_entry_layout
-from rocinante.sticks import KeyType, StickError, StickTable, read_table
+from rocinante.sticks import StickError, StickTable, read_table
 from rocinante.sticks.varint import SINGLE_BYTE_LIMIT, read_varint, varint
 
 CLASS_CONTROL: Final = 0
@@ -193,6 +193,7 @@ class PeersProtocolDecoder:
                 if pushed.entries:
                     yield pushed
                 if stop == offset:
+                    locate_frame_body(data, offset)  # raises an error if the frame is too large rather than incomplete
                     break
                 offset = stop
                 continue
@@ -207,69 +208,24 @@ class PeersProtocolDecoder:
 
     def _decode_updates(self, data: bytes, offset: int, pushed: PushedUpdates) -> int:
         """Decodes consecutive update frames into `pushed` and returns the offset at which decoding stopped."""
-        table, end = pushed.table, len(data)
-        update_id, entries, ttls_ms = table.update_id, pushed.entries, pushed.ttls_ms
-        key_bytes = 0 if table.table.key_type is KeyType.STRING else table.table.key_bytes
-        layout, translate = table.layout, self._name_decoder.decode
-        has_server_name, match_complete, lookup_cached = (
-            layout.has_server_name,
-            layout.match_complete,
-            self._name_decoder.get_cache(layout).get,
-        )
-        explicit_types, incremental_types, first_timed_type = (
-            _EXPLICIT_ID_TYPES,
-            _INCREMENTAL_TYPES,
-            StickFrameType.TIMED_UPDATE.value,
-        )
-        while end - offset > 2 and data[offset] == CLASS_STICK_TABLE:
-            frame_type, length, start = data[offset + 1], data[offset + 2], offset + 3
-            stop = start + length
-            if length >= SINGLE_BYTE_LIMIT:
-                if (body_span := locate_frame_body(data, offset)) is None:
-                    break
-                start, stop = body_span
-            if stop > end:
-                break
-            if frame_type in explicit_types:
-                update_id = int.from_bytes(data[start : start + 4])
-                start += 4
-                if table.first_update_id is None:
-                    table.first_update_id = update_id
-            elif frame_type in incremental_types:
-                update_id = (update_id + 1) & U32_MAX
-            else:
-                break
-            ttl_ms = None
-            if frame_type >= first_timed_type:
-                ttl_ms = int.from_bytes(data[start : start + 4])
-                start += 4
-            if key_bytes:
-                key = data[start : start + key_bytes]
-                start += key_bytes
-            else:
-                key, start = self._decode_string_key(table, data, start, stop)
-            if start > stop:
-                raise PeersProtocolError(f"truncated update for table {table.table.name}")
-            raw = data[start:stop]
-            if has_server_name:
-                entries[key] = lookup_cached(raw) or translate(layout, raw)
-            else:
-                entries[key] = raw if match_complete(raw) is not None else translate(layout, raw)
-            if ttl_ms is not None:
-                ttls_ms[key] = ttl_ms
-            elif ttls_ms:
-                ttls_ms.pop(key, None)
-            offset = stop
+        table = pushed.table
+        try:
+            offset, update_id, first_explicit_id = native.compiled.decode_stick_updates(
+                data,
+                offset,
+                constants.FRAME_BYTES_MAX,
+                table.layout.format,
+                table.update_id,
+                self._name_decoder,
+                pushed.entries,
+                pushed.ttls_ms,
+            )
+        except ValueError as error:
+            raise PeersProtocolError(f"table {table.table.name}: {error}") from None
+        if table.first_update_id is None and first_explicit_id >= 0:
+            table.first_update_id = first_explicit_id
         pushed.update_id = table.update_id = update_id
         return offset
-
-    @staticmethod
-    def _decode_string_key(table: AnnouncedTable, data: bytes, start: int, stop: int) -> tuple[bytes, int]:
-        length, start = read_varint(data, start)
-        key = data[start : start + length]
-        if length >= table.table.key_bytes or start + length > stop or 0 in key:
-            raise PeersProtocolError(f"invalid key in table {table.table.name}: {key[:64]!r}")
-        return key, start + length
 
     def _decode_non_update_frame(self, cls: int, frame_type: int, body: bytes) -> PeerEvent | None:
         if cls != CLASS_STICK_TABLE:
@@ -322,8 +278,11 @@ class PeersProtocolDecoder:
             self.warnings.append(message)
 
 
-_EXPLICIT_ID_TYPES: Final = frozenset((int(StickFrameType.UPDATE), int(StickFrameType.TIMED_UPDATE)))
-_INCREMENTAL_TYPES: Final = frozenset(
-    (int(StickFrameType.INCREMENTAL_UPDATE), int(StickFrameType.INCREMENTAL_TIMED_UPDATE))
+_UPDATE_TYPES: Final = frozenset(
+    (
+        StickFrameType.UPDATE,
+        StickFrameType.INCREMENTAL_UPDATE,
+        StickFrameType.TIMED_UPDATE,
+        StickFrameType.INCREMENTAL_TIMED_UPDATE,
+    )
 )
-_UPDATE_TYPES: Final = _EXPLICIT_ID_TYPES | _INCREMENTAL_TYPES

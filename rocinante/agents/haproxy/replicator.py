@@ -13,6 +13,7 @@ from ipaddress import ip_address
 
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.cluster import StickBackend
+from rocinante.agents.haproxy.entry_store import ReplicaEntry
 from rocinante.agents.haproxy.metrics import NO_HAPROXY_MESSAGE, DeduplicatingLogger, HaproxyMetrics
 from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyPeerRegistry, SavedAcks, build_route_id
 from rocinante.agents.haproxy.protocol import PushedUpdates, TableAnnouncement
@@ -23,7 +24,7 @@ from rocinante.agents.haproxy.resync_conflicts import (
     find_stale_keys,
 )
 from rocinante.agents.haproxy.session import HaproxySession
-from rocinante.agents.haproxy.tables import ReplicaEntry, TableReplica, TableReplicaRegistry
+from rocinante.agents.haproxy.tables import TableReplica, TableReplicaRegistry
 from rocinante.agents.haproxy.watcher import StickTableWatcher
 from rocinante.agents.haproxy.writer import PendingUpdateBatch, StickWriterGroup
 from rocinante.agents.state_file import AgentStateStorage
@@ -214,10 +215,11 @@ class StickReplicator:
         if len(entries) < len(pushed.entries):
             ttls_ms = {key: ttls_ms[key] for key in entries if key in ttls_ms}
             concurrent_keys &= entries.keys()
-        peer.progress[replica].corrected_keys.difference_update(entries)
+        if corrected_keys := peer.progress[replica].corrected_keys:
+            corrected_keys.difference_update(entries)
         if entries or update_id:
             table_id, seen_stamp, clear_stamp = pushed.table.table_id, replica.seen_stamp, replica.last_clear_stamp
-            concurrent_keys |= concurrent_uncommitted_keys & entries.keys()
+            concurrent_keys.update(key for key in concurrent_uncommitted_keys if key in entries)
             batch = PendingUpdateBatch(
                 peer, entries, ttls_ms, concurrent_keys, table_id, update_id, session, seen_stamp, clear_stamp
             )
@@ -246,8 +248,9 @@ class StickReplicator:
         cluster's entry is resent. A reloaded HAProxy can inherit such entries from its old process."""
         now_ms, expire_ms, layout = self.now_ms(), replica.table.expire_ms, replica.layout
         newer, cleared_keys, older, ambiguous = {}, [], set(), dict[bytes, ReplicaEntry]()
+        stored_entries = replica.entries.get_many(entries)
         for key, data in entries.items():
-            entry = replica.entries.get(key)
+            entry = stored_entries.get(key)
             written_ms = now_ms - max(expire_ms - ttls_ms.get(key, expire_ms), 0)
             if entry is None and replica.cleared_ms is not None and written_ms <= replica.cleared_ms:
                 cleared_keys.append(key)
@@ -289,9 +292,8 @@ class StickReplicator:
         if session.is_receiving_resync and session in self.sessions:
             self._loop.call_later(constants.SETTLE_MAX_S, self._recheck_ambiguous_entries, session, replica, ambiguous)
         else:
-            self._resend_entries(
-                session, replica, {key for key, entry in ambiguous.items() if replica.entries.get(key) is entry}
-            )
+            current = replica.entries.get_many(ambiguous)
+            self._resend_entries(session, replica, {key for key, entry in current.items() if ambiguous[key] == entry})
 
     def _resend_entries(self, session: HaproxySession, replica: TableReplica, keys: set[bytes]) -> None:
         if keys := keys - self.writers.get_writer(replica).find_pending_keys(keys):

@@ -113,9 +113,9 @@ def _find_reset_counters(
 ) -> list[bytes]:
     """Returns the keys whose pushed counters are lower than those stored earlier for this load balancer."""
     reset_keys = []
-    for key, data in entries.items():
-        entry = replica.entries.get(key)
-        if entry is not None and entry[0] is not None and entry[0] != data and key in undelivered_keys:
+    for key, entry in replica.entries.get_many(entries).items():
+        data = entries[key]
+        if entry[0] is not None and entry[0] != data and key in undelivered_keys:
             stored, pushed_values = decode_data(replica.table, entry[0]), decode_data(replica.table, data)
             counters = [
                 name
@@ -136,11 +136,11 @@ def _find_conflicts(
     The result maps each key to the cluster's server and whether the HAProxy chose a different one. Entries that this
     HAProxy wrote itself are included only if `include_own` is set."""
     conflicts, expire_ms, read_server_name = {}, replica.table.expire_ms, replica.layout.read_server_name
-    for key, data in entries.items():
-        entry = replica.entries.get(key)
-        if entry is None or entry[0] is None or entry[0] == data:
+    for key, entry in replica.entries.get_many(entries).items():
+        data = entries[key]
+        if entry[0] is None or entry[0] == data:
             continue
-        if entry[3] is peer and not include_own:
+        if entry[3] == peer.author_id and not include_own:
             continue
         if expire_ms and entry[1] + expire_ms <= now_ms:
             continue
@@ -269,16 +269,15 @@ class PeerTableComparison:
     def compare_entries(self, replica: TableReplica, pushed: PushedUpdates, now_ms: int) -> None:
         """Compares part of the HAProxy's full resync with the cluster's entries, and counts matches and
         contradictions."""
-        expire_ms, layout, entries_to_write = replica.table.expire_ms, replica.layout, dict[bytes, bytes]()
+        expire_ms, layout, entries_to_write = replica.table.expire_ms, replica.layout, pushed.entries.copy()
         will_be_repeated = self._will_be_pushed_again(pushed)
         unacked_keys: Container[bytes] = (
             pushed.entries if will_be_repeated else self._unacked_keys.get(pushed.table, ())
         )
-        for key, data in pushed.entries.items():
-            entry = replica.entries.get(key)
-            if entry is None or entry[0] is None or (expire_ms and entry[1] + expire_ms <= now_ms):
-                entries_to_write[key] = data
+        for key, entry in replica.entries.get_many(pushed.entries).items():
+            if entry[0] is None or (expire_ms and entry[1] + expire_ms <= now_ms):
                 continue
+            data = pushed.entries[key]
             is_same = entry[0] == data
             if expire_ms:
                 cluster_newer_by_ms = entry[1] - now_ms + max(expire_ms - pushed.ttls_ms.get(key, expire_ms), 0)
@@ -290,9 +289,9 @@ class PeerTableComparison:
             elif is_match and (is_same or not replica.source) and key not in unacked_keys:
                 self._matches += 1
             if not is_same and cluster_newer_by_ms > NEWER_THRESHOLD_MS:
-                self.stale_entries.setdefault(replica, {})[key] = data
-            elif not (is_same and is_match):
-                entries_to_write[key] = data
+                self.stale_entries.setdefault(replica, {})[key] = entries_to_write.pop(key)
+            elif is_same and is_match:
+                del entries_to_write[key]
         if entries_to_write and not will_be_repeated:
             ttls_ms = {key: pushed.ttls_ms[key] for key in entries_to_write if key in pushed.ttls_ms}
             self.held_updates.append(PushedUpdates(pushed.table, pushed.update_id, entries_to_write, ttls_ms))

@@ -12,6 +12,7 @@ from math import inf
 from typing import Final, Protocol, cast
 
 from rocinante.agents.haproxy import constants
+from rocinante.agents.haproxy.entry_store import ReplicaEntry
 from rocinante.agents.haproxy.metrics import escape_unprintable
 from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyStartupKind
 from rocinante.agents.haproxy.protocol import (
@@ -30,7 +31,7 @@ from rocinante.agents.haproxy.protocol import (
 )
 from rocinante.agents.haproxy.resync_conflicts import PeerTableComparison
 from rocinante.agents.haproxy.table_limit_workaround import ROUND_INTERVAL_S, TABLES_PER_SCAN, TableLimitWorkaround
-from rocinante.agents.haproxy.tables import ReplicaEntry, TableReplica, TableReplicaRegistry
+from rocinante.agents.haproxy.tables import TableReplica, TableReplicaRegistry
 from rocinante.agents.haproxy.update_sender import UpdateSender
 from rocinante.agents.haproxy.writer import StickWriterGroup
 from rocinante.sticks import StickError

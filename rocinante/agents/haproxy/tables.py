@@ -4,33 +4,33 @@ counters across load balancers. Performs no I/O."""
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Set
-from itertools import chain, repeat
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
+from itertools import islice
 from typing import Final
+
+import numpy as np
 
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.entry_codec import get_entry_layout
+from rocinante.agents.haproxy.entry_store import NO_AUTHOR, ReplicaEntry, ReplicaEntryStore
 from rocinante.agents.haproxy.peer import HaproxyPeer
 from rocinante.sticks import (
     TYPES,
     Column,
     KeyType,
-    StickError,
     StickTable,
     decode_data,
     encode_data,
 )
 from rocinante.sticks.table import SERVER_COLUMNS
 from rocinante.sticks.values import SourceValues, aggregate_entries
+from rocinante.tables.mmap_array import I64
 
 _SAME_WRITE_TOLERANCE_MS: Final = 1_000
 """Maximum difference between two timestamps of the same write when a table is reloaded from the cluster."""
-
-
-ReplicaEntry = tuple[bytes | None, int, int, HaproxyPeer | None]
-"""An entry of a table replica: (data, or None if cleared; write time by this agent's clock; change number; the peer
-that wrote the entry and therefore already has it). It is a plain tuple because creating one runs no Python code."""
-_MISSING_ENTRY: Final[ReplicaEntry] = (None, 0, 0, None)
+_CHANGE_OVERHEAD_KEYS: Final = 32
+"""Memory that a change takes in the change log in addition to its keys, expressed as a number of keys."""
+_MISSING_ENTRY: Final[ReplicaEntry] = (None, 0, 0, NO_AUTHOR)
 
 
 class TableReplica:
@@ -42,10 +42,11 @@ class TableReplica:
         self.siblings: list[TableReplica] = []
         """Replicas with the same table name but different columns or expiry. They exist while a configuration change is
         rolled out to the load balancers. HAProxy uses the columns that it also has."""
-        self.entries: dict[bytes, ReplicaEntry] = {}
+        self.entries = ReplicaEntryStore(table)
         self.change = 0
         """Number of the latest change."""
-        self._change_log: deque[tuple[int, list[bytes]]] = deque()
+        self._change_log: deque[tuple[int, I64]] = deque()
+        """The number and the rows of each recent change."""
         self._logged_key_count = 0
         self._log_start = 0
         """Change number at which the log of recent changes starts."""
@@ -61,44 +62,48 @@ class TableReplica:
         self.uncommitted_keys: dict[bytes, int] = {}
         """Maps a key that was sent to HAProxy before its commit (see `watcher.py`) to the time it was sent. The next
         change of the key removes it."""
-        self._reloaded_keys: set[bytes] | None = None
-        """Keys received so far while the table is being reloaded from the cluster, or None if no reload is in
-        progress."""
-        self.unswept: list[bytes] = []
-        """Keys that `sweep` has yet to check in the current pass."""
+        self._reloaded_rows: list[I64] | None = None
+        """Rows of the entries received so far while the table is being reloaded from the cluster, or None if no reload
+        is in progress."""
+        self.next_sweep_row = 0
+        """Row at which the scan for expired entries continues, or 0 if it has completed a pass."""
         self._empty_since_ms: int | None = None
 
     def put(
         self,
-        keys: list[bytes],
-        data: Iterable[bytes | None],
-        written_ms: Iterable[int] | int,
+        keys: Sequence[bytes],
+        data: Sequence[bytes | None],
+        written_ms: I64 | Sequence[int] | int,
         author: HaproxyPeer | None,
         resend_keys: Set[bytes] = frozenset(),
     ) -> None:
         """Applies a committed write. Must be called in log order. `author` is the peer that already has these entries,
         except for the keys in `resend_keys`."""
-        times = repeat(written_ms) if isinstance(written_ms, int) else written_ms
-        if self._reloaded_keys is not None:
-            self._apply_reloaded_entries(keys, data, times)
+        if self._reloaded_rows is not None:
+            self._apply_reloaded_entries(keys, data, written_ms)
+            self._reloaded_rows.append(self.entries.find_rows(keys))
+        elif author is None:
+            self._store_entries(keys, data, written_ms)
+        elif resend_keys:
+            authors = [NO_AUTHOR if key in resend_keys else author.author_id for key in keys]
+            self._store_entries(keys, data, written_ms, authors)
         else:
-            self._store_entries(keys, data, times, author, resend_keys)
+            self._store_entries(keys, data, written_ms, author.author_id)
 
     def _store_entries(
         self,
-        keys: list[bytes],
-        data: Iterable[bytes | None],
-        times: Iterable[int],
-        author: HaproxyPeer | None = None,
-        resend_keys: Set[bytes] = frozenset(),
+        keys: Sequence[bytes],
+        data: Sequence[bytes | None],
+        written_ms: I64 | Sequence[int] | int,
+        authors: Sequence[int] | int = NO_AUTHOR,
     ) -> None:
         self.change += 1
-        authors = [None if key in resend_keys else author for key in keys] if resend_keys else repeat(author)
-        new_entries = zip(data, times, repeat(self.change), authors, strict=False)
-        self.entries.update(zip(keys, new_entries, strict=False))
-        self._append_to_change_log(keys)
+        self._append_to_change_log(self.entries.put(keys, data, written_ms, self.change, authors))
+        for key, entry in self.entries.get_many(self.uncommitted_keys).items():
+            if entry[2] == self.change:
+                del self.uncommitted_keys[key]
 
-    def record_clear_stamp(self, keys: list[bytes], stamp: int, now_ms: int) -> None:
+    def record_clear_stamp(self, keys: Sequence[bytes], stamp: int, now_ms: int) -> None:
         """Records the version stamp of the clear that was just applied. An empty `keys` means that the entire table was
         cleared."""
         if keys:
@@ -106,7 +111,7 @@ class TableReplica:
         else:
             self.seen_stamp, self.last_clear_stamp = max(self.seen_stamp, stamp), stamp
 
-    def has_applied_clear(self, keys: list[bytes], stamp: int) -> bool:
+    def has_applied_clear(self, keys: Sequence[bytes], stamp: int) -> bool:
         """Returns whether this clear has already been applied.
 
         Reloading a table delivers the clears of the last few minutes again, even if the entries have been rewritten
@@ -115,30 +120,32 @@ class TableReplica:
             return 0 < stamp <= self.last_clear_stamp
         return stamp > 0 and all(key in self.recent_clears and stamp <= self.recent_clears[key][0] for key in keys)
 
-    def record_write_stamp(self, keys: list[bytes], stamp: int) -> None:
+    def record_write_stamp(self, keys: Sequence[bytes], stamp: int) -> None:
         """Records the version stamp of a write. Ignores writes of recently cleared keys, whose stamps are ahead of the
         clock and cannot be compared with those of other keys."""
         if stamp > self.seen_stamp and (not self.recent_clears or self.recent_clears.keys().isdisjoint(keys)):
             self.seen_stamp = stamp
 
-    def clear(self, keys: list[bytes], now_ms: int) -> list[bytes]:
+    def clear(self, keys: Sequence[bytes], now_ms: int) -> list[bytes]:
         """Clears the given keys, or the entire table if `keys` is empty, and returns the keys that existed.
 
         Individual keys are always marked as cleared, because a HAProxy may hold an entry from before this agent started
         that is not in the replica."""
-        if not keys:
+        if keys:
+            entries = self.entries.get_many(keys)
+            existing_keys = [key for key, entry in entries.items() if entry[0] is not None]
+            other_keys = [
+                key for key in keys if key not in entries or (entries[key][0] is None and key in self.uncommitted_keys)
+            ]
+        else:
             self.cleared_ms = now_ms
-            if self._reloaded_keys is not None:
+            if self._reloaded_rows is not None:
                 return []  # cleared entries are absent from the reload and are deleted when it ends
-        cleared_keys = [
-            key
-            for key in keys or chain(self.entries, [key for key in self.uncommitted_keys if key not in self.entries])
-            if (entry := self.entries.get(key)) is None or entry[0] is not None or key in self.uncommitted_keys
-        ]
-        existing_keys = [key for key in cleared_keys if self.entries.get(key, _MISSING_ENTRY)[0] is not None]
-        if self._reloaded_keys is not None:
-            self._reloaded_keys.difference_update(cleared_keys)
-        self._store_entries(cleared_keys, repeat(None), repeat(now_ms))
+            rows = self.entries.list_rows()
+            existing_keys = self.entries.get_keys(rows[~self.entries.are_cleared(rows)])
+            other_keys = [key for key in self.uncommitted_keys if self.entries.get(key, _MISSING_ENTRY)[0] is None]
+        cleared_keys = existing_keys + other_keys
+        self._store_entries(cleared_keys, [None] * len(cleared_keys), now_ms)
         return existing_keys
 
     def has_seen_clear(self, key: bytes, seen_stamp: int) -> bool:
@@ -154,86 +161,92 @@ class TableReplica:
             keys, [entry[0] for entry in current_entries], [entry[1] or now_ms for entry in current_entries]
         )
 
-    def find_cleared_keys(self, keys: Iterable[bytes], peer: HaproxyPeer) -> set[bytes]:
+    def find_cleared_keys(self, keys: Collection[bytes], peer: HaproxyPeer) -> set[bytes]:
         """Returns the subset of `keys` that were cleared, even if they have been rewritten since. Ignores clears that
         `peer` has already received."""
         position, recent_clears = peer.progress[self].change, self.recent_clears
-        pairs = ((key, self.entries.get(key)) for key in keys)
+        entries = self.entries.get_many(keys)
         return {
             key
-            for key, entry in pairs
-            if (entry is not None and entry[0] is None) or (key in recent_clears and recent_clears[key][2] > position)
+            for key in keys
+            if (key in entries and entries[key][0] is None)
+            or (key in recent_clears and recent_clears[key][2] > position)
         }
 
-    def _apply_reloaded_entries(self, keys: list[bytes], data: Iterable[bytes | None], times: Iterable[int]) -> None:
+    def _apply_reloaded_entries(
+        self, keys: Sequence[bytes], data: Sequence[bytes | None], written_ms: I64 | Sequence[int] | int
+    ) -> None:
         """Applies part of a table reload. Only entries that differ from the replica count as changes."""
-        assert self._reloaded_keys is not None
-        self._reloaded_keys.update(keys)
-        self.change += 1
-        changed = []
-        for key, entry_data, time_ms in zip(keys, data, times, strict=False):
-            previous = self.entries.get(key)
-            if previous is None or previous[0] != entry_data or time_ms > previous[1] + _SAME_WRITE_TOLERANCE_MS:
-                self.entries[key] = (entry_data, time_ms, self.change, None)
-                changed.append(key)
-        self._append_to_change_log(changed)
-
-    def _append_to_change_log(self, keys: list[bytes]) -> None:
-        self._change_log.append((self.change, keys))
-        if self.uncommitted_keys:
-            entries = self.entries
-            self.uncommitted_keys = {
-                key: sent_ms
-                for key, sent_ms in self.uncommitted_keys.items()
-                if key not in entries or entries[key][2] != self.change
+        if previous := self.entries.get_many(keys):
+            times_ms = np.broadcast_to(written_ms, len(keys)).tolist()
+            changed = {
+                key: (entry_data, time_ms)
+                for key, (entry_data, time_ms) in dict(zip(keys, zip(data, times_ms, strict=True), strict=True)).items()
+                if (entry := previous.get(key)) is None
+                or entry[0] != entry_data
+                or time_ms > entry[1] + _SAME_WRITE_TOLERANCE_MS
             }
-        self._logged_key_count += len(keys)
+            keys, data = list(changed), [entry_data for entry_data, _ in changed.values()]
+            written_ms = [time_ms for _, time_ms in changed.values()]
+        self._store_entries(keys, data, written_ms)
+
+    def _append_to_change_log(self, rows: I64) -> None:
+        self._change_log.append((self.change, rows))
+        self._logged_key_count += len(rows) + _CHANGE_OVERHEAD_KEYS
         while self._logged_key_count > constants.CHANGED_KEYS_MAX and len(self._change_log) > 1:
-            self._log_start, dropped_keys = self._change_log.popleft()
-            self._logged_key_count -= len(dropped_keys)
+            self._log_start, dropped_rows = self._change_log.popleft()
+            self._logged_key_count -= len(dropped_rows) + _CHANGE_OVERHEAD_KEYS
 
-    def get_changed_keys(self, change: int) -> list[bytes]:
-        """Returns the keys that changed after the given change number, or all keys if it is 0."""
+    def get_changed_rows(self, change: int) -> I64:
+        """Returns the rows of the entries that changed after the given change number, or of all entries if it is 0.
+        Some of the entries may have been deleted since."""
+        if change == self.change:
+            return np.empty(0, np.int64)
         if not 0 < change >= self._log_start:
-            return [key for key, entry in self.entries.items() if entry[2] > change]
-        parts = []
-        for number, keys in reversed(self._change_log):
-            if number <= change:
-                break
-            parts.append(keys)
-        return parts[0] if len(parts) == 1 else list(dict.fromkeys(key for keys in reversed(parts) for key in keys))
+            rows = self.entries.list_rows()
+            changed_rows: I64 = rows[self.entries.get_column("change", rows) > change]
+            return changed_rows
+        if change == self.change - 1:
+            return self._change_log[-1][1]
+        numbers, parts = zip(*reversed(list(islice(reversed(self._change_log), self.change - change))), strict=True)
+        rows = np.concatenate(parts)
+        is_last_change = self.entries.get_column("change", rows) == np.repeat(numbers, list(map(len, parts)))
+        latest_rows: I64 = rows[is_last_change]
+        return latest_rows
 
-    def find_written_by_others(self, keys: Iterable[bytes], change: int, peer: HaproxyPeer) -> set[bytes]:
+    def find_written_by_others(self, keys: Collection[bytes], change: int, peer: HaproxyPeer) -> set[bytes]:
         """Returns the subset of `keys` that a writer other than `peer` has written after the given change number."""
-        existing_keys, entries = self.entries.keys() & keys, self.entries  # usually empty, and fast to compute
-        return {key for key in existing_keys if entries[key][2] > change and entries[key][3] is not peer}
+        entries = self.entries.get_many(keys)
+        return {key for key, entry in entries.items() if entry[2] > change and entry[3] != peer.author_id}
 
     def is_superseded(self, key: bytes, written_ms: int) -> bool:
         """Returns whether a replica in `siblings` has an entry for `key` that is newer than `written_ms`."""
         sibling_entries = (sibling.entries.get(key) for sibling in self.siblings)
         return any(entry is not None and entry[1] > written_ms for entry in sibling_entries)
 
-    def find_invalid_entries(self, data: Iterable[bytes]) -> set[int]:
-        """Returns the indexes of the invalid items in `data`. HAProxy would close the connection if it received
-        them."""
-        invalid = set()
-        for index, entry_data in enumerate(data):
-            try:
-                self.layout.validate(entry_data)
-            except StickError:
-                invalid.add(index)
-        return invalid
+    def drop_superseded_rows(self, rows: I64) -> I64:
+        """Returns the rows whose entries are not superseded, as defined by `is_superseded`."""
+        for sibling in self.siblings:
+            sibling_rows = sibling.entries.find_rows(self.entries.get_keys(rows))
+            sibling_written_ms = sibling.entries.get_column("written_ms", sibling_rows)
+            rows = rows[(sibling_rows < 0) | (sibling_written_ms <= self.entries.get_column("written_ms", rows))]
+        return rows
 
     # --- reloading the table from the cluster
 
     def start_reload(self) -> None:
-        self._reloaded_keys = set()
+        self._reloaded_rows = []
 
     def finish_reload(self, now_ms: int) -> None:
         """Finishes reloading the table and clears the entries that the reload did not include."""
-        reloaded_keys, self._reloaded_keys = self._reloaded_keys, None
-        if reloaded_keys is not None and (missing_keys := [key for key in self.entries if key not in reloaded_keys]):
-            self.clear(missing_keys, now_ms)
+        reloaded_rows, self._reloaded_rows = self._reloaded_rows, None
+        if reloaded_rows is not None:
+            is_missing = np.ones(self.entries.row_count, np.bool_)
+            for rows in reloaded_rows:
+                is_missing[rows] = False
+            rows = self.entries.list_rows()
+            if missing_keys := self.entries.get_keys(rows[is_missing[rows]]):
+                self.clear(missing_keys, now_ms)
         # Their writers may have been unable to reach the cluster too.
         self.uncommitted_keys = dict.fromkeys(self.uncommitted_keys, now_ms)
 
@@ -241,7 +254,7 @@ class TableReplica:
 
     def is_idle(self, now_ms: int) -> bool:
         """Returns whether the table has been empty for longer than `TABLE_IDLE_TIMEOUT_MS`."""
-        if self.entries or self._reloaded_keys is not None:
+        if self.entries or self._reloaded_rows is not None:
             self._empty_since_ms = None
             return False
         if self._empty_since_ms is None:
@@ -249,33 +262,25 @@ class TableReplica:
         return now_ms - self._empty_since_ms > constants.TABLE_IDLE_TIMEOUT_MS
 
     def sweep_expired_entries(self, now_ms: int, limit: int) -> int:
-        """Checks up to `limit` entries and removes the expired ones. Returns the number of entries checked."""
+        """Checks up to `limit` rows and removes the expired entries. Returns the number of rows checked."""
         while self.recent_clears and next(iter(self.recent_clears.values()))[1] + _RECENT_CLEAR_WINDOW_MS < now_ms:
             del self.recent_clears[next(iter(self.recent_clears))]
-        if not self.unswept:
-            self.unswept = list(self.entries)
-        keys, self.unswept = self.unswept[-limit:], self.unswept[:-limit]
-        for key in keys:
-            entry = self.entries.get(key)
-            if entry is None:
-                continue
-            data, written_ms, _, _ = entry
-            ttl_ms = _TOMBSTONE_TTL_MS if data is None else self.table.expire_ms or constants.FALLBACK_TTL_MS
-            if written_ms + ttl_ms < now_ms:
-                del self.entries[key]
-        return len(keys)
+        first, row_count = self.next_sweep_row, self.entries.row_count
+        stop = min(first + limit, row_count)
+        self.entries.delete_expired(first, stop, now_ms)
+        self.next_sweep_row = stop if stop < row_count else 0
+        return stop - first
 
     def release(self) -> None:
         """Frees the entries of a replica that is no longer sent to HAProxy. Peers may still use the object as a
         dictionary key."""
-        self.entries, self.unswept, self._logged_key_count = {}, [], 0
+        self.entries, self.next_sweep_row = ReplicaEntryStore(self.table), 0
+        self._log_start, self._logged_key_count = self.change, 0
         self._change_log.clear()
 
 
 _RECENT_CLEAR_WINDOW_MS: Final = 600_000
 """Time after which a clear no longer advances the version stamps of new writes."""
-_TOMBSTONE_TTL_MS: Final = 600_000
-"""Time for which cleared entries are kept, so that a HAProxy that reconnects learns of the clear."""
 
 
 _U32_MAX: Final = 0xFFFF_FFFF
@@ -317,18 +322,18 @@ class SumTableAggregator:
     def recompute(self, now_ms: int, limit: int) -> None:
         """Recomputes up to `limit` of the outdated per-key sums of the load balancers' counters."""
         assert self.replica is not None
-        keys = list(self.dirty_keys)[:limit]
+        keys = list(islice(self.dirty_keys, limit))
+        member_entries = [member.entries.get_many(keys) for member in self.members]
         sums: list[bytes | None] = []
         for key in keys:
             del self.dirty_keys[key]
-            sums.append(self._compute_sum(key, now_ms, self.replica.table))
+            sums.append(self._compute_sum([entries.get(key) for entries in member_entries], now_ms, self.replica.table))
         self.replica.put(keys, sums, now_ms, None)
 
-    def _compute_sum(self, key: bytes, now_ms: int, table: StickTable) -> bytes | None:
-        """Returns the encoded sum for a key, or None if no load balancer has an entry for it."""
+    def _compute_sum(self, entries: list[ReplicaEntry | None], now_ms: int, table: StickTable) -> bytes | None:
+        """Returns the encoded sum of the members' entries for one key, or None if no load balancer has one."""
         contributions: list[SourceValues] = []
-        for member in self.members:
-            entry = member.entries.get(key)
+        for member, entry in zip(self.members, entries, strict=True):
             if entry is None or entry[0] is None:
                 continue
             age_ms = now_ms - entry[1]
@@ -409,7 +414,7 @@ class TableReplicaRegistry:
         limit = constants.SWEEP_ENTRIES
         while self._unswept and limit:
             limit -= self._unswept[-1].sweep_expired_entries(now_ms, limit)
-            if not self._unswept[-1].unswept:
+            if not self._unswept[-1].next_sweep_row:
                 self._unswept.pop()
 
     def remove_idle_replicas(self, now_ms: int) -> list[tuple[StickTable, str]]:
@@ -439,7 +444,7 @@ class TableReplicaRegistry:
             self._replicas_by_peer[peer.name] = replicas
         return replicas
 
-    def invalidate_sums(self, replica: TableReplica, keys: list[bytes]) -> bool:
+    def invalidate_sums(self, replica: TableReplica, keys: Sequence[bytes]) -> bool:
         """Marks the cross-load-balancer counter sums of changed keys as outdated. Returns whether the replica
         contributes to a sum."""
         table_sum = self._table_sums.get(

@@ -15,34 +15,45 @@ the entry since."""
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from itertools import repeat
-from typing import Final
 
+import numpy as np
+from numpy.typing import NDArray
+
+from rocinante import native
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.entry_codec import ServerNameEncoder
+from rocinante.agents.haproxy.entry_store import PaddedEntries, ReplicaEntry
 from rocinante.agents.haproxy.peer import HaproxyPeer, TableSyncProgress
 from rocinante.agents.haproxy.protocol import (
-    CLASS_STICK_TABLE,
     RESYNC_FINISHED,
     U32_MAX,
-    StickFrameType,
     encode_table_definition,
     is_update_id_at_or_after,
 )
-from rocinante.agents.haproxy.tables import ReplicaEntry, TableReplica
-from rocinante.sticks import KeyType, table_bytes
-from rocinante.sticks.varint import SINGLE_BYTE_LIMIT, varint
+from rocinante.agents.haproxy.tables import TableReplica
+from rocinante.sticks import table_bytes
+from rocinante.tables.mmap_array import I64
 
-_CLEARED_TTL_MS: Final = 1
-"""TTL that is sent for a cleared entry so that it expires immediately."""
-_FRAME_HEADERS: Final = {
-    kind: [bytes((CLASS_STICK_TABLE, kind, length)) for length in range(SINGLE_BYTE_LIMIT)]
-    for kind in (StickFrameType.TIMED_UPDATE, StickFrameType.UPDATE)
-}
-"""Precomputed headers of update frames with an explicit ID, indexed by body length. HAProxy 3.3 and later miscounts
-updates without an ID and acknowledges the wrong ones."""
+
+@dataclass(slots=True, eq=False)
+class _UnackedUpdates:
+    """Consecutive updates of one table that were sent to HAProxy and not yet acknowledged."""
+
+    last_update_id: int
+    change: int | None = None
+    """Number of the change that the HAProxy reaches by acknowledging the updates, if any."""
+    padded_keys: bytes = b""
+    """Keys that have not been added to `keys` yet. Most updates are acknowledged before their keys are needed."""
+    keys: set[bytes] = field(default_factory=set)
+
+    def get_keys(self, replica: TableReplica) -> set[bytes]:
+        """Returns the keys that the HAProxy may write concurrently with these updates."""
+        if self.padded_keys:
+            self.keys.update(replica.entries.unpad_keys(self.padded_keys))
+            self.padded_keys = b""
+        return self.keys
 
 
 @dataclass(slots=True, eq=False)
@@ -54,57 +65,68 @@ class _TableSendState:
     """Encoded frame that announces the table."""
     progress: TableSyncProgress
     target_change: int = 0
-    """Number of the change that the HAProxy reaches once it has received all of `keys`."""
-    keys: list[bytes] = field(default_factory=list)
-    """Keys to send, starting at index `next_index`."""
+    """Number of the change that the HAProxy reaches once it has received all of `rows`."""
+    rows: I64 = field(default_factory=lambda: np.empty(0, np.int64))
+    """Rows of the entries to send, starting at index `next_index`."""
     next_index: int = 0
-    _key_indexes: dict[bytes, int] = field(default_factory=dict)
-    """Maps a key to its index in `keys`. Built on first use."""
+    _queue_positions: NDArray[np.uint32] | None = None
+    """Maps a row to its index in `rows` plus one, or to 0 if it is not queued. Built on first use."""
     is_resync: bool = False
     """Whether the table is being sent as part of a full resync. HAProxy pushes nothing during one, so there are no
     concurrent writes."""
     resend_queue: dict[bytes, None] = field(default_factory=dict)
     """Keys queued to be resent in the next round."""
     forced_keys: dict[bytes, None] = field(default_factory=dict)
-    """Subset of `keys` that is resent even if the HAProxy wrote the entry itself."""
+    """Keys among `rows` that are resent even if the HAProxy wrote the entry itself."""
     sent_uncommitted: dict[bytes, tuple[bytes | None, int]] = field(default_factory=dict)
     """Maps a key to the data that was sent before its commit and the ID of that update or a later one. No other state
     of the key has been sent to or pushed by the HAProxy since."""
-    unacked: deque[tuple[int, int | None, frozenset[bytes]]] = field(default_factory=deque)
-    """Sent but unacknowledged updates, as tuples of the last update ID, the change that the HAProxy reaches by
-    acknowledging it (or None), and the keys."""
+    unacked: deque[_UnackedUpdates] = field(default_factory=deque)
 
     def refill_queue(self) -> None:
-        if self.next_index >= len(self.keys) and (self.resend_queue or self.replica.change != self.target_change):
-            keys = (
-                self.replica.get_changed_keys(self.target_change) if self.replica.change != self.target_change else []
-            )
+        """Queues the changed entries and those to resend, if the previous queue has been sent."""
+        if self.next_index >= len(self.rows) and (self.resend_queue or self.replica.change != self.target_change):
+            rows = self.replica.get_changed_rows(self.target_change)
             self.forced_keys, self.resend_queue = self.resend_queue, {}
             if self.forced_keys:
-                keys = list(self.forced_keys | dict.fromkeys(keys))
-            self.keys, self.next_index, self._key_indexes = keys, 0, {}
+                forced_rows = self.replica.entries.find_rows(self.forced_keys)
+                rows = np.concatenate((forced_rows[forced_rows >= 0], rows[~np.isin(rows, forced_rows)]))
+            self.rows, self.next_index, self._queue_positions = rows, 0, None
             self.target_change = self.replica.change
 
-    def select_unsent_keys(self, keys: list[bytes]) -> list[bytes]:
-        """Returns the subset of `keys` whose current state was not already sent to the HAProxy before the commit."""
-        entries, unsent_keys = self.replica.entries, []
-        for key in keys:
+    def drop_sent_rows(self, rows: I64) -> I64:
+        """Returns the rows whose current state was not already sent to the HAProxy before the commit."""
+        entries, is_unsent = self.replica.entries, np.ones(len(rows), np.bool_)
+        for index, key in enumerate(entries.get_keys(rows)):
             data, update_id = self.sent_uncommitted.pop(key, (None, 0))
             if data is None or key in self.forced_keys or key not in entries or entries[key][0] != data:
-                unsent_keys.append(key)
                 continue
-            for index, (unacked_id, change, unacked_keys) in enumerate(self.unacked):
+            is_unsent[index] = False
+            for updates in self.unacked:
                 # As with any committed change, the HAProxy may write the entry concurrently.
-                if unacked_id == update_id:
-                    self.unacked[index] = unacked_id, change, unacked_keys | {key}
-        return unsent_keys
+                if updates.last_update_id == update_id:
+                    updates.keys.add(key)
+        return rows[is_unsent]
 
-    def find_queued_keys(self, entries: Iterable[bytes]) -> set[bytes]:
-        """Returns the keys among `entries` that are queued but not yet sent."""
-        if not self._key_indexes:
-            self._key_indexes = dict(zip(self.keys, range(len(self.keys)), strict=True))
-        key_indexes, next_index = self._key_indexes, self.next_index
-        return {key for key in entries if key_indexes.get(key, -1) >= next_index}
+    def drop_own_rows(self, rows: I64, peer: HaproxyPeer) -> I64:
+        """Returns the rows whose entries the HAProxy did not write itself, or must receive even though it did."""
+        entries, corrected_keys = self.replica.entries, self.progress.corrected_keys
+        is_own = entries.get_column("author", rows) == peer.author_id
+        if self.forced_keys or corrected_keys:
+            own_keys = entries.get_keys(rows[is_own])
+            is_own[is_own.copy()] = [key not in self.forced_keys and key not in corrected_keys for key in own_keys]
+        other_rows: I64 = rows[~is_own]
+        return other_rows
+
+    def find_queued_keys(self, keys: Collection[bytes]) -> list[bytes]:
+        """Returns the subset of `keys` that are queued but not yet sent."""
+        entries = self.replica.entries
+        if self._queue_positions is None:
+            self._queue_positions = np.zeros(entries.row_count, np.uint32)
+            self._queue_positions[self.rows] = np.arange(1, len(self.rows) + 1)
+        rows = entries.find_rows(keys)
+        rows = rows[(rows >= 0) & (rows < len(self._queue_positions))]
+        return entries.get_keys(rows[self._queue_positions[rows] > self.next_index])
 
 
 class UpdateSender:
@@ -165,7 +187,7 @@ class UpdateSender:
         for replica in replicas:
             state = self._table_states.get(replica) or self._add_table(replica)
             state.refill_queue()
-            while state.next_index < len(state.keys):
+            while state.next_index < len(state.rows):
                 if chunk := self._build_table_chunk(state, now_ms):
                     return chunk
             state.is_resync = False
@@ -198,27 +220,22 @@ class UpdateSender:
         return state
 
     def _build_table_chunk(self, state: _TableSendState, now_ms: int) -> bytes:
-        keys = state.keys[state.next_index : state.next_index + constants.SEND_BATCH_ENTRIES]
-        state.next_index += len(keys)
-        is_last_chunk = state.next_index >= len(state.keys)
+        rows = state.rows[state.next_index : state.next_index + constants.SEND_BATCH_ENTRIES]
+        state.next_index += len(rows)
+        is_last_chunk = state.next_index >= len(state.rows)
         change = state.target_change if is_last_chunk else None
         if state.sent_uncommitted:
-            keys = state.select_unsent_keys(keys)
-        frames, sent_keys = self._encode_updates(state, keys, state.replica.entries, now_ms)
-        if not frames:
+            rows = state.drop_sent_rows(rows)
+        replica, rows = state.replica, state.drop_own_rows(rows, self._peer)
+        if rows.size:
+            rows = replica.drop_superseded_rows(replica.entries.select_unexpired(rows, now_ms))
+        if not rows.size:
             self._skip_change(state, change, now_ms)
             return b""
-        unacked_keys = frozenset[bytes]() if state.is_resync else frozenset(sent_keys)
-        state.unacked.append((self._last_update_id, change, unacked_keys))
-        self.sent_count += len(sent_keys)
-        return self._prepend_definition(state, frames)
-
-    def _prepend_definition(self, state: _TableSendState, frames: bytes) -> bytes:
-        """Returns `frames`, preceded by their table definition if the previous update belonged to another table."""
-        if state.replica is self._current_replica:
-            return frames
-        self._current_replica = state.replica
-        return state.definition + frames
+        entries = replica.entries.export_rows(rows)
+        frames = self._encode_updates(state, entries, now_ms)
+        state.unacked.append(_UnackedUpdates(self._last_update_id, change, b"" if state.is_resync else entries.keys))
+        return frames
 
     def build_uncommitted_frames(
         self, replica: TableReplica, entries: Mapping[bytes, ReplicaEntry], now_ms: int
@@ -228,14 +245,21 @@ class UpdateSender:
         state = self._table_states.get(replica)
         if state is None or state.is_resync or self._is_resync_requested:
             return b""
-        keys = [key for key, entry in entries.items() if entry[3] is not self._peer]
-        frames, sent_keys = self._encode_updates(state, keys, entries, now_ms)
-        if not sent_keys:
+        expire_ms = replica.table.expire_ms
+        entries = {
+            key: entry
+            for key, entry in entries.items()
+            if entry[3] != self._peer.author_id
+            and not 0 < expire_ms <= now_ms - entry[1]
+            and not (replica.siblings and replica.is_superseded(key, entry[1]))
+        }
+        if not entries:
             return b""
-        state.sent_uncommitted.update((key, (entries[key][0], self._last_update_id)) for key in sent_keys)
-        state.unacked.append((self._last_update_id, None, frozenset()))
-        self.sent_count += len(sent_keys)
-        return self._prepend_definition(state, frames)
+        frames = self._encode_updates(state, replica.entries.pad_entries(entries), now_ms)
+        for key, entry in entries.items():
+            state.sent_uncommitted[key] = entry[0], self._last_update_id
+        state.unacked.append(_UnackedUpdates(self._last_update_id))
+        return frames
 
     def _skip_change(self, state: _TableSendState, change: int | None, now_ms: int) -> None:
         """Records a change that requires no update. The HAProxy reaches it once it has acknowledged the preceding
@@ -243,62 +267,32 @@ class UpdateSender:
         if change is None:
             return
         if state.unacked:
-            update_id, _, unacked_keys = state.unacked[-1]
-            state.unacked[-1] = update_id, change, unacked_keys
+            state.unacked[-1].change = change
         else:
             state.progress.advance(change, now_ms / 1000)
 
-    def _encode_updates(
-        self, state: _TableSendState, keys: list[bytes], entries: Mapping[bytes, ReplicaEntry], now_ms: int
-    ) -> tuple[bytes, list[bytes]]:
-        """Encodes the update frames for `keys` and returns them with the keys that were included. Skips entries that
-        need no update."""
-        replica, layout = state.replica, state.replica.layout
-        expire_ms, rate_aging_threshold_ms = replica.table.expire_ms, layout.rate_aging_threshold_ms
-        is_timed = self.is_timed and expire_ms > 0
-        headers = _FRAME_HEADERS[StickFrameType.TIMED_UPDATE if is_timed else StickFrameType.UPDATE]
-        has_string_key = replica.table.key_type is KeyType.STRING
-        has_server_name, lookup_cached = layout.has_server_name, self._name_encoder.get_cache(layout).get
-        peer, forced_keys, corrected_keys = self._peer, state.forced_keys, state.progress.corrected_keys
-        chunks: list[bytes] = []
-        sent_keys: list[bytes] = []
-        age_ms, encoded_ttl, encoded_id = -1, b"", b""
-        first_id = self._last_update_id + 1 if self._last_update_id + len(keys) < U32_MAX else 1
-        for key, next_id in zip(keys, map(int.to_bytes, range(first_id, first_id + len(keys)), repeat(4)), strict=True):
-            entry = entries.get(key)
-            if entry is None or (entry[3] is peer and key not in forced_keys and key not in corrected_keys):
-                continue
-            data, written_ms, _, _ = entry
-            if replica.siblings and replica.is_superseded(key, written_ms):
-                continue
-            if now_ms - written_ms != age_ms:
-                age_ms = max(now_ms - written_ms, 0)
-                encoded_ttl = min(expire_ms - age_ms, U32_MAX).to_bytes(4) if is_timed and age_ms < expire_ms else b""
-            if data is None:
-                encoded_data = (
-                    self._name_encoder.encode_without_server(layout, layout.empty_data)
-                    if has_server_name
-                    else layout.empty_data
-                )
-                ttl_field = _CLEARED_TTL_MS.to_bytes(4) if is_timed else b""
-            else:
-                if expire_ms and age_ms >= expire_ms:
-                    continue
-                if rate_aging_threshold_ms is not None and age_ms >= rate_aging_threshold_ms:
-                    data = layout.age_rate_counters(data, age_ms)
-                encoded_data, ttl_field = (
-                    (lookup_cached(data) or self._name_encoder.encode(layout, data)) if has_server_name else data,
-                    encoded_ttl,
-                )
-            encoded_key = varint(len(key)) + key if has_string_key else key
-            length = 4 + len(ttl_field) + len(encoded_key) + len(encoded_data)
-            header = headers[length] if length < SINGLE_BYTE_LIMIT else headers[0][:2] + varint(length)
-            encoded_id = next_id
-            chunks += (header, encoded_id, ttl_field, encoded_key, encoded_data)
-            sent_keys.append(key)
-        if sent_keys:
-            self._last_update_id = int.from_bytes(encoded_id)
-        return b"".join(chunks), sent_keys
+    def _encode_updates(self, state: _TableSendState, entries: PaddedEntries, now_ms: int) -> bytes:
+        """Encodes the update frames for `entries`, preceded by the table's definition if the previous update belonged
+        to another table."""
+        replica = state.replica
+        first_id = self._last_update_id + 1 if self._last_update_id + entries.size < U32_MAX else 1
+        frames = native.compiled.encode_stick_updates(
+            entries.keys,
+            entries.slots,
+            entries.size,
+            replica.layout.format,
+            first_id,
+            self._name_encoder,
+            now_ms,
+            replica.table.expire_ms if self.is_timed else 0,
+            replica.layout.rate_aging_threshold_ms,
+        )
+        self._last_update_id = first_id + entries.size - 1
+        self.sent_count += entries.size
+        if replica is self._current_replica:
+            return frames
+        self._current_replica = replica
+        return state.definition + frames
 
     # --- responses from HAProxy
 
@@ -322,9 +316,8 @@ class UpdateSender:
 
     @staticmethod
     def _apply_ack(state: _TableSendState, update_id: int, now_s: float) -> None:
-        while state.unacked and is_update_id_at_or_after(update_id, state.unacked[0][0]):
-            _, change, _ = state.unacked.popleft()
-            if change is not None:
+        while state.unacked and is_update_id_at_or_after(update_id, state.unacked[0].last_update_id):
+            if (change := state.unacked.popleft().change) is not None:
                 state.progress.advance(change, now_s)
 
     def find_concurrent_keys(self, replica: TableReplica, entries: dict[bytes, bytes]) -> set[bytes]:
@@ -333,13 +326,12 @@ class UpdateSender:
         state = self._table_states.get(replica)
         concurrent_keys: set[bytes] = set()
         if state is not None:
-            for _, _, keys in state.unacked:
-                if not keys.isdisjoint(entries):
-                    concurrent_keys |= entries.keys() & keys
+            for updates in state.unacked:
+                concurrent_keys |= updates.get_keys(replica).intersection(entries)
         sent_change = state.target_change if state is not None else self._peer.progress[replica].change
         if replica.change > sent_change:
             concurrent_keys |= replica.find_written_by_others(entries, sent_change, self._peer)
-        if state is not None and state.next_index < len(state.keys):
+        if state is not None and state.next_index < len(state.rows):
             concurrent_keys |= replica.find_written_by_others(state.find_queued_keys(entries), 0, self._peer)
         return concurrent_keys
 
@@ -349,5 +341,5 @@ class UpdateSender:
         state = self._table_states.get(replica)
         if state is None or not state.sent_uncommitted:
             return set()
-        unacked = {update_id for update_id, _, _ in state.unacked}
+        unacked = {updates.last_update_id for updates in state.unacked}
         return {key for key in entries if state.sent_uncommitted.pop(key, (None, 0))[1] in unacked}

@@ -19,18 +19,22 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import repeat
 
+import numpy as np
+
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.cluster import StickBackend, WatchedTableChange
+from rocinante.agents.haproxy.entry_store import NO_AUTHOR, ReplicaEntry
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
 from rocinante.agents.haproxy.peer import HaproxyPeerRegistry, parse_route_id
 from rocinante.agents.haproxy.session import HaproxySession
-from rocinante.agents.haproxy.tables import ReplicaEntry, TableReplica, TableReplicaRegistry
+from rocinante.agents.haproxy.tables import TableReplica, TableReplicaRegistry
 from rocinante.agents.haproxy.writer import PendingUpdateBatch, StickWriterGroup
 from rocinante.client import EventKind
+from rocinante.sticks.packed_bytes import PackedBytes
 
 log = logging.getLogger(__name__)
 
@@ -117,7 +121,7 @@ class StickTableWatcher:
         replica = self._tables.get_or_create(change.table, change.source)
         if replica is not None and not replica.has_applied_clear(change.keys, change.stamp):
             uncommitted_keys = (
-                replica.uncommitted_keys.keys() & change.keys if change.keys else replica.uncommitted_keys
+                replica.uncommitted_keys.keys() & change.keys if change.keys else set(replica.uncommitted_keys)
             )
             cleared = replica.clear(change.keys, now_ms)
             replica.record_clear_stamp(change.keys, change.stamp, now_ms)
@@ -134,7 +138,7 @@ class StickTableWatcher:
                 f"table {change.table.name} is not shared: the limit of {constants.TABLES_MAX} tables is reached"
             )
             return
-        keys, data, ages_ms = change.keys, change.data, change.ages_ms
+        keys, data = PackedBytes.pack(change.keys), PackedBytes.pack(change.data)
         replica.record_write_stamp(keys, change.stamp)
         local_peer = self._peers.find_by_writer(change.writer) if change.writer else None
         if (
@@ -153,19 +157,18 @@ class StickTableWatcher:
         has_source_name = bool(replica.source) and change.writer.startswith(f"{replica.source} ")
         if author is None and has_source_name and not self._peers.serves_writer(change.writer):
             self.remote_write_times_s[replica.source] = self._now_s()
-        written_ms = now_ms - ages_ms if isinstance(ages_ms, int) else [now_ms - age_ms for age_ms in ages_ms]
-        if author is None and (invalid_indexes := replica.find_invalid_entries(data)):
+        written_ms = np.full(len(keys), now_ms) - change.ages_ms
+        if invalid_indexes := replica.layout.find_invalid_data(data):
             self._warning_log.warn(
                 f"entries of table {change.table.name} do not match its definition and are not sent to HAProxy"
             )
-            valid_indexes = [index for index in range(len(keys)) if index not in invalid_indexes]
-            keys, data = [keys[index] for index in valid_indexes], [data[index] for index in valid_indexes]
-            if not isinstance(written_ms, int):
-                written_ms = [written_ms[index] for index in valid_indexes]
+            valid_indexes = np.delete(np.arange(len(keys)), invalid_indexes).tolist()
+            keys, data = (PackedBytes.pack([items[index] for index in valid_indexes]) for items in (keys, data))
+            written_ms = written_ms[valid_indexes]
         replica.put(keys, data, written_ms, author, resend_keys)
         self._schedule_sum_table_update(replica, keys)
 
-    def _schedule_sum_table_update(self, replica: TableReplica, keys: list[bytes]) -> None:
+    def _schedule_sum_table_update(self, replica: TableReplica, keys: Sequence[bytes]) -> None:
         if self._tables.invalidate_sums(replica, keys) and not self._is_sum_scheduled:
             self._is_sum_scheduled = True
             self._loop.call_later(
@@ -189,16 +192,17 @@ class StickTableWatcher:
         if (
             replica is None
             or len(change.keys) > constants.UNCOMMITTED_ENTRIES_MAX
-            or replica.find_invalid_entries(change.data)
+            or replica.layout.find_invalid_data(PackedBytes.pack(change.data))
         ):
             return
-        now_ms, author = self._now_ms(), self._peers.find_by_writer(change.writer)
+        now_ms, peer = self._now_ms(), self._peers.find_by_writer(change.writer)
+        author = NO_AUTHOR if peer is None else peer.author_id
         ages_ms = repeat(change.ages_ms) if isinstance(change.ages_ms, int) else change.ages_ms
         entries = zip(change.keys, change.data, ages_ms, strict=False)
         self._send_uncommitted(
             replica,
             {
-                key: (data, now_ms - age, 0, author)
+                key: (data, now_ms - int(age), 0, author)
                 for key, data, age in entries
                 if replica.has_seen_clear(key, change.stamp)
             },
@@ -212,7 +216,11 @@ class StickTableWatcher:
             entries = batch.entries.items()
             self._send_uncommitted(
                 replica,
-                {key: (data, now_ms, 0, batch.peer) for key, data in entries if key not in batch.concurrent_keys},
+                {
+                    key: (data, now_ms, 0, batch.peer.author_id)
+                    for key, data in entries
+                    if key not in batch.concurrent_keys
+                },
             )
 
     def _send_uncommitted(self, replica: TableReplica, entries: dict[bytes, ReplicaEntry]) -> None:

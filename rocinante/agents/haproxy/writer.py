@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Iterable, Sequence, Set
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -29,6 +29,7 @@ from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.agents.writer import WriteTotals
 from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.sticks import StickTable
+from rocinante.sticks.packed_bytes import PackedBytes
 
 log = logging.getLogger(__name__)
 _WATCH_DELAY_MAX_S: Final = constants.COMMIT_TIMEOUT_MS / 1000
@@ -62,7 +63,7 @@ class PendingUpdateBatch:
     """Size of the batch's entries in bytes."""
 
     def __post_init__(self) -> None:
-        self.size_bytes = sum(map(len, self.entries)) + sum(map(len, self.entries.values()))
+        self.size_bytes = len(b"".join(self.entries)) + len(b"".join(self.entries.values()))
         self.size_bytes += _ENTRY_OVERHEAD_BYTES * len(self.entries)
 
     def try_merge(self, later: PendingUpdateBatch) -> bool:
@@ -198,8 +199,8 @@ class _WriteAwaitingWatch:
 
     batch: PendingUpdateBatch
     writer: str
-    keys: list[bytes]
-    data: list[bytes]
+    keys: PackedBytes
+    data: PackedBytes
     sent_s: float
     result: asyncio.Future[BaseException | None]
     """Resolves to the write's error, or to None once the response or the watch shows that it is committed."""
@@ -208,7 +209,7 @@ class _WriteAwaitingWatch:
     is_seen_by_watch: bool = False
     """Whether the watch has reported the change. If so, the write is committed even if its response is lost."""
 
-    def matches(self, keys: list[bytes], data: list[bytes], writer: str) -> bool:
+    def matches(self, keys: Sequence[bytes], data: Sequence[bytes], writer: str) -> bool:
         """Returns whether a change reported by the watch belongs to this write.
 
         The change can have fewer entries than the write, because the cluster skips entries that were cleared in
@@ -216,7 +217,7 @@ class _WriteAwaitingWatch:
         if writer != self.writer or not 0 < len(keys) <= len(self.keys):
             return False
         if len(keys) == len(self.keys):
-            return keys == self.keys and data == self.data
+            return PackedBytes.pack(keys) == self.keys and PackedBytes.pack(data) == self.data
         return all(self.batch.entries.get(key) == entry_data for key, entry_data in zip(keys, data, strict=True))
 
     def resolve(self, error: BaseException | None) -> None:
@@ -289,7 +290,9 @@ class StickTableWriter:
         writers, totals = self._writers, self._writers.totals
         chunks = [list(batch.entries)]
         while chunks:
-            keys = [key for key in chunks.pop() if key not in self._cleared_keys]
+            keys = chunks.pop()
+            if self._cleared_keys:
+                keys = [key for key in keys if key not in self._cleared_keys]
             if not keys:  # the batch may exist only to acknowledge an update in order
                 continue
             if not writers.should_attempt_write(self):
@@ -326,12 +329,12 @@ class StickTableWriter:
                 totals.rejected += 1
                 self._log_rejection(error.message)
 
-    def _submit_write(self, batch: PendingUpdateBatch, keys: list[bytes]) -> _WriteAwaitingWatch:
+    def _submit_write(self, batch: PendingUpdateBatch, key_list: list[bytes]) -> _WriteAwaitingWatch:
         loop, now_s = asyncio.get_running_loop(), self._writers.now_s()
-        data, writer = (
-            [batch.entries[key] for key in keys],
-            build_writer_name(batch.peer.writer_name, self._writer_id, batch.peer.route_id),
-        )
+        is_whole_batch = len(key_list) == len(batch.entries)
+        keys = PackedBytes.pack(key_list)
+        data = PackedBytes.pack(batch.entries.values() if is_whole_batch else [batch.entries[key] for key in keys])
+        writer = build_writer_name(batch.peer.writer_name, self._writer_id, batch.peer.route_id)
         self._expire_expected_writes(now_s)
         write = next(
             (expected for expected in self._expected_writes if expected.batch is batch and expected.keys == keys), None
@@ -360,7 +363,7 @@ class StickTableWriter:
             log.warning("the cluster rejected entries of table %s: %s", self.table.name, reason)
 
     def identify_change_author(
-        self, keys: list[bytes], data: list[bytes], writer: str, local_peer: HaproxyPeer | None = None
+        self, keys: Sequence[bytes], data: Sequence[bytes], writer: str, local_peer: HaproxyPeer | None = None
     ) -> tuple[HaproxyPeer | None, Set[bytes]]:
         """Returns the peer that wrote a change and therefore already has it, and the keys that must be sent to that
         peer anyway.

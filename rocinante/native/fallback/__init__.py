@@ -38,6 +38,7 @@ from rocinante.native.fallback.keys import (
     gc_untrack_changes,
 )
 from rocinante.native.fallback.rows import restore_rows, save_rows, search, write_packed, write_values
+from rocinante.native.fallback.stick_updates import decode_stick_updates, encode_stick_updates, find_invalid_stick_data
 
 __all__ = [
     "Index",
@@ -48,12 +49,15 @@ __all__ = [
     "crc32c",
     "decode_batch",
     "decode_newest_versions",
+    "decode_stick_updates",
     "encode_changes",
     "encode_frame",
     "encode_headers",
     "encode_message",
     "encode_pairs",
+    "encode_stick_updates",
     "find_invalid_record",
+    "find_invalid_stick_data",
     "flow_key",
     "gc_untrack_changes",
     "has_invalid_records",

@@ -25,9 +25,10 @@ from numpy.typing import NDArray
 
 from rocinante.errors import InvalidArgument
 from rocinante.state.stick_tables import constants
-from rocinante.sticks import KeyType, Shape, StickTable
+from rocinante.sticks import KeyType, StickTable
 from rocinante.sticks import constants as stick_constants
 from rocinante.sticks.batch import DELETED_LENGTH, USE_TABLE_TTL, StickColumns
+from rocinante.sticks.packed_bytes import estimate_data_bytes, gather_bytes, key_width, scatter_bytes
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
 from rocinante.tables.rows import INLINE, NEVER, OVERFLOW, SUPERSEDED, RawArray, RowStore, find_last_occurrences
 
@@ -35,20 +36,10 @@ ROWS_MAX: Final = constants.ENTRIES_MAX + stick_constants.BATCH_ENTRIES_MAX
 SLOT_HEADER_BYTES: Final = 18
 """Size of the slot header that precedes the entry data."""
 _WORD_BYTES: Final = 8
-_VARINT_BYTES_MAX: Final = 5
-"""Maximum encoded size of a 32-bit integer."""
-_TEXT_BYTES: Final = 21
-
-_ByteArray = NDArray[np.uint8]
-
-
-def key_width(table: StickTable) -> int:
-    return max(1, -(-table.longest_key // _WORD_BYTES)) * _WORD_BYTES
 
 
 def slot_width(table: StickTable) -> int:
-    typical_bytes = {Shape.NUMBER: _VARINT_BYTES_MAX, Shape.RATE: 3 * _VARINT_BYTES_MAX, Shape.TEXT: _TEXT_BYTES}
-    data = sum(typical_bytes[column.type.shape] * column.items for column in table.columns)
+    data = estimate_data_bytes(table)
     return min(-(-(SLOT_HEADER_BYTES + data) // _WORD_BYTES) * _WORD_BYTES, constants.SLOT_BYTES_MAX)
 
 
@@ -272,22 +263,6 @@ def compute_deadlines(table: StickTable, entries: StickColumns, now_ms: int) -> 
         ttl_ms = np.minimum(ttl_ms, np.uint64(table.expire_ms))
     deadlines_ms = np.maximum(ttl_ms + np.uint64(now_ms), np.uint64(1))  # 0 would mean no deadline
     return deadlines_ms if table.expire_ms else np.where(entries.ttl_ms == USE_TABLE_TTL, NEVER, deadlines_ms)
-
-
-def scatter_bytes(rows: _ByteArray, lengths: I64, flat: bytes | memoryview) -> None:
-    """Copies concatenated variable-length items into zero-filled rows, one item per row."""
-    flat_bytes = np.frombuffer(flat, np.uint8)
-    first_length = int(lengths[0])
-    if (lengths == first_length).all():
-        rows[:, :first_length] = flat_bytes.reshape(len(rows), first_length)
-    else:
-        rows[np.arange(rows.shape[1]) < lengths[:, None]] = flat_bytes
-
-
-def gather_bytes(rows: _ByteArray, lengths: NDArray[Any]) -> bytes:
-    """Concatenates the variable-length item at the start of each row. The inverse of `scatter_bytes`."""
-    joined: bytes = rows[np.arange(rows.shape[1]) < lengths[:, None]].tobytes()
-    return joined
 
 
 def _encode_deadlines(deadlines_ms: U64) -> U64:

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from rocinante.agents.haproxy.cluster import ClientStickBackend, WatchedTableChange
 from rocinante.agents.haproxy.constants import FALLBACK_TTL_MS
-from rocinante.agents.haproxy.entry_codec import ServerNameDecoder, ServerNameEncoder, get_entry_layout
+from rocinante.agents.haproxy.entry_codec import get_entry_layout
 from rocinante.agents.haproxy.peer import HaproxyPeer
 from rocinante.agents.haproxy.protocol import (
     PeerEvent,
@@ -60,6 +60,7 @@ from rocinante.sticks.batch import (
     encode_entries,
     encode_stick_columns,
 )
+from rocinante.sticks.packed_bytes import PackedBytes
 from tests.integration.agents.haproxy.fake_peer import COUNTERS
 from tests.integration.agents.haproxy.processes import WAIT_S
 
@@ -175,13 +176,14 @@ def test_arbitrary_bytes_yield_events_or_protocol_error(noise: bytes, data: st.D
 def test_server_name_ids_wrap_around() -> None:
     """A connection caches at most 128 server names."""
     table = StickTable("t", KeyType.IPV4, 4, 1000, (Column(TYPES[0]), Column(TYPES[19])))
-    layout, encoder, decoder = get_entry_layout(table), ServerNameEncoder(), ServerNameDecoder()
+    replica, sender = TableReplica(table), UpdateSender(HaproxyPeer("lb1", "1"), timed=True)
+    decoder, keys = PeersProtocolDecoder(), [number.to_bytes(4) for number in range(400)]
     for server_id in range(3):
-        for number in range(200):
-            data = encode_data(table, {"server_id": server_id, "server_key": f"s{number}"})
-            for _ in range(2):
-                encoded = encoder.get_cache(layout).get(data) or encoder.encode(layout, data)
-                assert (decoder.get_cache(layout).get(encoded) or decoder.decode(layout, encoded)) == data
+        data = [encode_data(table, {"server_id": server_id, "server_key": f"s{number // 2}"}) for number in range(400)]
+        replica.put(keys, data, 0, None)
+        *_, pushed = decoder.feed(sender.build_next_chunk([replica], 0))
+        assert isinstance(pushed, PushedUpdates)
+        assert pushed.entries == dict(zip(keys, data, strict=True))
 
 
 def test_unknown_data_types_are_ignored_and_reported_once() -> None:
@@ -240,10 +242,8 @@ def test_sender_keeps_no_backlog_for_write_only_peer() -> None:
 def test_layout_rejects_integers_over_64_bits(number: int) -> None:
     """Accepted integers are later used to compute sums and ages, so they must be decodable."""
     layout = get_entry_layout(StickTable("web", KeyType.IPV4, 4, 0, (Column(TYPES[13]),)))
-    layout.validate(varint(number))
-    for oversized in (b"\xff" * 9 + b"\x0e", b"\xf0" + b"\xfe" * 8 + b"\x0e", b"\xff" * 9 + b"\x7f"):
-        with pytest.raises(StickError):
-            layout.validate(oversized)
+    oversized = (b"\xff" * 9 + b"\x0e", b"\xf0" + b"\xfe" * 8 + b"\x0e", b"\xff" * 9 + b"\x7f")
+    assert layout.find_invalid_data(PackedBytes.pack([varint(number), *oversized])) == [1, 2, 3]
 
 
 NO_EXPIRY_TABLE = COUNTERS._replace(expire_ms=0)
@@ -279,7 +279,7 @@ def test_entry_age_is_derived_from_remaining_ttl(table: StickTable, ttl_ms: int,
     changes: SimpleQueue[WatchedTableChange] = SimpleQueue()
     cluster.start_watch(changes.put)
     try:
-        assert changes.get(timeout=WAIT_S).ages_ms == [0, 25_000, 0], "rate limit counters are skipped"
+        assert np.array_equal(changes.get(timeout=WAIT_S).ages_ms, [0, 25_000, 0]), "rate limit counters are skipped"
     finally:
         cluster.close()
 

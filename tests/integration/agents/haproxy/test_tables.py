@@ -14,18 +14,23 @@ from tests.integration.agents.haproxy.fake_peer import COUNTERS
 A, B, C = b"\0\0\0a", b"\0\0\0b", b"\0\0\0c"
 
 
-def test_changed_keys_beyond_history_come_from_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rocinante.agents.haproxy.constants.CHANGED_KEYS_MAX", 2)
+def changed_keys(replica: TableReplica, change: int) -> list[bytes]:
+    return sorted(replica.entries.get_keys(replica.get_changed_rows(change)))
+
+
+@pytest.mark.parametrize("logged_keys", [2, 70, 1_000], ids=["last-change", "two-changes", "all-changes"])
+def test_changed_keys_beyond_history_come_from_entries(monkeypatch: pytest.MonkeyPatch, logged_keys: int) -> None:
+    monkeypatch.setattr("rocinante.agents.haproxy.constants.CHANGED_KEYS_MAX", logged_keys)
     replica = TableReplica(COUNTERS)
     for key in (A, B, A, C, B):
         replica.put([key], [b"\1"], 0, None)
-    assert [set(replica.get_changed_keys(change)) for change in range(6)] == [
-        {A, B, C},
-        {A, B, C},
-        {A, B, C},
-        {B, C},
-        {B},
-        set(),
+    assert [changed_keys(replica, change) for change in range(6)] == [
+        [A, B, C],
+        [A, B, C],
+        [A, B, C],
+        [B, C],
+        [B],
+        [],
     ]
 
 
@@ -94,7 +99,7 @@ def test_table_reload_marks_only_differences_as_changed() -> None:
     replica.start_reload()
     replica.put([A, B], [b"\1", b"\2"], 10, None)
     replica.finish_reload(20)
-    assert set(replica.get_changed_keys(before)) == {B, C}
+    assert changed_keys(replica, before) == [B, C]
     assert replica.entries[B][0] == b"\2"
     assert replica.entries[C][0] is None
 

@@ -1,0 +1,235 @@
+"""Stores the entries of one of the agent's table replicas in flat arrays (`tables/rows.py`). Performs no I/O.
+
+    slot = u64 deadline_ms | i64 written_ms | u64 change | u32 author | u16 length | data
+
+All integers are big-endian, and keys and data are padded with zeros. A cleared entry has the length `DELETED_LENGTH`.
+`native.compiled.encode_stick_updates` reads slots in this layout."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from rocinante.agents.haproxy import constants
+from rocinante.sticks import KeyType, StickTable
+from rocinante.sticks.batch import DELETED_LENGTH
+from rocinante.sticks.packed_bytes import PackedBytes, estimate_data_bytes, key_width
+from rocinante.tables.mmap_array import I64
+from rocinante.tables.rows import FREE, OVERFLOW, RawArray, RowChunk, RowStore, find_last_occurrences
+
+ReplicaEntry = tuple[bytes | None, int, int, int]
+"""An entry of a table replica: (data, or None if cleared; write time by this agent's clock; change number; the
+`author_id` of the peer that wrote the entry and therefore already has it). It is a plain tuple because creating one
+runs no Python code."""
+NO_AUTHOR: Final = 0
+"""Author of an entry that must be sent to every HAProxy."""
+
+_HEADER: Final = struct.Struct(">8xqQIH")
+_HEADER_FIELDS: Final = [
+    ("deadline_ms", ">u8"),
+    ("written_ms", ">i8"),
+    ("change", ">u8"),
+    ("author", ">u4"),
+    ("length", ">u2"),
+]
+_DATA_BYTES_MAX: Final = 512
+"""Maximum size of the data in a slot. Longer data goes to the row store's overflow storage."""
+_TTL_MS_MAX: Final = 1 << 62
+"""Limit that keeps deadlines within 64 bits, whatever expiry a peer announces."""
+_INITIAL_CAPACITY_ROWS: Final = 32_768
+_CAPACITY_FACTOR: Final = 8
+"""Factor by which a full store grows. It is large because unused capacity takes only address space."""
+_COPY_ROWS: Final = 65_536
+_BULK_KEYS_MIN: Final = 16
+"""Number of keys from which one lookup of all is faster than a lookup of each."""
+
+
+class PaddedEntries(NamedTuple):
+    """Entries as two buffers of fixed-width items, which is the input of the update encoder."""
+
+    keys: bytes
+    slots: bytes
+    size: int
+    """Number of entries."""
+
+
+class ReplicaEntryStore(Mapping[bytes, ReplicaEntry]):
+    """The entries of one stick table by key, with methods that read and write many entries at once.
+
+    An entry keeps its row number until it expires. The row may then be reused for another key."""
+
+    def __init__(self, table: StickTable) -> None:
+        self._table, self._key_width = table, key_width(table)
+        self._ttl_ms = min(table.expire_ms or constants.FALLBACK_TTL_MS, _TTL_MS_MAX)
+        self._data_bytes_max = min(max(estimate_data_bytes(table), 1), _DATA_BYTES_MAX)
+        self._slot_dtype = np.dtype([*_HEADER_FIELDS, ("data", np.uint8, (self._data_bytes_max,))])
+        self._allocate(_INITIAL_CAPACITY_ROWS)
+
+    def _allocate(self, capacity: int) -> None:
+        self._rows = RowStore(self._key_width, self._slot_dtype.itemsize, capacity)
+        self._slots = self._rows.slots.view(self._slot_dtype)
+
+    # --- access by key
+
+    def __len__(self) -> int:
+        return self._rows.live
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self.get_keys(self.list_rows()))
+
+    def __contains__(self, key: object) -> bool:
+        return isinstance(key, bytes) and self._find_row(key) >= 0
+
+    def __getitem__(self, key: bytes) -> ReplicaEntry:
+        if (row := self._find_row(key)) < 0:
+            raise KeyError(key)
+        return _decode_slot(self._rows.get_value(row))
+
+    def _find_row(self, key: bytes) -> int:
+        return self._rows.find_one(key.ljust(self._key_width, b"\0"))
+
+    def get_many(self, keys: Collection[bytes]) -> dict[bytes, ReplicaEntry]:
+        """Returns the entries of those keys that exist, in the order of `keys`."""
+        if len(keys) < _BULK_KEYS_MIN:
+            return {key: _decode_slot(self._rows.get_value(row)) for key in keys if (row := self._find_row(key)) >= 0}
+        rows = self.find_rows(keys)
+        rows = rows[rows >= 0]
+        return dict(zip(self.get_keys(rows), map(_decode_slot, self._rows.get_values(rows)), strict=True))
+
+    def find_rows(self, keys: Collection[bytes]) -> I64:
+        """Returns the row of each key, or -1 for a missing key."""
+        return self._rows.find(self._pad_keys(keys))
+
+    def _pad_keys(self, keys: Collection[bytes]) -> RawArray:
+        if not isinstance(keys, PackedBytes):
+            return np.fromiter(keys, f"S{self._key_width}", len(keys)).view(self._rows.keys.dtype)
+        padded = np.zeros((len(keys), self._key_width), np.uint8)
+        keys.scatter(padded)
+        return padded.reshape(-1).view(self._rows.keys.dtype)
+
+    # --- access by row
+
+    @property
+    def row_count(self) -> int:
+        """Number of rows that have ever been used. All row numbers are lower."""
+        return self._rows.used
+
+    def list_rows(self) -> I64:
+        """Returns the rows of all entries, including cleared ones."""
+        return self._rows.find_live(0, self._rows.used)
+
+    def get_column(self, name: str, rows: I64) -> RawArray:
+        """Returns a field of the slot, such as `change` or `author`, for each row."""
+        column: RawArray = self._slots[name][rows]
+        return column
+
+    def get_keys(self, rows: I64) -> list[bytes]:
+        return self.unpad_keys(self._rows.keys[rows].tobytes())
+
+    def unpad_keys(self, padded: bytes) -> list[bytes]:
+        """Splits `PaddedEntries.keys` into the original keys."""
+        is_string = self._table.key_type is KeyType.STRING
+        dtype = f"S{self._key_width}" if is_string else f"V{self._table.key_bytes}"
+        keys: list[bytes] = np.ndarray(len(padded) // self._key_width, dtype, padded, 0, self._key_width).tolist()
+        return keys
+
+    def are_cleared(self, rows: I64) -> NDArray[np.bool_]:
+        is_cleared: NDArray[np.bool_] = self.get_column("length", rows) == DELETED_LENGTH
+        return is_cleared
+
+    def select_unexpired(self, rows: I64, now_ms: int) -> I64:
+        """Returns the rows that hold a cleared entry or one that HAProxy would still keep."""
+        is_kept = self._rows.states[rows] != FREE
+        if self._table.expire_ms:
+            is_kept &= (self.get_column("written_ms", rows) > now_ms - self._ttl_ms) | self.are_cleared(rows)
+        unexpired: I64 = rows[is_kept]
+        return unexpired
+
+    def export_rows(self, rows: I64) -> PaddedEntries:
+        """Returns the entries of the given rows for the update encoder."""
+        store = self._rows
+        if store.overflow and (store.states[rows] == OVERFLOW).any():
+            slots = _join_padded(store.get_values(rows))
+        else:
+            slots = store.slots.take(rows).tobytes()
+        return PaddedEntries(store.keys.take(rows).tobytes(), slots, len(rows))
+
+    def pad_entries(self, entries: Mapping[bytes, ReplicaEntry]) -> PaddedEntries:
+        """Converts entries that are not stored, and not cleared, for the update encoder."""
+        keys = b"".join([key.ljust(self._key_width, b"\0") for key in entries])
+        slots = [_HEADER.pack(*entry[1:], len(entry[0] or b"")) + (entry[0] or b"") for entry in entries.values()]
+        return PaddedEntries(keys, _join_padded(slots), len(entries))
+
+    # --- modification
+
+    def put(
+        self,
+        keys: Collection[bytes],
+        data: Sequence[bytes | None],
+        written_ms: I64 | Sequence[int] | int,
+        change: int,
+        authors: Sequence[int] | int,
+    ) -> I64:
+        """Writes entries and returns their rows. Data of None clears an entry. If a key occurs more than once, the last
+        entry wins."""
+        slots = np.zeros(len(keys), self._slot_dtype)
+        ttls_ms: I64 | int = self._ttl_ms
+        if isinstance(data, PackedBytes):
+            packed, slots["length"] = data, data.lengths
+        else:
+            packed = PackedBytes.pack([item or b"" for item in data])
+            slots["length"] = [DELETED_LENGTH if item is None else len(item) for item in data]
+            ttls_ms = np.where(slots["length"] == DELETED_LENGTH, constants.TOMBSTONE_TTL_MS, self._ttl_ms)
+        slots["written_ms"], slots["change"], slots["author"] = written_ms, change, authors
+        slots["deadline_ms"] = np.maximum(slots["written_ms"] + ttls_ms + 1, 1)  # 0 would mean no deadline
+        is_oversized = np.frombuffer(packed.lengths, np.uint16) > self._data_bytes_max
+        has_oversized = bool(is_oversized.any())
+        fitting = PackedBytes.pack([item[: self._data_bytes_max] for item in packed]) if has_oversized else packed
+        fitting.scatter(slots["data"])
+        padded_keys = self._pad_keys(keys)
+        self._reserve(len(keys))
+        rows = self._rows.put(padded_keys, slots.view(self._rows.slots.dtype))
+        if has_oversized:
+            last = find_last_occurrences(padded_keys)
+            self._rows.put_overflow(
+                {
+                    padded_keys[index].tobytes(): slots[index].tobytes()[: _HEADER.size] + packed[index]
+                    for index in last[is_oversized[last]].tolist()
+                }
+            )
+        return rows
+
+    def _reserve(self, count: int) -> None:
+        """Moves the entries to larger arrays if `count` more might not fit. Their row numbers do not change."""
+        old, capacity = self._rows, len(self._rows.states)
+        if old.live + count <= capacity:
+            return
+        while old.live + count > capacity:
+            capacity *= _CAPACITY_FACTOR
+        self._allocate(capacity)
+        for first in range(0, old.used, _COPY_ROWS):
+            stop = min(first + _COPY_ROWS, old.used)
+            rows, states = old.find_live(first, stop), old.states[first:stop]
+            overflow = {row: old.overflow[row] for row in rows[old.states[rows] == OVERFLOW].tolist()}
+            self._rows.load(RowChunk(first, states, old.keys.take(rows), old.slots.take(rows), overflow))
+        self._rows.load_free_list(np.flatnonzero(old.states[: old.used] == FREE).astype(np.uint32))
+
+    def delete_expired(self, first: int, stop: int, now_ms: int) -> None:
+        """Deletes the expired entries in the rows from `first` to `stop` - 1."""
+        self._rows.delete(self._rows.find_expired(first, stop, now_ms))
+
+
+def _decode_slot(slot: bytes) -> ReplicaEntry:
+    written_ms, change, author, length = _HEADER.unpack_from(slot)
+    data = None if length == DELETED_LENGTH else slot[_HEADER.size : _HEADER.size + length]
+    return data, written_ms, change, author
+
+
+def _join_padded(slots: list[bytes]) -> bytes:
+    """Concatenates slots after padding them to the length of the longest."""
+    width = max(map(len, slots))
+    return b"".join([slot.ljust(width, b"\0") for slot in slots])
