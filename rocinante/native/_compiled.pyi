@@ -39,20 +39,21 @@ def flow_key(flow: tuple[object, ...], /) -> bytes | None:
 def decode_stick_updates(
     data: bytes,
     offset: int,
-    frame_bytes_max: int,
+    limits: tuple[int, int, int],
     entry_format: EntryFormat,
     update_id: int,
     server_names: Mapping[bytes, bytes],
-    entries: dict[bytes, bytes],
-    ttls_ms: dict[bytes, int],
     /,
-) -> tuple[int, int, int]:
-    """Decode the consecutive update frames at `offset` into `entries`, and the TTLs of timed updates into `ttls_ms`.
+) -> tuple[int, int, int, tuple[bytes, bytes, bytes, bytes, bytes]]:
+    """Decode the consecutive update frames at `offset` into columns. Raises ValueError if an update is invalid.
 
-    Stops at a frame that is incomplete, too large or not an update. `update_id` is the ID of the previous update. A
-    server field that is not empty is replaced, including its length, with `server_names[field]`. Unknown trailing
-    fields are dropped. Returns the offset after the last update, its ID, and the first explicit ID or -1. Raises
-    ValueError at an invalid update, after the earlier ones have been stored."""
+    `limits` holds the size of the largest frame body, and the number of entries and the size of their keys and data at
+    which to stop. Decoding also stops at a frame that is incomplete, too large or not an update. `update_id` is the ID
+    of the previous update. A server field that is not empty is replaced, including its length, with
+    `server_names[field]`. Unknown trailing fields are dropped.
+
+    Returns the offset after the last update, its ID, the first explicit ID or -1, and the columns: key lengths
+    (uint16), keys, data lengths (uint16), data, and TTLs (int64, or -1; empty if no update has one)."""
 
 def encode_stick_updates(
     keys: bytes,
@@ -61,20 +62,25 @@ def encode_stick_updates(
     entry_format: EntryFormat,
     first_id: int,
     server_names: Mapping[bytes, bytes],
-    now_ms: int,
+    newest_deadline_ms: int,
     expire_ms: int,
     rate_aging_threshold_ms: int,
     /,
 ) -> bytes:
     """Encode `count` (at least one) padded keys and slots (`agents/haproxy/entry_store.py`) as update frames.
 
-    Every update has an explicit ID, because HAProxy 3.3 and later miscounts updates without one. Updates carry the
-    remaining TTL unless `expire_ms` is 0. Once an entry is `rate_aging_threshold_ms` old, its age is added to that of
-    its rates. A server name is replaced, including its length, with `server_names[name]`. A cleared entry is sent with
-    zeros, the server `server_names[b""]` and a TTL of 1 ms."""
+    Every update has an explicit ID, because HAProxy 3.3 and later miscounts updates without one. An entry's age is the
+    time from its deadline to `newest_deadline_ms`, the deadline of an entry written now. Updates carry the remaining
+    TTL unless `expire_ms` is 0. Once an entry is `rate_aging_threshold_ms` old, its age is added to that of its rates.
+    A server name is replaced, including its length, with `server_names[name]`. A cleared entry is sent with zeros, the
+    server `server_names[b""]` and a TTL of 1 ms."""
 
 def find_invalid_stick_data(lengths: bytes, joined: bytes, entry_format: EntryFormat, /) -> list[int]:
     """Return the indexes of the concatenated entry data that do not match the format. `lengths` holds uint16 values."""
+
+def has_duplicates(lengths: bytes, joined: bytes, seed: int, /) -> bool:
+    """Return whether any two of up to 65,536 concatenated keys are equal. `lengths` holds uint16 values. `seed` is a
+    random number for the hash function."""
 
 # --- Raft messages
 

@@ -16,10 +16,11 @@ enum {
     VARINT_BYTES_MAX = 10,
     KEY_BYTES_IN_ERROR = 64,
     CLEARED_TTL_MS = 1,
+    ITEMS_MAX = 65536, /* the total size of this many items fits in 32 bits */
 };
 enum { FIELD_RATE_AGE = 'r', FIELD_SERVER_NAME = 's' }; /* any other field is a plain number */
 /* Must match agents/haproxy/entry_store.py. */
-enum { SLOT_WRITTEN_MS = 8, SLOT_LENGTH = 28, SLOT_DATA = 30, CLEARED_LENGTH = 0xFFFF };
+enum { SLOT_LENGTH = 20, SLOT_DATA = 22, CLEARED_LENGTH = 0xFFFF };
 
 typedef struct {
     const uint8_t *start, *end;
@@ -96,7 +97,7 @@ static int read_field(span *input, uint8_t field, uint64_t *number, span *name) 
 
 /* --- writing: each function appends to `output`, and returns 0 with an exception set on failure */
 
-static int write_bytes(byte_buffer *output, const uint8_t *data, size_t size) {
+static int write_bytes(byte_buffer *output, const void *data, size_t size) {
     if (!size) return 1;
     uint8_t *dst = byte_buffer_extend(output, size);
     if (dst)
@@ -159,14 +160,15 @@ static PyObject *buffer_to_bytes(const byte_buffer *buffer) {
 
 /* --- decode_stick_updates */
 
+enum { KEY_LENGTHS, KEYS, DATA_LENGTHS, DATA, TTLS, COLUMNS };
+
 typedef struct {
     entry_format format;
-    PyObject *server_names, *entries, *ttls_ms;
+    PyObject *server_names;
     uint32_t update_id;
     int64_t first_explicit_id; /* -1 if there has been none */
-    byte_buffer scratch;
-    span last_data; /* consecutive updates often have the same data, and then share `last_value` */
-    PyObject *last_value;
+    Py_ssize_t count;
+    byte_buffer columns[COLUMNS];
 } update_decoder;
 
 /* Consumes the key of an update. Returns 0 with an exception set on failure. */
@@ -182,46 +184,37 @@ static int decode_key(const entry_format *format, span *body, span *key) {
     return 0;
 }
 
-/* Sets `last_value` to the translation of `data`. Returns 0 with an exception set on failure. */
-static int decode_data(update_decoder *decoder, span data) {
-    if (decoder->last_value && span_size(data) == span_size(decoder->last_data) &&
-        !memcmp(data.start, decoder->last_data.start, span_size(data)))
-        return 1;
-    decoder->last_data = data;
-    decoder->scratch.used = 0;
-    if (!write_data(&decoder->scratch, &data, decoder->format.fields, decoder->server_names, 0)) return 0;
-    Py_XDECREF(decoder->last_value);
-    return (decoder->last_value = buffer_to_bytes(&decoder->scratch)) != NULL;
+/* Appends the TTL of the next entry, or -1. The column stays empty until the first timed update. */
+static int write_ttl(update_decoder *decoder, int64_t ttl_ms) {
+    static const int64_t no_ttl = -1;
+    byte_buffer *column = &decoder->columns[TTLS];
+    if (ttl_ms < 0 && !column->used) return 1;
+    while (column->used / sizeof no_ttl < (size_t)decoder->count)
+        if (!write_bytes(column, &no_ttl, sizeof no_ttl)) return 0;
+    return write_bytes(column, &ttl_ms, sizeof ttl_ms);
 }
 
-/* Stores the TTL of a timed update, or removes that of an earlier update. Returns 0 with an exception set on
-   failure. */
-static int store_ttl(PyObject *ttls_ms, PyObject *key, int is_timed, uint32_t ttl_ms) {
-    if (!is_timed) {
-        int has_ttl = PyDict_Size(ttls_ms) ? PyDict_Contains(ttls_ms, key) : 0;
-        return !has_ttl || (has_ttl > 0 && PyDict_DelItem(ttls_ms, key) == 0);
-    }
-    PyObject *number = PyLong_FromUnsignedLong(ttl_ms);
-    int ok = number && PyDict_SetItem(ttls_ms, key, number) == 0;
-    Py_XDECREF(number);
-    return ok;
+static int write_length(byte_buffer *output, size_t size) {
+    uint16_t length = (uint16_t)size;
+    return size < CLEARED_LENGTH ? write_bytes(output, &length, sizeof length) : fail("entry is too large");
 }
 
-/* Decodes the body of one update into `entries` and `ttls_ms`. Returns 0 with an exception set on failure. */
+/* Appends the entry in the body of an update to the columns. Returns 0 with an exception set on failure. */
 static int decode_update(update_decoder *decoder, uint8_t type, span body) {
     int has_id = type == UPDATE || type == TIMED_UPDATE, is_timed = type >= TIMED_UPDATE;
+    byte_buffer *columns = decoder->columns;
+    size_t data_start = columns[DATA].used;
     uint32_t ttl_ms = 0;
-    span key_bytes;
+    span key;
     decoder->update_id++;
     if ((has_id && !read_u32(&body, &decoder->update_id)) || (is_timed && !read_u32(&body, &ttl_ms)))
         return fail("truncated update");
     if (has_id && decoder->first_explicit_id < 0) decoder->first_explicit_id = decoder->update_id;
-    if (!decode_key(&decoder->format, &body, &key_bytes) || !decode_data(decoder, body)) return 0;
-    PyObject *key = span_to_bytes(key_bytes);
-    int ok = key && PyDict_SetItem(decoder->entries, key, decoder->last_value) == 0 &&
-             store_ttl(decoder->ttls_ms, key, is_timed, ttl_ms);
-    Py_XDECREF(key);
-    return ok;
+    return decode_key(&decoder->format, &body, &key) && write_length(&columns[KEY_LENGTHS], span_size(key)) &&
+           write_bytes(&columns[KEYS], key.start, span_size(key)) &&
+           write_data(&columns[DATA], &body, decoder->format.fields, decoder->server_names, 0) &&
+           write_length(&columns[DATA_LENGTHS], columns[DATA].used - data_start) &&
+           write_ttl(decoder, is_timed ? (int64_t)ttl_ms : -1);
 }
 
 static int is_update(uint8_t class, uint8_t type) {
@@ -233,13 +226,15 @@ static PyObject *decode_stick_updates(PyObject *module, PyObject *args) {
     (void)module;
     update_decoder decoder = {.first_explicit_id = -1};
     span data;
-    Py_ssize_t offset, frame_bytes_max;
+    Py_ssize_t offset, frame_bytes_max, entries_max, bytes_max;
     if (!PyArg_ParseTuple(
-            args, "O&nnO&IOO!O!", parse_span, &data, &offset, &frame_bytes_max, parse_format, &decoder.format,
-            &decoder.update_id, &decoder.server_names, &PyDict_Type, &decoder.entries, &PyDict_Type, &decoder.ttls_ms))
+            args, "O&n(nnn)O&IO", parse_span, &data, &offset, &frame_bytes_max, &entries_max, &bytes_max, parse_format,
+            &decoder.format, &decoder.update_id, &decoder.server_names))
         return NULL;
+    byte_buffer *columns = decoder.columns;
     int ok = (size_t)offset <= span_size(data) || fail("offset is out of range");
-    while (ok && span_size(data) - (size_t)offset > 2) {
+    for (; ok && span_size(data) - (size_t)offset > 2; decoder.count++) {
+        if (decoder.count >= entries_max || columns[KEYS].used + columns[DATA].used >= (size_t)bytes_max) break;
         const uint8_t *frame = data.start + offset;
         span rest = {frame + 2, data.end}, body;
         uint64_t size;
@@ -249,9 +244,16 @@ static PyObject *decode_stick_updates(PyObject *module, PyObject *args) {
         ok = decode_update(&decoder, frame[1], body);
         offset = body.end - data.start;
     }
-    free(decoder.scratch.data);
-    Py_XDECREF(decoder.last_value);
-    return ok ? Py_BuildValue("(nIL)", offset, decoder.update_id, (long long)decoder.first_explicit_id) : NULL;
+    PyObject *packed = ok ? PyTuple_New(COLUMNS) : NULL;
+    for (int i = 0; i < COLUMNS; i++) {
+        PyObject *column = packed ? buffer_to_bytes(&columns[i]) : NULL;
+        free(columns[i].data);
+        if (column && PyTuple_SetItem(packed, i, column) == 0) continue;
+        Py_XDECREF(packed);
+        packed = NULL;
+    }
+    if (!packed) return NULL;
+    return Py_BuildValue("(nILN)", offset, decoder.update_id, (long long)decoder.first_explicit_id, packed);
 }
 
 /* --- encode_stick_updates */
@@ -260,8 +262,7 @@ typedef struct {
     entry_format format;
     PyObject *server_names;
     uint32_t update_id;
-    long long now_ms;
-    unsigned long long expire_ms, rate_aging_threshold_ms;
+    unsigned long long newest_deadline_ms, expire_ms, rate_aging_threshold_ms;
     byte_buffer body, frames;
 } update_encoder;
 
@@ -282,8 +283,8 @@ static int write_key(byte_buffer *output, const entry_format *format, span padde
 
 /* Appends the update for one key and its slot to `frames`. Returns 0 with an exception set on failure. */
 static int encode_update(update_encoder *encoder, span key, span slot) {
-    int64_t written_ms = (int64_t)load_be64(slot.start + SLOT_WRITTEN_MS);
-    uint64_t age_ms = encoder->now_ms > written_ms ? (uint64_t)encoder->now_ms - (uint64_t)written_ms : 0;
+    uint64_t deadline_ms = load_be64(slot.start);
+    uint64_t age_ms = encoder->newest_deadline_ms > deadline_ms ? encoder->newest_deadline_ms - deadline_ms : 0;
     uint64_t ttl_ms = encoder->expire_ms > age_ms ? encoder->expire_ms - age_ms : 0;
     uint16_t length = load_be16(slot.start + SLOT_LENGTH);
     int is_cleared = length == CLEARED_LENGTH;
@@ -311,8 +312,8 @@ static PyObject *encode_stick_updates(PyObject *module, PyObject *args) {
     span keys, slots;
     Py_ssize_t count;
     if (!PyArg_ParseTuple(
-            args, "O&O&nO&IOLKK", parse_span, &keys, parse_span, &slots, &count, parse_format, &encoder.format,
-            &encoder.update_id, &encoder.server_names, &encoder.now_ms, &encoder.expire_ms,
+            args, "O&O&nO&IOKKK", parse_span, &keys, parse_span, &slots, &count, parse_format, &encoder.format,
+            &encoder.update_id, &encoder.server_names, &encoder.newest_deadline_ms, &encoder.expire_ms,
             &encoder.rate_aging_threshold_ms))
         return NULL;
     size_t key_width = count > 0 ? span_size(keys) / (size_t)count : 0;
@@ -360,9 +361,59 @@ static PyObject *find_invalid_stick_data(PyObject *module, PyObject *args) {
     return NULL;
 }
 
+/* --- has_duplicates */
+
+static uint64_t hash_span(span bytes, uint64_t seed) {
+    uint64_t hash = seed + span_size(bytes);
+    do {
+        uint64_t word = 0;
+        for (int i = 0; i < 8 && bytes.start < bytes.end; i++) word = word << 8 | *bytes.start++;
+        hash = (hash ^ word) * (seed | 1);
+        hash = (hash ^ hash >> 32) * UINT64_C(0x9E3779B97F4A7C15);
+        hash ^= hash >> 32;
+    } while (bytes.start < bytes.end);
+    return hash;
+}
+
+/* Returns whether two of the `count` items are equal. `buckets` is a zeroed hash table of item numbers plus one, and
+   `starts` holds the offset of each item in `joined`, followed by the end of the last. */
+static int find_duplicate(
+    const uint8_t *joined, const uint32_t *starts, uint32_t count, uint32_t *buckets, size_t mask, uint64_t seed) {
+    for (uint32_t i = 0; i < count; i++) {
+        span item = {joined + starts[i], joined + starts[i + 1]};
+        size_t bucket = hash_span(item, seed) & mask;
+        for (uint32_t other; (other = buckets[bucket]); bucket = (bucket + 1) & mask)
+            if (starts[other] - starts[other - 1] == span_size(item) &&
+                !memcmp(joined + starts[other - 1], item.start, span_size(item)))
+                return 1;
+        buckets[bucket] = i + 1;
+    }
+    return 0;
+}
+
+static PyObject *has_duplicates(PyObject *module, PyObject *args) {
+    (void)module;
+    span lengths, joined;
+    unsigned long long seed;
+    if (!PyArg_ParseTuple(args, "O&O&K", parse_span, &lengths, parse_span, &joined, &seed)) return NULL;
+    size_t count = span_size(lengths) / 2, bucket_count = 1;
+    if (count > ITEMS_MAX) return PyErr_Format(PyExc_ValueError, "expected at most %d items", ITEMS_MAX);
+    while (bucket_count < 4 * count) bucket_count *= 2;
+    uint32_t *starts = calloc(count + 1 + bucket_count, sizeof *starts);
+    if (!starts) return PyErr_NoMemory();
+    for (size_t i = 0; i < count; i++) starts[i + 1] = starts[i] + load16(lengths.start + 2 * i);
+    PyObject *result = NULL;
+    if (starts[count] <= span_size(joined) || fail("the lengths exceed the data"))
+        result = PyBool_FromLong(
+            find_duplicate(joined.start, starts, (uint32_t)count, starts + count + 1, bucket_count - 1, seed));
+    free(starts);
+    return result;
+}
+
 PyMethodDef stick_update_methods[] = {
     {"decode_stick_updates", decode_stick_updates, METH_VARARGS, NULL},
     {"encode_stick_updates", encode_stick_updates, METH_VARARGS, NULL},
     {"find_invalid_stick_data", find_invalid_stick_data, METH_VARARGS, NULL},
+    {"has_duplicates", has_duplicates, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

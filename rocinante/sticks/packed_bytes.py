@@ -38,9 +38,9 @@ class PackedBytes(Sequence[bytes]):
         return cls(array("H", list(map(len, item_list))), b"".join(item_list), item_list)
 
     @classmethod
-    def from_column(cls, lengths: NDArray[np.uint16], joined: bytes | memoryview) -> PackedBytes:
-        """Wraps the keys or the data of a decoded batch."""
-        return cls(array("H", lengths.tobytes()), bytes(joined))
+    def from_column(cls, lengths: NDArray[np.uint16] | bytes, joined: bytes | memoryview) -> PackedBytes:
+        """Wraps concatenated items, given their lengths as 16-bit integers in the host's byte order."""
+        return cls(array("H", bytes(lengths)), bytes(joined))
 
     def encode_lengths(self) -> bytes:
         """Returns the lengths as big-endian 16-bit integers."""
@@ -63,6 +63,9 @@ class PackedBytes(Sequence[bytes]):
         """Copies each item to the start of a zero-filled row."""
         if self.joined:
             scatter_bytes(rows, np.frombuffer(self.lengths, np.uint16), self.joined)
+
+    def __add__(self, other: PackedBytes) -> PackedBytes:
+        return PackedBytes(self.lengths + other.lengths, self.joined + other.joined)
 
     def __len__(self) -> int:
         return len(self.lengths)

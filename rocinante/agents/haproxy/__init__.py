@@ -5,6 +5,7 @@ restart.
     replicator              connects the sessions, the table replicas and the cluster
     protocol                encoding and decoding of the peers protocol
     entry_codec             layout of entry data and translation of server names
+    packed_entries          the entries that HAProxy has pushed, in flat buffers
     session, peer           one peer connection, and the identity of its HAProxy
     tables                  local replicas of the stick tables, and sums across load balancers
     entry_store             the entries of one replica, in flat arrays

@@ -25,8 +25,10 @@ CLEANUP_INTERVAL_S: Final = 1.0
 SWEEP_ENTRIES: Final = 200_000
 """Number of entries, across all tables, that one expiry scan checks."""
 PEERS_REMEMBERED_MAX: Final = 1_000
-BATCH_ENTRIES_MAX: Final = 16_384
+BATCH_ENTRIES_MAX: Final = 32_768
 BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
+PACKED_ENTRIES_MIN: Final = 512
+"""Number of pushed entries from which they are held in flat buffers instead of a dict."""
 UNCOMMITTED_ENTRIES_MAX: Final = 16
 """Largest write whose entries are forwarded to HAProxy before they are committed. Batches grow with the load, so a busy
 agent does not send entries twice."""

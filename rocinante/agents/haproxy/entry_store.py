@@ -1,8 +1,9 @@
 """Stores the entries of one of the agent's table replicas in flat arrays (`tables/rows.py`). Performs no I/O.
 
-    slot = u64 deadline_ms | i64 written_ms | u64 change | u32 author | u16 length | data
+    slot = u64 deadline_ms | u64 change | u32 author | u16 length | data
 
 All integers are big-endian, and keys and data are padded with zeros. A cleared entry has the length `DELETED_LENGTH`.
+The deadline is the last time at which the entry is kept, plus 1 ms, and so also gives the time of its write.
 `native.compiled.encode_stick_updates` reads slots in this layout."""
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.agents.haproxy import constants
+from rocinante.agents.haproxy.packed_entries import PackedEntries
 from rocinante.sticks import KeyType, StickTable
 from rocinante.sticks.batch import DELETED_LENGTH
 from rocinante.sticks.packed_bytes import PackedBytes, estimate_data_bytes, key_width
@@ -28,21 +30,16 @@ runs no Python code."""
 NO_AUTHOR: Final = 0
 """Author of an entry that must be sent to every HAProxy."""
 
-_HEADER: Final = struct.Struct(">8xqQIH")
-_HEADER_FIELDS: Final = [
-    ("deadline_ms", ">u8"),
-    ("written_ms", ">i8"),
-    ("change", ">u8"),
-    ("author", ">u4"),
-    ("length", ">u2"),
-]
+_HEADER: Final = struct.Struct(">QQIH")
+_HEADER_FIELDS: Final = [("deadline_ms", ">u8"), ("change", ">u8"), ("author", ">u4"), ("length", ">u2")]
 _DATA_BYTES_MAX: Final = 512
 """Maximum size of the data in a slot. Longer data goes to the row store's overflow storage."""
+_CLEARED_LIFETIME_MS: Final = constants.TOMBSTONE_TTL_MS + 1
 _TTL_MS_MAX: Final = 1 << 62
 """Limit that keeps deadlines within 64 bits, whatever expiry a peer announces."""
-_INITIAL_CAPACITY_ROWS: Final = 32_768
-_CAPACITY_FACTOR: Final = 8
-"""Factor by which a full store grows. It is large because unused capacity takes only address space."""
+_INITIAL_CAPACITY_ROWS: Final = 4_096
+_GROWN_CAPACITY_ROWS: Final = 2_097_152
+"""Minimum capacity of a store that has outgrown its first arrays. Unused capacity takes only address space."""
 _COPY_ROWS: Final = 65_536
 _BULK_KEYS_MIN: Final = 16
 """Number of keys from which one lookup of all is faster than a lookup of each."""
@@ -64,14 +61,11 @@ class ReplicaEntryStore(Mapping[bytes, ReplicaEntry]):
 
     def __init__(self, table: StickTable) -> None:
         self._table, self._key_width = table, key_width(table)
-        self._ttl_ms = min(table.expire_ms or constants.FALLBACK_TTL_MS, _TTL_MS_MAX)
+        self.lifetime_ms = min(table.expire_ms or constants.FALLBACK_TTL_MS, _TTL_MS_MAX) + 1
+        """Time from the write of an entry to its deadline, unless it is cleared."""
         self._data_bytes_max = min(max(estimate_data_bytes(table), 1), _DATA_BYTES_MAX)
         self._slot_dtype = np.dtype([*_HEADER_FIELDS, ("data", np.uint8, (self._data_bytes_max,))])
-        self._allocate(_INITIAL_CAPACITY_ROWS)
-
-    def _allocate(self, capacity: int) -> None:
-        self._rows = RowStore(self._key_width, self._slot_dtype.itemsize, capacity)
-        self._slots = self._rows.slots.view(self._slot_dtype)
+        self._rows = RowStore(self._key_width, self._slot_dtype.itemsize, _INITIAL_CAPACITY_ROWS)
 
     # --- access by key
 
@@ -87,7 +81,7 @@ class ReplicaEntryStore(Mapping[bytes, ReplicaEntry]):
     def __getitem__(self, key: bytes) -> ReplicaEntry:
         if (row := self._find_row(key)) < 0:
             raise KeyError(key)
-        return _decode_slot(self._rows.get_value(row))
+        return self._decode_slot(self._rows.get_value(row))
 
     def _find_row(self, key: bytes) -> int:
         return self._rows.find_one(key.ljust(self._key_width, b"\0"))
@@ -95,16 +89,26 @@ class ReplicaEntryStore(Mapping[bytes, ReplicaEntry]):
     def get_many(self, keys: Collection[bytes]) -> dict[bytes, ReplicaEntry]:
         """Returns the entries of those keys that exist, in the order of `keys`."""
         if len(keys) < _BULK_KEYS_MIN:
-            return {key: _decode_slot(self._rows.get_value(row)) for key in keys if (row := self._find_row(key)) >= 0}
+            return {
+                key: self._decode_slot(self._rows.get_value(row)) for key in keys if (row := self._find_row(key)) >= 0
+            }
         rows = self.find_rows(keys)
         rows = rows[rows >= 0]
-        return dict(zip(self.get_keys(rows), map(_decode_slot, self._rows.get_values(rows)), strict=True))
+        return dict(zip(self.get_keys(rows), map(self._decode_slot, self._rows.get_values(rows)), strict=True))
+
+    def _decode_slot(self, slot: bytes) -> ReplicaEntry:
+        deadline_ms, change, author, length = _HEADER.unpack_from(slot)
+        if length == DELETED_LENGTH:
+            return None, deadline_ms - _CLEARED_LIFETIME_MS, change, author
+        return slot[_HEADER.size : _HEADER.size + length], deadline_ms - self.lifetime_ms, change, author
 
     def find_rows(self, keys: Collection[bytes]) -> I64:
         """Returns the row of each key, or -1 for a missing key."""
         return self._rows.find(self._pad_keys(keys))
 
     def _pad_keys(self, keys: Collection[bytes]) -> RawArray:
+        if isinstance(keys, PackedEntries):
+            keys = keys.packed_keys
         if not isinstance(keys, PackedBytes):
             return np.fromiter(keys, f"S{self._key_width}", len(keys)).view(self._rows.keys.dtype)
         padded = np.zeros((len(keys), self._key_width), np.uint8)
@@ -124,7 +128,7 @@ class ReplicaEntryStore(Mapping[bytes, ReplicaEntry]):
 
     def get_column(self, name: str, rows: I64) -> RawArray:
         """Returns a field of the slot, such as `change` or `author`, for each row."""
-        column: RawArray = self._slots[name][rows]
+        column: RawArray = self._rows.slots.take(rows).view(self._slot_dtype)[name]
         return column
 
     def get_keys(self, rows: I64) -> list[bytes]:
@@ -141,11 +145,17 @@ class ReplicaEntryStore(Mapping[bytes, ReplicaEntry]):
         is_cleared: NDArray[np.bool_] = self.get_column("length", rows) == DELETED_LENGTH
         return is_cleared
 
+    def get_written_ms(self, rows: I64) -> I64:
+        lifetimes_ms = np.where(self.are_cleared(rows), _CLEARED_LIFETIME_MS, self.lifetime_ms)
+        written_ms: I64 = self.get_column("deadline_ms", rows).astype(np.int64) - lifetimes_ms
+        return written_ms
+
     def select_unexpired(self, rows: I64, now_ms: int) -> I64:
         """Returns the rows that hold a cleared entry or one that HAProxy would still keep."""
-        is_kept = self._rows.states[rows] != FREE
+        is_kept = self._rows.states.take(rows) != FREE
         if self._table.expire_ms:
-            is_kept &= (self.get_column("written_ms", rows) > now_ms - self._ttl_ms) | self.are_cleared(rows)
+            slots = self._rows.slots.take(rows).view(self._slot_dtype)
+            is_kept &= (slots["deadline_ms"] > now_ms + 1) | (slots["length"] == DELETED_LENGTH)
         unexpired: I64 = rows[is_kept]
         return unexpired
 
@@ -159,9 +169,12 @@ class ReplicaEntryStore(Mapping[bytes, ReplicaEntry]):
         return PaddedEntries(store.keys.take(rows).tobytes(), slots, len(rows))
 
     def pad_entries(self, entries: Mapping[bytes, ReplicaEntry]) -> PaddedEntries:
-        """Converts entries that are not stored, and not cleared, for the update encoder."""
+        """Converts entries that are not stored, and neither cleared nor expired, for the update encoder."""
         keys = b"".join([key.ljust(self._key_width, b"\0") for key in entries])
-        slots = [_HEADER.pack(*entry[1:], len(entry[0] or b"")) + (entry[0] or b"") for entry in entries.values()]
+        slots = [
+            _HEADER.pack(max(written_ms + self.lifetime_ms, 1), change, author, len(data or b"")) + (data or b"")
+            for data, written_ms, change, author in entries.values()
+        ]
         return PaddedEntries(keys, _join_padded(slots), len(entries))
 
     # --- modification
@@ -177,15 +190,17 @@ class ReplicaEntryStore(Mapping[bytes, ReplicaEntry]):
         """Writes entries and returns their rows. Data of None clears an entry. If a key occurs more than once, the last
         entry wins."""
         slots = np.zeros(len(keys), self._slot_dtype)
-        ttls_ms: I64 | int = self._ttl_ms
+        lifetimes_ms: I64 | int = self.lifetime_ms
         if isinstance(data, PackedBytes):
             packed, slots["length"] = data, data.lengths
         else:
             packed = PackedBytes.pack([item or b"" for item in data])
             slots["length"] = [DELETED_LENGTH if item is None else len(item) for item in data]
-            ttls_ms = np.where(slots["length"] == DELETED_LENGTH, constants.TOMBSTONE_TTL_MS, self._ttl_ms)
-        slots["written_ms"], slots["change"], slots["author"] = written_ms, change, authors
-        slots["deadline_ms"] = np.maximum(slots["written_ms"] + ttls_ms + 1, 1)  # 0 would mean no deadline
+            lifetimes_ms = np.where(slots["length"] == DELETED_LENGTH, _CLEARED_LIFETIME_MS, self.lifetime_ms)
+        slots["change"], slots["author"] = change, authors
+        slots["deadline_ms"] = np.maximum(
+            np.asarray(written_ms, np.int64) + lifetimes_ms, 1
+        )  # 0 would mean no deadline
         is_oversized = np.frombuffer(packed.lengths, np.uint16) > self._data_bytes_max
         has_oversized = bool(is_oversized.any())
         fitting = PackedBytes.pack([item[: self._data_bytes_max] for item in packed]) if has_oversized else packed
@@ -208,9 +223,7 @@ class ReplicaEntryStore(Mapping[bytes, ReplicaEntry]):
         old, capacity = self._rows, len(self._rows.states)
         if old.live + count <= capacity:
             return
-        while old.live + count > capacity:
-            capacity *= _CAPACITY_FACTOR
-        self._allocate(capacity)
+        self._rows = RowStore(old.key_bytes, old.slot_bytes, max(4 * (capacity + count), _GROWN_CAPACITY_ROWS))
         for first in range(0, old.used, _COPY_ROWS):
             stop = min(first + _COPY_ROWS, old.used)
             rows, states = old.find_live(first, stop), old.states[first:stop]
@@ -221,12 +234,6 @@ class ReplicaEntryStore(Mapping[bytes, ReplicaEntry]):
     def delete_expired(self, first: int, stop: int, now_ms: int) -> None:
         """Deletes the expired entries in the rows from `first` to `stop` - 1."""
         self._rows.delete(self._rows.find_expired(first, stop, now_ms))
-
-
-def _decode_slot(slot: bytes) -> ReplicaEntry:
-    written_ms, change, author, length = _HEADER.unpack_from(slot)
-    data = None if length == DELETED_LENGTH else slot[_HEADER.size : _HEADER.size + length]
-    return data, written_ms, change, author
 
 
 def _join_padded(slots: list[bytes]) -> bytes:

@@ -7,7 +7,7 @@ A single read can contain thousands of updates, so `native.compiled` decodes con
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
@@ -15,7 +15,9 @@ from typing import Final
 from rocinante import native
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.entry_codec import EntryLayout, ServerNameDecoder, get_entry_layout
+from rocinante.agents.haproxy.packed_entries import collect_entries
 from rocinante.sticks import StickError, StickTable, read_table
+from rocinante.sticks.packed_bytes import PackedBytes
 from rocinante.sticks.varint import SINGLE_BYTE_LIMIT, read_varint, varint
 
 CLASS_CONTROL: Final = 0
@@ -123,7 +125,7 @@ class PushedUpdates:
 
     table: AnnouncedTable
     update_id: int = 0
-    entries: dict[bytes, bytes] = field(default_factory=dict)
+    entries: Mapping[bytes, bytes] = field(default_factory=dict)
     ttls_ms: dict[bytes, int] = field(default_factory=dict)
     """Maps a key to its remaining TTL, for updates that include one."""
 
@@ -209,22 +211,24 @@ class PeersProtocolDecoder:
     def _decode_updates(self, data: bytes, offset: int, pushed: PushedUpdates) -> int:
         """Decodes consecutive update frames into `pushed` and returns the offset at which decoding stopped."""
         table = pushed.table
+        limits = constants.FRAME_BYTES_MAX, constants.BATCH_ENTRIES_MAX, constants.BATCH_BYTES_MAX
         try:
-            offset, update_id, first_explicit_id = native.compiled.decode_stick_updates(
-                data,
-                offset,
-                constants.FRAME_BYTES_MAX,
-                table.layout.format,
-                table.update_id,
-                self._name_decoder,
-                pushed.entries,
-                pushed.ttls_ms,
+            offset, update_id, first_explicit_id, columns = native.compiled.decode_stick_updates(
+                data, offset, limits, table.layout.format, table.update_id, self._name_decoder
             )
         except ValueError as error:
             raise PeersProtocolError(f"table {table.table.name}: {error}") from None
         if table.first_update_id is None and first_explicit_id >= 0:
             table.first_update_id = first_explicit_id
         pushed.update_id = table.update_id = update_id
+        key_lengths, joined_keys, data_lengths, joined_data, ttl_column = columns
+        keys = PackedBytes.from_column(key_lengths, joined_keys)
+        pushed.entries = collect_entries(keys, PackedBytes.from_column(data_lengths, joined_data))
+        if ttl_column:
+            ttls_ms = memoryview(ttl_column).cast("q").tolist()
+            pushed.ttls_ms = dict(zip(keys, ttls_ms, strict=True))
+            if min(ttls_ms) < 0:
+                pushed.ttls_ms = {key: ttl_ms for key, ttl_ms in pushed.ttls_ms.items() if ttl_ms >= 0}
         return offset
 
     def _decode_non_update_frame(self, cls: int, frame_type: int, body: bytes) -> PeerEvent | None:

@@ -15,6 +15,7 @@ from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.cluster import StickBackend
 from rocinante.agents.haproxy.entry_store import ReplicaEntry
 from rocinante.agents.haproxy.metrics import NO_HAPROXY_MESSAGE, DeduplicatingLogger, HaproxyMetrics
+from rocinante.agents.haproxy.packed_entries import pack_entries
 from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyPeerRegistry, SavedAcks, build_route_id
 from rocinante.agents.haproxy.protocol import PushedUpdates, TableAnnouncement
 from rocinante.agents.haproxy.resync_conflicts import (
@@ -214,7 +215,7 @@ class StickReplicator:
             self.schedule_updates()
         if len(entries) < len(pushed.entries):
             ttls_ms = {key: ttls_ms[key] for key in entries if key in ttls_ms}
-            concurrent_keys &= entries.keys()
+            concurrent_keys.intersection_update(entries)
         if corrected_keys := peer.progress[replica].corrected_keys:
             corrected_keys.difference_update(entries)
         if entries or update_id:
@@ -239,7 +240,7 @@ class StickReplicator:
             self.writers.write(replica, batch)
 
     def _select_newer_entries(
-        self, session: HaproxySession, replica: TableReplica, entries: dict[bytes, bytes], ttls_ms: dict[bytes, int]
+        self, session: HaproxySession, replica: TableReplica, entries: Mapping[bytes, bytes], ttls_ms: dict[bytes, int]
     ) -> dict[bytes, bytes]:
         """Returns the entries of a HAProxy's full resync that are missing or older in the cluster.
 
@@ -441,9 +442,9 @@ def _load_saved_acks(state_store: AgentStateStorage | None, host: str) -> SavedA
         return {}
 
 
-def _drop_empty_entries(replica: TableReplica, entries: dict[bytes, bytes]) -> dict[bytes, bytes]:
+def _drop_empty_entries(replica: TableReplica, entries: Mapping[bytes, bytes]) -> Mapping[bytes, bytes]:
     """Returns the entries that contain data. HAProxy pushes an empty entry when a client returns after its entry was
     cleared and no server has responded yet."""
-    if replica.layout.has_only_servers and replica.layout.empty_data in entries.values():
+    if replica.layout.has_only_servers and replica.layout.empty_data in pack_entries(entries)[1].joined:
         return {key: data for key, data in entries.items() if data != replica.layout.empty_data}
     return entries

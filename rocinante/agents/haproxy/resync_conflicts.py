@@ -269,7 +269,7 @@ class PeerTableComparison:
     def compare_entries(self, replica: TableReplica, pushed: PushedUpdates, now_ms: int) -> None:
         """Compares part of the HAProxy's full resync with the cluster's entries, and counts matches and
         contradictions."""
-        expire_ms, layout, entries_to_write = replica.table.expire_ms, replica.layout, pushed.entries.copy()
+        expire_ms, layout, known_keys = replica.table.expire_ms, replica.layout, set[bytes]()
         will_be_repeated = self._will_be_pushed_again(pushed)
         unacked_keys: Container[bytes] = (
             pushed.entries if will_be_repeated else self._unacked_keys.get(pushed.table, ())
@@ -289,10 +289,12 @@ class PeerTableComparison:
             elif is_match and (is_same or not replica.source) and key not in unacked_keys:
                 self._matches += 1
             if not is_same and cluster_newer_by_ms > NEWER_THRESHOLD_MS:
-                self.stale_entries.setdefault(replica, {})[key] = entries_to_write.pop(key)
+                self.stale_entries.setdefault(replica, {})[key] = data
+                known_keys.add(key)
             elif is_same and is_match:
-                del entries_to_write[key]
-        if entries_to_write and not will_be_repeated:
+                known_keys.add(key)
+        if len(known_keys) < len(pushed.entries) and not will_be_repeated:
+            entries_to_write = {key: data for key, data in pushed.entries.items() if key not in known_keys}
             ttls_ms = {key: pushed.ttls_ms[key] for key in entries_to_write if key in pushed.ttls_ms}
             self.held_updates.append(PushedUpdates(pushed.table, pushed.update_id, entries_to_write, ttls_ms))
 

@@ -228,8 +228,8 @@ class TableReplica:
         """Returns the rows whose entries are not superseded, as defined by `is_superseded`."""
         for sibling in self.siblings:
             sibling_rows = sibling.entries.find_rows(self.entries.get_keys(rows))
-            sibling_written_ms = sibling.entries.get_column("written_ms", sibling_rows)
-            rows = rows[(sibling_rows < 0) | (sibling_written_ms <= self.entries.get_column("written_ms", rows))]
+            sibling_written_ms = sibling.entries.get_written_ms(sibling_rows)
+            rows = rows[(sibling_rows < 0) | (sibling_written_ms <= self.entries.get_written_ms(rows))]
         return rows
 
     # --- reloading the table from the cluster

@@ -283,7 +283,7 @@ class UpdateSender:
             replica.layout.format,
             first_id,
             self._name_encoder,
-            now_ms,
+            now_ms + replica.entries.lifetime_ms,
             replica.table.expire_ms if self.is_timed else 0,
             replica.layout.rate_aging_threshold_ms,
         )
@@ -320,7 +320,7 @@ class UpdateSender:
             if (change := state.unacked.popleft().change) is not None:
                 state.progress.advance(change, now_s)
 
-    def find_concurrent_keys(self, replica: TableReplica, entries: dict[bytes, bytes]) -> set[bytes]:
+    def find_concurrent_keys(self, replica: TableReplica, entries: Collection[bytes]) -> set[bytes]:
         """Returns the keys whose latest state the HAProxy may not have received when it pushed `entries`, because that
         state was unsent or unacknowledged."""
         state = self._table_states.get(replica)

@@ -157,14 +157,14 @@ class StickTableWatcher:
         has_source_name = bool(replica.source) and change.writer.startswith(f"{replica.source} ")
         if author is None and has_source_name and not self._peers.serves_writer(change.writer):
             self.remote_write_times_s[replica.source] = self._now_s()
-        written_ms = np.full(len(keys), now_ms) - change.ages_ms
+        written_ms = now_ms - np.asarray(change.ages_ms, np.int64)
         if invalid_indexes := replica.layout.find_invalid_data(data):
             self._warning_log.warn(
                 f"entries of table {change.table.name} do not match its definition and are not sent to HAProxy"
             )
             valid_indexes = np.delete(np.arange(len(keys)), invalid_indexes).tolist()
             keys, data = (PackedBytes.pack([items[index] for index in valid_indexes]) for items in (keys, data))
-            written_ms = written_ms[valid_indexes]
+            written_ms = np.broadcast_to(written_ms, len(change.keys))[valid_indexes]
         replica.put(keys, data, written_ms, author, resend_keys)
         self._schedule_sum_table_update(replica, keys)
 

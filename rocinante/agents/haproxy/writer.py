@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -24,6 +24,7 @@ from rocinante import error_fragments
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.cluster import StickBackend, StickWriteBatch
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
+from rocinante.agents.haproxy.packed_entries import merge_entries, pack_entries
 from rocinante.agents.haproxy.peer import HaproxyPeer, UpdateAckSender, build_writer_name
 from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.agents.writer import WriteTotals
@@ -42,7 +43,7 @@ class PendingUpdateBatch:
     """Entries that one HAProxy has pushed and that are written to the cluster together."""
 
     peer: HaproxyPeer
-    entries: dict[bytes, bytes]
+    entries: Mapping[bytes, bytes]
     ttls_ms: dict[bytes, int] = field(default_factory=dict)
     concurrent_keys: set[bytes] = field(default_factory=set)
     """Keys for which the HAProxy received another state after pushing them, so it must also be sent the result of this
@@ -63,8 +64,8 @@ class PendingUpdateBatch:
     """Size of the batch's entries in bytes."""
 
     def __post_init__(self) -> None:
-        self.size_bytes = len(b"".join(self.entries)) + len(b"".join(self.entries.values()))
-        self.size_bytes += _ENTRY_OVERHEAD_BYTES * len(self.entries)
+        keys, data = pack_entries(self.entries)
+        self.size_bytes = len(keys.joined) + len(data.joined) + _ENTRY_OVERHEAD_BYTES * len(keys)
 
     def try_merge(self, later: PendingUpdateBatch) -> bool:
         """Merges a later batch from the same HAProxy into this one, replacing earlier entries with the same key.
@@ -79,7 +80,7 @@ class PendingUpdateBatch:
             or self.size_bytes + later.size_bytes > constants.BATCH_BYTES_MAX
         ):
             return False
-        self.entries.update(later.entries)
+        self.entries = merge_entries(self.entries, later.entries)
         if self.ttls_ms or later.ttls_ms:
             for key in later.entries:
                 self.ttls_ms.pop(key, None)
@@ -288,17 +289,17 @@ class StickTableWriter:
         """Writes a batch, retrying until it is committed or rejected. If the cluster rejects an entry, the batch is
         bisected to isolate it."""
         writers, totals = self._writers, self._writers.totals
-        chunks = [list(batch.entries)]
+        chunks = [batch.entries]
         while chunks:
-            keys = chunks.pop()
+            entries = chunks.pop()
             if self._cleared_keys:
-                keys = [key for key in keys if key not in self._cleared_keys]
-            if not keys:  # the batch may exist only to acknowledge an update in order
+                entries = {key: data for key, data in entries.items() if key not in self._cleared_keys}
+            if not entries:  # the batch may exist only to acknowledge an update in order
                 continue
             if not writers.should_attempt_write(self):
-                totals.rejected += len(keys)
+                totals.rejected += len(entries)
                 continue
-            write = self._submit_write(batch, keys)
+            write = self._submit_write(batch, entries)
             error = await write.result
             write.expires_at_s = writers.now_s() + _WATCH_DELAY_MAX_S
             if (
@@ -309,31 +310,29 @@ class StickTableWriter:
                 writers.record_response(error.message)
                 await asyncio.sleep(constants.WRITE_RETRY_DELAY_S)
                 if not write.is_seen_by_watch:
-                    chunks.append(keys)
+                    chunks.append(entries)
                     continue
             writers.record_response()
             if write.is_seen_by_watch or error is None:
                 totals.batches += 1
-                totals.records += len(keys)
+                totals.records += len(entries)
                 totals.last_s = writers.now_s() - write.sent_s
                 writers.record_quota_result(self, is_within_quota=True)
             elif _is_quota_error(error):
-                totals.rejected += len(keys)
+                totals.rejected += len(entries)
                 writers.record_quota_result(self, is_within_quota=False)
             elif not isinstance(error, InvalidArgument):
                 raise error
-            elif len(keys) > 1:
-                half = len(keys) // 2
-                chunks += [keys[half:], keys[:half]]
+            elif len(entries) > 1:
+                items, half = list(entries.items()), len(entries) // 2
+                chunks += [dict(items[half:]), dict(items[:half])]
             else:
                 totals.rejected += 1
                 self._log_rejection(error.message)
 
-    def _submit_write(self, batch: PendingUpdateBatch, key_list: list[bytes]) -> _WriteAwaitingWatch:
+    def _submit_write(self, batch: PendingUpdateBatch, entries: Mapping[bytes, bytes]) -> _WriteAwaitingWatch:
         loop, now_s = asyncio.get_running_loop(), self._writers.now_s()
-        is_whole_batch = len(key_list) == len(batch.entries)
-        keys = PackedBytes.pack(key_list)
-        data = PackedBytes.pack(batch.entries.values() if is_whole_batch else [batch.entries[key] for key in keys])
+        keys, data = pack_entries(entries)
         writer = build_writer_name(batch.peer.writer_name, self._writer_id, batch.peer.route_id)
         self._expire_expected_writes(now_s)
         write = next(
@@ -427,9 +426,9 @@ class StickTableWriter:
         for batch in self._queue:
             if batch.seen_stamp >= stamp > 0:
                 continue
-            for key in batch.entries.keys() & cleared_keys:
-                del batch.entries[key]
-                self._adjust_pending_count(-1)
+            if dropped_keys := batch.entries.keys() & cleared_keys:
+                batch.entries = {key: data for key, data in batch.entries.items() if key not in dropped_keys}
+                self._adjust_pending_count(-len(dropped_keys))
         if self._in_flight is not None and not self._in_flight.seen_stamp >= stamp > 0:
             self._cleared_keys |= self._in_flight.entries.keys() & cleared_keys
 

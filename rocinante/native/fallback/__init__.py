@@ -38,7 +38,12 @@ from rocinante.native.fallback.keys import (
     gc_untrack_changes,
 )
 from rocinante.native.fallback.rows import restore_rows, save_rows, search, write_packed, write_values
-from rocinante.native.fallback.stick_updates import decode_stick_updates, encode_stick_updates, find_invalid_stick_data
+from rocinante.native.fallback.stick_updates import (
+    decode_stick_updates,
+    encode_stick_updates,
+    find_invalid_stick_data,
+    has_duplicates,
+)
 
 __all__ = [
     "Index",
@@ -60,6 +65,7 @@ __all__ = [
     "find_invalid_stick_data",
     "flow_key",
     "gc_untrack_changes",
+    "has_duplicates",
     "has_invalid_records",
     "is_canonical_packed",
     "is_complete",

@@ -6,7 +6,9 @@ An update is the frame `class | type | varint length | [u32 ID] | [u32 TTL] | ke
 from __future__ import annotations
 
 import struct
+from array import array
 from collections.abc import Mapping
+from itertools import accumulate, pairwise
 from typing import Final
 
 EntryFormat = tuple[int, bool, bytes]
@@ -16,8 +18,8 @@ _UPDATE, _INCREMENTAL_UPDATE, _TIMED_UPDATE, _INCREMENTAL_TIMED_UPDATE = 0x80, 0
 _UPDATE_TYPES: Final = frozenset((_UPDATE, _INCREMENTAL_UPDATE, _TIMED_UPDATE, _INCREMENTAL_TIMED_UPDATE))
 _SINGLE_BYTE_LIMIT: Final = 0xF0
 _FIELD_RATE_AGE, _FIELD_SERVER_NAME = b"rs"
-_SLOT_HEADER: Final = struct.Struct(">8xq12xH")
-"""The write time and the data length in a slot. Must match `agents/haproxy/entry_store.py`."""
+_SLOT_HEADER: Final = struct.Struct(">Q12xH")
+"""The deadline and the data length in a slot. Must match `agents/haproxy/entry_store.py`."""
 _CLEARED_LENGTH: Final = 0xFFFF
 _CLEARED_TTL_MS: Final = 1
 _KEY_BYTES_IN_ERROR: Final = 64
@@ -73,16 +75,18 @@ def _translate_data(data: bytes, fields: bytes, server_names: Mapping[bytes, byt
 def decode_stick_updates(
     data: bytes,
     offset: int,
-    frame_bytes_max: int,
+    limits: tuple[int, int, int],
     entry_format: EntryFormat,
     update_id: int,
     server_names: Mapping[bytes, bytes],
-    entries: dict[bytes, bytes],
-    ttls_ms: dict[bytes, int],
     /,
-) -> tuple[int, int, int]:
+) -> tuple[int, int, int, tuple[bytes, bytes, bytes, bytes, bytes]]:
     (key_bytes, has_string_key, fields), first_explicit_id = entry_format, -1
+    frame_bytes_max, entries_max, bytes_max = limits
+    key_lengths, keys, data_lengths, entry_data, ttls_ms = array("H"), bytearray(), array("H"), bytearray(), array("q")
     while len(data) - offset > 2 and data[offset] == _CLASS_STICK_TABLE and data[offset + 1] in _UPDATE_TYPES:
+        if len(key_lengths) >= entries_max or len(keys) + len(entry_data) >= bytes_max:
+            break
         size, start = _read_varint(data, offset + 2)
         if size > frame_bytes_max or start + size > len(data):
             break
@@ -98,12 +102,17 @@ def decode_stick_updates(
         key = body[start : start + size]
         if has_string_key and (size >= key_bytes or 0 in key):
             raise ValueError(f"invalid key {key[:_KEY_BYTES_IN_ERROR]!r}")
-        entries[key] = _translate_data(body[start + size :], fields, server_names, 0)
-        if is_timed:
-            ttls_ms[key] = int.from_bytes(body[header_bytes - 4 : header_bytes])
-        elif ttls_ms:
-            ttls_ms.pop(key, None)
-    return offset, update_id, first_explicit_id
+        translated = _translate_data(body[start + size :], fields, server_names, 0)
+        if len(translated) >= _CLEARED_LENGTH:
+            raise ValueError("entry is too large")
+        key_lengths.append(len(key))
+        keys += key
+        data_lengths.append(len(translated))
+        entry_data += translated
+        ttls_ms.append(int.from_bytes(body[header_bytes - 4 : header_bytes]) if is_timed else -1)
+    ttl_column = bytes(ttls_ms) if max(ttls_ms, default=-1) >= 0 else b""
+    columns = bytes(key_lengths), bytes(keys), bytes(data_lengths), bytes(entry_data), ttl_column
+    return offset, update_id, first_explicit_id, columns
 
 
 def encode_stick_updates(
@@ -113,7 +122,7 @@ def encode_stick_updates(
     entry_format: EntryFormat,
     first_id: int,
     server_names: Mapping[bytes, bytes],
-    now_ms: int,
+    newest_deadline_ms: int,
     expire_ms: int,
     rate_aging_threshold_ms: int,
     /,
@@ -125,8 +134,8 @@ def encode_stick_updates(
         key = keys[position * key_width : (position + 1) * key_width]
         if has_string_key:
             key = key.partition(b"\0")[0]
-        written_ms, length = _SLOT_HEADER.unpack_from(slots, position * slot_width)
-        age_ms, start = max(now_ms - written_ms, 0), position * slot_width + _SLOT_HEADER.size
+        deadline_ms, length = _SLOT_HEADER.unpack_from(slots, position * slot_width)
+        age_ms, start = max(newest_deadline_ms - deadline_ms, 0), position * slot_width + _SLOT_HEADER.size
         if length == _CLEARED_LENGTH:
             ttl_ms = _CLEARED_TTL_MS
             data = b"".join([server_names[b""] if field == _FIELD_SERVER_NAME else b"\0" for field in fields])
@@ -160,3 +169,10 @@ def find_invalid_stick_data(lengths: bytes, joined: bytes, entry_format: EntryFo
         if offset != length:
             invalid.append(position)
     return invalid
+
+
+def has_duplicates(lengths: bytes, joined: bytes, _seed: int, /) -> bool:
+    starts = list(accumulate(memoryview(lengths).cast("H"), initial=0))
+    if starts[-1] > len(joined):
+        raise ValueError("the lengths exceed the data")
+    return len({joined[start:stop] for start, stop in pairwise(starts)}) < len(starts) - 1

@@ -1,0 +1,77 @@
+"""Holds the entries that HAProxy pushes, as a mapping from key to data. Performs no I/O.
+
+A few entries are held in a dict. Many are held in flat buffers, because most pass from HAProxy to the cluster without
+being examined one by one, and creating their Python objects would cost more than everything else."""
+
+from __future__ import annotations
+
+from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
+from functools import cached_property
+from secrets import randbits
+from typing import Final
+
+from rocinante import native
+from rocinante.agents.haproxy import constants
+from rocinante.sticks.packed_bytes import PackedBytes
+
+_HASH_SEED: Final = randbits(64)
+"""Keeps HAProxy's clients from choosing keys whose hashes collide. No result depends on it."""
+
+
+class PackedEntries(Mapping[bytes, bytes]):
+    """An immutable mapping from distinct keys to entry data, stored in flat buffers. The first access by key builds a
+    dict."""
+
+    def __init__(self, keys: PackedBytes, data: PackedBytes) -> None:
+        self.packed_keys, self.packed_data = keys, data
+
+    @cached_property
+    def _dict(self) -> dict[bytes, bytes]:
+        return dict(zip(self.packed_keys, self.packed_data, strict=True))
+
+    def __len__(self) -> int:
+        return len(self.packed_keys)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self.packed_keys)
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._dict
+
+    def __getitem__(self, key: bytes) -> bytes:
+        return self._dict[key]
+
+    def keys(self) -> KeysView[bytes]:
+        return self._dict.keys()
+
+    def values(self) -> ValuesView[bytes]:
+        return self._dict.values()
+
+    def items(self) -> ItemsView[bytes, bytes]:
+        return self._dict.items()
+
+
+def collect_entries(keys: PackedBytes, data: PackedBytes) -> Mapping[bytes, bytes]:
+    """Returns a mapping from each key to the data of its last occurrence."""
+    if len(keys) < constants.PACKED_ENTRIES_MIN or native.compiled.has_duplicates(
+        keys.lengths.tobytes(), keys.joined, _HASH_SEED
+    ):
+        return dict(zip(keys, data, strict=True))
+    return PackedEntries(keys, data)
+
+
+def pack_entries(entries: Mapping[bytes, bytes]) -> tuple[PackedBytes, PackedBytes]:
+    """Returns the keys and the data of the entries in flat buffers."""
+    if type(entries) is PackedEntries:
+        return entries.packed_keys, entries.packed_data
+    return PackedBytes.pack(entries), PackedBytes.pack(entries.values())
+
+
+def merge_entries(entries: Mapping[bytes, bytes], later: Mapping[bytes, bytes]) -> Mapping[bytes, bytes]:
+    """Returns `entries` updated with `later`. If `entries` is a dict, it may be updated in place."""
+    if type(later) is PackedEntries:
+        keys, data = pack_entries(entries)
+        return collect_entries(keys + later.packed_keys, data + later.packed_data)
+    merged = entries if isinstance(entries, dict) else dict(entries.items())
+    merged.update(later)
+    return merged
