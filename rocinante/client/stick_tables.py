@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from rocinante.client.connection import Connection
@@ -33,6 +34,7 @@ STICK_CLEAR_SERVER: Final = ClientMethod(
 STICK_WATCH: Final = ClientMethod(
     "/rocinante.v1.Stick/Watch", stick_pb2.WatchSticksRequest, stick_pb2.WatchSticksResponse
 )
+_CACHED_DEFINITIONS_MAX: Final = 1_000
 
 
 class PutSticksResult(NamedTuple):
@@ -134,6 +136,7 @@ class StickChange(NamedTuple):
         return self.is_early
 
 
+@lru_cache(maxsize=_CACHED_DEFINITIONS_MAX)
 def decode_table_definition(definition: bytes) -> StickTable:
     """Decodes a stick table definition from a response. Raises Internal."""
     try:

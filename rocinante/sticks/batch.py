@@ -25,6 +25,9 @@ Buffer = bytes | memoryview
 _BATCH_HEADER: Final = struct.Struct(">BI")
 _FORMAT_UNSTAMPED: Final = 1
 _FORMAT_STAMPED: Final = 2
+_NUMPY_ENTRIES_MIN: Final = 64
+"""Number of entries from which NumPy's reductions are faster than Python's, which matters for the latency of a single
+entry."""
 DELETED_LENGTH: Final = 0xFFFF
 """Sentinel data length that marks a cleared entry."""
 USE_TABLE_TTL: Final = 0xFFFF_FFFF
@@ -118,6 +121,21 @@ class StickColumns(NamedTuple):
         return self.get_data_lengths()
 
 
+class LengthSummary(NamedTuple):
+    """The sum and the maximum of the key or data lengths in a batch."""
+
+    total: int
+    longest: int
+
+
+def measure_lengths(lengths: NDArray[Any]) -> LengthSummary:
+    """Returns the sum and the maximum of a column of lengths, which must not be empty."""
+    if len(lengths) < _NUMPY_ENTRIES_MIN:
+        numbers = lengths.tolist()
+        return LengthSummary(sum(numbers), max(numbers))
+    return LengthSummary(int(lengths.sum(dtype=np.int64)), int(lengths.max()))
+
+
 def encode_entries(entries: Iterable[StickEntry]) -> bytes:
     """Validates entries and encodes them as a batch without stamps. Raises StickError."""
     entry_list = list(entries)
@@ -194,13 +212,13 @@ def decode_stick_columns(batch: Buffer) -> StickColumns:
     offset += 2 * count
     data_bytes = np.frombuffer(batch, ">u2", count, offset).astype(np.uint16)
     offset += 2 * count
-    keys_stop = offset + int(key_bytes.sum(dtype=np.int64))
+    keys_stop = offset + measure_lengths(key_bytes).total
     view = memoryview(batch)
     columns = StickColumns(stamps, ttl_ms, key_bytes, data_bytes, view[offset:keys_stop], view[keys_stop:])
-    lengths = columns.get_data_lengths()
-    if int(lengths.max()) > constants.DATA_BYTES_MAX:
-        raise StickError("batch", f"data of {lengths.max()} bytes; at most {constants.DATA_BYTES_MAX}")
-    expected = keys_stop + int(lengths.sum())
+    data_lengths = measure_lengths(data_bytes if stamps is None else columns.get_data_lengths())
+    if data_lengths.longest > constants.DATA_BYTES_MAX:
+        raise StickError("batch", f"data of {data_lengths.longest} bytes; at most {constants.DATA_BYTES_MAX}")
+    expected = keys_stop + data_lengths.total
     if len(batch) != expected:
         raise StickError("batch", f"has {len(batch)} bytes, {expected} are expected")
     return columns

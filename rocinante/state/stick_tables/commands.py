@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from rocinante.errors import InvalidArgument
@@ -61,7 +62,8 @@ class StickTableExpire(NamedTuple):
     stop: int
 
 
-def decode_table_definition(definition: Buffer) -> StickTable:
+@lru_cache(maxsize=constants.TABLES_MAX)
+def decode_table_definition(definition: bytes) -> StickTable:
     """Decodes a stick table definition. Raises InvalidArgument if it is invalid or not in the canonical encoding
     produced by `table_bytes`."""
     try:
@@ -71,9 +73,11 @@ def decode_table_definition(definition: Buffer) -> StickTable:
     if unknown:
         raise InvalidArgument("table", f"its data types {', '.join(map(str, unknown))} are not known")
     if table.expire_ms > constants.EXPIRE_MS_MAX:
-        raise InvalidArgument("table", f"the expiry is {table.expire_ms} ms; the maximum is {constants.EXPIRE_MS_MAX}")
-    if table_bytes(table) != bytes(definition):
-        raise InvalidArgument("table", "the definition is not in canonical encoding")
+        raise InvalidArgument(
+            "table", f"its entries live for {table.expire_ms} ms, at most {constants.EXPIRE_MS_MAX} can be"
+        )
+    if table_bytes(table) != definition:
+        raise InvalidArgument("table", "its definition is not written as it should be")
     return table
 
 

@@ -27,7 +27,7 @@ from rocinante.errors import InvalidArgument
 from rocinante.state.stick_tables import constants
 from rocinante.sticks import KeyType, StickTable
 from rocinante.sticks import constants as stick_constants
-from rocinante.sticks.batch import DELETED_LENGTH, USE_TABLE_TTL, StickColumns
+from rocinante.sticks.batch import DELETED_LENGTH, USE_TABLE_TTL, StickColumns, measure_lengths
 from rocinante.sticks.packed_bytes import estimate_data_bytes, gather_bytes, key_width, scatter_bytes
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
 from rocinante.tables.rows import INLINE, NEVER, OVERFLOW, SUPERSEDED, RawArray, RowStore, find_last_occurrences
@@ -238,12 +238,13 @@ def tombstone_retention_ms(table: StickTable) -> int:
 def check_entry_keys(table: StickTable, entries: StickColumns) -> None:
     """Raises InvalidArgument if any entry's key is invalid for `table`."""
     lengths = entries.key_bytes
+    total, longest = measure_lengths(lengths)
     if table.key_type is KeyType.STRING:
-        if int(lengths.max()) >= table.key_bytes:
-            raise InvalidArgument("key", f"has {lengths.max()} bytes, the table takes {table.key_bytes - 1}")
+        if longest >= table.key_bytes:
+            raise InvalidArgument("key", f"has {longest} bytes, the table takes {table.key_bytes - 1}")
         if 0 in bytes(entries.keys):
             raise InvalidArgument("key", "a text has no zero bytes")
-    elif not (lengths == table.key_bytes).all():
+    elif longest != table.key_bytes or total != longest * len(lengths):
         invalid_length = int(lengths[lengths != table.key_bytes][0])
         raise InvalidArgument("key", f"has {invalid_length} bytes, {table.key_bytes} are expected")
 
