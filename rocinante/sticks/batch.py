@@ -97,7 +97,7 @@ class StickColumns(NamedTuple):
     def pairs(self) -> tuple[list[bytes], list[bytes]]:
         """Returns the keys and the data as two lists, for bulk processing. Cleared entries have empty data."""
         data = PackedBytes.from_column(self.get_data_lengths().astype(np.uint16), self.data)
-        return PackedBytes.from_column(self.key_bytes, self.keys).to_list(), data.to_list()
+        return PackedBytes.from_column(self.key_bytes.astype(np.uint16), self.keys).to_list(), data.to_list()
 
     def entries(self) -> Iterator[StickEntry]:
         stamps = [0] * self.size if self.stamps is None else self.stamps.tolist()

@@ -45,12 +45,11 @@ BALANCERS: Final = (
         "haproxy 3.3.0: the number is swapped after each update without one",
         (
             "agents/haproxy/update_sender.py",
-            "            chunks += (header, encoded_id, ttl_field, encoded_key, encoded_data)\n",
-            "            if chunks:\n"
-            '                chunks += (bytes((header[0], header[1] + 1, header[2] - 4)), b"", ttl_field, encoded_key, '
-            "encoded_data)\n"
-            "            else:\n"
-            "                chunks += (header, encoded_id, ttl_field, encoded_key, encoded_data)\n",
+            "        self._last_update_id = first_id + entries.size - 1\n",
+            "        self._last_update_id, size = first_id + entries.size - 1, frames[2] + 3\n"
+            "        header = bytes((frames[0], frames[1] + 1, frames[2] - 4))\n"
+            "        rest = [header + frames[start + 7 : start + size] for start in range(size, len(frames), size)]\n"
+            '        frames = frames[:size] + b"".join(rest)\n',
         ),
         script=f"{_TESTS}test_update_sender.py::test_updates_carry_ids_and_can_be_resent",
     ),
@@ -186,5 +185,12 @@ BALANCERS: Final = (
         "found here: it is acknowledged, and the cluster does not have it",
         ("agents/haproxy/session.py", "if self._comparison is None and self._workaround", "if self._workaround"),
         script=f"{_TESTS}test_table_limit.py::test_new_process_first_update_is_not_duplicate",
+    ),
+    agent_mutant(
+        "haproxy",
+        "a write that follows a table clear in the log is not resent to the HAProxy that made it",
+        "found here: that HAProxy alone loses the entry",
+        ("agents/haproxy/watcher.py", "else set(replica.uncommitted_keys)", "else replica.uncommitted_keys"),
+        script=f"{_TESTS}test_update_sender.py::test_write_racing_table_clear_reaches_all_peers",
     ),
 )

@@ -129,7 +129,7 @@ def encode_stick_updates(
 ) -> bytes:
     key_bytes, has_string_key, fields = entry_format
     key_width, slot_width = len(keys) // count, len(slots) // count
-    header, frames = bytes((_CLASS_STICK_TABLE, _TIMED_UPDATE if expire_ms else _UPDATE)), []
+    header, frames = bytes((_CLASS_STICK_TABLE, _TIMED_UPDATE if expire_ms else _UPDATE)), list[bytes]()
     for position in range(count):
         key = keys[position * key_width : (position + 1) * key_width]
         if has_string_key:

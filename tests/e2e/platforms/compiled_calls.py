@@ -175,10 +175,22 @@ def call_key_functions(directory: Path) -> None:
     record_call(database, "close")
 
 
+def call_stick_functions() -> None:
+    entry_format, names = (4, False, b"s"), {b"s1": b"\1\1", b"\1": b"\2s1"}
+    slot = bytes(20) + b"\0\3\2s1"
+    frames = record_call(EXTENSION, "encode_stick_updates", bytes(8), slot, 1, entry_format, 1, names, 5, 1_000, 0)
+    *_, columns = record_call(EXTENSION, "decode_stick_updates", frames * 2, 0, (99, 9, 99), entry_format, 0, names)
+    key_lengths, keys, data_lengths, data, _ = columns
+    record_call(EXTENSION, "find_invalid_stick_data", data_lengths, data, entry_format)
+    record_call(EXTENSION, "has_duplicates", key_lengths, keys, 1)
+    record_call(EXTENSION, "has_duplicates", b"", b"", 1)
+
+
 def call_all() -> None:
     with tempfile.TemporaryDirectory(prefix="rocinante-calls-") as directory:
         call_flow_functions()
         call_log_functions()
+        call_stick_functions()
         call_wal_writer_methods(Path(directory))
         call_key_functions(Path(directory))
 

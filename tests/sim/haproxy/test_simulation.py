@@ -9,6 +9,7 @@ from typing import Final
 
 import pytest
 
+from rocinante.agents.haproxy import constants
 from tests.sim.runner import run_seeds
 from tests.sim.scheduler import activate_scheduler
 
@@ -35,6 +36,15 @@ def test_balancer_seeds_satisfy_invariants() -> None:
 @pytest.mark.slow
 def test_same_seed_gives_same_trace_hash() -> None:
     assert run(3).hash == run(3).hash != run(4).hash
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 2, 126])
+def test_packed_entries_do_not_change_trace(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The simulated pushes are too small to be held in flat buffers unless the threshold is lowered."""
+    expected = run(seed).hash
+    monkeypatch.setattr(constants, "PACKED_ENTRIES_MIN", 1)
+    assert run(seed).hash == expected
 
 
 @contextmanager

@@ -22,6 +22,8 @@ TESTS: Final = (
     "tests/unit/native/test_checksum_module.py",
     "tests/unit/native/test_wal_writer.py",
     "tests/unit/native/test_index.py",
+    "tests/unit/native/test_stick_updates.py",
+    "tests/unit/agents/haproxy",
     "tests/unit/flows/test_columnar.py",
     "tests/unit/state/test_version_cache.py",
     "tests/integration/grpc/test_etcd_database.py",

@@ -244,3 +244,17 @@ def test_write_racing_repeated_clear_reaches_all_peers(agent: AgentRunner, clust
         assert lb1.read_updates() == lb2.read_updates() == {1: 0}
         cluster.writes_enabled.set()
         assert lb1.read_updates() == lb2.read_updates() == {1: 20}
+
+
+def test_write_racing_table_clear_reaches_all_peers(agent: AgentRunner, cluster: MemoryCluster) -> None:
+    """The clear removes the forwarded entry from every HAProxy, and the write then takes effect."""
+    with connect_haproxy(agent) as lb1, connect_haproxy(agent, "lb2") as lb2:
+        cluster.write(COUNTERS, {b"\0\0\0\2": b"\2"})
+        assert lb1.read_updates() == lb2.read_updates() == {2: 2}
+        cluster.writes_enabled.clear()
+        lb1.push({1: 20})
+        assert lb2.read_updates() == {1: 20}
+        cluster.clear_table(COUNTERS)
+        assert lb1.read_updates() == lb2.read_updates() == {1: 0, 2: 0}
+        cluster.writes_enabled.set()
+        assert lb1.read_updates() == lb2.read_updates() == {1: 20}
