@@ -25,7 +25,8 @@ CLEANUP_INTERVAL_S: Final = 1.0
 SWEEP_ENTRIES: Final = 200_000
 """Number of entries, across all tables, that one expiry scan checks."""
 PEERS_REMEMBERED_MAX: Final = 1_000
-BATCH_ENTRIES_MAX: Final = 32_768
+BATCH_ENTRIES_MAX: Final = 65_536
+"""Maximum number of entries in one write, which is the most that the cluster accepts."""
 BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
 PACKED_ENTRIES_MIN: Final = 512
 """Number of pushed entries from which they are held in flat buffers instead of a dict."""

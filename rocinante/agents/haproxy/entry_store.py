@@ -19,7 +19,7 @@ from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.packed_entries import PackedEntries
 from rocinante.sticks import KeyType, StickTable
 from rocinante.sticks.batch import DELETED_LENGTH
-from rocinante.sticks.packed_bytes import PackedBytes, estimate_data_bytes, key_width
+from rocinante.sticks.packed_bytes import PackedBytes, estimate_data_bytes, gather_bytes, key_width
 from rocinante.tables.mmap_array import I64
 from rocinante.tables.rows import FREE, OVERFLOW, RawArray, RowChunk, RowStore, find_last_occurrences
 
@@ -41,7 +41,7 @@ _INITIAL_CAPACITY_ROWS: Final = 4_096
 _GROWN_CAPACITY_ROWS: Final = 2_097_152
 """Minimum capacity of a store that has outgrown its first arrays. Unused capacity takes only address space."""
 _COPY_ROWS: Final = 65_536
-_BULK_KEYS_MIN: Final = 16
+_BULK_KEYS_MIN: Final = 32
 """Number of keys from which one lookup of all is faster than a lookup of each."""
 
 
@@ -93,8 +93,23 @@ class ReplicaEntryStore(Mapping[bytes, ReplicaEntry]):
                 key: self._decode_slot(self._rows.get_value(row)) for key in keys if (row := self._find_row(key)) >= 0
             }
         rows = self.find_rows(keys)
-        rows = rows[rows >= 0]
-        return dict(zip(self.get_keys(rows), map(self._decode_slot, self._rows.get_values(rows)), strict=True))
+        if not (rows := rows[rows >= 0]).size:
+            return {}
+        columns = self.get_written_ms(rows), self.get_column("change", rows), self.get_column("author", rows)
+        written_ms, changes, authors = (column.tolist() for column in columns)
+        entries = zip(self._get_data(rows), written_ms, changes, authors, strict=True)
+        return dict(zip(self.get_keys(rows), entries, strict=True))
+
+    def _get_data(self, rows: I64) -> list[bytes | None]:
+        """Returns the data in each row, or None for a cleared entry."""
+        lengths = self.get_column("length", rows).astype(np.uint16)
+        is_not_in_slot = lengths > self._data_bytes_max  # oversized or cleared
+        lengths[is_not_in_slot] = 0
+        joined = gather_bytes(self.get_column("data", rows), lengths)
+        data = list[bytes | None](PackedBytes.from_column(lengths, joined))
+        for index in np.flatnonzero(is_not_in_slot).tolist():
+            data[index] = self._decode_slot(self._rows.get_value(int(rows[index])))[0]
+        return data
 
     def _decode_slot(self, slot: bytes) -> ReplicaEntry:
         deadline_ms, change, author, length = _HEADER.unpack_from(slot)
@@ -122,9 +137,11 @@ class ReplicaEntryStore(Mapping[bytes, ReplicaEntry]):
         """Number of rows that have ever been used. All row numbers are lower."""
         return self._rows.used
 
-    def list_rows(self) -> I64:
-        """Returns the rows of all entries, including cleared ones."""
-        return self._rows.find_live(0, self._rows.used)
+    def list_rows(self, after_change: int = 0) -> I64:
+        """Returns the rows of the entries, including cleared ones, that were written after the given change number."""
+        store = self._rows
+        is_newer = store.slots[: store.used].view(self._slot_dtype)["change"] > after_change
+        return np.flatnonzero(is_newer & (store.states[: store.used] != FREE))
 
     def get_column(self, name: str, rows: I64) -> RawArray:
         """Returns a field of the slot, such as `change` or `author`, for each row."""

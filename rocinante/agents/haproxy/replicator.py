@@ -241,7 +241,7 @@ class StickReplicator:
 
     def _select_newer_entries(
         self, session: HaproxySession, replica: TableReplica, entries: Mapping[bytes, bytes], ttls_ms: dict[bytes, int]
-    ) -> dict[bytes, bytes]:
+    ) -> Mapping[bytes, bytes]:
         """Returns the entries of a HAProxy's full resync that are missing or older in the cluster.
 
         The HAProxy's count of open connections always wins, because a restart closes them. Entries that predate a clear
@@ -250,6 +250,8 @@ class StickReplicator:
         now_ms, expire_ms, layout = self.now_ms(), replica.table.expire_ms, replica.layout
         newer, cleared_keys, older, ambiguous = {}, [], set(), dict[bytes, ReplicaEntry]()
         stored_entries = replica.entries.get_many(entries)
+        if not stored_entries and replica.cleared_ms is None:
+            return entries
         for key, data in entries.items():
             entry = stored_entries.get(key)
             written_ms = now_ms - max(expire_ms - ttls_ms.get(key, expire_ms), 0)

@@ -203,9 +203,7 @@ class TableReplica:
         if change == self.change:
             return np.empty(0, np.int64)
         if not 0 < change >= self._log_start:
-            rows = self.entries.list_rows()
-            changed_rows: I64 = rows[self.entries.get_column("change", rows) > change]
-            return changed_rows
+            return self.entries.list_rows(after_change=change)
         if change == self.change - 1:
             return self._change_log[-1][1]
         numbers, parts = zip(*reversed(list(islice(reversed(self._change_log), self.change - change))), strict=True)

@@ -343,7 +343,7 @@ class StickTableWriter:
             self._expected_writes.append(write)
         else:  # this is a retry
             write.sent_s, write.result, write.expires_at_s = now_s, loop.create_future(), inf
-        ttls_ms: list[int | None] | None = [batch.ttls_ms.get(key) for key in keys] if batch.ttls_ms else None
+        ttls_ms: list[int | None] | None = list(map(batch.ttls_ms.get, keys)) if batch.ttls_ms else None
         if not self.table.expire_ms:
             ttls_ms = [constants.FALLBACK_TTL_MS] * len(keys)
 
