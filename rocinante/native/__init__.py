@@ -1,8 +1,8 @@
 """Selects the C extension or its Python fallback, and exports it as `native.compiled`.
 
-The extension processes thousands of flows or keys per call, and encodes and decodes Raft messages. `_compiled.pyi`
-documents the API, which `fallback` implements in Python. Both produce the same bytes and row numbers, so a cluster can
-mix nodes that use either.
+The extension processes thousands of flows, keys or HAProxy updates per call, and encodes and decodes Raft messages.
+`_compiled.pyi` documents the API, which `fallback` implements in Python. Both produce the same bytes and row numbers,
+so a cluster can mix nodes that use either.
 
 An extension that was built from different sources than those in this directory is not used. After `git pull` it may be
 stale until `make run` or `make test` rebuilds it.

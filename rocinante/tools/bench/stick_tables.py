@@ -2,7 +2,8 @@
 agent and a cluster and through HAProxy's native peers protocol.
 
 For each system it measures the latency of a single entry, the time to transfer a large table that the other HAProxy
-does not have, and the time to recover the table after a restart, which loses all entries."""
+does not have, and the time to recover the table after a restart, which loses all entries. It also reports the memory of
+the agents."""
 
 from __future__ import annotations
 
@@ -13,6 +14,8 @@ import time
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
+
+import psutil
 
 from rocinante.tools.bench.clusters import AgentProcess, LocalCluster, ServiceProcess, allocate_port
 from rocinante.tools.bench.constants import BENCH_FILL_TIMEOUT_S
@@ -149,6 +152,10 @@ class HaproxyPair(ChildProcessContext):
             before = now
             time.sleep(_INITIAL_SYNC_S)
 
+    def measure_agent_memory(self) -> int:
+        """Returns the resident memory of the larger agent in bytes, or 0 without agents."""
+        return max((psutil.Process(agent.child.pid).memory_info().rss for agent in self.agents), default=0)
+
     def disconnect(self) -> None:
         """Interrupts replication by stopping the target HAProxy and the agents."""
         for process in (self.target, *self.agents):
@@ -192,15 +199,23 @@ def stick(
             with HaproxyPair(run.directory / name, backing_cluster) as system:
                 run.progress(f"{name}: latency of single entries")
                 delays = _measure_latency(system, pulses)
+                rss_before = system.measure_agent_memory()
                 run.progress(f"{name}: bulk transfer of {entries:,} entries")
                 flood_s, restart_s = _measure_bulk_transfer(system, pulses, entries)
                 results[name] = {"delays": delays, "flood_s": flood_s, "restart_s": restart_s}
+                results[name] |= {"idle_rss_bytes": rss_before, "full_rss_bytes": system.measure_agent_memory()}
     lines: Columns = {
         "table-to-table latency (p50, p99)": "{delays[p50_ms]:.1f} ms, {delays[p99_ms]:.1f} ms",
         "updates/s": lambda result: f"{entries / result['flood_s']:,.0f}",
         f"resync of {entries:,} entries after a restart": "{restart_s:.1f} s",
+        "memory of an agent before and after the transfer": _format_memory,
     }
     return BenchReport.from_comparison({"entries": entries, "nodes": nodes}, results, lines)
+
+
+def _format_memory(result: dict[str, int]) -> str:
+    idle_mb, full_mb = result["idle_rss_bytes"] / 1e6, result["full_rss_bytes"] / 1e6
+    return f"{idle_mb:.0f} MB, {full_mb:.0f} MB" if full_mb else "-"
 
 
 def _measure_latency(system: HaproxyPair, pulses: int) -> LatencySummary:
