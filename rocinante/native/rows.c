@@ -4,8 +4,8 @@
 
 enum {
     FREE = 0, /* row states; must match tables/rows.py */
-    HELD = 1,
-    OVER = 3,
+    INLINE = 1,
+    SUPERSEDED = 3,
     PREFETCH_DISTANCE = 8, /* in rows */
     CACHE_LINE_BYTES = 64,
 };
@@ -29,7 +29,8 @@ size_t rows_find_earlier(
     for (size_t i = 0; i < count; i++, values += stride) {
         uint64_t row = load64(rows + 8 * i);
         uint8_t state = table->states[row];
-        if (state != FREE && state != OVER && deadline_of(values) < deadline_of(table->slots + row * table->slot_bytes))
+        if (state != FREE && state != SUPERSEDED &&
+            deadline_of(values) < deadline_of(table->slots + row * table->slot_bytes))
             store64(earlier + 8 * found++, row);
     }
     return found;
@@ -52,7 +53,7 @@ static inline __attribute__((always_inline)) void write_rows(
         memcpy(table->slots + row * slot_bytes, values, slot_bytes);
         uint8_t *earliest = table->earliest + 8 * (row / BLOCK_ROWS);
         if (deadline_of(values) < load64(earliest)) store64(earliest, deadline_of(values));
-        table->states[row] = HELD;
+        table->states[row] = INLINE;
         if (table->changed) store32(table->changed + 4 * row, table->change);
     }
 }

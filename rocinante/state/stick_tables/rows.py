@@ -3,7 +3,7 @@
 A slot is `u64 deadline_ms | u64 stamp | u16 length | data`, big endian and zero-padded. It is sized for the table's
 typical entries, and larger entries go to overflow storage. Keys are zero-padded too, which is unambiguous because
 string keys contain no zero bytes and all other keys of a table have the same length. A cleared entry remains as a
-tombstone (an `OVER` row), so that an older write cannot restore it.
+tombstone (a `SUPERSEDED` row), so that an older write cannot restore it.
 
 From cluster version 3 on, cleared entries stay cleared when an older write arrives late. A write can arrive after a
 clear that its writer had not seen, because it was queued in an agent, was retried, or came from a datacenter that the
@@ -62,7 +62,7 @@ class StickTableRows(RowStore):
 
     def write(self, entries: StickColumns, now_ms: int, stamps: U64) -> None:
         """Writes entries that have already been validated. If a key occurs more than once, the last entry wins. A
-        cleared entry becomes a tombstone (an `OVER` row)."""
+        cleared entry becomes a tombstone (a `SUPERSEDED` row)."""
         lengths, deadlines_ms = entries.get_data_lengths(), compute_deadlines(self.table, entries, now_ms)
         data_bytes_max = self.slot_bytes - SLOT_HEADER_BYTES
         if entries.size == 1 and entries.stamps is None and lengths[0] <= data_bytes_max:
