@@ -73,11 +73,9 @@ def decode_table_definition(definition: bytes) -> StickTable:
     if unknown:
         raise InvalidArgument("table", f"its data types {', '.join(map(str, unknown))} are not known")
     if table.expire_ms > constants.EXPIRE_MS_MAX:
-        raise InvalidArgument(
-            "table", f"its entries live for {table.expire_ms} ms, at most {constants.EXPIRE_MS_MAX} can be"
-        )
+        raise InvalidArgument("table", f"the expiry is {table.expire_ms} ms; the maximum is {constants.EXPIRE_MS_MAX}")
     if table_bytes(table) != definition:
-        raise InvalidArgument("table", "its definition is not written as it should be")
+        raise InvalidArgument("table", "the definition is not in canonical encoding")
     return table
 
 

@@ -4,10 +4,23 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.fuzz.targets import FuzzTarget, agents, config, flows, haproxy, native, peers, rest, storage, texts, wire
+from tests.fuzz.targets import (
+    FuzzTarget,
+    agents,
+    config,
+    flows,
+    haproxy,
+    ipvs,
+    native,
+    peers,
+    rest,
+    storage,
+    texts,
+    wire,
+)
 
 TARGETS: Final[dict[str, FuzzTarget]] = {
     target.name: target
-    for module in (peers, storage, flows, native, config, rest, agents, haproxy, texts, wire)
+    for module in (peers, storage, flows, native, config, rest, agents, haproxy, ipvs, texts, wire)
     for target in module.TARGETS
 }
