@@ -51,9 +51,9 @@ from rocinante.cli.stick_table_format import (
 )
 from rocinante.client.stick_tables import FoundStick, StickTableInfo
 from rocinante.errors import InvalidArgument, NotFound
-from rocinante.sticks import StickEntry, StickError, StickTable, Value, encode_data
-from rocinante.sticks.keys import escape_cli_argument
-from rocinante.sticks.values import SourceValues, StickEntryFilter, aggregate_entries, parse_thresholds
+from rocinante.stick_tables import StickEntry, StickError, StickTable, Value, encode_data
+from rocinante.stick_tables.keys import escape_cli_argument
+from rocinante.stick_tables.values import SourceValues, StickEntryFilter, aggregate_entries, parse_thresholds
 
 if TYPE_CHECKING:
     from rocinante.client import Client

@@ -9,8 +9,8 @@ from rocinante.cli.output import OutputTable, escape_unprintable, format_duratio
 from rocinante.client.key_types import EventKind
 from rocinante.client.stick_tables import FoundStick, StickChange, StickTableInfo
 from rocinante.formats.stick_table_json import entry_data_to_json, table_to_json, values_to_json
-from rocinante.sticks import Column, Rate, Shape, StickError, StickTable, Value, decode_data
-from rocinante.sticks.values import SourceValues, StickEntryFilter, aggregate_entries
+from rocinante.stick_tables import Column, Rate, Shape, StickError, StickTable, Value, decode_data
+from rocinante.stick_tables.values import SourceValues, StickEntryFilter, aggregate_entries
 
 _UNREADABLE: Final = "?"
 

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rocinante.cli.param_types import DisplaySeconds
 from rocinante.errors import InvalidArgument
 from rocinante.identity import is_ip
-from rocinante.sticks import TYPES, Column, KeyType, Rate, Shape, StickError, StickTable, Value, constants
-from rocinante.sticks.keys import parse_key_candidates
-from rocinante.sticks.table import FIXED_KEY_BYTES
-from rocinante.sticks.values import ScalarValue
+from rocinante.stick_tables import TYPES, Column, KeyType, Rate, Shape, StickError, StickTable, Value, constants
+from rocinante.stick_tables.keys import parse_key_candidates
+from rocinante.stick_tables.table import FIXED_KEY_BYTES
+from rocinante.stick_tables.values import ScalarValue
 
 if TYPE_CHECKING:
     from rocinante.client import StickTableInfo

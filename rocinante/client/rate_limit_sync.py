@@ -41,8 +41,8 @@ from rocinante.ratelimit import (
 from rocinante.ratelimit.counter_encoding import split_entry_key
 from rocinante.ratelimit.counters import DirtyCounts as Changes
 from rocinante.ratelimit.counters import EncodedCountBatch, PublishedCount
-from rocinante.sticks import table_bytes
-from rocinante.sticks.batch import USE_TABLE_TTL, encode_pairs
+from rocinante.stick_tables import table_bytes
+from rocinante.stick_tables.batch import USE_TABLE_TTL, encode_pairs
 
 logger = logging.getLogger(__name__)
 

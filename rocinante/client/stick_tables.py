@@ -1,5 +1,5 @@
 """The API for HAProxy stick tables stored in the cluster (`client.sticks`). The types for tables, keys and data are in
-`rocinante.sticks`."""
+`rocinante.stick_tables`."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from rocinante.client.methods import ClientMethod
 from rocinante.client.replication_wait import check_barrier_target, wait_applied
 from rocinante.errors import Internal, InvalidArgument
 from rocinante.pb.v1 import stick_pb2
-from rocinante.sticks import StickError, StickTable, Value, constants, decode_data, read_table, table_bytes
-from rocinante.sticks.batch import DELETED_LENGTH, StickColumns, StickEntry, decode_stick_columns, encode_entries
-from rocinante.sticks.keys import escape_cli_argument
-from rocinante.sticks.values import StickEntryFilter
+from rocinante.stick_tables import StickError, StickTable, Value, constants, decode_data, read_table, table_bytes
+from rocinante.stick_tables.batch import DELETED_LENGTH, StickColumns, StickEntry, decode_stick_columns, encode_entries
+from rocinante.stick_tables.keys import escape_cli_argument
+from rocinante.stick_tables.values import StickEntryFilter
 
 STICK_PUT: Final = ClientMethod("/rocinante.v1.Stick/Put", stick_pb2.PutSticksRequest, stick_pb2.PutSticksResponse)
 STICK_LIST: Final = ClientMethod("/rocinante.v1.Stick/List", stick_pb2.ListSticksRequest, stick_pb2.ListSticksResponse)
@@ -268,7 +268,7 @@ class StickTableClient:
         every linearizable read and every watch sees them. After Unavailable, the current batch was definitely not
         written. After OutcomeUnknown, it may have been. Retrying is safe in both cases.
 
-        - `entries`: the entries, or an encoded batch (`rocinante.sticks.batch`).
+        - `entries`: the entries, or an encoded batch (`rocinante.stick_tables.batch`).
         - `source`: "" if all load balancers share the table, in which case the last write of an entry wins. Otherwise,
           the name of the load balancer that owns the entries, so that readers can sum the counters of several.
         - `writer`: a name that is passed to watchers, so that they can recognize their own writes.

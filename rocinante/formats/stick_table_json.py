@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from rocinante.sticks import Column, Rate, Shape, StickError, StickTable, Value, decode_data
+from rocinante.stick_tables import Column, Rate, Shape, StickError, StickTable, Value, decode_data
 
 
 def table_to_json(table: StickTable) -> dict[str, Any]:

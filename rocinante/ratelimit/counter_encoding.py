@@ -26,7 +26,7 @@ from typing import Final
 
 from rocinante.ratelimit import constants
 from rocinante.ratelimit.redaction import extract_placeholder_digests
-from rocinante.sticks import TYPES, Column, KeyType, StickTable, read_varint, varint
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable, read_varint, varint
 
 WINDOW_ID_BYTES: Final = 8
 DIGEST_BYTES: Final = 16

@@ -35,7 +35,7 @@ from rocinante.ratelimit.counter_encoding import (
     make_entry_key,
     split_entry_key,
 )
-from rocinante.sticks import StickError
+from rocinante.stick_tables import StickError
 
 T = TypeVar("T", bound=Sized)
 _SHARD_COUNT: Final = 64

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from rocinante.ratelimit import constants
 from rocinante.ratelimit.counter_encoding import DIGEST_BYTES, REJECTIONS_TABLE, get_window_end_ms
 from rocinante.ratelimit.redaction import redact
-from rocinante.sticks import StickError, decode_data, encode_data
+from rocinante.stick_tables import StickError, decode_data, encode_data
 
 _RATE_SCALE: Final = 1_000
 _RETAINED_LENGTH: Final = 4 * (constants.DISPLAY_CHARACTERS_MAX + 1)

@@ -22,12 +22,12 @@ COMMON = {
 }  # fmt: skip
 """Layers that every layer may import, except those in SELF_CONTAINED."""
 
-SELF_CONTAINED = {"flows", "raft", "sticks"}
+SELF_CONTAINED = {"flows", "raft", "stick_tables"}
 """Layers that may import only themselves and their row in ALLOWED."""
 
 ALLOWED = {
     **dict.fromkeys(COMMON, ""),
-    "formats": "flows sticks",
+    "formats": "flows stick_tables",
     # Packages that only group other layers
     "": "",
     "server": "",
@@ -40,9 +40,10 @@ ALLOWED = {
     "net": "",
     "net.ca": "",
     "raft": "",
-    "ratelimit": "sticks",
-    "state": "flows native sticks tables",
-    "sticks": "errors",
+    "ratelimit": "stick_tables",
+    "state": "flows native stick_tables tables",
+    "stick_tables": "errors",
+    "sticks": "stick_tables",
     "storage": "native raft",
     "tables": "flows native",
     # The server
@@ -51,28 +52,28 @@ ALLOWED = {
     "server.peers": "native net raft server.interfaces",
     "server.datacenter_links": "config flows net server.interfaces state tables",
     "server.monitoring": "flows server.interfaces state tables",
-    "server.api.handlers": "flows server.auth server.interfaces state sticks tables",
-    "server.api.grpc": "flows native net server.api.handlers server.auth server.interfaces state sticks tables",
-    "server.api.rest": "flows net ratelimit server.api.handlers server.auth server.interfaces state sticks tables",
+    "server.api.handlers": "flows server.auth server.interfaces state stick_tables tables",
+    "server.api.grpc": "flows native net server.api.handlers server.auth server.interfaces state stick_tables tables",
+    "server.api.rest": "flows net ratelimit server.api.handlers server.auth server.interfaces state stick_tables tables",
     "server.node": (
         "config flows native net raft server.api.grpc server.api.rest server.auth server.interfaces "
         "server.datacenter_links "
-        "server.monitoring server.peers state sticks storage tables"
+        "server.monitoring server.peers state stick_tables storage tables"
     ),
     "server.daemon": (
         "config native net raft server.api.grpc server.api.rest server.auth server.interfaces server.datacenter_links "
         "server.monitoring server.node server.peers state storage"
     ),
     # The client and the programs that use it
-    "client": "flows native net ratelimit sticks tables",
-    "agents": "client config flows native net ratelimit sticks tables",
+    "client": "flows native net ratelimit stick_tables tables",
+    "agents": "client config flows native net ratelimit stick_tables tables",
     "kubernetes": "client config",
     "tools.dev": "agents client config",
     "tools.netns": "agents",
     "tools.bench": "agents client flows net ratelimit tools.dev tools.netns",
     "testing": "client config tools.dev",
     "cli": (
-        "agents client config flows kubernetes native net.ca ratelimit server.auth server.daemon server.node sticks "
+        "agents client config flows kubernetes native net.ca ratelimit server.auth server.daemon server.node stick_tables "
         "tools.bench tools.dev tools.netns"
     ),
     "__main__": "cli",
@@ -86,7 +87,7 @@ EXCEPTIONS = {
 }
 """Maps (importer, imported module or package) to the reason why the import is allowed."""
 
-PURE = {"flows", "raft", "ratelimit", "state", "sticks", "tables"}
+PURE = {"flows", "raft", "ratelimit", "state", "stick_tables", "tables"}
 IMPURE_MODULES = {
     "asyncio", "concurrent", "datetime", "glob", "grpc", "io", "logging", "multiprocessing", "os", "pathlib", "plyvel",
     "queue", "secrets", "select", "selectors", "shutil", "signal", "socket", "ssl", "subprocess", "tempfile",

@@ -20,7 +20,7 @@ from rocinante.client import Client
 from rocinante.client.txn import delete, put
 from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.sticks import TYPES, Column, KeyType, StickEntry, StickTable, encode_data
+from rocinante.stick_tables import TYPES, Column, KeyType, StickEntry, StickTable, encode_data
 from rocinante.version import __version__
 from tests.compatibility.surface import collect_surface, format_surface
 from tests.support.cluster import Cluster

@@ -23,6 +23,7 @@ MODULES: Final = (
     "rocinante.client.txn",
     "rocinante.errors",
     "rocinante.flows",
+    "rocinante.stick_tables",
     "rocinante.sticks",
 )
 CLIENT_NAMESPACES: Final = ("kv", "flows", "sticks", "cluster", "admin", "limits")

@@ -1,6 +1,7 @@
 """Checks that each standard name in the public API is equivalent to the released name that it replaces."""
 
 import dataclasses
+from importlib import import_module
 from types import SimpleNamespace
 
 import pytest
@@ -22,7 +23,7 @@ from rocinante.client import (
 from rocinante.client.aio import client as aio
 from rocinante.client.writer import writer
 from rocinante.formats import agents, datacenter_links
-from rocinante.sticks import batch
+from rocinante.stick_tables import batch
 
 FIELD_ALIASES = {
     "health_summary": "headline",
@@ -90,3 +91,9 @@ def test_legacy_method_name_is_alias_of_new_name(standard, released):
 )
 def test_legacy_class_name_is_alias_of_new_name(standard, released):
     assert getattr(client, released) is getattr(client, standard)
+
+
+def test_released_module_exports_the_standard_objects():
+    released, standard = (import_module(f"rocinante.{name}") for name in ("sticks", "stick_tables"))
+    assert released.__all__ == standard.__all__
+    assert all(getattr(released, name) is getattr(standard, name) for name in standard.__all__)

@@ -37,7 +37,7 @@ from rocinante.state.kv.errors import response_too_large
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.format import MAGIC, SnapshotError
 from rocinante.state.stick_tables import constants as stick_constants
-from rocinante.sticks import StickEntry
+from rocinante.stick_tables import StickEntry
 from tests.support.tools import ROOT
 from tests.unit.state.stick_helpers import TABLES, new_driver, put
 

@@ -10,8 +10,8 @@ from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.client import Client, EventKind, FlowSelection, RestClient
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.flows import FlowRecord, FlowTuple, TcpState
-from rocinante.sticks import TYPES, Column, KeyType, StickTable, encode_data
-from rocinante.sticks.batch import StickEntry
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable, encode_data
+from rocinante.stick_tables.batch import StickEntry
 from tests.compatibility.released import extract_release
 from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster

@@ -11,8 +11,8 @@ from rocinante.client import Client, FlowSelection
 from rocinante.errors import EXIT_DATA, FailedPrecondition
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
-from rocinante.sticks import KeyType, StickTable
-from rocinante.sticks.batch import StickEntry
+from rocinante.stick_tables import KeyType, StickTable
+from rocinante.stick_tables.batch import StickEntry
 from rocinante.storage.directory import SEGMENTS_FORMAT
 from tests.compatibility.released import extract_release
 from tests.integration.node.helpers import FAST_TIMERS, ConcurrentWriters, make_leader, wait_log

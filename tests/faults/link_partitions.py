@@ -19,8 +19,8 @@ from typing import Final, NamedTuple, Self
 from rocinante.client import Client
 from rocinante.errors import RocinanteError
 from rocinante.flows import FlowRecord, FlowTuple
-from rocinante.sticks import TYPES, Column, KeyType, StickTable
-from rocinante.sticks.batch import StickEntry
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable
+from rocinante.stick_tables.batch import StickEntry
 from tests.support.datacenters import Datacenters, list_origin_flows
 
 NAMES: Final = ("dc1", "dc2")

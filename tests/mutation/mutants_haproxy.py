@@ -57,8 +57,8 @@ BALANCERS: Final = (
         "haproxy",
         "an IPv4 client is not found in a table of IPv6 addresses",
         "found here: a ban is listed and cannot be cleared",
-        ("sticks/keys.py", "return packed if len(packed) == 16 else _IPV4_MAPPED_PREFIX + packed", "return packed"),
-        script="tests/unit/sticks/test_keys.py::test_alternative_key_notations_are_accepted",
+        ("stick_tables/keys.py", "return packed if len(packed) == 16 else _IPV4_MAPPED_PREFIX + packed", "return packed"),
+        script="tests/unit/stick_tables/test_keys.py::test_alternative_key_notations_are_accepted",
     ),
     agent_mutant(
         "haproxy",
@@ -143,8 +143,8 @@ BALANCERS: Final = (
         "haproxy",
         "marks of several load balancers are added up",
         "found here: gpt0 of 5 and 3 is 8 in one place and 5 in another",
-        ("sticks/values.py", "return max(numbers, default=0)", "return sum(numbers)"),
-        script="tests/unit/sticks/test_sums.py::test_aggregation_maximizes_tags_and_clamps_for_haproxy",
+        ("stick_tables/values.py", "return max(numbers, default=0)", "return sum(numbers)"),
+        script="tests/unit/stick_tables/test_sums.py::test_aggregation_maximizes_tags_and_clamps_for_haproxy",
     ),
     agent_mutant(
         "haproxy",

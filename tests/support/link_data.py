@@ -6,8 +6,8 @@ import time
 
 from rocinante.client import Client
 from rocinante.flows import FlowRecord, FlowTuple
-from rocinante.sticks import TYPES, Column, KeyType, StickTable
-from rocinante.sticks.batch import StickEntry
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable
+from rocinante.stick_tables.batch import StickEntry
 
 WEB_TABLE = StickTable("web", KeyType.IPV4, 4, 3_600_000, (Column(TYPES[4]), Column(TYPES[19])))
 

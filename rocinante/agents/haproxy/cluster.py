@@ -19,9 +19,9 @@ from rocinante.client.stick_tables import StickChange, StickWatch
 from rocinante.errors import RocinanteError
 from rocinante.limits import CLIENT_TIMEOUT_S
 from rocinante.net.scheduler import yield_cpu
-from rocinante.sticks import StickTable
-from rocinante.sticks.batch import USE_TABLE_TTL, encode_pairs
-from rocinante.sticks.packed_bytes import PackedBytes
+from rocinante.stick_tables import StickTable
+from rocinante.stick_tables.batch import USE_TABLE_TTL, encode_pairs
+from rocinante.stick_tables.packed_bytes import PackedBytes
 from rocinante.tables.mmap_array import I64
 
 

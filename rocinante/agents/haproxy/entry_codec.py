@@ -15,10 +15,10 @@ from typing import Final, NamedTuple
 
 from rocinante import native
 from rocinante.agents.haproxy import constants
-from rocinante.sticks import Column, KeyType, Shape, StickError, StickTable, encode_data
-from rocinante.sticks.packed_bytes import PackedBytes
-from rocinante.sticks.table import SERVER_COLUMNS
-from rocinante.sticks.varint import SINGLE_BYTE_LIMIT, read_varint, varint
+from rocinante.stick_tables import Column, KeyType, Shape, StickError, StickTable, encode_data
+from rocinante.stick_tables.packed_bytes import PackedBytes
+from rocinante.stick_tables.table import SERVER_COLUMNS
+from rocinante.stick_tables.varint import SINGLE_BYTE_LIMIT, read_varint, varint
 
 _FIELDS_BY_SHAPE: Final = {Shape.NUMBER: b"n", Shape.RATE: b"rnn", Shape.TEXT: b"s"}
 _RATE_AGING_DIVISOR: Final = 100

@@ -17,9 +17,9 @@ from numpy.typing import NDArray
 
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.packed_entries import PackedEntries
-from rocinante.sticks import KeyType, StickTable
-from rocinante.sticks.batch import DELETED_LENGTH
-from rocinante.sticks.packed_bytes import PackedBytes, estimate_data_bytes, gather_bytes, key_width
+from rocinante.stick_tables import KeyType, StickTable
+from rocinante.stick_tables.batch import DELETED_LENGTH
+from rocinante.stick_tables.packed_bytes import PackedBytes, estimate_data_bytes, gather_bytes, key_width
 from rocinante.tables.mmap_array import I64
 from rocinante.tables.rows import FREE, OVERFLOW, RawArray, RowChunk, RowStore, find_last_occurrences
 

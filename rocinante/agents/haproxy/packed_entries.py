@@ -12,7 +12,7 @@ from typing import Final
 
 from rocinante import native
 from rocinante.agents.haproxy import constants
-from rocinante.sticks.packed_bytes import PackedBytes
+from rocinante.stick_tables.packed_bytes import PackedBytes
 
 _HASH_SEED: Final = randbits(64)
 """Keeps HAProxy's clients from choosing keys whose hashes collide. No result depends on it."""

@@ -1,7 +1,7 @@
 """Encoding and decoding of HAProxy's peers protocol: frames, table definitions and entry updates. Performs no I/O.
 
 A frame starts with `class | type`. Types from 128 up are followed by a body length and a body. Variable-length integers
-use the encoding in `rocinante.sticks`.
+use the encoding in `rocinante.stick_tables`.
 
 A single read can contain thousands of updates, so `native.compiled` decodes consecutive ones in one call."""
 
@@ -16,9 +16,9 @@ from rocinante import native
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.entry_codec import EntryLayout, ServerNameDecoder, get_entry_layout
 from rocinante.agents.haproxy.packed_entries import collect_entries
-from rocinante.sticks import StickError, StickTable, read_table
-from rocinante.sticks.packed_bytes import PackedBytes
-from rocinante.sticks.varint import SINGLE_BYTE_LIMIT, read_varint, varint
+from rocinante.stick_tables import StickError, StickTable, read_table
+from rocinante.stick_tables.packed_bytes import PackedBytes
+from rocinante.stick_tables.varint import SINGLE_BYTE_LIMIT, read_varint, varint
 
 CLASS_CONTROL: Final = 0
 CLASS_ERROR: Final = 1
@@ -87,7 +87,7 @@ def encode_frame(frame_type: StickFrameType, body: bytes) -> bytes:
 
 
 def encode_table_definition(table_id: int, definition: bytes) -> bytes:
-    """Encodes a frame that announces a table. `definition` comes from `rocinante.sticks.table_bytes`."""
+    """Encodes a frame that announces a table. `definition` comes from `rocinante.stick_tables.table_bytes`."""
     return encode_frame(StickFrameType.DEFINE, varint(table_id) + definition)
 
 

@@ -38,7 +38,7 @@ from typing import Final
 from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyStartupKind, TableSyncProgress
 from rocinante.agents.haproxy.protocol import U32_MAX, AnnouncedTable, PushedUpdates, is_update_id_at_or_after
 from rocinante.agents.haproxy.tables import TableReplica
-from rocinante.sticks import decode_data
+from rocinante.stick_tables import decode_data
 
 RESPONSE_WINDOW_S: Final = 1.0
 """Time within which most HTTP requests that started before a full resync receive their response."""

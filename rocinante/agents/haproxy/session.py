@@ -34,7 +34,7 @@ from rocinante.agents.haproxy.table_limit_workaround import ROUND_INTERVAL_S, TA
 from rocinante.agents.haproxy.tables import TableReplica, TableReplicaRegistry
 from rocinante.agents.haproxy.update_sender import UpdateSender
 from rocinante.agents.haproxy.writer import StickWriterGroup
-from rocinante.sticks import StickError
+from rocinante.stick_tables import StickError
 
 log = logging.getLogger(__name__)
 _HANDSHAKE_PREFIX: Final = b"HAProxyS "

@@ -14,16 +14,9 @@ from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.entry_codec import get_entry_layout
 from rocinante.agents.haproxy.entry_store import NO_AUTHOR, ReplicaEntry, ReplicaEntryStore
 from rocinante.agents.haproxy.peer import HaproxyPeer
-from rocinante.sticks import (
-    TYPES,
-    Column,
-    KeyType,
-    StickTable,
-    decode_data,
-    encode_data,
-)
-from rocinante.sticks.table import SERVER_COLUMNS
-from rocinante.sticks.values import SourceValues, aggregate_entries
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable, decode_data, encode_data
+from rocinante.stick_tables.table import SERVER_COLUMNS
+from rocinante.stick_tables.values import SourceValues, aggregate_entries
 from rocinante.tables.mmap_array import I64
 
 _SAME_WRITE_TOLERANCE_MS: Final = 1_000

@@ -33,7 +33,7 @@ from rocinante.agents.haproxy.protocol import (
     is_update_id_at_or_after,
 )
 from rocinante.agents.haproxy.tables import TableReplica
-from rocinante.sticks import table_bytes
+from rocinante.stick_tables import table_bytes
 from rocinante.tables.mmap_array import I64
 
 

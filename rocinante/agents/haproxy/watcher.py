@@ -34,7 +34,7 @@ from rocinante.agents.haproxy.session import HaproxySession
 from rocinante.agents.haproxy.tables import TableReplica, TableReplicaRegistry
 from rocinante.agents.haproxy.writer import PendingUpdateBatch, StickWriterGroup
 from rocinante.client import EventKind
-from rocinante.sticks.packed_bytes import PackedBytes
+from rocinante.stick_tables.packed_bytes import PackedBytes
 
 log = logging.getLogger(__name__)
 

@@ -29,8 +29,8 @@ from rocinante.agents.haproxy.peer import HaproxyPeer, UpdateAckSender, build_wr
 from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.agents.writer import WriteTotals
 from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError, Unavailable
-from rocinante.sticks import StickTable
-from rocinante.sticks.packed_bytes import PackedBytes
+from rocinante.stick_tables import StickTable
+from rocinante.stick_tables.packed_bytes import PackedBytes
 
 log = logging.getLogger(__name__)
 _WATCH_DELAY_MAX_S: Final = constants.COMMIT_TIMEOUT_MS / 1000

@@ -19,9 +19,9 @@ from typing import Final, NamedTuple
 
 from rocinante.errors import InvalidArgument
 from rocinante.state.stick_tables import constants
-from rocinante.sticks import StickError, StickTable, read_table, table_bytes
-from rocinante.sticks import constants as stick_constants
-from rocinante.sticks.batch import Buffer
+from rocinante.stick_tables import StickError, StickTable, read_table, table_bytes
+from rocinante.stick_tables import constants as stick_constants
+from rocinante.stick_tables.batch import Buffer
 from rocinante.tables import constants as table_constants
 from rocinante.tables.flow_commands import decode_prefixed_bytes, encode_prefixed_bytes
 

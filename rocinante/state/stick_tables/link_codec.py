@@ -22,7 +22,7 @@ from rocinante.state.stick_tables import constants
 from rocinante.state.stick_tables.commands import StickTableChange, decode_table_definition, read_name
 from rocinante.state.stick_tables.rows import pad_keys
 from rocinante.state.stick_tables.store import StickTables, StickTableStore, concat_entries, decode_stamped_entries
-from rocinante.sticks.batch import get_batch_entry_count
+from rocinante.stick_tables.batch import get_batch_entry_count
 from rocinante.tables.flow_commands import decode_prefixed_bytes, encode_prefixed_bytes
 from rocinante.tables.mmap_array import I64, U64, changed_since
 from rocinante.tables.rows import RawArray, find_last_occurrences

@@ -26,10 +26,10 @@ from rocinante.state.stick_tables.rows import (
     tombstone_retention_ms,
 )
 from rocinante.state.stick_tables.store import StickExpiryRange, StickTableStore
-from rocinante.sticks import StickError, StickTable
-from rocinante.sticks.batch import encode_stick_columns
-from rocinante.sticks.values import StickEntryFilter, parse_server
-from rocinante.sticks.varint import SINGLE_BYTE_LIMIT, VARINT_BYTES_MAX, varint
+from rocinante.stick_tables import StickError, StickTable
+from rocinante.stick_tables.batch import encode_stick_columns
+from rocinante.stick_tables.values import StickEntryFilter, parse_server
+from rocinante.stick_tables.varint import SINGLE_BYTE_LIMIT, VARINT_BYTES_MAX, varint
 from rocinante.tables.mmap_array import I64
 from rocinante.tables.rows import OVERFLOW, SUPERSEDED
 

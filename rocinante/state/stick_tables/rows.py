@@ -25,10 +25,10 @@ from numpy.typing import NDArray
 
 from rocinante.errors import InvalidArgument
 from rocinante.state.stick_tables import constants
-from rocinante.sticks import KeyType, StickTable
-from rocinante.sticks import constants as stick_constants
-from rocinante.sticks.batch import DELETED_LENGTH, USE_TABLE_TTL, StickColumns, measure_lengths
-from rocinante.sticks.packed_bytes import estimate_data_bytes, gather_bytes, key_width, scatter_bytes
+from rocinante.stick_tables import KeyType, StickTable
+from rocinante.stick_tables import constants as stick_constants
+from rocinante.stick_tables.batch import DELETED_LENGTH, USE_TABLE_TTL, StickColumns, measure_lengths
+from rocinante.stick_tables.packed_bytes import estimate_data_bytes, gather_bytes, key_width, scatter_bytes
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
 from rocinante.tables.rows import INLINE, NEVER, OVERFLOW, SUPERSEDED, RawArray, RowStore, find_last_occurrences
 

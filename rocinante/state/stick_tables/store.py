@@ -36,15 +36,8 @@ from rocinante.state.stick_tables.rows import (
     partition_stick_write,
     tombstone_retention_ms,
 )
-from rocinante.sticks import StickError, StickTable
-from rocinante.sticks.batch import (
-    DELETED_LENGTH,
-    USE_TABLE_TTL,
-    Buffer,
-    StickColumns,
-    decode_stick_columns,
-    encode_stick_columns,
-)
+from rocinante.stick_tables import StickError, StickTable
+from rocinante.stick_tables.batch import DELETED_LENGTH, USE_TABLE_TTL, Buffer, StickColumns, decode_stick_columns, encode_stick_columns
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
 from rocinante.tables.rows import SUPERSEDED, FrozenRowView, RawArray, RowStore
 

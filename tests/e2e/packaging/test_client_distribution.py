@@ -44,7 +44,7 @@ from rocinante.client import Client, FlowSelection
 from rocinante.client.txn import put, version
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowRecord, FlowTuple
-from rocinante.sticks import KeyType, StickEntry, StickTable
+from rocinante.stick_tables import KeyType, StickEntry, StickTable
 
 with Client(ENDPOINT, timeout_s=60) as client:
     client.kv.put("a", "1", ttl=1_000)
@@ -146,7 +146,7 @@ def test_client_works_with_oldest_protobuf(unpacked: Path, libraries: Path, tmp_
 
 def test_distribution_excludes_server_packages(unpacked: Path) -> None:
     subpackages = {path.parent.name for path in (unpacked / "_rocinante_client/rocinante").glob("*/__init__.py")}
-    shared = {"flows", "formats", "native", "net", "pb", "ratelimit", "sticks", "tables"}
+    shared = {"flows", "formats", "native", "net", "pb", "ratelimit", "stick_tables", "tables"}
     assert subpackages == {"client", *shared}
 
 

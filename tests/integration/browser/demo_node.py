@@ -19,8 +19,8 @@ from rocinante.server.api.handlers.stick_tables import build_put_body
 from rocinante.server.interfaces import ClusterMember, NodeStatus, ObservedPeerStatus
 from rocinante.server.monitoring.health_reports import HealthReport, encode_report
 from rocinante.state.command import CommandKind
-from rocinante.sticks import TYPES, Column, KeyType, Rate, StickTable, Value, encode_data, table_bytes
-from rocinante.sticks.batch import StickEntry, encode_entries
+from rocinante.stick_tables import TYPES, Column, KeyType, Rate, StickTable, Value, encode_data, table_bytes
+from rocinante.stick_tables.batch import StickEntry, encode_entries
 from rocinante.version import __version__
 from tests.support.local_node import LocalNode
 

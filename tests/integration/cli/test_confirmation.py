@@ -9,8 +9,8 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.formats.datacenter_links import LinkAction, LinkState, LinkView
-from rocinante.sticks import KeyType, StickTable
-from rocinante.sticks.batch import StickEntry
+from rocinante.stick_tables import KeyType, StickTable
+from rocinante.stick_tables.batch import StickEntry
 from tests.integration.cli.runner import TUPLE_OPTIONS, CliResult, RunCli
 from tests.integration.client.servers import InProcessCluster
 

@@ -17,7 +17,7 @@ from typing import Final
 import pytest
 
 from rocinante.client import Client
-from rocinante.sticks import TYPES, Column, KeyType, StickEntry, StickTable, encode_data
+from rocinante.stick_tables import TYPES, Column, KeyType, StickEntry, StickTable, encode_data
 from tests.integration.cli.runner import RunCli
 from tests.support.cluster import Cluster
 from tests.support.tools import ROOT, requires

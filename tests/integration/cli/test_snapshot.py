@@ -26,7 +26,7 @@ from rocinante.raft.types import MembershipConfig
 from rocinante.server.interfaces import SnapshotInfo
 from rocinante.server.node.bootstrap import load_node_storage
 from rocinante.server.node.persistence.snapshot_stream import encode_snapshot_header
-from rocinante.sticks import KeyType, StickEntry, StickTable
+from rocinante.stick_tables import KeyType, StickEntry, StickTable
 from rocinante.storage import read_identity
 from tests.integration.cli.runner import RunCli
 from tests.integration.client.servers import InProcessCluster

@@ -9,8 +9,8 @@ from collections.abc import Callable
 import pytest
 
 from rocinante.client import Client
-from rocinante.sticks import TYPES, Column, KeyType, Rate, StickTable, Value, encode_data
-from rocinante.sticks.batch import StickEntry
+from rocinante.stick_tables import TYPES, Column, KeyType, Rate, StickTable, Value, encode_data
+from rocinante.stick_tables.batch import StickEntry
 from tests.integration.cli.runner import RunCli, split_columns
 from tests.integration.client.servers import InProcessCluster
 

@@ -11,7 +11,7 @@ import pytest
 
 from rocinante.agents.haproxy.cluster import ClientStickBackend
 from rocinante.client import Client
-from rocinante.sticks import TYPES, Column, KeyType, Rate, StickEntry, StickTable, encode_data
+from rocinante.stick_tables import TYPES, Column, KeyType, Rate, StickEntry, StickTable, encode_data
 from tests.integration.agents.haproxy.processes import AgentRunner, LoadBalancer, wait_until
 from tests.integration.cli.runner import RunCli
 from tests.integration.client.servers import InProcessCluster

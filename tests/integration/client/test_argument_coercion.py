@@ -20,7 +20,7 @@ from rocinante.client import Client, EventKind, FlowSelection, RestClient
 from rocinante.errors import ConfigError, InvalidArgument, NotApplied
 from rocinante.flows import Backend, FlowColumns, FlowError, FlowFlag, FlowRecord, FlowTuple, TcpState, encode_batch
 from rocinante.limits import VALUE_BYTES_MAX
-from rocinante.sticks import StickError
+from rocinante.stick_tables import StickError
 from tests.integration.client.servers import WAIT_TIMEOUT_S, in_process_cluster
 
 FLOW = FlowTuple.from_text("tcp", "192.0.2.1:41234", "198.51.100.7:443")

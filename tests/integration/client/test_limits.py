@@ -20,8 +20,8 @@ from rocinante.errors import InvalidArgument, NotFound, Unavailable
 from rocinante.pb.v1 import stick_pb2
 from rocinante.ratelimit import COUNTS_TABLE, REJECTIONS_TABLE, compute_key_digest, constants, get_window_id
 from rocinante.ratelimit.counter_encoding import encode_count, make_entry_key
-from rocinante.sticks import StickEntry, table_bytes
-from rocinante.sticks.batch import decode_stick_columns, encode_pairs
+from rocinante.stick_tables import StickEntry, table_bytes
+from rocinante.stick_tables.batch import decode_stick_columns, encode_pairs
 from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 from tests.support.polling import wait_until
 from tests.support.tools import ROOT

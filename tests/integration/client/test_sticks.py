@@ -11,9 +11,9 @@ from rocinante.pb.v1.stick_pb2 import StickBatch
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.stick_table import split_batches
 from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION
-from rocinante.sticks import TYPES, Column, KeyType, Rate, StickTable, encode_data
-from rocinante.sticks import constants as stick_constants
-from rocinante.sticks.batch import StickEntry
+from rocinante.stick_tables import TYPES, Column, KeyType, Rate, StickTable, encode_data
+from rocinante.stick_tables import constants as stick_constants
+from rocinante.stick_tables.batch import StickEntry
 from tests.integration.client.servers import InProcessCluster
 
 COLUMNS = (Column(TYPES[4]), Column(TYPES[10], period_ms=10_000), Column(TYPES[19]))

@@ -14,8 +14,8 @@ from rocinante.client import Client
 from rocinante.client.channel import ClientChannel
 from rocinante.errors import Closed, Unavailable
 from rocinante.flows import FlowRecord, FlowTuple
-from rocinante.sticks import TYPES, Column, KeyType, StickTable
-from rocinante.sticks.batch import StickEntry
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable
+from rocinante.stick_tables.batch import StickEntry
 from tests.integration.client.flow_helpers import flow_number, tcp_record
 from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 from tests.support.polling import wait_until

@@ -13,8 +13,8 @@ import pytest
 
 from rocinante.client import Client, streams
 from rocinante.server.api.grpc import constants
-from rocinante.sticks import TYPES, Column, KeyType, StickTable
-from rocinante.sticks.batch import StickEntry
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable
+from rocinante.stick_tables.batch import StickEntry
 from tests.integration.client.flow_helpers import flow_number, tcp_record
 from tests.integration.client.servers import SHORT_TIMEOUT_S
 from tests.integration.client.servers import InProcessCluster as FakeCluster

@@ -38,8 +38,8 @@ from rocinante.state.replicated_keys.writes import ReplicatedKeyFrameKind, decod
 from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.state.stick_tables.commands import encode_stick_put as encode_stick_put
 from rocinante.state.stick_tables.link_codec import decode_change
-from rocinante.sticks import KeyType, StickTable, table_bytes
-from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
+from rocinante.stick_tables import KeyType, StickTable, table_bytes
+from rocinante.stick_tables.batch import StickEntry, decode_stick_columns, encode_entries
 from rocinante.tables.datacenter_links import LinkPosition
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flow_commands import encode_put

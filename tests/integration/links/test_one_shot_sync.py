@@ -29,8 +29,8 @@ from rocinante.state.datacenter_links.commands import (
     encode_stick_changes,
 )
 from rocinante.state.stick_tables.commands import StickTableChange
-from rocinante.sticks import KeyType, StickTable, table_bytes
-from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
+from rocinante.stick_tables import KeyType, StickTable, table_bytes
+from rocinante.stick_tables.batch import StickEntry, decode_stick_columns, encode_entries
 from rocinante.tables.datacenter_links import LinkPosition
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from tests.support.local_node import LocalNode

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from rocinante.client import Client
-from rocinante.sticks import TYPES, Column, KeyType, StickTable
-from rocinante.sticks.batch import StickEntry
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable
+from rocinante.stick_tables.batch import StickEntry
 from tests.integration.node.helpers import FAST_TIMERS, wait_log
 from tests.support.cluster import WAIT_TIMEOUT_S, Cluster
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from rocinante.server.api.handlers.stick_tables import build_put_body
 from rocinante.state.command import CommandKind
-from rocinante.sticks import TYPES, Column, KeyType, StickTable, Value, encode_data, table_bytes
-from rocinante.sticks.batch import StickEntry, encode_entries
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable, Value, encode_data, table_bytes
+from rocinante.stick_tables.batch import StickEntry, encode_entries
 from tests.integration.rest.harness import RestHarness
 
 COLUMNS = (Column(TYPES[4]), Column(TYPES[10], period_ms=10_000), Column(TYPES[19]), Column(TYPES[23], items=2))

@@ -15,8 +15,8 @@ from rocinante.server.api.rest.openapi import build_document
 from rocinante.server.api.rest.routing import all_routes
 from rocinante.server.auth.permissions import PUBLIC
 from rocinante.server.interfaces import LinkState, LinkView
-from rocinante.sticks import Rate
-from rocinante.sticks.batch import StickEntry
+from rocinante.stick_tables import Rate
+from rocinante.stick_tables.batch import StickEntry
 from tests.integration.rest.flow_helpers import FULL_FLOW, make_flow_json
 from tests.integration.rest.harness import RestHarness
 from tests.integration.rest.stick_helpers import WEB_TABLE, make_entry, put_entries

@@ -9,8 +9,8 @@ import pytest
 
 from rocinante.server.api.handlers.stick_tables import build_clear_bodies
 from rocinante.state.command import CommandKind
-from rocinante.sticks import TYPES, Column, KeyType, Rate, StickTable
-from rocinante.sticks.batch import StickEntry
+from rocinante.stick_tables import TYPES, Column, KeyType, Rate, StickTable
+from rocinante.stick_tables.batch import StickEntry
 from tests.integration.rest.harness import RestHarness, fail_one_proposal
 from tests.integration.rest.stick_helpers import WEB_TABLE, make_entry, put_entries
 

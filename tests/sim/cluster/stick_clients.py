@@ -12,8 +12,8 @@ from typing import Final
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
 from rocinante.state.stick_tables.commands import StickTableClear, encode_stick_clear, encode_stick_put
-from rocinante.sticks import TYPES, Column, KeyType, StickEntry, StickTable, table_bytes
-from rocinante.sticks.batch import decode_stick_columns, encode_entries
+from rocinante.stick_tables import TYPES, Column, KeyType, StickEntry, StickTable, table_bytes
+from rocinante.stick_tables.batch import decode_stick_columns, encode_entries
 from tests.sim.cluster.flow_clients import TableClient
 from tests.sim.scheduler import SimulationFailure
 

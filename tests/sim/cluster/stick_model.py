@@ -13,7 +13,7 @@ from rocinante.state.stick_tables.commands import (
     decode_stick_put,
     decode_table_definition,
 )
-from rocinante.sticks.batch import decode_stick_columns
+from rocinante.stick_tables.batch import decode_stick_columns
 
 _NEVER: Final = 1 << 62
 EntryId = tuple[str, str, bytes]

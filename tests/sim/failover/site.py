@@ -30,8 +30,8 @@ from rocinante.server.node.node import Node
 from rocinante.server.node.restore import initialize_directory
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
-from rocinante.sticks import TYPES, Column, KeyType, StickEntry, StickTable, table_bytes
-from rocinante.sticks.batch import decode_stick_columns, encode_entries
+from rocinante.stick_tables import TYPES, Column, KeyType, StickEntry, StickTable, table_bytes
+from rocinante.stick_tables.batch import decode_stick_columns, encode_entries
 from tests.sim.cluster.disk import SimStorage
 from tests.sim.cluster.host import Host
 from tests.sim.cluster.network import Network

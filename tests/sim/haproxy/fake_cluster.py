@@ -17,7 +17,7 @@ from rocinante.agents.haproxy.constants import FALLBACK_TTL_MS, WATCH_RETRY_DELA
 from rocinante.client import EventKind
 from rocinante.errors import Unavailable
 from rocinante.state.stick_tables.rows import CLEAR_STAMP_STEP_US, future_stamp_threshold, next_clear_stamp
-from rocinante.sticks import StickTable, decode_data
+from rocinante.stick_tables import StickTable, decode_data
 from tests.sim.scheduler import Scheduler
 
 from .processes import ProcessHost

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final
 
-from rocinante.sticks import TYPES, Column, KeyType, StickTable
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable
 
 from .model.versions import LATER, V2_6, V3_1, V3_3, HaproxyVersion
 

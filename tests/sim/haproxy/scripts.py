@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
-from rocinante.sticks import TYPES, Column, KeyType, StickTable, read_table, read_varint, table_bytes, varint
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable, read_table, read_varint, table_bytes, varint
 
 from .model.messages import (
     ACK,

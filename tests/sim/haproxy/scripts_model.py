@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from rocinante.sticks import StickTable
+from rocinante.stick_tables import StickTable
 from tests.sim.scheduler import EventHandle, Scheduler
 
 from .balancer import LocalPeerConnection

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from rocinante.sticks import StickTable
+from rocinante.stick_tables import StickTable
 from tests.integration.agents.haproxy.processes import ADDRESS, WAIT_S, LoadBalancer
 
 from .model.versions import V2_6, V3_0_0, V3_1, V3_3, HaproxyVersion

@@ -12,7 +12,7 @@ import pytest
 from rocinante import native
 from rocinante.agents.haproxy.entry_codec import ServerNameDecoder, ServerNameEncoder, StickEntryFormat
 from rocinante.agents.haproxy.protocol import StickFrameType, encode_frame
-from rocinante.sticks import varint
+from rocinante.stick_tables import varint
 from tests.fuzz.targets import FuzzTarget, haproxy
 from tests.support.native_backends import compare_backends
 

@@ -12,8 +12,8 @@ from rocinante.state.stick_tables.commands import (
     encode_stick_expire,
     encode_stick_put,
 )
-from rocinante.sticks import TYPES, Column, KeyType, StickTable, table_bytes
-from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable, table_bytes
+from rocinante.stick_tables.batch import StickEntry, decode_stick_columns, encode_entries
 from tests.unit.state.harness import Driver
 
 NUMBERS = (Column(TYPES[0]), Column(TYPES[2]), Column(TYPES[10], period_ms=10_000))

@@ -42,8 +42,8 @@ from rocinante.state.stick_tables.commands import (
 )
 from rocinante.state.stick_tables.commands import encode_stick_expire as encode_stick_expire
 from rocinante.state.stick_tables.commands import encode_stick_put as encode_stick_put
-from rocinante.sticks import table_bytes
-from rocinante.sticks.batch import StickEntry, encode_entries
+from rocinante.stick_tables import table_bytes
+from rocinante.stick_tables.batch import StickEntry, encode_entries
 from rocinante.tables.datacenter_links import LinkPosition
 from rocinante.tables.flow_commands import RowRange, encode_delete, encode_expire, encode_put
 from tests.unit.state.harness import Driver, snapshot_chunks, state_digest

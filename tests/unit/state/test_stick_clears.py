@@ -14,9 +14,9 @@ from rocinante.errors import InvalidArgument
 from rocinante.state.stick_tables import constants
 from rocinante.state.stick_tables.reads import filter_rows_by_server
 from rocinante.state.stick_tables.rows import StickTableRows
-from rocinante.sticks import TYPES, Column, KeyType, Rate, Shape, StickError, StickTable, decode_data, encode_data
-from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
-from rocinante.sticks.values import StickEntryFilter
+from rocinante.stick_tables import TYPES, Column, KeyType, Rate, Shape, StickError, StickTable, decode_data, encode_data
+from rocinante.stick_tables.batch import StickEntry, decode_stick_columns, encode_entries
+from rocinante.stick_tables.values import StickEntryFilter
 from tests.unit.state.harness import Driver, copy_machine
 from tests.unit.state.stick_datacenters import KEYS, TABLE, Datacenter
 from tests.unit.state.stick_helpers import NOW_MS, clear, list_entries, new_driver, put

@@ -12,7 +12,7 @@ from rocinante.state.datacenter_links.commands import encode_stick_changes, iter
 from rocinante.state.stick_tables import constants
 from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.state.stick_tables.link_codec import decode_change
-from rocinante.sticks.batch import StickEntry, decode_stick_columns
+from rocinante.stick_tables.batch import StickEntry, decode_stick_columns
 from tests.unit.state.harness import Driver, copy_machine, state_digest
 from tests.unit.state.link_helpers import import_changes
 from tests.unit.state.stick_datacenters import KEYS, TABLE, Datacenter, StickReplica

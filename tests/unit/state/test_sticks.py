@@ -15,8 +15,8 @@ from rocinante.state.cluster_versions import encode_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.stick_tables import constants
 from rocinante.state.stick_tables.commands import StickTableClear, encode_stick_clear, encode_stick_put
-from rocinante.sticks import KeyType, StickTable, table_bytes
-from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
+from rocinante.stick_tables import KeyType, StickTable, table_bytes
+from rocinante.stick_tables.batch import StickEntry, decode_stick_columns, encode_entries
 from tests.unit.state.harness import Driver, copy_machine, state_digest
 from tests.unit.state.stick_helpers import (
     NOW_MS,

@@ -12,9 +12,9 @@ from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
 from rocinante.state.stick_tables import commands as stick_bodies
 from rocinante.state.time_correction import CORRECTION_CLUSTER_VERSION, TimeCorrection, wrap_in_clock_fence
-from rocinante.sticks import TYPES, Column, KeyType, StickTable
-from rocinante.sticks.batch import StickEntry, encode_entries
-from rocinante.sticks.table import table_bytes
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable
+from rocinante.stick_tables.batch import StickEntry, encode_entries
+from rocinante.stick_tables.table import table_bytes
 from rocinante.tables.flow_commands import RowRange, encode_expire, encode_put
 from tests.unit.state.harness import Driver, copy_machine, state_digest
 

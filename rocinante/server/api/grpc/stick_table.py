@@ -21,7 +21,7 @@ from rocinante.server.api.handlers.context import require_cluster_version
 from rocinante.server.auth.permissions import READ_STICKS, WRITE_STICKS
 from rocinante.state.events import AppliedEvents
 from rocinante.state.stick_tables.commands import StickTableChange, decode_table_definition
-from rocinante.sticks.batch import Buffer
+from rocinante.stick_tables.batch import Buffer
 
 
 class StickTableService(GrpcService):

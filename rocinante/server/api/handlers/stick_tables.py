@@ -29,8 +29,8 @@ from rocinante.state.stick_tables.commands import (
 from rocinante.state.stick_tables.constants import CLEAR_KEYS_MAX, STAMP_MAX
 from rocinante.state.stick_tables.rows import check_entry_keys
 from rocinante.state.stick_tables.store import decode_batch
-from rocinante.sticks import constants
-from rocinante.sticks.batch import Buffer, decode_stick_columns
+from rocinante.stick_tables import constants
+from rocinante.stick_tables.batch import Buffer, decode_stick_columns
 
 STICK_CLUSTER_VERSION: Final = 2
 """The minimum cluster version (`state/cluster_versions.py`) that supports stick tables."""

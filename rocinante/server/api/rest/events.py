@@ -61,7 +61,7 @@ from rocinante.server.auth.principal import Principal, prefix_range
 from rocinante.server.interfaces import NodeWatch
 from rocinante.state.events import AppliedEvents
 from rocinante.state.stick_tables.commands import StickTableChange
-from rocinante.sticks.batch import decode_stick_columns
+from rocinante.stick_tables.batch import decode_stick_columns
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 
 EVENT_TYPES: Final = ("kv", "flow", "stick", "role", "status")

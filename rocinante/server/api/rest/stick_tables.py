@@ -48,9 +48,9 @@ from rocinante.server.api.rest.routing import (
 )
 from rocinante.server.auth.permissions import READ_STICKS, WRITE_STICKS
 from rocinante.state.stick_tables.commands import StickTableChange
-from rocinante.sticks import StickError, StickTable, decode_data, table_bytes
-from rocinante.sticks.batch import StickColumns, StickEntry, decode_stick_columns, encode_pairs
-from rocinante.sticks.values import SourceValues, StickEntryFilter, aggregate_entries, parse_thresholds
+from rocinante.stick_tables import StickError, StickTable, decode_data, table_bytes
+from rocinante.stick_tables.batch import StickColumns, StickEntry, decode_stick_columns, encode_pairs
+from rocinante.stick_tables.values import SourceValues, StickEntryFilter, aggregate_entries, parse_thresholds
 
 routes = RouteGroup("sticks")
 

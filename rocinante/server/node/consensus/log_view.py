@@ -33,7 +33,7 @@ from rocinante.state.stick_tables.commands import decode_stick_clear, decode_tab
 from rocinante.state.stick_tables.commands import decode_stick_expire as read_expire_stick
 from rocinante.state.stick_tables.commands import decode_stick_put as read_put_stick
 from rocinante.state.time_correction import TimeCorrection, decode_clock_fence
-from rocinante.sticks.batch import get_batch_entry_count
+from rocinante.stick_tables.batch import get_batch_entry_count
 from rocinante.tables.flow_commands import (
     RowRange,
     decode_delete,

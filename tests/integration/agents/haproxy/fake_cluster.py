@@ -11,7 +11,7 @@ from queue import SimpleQueue
 from rocinante.agents.haproxy.cluster import ChangeListener, StickWriteBatch, WatchedTableChange
 from rocinante.client import EventKind
 from rocinante.errors import RocinanteError, Unavailable
-from rocinante.sticks import StickTable
+from rocinante.stick_tables import StickTable
 
 Entries = dict[bytes, tuple[bytes, float]]
 

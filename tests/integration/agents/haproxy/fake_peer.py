@@ -20,7 +20,7 @@ from rocinante.agents.haproxy.protocol import (
     encode_frame,
     encode_table_definition,
 )
-from rocinante.sticks import TYPES, Column, KeyType, StickTable, table_bytes
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable, table_bytes
 from tests.integration.agents.haproxy.processes import ADDRESS, WAIT_S, AgentRunner
 
 COUNTERS: Final = StickTable("t", KeyType.INT, 4, 60_000, (Column(TYPES[2]),))

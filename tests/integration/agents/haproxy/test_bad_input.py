@@ -8,7 +8,7 @@ import pytest
 
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.protocol import HEARTBEAT, StickFrameType, encode_frame, encode_table_definition
-from rocinante.sticks import TYPES, Column, KeyType, StickTable, table_bytes, varint
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable, table_bytes, varint
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
 from tests.integration.agents.haproxy.fake_peer import COUNTERS, FakeHaproxy, connect_haproxy
 from tests.integration.agents.haproxy.processes import AgentRunner, wait_until

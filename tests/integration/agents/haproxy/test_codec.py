@@ -37,30 +37,9 @@ from rocinante.client import Client, EventKind
 from rocinante.client.stick_tables import StickChange, decode_stick_changes
 from rocinante.pb.v1 import stick_pb2
 from rocinante.ratelimit import COUNTS_TABLE
-from rocinante.sticks import (
-    TYPES,
-    Column,
-    KeyType,
-    Rate,
-    Shape,
-    StickError,
-    StickTable,
-    Value,
-    decode_data,
-    encode_data,
-    table_bytes,
-    varint,
-)
-from rocinante.sticks.batch import (
-    DELETED_LENGTH,
-    USE_TABLE_TTL,
-    StickColumns,
-    StickEntry,
-    decode_stick_columns,
-    encode_entries,
-    encode_stick_columns,
-)
-from rocinante.sticks.packed_bytes import PackedBytes
+from rocinante.stick_tables import TYPES, Column, KeyType, Rate, Shape, StickError, StickTable, Value, decode_data, encode_data, table_bytes, varint
+from rocinante.stick_tables.batch import DELETED_LENGTH, USE_TABLE_TTL, StickColumns, StickEntry, decode_stick_columns, encode_entries, encode_stick_columns
+from rocinante.stick_tables.packed_bytes import PackedBytes
 from tests.integration.agents.haproxy.fake_peer import COUNTERS
 from tests.integration.agents.haproxy.processes import WAIT_S
 

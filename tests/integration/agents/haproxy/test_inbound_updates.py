@@ -11,7 +11,7 @@ from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.cluster import StickWriteBatch
 from rocinante.agents.haproxy.protocol import RESYNC_REQUEST, StickFrameType, encode_frame, encode_table_definition
 from rocinante.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, ResourceExhausted, Unavailable
-from rocinante.sticks import table_bytes
+from rocinante.stick_tables import table_bytes
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
 from tests.integration.agents.haproxy.fake_peer import COUNTERS, connect_haproxy
 from tests.integration.agents.haproxy.processes import WAIT_S, AgentRunner, wait_until

@@ -21,7 +21,7 @@ from rocinante.agents.haproxy.resync_conflicts import (
     find_protected_keys,
 )
 from rocinante.agents.haproxy.tables import TableReplica
-from rocinante.sticks import TYPES, Column, KeyType, StickTable, encode_data
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable, encode_data
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
 from tests.integration.agents.haproxy.fake_peer import COUNTERS, FakeHaproxy
 from tests.integration.agents.haproxy.processes import AgentRunner, wait_until

@@ -20,7 +20,7 @@ from rocinante.agents.haproxy.protocol import (
     encode_table_definition,
 )
 from rocinante.errors import Unavailable
-from rocinante.sticks import TYPES, Column, table_bytes
+from rocinante.stick_tables import TYPES, Column, table_bytes
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
 from tests.integration.agents.haproxy.fake_peer import COUNTERS, FakeHaproxy, connect_haproxy
 from tests.integration.agents.haproxy.processes import AgentRunner, wait_until

@@ -22,7 +22,7 @@ from rocinante.agents.haproxy.protocol import (
     encode_table_definition,
 )
 from rocinante.agents.haproxy.table_limit_workaround import ROUND_INTERVAL_S, TABLES_PER_SCAN, TableLimitWorkaround
-from rocinante.sticks import table_bytes
+from rocinante.stick_tables import table_bytes
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
 from tests.integration.agents.haproxy.fake_peer import COUNTERS, FakeHaproxy
 from tests.integration.agents.haproxy.processes import AgentRunner, LoadBalancer, wait_until

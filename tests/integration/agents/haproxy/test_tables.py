@@ -8,7 +8,7 @@ import pytest
 from rocinante.agents.haproxy.constants import TABLE_IDLE_TIMEOUT_MS
 from rocinante.agents.haproxy.peer import HaproxyPeer
 from rocinante.agents.haproxy.tables import SumTableAggregator, TableReplica, TableReplicaRegistry
-from rocinante.sticks import TYPES, Column, KeyType, StickTable, decode_data, encode_data
+from rocinante.stick_tables import TYPES, Column, KeyType, StickTable, decode_data, encode_data
 from tests.integration.agents.haproxy.fake_peer import COUNTERS
 
 A, B, C = b"\0\0\0a", b"\0\0\0b", b"\0\0\0c"

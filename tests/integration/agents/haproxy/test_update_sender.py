@@ -23,7 +23,7 @@ from rocinante.agents.haproxy.protocol import (
 from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.agents.haproxy.update_sender import UpdateSender
 from rocinante.client import EventKind
-from rocinante.sticks import table_bytes
+from rocinante.stick_tables import table_bytes
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
 from tests.integration.agents.haproxy.fake_peer import COUNTERS, FakeHaproxy, connect_haproxy
 from tests.integration.agents.haproxy.processes import AgentRunner, wait_until

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from rocinante.sticks import Column, KeyType, Shape, StickError, StickTable, read_varint, varint
+from rocinante.stick_tables import Column, KeyType, Shape, StickError, StickTable, read_varint, varint
 
 from .table import U32_MASK, ColumnValue, FrequencyCounter, StickEntry, TableModel
 

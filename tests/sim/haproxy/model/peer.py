@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final, Protocol
 
-from rocinante.sticks import StickTable, read_table, read_varint, table_bytes, varint
+from rocinante.stick_tables import StickTable, read_table, read_varint, table_bytes, varint
 
 from .messages import (
     ACK,

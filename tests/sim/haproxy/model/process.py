@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from rocinante.sticks import Column, Shape, StickTable
+from rocinante.stick_tables import Column, Shape, StickTable
 
 from .peers import PeersSection, ProcessEnv
 from .table import U32_MASK, FrequencyCounter, StickEntry, TableModel

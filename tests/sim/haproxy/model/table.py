@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from rocinante.sticks import Shape, StickTable
+from rocinante.stick_tables import Shape, StickTable
 
 from .versions import HaproxyVersion
 

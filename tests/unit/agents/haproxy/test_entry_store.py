@@ -12,8 +12,8 @@ from rocinante.agents.haproxy.peer import HaproxyPeer
 from rocinante.agents.haproxy.protocol import PeersProtocolDecoder, PushedUpdates
 from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.agents.haproxy.update_sender import UpdateSender
-from rocinante.sticks import TYPES, Column, KeyType, Rate, StickTable, decode_data, encode_data
-from rocinante.sticks.packed_bytes import PackedBytes
+from rocinante.stick_tables import TYPES, Column, KeyType, Rate, StickTable, decode_data, encode_data
+from rocinante.stick_tables.packed_bytes import PackedBytes
 from tests.support.native_backends import each_backend
 
 __all__ = ["each_backend"]

@@ -8,7 +8,7 @@ import pytest
 
 from rocinante.agents.haproxy.constants import PACKED_ENTRIES_MIN
 from rocinante.agents.haproxy.packed_entries import PackedEntries, collect_entries, merge_entries, pack_entries
-from rocinante.sticks.packed_bytes import PackedBytes
+from rocinante.stick_tables.packed_bytes import PackedBytes
 
 MANY = PACKED_ENTRIES_MIN
 

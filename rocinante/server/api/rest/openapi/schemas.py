@@ -46,7 +46,7 @@ from rocinante.server.api.rest.openapi.builders import (
     schema_ref,
     with_description,
 )
-from rocinante.sticks import KeyType
+from rocinante.stick_tables import KeyType
 
 KEY_FIELDS: Final[dict[str, Schema]] = {"key": TEXT, "key_encoding": ENCODING}
 KEY_VALUE_FIELDS: Final[dict[str, Schema]] = KEY_FIELDS | {

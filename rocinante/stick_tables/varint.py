@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from rocinante.sticks.errors import StickError
+from rocinante.stick_tables.errors import StickError
 
 SINGLE_BYTE_LIMIT: Final = 0xF0
 """Integers below this value are encoded in a single byte."""

@@ -9,12 +9,12 @@ protocol's dictionary IDs are valid for only one connection."""
 
 from __future__ import annotations
 
-from rocinante.sticks.batch import StickEntry
-from rocinante.sticks.errors import StickError
-from rocinante.sticks.keys import KeyType
-from rocinante.sticks.table import TYPES, Column, DataType, Shape, StickTable, read_table, table_bytes
-from rocinante.sticks.values import Rate, Value, decode_data, encode_data
-from rocinante.sticks.varint import read_varint, varint
+from rocinante.stick_tables.batch import StickEntry
+from rocinante.stick_tables.errors import StickError
+from rocinante.stick_tables.keys import KeyType
+from rocinante.stick_tables.table import TYPES, Column, DataType, Shape, StickTable, read_table, table_bytes
+from rocinante.stick_tables.values import Rate, Value, decode_data, encode_data
+from rocinante.stick_tables.varint import read_varint, varint
 
 __all__ = [
     "TYPES",

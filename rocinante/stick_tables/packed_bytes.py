@@ -11,7 +11,7 @@ from typing import Any, Final, overload
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante.sticks.table import Shape, StickTable
+from rocinante.stick_tables.table import Shape, StickTable
 
 _WORD_BYTES: Final = 8
 _TYPICAL_BYTES: Final = {Shape.NUMBER: 5, Shape.RATE: 15, Shape.TEXT: 21}

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante.sticks import StickError
-from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries, encode_stick_columns
+from rocinante.stick_tables import StickError
+from rocinante.stick_tables.batch import StickEntry, decode_stick_columns, encode_entries, encode_stick_columns
 
 ENTRIES = st.lists(
     st.tuples(st.binary(max_size=40), st.binary(max_size=300), st.none() | st.integers(0, 2**32 - 2)).map(

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante.sticks import TYPES, Column, KeyType, Rate, StickError, StickTable, Value, encode_data
-from rocinante.sticks.values import SourceValues, StickEntryFilter, aggregate_entries, parse_thresholds, sum_rates
+from rocinante.stick_tables import TYPES, Column, KeyType, Rate, StickError, StickTable, Value, encode_data
+from rocinante.stick_tables.values import SourceValues, StickEntryFilter, aggregate_entries, parse_thresholds, sum_rates
 
 PERIOD_MS = 10_000
 COLUMNS = tuple(Column(TYPES[number], period_ms=PERIOD_MS * (number == 10)) for number in (0, 4, 10, 19))

@@ -15,10 +15,10 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante.sticks import constants
-from rocinante.sticks.errors import StickError
-from rocinante.sticks.packed_bytes import PackedBytes
-from rocinante.sticks.table import StickTable
+from rocinante.stick_tables import constants
+from rocinante.stick_tables.errors import StickError
+from rocinante.stick_tables.packed_bytes import PackedBytes
+from rocinante.stick_tables.table import StickTable
 
 Buffer = bytes | memoryview
 

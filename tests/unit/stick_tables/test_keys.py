@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rocinante.cli.output import escape_unprintable
-from rocinante.sticks import KeyType, StickError, StickTable
+from rocinante.stick_tables import KeyType, StickError, StickTable
 
 USERS = StickTable("users", KeyType.STRING, 41, 0, ())
 V6 = bytes.fromhex("20010db8000000000000000000000001")

@@ -9,11 +9,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from rocinante.sticks import constants
-from rocinante.sticks.errors import StickError
-from rocinante.sticks.keys import KeyType, parse_key_candidates
-from rocinante.sticks.table import SERVER_COLUMNS, TAG_COLUMNS, TYPES, Column, Shape, StickTable
-from rocinante.sticks.varint import read_varint, varint
+from rocinante.stick_tables import constants
+from rocinante.stick_tables.errors import StickError
+from rocinante.stick_tables.keys import KeyType, parse_key_candidates
+from rocinante.stick_tables.table import SERVER_COLUMNS, TAG_COLUMNS, TYPES, Column, Shape, StickTable
+from rocinante.stick_tables.varint import read_varint, varint
 
 _U32: Final = 1 << 32
 _U64: Final = 1 << 64
@@ -127,7 +127,7 @@ class ServerMatcher(NamedTuple):
     """Matches stick table entries against a server that the user specified by name or ID."""
 
     names: tuple[bytes, ...]
-    """All server names that would be displayed as the given text (`sticks/keys.py`)."""
+    """All server names that would be displayed as the given text (`stick_tables/keys.py`)."""
     server_id: int | None
     """The server ID from the `#2` syntax, used for entries that have no server name."""
 
