@@ -16,7 +16,13 @@ from rocinante.client.replication_wait import check_barrier_target, wait_applied
 from rocinante.errors import Internal, InvalidArgument
 from rocinante.pb.v1 import stick_pb2
 from rocinante.stick_tables import StickError, StickTable, Value, constants, decode_data, read_table, table_bytes
-from rocinante.stick_tables.batch import DELETED_LENGTH, StickColumns, StickEntry, decode_stick_columns, encode_entries
+from rocinante.stick_tables.batch import (
+    DELETED_LENGTH,
+    StickEntry,
+    StickEntryColumns,
+    decode_stick_columns,
+    encode_entries,
+)
 from rocinante.stick_tables.keys import escape_cli_argument
 from rocinante.stick_tables.values import StickEntryFilter
 
@@ -122,7 +128,7 @@ class StickChange(NamedTuple):
     """The `writer` name that was passed to `put`."""
     datacenter: str = ""
     """The datacenter in which the write originated, or "" for this datacenter."""
-    batch: StickColumns | None = None
+    batch: StickEntryColumns | None = None
     """The encoded entries of a PUT. It replaces `entries` if the watch uses `batches`."""
     stamp: int = 0
     """The highest stamp in this change. A stamp is the approximate time of an entry's write, in microseconds since
@@ -152,7 +158,7 @@ def decode_table_definition(definition: bytes) -> StickTable:
     return table
 
 
-def decode_stick_batch(batch: bytes) -> StickColumns:
+def decode_stick_batch(batch: bytes) -> StickEntryColumns:
     """Decodes a batch of stick table entries from a response into columns. Raises Internal."""
     try:
         return decode_stick_columns(batch)

@@ -20,7 +20,7 @@ from rocinante.config.model import (
     TimerOptions,
     TlsOptions,
 )
-from rocinante.config.node_lock import NodeClaim, NodeClaimError, claim_node
+from rocinante.config.node_lock import NodeLock, NodeLockError, claim_node
 
 __all__ = [
     "NO_FILE",
@@ -33,9 +33,9 @@ __all__ = [
     "GrpcTransport",
     "IngressLimits",
     "LeaderRotationMode",
-    "NodeClaim",
-    "NodeClaimError",
     "NodeConfig",
+    "NodeLock",
+    "NodeLockError",
     "StorageEngine",
     "StorageOptions",
     "TimerOptions",

@@ -27,7 +27,7 @@ from rocinante.identity import format_endpoint
 
 _SECTIONS: Final[dict[str, type]] = {
     "timers": model.TimerOptions,
-    "rotation": model.RotationOptions,
+    "rotation": model.LeaderRotationOptions,
     "storage": model.StorageOptions,
     "limits": model.IngressLimits,
     "flows": model.FlowOptions,

@@ -78,7 +78,7 @@ class TimerOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class RotationOptions:
+class LeaderRotationOptions:
     """Options for rotating the leader at random intervals between `min_seconds` and `max_seconds`."""
 
     mode: LeaderRotationMode = option("mode", LeaderRotationMode.OFF)
@@ -296,7 +296,7 @@ class ClusterConfig:
     datacenters: tuple[DatacenterConfig, ...] = ()
     """The remote datacenters. The cluster has a link to each one."""
     timers: TimerOptions = TimerOptions()
-    rotation: RotationOptions = RotationOptions()
+    rotation: LeaderRotationOptions = LeaderRotationOptions()
     storage: StorageOptions = StorageOptions()
     limits: IngressLimits = IngressLimits()
     flows: FlowOptions = FlowOptions()

@@ -8,7 +8,7 @@ listener is still detected.
 
 A node listens on its own address, or on those in `listen`. If its address is a host name, that name must resolve to a
 local address. This may only happen once the network or the resolver is ready, so the caller may retry
-(`NodeClaimError.is_transient`)."""
+(`NodeLockError.is_transient`)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from rocinante.net.resolver import RESOLVER, describe_lookup_error
 _LOCK_NAME_PREFIX: Final = "\0rocinante/claim/"
 
 
-class NodeClaimError(Exception):
+class NodeLockError(Exception):
     """No node could be claimed for this process. The one-line message gives the reason for each node that was tried."""
 
     def __init__(self, message: str, *, is_transient: bool = False) -> None:
@@ -40,7 +40,7 @@ class NodeClaimError(Exception):
         self.is_transient = is_transient
 
 
-class NodeClaim:
+class NodeLock:
     """An exclusive claim to run as `node`, held until `close` is called or the process exits.
 
     `listen` holds the addresses to listen on."""
@@ -64,7 +64,7 @@ class NodeClaim:
         for lock_socket in self._lock_sockets:
             lock_socket.close()
 
-    def __enter__(self) -> NodeClaim:
+    def __enter__(self) -> NodeLock:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -89,19 +89,19 @@ def claim_node(
     listen: tuple[str, ...] = (),
     *,
     release_ports: Callable[[], object] = lambda: None,
-) -> NodeClaim:
+) -> NodeLock:
     """Claims the node `name`, or by default the first node whose address is local and whose ports are free.
 
     `listen` overrides the listen addresses in the file. If listen addresses are set in either place, and the cluster
     has several nodes, a node with a host name must be selected by `name`. `release_ports` is called before the ports
     are tested, to free those that this process uses.
 
-    Raises NodeClaimError."""
+    Raises NodeLockError."""
     if name is not None:
         node = config.find_node(name)
         if node is None:
             names = [candidate.name for candidate in config.controllers]
-            raise NodeClaimError(
+            raise NodeLockError(
                 f"no node is named {name!r}{format_spelling_hint(name, names)}: "
                 f"the configured nodes are {', '.join(names)}"
             )
@@ -109,7 +109,7 @@ def claim_node(
             return _try_claim(node, listen or node.listen, release_ports)
         except _NodeUnavailableError as reason:
             is_transient = isinstance(reason, _NonLocalAddressError)
-            raise NodeClaimError(f"cannot run as {name}: {reason}", is_transient=is_transient) from None
+            raise NodeLockError(f"cannot run as {name}: {reason}", is_transient=is_transient) from None
     reasons, is_transient = [], False
     for node in config.controllers:
         listen_addresses = listen or node.listen
@@ -127,10 +127,10 @@ def claim_node(
             reasons.append(f"{node.name}: {reason}")
             is_transient = is_transient or isinstance(reason, _UnresolvedHostError)
     message = f"no node of cluster {config.name} is available on this host ({'; '.join(reasons)})"
-    raise NodeClaimError(message, is_transient=is_transient)
+    raise NodeLockError(message, is_transient=is_transient)
 
 
-def _try_claim(node: NodeConfig, listen: tuple[str, ...], release_ports: Callable[[], object]) -> NodeClaim:
+def _try_claim(node: NodeConfig, listen: tuple[str, ...], release_ports: Callable[[], object]) -> NodeLock:
     """Locks a node's endpoints and tests its ports. `listen` is empty if the node listens on its own address."""
     lock_sockets: list[socket.socket] = []
     tracks_dns = not listen and not is_ip(node.address)
@@ -149,7 +149,7 @@ def _try_claim(node: NodeConfig, listen: tuple[str, ...], release_ports: Callabl
         for lock_socket in lock_sockets:
             lock_socket.close()
         raise
-    return NodeClaim(node, lock_sockets, listen, tracks_dns=tracks_dns)
+    return NodeLock(node, lock_sockets, listen, tracks_dns=tracks_dns)
 
 
 def _resolve_local_addresses(address: str) -> tuple[str, ...]:

@@ -37,7 +37,7 @@ class UniquenessChecker:
             item.report_error(key, f"{address_port} is already used by {first_use}, expected a unique port")
 
 
-def check_timers(cluster: ConfigSection, timers: model.TimerOptions, rotation: model.RotationOptions) -> None:
+def check_timers(cluster: ConfigSection, timers: model.TimerOptions, rotation: model.LeaderRotationOptions) -> None:
     """Reports timer and leader rotation settings that are inconsistent with each other."""
     if (section := cluster.get_section("timers")) is not None:
         if timers.heartbeat_ms < timers.tick_ms:

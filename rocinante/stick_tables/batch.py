@@ -70,7 +70,7 @@ class StickEntry(NamedTuple):
         return self.is_gone
 
 
-class StickColumns(NamedTuple):
+class StickEntryColumns(NamedTuple):
     """A batch of stick table entries in columnar form. Keys and data are concatenated, and the length arrays delimit
     them."""
 
@@ -174,7 +174,7 @@ def encode_pairs(keys: Sequence[bytes], data: Sequence[bytes], ttl_ms: Sequence[
     )
 
 
-def encode_stick_columns(columns: StickColumns) -> bytes:
+def encode_stick_columns(columns: StickEntryColumns) -> bytes:
     batch_format = _FORMAT_UNSTAMPED if columns.stamps is None else _FORMAT_STAMPED
     parts: list[Any] = [_BATCH_HEADER.pack(batch_format, columns.size)]
     if columns.stamps is not None:
@@ -189,7 +189,7 @@ def encode_stick_columns(columns: StickColumns) -> bytes:
     return b"".join(parts)
 
 
-def decode_stick_columns(batch: Buffer) -> StickColumns:
+def decode_stick_columns(batch: Buffer) -> StickEntryColumns:
     """Decodes a batch into columns. Validates its structure and length, but not the keys or data. Raises StickError."""
     if len(batch) < _BATCH_HEADER.size:
         raise StickError("batch", "is truncated")
@@ -214,7 +214,7 @@ def decode_stick_columns(batch: Buffer) -> StickColumns:
     offset += 2 * count
     keys_stop = offset + measure_lengths(key_bytes).total
     view = memoryview(batch)
-    columns = StickColumns(stamps, ttl_ms, key_bytes, data_bytes, view[offset:keys_stop], view[keys_stop:])
+    columns = StickEntryColumns(stamps, ttl_ms, key_bytes, data_bytes, view[offset:keys_stop], view[keys_stop:])
     data_lengths = measure_lengths(data_bytes if stamps is None else columns.get_data_lengths())
     if data_lengths.longest > constants.DATA_BYTES_MAX:
         raise StickError("batch", f"data of {data_lengths.longest} bytes; at most {constants.DATA_BYTES_MAX}")

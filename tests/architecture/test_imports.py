@@ -54,7 +54,8 @@ ALLOWED = {
     "server.monitoring": "flows server.interfaces state tables",
     "server.api.handlers": "flows server.auth server.interfaces state stick_tables tables",
     "server.api.grpc": "flows native net server.api.handlers server.auth server.interfaces state stick_tables tables",
-    "server.api.rest": "flows net ratelimit server.api.handlers server.auth server.interfaces state stick_tables tables",
+    "server.api.rest": "flows net ratelimit server.api.handlers server.auth server.interfaces "
+    "state stick_tables tables",
     "server.node": (
         "config flows native net raft server.api.grpc server.api.rest server.auth server.interfaces "
         "server.datacenter_links "
@@ -73,7 +74,8 @@ ALLOWED = {
     "tools.bench": "agents client flows net ratelimit tools.dev tools.netns",
     "testing": "client config tools.dev",
     "cli": (
-        "agents client config flows kubernetes native net.ca ratelimit server.auth server.daemon server.node stick_tables "
+        "agents client config flows kubernetes native net.ca ratelimit server.auth server.daemon server.node "
+        "stick_tables "
         "tools.bench tools.dev tools.netns"
     ),
     "__main__": "cli",

@@ -24,7 +24,7 @@ from typing import Any, Final
 import uvloop
 
 from rocinante import limits
-from rocinante.config import ClusterConfig, NodeClaim, NodeConfig, StorageOptions, TimerOptions
+from rocinante.config import ClusterConfig, NodeConfig, NodeLock, StorageOptions, TimerOptions
 from rocinante.errors import EXIT_OK, RocinanteError
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch, unpack_record
 from rocinante.limits import KIB
@@ -61,7 +61,7 @@ class WorkloadDaemon(NodeDaemon):
         super().__init__(
             Path(),
             config,
-            NodeClaim(NODE_CONFIG, []),
+            NodeLock(NODE_CONFIG, []),
             StartupProbeServer(0, None),
             directory,
             PolicyStore(),

@@ -57,7 +57,11 @@ BALANCERS: Final = (
         "haproxy",
         "an IPv4 client is not found in a table of IPv6 addresses",
         "found here: a ban is listed and cannot be cleared",
-        ("stick_tables/keys.py", "return packed if len(packed) == 16 else _IPV4_MAPPED_PREFIX + packed", "return packed"),
+        (
+            "stick_tables/keys.py",
+            "return packed if len(packed) == 16 else _IPV4_MAPPED_PREFIX + packed",
+            "return packed",
+        ),
         script="tests/unit/stick_tables/test_keys.py::test_alternative_key_notations_are_accepted",
     ),
     agent_mutant(

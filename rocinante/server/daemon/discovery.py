@@ -26,7 +26,7 @@ from time import monotonic, sleep
 from types import FrameType
 from typing import NamedTuple, NoReturn
 
-from rocinante.config import ClusterConfig, NodeClaim, NodeClaimError, NodeConfig, claim_node
+from rocinante.config import ClusterConfig, NodeConfig, NodeLock, NodeLockError, claim_node
 from rocinante.config.node_lock import is_local_address
 from rocinante.errors import EXIT_OK
 from rocinante.identity import format_endpoint, format_id, is_ip, is_loopback
@@ -43,9 +43,9 @@ logger = logging.getLogger(__name__)
 
 def claim_node_with_retry(
     config: ClusterConfig, name: str | None, listen: tuple[str, ...] = (), tls: TlsManager | None = None
-) -> NodeClaim:
+) -> NodeLock:
     """Determines which configured node this process is and takes the exclusive lock to run as it, retrying on transient
-    errors. Raises `NodeClaimError` only for permanent ones. SIGTERM and SIGINT exit the process.
+    errors. Raises `NodeLockError` only for permanent ones. SIGTERM and SIGINT exit the process.
 
     While it waits, health probes are served if it is known which node this is: on the `listen` addresses, or else on
     the host's primary address."""
@@ -57,7 +57,7 @@ def claim_node_with_retry(
             try:
                 node_claim = claim_node(config, name, listen, release_ports=probe_server.close)
                 break
-            except NodeClaimError as error:
+            except NodeLockError as error:
                 if not error.is_transient:
                     raise
                 if str(error) != probe_server.reason:
@@ -83,7 +83,7 @@ def _addresses_sharing_rest_port(config: ClusterConfig, own_node: NodeConfig) ->
     return {peer.address for peer in peers}.union(*resolved, *(peer.listen for peer in peers))
 
 
-def _log_listen_addresses(config: ClusterConfig, node_claim: NodeClaim) -> None:
+def _log_listen_addresses(config: ClusterConfig, node_claim: NodeLock) -> None:
     """Logs the listen addresses if they differ from the node's configured address, and warns if they are only loopback
     addresses."""
     own_address, listen = node_claim.node.address, node_claim.listen
@@ -107,7 +107,7 @@ class HostnameWatcher:
     """Adds listeners when the node's own hostname starts resolving to a new address. Existing listeners stay open,
     because their addresses may return. The main thread calls `poll` continually."""
 
-    def __init__(self, node_claim: NodeClaim, *openers: Callable[[str], None]) -> None:
+    def __init__(self, node_claim: NodeLock, *openers: Callable[[str], None]) -> None:
         """Creates the watcher. Each of `openers` opens one of the node's ports on an additional address, and may raise
         `OSError`."""
         self._hostname = node_claim.node.address if node_claim.tracks_dns else ""

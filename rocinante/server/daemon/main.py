@@ -26,8 +26,8 @@ from rocinante.config import (
     AuditTarget,
     ClusterConfig,
     GrpcTransport,
-    NodeClaim,
-    NodeClaimError,
+    NodeLock,
+    NodeLockError,
     StorageEngine,
     TlsOptions,
     load_config,
@@ -60,7 +60,7 @@ from rocinante.server.daemon.systemd import JournalFields, JournalHandler, Syste
 from rocinante.server.node import constants, fatal
 from rocinante.server.node.backup_metrics import collect_backup_metrics
 from rocinante.server.node.bootstrap import StartupState, load_node_storage
-from rocinante.server.node.health import ActivityDependency, MonitoredActivity, format_stall_alarm
+from rocinante.server.node.health import MonitoredActivity, ProgressPrerequisite, format_stall_alarm
 from rocinante.server.node.node import Node
 from rocinante.server.node.persistence.data_directory import resolve_data_directory
 from rocinante.storage import DirectoryUnavailableError, classify_startup_error, read_identity
@@ -137,7 +137,7 @@ def run(
                 tls=tls,
             )
             return daemon.run()
-    except NodeClaimError as error:
+    except NodeLockError as error:
         print(f"rocinante: {error}", file=sys.stderr)
         return EXIT_FAILED
 
@@ -148,7 +148,7 @@ class NodeDaemon:
 
     config_path: Path
     config: ClusterConfig
-    node_claim: NodeClaim
+    node_claim: NodeLock
     probe_server: StartupProbeServer
     data_dir: Path | None
     policy_store: PolicyStore
@@ -345,11 +345,11 @@ class NodeDaemon:
         """Starts the health monitor and the systemd watchdog that depends on it."""
         rest_activities = (
             MonitoredActivity(
-                format_stall_alarm("the REST event loop"), ActivityDependency.PROCESS, rest.event_loop_tick_count
+                format_stall_alarm("the REST event loop"), ProgressPrerequisite.PROCESS, rest.event_loop_tick_count
             ),
             MonitoredActivity(
                 format_stall_alarm("the REST workers"),
-                ActivityDependency.CLIENTS,
+                ProgressPrerequisite.CLIENTS,
                 rest.requests_finished,
                 rest.is_saturated,
             ),

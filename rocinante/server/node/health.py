@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-class ActivityDependency(Enum):
+class ProgressPrerequisite(Enum):
     """What a monitored activity needs in order to make progress: only this process, also its clients, or also a leader
     and a quorum."""
 
@@ -53,7 +53,7 @@ class MonitoredActivity:
 
     alarm: str
     """Alarm text for a stall of this activity, without the duration."""
-    scope: ActivityDependency
+    scope: ProgressPrerequisite
     completed: Callable[[], int]
     """Returns a counter that changes whenever work completes."""
     is_pending: Callable[[], bool] = lambda: True
@@ -161,7 +161,7 @@ class HealthMonitor:
         self._write_detector = StallDetector(
             MonitoredActivity(
                 f"{Alarm.NOT_SERVING}: no write has completed",
-                ActivityDependency.CLUSTER,
+                ProgressPrerequisite.CLUSTER,
                 lambda: replica.proposer.resolved_count + self._write_canary.succeeded,
                 lambda: replica.proposer.pending_count > 0 or self._write_canary.is_pending,
             )
@@ -169,7 +169,7 @@ class HealthMonitor:
         self._read_detector = StallDetector(
             MonitoredActivity(
                 f"{Alarm.NOT_SERVING}: no linearizable read has completed",
-                ActivityDependency.CLUSTER,
+                ProgressPrerequisite.CLUSTER,
                 lambda: self._read_canary.succeeded,
                 lambda: self._read_canary.is_pending,
             )
@@ -223,23 +223,23 @@ class HealthMonitor:
         local = [
             MonitoredActivity(
                 f"{Alarm.DISK_STALLED}: a sync of the log in {directory} has been pending",
-                ActivityDependency.PROCESS,
+                ProgressPrerequisite.PROCESS,
                 lambda: wal_writer.batches_written + wal_writer.tasks_completed,
                 lambda: wal_writer.pending_sync_s > 0 or wal_writer.queue_length > 0,
             ),
             MonitoredActivity(
-                format_stall_alarm("the event loop"), ActivityDependency.PROCESS, lambda: driver.iteration
+                format_stall_alarm("the event loop"), ProgressPrerequisite.PROCESS, lambda: driver.iteration
             ),
             # Loading a large snapshot is one long step under the state lock, and a restart would only repeat it.
             MonitoredActivity(
                 format_stall_alarm("the apply thread"),
-                ActivityDependency.PROCESS,
+                ProgressPrerequisite.PROCESS,
                 lambda: apply_worker.applied,
                 lambda: apply_worker.queue_length > 0 and not apply_worker.is_restoring,
             ),
             MonitoredActivity(
                 format_stall_alarm("the housekeeping thread"),
-                ActivityDependency.PROCESS,
+                ProgressPrerequisite.PROCESS,
                 lambda: self._housekeeping.steps,
                 lambda: not apply_worker.is_restoring,
             ),
@@ -296,7 +296,7 @@ class HealthMonitor:
             self._read_canary.send()
         self._has_joined = is_admitted and (self._has_joined or has_leader)
         for detector in self._detectors:
-            if self._has_joined or detector.activity.scope is not ActivityDependency.CLUSTER:
+            if self._has_joined or detector.activity.scope is not ProgressPrerequisite.CLUSTER:
                 detector.sample(elapsed_s, self._stall_timeout_s)
             else:
                 detector.reset()
@@ -306,7 +306,7 @@ class HealthMonitor:
         self._verdict, self._checked_at = self._build_verdict(stalled), now
         alarms = (self._read_detector.activity.alarm, self._write_detector.activity.alarm)
         if not (has_leader or self._reported_verdict.stall.startswith(alarms)):
-            stalled = [detector for detector in stalled if detector.activity.scope is not ActivityDependency.CLUSTER]
+            stalled = [detector for detector in stalled if detector.activity.scope is not ProgressPrerequisite.CLUSTER]
         self._leaderless_verdict = self._build_verdict(stalled)
         self._report_verdict(self._leaderless_verdict)
         if has_leader and self._write_detector.waited_s >= constants.CANARY_WRITE_AFTER_S:
@@ -344,7 +344,7 @@ class HealthMonitor:
         local = (
             detector
             for detector in stalled
-            if detector.activity.scope is ActivityDependency.PROCESS and detector.waited_s >= liveness_timeout_s
+            if detector.activity.scope is ProgressPrerequisite.PROCESS and detector.waited_s >= liveness_timeout_s
         )
         return HealthVerdict(
             next((self._format_stall_alarm(detector, stall_timeout_s) for detector in stalled), ""),

@@ -44,7 +44,7 @@ from rocinante.server.node.persistence.snapshot_stream import (
     to_snapshot_info,
 )
 from rocinante.server.node.replica import Replica
-from rocinante.server.node.requests.admission import AdmissionControl, Promise
+from rocinante.server.node.requests.admission import AdmissionControl, LightweightFuture
 from rocinante.server.node.requests.quotas import QuotaManager
 from rocinante.server.node.status import (
     AgentRegistry,
@@ -236,7 +236,7 @@ class Node:
         deadline = self.admission.admit(timeout_s)
         if linearizable:
             return replica.reader.read(deadline)
-        point: Future[ReadPoint] = Promise()
+        point: Future[ReadPoint] = LightweightFuture()
         point.set_result(replica.read_stale())
         return point
 

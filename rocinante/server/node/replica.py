@@ -37,7 +37,7 @@ from rocinante.server.node.consensus.recovery import DataLossRecovery
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
 from rocinante.server.node.persistence.compaction import LogCompactor
 from rocinante.server.node.persistence.watch_dispatcher import WatchDispatcher
-from rocinante.server.node.requests.admission import AdmissionControl, IngressQueue, Promise, fail_future
+from rocinante.server.node.requests.admission import AdmissionControl, IngressQueue, LightweightFuture, fail_future
 from rocinante.server.node.requests.proposer import Proposer
 from rocinante.server.node.requests.quotas import QuotaManager
 from rocinante.server.node.requests.read_index import AppliedIndexTracker, PendingRead, ReadCoordinator
@@ -360,7 +360,7 @@ class Replica:
         """Proposes a membership change on the driver thread. The returned future resolves when this node has applied
         the change."""
         self.admission.admit()
-        result: Future[int] = Promise()
+        result: Future[int] = LightweightFuture()
 
         def on_change_applied(index: int, term: int, point: Future[ReadPoint]) -> None:
             applied_term = 0 if point.exception() else self.driver.core.log.term(index)

@@ -25,7 +25,7 @@ from rocinante.state.stick_tables.rows import (
     round_to_clear_stamps,
     tombstone_retention_ms,
 )
-from rocinante.state.stick_tables.store import StickExpiryRange, StickTableStore
+from rocinante.state.stick_tables.store import ExpiredRowRange, StickTableStore
 from rocinante.stick_tables import StickError, StickTable
 from rocinante.stick_tables.batch import encode_stick_columns
 from rocinante.stick_tables.values import StickEntryFilter, parse_server
@@ -173,9 +173,9 @@ class StickTableReads:
             scanned += stop - first
         return StickEntryPage(changes, cursor)
 
-    def find_expired_stick_ranges(self, now_ms: int, rows_max: int) -> Sequence[StickExpiryRange]:
+    def find_expired_stick_ranges(self, now_ms: int, rows_max: int) -> Sequence[ExpiredRowRange]:
         """Returns the expired stick table rows to remove with `STICK_EXPIRE` commands, in ranges of `rows_max` rows."""
-        expired: list[StickExpiryRange] = []
+        expired: list[ExpiredRowRange] = []
         for store in list(self._state.sticks.stores.values()):
             first = 0
             while True:

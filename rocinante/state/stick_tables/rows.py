@@ -27,7 +27,7 @@ from rocinante.errors import InvalidArgument
 from rocinante.state.stick_tables import constants
 from rocinante.stick_tables import KeyType, StickTable
 from rocinante.stick_tables import constants as stick_constants
-from rocinante.stick_tables.batch import DELETED_LENGTH, USE_TABLE_TTL, StickColumns, measure_lengths
+from rocinante.stick_tables.batch import DELETED_LENGTH, USE_TABLE_TTL, StickEntryColumns, measure_lengths
 from rocinante.stick_tables.packed_bytes import estimate_data_bytes, gather_bytes, key_width, scatter_bytes
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
 from rocinante.tables.rows import INLINE, NEVER, OVERFLOW, SUPERSEDED, RawArray, RowStore, find_last_occurrences
@@ -60,7 +60,7 @@ class StickTableRows(RowStore):
 
     # --- writes
 
-    def write(self, entries: StickColumns, now_ms: int, stamps: U64) -> None:
+    def write(self, entries: StickEntryColumns, now_ms: int, stamps: U64) -> None:
         """Writes entries that have already been validated. If a key occurs more than once, the last entry wins. A
         cleared entry becomes a tombstone (a `SUPERSEDED` row)."""
         lengths, deadlines_ms = entries.get_data_lengths(), compute_deadlines(self.table, entries, now_ms)
@@ -123,7 +123,7 @@ class StickTableRows(RowStore):
 
     # --- reads
 
-    def select_newer(self, entries: StickColumns) -> I64:
+    def select_newer(self, entries: StickEntryColumns) -> I64:
         """Returns the indexes of the entries that are newer than their stored rows. All entries must have timestamps.
 
         On equal timestamps the greater data wins, so that all datacenters converge on the same entry. Only the last
@@ -143,7 +143,7 @@ class StickTableRows(RowStore):
             wins[ties] = self._break_ties(entries, last[ties], rows[ties])
         return last[wins]
 
-    def _match_existing(self, entries: StickColumns, indexes: I64, rows: I64) -> NDArray[np.bool_]:
+    def _match_existing(self, entries: StickEntryColumns, indexes: I64, rows: I64) -> NDArray[np.bool_]:
         """Returns a mask of the entries that are identical to their stored rows. If the batch has oversized data, only
         cleared entries are recognized."""
         lengths, data_bytes_max = entries.get_data_lengths(), self.slot_bytes - SLOT_HEADER_BYTES
@@ -170,7 +170,7 @@ class StickTableRows(RowStore):
         exportable: I64 = rows[(self.get_deadlines(rows) > np.uint64(now_ms)) | (self.states[rows] == SUPERSEDED)]
         return exportable
 
-    def _break_ties(self, entries: StickColumns, indexes: I64, rows: I64) -> NDArray[np.bool_]:
+    def _break_ties(self, entries: StickEntryColumns, indexes: I64, rows: I64) -> NDArray[np.bool_]:
         """Returns a mask of the entries whose data is greater than that of their stored rows. Breaks ties between equal
         timestamps."""
         lengths = entries.get_data_lengths()
@@ -202,13 +202,13 @@ class StickTableRows(RowStore):
             key_bytes = np.full(len(rows), self.table.key_bytes, np.uint16)
         return key_bytes, gather_bytes(keys, key_bytes)
 
-    def to_cleared_columns(self, rows: I64, stamp: int) -> StickColumns:
+    def to_cleared_columns(self, rows: I64, stamp: int) -> StickEntryColumns:
         """Returns columns that mark the keys of the given rows as cleared at `stamp`."""
         key_bytes, keys = self._get_packed_keys(rows)
         stamps, ttl_ms = np.full(len(rows), stamp, np.uint64), np.full(len(rows), USE_TABLE_TTL, np.uint32)
-        return StickColumns(stamps, ttl_ms, key_bytes, np.full(len(rows), DELETED_LENGTH, np.uint16), keys, b"")
+        return StickEntryColumns(stamps, ttl_ms, key_bytes, np.full(len(rows), DELETED_LENGTH, np.uint16), keys, b"")
 
-    def to_columns(self, rows: I64, now_ms: int) -> StickColumns:
+    def to_columns(self, rows: I64, now_ms: int) -> StickEntryColumns:
         """Returns the entries of the given rows as columns with timestamps. Their time to live is relative to
         `now_ms`."""
         key_bytes, keys = self._get_packed_keys(rows)
@@ -226,7 +226,7 @@ class StickTableRows(RowStore):
         else:
             data = gather_bytes(slots.view(np.uint8).reshape(len(rows), -1)[:, SLOT_HEADER_BYTES:], lengths)
         lengths[states == SUPERSEDED] = DELETED_LENGTH
-        return StickColumns(header["stamp"].astype(np.uint64), ttl_ms, key_bytes, lengths, keys, data)
+        return StickEntryColumns(header["stamp"].astype(np.uint64), ttl_ms, key_bytes, lengths, keys, data)
 
 
 def tombstone_retention_ms(table: StickTable) -> int:
@@ -235,7 +235,7 @@ def tombstone_retention_ms(table: StickTable) -> int:
     return table.expire_ms + constants.TOMBSTONE_GRACE_MS if table.expire_ms else constants.TOMBSTONE_RETENTION_MS
 
 
-def check_entry_keys(table: StickTable, entries: StickColumns) -> None:
+def check_entry_keys(table: StickTable, entries: StickEntryColumns) -> None:
     """Raises InvalidArgument if any entry's key is invalid for `table`."""
     lengths = entries.key_bytes
     total, longest = measure_lengths(lengths)
@@ -249,7 +249,7 @@ def check_entry_keys(table: StickTable, entries: StickColumns) -> None:
         raise InvalidArgument("key", f"has {invalid_length} bytes, {table.key_bytes} are expected")
 
 
-def pad_keys(table: StickTable, entries: StickColumns) -> RawArray:
+def pad_keys(table: StickTable, entries: StickEntryColumns) -> RawArray:
     """Returns the entries' keys, zero-padded to the key width of the table's rows."""
     width = key_width(table)
     keys = np.zeros((entries.size, width), np.uint8)
@@ -257,7 +257,7 @@ def pad_keys(table: StickTable, entries: StickColumns) -> RawArray:
     return keys.reshape(-1).view(f"V{width}")
 
 
-def compute_deadlines(table: StickTable, entries: StickColumns, now_ms: int) -> U64:
+def compute_deadlines(table: StickTable, entries: StickEntryColumns, now_ms: int) -> U64:
     """Returns the expiry deadline of each entry (Unix ms, or `NEVER`), capped at the table's configured expiry."""
     ttl_ms = entries.ttl_ms.astype(np.uint64)
     if table.expire_ms:
@@ -305,7 +305,7 @@ def round_to_clear_stamps(stamps: U64) -> U64:
     return stamps - stamps % np.uint64(CLEAR_STAMP_STEP_US)
 
 
-def max_stamps_per_key(rows: StickTableRows, clear_stamp: int, entries: StickColumns) -> U64:
+def max_stamps_per_key(rows: StickTableRows, clear_stamp: int, entries: StickEntryColumns) -> U64:
     """Returns the greatest timestamp that each entry's key has had. `clear_stamp` is the timestamp of the last clear of
     the whole table."""
     newest = np.full(entries.size, clear_stamp, np.uint64)
@@ -321,7 +321,7 @@ def max_stamp_in_table(rows: StickTableRows, clear_stamp: int) -> int:
     return max(clear_stamp, int(rows.get_updated_ms(row_ids).astype(np.uint64).max(initial=0)))
 
 
-class StickWritePartition(NamedTuple):
+class AcceptedAndStaleEntries(NamedTuple):
     """The entries of a write, split into those that take effect and those superseded by a clear."""
 
     stamps: U64
@@ -330,7 +330,7 @@ class StickWritePartition(NamedTuple):
     stale: I64
 
 
-def partition_stick_write(newest: U64, stamp: int, seen: int) -> StickWritePartition | None:
+def partition_stick_write(newest: U64, stamp: int, seen: int) -> AcceptedAndStaleEntries | None:
     """Determines which entries of a write take effect, and with which timestamps.
 
     `newest` comes from `max_stamps_per_key`. `stamp` is the timestamp for entries that were not cleared recently.
@@ -341,4 +341,4 @@ def partition_stick_write(newest: U64, stamp: int, seen: int) -> StickWriteParti
         return None
     is_stale = is_behind & (round_to_clear_stamps(newest) > np.uint64(seen or constants.STAMP_MAX))
     stamps = np.where(is_behind, newest + np.uint64(1), base)
-    return StickWritePartition(stamps, np.flatnonzero(~is_stale), np.flatnonzero(is_stale))
+    return AcceptedAndStaleEntries(stamps, np.flatnonzero(~is_stale), np.flatnonzero(is_stale))

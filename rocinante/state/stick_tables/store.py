@@ -37,7 +37,14 @@ from rocinante.state.stick_tables.rows import (
     tombstone_retention_ms,
 )
 from rocinante.stick_tables import StickError, StickTable
-from rocinante.stick_tables.batch import DELETED_LENGTH, USE_TABLE_TTL, Buffer, StickColumns, decode_stick_columns, encode_stick_columns
+from rocinante.stick_tables.batch import (
+    DELETED_LENGTH,
+    USE_TABLE_TTL,
+    Buffer,
+    StickEntryColumns,
+    decode_stick_columns,
+    encode_stick_columns,
+)
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
 from rocinante.tables.rows import SUPERSEDED, FrozenRowView, RawArray, RowStore
 
@@ -82,7 +89,7 @@ class StickTableStore:
         return not self.rows.live and max(self.written_ms + constants.TABLE_IDLE_MS, cleared_ms) <= now_ms
 
 
-class StickExpiryRange(NamedTuple):
+class ExpiredRowRange(NamedTuple):
     """A range of stick table rows that contains expired entries. An empty range means that the table itself can be
     removed."""
 
@@ -157,7 +164,7 @@ class StickTables:
         return entries.size, [store.make_change(command.batch, stamp, command.writer)]
 
     def _put_after_clear(
-        self, store: StickTableStore, entries: StickColumns, command: StickTablePut, stamp: int
+        self, store: StickTableStore, entries: StickEntryColumns, command: StickTablePut, stamp: int
     ) -> tuple[int, list[StickTableChange]] | None:
         """Writes a batch in which some keys were cleared recently (`rows.py`). If none were, writes nothing and returns
         None."""
@@ -180,7 +187,7 @@ class StickTables:
         return int(partition.accepted.size), changes
 
     @staticmethod
-    def _build_correction(store: StickTableStore, entries: StickColumns, now_ms: int) -> StickTableChange:
+    def _build_correction(store: StickTableStore, entries: StickEntryColumns, now_ms: int) -> StickTableChange:
         """Returns a change with the current entries for the given keys. It corrects watchers that have already seen a
         write that did not take effect."""
         rows = store.rows.find(pad_keys(store.table, entries))
@@ -230,7 +237,7 @@ class StickTables:
             max_stamp = int(stamps[stamps <= np.uint64(threshold)].max(initial=0))
         store.stamp = max(store.stamp, max_stamp)
 
-    def _allocate_clear_stamp(self, store: StickTableStore, now_ms: int, tombstones: StickColumns | None) -> int:
+    def _allocate_clear_stamp(self, store: StickTableStore, now_ms: int, tombstones: StickEntryColumns | None) -> int:
         """Allocates and records the timestamp for a clear of `tombstones`, or of the whole table if it is None."""
         if not self.cluster_version().future_stamped_clears:
             store.stamp = max(now_ms * US_PER_MS, store.stamp + 1)
@@ -308,16 +315,16 @@ class StickTables:
     @staticmethod
     def find_expired(
         store: StickTableStore, first: int, now_ms: int, rows_max: int
-    ) -> tuple[list[StickExpiryRange], int]:
+    ) -> tuple[list[ExpiredRowRange], int]:
         """Scans the next `EXPIRY_SCAN_ROWS` rows of a table for expired entries. Returns the ranges to pass to
         `expire`, of `rows_max` rows each, and the row to continue from (0 at the end)."""
-        rows, expired = store.rows, list[StickExpiryRange]()
+        rows, expired = store.rows, list[ExpiredRowRange]()
         if not rows.live:
-            return [StickExpiryRange(store.definition, store.source, 0, 0)] if store.is_idle(now_ms) else [], 0
+            return [ExpiredRowRange(store.definition, store.source, 0, 0)] if store.is_idle(now_ms) else [], 0
         end = min(first + constants.EXPIRY_SCAN_ROWS, rows.used)
         for start in range(first, end, rows_max):
             if rows.find_expired(start, start + rows_max, now_ms).size:
-                expired.append(StickExpiryRange(store.definition, store.source, start, start + rows_max))
+                expired.append(ExpiredRowRange(store.definition, store.source, start, start + rows_max))
         return expired, end if end < rows.used else 0
 
     # --- helpers
@@ -334,7 +341,7 @@ class StickTables:
     def _register_table(self, store: StickTableStore) -> None:
         self.stores[store.definition, store.source] = store
 
-    def _reserve_capacity(self, store: StickTableStore, entries: StickColumns) -> None:
+    def _reserve_capacity(self, store: StickTableStore, entries: StickEntryColumns) -> None:
         """Validates entries and counts them against the entry and size limits. Raises an error if they cannot be
         written."""
         check_entry_keys(store.table, entries)
@@ -352,7 +359,7 @@ class StickTables:
         self._entries += new_entries
         self._data_bytes += new_bytes
 
-    def _write_entries(self, store: StickTableStore, entries: StickColumns, now_ms: int, stamps: U64) -> None:
+    def _write_entries(self, store: StickTableStore, entries: StickEntryColumns, now_ms: int, stamps: U64) -> None:
         store.rows.write(entries, now_ms, stamps)
         store.written_ms = max(store.written_ms, now_ms)
         self.entries_written += entries.size
@@ -387,7 +394,7 @@ class StickTables:
             store.rows = StickTableRows(store.table, self.entry)
 
 
-def decode_batch(batch: bytes | memoryview) -> StickColumns:
+def decode_batch(batch: bytes | memoryview) -> StickEntryColumns:
     """Decodes a batch of stick table entries. Raises InvalidArgument if it is malformed."""
     try:
         return decode_stick_columns(batch)
@@ -395,7 +402,7 @@ def decode_batch(batch: bytes | memoryview) -> StickColumns:
         raise InvalidArgument(error.field, error.problem) from None
 
 
-def decode_stamped_entries(change: StickTableChange) -> StickColumns:
+def decode_stamped_entries(change: StickTableChange) -> StickEntryColumns:
     """Decodes the entries of a change, each with its timestamp. Raises InvalidArgument if the batch is malformed."""
     entries = decode_batch(change.batch)
     if entries.stamps is None:
@@ -403,13 +410,13 @@ def decode_stamped_entries(change: StickTableChange) -> StickColumns:
     return entries
 
 
-def select_entries(entries: StickColumns, indexes: I64) -> StickColumns:
+def select_entries(entries: StickEntryColumns, indexes: I64) -> StickEntryColumns:
     """Returns the entries at the given indexes."""
     lengths, key_bytes = entries.get_data_lengths(), entries.key_bytes.astype(np.int64)
     data = _concat_slices(entries.data, np.cumsum(lengths) - lengths, lengths, indexes)
     keys = _concat_slices(entries.keys, np.cumsum(key_bytes) - key_bytes, key_bytes, indexes)
     stamps = None if entries.stamps is None else entries.stamps[indexes]
-    return StickColumns(
+    return StickEntryColumns(
         stamps, entries.ttl_ms[indexes], entries.key_bytes[indexes], entries.data_bytes[indexes], keys, data
     )
 
@@ -420,7 +427,7 @@ def _concat_slices(flat: bytes | memoryview, starts: I64, lengths: I64, indexes:
     return b"".join([view[start : start + length] for start, length in ranges])
 
 
-def concat_entries(parts: Sequence[StickColumns]) -> StickColumns:
+def concat_entries(parts: Sequence[StickEntryColumns]) -> StickEntryColumns:
     """Concatenates batches of entries. All of them must have timestamps."""
     if len(parts) == 1:
         return parts[0]
@@ -428,15 +435,15 @@ def concat_entries(parts: Sequence[StickColumns]) -> StickColumns:
     left_ms, key_bytes = (np.concatenate(part) for part in zip(*[(p.ttl_ms, p.key_bytes) for p in parts], strict=True))
     data_bytes = np.concatenate([part.data_bytes for part in parts])
     keys, data = b"".join([part.keys for part in parts]), b"".join([part.data for part in parts])
-    return StickColumns(stamps, left_ms, key_bytes, data_bytes, keys, data)
+    return StickEntryColumns(stamps, left_ms, key_bytes, data_bytes, keys, data)
 
 
-def _build_tombstone_columns(keys: list[bytes], stamp: int) -> StickColumns:
+def _build_tombstone_columns(keys: list[bytes], stamp: int) -> StickEntryColumns:
     """Returns columns that mark `keys` as cleared at `stamp`."""
     count = len(keys)
     lengths = np.array(list(map(len, keys)), np.uint16)
     stamps, ttl_ms = np.full(count, stamp, np.uint64), np.full(count, USE_TABLE_TTL, np.uint32)
-    return StickColumns(stamps, ttl_ms, lengths, np.full(count, DELETED_LENGTH, np.uint16), b"".join(keys), b"")
+    return StickEntryColumns(stamps, ttl_ms, lengths, np.full(count, DELETED_LENGTH, np.uint16), b"".join(keys), b"")
 
 
 _SECTION_HEADER: Final = struct.Struct(">IQQQQQH")

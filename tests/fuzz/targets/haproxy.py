@@ -16,7 +16,17 @@ from rocinante.agents.haproxy.protocol import (
     encode_frame,
     encode_table_definition,
 )
-from rocinante.stick_tables import TYPES, Column, KeyType, Rate, StickError, StickTable, decode_data, encode_data, table_bytes
+from rocinante.stick_tables import (
+    TYPES,
+    Column,
+    KeyType,
+    Rate,
+    StickError,
+    StickTable,
+    decode_data,
+    encode_data,
+    table_bytes,
+)
 from rocinante.stick_tables.packed_bytes import PackedBytes
 from tests.fuzz.targets import FuzzTarget
 from tests.support.native_backends import compare_backends

@@ -20,7 +20,7 @@ from rocinante.server.api.rest.health import _run_node_checks
 from rocinante.server.api.rest.server import RestServer
 from rocinante.server.interfaces import NodeStatus
 from rocinante.server.monitoring.health_reports import decode_report
-from rocinante.server.node.health import ActivityDependency, MonitoredActivity, StallDetector
+from rocinante.server.node.health import MonitoredActivity, ProgressPrerequisite, StallDetector
 from rocinante.server.node.persistence.apply import ApplyCallback
 from rocinante.state.command import CommandKind
 from tests.faults.preload import FaultyDisk, Operation
@@ -53,7 +53,7 @@ def test_stall_detector_reports_work_without_progress(samples: str, expected: st
     `expected`, `S` means stalled."""
     history: list[str] = []
     detector = StallDetector(
-        MonitoredActivity("", ActivityDependency.PROCESS, lambda: history.count("c"), lambda: history[-1] != ".")
+        MonitoredActivity("", ProgressPrerequisite.PROCESS, lambda: history.count("c"), lambda: history[-1] != ".")
     )
     verdicts = ""
     for sample in samples:

@@ -15,20 +15,20 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.config import ClusterConfig, NodeClaimError, NodeConfig, claim_node
+from rocinante.config import ClusterConfig, NodeConfig, NodeLockError, claim_node
 from rocinante.config.node_lock import default_interface
 from tests.unit.config.helpers import loopback_config
 
 CLAIMER_SCRIPT = """
 import json, sys
-from rocinante.config import NodeClaimError, ClusterConfig, NodeConfig, claim_node
+from rocinante.config import NodeLockError, ClusterConfig, NodeConfig, claim_node
 config = ClusterConfig("test", tuple(NodeConfig(*row) for row in json.loads(sys.argv[1])))
 sys.stdin.readline()
 try:
     claim = claim_node(config)
     print(claim.node.name, flush=True)
     sys.stdin.read()
-except NodeClaimError as error:
+except NodeLockError as error:
     print(error, flush=True)
     sys.exit(1)
 """
@@ -103,7 +103,7 @@ def test_node_selection_skips_node_whose_port_is_in_use(
     blocker.enter_context(socket.create_server(("127.0.0.1", port)))
     with claim_node(config) as own_claim:
         assert own_claim.node.name == "node2"
-    with pytest.raises(NodeClaimError, match=rf"^cannot run as node1: 127.0.0.1:{port} is in use by this process$"):
+    with pytest.raises(NodeLockError, match=rf"^cannot run as node1: 127.0.0.1:{port} is in use by this process$"):
         claim_node(config, "node1")
 
 
@@ -117,14 +117,14 @@ def test_port_conflict_error_names_process_using_port(config: ClusterConfig) -> 
         expected = (
             rf"cannot run as node1: {re.escape(node.rest_endpoint)} is in use by process {other.pid} \(python.*\)$"
         )
-        with pytest.raises(NodeClaimError, match=expected):
+        with pytest.raises(NodeLockError, match=expected):
             claim_node(config, "node1")
     finally:
         other.communicate()
 
 
 def test_node_locks_are_released_after_port_conflict(config: ClusterConfig) -> None:
-    with socket.create_server(("127.0.0.1", config.controllers[0].rest)), pytest.raises(NodeClaimError):
+    with socket.create_server(("127.0.0.1", config.controllers[0].rest)), pytest.raises(NodeLockError):
         claim_node(config, "node1")
     with claim_node(config, "node1") as own_claim:
         assert own_claim.node is config.controllers[0]
@@ -132,7 +132,7 @@ def test_node_locks_are_released_after_port_conflict(config: ClusterConfig) -> N
 
 def test_unknown_node_name_gets_suggestion(config: ClusterConfig) -> None:
     expected = r"^no node is named 'nod2' \(did you mean node2\?\): the configured nodes are node1, node2, node3$"
-    with pytest.raises(NodeClaimError, match=expected):
+    with pytest.raises(NodeLockError, match=expected):
         claim_node(config, "nod2")
 
 
@@ -142,7 +142,7 @@ def test_node_selection_skips_nodes_with_non_local_addresses(config: ClusterConf
     with claim_node(ClusterConfig("test", (*remote_nodes, *config.controllers))) as own_claim:
         assert own_claim.node.name == "node1"
     with pytest.raises(
-        NodeClaimError, match=r"far: 192.0.2.1 is not an address of this host; far6: 2001:db8::1 is not an"
+        NodeLockError, match=r"far: 192.0.2.1 is not an address of this host; far6: 2001:db8::1 is not an"
     ):
         claim_node(ClusterConfig("test", remote_nodes))
 
@@ -155,7 +155,7 @@ def test_bind_error_explains_that_port_is_privileged(config: ClusterConfig) -> N
     if is_root:
         os.seteuid(65534)
     try:
-        with pytest.raises(NodeClaimError, match=r"cannot run as low: 127.0.0.1:1 is a privileged port"):
+        with pytest.raises(NodeLockError, match=r"cannot run as low: 127.0.0.1:1 is a privileged port"):
             claim_node(ClusterConfig("test", (node,)), "low")
     finally:
         if is_root:

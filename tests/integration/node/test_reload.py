@@ -21,7 +21,7 @@ from rocinante.config import (
     StorageOptions,
     TimerOptions,
 )
-from rocinante.config.model import IngressLimits, LogLevel, LogOptions, RestOptions, RotationOptions
+from rocinante.config.model import IngressLimits, LeaderRotationOptions, LogLevel, LogOptions, RestOptions
 from rocinante.config.parsers import OPTION_METADATA_KEY
 from rocinante.server.daemon.reload import RESTART_REQUIRED_OPTIONS, plan_reload
 from rocinante.server.node.consensus.ticker import build_raft_options
@@ -36,7 +36,7 @@ CASES = [
     (replace(BASE, timers=TimerOptions(election_ms=3_000)), ["timers.electionMs"], []),
     (replace(BASE, timers=TimerOptions(request_timeout_ms=900)), ["timers.requestTimeoutMs"], []),
     (replace(BASE, timers=TimerOptions(tick_ms=10)), [], ["timers.tickMs"]),
-    (replace(BASE, rotation=RotationOptions(LeaderRotationMode.TRANSFER)), ["rotation.mode"], []),
+    (replace(BASE, rotation=LeaderRotationOptions(LeaderRotationMode.TRANSFER)), ["rotation.mode"], []),
     (replace(BASE, limits=IngressLimits(key_bytes=5_000_000)), ["limits.keyBytes"], []),
     (replace(BASE, storage=StorageOptions(compact_entries=300)), ["storage.compactEntries"], []),
     (

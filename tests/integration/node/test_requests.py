@@ -13,7 +13,7 @@ import pytest
 
 from rocinante.errors import ResourceExhausted, Unavailable
 from rocinante.server.node import constants
-from rocinante.server.node.requests.admission import Promise
+from rocinante.server.node.requests.admission import LightweightFuture
 from rocinante.server.node.requests.read_index import AppliedIndexTracker
 from tests.integration.node.helpers import FAST_TIMERS, get_metrics, other_nodes, send_rest, wait_drained
 from tests.support.cluster import Cluster
@@ -22,7 +22,7 @@ WAIT_S = 30.0
 
 
 def test_promise_runs_callbacks_added_before_and_after_completion() -> None:
-    promise: Promise[int] = Promise()
+    promise: LightweightFuture[int] = LightweightFuture()
     notified: list[Future[int]] = []
     promise.add_done_callback(notified.append)
     assert not promise.done()
@@ -35,7 +35,7 @@ def test_promise_runs_callbacks_added_before_and_after_completion() -> None:
 
 
 def test_promise_result_raises_stored_exception() -> None:
-    promise: Promise[int] = Promise()
+    promise: LightweightFuture[int] = LightweightFuture()
     promise.set_exception(ValueError("no"))
     assert promise.done()
     with pytest.raises(ValueError, match="no"):
@@ -43,7 +43,7 @@ def test_promise_result_raises_stored_exception() -> None:
 
 
 def test_promise_result_honors_timeout() -> None:
-    promise: Promise[int] = Promise()
+    promise: LightweightFuture[int] = LightweightFuture()
     with pytest.raises(TimeoutError):
         promise.result(0)
     promise.set_result(7)
@@ -51,7 +51,7 @@ def test_promise_result_honors_timeout() -> None:
 
 
 def test_promise_wakes_waiting_threads() -> None:
-    promises: list[Promise[int]] = [Promise() for _ in range(500)]
+    promises: list[LightweightFuture[int]] = [LightweightFuture() for _ in range(500)]
     results: list[int] = []
     waiter = threading.Thread(target=lambda: results.extend(pending.result(WAIT_S) for pending in promises))
     waiter.start()
@@ -59,7 +59,7 @@ def test_promise_wakes_waiting_threads() -> None:
         promise.set_result(number)
     waiter.join()
     assert results == list(range(500))
-    late: Promise[int] = Promise()
+    late: LightweightFuture[int] = LightweightFuture()
     threading.Timer(0.01, late.set_result, (1,)).start()
     assert wait([late], WAIT_S).done == {late}
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.config import ClusterConfig, NodeClaimError, claim_node, load_config
+from rocinante.config import ClusterConfig, NodeLockError, claim_node, load_config
 from rocinante.config.external_checks import resolve_host_names
 from rocinante.config.node_lock import local_node_addresses
 from rocinante.config.parsers import parse_listen_addresses
@@ -90,7 +90,7 @@ def test_node_selection_error_is_transient_for_unresolved_host_name(monkeypatch:
             r"late cannot be resolved",
         ),
     ):
-        with pytest.raises(NodeClaimError, match=pattern) as exc_info:
+        with pytest.raises(NodeLockError, match=pattern) as exc_info:
             claim_node(config, name)
         assert exc_info.value.is_transient
     records["late"] = ("127.0.0.1",)
@@ -105,12 +105,12 @@ def test_node_with_listen_address_needs_no_dns_record(monkeypatch: pytest.Monkey
         assert claimed.listen == ("0.0.0.0",)
     with claim_node(config, "node1", ("127.0.0.1",)) as claimed:
         assert claimed.listen == ("127.0.0.1",)
-        with pytest.raises(NodeClaimError, match=r"late:\d+ is claimed by this process") as exc_info:
+        with pytest.raises(NodeLockError, match=r"late:\d+ is claimed by this process") as exc_info:
             claim_node(config, "node1")
         assert not exc_info.value.is_transient
     with (
         socket.create_server(("127.0.0.1", config.controllers[0].port)),
-        pytest.raises(NodeClaimError, match="is in use"),
+        pytest.raises(NodeLockError, match="is in use"),
     ):
         claim_node(config, "node1")
 
@@ -120,7 +120,7 @@ def test_stale_dns_record_does_not_select_node(monkeypatch: pytest.MonkeyPatch) 
     fake_resolver.install_fake_dns(monkeypatch, first="127.0.0.1", second="192.0.2.9")
     config = with_host_names(loopback_config(2), "first", "second")
     with pytest.raises(
-        NodeClaimError, match=r"node1: cannot identify this node by its host name, .*: use --name"
+        NodeLockError, match=r"node1: cannot identify this node by its host name, .*: use --name"
     ) as exc_info:
         claim_node(config, listen=("0.0.0.0",))
     assert not exc_info.value.is_transient

@@ -28,7 +28,7 @@ from rocinante.config import (
     constants,
     load_config,
 )
-from rocinante.config.model import FlowTimeouts, GrpcOptions, LogLevel, LogOptions, RestOptions, RotationOptions
+from rocinante.config.model import FlowTimeouts, GrpcOptions, LeaderRotationOptions, LogLevel, LogOptions, RestOptions
 from rocinante.config.parsers import OPTION_METADATA_KEY
 from rocinante.errors import ConfigError
 from rocinante.flows.timeouts import TIMEOUT_NAMES
@@ -149,7 +149,7 @@ artifact:
         (NodeConfig("a", "fd00::1", 7000, 7001),),
         "fra",
         timers=TimerOptions(5, 20, 200, 900),
-        rotation=RotationOptions(LeaderRotationMode.DELAY_HEARTBEATS, 5, 9),
+        rotation=LeaderRotationOptions(LeaderRotationMode.DELAY_HEARTBEATS, 5, 9),
         storage=StorageOptions(StorageEngine.MEMORY, Path("/srv/r"), 100, 1_048_576, 0, 7, 2_097_152, 0),
         limits=IngressLimits(16, 4_194_304, 1_048_576),
         flows=FlowOptions(

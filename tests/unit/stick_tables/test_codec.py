@@ -8,7 +8,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante.stick_tables import TYPES, Column, KeyType, Rate, Shape, StickError, StickTable, Value, decode_data, encode_data, read_table, read_varint, table_bytes, varint
+from rocinante.stick_tables import (
+    TYPES,
+    Column,
+    KeyType,
+    Rate,
+    Shape,
+    StickError,
+    StickTable,
+    Value,
+    decode_data,
+    encode_data,
+    read_table,
+    read_varint,
+    table_bytes,
+    varint,
+)
 
 HAPROXY_DEFINITION = bytes.fromhex("03776562 04 04 f1f69e01 f0d9dc0c 10f0971c")
 WEB = StickTable(

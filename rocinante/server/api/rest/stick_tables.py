@@ -49,7 +49,7 @@ from rocinante.server.api.rest.routing import (
 from rocinante.server.auth.permissions import READ_STICKS, WRITE_STICKS
 from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.stick_tables import StickError, StickTable, decode_data, table_bytes
-from rocinante.stick_tables.batch import StickColumns, StickEntry, decode_stick_columns, encode_pairs
+from rocinante.stick_tables.batch import StickEntry, StickEntryColumns, decode_stick_columns, encode_pairs
 from rocinante.stick_tables.values import SourceValues, StickEntryFilter, aggregate_entries, parse_thresholds
 
 routes = RouteGroup("sticks")
@@ -291,7 +291,7 @@ _PAGES_MAX: Final = 16
 _LIMITED_KEYS_MAX: Final = 1_000
 
 
-def _iter_table_pages(ctx: RestContext, table: str) -> Iterator[StickColumns]:
+def _iter_table_pages(ctx: RestContext, table: str) -> Iterator[StickEntryColumns]:
     state, now_ms, cursor = ctx.node.state, ctx.node.now_ms(), b""
     while True:
         chunks, cursor = state.list_stick_entries(table, None, _LIMITS_PAGE_ENTRIES, cursor, now_ms, None)

@@ -16,7 +16,7 @@ from rocinante.raft.core import Raft
 from rocinante.raft.types import NONE, Message, MessageType, RaftError, RaftRole
 from rocinante.server.node import constants
 from rocinante.server.node.consensus.membership import MembershipManager
-from rocinante.server.node.requests.admission import AdmissionControl, IngressQueue, Promise, fail_future
+from rocinante.server.node.requests.admission import AdmissionControl, IngressQueue, LightweightFuture, fail_future
 from rocinante.server.peers import PeerTransport
 
 logger = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ class LeadershipManager:
     def transfer_leader(self, to: int = NONE) -> Future[int]:
         """Starts a leadership transfer and returns a future for the new leader's ID. If `to` is 0, the most up-to-date
         voter is chosen."""
-        result: Future[int] = Promise()
+        result: Future[int] = LightweightFuture()
         if to != NONE and to not in {member.id for member in self._membership.published[0]}:
             raise NotFound(f"to: {to:016x} is not a member")
 

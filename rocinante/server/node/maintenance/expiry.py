@@ -20,7 +20,7 @@ from rocinante.state.constants import LEASE_LEADERLESS_GAP_MS
 from rocinante.state.leases import UptimeProposal, encode_lease_ids, encode_uptime
 from rocinante.state.machine import StateMachine
 from rocinante.state.stick_tables.commands import StickTableExpire, encode_stick_expire
-from rocinante.state.stick_tables.store import StickExpiryRange
+from rocinante.state.stick_tables.store import ExpiredRowRange
 from rocinante.tables.flow_commands import encode_expire as encode_expire_flows
 
 _LEASES_PER_COMMAND_MAX: Final = 2_000
@@ -175,7 +175,7 @@ class LeaseExpiry(_ExpiryTask):
 class StickTableExpiry(_ExpiryTask):
     """Expires stick table entries."""
 
-    _expired: Sequence[StickExpiryRange] = ()
+    _expired: Sequence[ExpiredRowRange] = ()
 
     def find_expired(self, now_ms: int) -> None:
         """Finds the expired stick table entries. Call it once per housekeeping round."""

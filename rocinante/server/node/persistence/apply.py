@@ -25,7 +25,7 @@ from rocinante.server.node.fatal import abort_on_error
 from rocinante.server.node.persistence.key_writer import KeyStoreWriter
 from rocinante.server.node.persistence.snapshot_stream import split_snapshot
 from rocinante.server.node.persistence.watch_dispatcher import WatchDispatcher
-from rocinante.server.node.requests.admission import Promise
+from rocinante.server.node.requests.admission import LightweightFuture
 from rocinante.server.node.requests.proposer import Proposer
 from rocinante.server.node.requests.read_index import AppliedIndexTracker
 from rocinante.state import command
@@ -179,7 +179,7 @@ class ApplyWorker:
 
         The returned index is at least `at_index`. The state is frozen between two entries and hashed on a separate
         thread. The future fails with `RocinanteError`."""
-        result: Future[tuple[int, bytes, int]] = Promise()
+        result: Future[tuple[int, bytes, int]] = LightweightFuture()
 
         def freeze_state() -> None:
             try:

@@ -32,7 +32,7 @@ from rocinante.server.node.persistence.snapshot_stream import (
     find_snapshot_file,
     to_snapshot_info,
 )
-from rocinante.server.node.requests.admission import AdmissionControl, Promise, fail_future
+from rocinante.server.node.requests.admission import AdmissionControl, LightweightFuture, fail_future
 from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.snapshot.encode import FrozenState
 from rocinante.storage import is_transient_error
@@ -46,8 +46,8 @@ class _SnapshotRequest:
     """A pending snapshot that was requested by a caller or has become due."""
 
     def __init__(self) -> None:
-        self.written: Future[SnapshotFile] = Promise()
-        self.compacted: Future[SnapshotFile] = Promise()
+        self.written: Future[SnapshotFile] = LightweightFuture()
+        self.compacted: Future[SnapshotFile] = LightweightFuture()
         """Resolved when the log covered by the snapshot has been discarded, so that a restart loads this snapshot."""
 
     def fail(self, error: RocinanteError) -> None:
@@ -147,7 +147,7 @@ class Snapshotter:
     def take_snapshot(self) -> Future[SnapshotInfo]:
         """Takes a snapshot of the current or a later state. The returned future resolves when the log that it covers
         has been discarded."""
-        result: Future[SnapshotInfo] = Promise()
+        result: Future[SnapshotInfo] = LightweightFuture()
 
         def on_compacted(file: Future[SnapshotFile]) -> None:
             if error := file.exception():

@@ -36,7 +36,7 @@ _LOCK: Final = RLock()
 """Lock shared by all promises. It is held only briefly, and one lock per promise would cost more."""
 
 
-class Promise(Future[T]):
+class LightweightFuture(Future[T]):
     """A lightweight `Future` for the outcome of a request, at a sixth of the cost. Threads rarely block on one, so its
     condition variable is created lazily by the first waiter."""
 
@@ -171,7 +171,7 @@ class Proposal:
     """Whether the outcome is a list of results. An error in the list applies to one command only."""
     uses_node_session: bool = True
     """Whether the request ID comes from the node's own session, in which case the node may assign a new one."""
-    future: Future[ProposalOutcome] = field(default_factory=Promise)
+    future: Future[ProposalOutcome] = field(default_factory=LightweightFuture)
     size_bytes: int = 0
     """Total size of the frames."""
     frames: Sequence[bytes] = ()

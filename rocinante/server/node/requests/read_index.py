@@ -25,7 +25,7 @@ from rocinante.raft.types import NONE, RaftRole, ReadNotPossible, ReadState
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import ReadPoint
 from rocinante.server.node import constants
-from rocinante.server.node.requests.admission import AdmissionControl, PeerFrameSender, Promise, fail_future
+from rocinante.server.node.requests.admission import AdmissionControl, LightweightFuture, PeerFrameSender, fail_future
 
 
 @dataclass(slots=True, eq=False)
@@ -34,7 +34,7 @@ class PendingRead:
 
     deadline: float
     """Deadline on the monotonic clock."""
-    future: Future[ReadPoint] = field(default_factory=Promise)
+    future: Future[ReadPoint] = field(default_factory=LightweightFuture)
     rejection_reason: str = ""
     """Reason why the last ReadIndex round failed."""
 

@@ -37,8 +37,29 @@ from rocinante.client import Client, EventKind
 from rocinante.client.stick_tables import StickChange, decode_stick_changes
 from rocinante.pb.v1 import stick_pb2
 from rocinante.ratelimit import COUNTS_TABLE
-from rocinante.stick_tables import TYPES, Column, KeyType, Rate, Shape, StickError, StickTable, Value, decode_data, encode_data, table_bytes, varint
-from rocinante.stick_tables.batch import DELETED_LENGTH, USE_TABLE_TTL, StickColumns, StickEntry, decode_stick_columns, encode_entries, encode_stick_columns
+from rocinante.stick_tables import (
+    TYPES,
+    Column,
+    KeyType,
+    Rate,
+    Shape,
+    StickError,
+    StickTable,
+    Value,
+    decode_data,
+    encode_data,
+    table_bytes,
+    varint,
+)
+from rocinante.stick_tables.batch import (
+    DELETED_LENGTH,
+    USE_TABLE_TTL,
+    StickEntry,
+    StickEntryColumns,
+    decode_stick_columns,
+    encode_entries,
+    encode_stick_columns,
+)
 from rocinante.stick_tables.packed_bytes import PackedBytes
 from tests.integration.agents.haproxy.fake_peer import COUNTERS
 from tests.integration.agents.haproxy.processes import WAIT_S
@@ -268,7 +289,7 @@ def test_snapshot_clears_keep_their_stamps() -> None:
     keys = [bytes((0, 0, 0, number)) for number in range(3)]
     stamps, ttl_left_ms = np.array([5, 7, 5], np.uint64), np.full(3, USE_TABLE_TTL, np.uint32)
     lengths, deleted_lengths = np.full(3, 4, np.uint16), np.full(3, DELETED_LENGTH, np.uint16)
-    batch = encode_stick_columns(StickColumns(stamps, ttl_left_ms, lengths, deleted_lengths, b"".join(keys), b""))
+    batch = encode_stick_columns(StickEntryColumns(stamps, ttl_left_ms, lengths, deleted_lengths, b"".join(keys), b""))
     message = stick_pb2.StickBatch(definition=table_bytes(COUNTERS), batch=batch)
     clears = [(change.keys, change.stamp) for change in decode_stick_changes(message, 1, batches=True)]
     assert clears == [((keys[0], keys[2]), 5), ((keys[1],), 7)]

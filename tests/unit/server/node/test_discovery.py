@@ -12,7 +12,7 @@ from dataclasses import replace
 import httpx
 import pytest
 
-from rocinante.config import ClusterConfig, NodeClaimError, NodeConfig, claim_node
+from rocinante.config import ClusterConfig, NodeConfig, NodeLockError, claim_node
 from rocinante.net.resolver import RESOLVER
 from rocinante.server.daemon import discovery, startup_probe
 from rocinante.server.daemon.discovery import RestoreIdResponse, claim_node_with_retry, discover_restore_id
@@ -174,7 +174,7 @@ def test_running_node_listens_on_new_hostname_address(
 def test_startup_fails_without_retry_if_node_is_already_running(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_resolver.install_fake_dns(monkeypatch, node1="127.0.0.1")
     config = make_config("node1")
-    with claim_node_with_retry(config, "node1"), pytest.raises(NodeClaimError, match="is claimed by this process"):
+    with claim_node_with_retry(config, "node1"), pytest.raises(NodeLockError, match="is claimed by this process"):
         claim_node_with_retry(config, "node1")
 
 
