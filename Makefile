@@ -214,7 +214,7 @@ distributions: setup-dev ## Test on Debian 12, Debian 13 and Ubuntu 24.04 (root;
 	@$(BOOTSTRAP) apt debootstrap
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/platforms/test_distributions.py $(ARGS)
 
-wheel-test: setup-dev $(PYTHONS:%=.deps/python-%/bin/python) ## Test the wheel of each Python from 3.11 to 3.14 on each of them
+wheel-test: setup-dev $(PYTHONS:%=.deps/python-%/bin/python) ## Build a wheel with each of Python 3.11 to 3.14, and test it on all four
 	@$(BOOTSTRAP) apt g++ libleveldb-dev
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/platforms/test_wheels.py $(ARGS)
 

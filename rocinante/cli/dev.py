@@ -21,7 +21,7 @@ from rocinante.config import StorageEngine
 from rocinante.tools.dev.launcher import DevLauncher, DevOptions
 from rocinante.tools.dev.layout import DevError
 from rocinante.tools.dev.process import ProcessState
-from rocinante.tools.dev.view import HELP, LINK_COLUMNS, NODE_COLUMNS, DevView, LinkRow, NodeRow
+from rocinante.tools.dev.view import HELP, LINK_COLUMNS, NODE_COLUMNS, DatacenterLinkRow, DevView, NodeRow
 
 DATACENTERS_MAX: Final = 4
 MESSAGES_MAX: Final = 6
@@ -124,7 +124,7 @@ class LiveDevView:
     def show_message(self, message: str) -> None:
         self._messages.append(f"{time.strftime('%H:%M:%S')}  {message}")
 
-    def show_status(self, rows: Sequence[NodeRow], typed: str, links: Sequence[LinkRow] = ()) -> None:
+    def show_status(self, rows: Sequence[NodeRow], typed: str, links: Sequence[DatacenterLinkRow] = ()) -> None:
         first_column = 0 if any(row.datacenter for row in rows) else 1
         url_width, cells = max((len(row.url) for row in rows), default=0), [row.cells()[first_column:] for row in rows]
         lines = format_screen_table(
@@ -181,7 +181,7 @@ class PlainDevView:
         print(message, flush=True)
 
     # Only the terminal view echoes input.
-    def show_status(self, rows: Sequence[NodeRow], typed: str, links: Sequence[LinkRow] = ()) -> None:  # noqa: ARG002
+    def show_status(self, rows: Sequence[NodeRow], typed: str, links: Sequence[DatacenterLinkRow] = ()) -> None:  # noqa: ARG002
         states = {
             row.name: row.state if row.status is None else f"{row.state} in term {row.status.term}" for row in rows
         }

@@ -36,7 +36,7 @@ from rocinante.client.rest_transport import (
     BYTES,
     HTTP,
     JSON,
-    Ask,
+    RestRequest,
     RestTransport,
     build_query,
     bytes_from_json,
@@ -68,7 +68,7 @@ from rocinante.tables.aggregation import ORDERS as ORDERS
 # isort: on
 
 conditions_of, query_of, keys_of = filter_to_query, build_query, encode_flow_keys
-seconds_of, smaller_page = ttl_to_seconds, reduce_page_size
+Ask, seconds_of, smaller_page = RestRequest, ttl_to_seconds, reduce_page_size
 
 __all__ = ["RestClient", "RestFlows", "RestKv"]
 # Not public, but kept for compatibility with `import *` in versions up to 0.4.0.
@@ -152,7 +152,7 @@ class RestKv:
         """Writes a key. `ttl` is the same as for `Client.kv.put`. Raises InvalidArgument, OutcomeUnknown, Unavailable
         or ResourceExhausted."""
         query = build_query(ttl=None if ttl is None else ttl_to_seconds(ttl))
-        request = Ask("PUT", _build_key_path(key), query, body=to_bytes(value, "value"), content_type=BYTES)
+        request = RestRequest("PUT", _build_key_path(key), query, body=to_bytes(value, "value"), content_type=BYTES)
         return PutResult(int(self._connection.write(HTTP, request, timeout_s)["revision"]), None)
 
     def get(
@@ -160,7 +160,7 @@ class RestKv:
     ) -> KeyValue | None:
         """Returns a key with its current value, or its value at `revision`. Returns None if the key does not exist.
         Raises OutOfRange."""
-        request = Ask("GET", _build_key_path(key), build_query(revision=revision, serializable=serializable))
+        request = RestRequest("GET", _build_key_path(key), build_query(revision=revision, serializable=serializable))
         try:
             return key_from_json(self._connection.read(HTTP, request, timeout_s))
         except NotFound:
@@ -168,7 +168,7 @@ class RestKv:
 
     def delete(self, key: bytes | str, *, timeout_s: float | None = None) -> DeleteResult:
         """Deletes a key. If it does not exist, the result's `deleted` is 0 and no error is raised."""
-        response = self._connection.write(HTTP, Ask("DELETE", _build_key_path(key)), timeout_s)
+        response = self._connection.write(HTTP, RestRequest("DELETE", _build_key_path(key)), timeout_s)
         return DeleteResult(int(response["deleted"]), int(response["revision"]), ())
 
     def prefix(
@@ -196,7 +196,7 @@ class RestKv:
                 serializable=serializable,
             )
             try:
-                response = self._connection.read(HTTP, Ask("GET", "/v1/kv", query), timeout_s)
+                response = self._connection.read(HTTP, RestRequest("GET", "/v1/kv", query), timeout_s)
             except ResourceExhausted as error:
                 page = reduce_page_size(page, error)
                 continue
@@ -235,7 +235,7 @@ class RestFlows(CommonFlows):
         cut = index = 0
         cursor = ""
         while True:
-            request = Ask("POST", "/v1/flows/cut", build_query(cursor=cursor, **params), b"{}", JSON)
+            request = RestRequest("POST", "/v1/flows/cut", build_query(cursor=cursor, **params), b"{}", JSON)
             response = self._connection.read(HTTP, request, timeout_s)
             cut, index = cut + int(response["cut"]), max(index, int(response["index"]))
             cursor = str(response["cursor"])
@@ -259,7 +259,7 @@ class RestClient(CommonClient):
     def status(self, *, timeout_s: float | None = None) -> dict[str, Any]:
         """Returns the status of the node that responds, including the status of its peers (`GET /v1/status`). Works
         without a leader."""
-        response: dict[str, Any] = self._connection.read(HTTP, Ask("GET", "/v1/status"), timeout_s)
+        response: dict[str, Any] = self._connection.read(HTTP, RestRequest("GET", "/v1/status"), timeout_s)
         return response
 
     def members(self, *, timeout_s: float | None = None) -> Members:
@@ -268,7 +268,7 @@ class RestClient(CommonClient):
 
     def agents(self, *, timeout_s: float | None = None) -> tuple[AgentView, ...]:
         """Returns the agents that have reported to the node that responds."""
-        response = self._connection.read(HTTP, Ask("GET", "/v1/agents"), timeout_s)
+        response = self._connection.read(HTTP, RestRequest("GET", "/v1/agents"), timeout_s)
         return tuple(map(agent_from_json, response["agents"]))
 
 

@@ -65,7 +65,7 @@ BYTES: Final = "application/octet-stream"
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class RestRequest:
     """An HTTP request to the REST API that can be sent to any node."""
 
     method: str
@@ -87,7 +87,7 @@ _API_PATH_PATTERN: Final = re.compile(r"/v1/(?!v1/)")
 """Matches the start of the paths that this client requests. It does not match if the configured base URL includes a
 path."""
 
-HTTP: Final[ClientMethod[Ask, Any]] = ClientMethod("HTTP", Ask, dict)
+HTTP: Final[ClientMethod[RestRequest, Any]] = ClientMethod("HTTP", RestRequest, dict)
 """Pseudo-method for plain HTTP requests that have no gRPC equivalent. The response is the decoded JSON."""
 
 
@@ -116,49 +116,49 @@ def filter_to_query(filter_: flow_pb2.FlowFilter | None) -> dict[str, Any]:
     }
 
 
-def translate_request(request: Any) -> tuple[Ask, Callable[[Any], Any]]:
+def translate_request(request: Any) -> tuple[RestRequest, Callable[[Any], Any]]:
     """Translates a gRPC request to an HTTP request and a function that converts the JSON response to the gRPC response
     message. A plain HTTP request is passed through. Raises InvalidArgument."""
     match request:
-        case Ask():
+        case RestRequest():
             return request, lambda body: body
         case cluster_pb2.MembersRequest():
-            return Ask("GET", "/v1/members"), _members_from_json
+            return RestRequest("GET", "/v1/members"), _members_from_json
         case cluster_pb2.OpenSessionRequest():
-            http_request = Ask("POST", "/v1/sessions", body=b"{}", content_type=JSON)
+            http_request = RestRequest("POST", "/v1/sessions", body=b"{}", content_type=JSON)
             return http_request, lambda body: cluster_pb2.OpenSessionResponse(session=parse_id(body["session"]))
         case cluster_pb2.CloseSessionRequest():
             path = f"/v1/sessions/{format_id(request.session)}"
-            return Ask("DELETE", path), lambda _: cluster_pb2.CloseSessionResponse()
+            return RestRequest("DELETE", path), lambda _: cluster_pb2.CloseSessionResponse()
         case flow_pb2.WaitAppliedRequest():
             wait_ms, datacenter = min(request.timeout_ms, int(1000 * REQUEST_TIMEOUT_S_MAX)), request.datacenter
             query = build_query(index=request.index, timeout_ms=wait_ms, datacenter=datacenter)
-            return Ask("GET", "/v1/applied", query), (
+            return RestRequest("GET", "/v1/applied", query), (
                 lambda body: flow_pb2.WaitAppliedResponse(index=int(body["index"]), datacenter=datacenter)
             )
         case flow_pb2.PutFlowsRequest():
-            http_request = Ask("POST", "/v1/flows", build_query(origin=request.origin), request.batch, BYTES)
+            http_request = RestRequest("POST", "/v1/flows", build_query(origin=request.origin), request.batch, BYTES)
             return http_request, lambda body: flow_pb2.PutFlowsResponse(records=body["records"], index=body["index"])
         case flow_pb2.UpdateFlowsRequest():
             return _translate_update_request(request), _update_response_from_json
         case flow_pb2.DeleteFlowsRequest(keys=[key]):
-            http_request = Ask("DELETE", f"/v1/flows/{key.hex()}", build_query(origin=request.origin))
+            http_request = RestRequest("DELETE", f"/v1/flows/{key.hex()}", build_query(origin=request.origin))
             return http_request, lambda body: flow_pb2.DeleteFlowsResponse(deleted=body["deleted"], index=body["index"])
         case flow_pb2.DeleteFlowsRequest():
             params = filter_to_query(request.filter) | {"origin": request.origin, "all": request.all}
-            http_request = Ask("DELETE", "/v1/flows", build_query(cursor=request.cursor.decode(), **params))
+            http_request = RestRequest("DELETE", "/v1/flows", build_query(cursor=request.cursor.decode(), **params))
             return http_request, lambda body: flow_pb2.DeleteFlowsResponse(
                 cursor=body["cursor"].encode(),
                 **{name: body[name] for name in ("deleted", "index", "looked_at", "places")},
             )
         case flow_pb2.GetFlowsRequest(keys=[key]):
-            http_request = Ask("GET", f"/v1/flows/{key.hex()}", _build_read_query(request))
+            http_request = RestRequest("GET", f"/v1/flows/{key.hex()}", _build_read_query(request))
             return http_request, lambda body: flow_pb2.GetFlowsResponse(
                 results=[{"found": True, "flow": _flow_from_json(body)}]
             )
         case flow_pb2.ListFlowsRequest():
             cursor, params = request.cursor.decode("ascii", "replace"), filter_to_query(request.filter)
-            return Ask(
+            return RestRequest(
                 "GET", "/v1/flows", _build_read_query(request, limit=request.limit, cursor=cursor, **params)
             ), _flows_from_json
         case flow_pb2.RankFlowsRequest():
@@ -167,23 +167,25 @@ def translate_request(request: Any) -> tuple[Ask, Callable[[Any], Any]]:
             query = _build_read_query(
                 request, limit=request.limit, order=request.order, **filter_to_query(request.filter)
             )
-            return Ask("GET", "/v1/flows", query), _flows_from_json
+            return RestRequest("GET", "/v1/flows", query), _flows_from_json
         case flow_pb2.CountFlowsRequest():
-            http_request = Ask("GET", "/v1/flows/count", _build_read_query(request, **filter_to_query(request.filter)))
+            http_request = RestRequest(
+                "GET", "/v1/flows/count", _build_read_query(request, **filter_to_query(request.filter))
+            )
             return http_request, lambda body: _counts_from_json(
                 body, by_backend=request.by_backend, by_state=request.by_tcp_state
             )
     return _translate_dc_link_request(request)
 
 
-def _translate_dc_link_request(request: Any) -> tuple[Ask, Callable[[Any], Any]]:
+def _translate_dc_link_request(request: Any) -> tuple[RestRequest, Callable[[Any], Any]]:
     match request:
         case link_pb2.ListLinksRequest():
-            return Ask("GET", "/v1/links"), lambda body: link_pb2.ListLinksResponse(
+            return RestRequest("GET", "/v1/links"), lambda body: link_pb2.ListLinksResponse(
                 links=[dataclass_to_message(link_pb2.LinkStatus, link_from_json(item)) for item in body["links"]]
             )
         case link_pb2.KeyConflictsRequest():
-            return Ask("GET", "/v1/links/conflicts"), lambda body: link_pb2.KeyConflictsResponse(
+            return RestRequest("GET", "/v1/links/conflicts"), lambda body: link_pb2.KeyConflictsResponse(
                 conflicts=map(_conflict_from_json, body["conflicts"]), total=int(body["total"])
             )
         case link_pb2.ControlLinkRequest():
@@ -191,7 +193,7 @@ def _translate_dc_link_request(request: Any) -> tuple[Ask, Callable[[Any], Any]]
                 raise InvalidArgument("datacenter", "is empty")
             action = link_pb2.ControlLinkRequest.Action.Name(request.action).lower()
             path = f"/v1/links/{key_path(request.datacenter)}/{action}"
-            return Ask("POST", path, body=b"{}", content_type=JSON), lambda body: link_pb2.ControlLinkResponse(
+            return RestRequest("POST", path, body=b"{}", content_type=JSON), lambda body: link_pb2.ControlLinkResponse(
                 index=int(body["index"]), flows=int(body["flows"]), left=int(body["left"])
             )
     raise TypeError(f"{type(request).__name__} is not supported over REST")
@@ -222,13 +224,13 @@ def _flow_from_json(item: Any) -> flow_pb2.FlowRecord:
     return message
 
 
-def _translate_update_request(request: flow_pb2.UpdateFlowsRequest) -> Ask:
+def _translate_update_request(request: flow_pb2.UpdateFlowsRequest) -> RestRequest:
     ttl = f"{request.ttl_ms}ms" if request.ttl_ms else ""
     query = build_query(origin=request.origin, if_backend=request.if_backend, ttl=ttl)
     if request.fields:
         query |= build_query(fields=list(request.fields), create=request.if_absent, if_unassigned=request.if_unassigned)
-        return Ask("PATCH", "/v1/flows", query, request.batch, BYTES)
-    return Ask("POST", "/v1/flows", query | build_query(if_absent=request.if_absent), request.batch, BYTES)
+        return RestRequest("PATCH", "/v1/flows", query, request.batch, BYTES)
+    return RestRequest("POST", "/v1/flows", query | build_query(if_absent=request.if_absent), request.batch, BYTES)
 
 
 def _update_response_from_json(body: Any) -> flow_pb2.UpdateFlowsResponse:
@@ -404,7 +406,7 @@ class RestTransport:
             ) from None
         return response
 
-    def _send_request(self, http_request: Ask, attempt: AttemptParams) -> bytes:
+    def _send_request(self, http_request: RestRequest, attempt: AttemptParams) -> bytes:
         """Sends one HTTP request and returns the response body. Raises `AttemptFailed`."""
         url = (
             attempt.endpoint

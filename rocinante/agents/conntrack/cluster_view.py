@@ -26,7 +26,7 @@ _GROUP_ZONE_HIGH_BYTE_MIN: Final = GROUP_ZONES[0] >> 8
 """Lowest value of the high byte of a zone that is reserved for groups."""
 
 
-class DefaultGatewayConnection(ClientFlowCluster):
+class UngroupedGatewayConnection(ClientFlowCluster):
     """Cluster connection of a gateway that is not in a gateway group (a set of gateways that share flows only with each
     other). Its watch hides the flows of all such groups."""
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from rocinante.agents.control_server import parse_address_option
 from rocinante.agents.errors import AgentError
 from rocinante.agents.haproxy import constants
-from rocinante.agents.haproxy.cluster import StickBackend
+from rocinante.agents.haproxy.cluster import StickTableCluster
 from rocinante.agents.haproxy.metrics import HaproxyMetrics
 from rocinante.agents.haproxy.peer import get_local_location
 from rocinante.agents.haproxy.replicator import StickReplicator
@@ -39,20 +39,20 @@ class HaproxyAgentOptions:
     """Location string that identifies the HAProxy instances on this host (see `peer.py`)."""
 
 
-class HaproxyAgent(Agent[StickBackend]):
+class HaproxyAgent(Agent[StickTableCluster]):
     """Agent that replicates HAProxy stick tables through the cluster. It uses only the clock of its event loop.
 
     `state_store` holds the state for the next agent process on this host. It defaults to a file next to the control
     socket."""
 
     def __init__(
-        self, cluster: StickBackend, options: HaproxyAgentOptions, state_store: AgentStateStorage | None = None
+        self, cluster: StickTableCluster, options: HaproxyAgentOptions, state_store: AgentStateStorage | None = None
     ) -> None:
         self._cluster, self._options = cluster, options
         self._state_store = state_store or (
             JsonStateFile(options.control.with_suffix(".state")) if options.control else None
         )
-        self._previous_cluster: StickBackend | None = None
+        self._previous_cluster: StickTableCluster | None = None
         """Previous cluster connection, which has been replaced and still has to be closed."""
         self._server: asyncio.Server | None = None
         self._optional_replicator: StickReplicator | None = None
@@ -94,7 +94,7 @@ class HaproxyAgent(Agent[StickBackend]):
         await asyncio.sleep(constants.TICK_S)
         return True
 
-    def replace_cluster(self, cluster: StickBackend) -> None:
+    def replace_cluster(self, cluster: StickTableCluster) -> None:
         self._replicator.replace_cluster(cluster)
         self._previous_cluster, self._cluster = self._cluster, cluster
 

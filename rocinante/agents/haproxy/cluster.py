@@ -1,6 +1,6 @@
 """The HAProxy agent's interface to the cluster: writing stick table entries and watching for changes.
 
-`ClientStickBackend` implements it with the client library, on its own threads."""
+`ClientStickTableCluster` implements it with the client library, on its own threads."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ ChangeListener = Callable[[WatchedTableChange], None]
 """Callback that receives changes on a client thread. It blocks that thread while the agent's queue is full."""
 
 
-class StickBackend(Protocol):
+class StickTableCluster(Protocol):
     """Cluster operations that the HAProxy agent needs. `put` and `start_watch` never raise; the futures fail with
     RocinanteError."""
 
@@ -92,9 +92,9 @@ _INTERNAL_TABLE_PREFIX: Final = "rocinante/"
 """Name prefix of the rate limit tables, which HAProxy does not need and which change constantly."""
 
 
-class ClientStickBackend:
-    """Implements `StickBackend` with a `Client`, and closes that client when it is closed. `timeout_s` applies to one
-    batch, including all retries."""
+class ClientStickTableCluster:
+    """Implements `StickTableCluster` with a `Client`, and closes that client when it is closed. `timeout_s` applies to
+    one batch, including all retries."""
 
     def __init__(self, client: Client, timeout_s: float) -> None:
         self._client, self._timeout_s = client, timeout_s

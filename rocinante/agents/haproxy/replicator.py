@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from ipaddress import ip_address
 
 from rocinante.agents.haproxy import constants
-from rocinante.agents.haproxy.cluster import StickBackend
+from rocinante.agents.haproxy.cluster import StickTableCluster
 from rocinante.agents.haproxy.entry_store import ReplicaEntry
 from rocinante.agents.haproxy.metrics import NO_HAPROXY_MESSAGE, DeduplicatingLogger, HaproxyMetrics
 from rocinante.agents.haproxy.packed_entries import pack_entries
@@ -45,7 +45,7 @@ class StickReplicator:
 
     def __init__(
         self,
-        cluster: StickBackend,
+        cluster: StickTableCluster,
         sums: Mapping[str, str],
         name: str = "",
         clock: Callable[[], float] = time.monotonic,
@@ -80,7 +80,7 @@ class StickReplicator:
         )
         self.watcher.start_watch(cluster)
 
-    def replace_cluster(self, cluster: StickBackend) -> None:
+    def replace_cluster(self, cluster: StickTableCluster) -> None:
         """Switches the writers and the watch to a new cluster connection."""
         self.writers.cluster = cluster
         self.watcher.start_watch(cluster)

@@ -26,7 +26,7 @@ from itertools import repeat
 import numpy as np
 
 from rocinante.agents.haproxy import constants
-from rocinante.agents.haproxy.cluster import StickBackend, WatchedTableChange
+from rocinante.agents.haproxy.cluster import StickTableCluster, WatchedTableChange
 from rocinante.agents.haproxy.entry_store import NO_AUTHOR, ReplicaEntry
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
 from rocinante.agents.haproxy.peer import HaproxyPeerRegistry, parse_route_id
@@ -60,7 +60,7 @@ class StickTableWatcher:
         """Maps a peer name to the time at which a HAProxy with that name last wrote its own counters through another
         agent."""
         self._loop = asyncio.get_running_loop()
-        self._cluster: StickBackend | None = None
+        self._cluster: StickTableCluster | None = None
         self._queue_slots = threading.BoundedSemaphore(constants.QUEUED_CHANGES_MAX)
         self._is_stopped = self._is_sum_scheduled = False
         self._last_sum_s = 0.0
@@ -70,7 +70,7 @@ class StickTableWatcher:
         """Reason why the agent is not receiving the cluster's changes, or "" if it is receiving them and has all
         tables."""
 
-    def start_watch(self, cluster: StickBackend) -> None:
+    def start_watch(self, cluster: StickTableCluster) -> None:
         """Starts watching `cluster` in place of the previous connection."""
         self._cluster = cluster
         cluster.start_watch(lambda change: self.enqueue_change(cluster, change))
@@ -81,7 +81,7 @@ class StickTableWatcher:
     def _now_ms(self) -> int:
         return int(self._now_s() * 1000)
 
-    def enqueue_change(self, cluster: StickBackend, change: WatchedTableChange) -> None:
+    def enqueue_change(self, cluster: StickTableCluster, change: WatchedTableChange) -> None:
         """Queues a change for the event loop, blocking while the queue is full. Runs on the watch thread."""
         while not self._queue_slots.acquire(timeout=constants.TICK_S):
             if self._is_stopped:
@@ -89,7 +89,7 @@ class StickTableWatcher:
         with suppress(RuntimeError):  # the event loop is closed
             self._loop.call_soon_threadsafe(self._apply_change, cluster, change)
 
-    def _apply_change(self, cluster: StickBackend, change: WatchedTableChange) -> None:
+    def _apply_change(self, cluster: StickTableCluster, change: WatchedTableChange) -> None:
         self._queue_slots.release()
         if cluster is not self._cluster:  # changes from a replaced connection may be older than the replica
             return

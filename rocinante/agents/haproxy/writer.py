@@ -22,7 +22,7 @@ from typing import Final
 
 from rocinante import error_fragments
 from rocinante.agents.haproxy import constants
-from rocinante.agents.haproxy.cluster import StickBackend, StickWriteBatch
+from rocinante.agents.haproxy.cluster import StickTableCluster, StickWriteBatch
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
 from rocinante.agents.haproxy.packed_entries import merge_entries, pack_entries
 from rocinante.agents.haproxy.peer import HaproxyPeer, UpdateAckSender, build_writer_name
@@ -116,7 +116,7 @@ class StickWriterGroup:
 
     def __init__(
         self,
-        cluster: StickBackend,
+        cluster: StickTableCluster,
         warning_log: DeduplicatingLogger,
         now_s: Callable[[], float],
         set_reading: Callable[[bool], None],

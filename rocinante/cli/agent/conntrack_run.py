@@ -10,7 +10,7 @@ from typing import Any
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
-from rocinante.agents.conntrack.cluster_view import DefaultGatewayConnection, GatewayGroupConnection
+from rocinante.agents.conntrack.cluster_view import GatewayGroupConnection, UngroupedGatewayConnection
 from rocinante.agents.conntrack.constants import REPORT_INTERVAL_S
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.sysctl import check_sysctls
@@ -29,7 +29,7 @@ def run_conntrack_agent(cli_settings: CliSettings, options: ConntrackOptions, gr
 
     `group` names the gateways that take over each other's connections. If it is empty, these are all gateways without a
     group."""
-    make_cluster: Callable[[Client, float], ClientFlowCluster] = DefaultGatewayConnection
+    make_cluster: Callable[[Client, float], ClientFlowCluster] = UngroupedGatewayConnection
     if group:
         make_cluster = partial(
             GatewayGroupConnection, group_zone=zone_for_group(group), kernel_zone=options.scope.zone or 0

@@ -84,7 +84,7 @@ def haproxy(
         return
     # Imported here because these modules are slow to load, and the subcommands only query a running agent.
     from rocinante.agents.haproxy.agent import HaproxyAgent, HaproxyAgentOptions
-    from rocinante.agents.haproxy.cluster import ClientStickBackend
+    from rocinante.agents.haproxy.cluster import ClientStickTableCluster
     from rocinante.cli.agent.run import AgentRunner
 
     options, cli_settings = (
@@ -95,7 +95,7 @@ def haproxy(
     )
     location = "" if listen == DEFAULT_LISTEN_ADDRESS else listen
     with AgentRunner(
-        cli_settings, ClientStickBackend, "haproxy", location, report_interval_s=REPORT_INTERVAL_S, quiet=quiet
+        cli_settings, ClientStickTableCluster, "haproxy", location, report_interval_s=REPORT_INTERVAL_S, quiet=quiet
     ) as runner:
         title = (
             f"sharing the stick tables of HAProxy peers on {listen} through "

@@ -35,8 +35,8 @@ from rocinante.tools.dev.view import (
     DETAILED_HELP_MULTI_DC,
     HELP,
     HELP_MULTI_DC,
+    DatacenterLinkRow,
     DevView,
-    LinkRow,
     NodeRow,
 )
 
@@ -228,7 +228,7 @@ class DevLauncher:
             rows.append(NodeRow("sniffer", child.pid, child.state, None, "", note))
         return rows
 
-    def _build_link_rows(self) -> list[LinkRow]:
+    def _build_link_rows(self) -> list[DatacenterLinkRow]:
         """Returns a table row for each replication link, as reported by its datacenter's leader, or by another node if
         the leader does not respond."""
         rows = []
@@ -238,7 +238,7 @@ class DevLauncher:
             statuses = (node.poller.latest for node in candidates if node.child.state is ProcessState.RUNNING)
             for link in next((status.links for status in statuses if status is not None and status.links), ()):
                 partitioned = [name for name in self._partitioned if name in (datacenter, link.datacenter)]
-                rows.append(LinkRow(datacenter, link, " and ".join(partitioned)))
+                rows.append(DatacenterLinkRow(datacenter, link, " and ".join(partitioned)))
         return rows
 
     def _execute_command(self, line: str) -> None:

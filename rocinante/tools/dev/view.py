@@ -67,7 +67,7 @@ class NodeRow:
 
 
 @dataclass(frozen=True, slots=True)
-class LinkRow:
+class DatacenterLinkRow:
     """A table row for one link, over which a datacenter replicates the flows of another."""
 
     target_datacenter: str
@@ -97,7 +97,7 @@ class DevView(Protocol):
     def show_message(self, message: str) -> None:
         """Displays a one-line event message."""
 
-    def show_status(self, rows: Sequence[NodeRow], typed: str, links: Sequence[LinkRow] = ()) -> None:
+    def show_status(self, rows: Sequence[NodeRow], typed: str, links: Sequence[DatacenterLinkRow] = ()) -> None:
         """Displays the current state of the nodes and links. `typed` is the partially entered command."""
 
     def stop(self) -> None: ...

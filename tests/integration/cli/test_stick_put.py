@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rocinante.agents.haproxy.cluster import ClientStickBackend
+from rocinante.agents.haproxy.cluster import ClientStickTableCluster
 from rocinante.client import Client
 from rocinante.stick_tables import TYPES, Column, KeyType, Rate, StickEntry, StickTable, encode_data
 from tests.integration.agents.haproxy.processes import AgentRunner, LoadBalancer, wait_until
@@ -57,7 +57,7 @@ def sample_tables(cluster: InProcessCluster) -> None:
 def test_put_bans_address_in_haproxy(cluster_cli: RunCli, cluster: InProcessCluster, tmp_path: Path) -> None:
     with ExitStack() as stack:
         agent = stack.enter_context(
-            AgentRunner(ClientStickBackend(stack.enter_context(Client(cluster.endpoints)), 10.0))
+            AgentRunner(ClientStickTableCluster(stack.enter_context(Client(cluster.endpoints)), 10.0))
         )
         haproxy = LoadBalancer(tmp_path, "lb1", agent.port, HAPROXY_CONFIG, {})
         stack.callback(haproxy.stop)

@@ -16,7 +16,7 @@ from rocinante.tools.dev.launcher import can_capture_packets
 from rocinante.tools.dev.line_editor import CommandInput
 from rocinante.tools.dev.process import ProcessState
 from rocinante.tools.dev.status_poller import PolledNodeStatus
-from rocinante.tools.dev.view import LinkRow, NodeRow
+from rocinante.tools.dev.view import DatacenterLinkRow, NodeRow
 
 
 @pytest.mark.parametrize(
@@ -82,9 +82,9 @@ LINKED_ROWS = [
     NodeRow("node2", 4_712, ProcessState.RUNNING, LEADER_STATUS, "http://127.0.0.1:8002/", datacenter="dc2"),
 ]
 LINK_ROWS = [
-    LinkRow("dc1", LinkView("dc2", "dc2", LinkState.LIVE, lag_ms=1_250, lag_records=9_000, flows=77_000)),
-    LinkRow("dc2", LinkView("dc1", "dc1", LinkState.DOWN, "no response", "", 61_000, 5, 8), "dc2"),
-    LinkRow("dc2", LinkView("dc1", "dc1", LinkState.REFUSED, "another cluster")),
+    DatacenterLinkRow("dc1", LinkView("dc2", "dc2", LinkState.LIVE, lag_ms=1_250, lag_records=9_000, flows=77_000)),
+    DatacenterLinkRow("dc2", LinkView("dc1", "dc1", LinkState.DOWN, "no response", "", 61_000, 5, 8), "dc2"),
+    DatacenterLinkRow("dc2", LinkView("dc1", "dc1", LinkState.REFUSED, "another cluster")),
 ]
 
 
@@ -95,7 +95,9 @@ RenderView = Callable[..., list[str]]
 def render_view(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> RenderView:
     """Returns a function that renders the live view on a terminal of the given size and returns the screen lines."""
 
-    def draw(width: int, rows: Sequence[NodeRow] = ROWS, links: Sequence[LinkRow] = (), height: int = 30) -> list[str]:
+    def draw(
+        width: int, rows: Sequence[NodeRow] = ROWS, links: Sequence[DatacenterLinkRow] = (), height: int = 30
+    ) -> list[str]:
         monkeypatch.setenv("COLUMNS", str(width))
         monkeypatch.setenv("LINES", str(height))
         view = LiveDevView()

@@ -232,7 +232,7 @@ class FakeStickCluster:
 
 
 class FakeStickBackend:
-    """A fake `StickBackend` that connects one agent process to a `FakeStickCluster`."""
+    """A fake `StickTableCluster` that connects one agent process to a `FakeStickCluster`."""
 
     def __init__(self, scheduler: Scheduler, site: FakeStickCluster, host: ProcessHost) -> None:
         self._scheduler, self._site, self._host = scheduler, site, host

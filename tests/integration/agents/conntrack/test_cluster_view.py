@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante.agents.conntrack.cluster_view import DefaultGatewayConnection, GatewayGroupConnection, rewrite_zone
+from rocinante.agents.conntrack.cluster_view import GatewayGroupConnection, UngroupedGatewayConnection, rewrite_zone
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.record_conversion import encode_records, entry_to_record, get_batch_kind
 from rocinante.agents.errors import AgentError
@@ -91,7 +91,7 @@ def views(flow_server: FlowServer) -> Iterator[dict[str, ClientFlowCluster]]:
     factories: dict[str, Callable[[Client, float], ClientFlowCluster]] = {
         "a": partial(GatewayGroupConnection, group_zone=zone_for_group("site-a"), kernel_zone=0),
         "b": partial(GatewayGroupConnection, group_zone=zone_for_group("site-b"), kernel_zone=5),
-        "": DefaultGatewayConnection,
+        "": UngroupedGatewayConnection,
     }
     with ExitStack() as stack:
         yield {

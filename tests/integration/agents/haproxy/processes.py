@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from rocinante.agents.haproxy.agent import HaproxyAgent, HaproxyAgentOptions
-from rocinante.agents.haproxy.cluster import StickBackend
+from rocinante.agents.haproxy.cluster import StickTableCluster
 from rocinante.agents.haproxy.metrics import HaproxyMetrics
 from rocinante.agents.haproxy.peer import get_local_location
 from rocinante.agents.health import AgentHealth
@@ -163,7 +163,7 @@ class AgentRunner:
 
     def __init__(
         self,
-        cluster: StickBackend,
+        cluster: StickTableCluster,
         port: int = 0,
         *,
         sums: Mapping[str, str] | None = None,
@@ -177,7 +177,7 @@ class AgentRunner:
         self._wait_ready = wait_ready
         self.port = port or free_ports(1)[0]
         self.report = io.StringIO()
-        self.next_cluster: StickBackend | None = None
+        self.next_cluster: StickTableCluster | None = None
         """Cluster backend that the agent switches to on its next poll."""
         self.resynced_names: set[str] = set()
         """Names of the HAProxy instances from which the agent has requested a full resync."""
@@ -196,7 +196,7 @@ class AgentRunner:
         )
         self._thread = threading.Thread(target=self._driver.run, name="agent", daemon=True)
 
-    def _poll_new_cluster(self) -> StickBackend | None:
+    def _poll_new_cluster(self) -> StickTableCluster | None:
         cluster, self.next_cluster = self.next_cluster, None
         return cluster
 

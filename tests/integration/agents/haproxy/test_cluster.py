@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.agents.haproxy.cluster import ClientStickBackend
+from rocinante.agents.haproxy.cluster import ClientStickTableCluster
 from rocinante.client import Client
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.integration.agents.haproxy.fake_peer import COUNTERS, FakeHaproxy
@@ -55,7 +55,7 @@ def test_stickiness_spans_datacenters_and_survives_restart(stack: ExitStack, tmp
     balancers = []
     for name in datacenters:
         agent = stack.enter_context(
-            AgentRunner(ClientStickBackend(Client(datacenters[name].endpoints()), WRITE_TIMEOUT_S))
+            AgentRunner(ClientStickTableCluster(Client(datacenters[name].endpoints()), WRITE_TIMEOUT_S))
         )
         balancers += [LoadBalancer(tmp_path, f"{name}-lb{n}", agent.port, STICKY_CONFIG, ports) for n in (1, 2)]
     for balancer in balancers:
@@ -171,14 +171,14 @@ def test_cluster_connection_is_replaced_under_load(stack: ExitStack, tmp_path: P
     """SIGHUP reloads the access token and replaces the connection in the same way."""
     cluster = stack.enter_context(Cluster(tmp_path / "nodes", nodes=1))
     cluster.start()
-    agent = stack.enter_context(AgentRunner(ClientStickBackend(Client(cluster.endpoints()), WRITE_TIMEOUT_S)))
+    agent = stack.enter_context(AgentRunner(ClientStickTableCluster(Client(cluster.endpoints()), WRITE_TIMEOUT_S)))
     haproxy = stack.enter_context(FakeHaproxy(agent.port))
     assert haproxy.is_accepted()
     haproxy.complete_resync()
     for first in range(1, 4_001, 50):
         haproxy.push(dict.fromkeys(range(first, first + 50), 1), first)
         if first % 1_000 == 1:
-            agent.next_cluster = ClientStickBackend(Client(cluster.endpoints()), WRITE_TIMEOUT_S)
+            agent.next_cluster = ClientStickTableCluster(Client(cluster.endpoints()), WRITE_TIMEOUT_S)
             wait_until(lambda: agent.next_cluster is None, "the agent switched to the new connection")
     while haproxy.read_ack() != 4_050 - 50:
         pass

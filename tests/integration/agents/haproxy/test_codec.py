@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante.agents.haproxy.cluster import ClientStickBackend, WatchedTableChange
+from rocinante.agents.haproxy.cluster import ClientStickTableCluster, WatchedTableChange
 from rocinante.agents.haproxy.constants import FALLBACK_TTL_MS
 from rocinante.agents.haproxy.entry_codec import get_entry_layout
 from rocinante.agents.haproxy.peer import HaproxyPeer
@@ -275,7 +275,7 @@ def test_entry_age_is_derived_from_remaining_ttl(table: StickTable, ttl_ms: int,
         change = change._replace(entries=(), batch=decode_stick_columns(encode_entries(entries)))
     watch = FakeWatch(StickChange(EventKind.PUT, 1, COUNTS_TABLE, entries=(StickEntry(bytes(32), b"\1\0"),)), change)
     client = SimpleNamespace(sticks=SimpleNamespace(watch=lambda **_: watch), close=lambda: None)
-    cluster = ClientStickBackend(cast(Client, client), WAIT_S)
+    cluster = ClientStickTableCluster(cast(Client, client), WAIT_S)
     changes: SimpleQueue[WatchedTableChange] = SimpleQueue()
     cluster.start_watch(changes.put)
     try:

@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 from rocinante.agents.errors import AgentError
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.agent import HaproxyAgent, HaproxyAgentOptions
-from rocinante.agents.haproxy.cluster import ClientStickBackend
+from rocinante.agents.haproxy.cluster import ClientStickTableCluster
 from rocinante.agents.progress import ProgressPrinter
 from rocinante.agents.runner import AgentDriver
 from rocinante.cli.agent.haproxy import app
@@ -146,7 +146,7 @@ def test_clients_of_drained_server_are_reassigned(tmp_path: Path) -> None:
     with ExitStack() as stack:
         endpoints = stack.enter_context(in_process_cluster()).endpoints
         backends, ports = create_backend_servers(tmp_path, 3)
-        agent = stack.enter_context(AgentRunner(ClientStickBackend(Client(endpoints), 10.0)))
+        agent = stack.enter_context(AgentRunner(ClientStickTableCluster(Client(endpoints), 10.0)))
         balancers = [LoadBalancer(tmp_path, name, agent.port, STICKY_CONFIG, ports) for name in ("lb1", "lb2")]
         for process in (backends, *balancers):
             stack.callback(process.stop)
