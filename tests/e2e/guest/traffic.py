@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 import socket
 import struct
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
@@ -142,4 +144,16 @@ def send_from_ports(host: NamespaceHost, ports: range, address: str, port: int) 
     """Sends one empty UDP datagram from each of the ports."""
     with inside(host), socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_UDP) as sock:
         for source_port in ports:
-            sock.sendto(struct.pack(">HHHH", source_port, port, 8, 0), (address, 0))
+            while not _try_send_raw(sock, struct.pack(">HHHH", source_port, port, 8, 0), address):
+                time.sleep(0.01)
+
+
+def _try_send_raw(sock: socket.socket, packet: bytes, address: str) -> bool:
+    """Returns False if the socket's buffer is full. A raw socket then fails instead of blocking."""
+    try:
+        sock.sendto(packet, (address, 0))
+    except OSError as error:
+        if error.errno != errno.ENOBUFS:
+            raise
+        return False
+    return True
