@@ -56,7 +56,7 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
         """None before the connection is established and after it has closed."""
         self.is_write_paused = False
         """Whether the transport's write buffer is full."""
-        self._is_flush_scheduled = self._uses_tls = False
+        self._is_flush_scheduled = False
         self._call_at_flush = get_scheduler(loop).call_at_flush
         self._blocked_writers: list[tuple[int, asyncio.Future[None]]] = []
         self._closed_at_s: float | None = None
@@ -74,7 +74,6 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)  # uvloop transports do not subclass it
-        self._uses_tls = transport.get_extra_info("sslcontext") is not None
         self.transport.set_write_buffer_limits(high=constants.SOCKET_HIGH_WATER_BYTES)
         self.flush()
 
@@ -121,17 +120,13 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
         if self.transport is not None:
             self.transport.set_write_buffer_limits(high=constants.SOCKET_HIGH_WATER_BYTES)
 
-    def write_now(self, data: bytes) -> None:
-        """Writes complete frames to the connected socket without waiting for the end of the loop iteration. With TLS,
-        the event loop offers no way to do that, and they are written at the end."""
-        transport = self.transport
-        assert transport is not None
-        if self._uses_tls:
-            transport.write(data)
-            return
-        transport.set_write_buffer_limits(high=0)  # makes uvloop write to the socket immediately
-        transport.write(data)
-        transport.set_write_buffer_limits(high=constants.SOCKET_HIGH_WATER_BYTES)
+    # (used by subclasses).
+    def write(self, data: bytes, *, ends_mid_frame: bool = False) -> None:  # noqa: ARG002  # noqa: ARG002
+        """Writes data to the transport, which must be connected.
+
+        `ends_mid_frame` means that the next write continues the last frame of this one."""
+        assert self.transport is not None
+        self.transport.write(data)
 
     def flush(self) -> None:
         self._is_flush_scheduled = False
@@ -139,8 +134,9 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
         if self.transport is None or self._closed_at_s is not None:
             return
         while not self.is_write_paused and (data := connection.data_to_send()):
-            self.transport.write(data)
-            if len(data) < constants.SOCKET_HIGH_WATER_BYTES:
+            ends_mid_frame = len(data) >= constants.SOCKET_HIGH_WATER_BYTES
+            self.write(data, ends_mid_frame=ends_mid_frame)
+            if not ends_mid_frame:
                 break
         if events := connection.pop_events():
             self.dispatch_events(events)
@@ -204,7 +200,8 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
         if self.transport is not None:
             self._failure_reason = reason
             self.report_error(reason)
-            self.transport.write(self.connection.data_to_send())
+            # It may end mid-frame, and nothing may follow.
+            self.write(self.connection.data_to_send(), ends_mid_frame=True)
             self.close_transport()
 
     def abort(self) -> None:

@@ -11,6 +11,7 @@ import logging
 import random
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from rocinante.identity import is_ip
@@ -66,7 +67,10 @@ class PeerChannel:
         self.kind = kind
         self.peer = peer
         self.outbox = outbox
-        self.sent_batches = self.sent_bytes = 0
+        self._sent_batches = self._bytes = 0
+        self._prepared_batches = self._prepared_bytes = 0
+        """Counters for the messages that another thread sends through `prepare_send`. They are separate because two
+        threads must not increment the same counter."""
         self.connect_count = 0
         self.hello = hello
         self._policy_store = policy_store or TokenStore()
@@ -95,6 +99,16 @@ class PeerChannel:
         self._address_check: asyncio.Future[None] | None = None
         self._logged_errors: set[str] = set()
         self._task: asyncio.Task[None] | None = None
+
+    @property
+    def sent_batches(self) -> int:
+        """The number of batches sent."""
+        return self._sent_batches + self._prepared_batches
+
+    @property
+    def sent_bytes(self) -> int:
+        """The total size of all batches sent."""
+        return self._bytes + self._prepared_bytes
 
     def start(self) -> None:
         """Starts the connection task. Must be called on the event loop's thread."""
@@ -248,14 +262,30 @@ class PeerChannel:
             and not self.outbox.items
             and call.try_send_direct_frame(message.parts[0])
         ):
-            self.sent_batches += 1
-            self.sent_bytes += message.size
+            self._sent_batches += 1
+            self._bytes += message.size
             return True
         is_queued = self.outbox.put(message)
         if is_queued and not self._flush_scheduled:
             self._flush_scheduled = True
             self._call_soon(self._flush_outbox)
         return is_queued
+
+    def prepare_send(self, message: EncodedMessage) -> Callable[[], bool] | None:
+        """Returns a callback that sends `message` from another thread, or None if the message must go through `send`.
+
+        All such callbacks must be called from the same thread. Each returns whether it sent its message."""
+        if self._call is None or len(message.parts) > 1:
+            return None
+        send = self._call.make_direct_frame_sender(message.parts[0])
+        return None if send is None else partial(self._send_prepared_message, send, message.size)
+
+    def _send_prepared_message(self, send: Callable[[], bool], size: int) -> bool:
+        if not send():
+            return False
+        self._prepared_batches += 1
+        self._prepared_bytes += size
+        return True
 
     def _flush_outbox(self, _capacity_future: object = None) -> None:
         """Sends all queued messages as soon as flow control allows."""
@@ -267,8 +297,8 @@ class PeerChannel:
                 return
             chunks = encode_batch(self.outbox.take(constants.PEER_BATCH_BYTES_MAX))
             self._call.write_nowait(*chunks)
-            self.sent_batches += 1
-            self.sent_bytes += sum(map(len, chunks))
+            self._sent_batches += 1
+            self._bytes += sum(map(len, chunks))
 
 
 class PeerOutbox:
@@ -282,7 +312,7 @@ class PeerOutbox:
         self._bytes_max = bytes_max
         self.items: deque[EncodedMessage] = deque()
         """The queued messages, oldest first."""
-        self.sent_bytes = 0
+        self._bytes = 0
         self.is_open = False
         self.dropped = 0
 
@@ -294,17 +324,17 @@ class PeerOutbox:
         """Drops all queued messages and rejects new ones until the outbox is reopened."""
         self.is_open = False
         self.items.clear()
-        self.sent_bytes = 0
+        self._bytes = 0
 
     def put(self, message: EncodedMessage) -> bool:
         """Queues a message. Returns False if it was dropped because the channel is disconnected or the queue is
         full."""
-        full = len(self.items) >= self._messages_max or self.sent_bytes + message.size > self._bytes_max
+        full = len(self.items) >= self._messages_max or self._bytes + message.size > self._bytes_max
         if not self.is_open or (full and self.items):
             self.dropped += 1
             return False
         self.items.append(message)
-        self.sent_bytes += message.size
+        self._bytes += message.size
         return True
 
     def take(self, bytes_max: int) -> list[EncodedMessage]:
@@ -316,5 +346,5 @@ class PeerOutbox:
             message = self.items.popleft()
             messages.append(message)
             size += message.size
-        self.sent_bytes -= size
+        self._bytes -= size
         return messages

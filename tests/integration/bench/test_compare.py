@@ -14,6 +14,7 @@ from rocinante.cli.main import run
 from tests.benchmarks import compare, goals, optimizations
 from tests.benchmarks.harness import METRIC_FORMATS, RunMetrics, run_interleaved
 from tests.integration.cli.runner import unreachable_endpoint
+from tests.support.tools import requires
 
 __all__ = ["unreachable_endpoint"]
 GOALS_BY_NAME = {row.name: row for row in goals.GOALS}
@@ -115,8 +116,9 @@ def test_goals_table_shows_failed_and_missing_results() -> None:
 
 
 @pytest.mark.slow
+@requires("h2load")
 def test_cluster_serves_puts_with_each_optimization_switched_off(tmp_path) -> None:
     masks = {name: 1 << bit for bit, name in enumerate(optimizations.OPTIMIZATIONS)}
-    blocks = optimizations.measure(tmp_path, masks, "follower", rounds=1, puts=3)
-    assert {name: len(rounds[0]) for name, rounds in blocks.items()} == dict.fromkeys(masks, 3)
+    results = optimizations.measure(tmp_path, masks, rounds=1)
+    assert {name: len(ratios) for name, ratios in results.items()} == dict.fromkeys(masks, len(optimizations.LOADS))
     assert not any("sitecustomize" in log.read_text() for log in (tmp_path / "nodes").glob("*.log"))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rocinante import limits
@@ -230,6 +231,10 @@ class SimTransport(PeerTransport):
     def send(self, message: Message) -> bool:
         self.host.oracle.on_message_sent(self.host, message)
         return super().send(message)
+
+    def prepare_send(self, message: Message) -> Callable[[], bool] | None:
+        """Lets the WAL writer send the response to the leader, on nodes with an odd ID."""
+        return partial(self.send, message) if self.host.id % 2 else None
 
     def send_snapshot(
         self, to: int, term: int, snapshot: SnapshotFile, store: SnapshotReader, on_done: Callable[[bool], None]

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
+import threading
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
+from typing import Any, cast
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from rocinante.net import http2_extension_frames
-from rocinante.net.client import CallFailed, GrpcClientProtocol, OutgoingCall
+from rocinante.net.client import CallFailed, GrpcClientProtocol, OutgoingCall, create_shared_socket
 from rocinante.net.client_connection import ClientConnection
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.dial import dial
@@ -253,41 +257,133 @@ def test_frame_sender_gets_backpressure_while_server_is_not_reading() -> None:
     run_async(scenario)
 
 
-def test_direct_frame_is_not_sent_after_connection_error() -> None:
+class BufferingTransport(asyncio.Transport):
+    """A fake transport that buffers all writes, as if the socket were full, until the test clears the buffer."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        super().__init__({"socket": sock})
+        self.buffered = b""
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        self.buffered += data
+
+    def get_write_buffer_size(self) -> int:
+        return len(self.buffered)
+
+
+class DeferringLoop:
+    """A fake event loop that records `call_soon_threadsafe` callbacks so that the test can run them later."""
+
+    def __init__(self) -> None:
+        self.callbacks: list[Callable[[], object]] = []
+
+    def call_soon_threadsafe(self, callback: Callable[..., object], *arguments: object, **_: object) -> Any:
+        self.callbacks.append(lambda: callback(*arguments))
+
+
+def test_partial_frames_are_never_interleaved() -> None:
+    """Another thread writes part of a frame, and the loop writes a partial frame of its own before it sends the
+    remainder."""
+    local, remote = socket.socketpair()
+    with local, remote:
+        local.setblocking(False)
+        loop, transport = DeferringLoop(), BufferingTransport(local)
+        shared = create_shared_socket(cast(Any, loop), transport)
+        assert shared is not None
+        shared.write(b"begun")
+        frame = bytes(2**24)
+        assert shared.write_frame(frame)
+        shared.write(b"half of", ends_mid_frame=True)
+        for callback in loop.callbacks:
+            callback()
+        received_bytes = len(remote.recv(2**25))
+        while received_bytes + len(transport.buffered) < len(b"begun" + frame + b"half of"):
+            received_bytes += len(remote.recv(2**25))
+        assert transport.buffered.endswith(b"half of")
+        transport.buffered = b""
+        assert not shared.write_frame(b"between")
+        shared.write(b" a frame")
+        assert shared.write_frame(b"after it")
+        assert remote.recv(100) == b" a frameafter it"
+        shared.close()
+
+
+def test_new_shared_socket_waits_for_partial_frame() -> None:
+    local, remote = socket.socketpair()
+    with local, remote:
+        transport = BufferingTransport(local)
+        transport.write(b"half of")
+        shared = create_shared_socket(cast(Any, DeferringLoop()), transport)
+        assert shared is not None
+        transport.buffered = b""
+        assert not shared.write_frame(b"between")
+        shared.close()
+
+
+def test_no_frame_is_written_after_connection_error() -> None:
     async def scenario() -> None:
         async with open_call("/each") as (service, channel, call):
             await enable_direct_frames(service, call)
             assert call.try_send_direct_frame(b"second")
+            assert channel.shared_socket is not None
+            assert channel.shared_socket.write_frame(encode_frame(call._stream, b"third"))
             channel._close_with_error("keepalive ping timed out")
-            assert not call.try_send_direct_frame(b"late")
+            assert not channel.shared_socket.write_frame(encode_frame(call._stream, b"late"))
 
     run_async(scenario)
 
 
-def test_frame_is_written_to_socket_without_waiting_for_event_loop() -> None:
-    async def scenario() -> None:
-        async with open_call("/each") as (service, channel, call):
-            await enable_direct_frames(service, call)
-            assert call.try_send_direct_frame(b"urgent")
-            assert channel.transport.get_write_buffer_size() == 0
+def test_shared_socket_is_unavailable_without_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
+    def dup(_: int) -> int:
+        raise OSError(errno.EMFILE, "too many open files")
 
-    run_async(scenario)
+    local, remote = socket.socketpair()
+    with local, remote:
+        monkeypatch.setattr("os.dup", dup)
+        assert create_shared_socket(cast(Any, DeferringLoop()), BufferingTransport(local)) is None
 
 
-def test_direct_and_data_frames_keep_order_across_partial_writes() -> None:
+@pytest.mark.slow
+def test_thread_and_loop_write_complete_frames_concurrently() -> None:
     """A small send buffer causes many partial writes."""
 
     async def scenario() -> None:
         async with open_call("/each") as (service, channel, call):
             await enable_direct_frames(service, call)
-            channel.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4_096)
-            sent = [b"%d|" % n + bytes(300_000 if n % 50 == 7 else 131 * n % 9_000) for n in range(200)]
-            for number, message in enumerate(sent):
+            shared, transport = channel.shared_socket, channel.transport
+            assert shared is not None
+            assert transport is not None
+            transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4_096)
+            written: list[bytes] = []
+            stop_event = threading.Event()
+
+            def write_frames() -> None:
+                number = 0
+                while not stop_event.is_set():
+                    message = b"%d|" % number + bytes(number % 5_000)
+                    if shared.write_frame(encode_frame(call._stream, message)):
+                        written.append(message)
+                        number += 1
+                    time.sleep(0)
+
+            thread = threading.Thread(target=write_frames)
+            thread.start()
+            sent = []
+            for number in range(600):
+                message = b"loop %d|" % number + bytes(300_000 if number % 50 == 7 else 31 * number % 9_000)
                 if not call.try_send_direct_frame(message):
                     await call.write(message)
-                if number % 5 == 0:
-                    await asyncio.sleep(0)
-            await wait_until(lambda: len(service.received) == 1 + len(sent))
-            assert service.received[1:] == sent
+                sent.append(message)
+                await asyncio.sleep(0)
+            while len(written) < 100:
+                await asyncio.sleep(0)
+            stop_event.set()
+            await asyncio.to_thread(thread.join)
+            await wait_until(lambda: len(service.received) == 1 + len(sent) + len(written))
+            assert [message for message in service.received if message.startswith(b"loop")] == sent
+            assert [message for message in service.received[1:] if not message.startswith(b"loop")] == written
+            transport.abort()
+            await wait_until(lambda: channel.transport is None)
+            assert not shared.write_frame(encode_frame(call._stream, b"late"))
 
     run_async(scenario)

@@ -21,10 +21,10 @@ from rocinante.raft.status import RaftStatus
 from rocinante.raft.types import NONE, EntryKind, Message, MessageType, RaftEntry, RaftRole, Ready, SnapshotMeta
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.node import constants
-from rocinante.server.node.consensus.inflight_writes import InflightWalWrites
 from rocinante.server.node.consensus.leadership import FastFailover
 from rocinante.server.node.consensus.log_view import LogTail
 from rocinante.server.node.consensus.membership import MembershipManager
+from rocinante.server.node.consensus.pending_acks import PendingAcks
 from rocinante.server.node.consensus.recovery import DataLossRecovery
 from rocinante.server.node.consensus.slow_follower import SlowFollowerDetector
 from rocinante.server.node.consensus.ticker import RaftTicker
@@ -120,7 +120,7 @@ class RaftDriver:
         self._run_now: _ScheduleFunction = _ignore_callback
         self._pending_restores: dict[int, SnapshotMeta] = {}
         """Snapshots received from the leader, keyed by the number of the Ready that installs each one in the log."""
-        self._inflight_writes = InflightWalWrites()
+        self._pending_acks = PendingAcks()
         self.published = PublishedStatus(core.status(), self._clock())
         self.log_tail = LogTail()
         self.on_peer_time: Callable[[int], None] = lambda _cluster_ms: None
@@ -312,14 +312,19 @@ class RaftDriver:
         if ready.snapshot is not None:
             self._pending_restores[ready.number] = ready.snapshot
             self.log_tail.clear()
-        if ready.must_persist or (ready.messages_after_persist and self._inflight_writes.count):
-            self._inflight_writes.add()
+        if ready.must_persist or (ready.messages_after_persist and self._pending_acks.inflight_count):
+            self._pending_acks.add_inflight()
             self._wal_writer.put(ready)
+            if ready.messages_after_persist and ready.snapshot is None:
+                self._pending_acks.prepare_acks(ready, self._prepare_ack)
         elif ready.messages_after_persist:  # everything that these messages acknowledge is already durable
             self._send_after_persist(ready)
             self._report_persisted(ready.number)
         if ready.entries:
             self.log_tail.add(ready.entries)
+
+    def _prepare_ack(self, message: Message) -> Callable[[], bool] | None:
+        return self._transport.prepare_send(message) if message.type is MessageType.APPEND_RESPONSE else None
 
     def _send_raft_message(self, message: Message) -> None:
         if message.type is MessageType.SNAPSHOT:
@@ -355,17 +360,17 @@ class RaftDriver:
     def on_wal_written(self, readys: list[Ready]) -> None:
         """Reports that the Raft `Ready` batches in `readys` are durable, and wakes the driver if necessary. Runs on the
         WAL writer's thread."""
-        if self._inflight_writes.on_written(readys):
+        if self._pending_acks.on_written(readys):
             self._call_threadsafe(self._wake_after_write)
 
     def _wake_after_write(self) -> None:
-        if self._inflight_writes.has_completed:  # otherwise an earlier iteration has handled the writes
+        if self._pending_acks.has_completed_writes:  # otherwise an earlier iteration has handled the writes
             self._run_now(self._iterate)
 
     def _process_completed_writes(self) -> None:
         """Sends the messages that were waiting for completed writes, and reports those writes to the core."""
         number = 0
-        for ready in self._inflight_writes.take_completed():
+        for ready in self._pending_acks.take_completed():
             self._send_after_persist(ready)
             number = ready.number
         if number:
@@ -402,9 +407,11 @@ class RaftDriver:
         if is_leader:
             self._slow_follower_detector.track_commit_latency(now)
         self._ingress.settled_index = core.role_state.deferrable_ack_index if is_leader else 0
-        # A follower must acknowledge each write. A leader's write is urgent only if a commit is waiting for it.
-        commit_waits_for_disk = core.commit_waits_for_disk or core.log.persisted < core.log.commit
-        if self._inflight_writes.set_wakeup(is_urgent=not is_leader or commit_waits_for_disk or is_wal_queue_full):
+        # A client may be waiting for entries that lack only the local disk write.
+        waits_for_disk = core.commit_waits_for_disk or core.log.persisted < core.log.commit
+        if self._pending_acks.set_wakeup_conditions(
+            on_unsent=not is_leader, on_any_write=is_wal_queue_full or waits_for_disk
+        ):
             self._run_soon(self._iterate)
         is_idle = self._is_idle
         self._ingress.all_caught_up = is_idle and core.role_state.all_caught_up
@@ -418,7 +425,7 @@ class RaftDriver:
     def _is_idle(self) -> bool:
         """Whether the driver has no pending work apart from the core's next tick."""
         log = self.core.log
-        if self._inflight_writes.count or self._recovery.active:
+        if self._pending_acks.inflight_count or self._recovery.active:
             return False
         if self._apply.queue_length or log.applied < log.applying:
             return False  # the applied index must be reported to the core soon
