@@ -114,7 +114,12 @@ def test_stalled_reader_is_disconnected_without_blocking_others(
         while received < 10_000:
             received += len(good.read_updates())
             good.send(HEARTBEAT)
-        wait_until(lambda: agent.metrics.load_balancers == 1, "the stalled peer is disconnected")
+
+        def is_stalled_peer_disconnected() -> bool:
+            good.send(HEARTBEAT)  # otherwise both peers time out together
+            return agent.metrics.load_balancers == 1
+
+        wait_until(is_stalled_peer_disconnected, "the stalled peer is disconnected")
         good.push({1: 7})
         assert good.read_ack() == 1
     assert [line for line in log_lines if line.startswith("lb1 ") and "peer stopped reading" in line]
