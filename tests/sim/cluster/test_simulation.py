@@ -23,7 +23,7 @@ LINKED_SEEDS = [10, 30, 710_020]
 STICK_SEEDS = [1_007, 1_010]
 LEASE_SEEDS = [1_003, 1_013]
 CONDITIONAL_WRITE_SEEDS = [1_001, 1_009, 1_011, 1_012, 1_020]
-HOST_NAME_SEEDS = [1_206, 1_216, 1_226, 1_236]
+HOST_NAME_SEEDS = [1_206, 1_216, 1_226, 1_276]
 HUNG_DISK_SEEDS = [1_108, 1_208, 1_248, 1_328, 1_578, 1_858, 1_898]
 REGRESSION_SEEDS = {
     5040: "stick entries received in a full sync from one datacenter were not relayed to a third one",
