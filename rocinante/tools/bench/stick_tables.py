@@ -11,6 +11,7 @@ import re
 import shutil
 import socket
 import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
@@ -29,7 +30,7 @@ TABLE: Final = "bench"
 _COMMANDS_PER_REQUEST: Final = 200
 """Number of commands per admin socket request. HAProxy accepts at most 16 KiB."""
 _FAST_POLL_S: Final = 0.000_2
-_SLOW_POLL_S: Final = 0.01
+_SLOW_POLL_S: Final = 0.005
 _INITIAL_SYNC_S: Final = 1.0
 """Time after connecting during which HAProxy instances request full tables from each other, and agents from their
 HAProxy."""
@@ -162,15 +163,30 @@ class HaproxyPair(ChildProcessContext):
             process.close()
 
     def reconnect(self) -> float:
-        """Restarts the stopped processes and returns the time at which the first entry was transferred."""
+        """Restarts the stopped processes and returns the time at which the transfer started. For the agents, this is
+        after their startup comparison of HAProxy's tables with the cluster's."""
         if not self.agents:
             self.target.start_processes()
-            return wait_until(lambda: self.target.entry_count > 0, "the first entry has arrived", _FAST_POLL_S)
+            return _wait_for_first_entry(lambda: self.target.entry_count)
         writer, reader = self.agents
         reader.start_processes()
         self.target.start_processes()
         writer.start_processes()  # last, because its HAProxy starts sending immediately
-        return wait_until(lambda: writer.read_metric("updates") > 0, "the first update has arrived", _FAST_POLL_S)
+        return _wait_for_first_entry(lambda: writer.read_metric("updates"))
+
+
+def _wait_for_first_entry(count_entries: Callable[[], float]) -> float:
+    """Waits until a process has received an entry, and returns the start time of the poll that found it. A busy process
+    responds late, so the time of the response would exclude part of the transfer."""
+    polled_s = 0.0
+
+    def has_entries() -> bool:
+        nonlocal polled_s
+        polled_s = time.monotonic()
+        return count_entries() > 0
+
+    wait_until(has_entries, "the first entry has arrived", _FAST_POLL_S)
+    return polled_s
 
 
 def stick(
