@@ -2,8 +2,9 @@
 
 Each replica with changes that this cluster lacks is pulled under a temporary origin and then merged
 (`state/datacenter_links/recovery.py`). A datacenter that is currently unreachable is recovered from when it connects,
-and receives no full sync until then. A replica in a datacenter that runs version 0.4.0 has no known position. It is
-pulled only by a cluster that has just started empty or from a backup, and its flows are only added."""
+and receives no full sync until then. A replica has no known position if its first full sync was interrupted, or if its
+datacenter runs version 0.4.0. It is pulled only by a cluster that has just started empty or from a backup, and its
+flows are only added."""
 
 from __future__ import annotations
 
@@ -108,7 +109,7 @@ class FlowRecovery:
                     return _ReplicaProbeResult(source, ReplicaInfo())
                 logger.debug("failed to probe the replica of local flows in %s (%s): %r", source.name, endpoint, error)
                 continue
-            has_position = first_response.HasField("copy") and self._node.state.cluster_version.causal_links
+            has_position = bool(first_response.copy.history) and self._node.state.cluster_version.causal_links
             return _ReplicaProbeResult(
                 source, replica_from_message(first_response.copy, source.name) if has_position else None
             )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import time
 from dataclasses import replace
@@ -13,6 +14,7 @@ import pytest
 from rocinante.flows import FlowColumns
 from tests.integration.links.sites import (
     THREE_SITES,
+    TIMERS,
     assert_no_spurious_events,
     flow_versions,
     get_health_summary,
@@ -27,7 +29,7 @@ from tests.integration.links.sites import (
     wait_in_sync,
     wait_link,
 )
-from tests.support.datacenters import Datacenters
+from tests.support.datacenters import Datacenters, list_origin_flows
 from tests.support.link_data import WEB_TABLE, make_flow, make_stick_entry, read_shared_keys, read_stick_table
 
 pytestmark = pytest.mark.slow
@@ -185,6 +187,28 @@ def test_returning_site_recovers_from_newest_replica(tmp_path: Path, disk: str, 
         dc1.flows.put(make_flow(LAST_FLOW), until="applied:dc2")
         wait_converged(sites, newer | flow_versions([300, LAST_FLOW]))
         assert_no_spurious_events(dc2, since_index, live=newer, ended=range(50), last=LAST_FLOW)
+
+
+def test_returning_site_recovers_from_interrupted_first_sync(tmp_path: Path) -> None:
+    with Datacenters(tmp_path, nodes=1, timers=TIMERS) as sites:
+        sites.partition_one_way("dc2", "dc1")
+        sites.start()
+        dc1, dc2, count = sites.clients("dc1"), sites.clients("dc2"), 40_000
+        dc1.flows.put(make_records(flow_versions(range(count))))
+        sites.throttle(400_000)
+        sites.heal()
+        sites["dc2"].wait_until(lambda: sites.links("dc2")["dc1"]["flows"] > 0, "the first flows have arrived")
+        sites.partition("dc1", "dc2")
+        kill_site(sites, "dc1")
+        received = list_origin_flows(dc2, "dc1").keys()
+        assert 0 < len(received) < count
+
+        sites["dc1"].wipe(1)
+        sites.throttle(math.inf)
+        sites.heal()
+        start_cluster(sites["dc1"])
+        wait_in_sync(sites)
+        assert list_origin_flows(dc1, "dc1").keys() == list_origin_flows(dc2, "dc1").keys() == received
 
 
 @pytest.mark.parametrize("writes", [True, False], ids=["writes-while-isolated", "idle"])

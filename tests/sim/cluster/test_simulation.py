@@ -26,6 +26,7 @@ CONDITIONAL_WRITE_SEEDS = [1_001, 1_009, 1_011, 1_012, 1_020]
 HOST_NAME_SEEDS = [1_206, 1_216, 1_226, 1_276]
 HUNG_DISK_SEEDS = [1_108, 1_208, 1_248, 1_328, 1_578, 1_858, 1_898]
 REGRESSION_SEEDS = {
+    50: "a lost datacenter did not recover its flows from a replica whose first full sync was interrupted",
     5040: "stick entries received in a full sync from one datacenter were not relayed to a third one",
     11970: "a restored datacenter did not get back the keys that it had written after its backup",
     796: "the removed one of two voters restarted and did not participate, but the other was unaware of the removal "
