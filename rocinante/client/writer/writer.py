@@ -87,10 +87,11 @@ class FlowWriterOptions:
             raise InvalidArgument("when_full", f'{self.when_full!r} is neither "block" nor "raise"')
         if self.when_unavailable not in ("keep", "fail"):
             raise InvalidArgument("when_unavailable", f'{self.when_unavailable!r} is neither "keep" nor "fail"')
-        if not 0 <= self.linger_s <= 60 or self.records_max < 1 or self.bytes_max < 1:
-            raise InvalidArgument(
-                "linger_s", "must be from 0 to 60 s, and records_max and bytes_max must be at least 1"
-            )
+        if not 0 <= self.linger_s <= 60:
+            raise InvalidArgument("linger_s", f"is {self.linger_s}, must be from 0 to 60")
+        for name, value in (("records_max", self.records_max), ("bytes_max", self.bytes_max)):
+            if value < 1:
+                raise InvalidArgument(name, f"is {value}, must be at least 1")
 
 
 def build_update_template(

@@ -535,11 +535,13 @@ def test_barrier_on_all_members_fails_if_one_is_down_despite_commit(three_nodes:
         {"batch_bytes": 9 << 20},
         {"in_flight": 0},
         {"linger_s": -1},
+        {"records_max": 0},
+        {"bytes_max": 0},
         {"when_full": "drop"},
         {"when_unavailable": "drop"},
         {"timeout_s": 0},
     ],
 )
 def test_writer_rejects_invalid_options(client: Client, options: dict[str, Any]) -> None:
-    with pytest.raises(InvalidArgument, match=next(iter(options))):
+    with pytest.raises(InvalidArgument, match=f"^{next(iter(options))}: "):
         client.flows.writer(**options)
