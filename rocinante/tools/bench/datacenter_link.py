@@ -91,10 +91,8 @@ class _LinkBenchmark:
 
     def check_flow_counts(self) -> None:
         """Raises `Unavailable` if the two datacenters have different flow counts, which means that records were
-        lost."""
-        source_flows, remote_flows = (
-            int(cluster.status(cluster.wait_for_leader())["flows"]) for cluster in (self._source, self._remote)
-        )
+        lost. The counts are linearizable, because even a leader can lag behind the node that confirmed a write."""
+        source_flows, remote_flows = (cluster.client.flows.count().flows for cluster in (self._source, self._remote))
         if source_flows != remote_flows:
             raise Unavailable(
                 f"{REMOTE_DC} reports that it has caught up, but has {remote_flows} of {source_flows} flows"
