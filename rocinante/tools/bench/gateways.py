@@ -172,7 +172,7 @@ def conntrack(
             systems["conntrackd"] = ConntrackdGatewayPair(lab)
         for name, system in systems.items():
             run.progress(f"{name}: latency of single connections")
-            delays = _measure_latency(system.start(direct=True), pulses)
+            delays = _measure_latency(name, system.start(direct=True), pulses)
             lab.remove_gateways()
             run.progress(f"{name}: burst of {flows:,} connections")
             cpu_s, takeover_s = _measure_burst(system, flows)
@@ -186,7 +186,7 @@ def conntrack(
     return BenchReport.from_comparison({"flows": flows}, results, lines)
 
 
-def _measure_latency(gateways: list[LabGateway], pulses: int) -> LatencySummary:
+def _measure_latency(system_name: str, gateways: list[LabGateway], pulses: int) -> LatencySummary:
     source, target = gateways
     watcher = _start_load_process(target, "watch", pulses)
     assert watcher.stdout is not None
@@ -196,7 +196,7 @@ def _measure_latency(gateways: list[LabGateway], pulses: int) -> LatencySummary:
     watcher_output, _ = watcher.communicate()
     sent_ns, arrived_ns = _parse_timestamps(sender_output), _parse_timestamps(watcher_output)
     if missing := pulses - len(arrived_ns.keys() & sent_ns.keys()):
-        raise Unavailable(f"{missing} of {pulses} connections did not reach the other gateway")
+        raise Unavailable(f"{system_name}: {missing} of {pulses} connections did not reach the other gateway")
     return summarize_latency([(arrived_ns[number] - sent_ns[number]) / 1e9 for number in sent_ns])
 
 
