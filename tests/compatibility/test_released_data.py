@@ -26,12 +26,17 @@ APPEND_SCRIPT = """
 import sys
 from pathlib import Path
 from rocinante.errors import DataDirectoryError
-from rocinante.raft.types import Entry, EntryKind, HardState
-from rocinante.storage import Identity, Write
+from rocinante.raft.types import EntryKind, HardState
 try:
-    from rocinante.storage import open_disk
-except ImportError:  # 0.1.0
-    from rocinante.storage import open_leveldb as open_disk
+    from rocinante.raft.types import RaftEntry as Entry
+    from rocinante.storage import LogWrite as Write, NodeIdentity as Identity, open_disk_engine as open_disk
+except ImportError:  # up to 0.4.0
+    from rocinante.raft.types import Entry
+    from rocinante.storage import Identity, Write
+    try:
+        from rocinante.storage import open_disk
+    except ImportError:  # 0.1.0
+        from rocinante.storage import open_leveldb as open_disk
 try:
     engine = open_disk(Path(sys.argv[1]), Identity(0xC1, 0xFFFF_FFFF_FFFF_FFFF, "dc1"))
 except DataDirectoryError as error:
