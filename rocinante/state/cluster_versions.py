@@ -46,12 +46,16 @@ _VERSION_2: Final = FIRST_CLUSTER_VERSION._replace(number=2, value_bytes_max=lim
 _VERSION_3: Final = _VERSION_2._replace(
     number=3, expires_by_uptime=True, conditional_stick_clears=True, future_stamped_clears=True, incremental_stamps=True
 )
+_VERSION_4: Final = _VERSION_3._replace(number=4, backdates_lease_expiry=True)
+_VERSION_5: Final = _VERSION_4._replace(number=5, causal_links=True)
+_VERSION_6: Final = _VERSION_5._replace(number=6)
 _ALL_VERSIONS: Final = (
     FIRST_CLUSTER_VERSION,
     _VERSION_2,
     _VERSION_3,
-    _VERSION_3._replace(number=4, backdates_lease_expiry=True),
-    _VERSION_3._replace(number=5, backdates_lease_expiry=True, causal_links=True),
+    _VERSION_4,
+    _VERSION_5,
+    _VERSION_6,
 )
 LATEST_CLUSTER_VERSION: Final = _ALL_VERSIONS[-1]
 
