@@ -122,6 +122,7 @@ class CommandApplier:
     def apply(self, index: int, term: int, data: bytes) -> AppliedEntry:
         """Applies one log entry, and returns the outcomes of its commands and the resulting events."""
         self._index, self._term, self._state.tables.causal_links = index, term, self._state.cluster_version.causal_links
+        self._state.tables.now_ms = self._state.now_ms
         if term != self._state.term:
             recovery.end_log_epoch(self._state, index - 1)
         self._state.entry.begin(index, track_changes=self._state.tables.links.tracks_changes)
@@ -367,6 +368,7 @@ class CommandApplier:
         for change in changes:
             self._flow_changes.append(change)
             self._event_bytes += len(change.raw_batch) + len(change.keys.packed) + len(change.removal_times)
+            self._event_bytes += len(change.reassigned or b"")
 
     def _make_flow_handler(
         self, apply_command: Callable[[FlowTables, bytes], tuple[int, list[FlowChangeEvent]]]

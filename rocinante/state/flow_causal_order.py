@@ -28,6 +28,7 @@ from rocinante.tables.flow_rows import (
 )
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import U64
+from rocinante.tables.reassignments import write_batch
 from rocinante.tables.rows import SUPERSEDED, RawArray
 
 _NOW_BYTES: Final = 8
@@ -39,12 +40,12 @@ def apply_flow_put(tables: FlowTables, body: bytes | memoryview) -> tuple[int, F
     return batch.info.count, write_local_batch(tables, origin, batch)
 
 
-def write_local_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> FlowChangeEvent:
+def write_local_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatch, now_ms: int = 0) -> FlowChangeEvent:
     """Writes a batch of local flows, raising the timestamp of each record that would otherwise lose to data already in
-    this datacenter."""
+    this datacenter. `now_ms` is the time of the command, if it has one."""
     if tables.causal_links and tables.links.imports:
         batch = _raise_flow_timestamps(tables, origin, batch)
-    return tables.write(origin, batch)
+    return write_batch(tables, origin, batch, now_ms)
 
 
 def apply_flow_end(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChangeEvent]]:

@@ -54,7 +54,7 @@ from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.state import flow_causal_order
 from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.flow_commands import decode_prefixed_bytes, decode_put, encode_prefixed_bytes
-from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkFlowLookup, BulkLookupResult
+from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkFlowLookup, BulkLookupResult, look_up_flows
 from rocinante.tables.flow_rows import StoredFlow, add_saturating, parse_batch
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import I64
@@ -292,14 +292,7 @@ class _FlowUpdater:
         return slots
 
     def _look_up_live_records(self, keys: RawArray) -> BulkFlowLookup:
-        tables, lookup = self._tables.select_tables(""), BulkFlowLookup(keys, self._now_ms, self._links)
-        lookup.lookup_chunk(tables, 0, len(keys))
-        if (twins := lookup.get_alternate_keys(tables)) is not None:
-            indexes, mapped = twins
-            mapped_lookup = BulkFlowLookup(mapped, self._now_ms, self._links)
-            mapped_lookup.lookup_chunk(tables, 0, len(mapped))
-            lookup.merge_alternate_results(mapped_lookup, indexes)
-        return lookup
+        return look_up_flows(self._tables.select_tables(""), keys, self._now_ms, self._links)
 
     def _write_batches(self, encoded: Sequence[Buffer]) -> bool:
         """Writes flow batches to the table. Returns False if a timestamp had to be raised, in which case the stored
@@ -308,7 +301,8 @@ class _FlowUpdater:
         self._tables.check_capacity(self._origin, batches)
         is_unchanged = True
         for batch in batches:
-            self.changes.append(change := flow_causal_order.write_local_batch(self._tables, self._origin, batch))
+            change = flow_causal_order.write_local_batch(self._tables, self._origin, batch, self._now_ms)
+            self.changes.append(change)
             is_unchanged &= change.raw_batch is batch.raw_batch
         return is_unchanged
 

@@ -119,6 +119,12 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
             self._applier.upgrade_cluster_version(index, term, data)
             self._position = AppliedPosition(index, term)
 
+    def track_reassignments(self) -> None:
+        """Sets `FlowChangeEvent.reassigned` in all later PUT events, which costs a lookup per written record."""
+        if not self._tables.tracks_reassignments:
+            with self.lock:
+                self._tables.tracks_reassignments = True
+
     # --- Values that are read without the lock
 
     @property
@@ -428,6 +434,7 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
             old_tables, links = self._state.tables, state.tables.links
             links.hold_ms, links.started_ms = old_tables.links.hold_ms, old_tables.links.started_ms
             state.tables.retired_stores = [*old_tables.get_all_stores(), *self._state.sticks.all_row_stores()]
+            state.tables.tracks_reassignments = old_tables.tracks_reassignments
             self._applier.close()
             self._install_state(state)
             self._position = AppliedPosition(state.index, state.term)

@@ -74,6 +74,9 @@ class FlowChangeEvent(NamedTuple):
     is_recovered: bool = False
     """Whether the change was recovered from another datacenter's replica (`state/datacenter_links/recovery.py`) rather
     than newly written."""
+    reassigned: bytes | None = None
+    """For a PUT, a batch with the record that reads now return for each live flow whose backend the write changed, or
+    b"" if there is none. None means unknown (`StateMachine.track_reassignments`). Not replicated."""
 
     @property
     def batch(self) -> bytes:

@@ -230,6 +230,10 @@ class BulkFlowLookup:
         of keys that were found are valid."""
         return self._statuses, self._slots
 
+    def get_value(self, position: int) -> bytes:
+        """Returns the value that was found for the key at `position`."""
+        return self._overflow.get(position) or bytes(self._slots[position].tobytes())
+
     def iter_flows(self) -> Iterator[tuple[bytes, StoredFlow]]:
         """Yields (key, flow) for each flow that was found."""
         origins = list(self._origins)
@@ -247,3 +251,15 @@ class BulkFlowLookup:
         pairs = [(self._keys[position].tobytes(), self._overflow[position]) for position in sorted(self._overflow)]
         variable = build_variable_length_batch(pairs) if pairs else b""
         return BulkLookupResult(self._statuses.tobytes(), tuple(self._origins), batch, variable)
+
+
+def look_up_flows(tables: Sequence[FlowTable], keys: RawArray, now_ms: int, links: LinkRegistry) -> BulkFlowLookup:
+    """Looks up keys in one step, under both address families. `tables` must be sorted by origin."""
+    lookup = BulkFlowLookup(keys, now_ms, links)
+    lookup.lookup_chunk(tables, 0, len(keys))
+    if (alternates := lookup.get_alternate_keys(tables)) is not None:
+        positions, alternate_keys = alternates
+        alternate_lookup = BulkFlowLookup(alternate_keys, now_ms, links)
+        alternate_lookup.lookup_chunk(tables, 0, len(alternate_keys))
+        lookup.merge_alternate_results(alternate_lookup, positions)
+    return lookup

@@ -70,6 +70,10 @@ class FlowTables:
         self.tombstones = Tombstones()
         self.causal_links = False
         """Value of `ClusterVersion.causal_links` (`state/cluster_versions.py`) for the entry being applied."""
+        self.now_ms = 0
+        """The cluster time at the start of the entry being applied."""
+        self.tracks_reassignments = False
+        """Whether every write reports the flows whose backend it changes (`reassignments.py`). Not replicated."""
         self.duplicates: DuplicateFlowCounter | None = None
         """Counter of duplicate records. Set only on nodes, which need it to enforce quotas."""
         self.retired_stores: list[RowStore] = []

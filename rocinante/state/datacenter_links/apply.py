@@ -55,6 +55,7 @@ from rocinante.tables.flow_rows import (
 )
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import I64, U64
+from rocinante.tables.reassignments import ReassignmentDetector, write_batch
 from rocinante.tables.replication_history import EpochPosition
 from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RawArray, RowStore
 
@@ -310,7 +311,7 @@ def apply_link_takeover(tables: FlowTables, body: bytes | memoryview) -> tuple[i
     rows_to_move = live_rows[~_has_current_local_record(tables, local_origin, store.keys[live_rows], updated_ms)]
     batches = build_time_shifted_batches(store, rows_to_move, 1, deadline_shift_ms)
     tables.check_capacity(local_origin, batches)
-    changes += [tables.write(local_origin, batch) for batch in batches]
+    changes += [write_batch(tables, local_origin, batch) for batch in batches]
     # From cluster version 5 the replaced records are kept, as after any write. If they were ended, a third datacenter
     # could receive the deletion before the new records.
     if rows.origin not in tables.links.imports:
@@ -401,6 +402,8 @@ def _write_imported_batch(
             rows = np.unique(rows[rows >= 0])
             rows = rows[store.states[rows] == SUPERSEDED]
             ended_rows.append((store, rows, store.get_updated_ms(rows).astype(np.uint64)))
+    detector = ReassignmentDetector(tables, batch)
+    event_position = len(changes)
     changes.append(tables.write(origin, batch))
     for target_store, rows, updated_ms in ended_rows:
         older = np.flatnonzero(target_store.get_updated_ms(rows) < updated_ms)
@@ -408,6 +411,7 @@ def _write_imported_batch(
             tables.supersede_rows(origin, target_store, rows[older], updated_ms[older], changes)
     if tables.causal_links:
         end_late_records(tables, origin, batch, changes)
+    changes[event_position] = detector.annotate(changes[event_position])
 
 
 # --- Takeover

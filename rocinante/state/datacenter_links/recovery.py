@@ -36,6 +36,7 @@ from rocinante.tables.flow_commands import (
 from rocinante.tables.flow_rows import contains_keys, find_live_rows
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import I64, changed_since
+from rocinante.tables.reassignments import write_batch
 from rocinante.tables.replication_history import Epoch, EpochPosition, ReplicaInfo, decode_positions, encode_positions
 from rocinante.tables.rows import RawArray, RowStore
 
@@ -206,7 +207,7 @@ def _merge_replica_rows(
         )
     batches = build_time_shifted_batches(replica_store, rows, 0, deadline_shift_ms)
     tables.check_capacity(local_origin, batches)
-    changes += [tables.write(local_origin, batch) for batch in batches]
+    changes += [write_batch(tables, local_origin, batch) for batch in batches]
     if rows.size:
         store = tables.tables[local_origin].stores[row_range.key_bytes]
         store.mark_rows(store.find(replica_store.keys[rows]))

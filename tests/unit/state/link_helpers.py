@@ -5,7 +5,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Iterator
 
-from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
+from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch, unpack_record
+from rocinante.flows.batch import encode_single_batch
+from rocinante.server.api.handlers.flow_updates import iter_live_entries
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.state.command import AppliedEntry, CommandKind
 from rocinante.state.datacenter_links.commands import (
@@ -19,6 +21,7 @@ from rocinante.state.datacenter_links.commands import (
 from rocinante.state.datacenter_links.export import coalesce_flow_changes
 from rocinante.state.delete_by_filter import FilteredFlowDeletion
 from rocinante.state.events import AppliedEvents
+from rocinante.state.flow_update import encode_flow_update
 from rocinante.state.machine import StateMachine
 from rocinante.tables.datacenter_links import FULL_SYNC_PART_MAX, LinkImportState, LinkPosition
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
@@ -89,6 +92,16 @@ def flow(number: int, updated_ms: int = 1, deadline_ms: int = 0, **fields: str) 
 def put(target: Driver, origin: str, *flows: FlowRecord) -> None:
     for batch in encode_batch(flows):
         target.do(CommandKind.FLOW_PUT, encode_put(origin, batch))
+
+
+def apply_update(cluster, options, records, origin="dc2"):
+    """Applies a flow update and returns (applied, origin, record) for each record."""
+    batch = records if isinstance(records, bytes) else encode_single_batch(records)
+    response = cluster.do(CommandKind.FLOW_UPDATE, encode_flow_update(options, encode_put(origin, batch)))
+    return [
+        (bool(applied), entry and entry.origin, entry and unpack_record(entry.key, entry.value))
+        for applied, entry in zip(response.applied, iter_live_entries(response), strict=True)
+    ]
 
 
 def delete(target: Driver, origin: str, *flows: FlowRecord) -> None:

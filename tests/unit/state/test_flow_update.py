@@ -8,34 +8,32 @@ from dataclasses import replace
 import pytest
 
 from rocinante.errors import FailedPrecondition, InvalidArgument
-from rocinante.flows import FlowFlag, FlowRecord, FlowTuple, TcpState, encode_batch, packed, unpack_record
+from rocinante.flows import FlowFlag, FlowRecord, FlowTuple, TcpState, encode_batch, packed
 from rocinante.flows.batch import build_fixed_width_batch, encode_single_batch, split_batch
 from rocinante.flows.field_mask import FIELD_NAMES, parse_fields
 from rocinante.flows.filter import BackendMatch
 from rocinante.flows.ipv4_mapped import to_mapped_keys, widen_values
-from rocinante.server.api.handlers.flow_updates import iter_live_entries
 from rocinante.state import flow_update
 from rocinante.state.cluster_versions import encode_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_flow_update
 from rocinante.tables.flow_commands import encode_put
 from tests.unit.state.harness import state_digest
-from tests.unit.state.link_helpers import Cluster, flow, import_changes, linked_cluster, new_cluster, put, put_changes
+from tests.unit.state.link_helpers import (
+    Cluster,
+    apply_update,
+    flow,
+    import_changes,
+    linked_cluster,
+    new_cluster,
+    put,
+    put_changes,
+)
 
 NOW_MS = 1000
 ANY = ExistenceCondition.ABSENT | ExistenceCondition.PRESENT
 CLAIM = FlowUpdateOptions(ExistenceCondition.ABSENT, now_ms=NOW_MS)
 A, B = "10.0.0.1:80", "10.0.0.2:80"
-
-
-def apply_update(cluster, options, records, origin="dc2"):
-    """Applies a flow update and returns (applied, origin, record) for each record."""
-    batch = records if isinstance(records, bytes) else encode_single_batch(records)
-    response = cluster.do(CommandKind.FLOW_UPDATE, encode_flow_update(options, encode_put(origin, batch)))
-    return [
-        (bool(applied), entry and entry.origin, entry and unpack_record(entry.key, entry.value))
-        for applied, entry in zip(response.applied, iter_live_entries(response), strict=True)
-    ]
 
 
 def ipv4_flows(count, **fields):

@@ -1,0 +1,127 @@
+"""Detects the flows whose backend a write changes (`FlowChangeEvent.reassigned`).
+
+A written record need not be the one that reads return, because another origin may have a newer one. The detector
+therefore compares the results of reads before and after the write. It reads only the flows that already have a record
+with another backend, so new flows and refreshed records cost one index lookup per origin."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import numpy as np
+
+from rocinante.flows.batch import (
+    SLOT_BYTES,
+    BatchKind,
+    Mask,
+    RawArray,
+    build_batch,
+    build_variable_length_batch,
+    split_batch,
+    view_value_fields,
+)
+from rocinante.flows.columnar import unpacked
+from rocinante.flows.filter import unpack_backend
+from rocinante.flows.key import KEY_V4_BYTES, unmap_address
+from rocinante.flows.record import BACKEND_V4, HAS_BACKEND
+from rocinante.flows.value import NARROW_BYTES, unpack_variable_fields, widen_value
+from rocinante.tables.events import FlowChangeEvent
+from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkFlowLookup, look_up_flows
+from rocinante.tables.flow_rows import ParsedFlowBatch, find_live_rows, iter_batch_keys
+from rocinante.tables.flows import FlowTables
+from rocinante.tables.rows import OVERFLOW
+
+_BACKEND_FLAGS: Final = HAS_BACKEND | BACKEND_V4
+
+
+class ReassignmentDetector:
+    """Observes one write. Create it before the batch is written, and call `annotate` when the write is complete."""
+
+    def __init__(self, tables: FlowTables, batch: ParsedFlowBatch, now_ms: int = 0) -> None:
+        """`now_ms` is the time of the command, if it has one."""
+        self._tables = tables
+        self._now_ms = max(now_ms, tables.now_ms)
+        self._before: list[tuple[RawArray, BulkFlowLookup]] = []
+        if tables.tracks_reassignments:
+            self._before = [(keys, self._look_up(keys)) for keys in _iter_candidates(tables, batch) if keys.size]
+
+    def annotate(self, change: FlowChangeEvent) -> FlowChangeEvent:
+        """Returns the write's event with `reassigned` set, or unchanged if reassignments are not tracked."""
+        if not self._tables.tracks_reassignments:
+            return change
+        moved: dict[bytes, bytes] = {}
+        for keys, before in self._before:
+            moved.update(_iter_moved_flows(keys, before, self._look_up(keys)))
+        return change._replace(reassigned=_encode_batch(moved) if moved else b"")
+
+    def _look_up(self, keys: RawArray) -> BulkFlowLookup:
+        return look_up_flows(self._tables.select_tables(""), keys, self._now_ms, self._tables.links)
+
+
+def write_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatch, now_ms: int = 0) -> FlowChangeEvent:
+    """Writes a batch like `FlowTables.write`, and reports its reassignments if they are tracked."""
+    detector = ReassignmentDetector(tables, batch, now_ms)
+    return detector.annotate(tables.write(origin, batch))
+
+
+def have_same_backend(first: bytes, second: bytes) -> bool:
+    """Returns whether two flow values of any layout have the same backend address, port and name."""
+    return _identify_backend(first) == _identify_backend(second)
+
+
+def mask_different_backends(first: RawArray, second: RawArray) -> Mask:
+    """Returns a mask of the fixed-width flow values whose backend address or port differs."""
+    old = view_value_fields(first)
+    new = view_value_fields(second)
+    differs: Mask = (old["flags"] ^ new["flags"]) & _BACKEND_FLAGS != 0
+    for column in old.dtype.names or ():
+        if column.startswith("backend"):
+            differs |= old[column] != new[column]
+    return differs
+
+
+def _identify_backend(value: bytes) -> tuple[bytes, int, bytes]:
+    address, port = unpack_backend(value) or (b"", 0)
+    name, _ = unpack_variable_fields(value)
+    return unmap_address(address), port, name
+
+
+def _iter_candidates(tables: FlowTables, batch: ParsedFlowBatch) -> Iterator[RawArray]:
+    """Yields the keys of a batch for which some origin may have a record with another backend."""
+    for keys in iter_batch_keys(batch):
+        is_candidate = np.zeros(len(keys), np.bool_)
+        for store in tables.get_stores():
+            if store.key_bytes != keys.dtype.itemsize:
+                continue
+            positions, rows = find_live_rows(store, keys)
+            if rows.size and batch.pairs is None:
+                _, slots = split_batch(unpacked(batch.raw_batch), batch.info.kind)
+                differs = mask_different_backends(store.slots.take(rows), slots.take(positions))
+                positions = positions[differs | (store.states[rows] == OVERFLOW)]
+            is_candidate[positions] = True
+        yield keys[is_candidate]
+
+
+def _iter_moved_flows(keys: RawArray, before: BulkFlowLookup, after: BulkFlowLookup) -> Iterator[tuple[bytes, bytes]]:
+    """Yields the key and new value of each flow that both lookups found with different backends."""
+    old_statuses, old_slots = before.get_statuses_and_values()
+    new_statuses, new_slots = after.get_statuses_and_values()
+    is_live = (old_statuses != 0) & (new_statuses != 0)
+    is_variable = (old_statuses | new_statuses) >= VARIABLE_RECORD_FLAG
+    is_moved = is_live & ~is_variable & mask_different_backends(old_slots, new_slots)
+    yield from zip(keys[is_moved].tolist(), new_slots[is_moved].tolist(), strict=True)
+    for position in np.flatnonzero(is_live & is_variable).tolist():
+        value = after.get_value(position)
+        if not have_same_backend(before.get_value(position), value):
+            yield keys[position].tobytes(), value
+
+
+def _encode_batch(values: dict[bytes, bytes]) -> bytes:
+    key_bytes = len(next(iter(values)))
+    if set(map(len, values)) == {key_bytes} and set(map(len, values.values())) == {SLOT_BYTES[key_bytes]}:
+        kind = BatchKind.V4 if key_bytes == KEY_V4_BYTES else BatchKind.V6
+        return build_batch(kind, len(values), map(b"".join, values.items()))
+    return build_variable_length_batch(
+        [(key, widen_value(value) if len(value) == NARROW_BYTES else value) for key, value in values.items()]
+    )
