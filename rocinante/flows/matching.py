@@ -38,6 +38,9 @@ _LOW64: Final = (1 << 64) - 1
 _LOW96: Final = (1 << 96) - 1
 PATTERNS_MAX: Final = 16
 """Maximum number of search patterns for a filter. Beyond this, evaluating each condition in turn is faster."""
+_SCALAR_RECORDS_MAX: Final = 32
+"""A batch of up to this many records is filtered faster record by record."""
+_COMPARED_VALUES_MAX: Final = 8
 _ZONE_SLICE, _PROTOCOL_OFFSET, _ADDRESS_OFFSET = slice(0, 2), 3, 4
 
 
@@ -48,7 +51,7 @@ def match_records(flow_filter: FlowFilter, keys: RawArray, values: RawArray) -> 
     such values, so use `FlowFilter.matches` for them."""
     matched, value = match_keys(flow_filter, keys), view_value_fields(values)
     if flow_filter.states:
-        matched &= np.isin(value["tcp_state"], list(flow_filter.states))
+        matched &= _is_in(value["tcp_state"], list(flow_filter.states))
     if flow_filter.backend is not None:
         matched &= _match_backend(value, flow_filter.backend)
     return matched
@@ -62,16 +65,26 @@ def match_keys(flow_filter: FlowFilter, keys: RawArray) -> Mask:
     if flow_filter.zone is not None:
         matched &= key["zone"] == flow_filter.zone
     if flow_filter.protocols:
-        matched &= np.isin(key["protocol"], list(flow_filter.protocols))
+        matched &= _is_in(key["protocol"], list(flow_filter.protocols))
     if flow_filter.ports:
         ports = list(flow_filter.ports)
-        matched &= np.isin(key["a_port"], ports) | np.isin(key["b_port"], ports)
+        matched &= _is_in(key["a_port"], ports) | _is_in(key["b_port"], ports)
     if flow_filter.networks:
         in_network: Mask = np.zeros(len(keys), np.bool_)
         for network in flow_filter.networks:
             if network.key_bytes == keys.dtype.itemsize:
                 in_network |= _match_network(key, "a", network) | _match_network(key, "b", network)
         matched &= in_network
+    return matched
+
+
+def _is_in(column: RawArray, values: list[int]) -> Mask:
+    """Works like `np.isin`, whose setup takes longer than comparing a thousand records with a few values."""
+    if len(values) > _COMPARED_VALUES_MAX:
+        return np.isin(column, values)
+    matched: Mask = column == values[0]
+    for value in values[1:]:
+        matched |= column == value
     return matched
 
 
@@ -124,7 +137,13 @@ def filter_batch(batch: bytes, info: BatchInfo, flow_filter: FlowFilter) -> byte
     """Returns a batch with the records of a valid batch that match a filter, ignoring its origin condition.
 
     Returns the batch itself if all records match, and empty bytes if none do."""
-    flow_filter = replace(flow_filter, origin="")
+    if flow_filter.origin:
+        flow_filter = replace(flow_filter, origin="")
+    if info.count <= _SCALAR_RECORDS_MAX and info.kind in PAIRS:
+        kept = [key + value for key, value in iter_pairs(batch, info) if flow_filter.matches(key, value, "")]
+        if len(kept) in (0, info.count):
+            return batch if kept else b""
+        return build_batch(info.kind, len(kept), kept)
     if flow_filter.is_empty:
         return batch
     if info.kind is BatchKind.VARIABLE:

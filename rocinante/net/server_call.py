@@ -143,8 +143,9 @@ class IncomingCall:
         ):
             await protocol.wait_writable(self.stream)
 
-    def write_now(self, message: bytes) -> bool:
-        """Sends and flushes one message of a streaming response before the event loop runs anything else.
+    def try_write(self, message: bytes, *, is_urgent: bool = False) -> bool:
+        """Sends one message of a streaming response without waiting. An urgent message is flushed before the event loop
+        runs anything else.
 
         Returns False, without sending, if the stream is not writable or the call has ended."""
         protocol = self.protocol
@@ -154,7 +155,10 @@ class IncomingCall:
             protocol.connection.send(self.stream, message)
         except StreamClosed:
             return False
-        protocol.flush_now()
+        if is_urgent:
+            protocol.flush_now()
+        else:
+            protocol.flush_soon()
         return True
 
     def respond(self, message: bytes, metadata: OutgoingMetadata = ()) -> None:

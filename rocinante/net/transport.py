@@ -194,7 +194,8 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
         except FatalConnectionError as error:
             self._close_with_error(str(error))
         else:
-            self.flush_soon()
+            if self._blocked_writers or self.connection.needs_flush:
+                self.flush_soon()
 
     def _close_with_error(self, reason: str) -> None:
         if self.transport is not None:

@@ -226,6 +226,15 @@ class NodeWatch(Protocol):
     def resume(self, index: int) -> None:
         """Resumes a paused watch, skipping the entries up to `index`."""
 
+    def retain(self) -> None:
+        """Extends the node's history for this watch, up to a higher limit, until the watch is paused or closed."""
+
+    def check_retained(self) -> None:
+        """Raises OutOfRange if `get` would."""
+
+    def fork(self) -> NodeWatch:
+        """Returns another watch at the same position, which does not count as a watcher."""
+
     def close(self) -> None: ...
 
 

@@ -333,7 +333,7 @@ class DeleteFlowsResponse(_message.Message):
     def __init__(self, index: _Optional[int] = ..., deleted: _Optional[int] = ..., leader: _Optional[int] = ..., cursor: _Optional[bytes] = ..., looked_at: _Optional[int] = ..., places: _Optional[int] = ...) -> None: ...
 
 class WatchFlowsRequest(_message.Message):
-    __slots__ = ("from_index", "filter", "snapshot", "batches", "pieces", "early", "reader")
+    __slots__ = ("from_index", "filter", "snapshot", "batches", "pieces", "early", "reader", "reassignments", "heartbeats", "merged")
     FROM_INDEX_FIELD_NUMBER: _ClassVar[int]
     FILTER_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
@@ -341,6 +341,9 @@ class WatchFlowsRequest(_message.Message):
     PIECES_FIELD_NUMBER: _ClassVar[int]
     EARLY_FIELD_NUMBER: _ClassVar[int]
     READER_FIELD_NUMBER: _ClassVar[int]
+    REASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
+    HEARTBEATS_FIELD_NUMBER: _ClassVar[int]
+    MERGED_FIELD_NUMBER: _ClassVar[int]
     from_index: int
     filter: FlowFilter
     snapshot: bool
@@ -348,7 +351,10 @@ class WatchFlowsRequest(_message.Message):
     pieces: bool
     early: bool
     reader: str
-    def __init__(self, from_index: _Optional[int] = ..., filter: _Optional[_Union[FlowFilter, _Mapping]] = ..., snapshot: _Optional[bool] = ..., batches: _Optional[bool] = ..., pieces: _Optional[bool] = ..., early: _Optional[bool] = ..., reader: _Optional[str] = ...) -> None: ...
+    reassignments: bool
+    heartbeats: bool
+    merged: bool
+    def __init__(self, from_index: _Optional[int] = ..., filter: _Optional[_Union[FlowFilter, _Mapping]] = ..., snapshot: _Optional[bool] = ..., batches: _Optional[bool] = ..., pieces: _Optional[bool] = ..., early: _Optional[bool] = ..., reader: _Optional[str] = ..., reassignments: _Optional[bool] = ..., heartbeats: _Optional[bool] = ..., merged: _Optional[bool] = ...) -> None: ...
 
 class FlowEvent(_message.Message):
     __slots__ = ("type", "index", "origin", "flows", "batch", "keys", "packed_keys", "key_bytes", "early")
@@ -381,7 +387,7 @@ class FlowEvent(_message.Message):
     def __init__(self, type: _Optional[_Union[FlowEvent.Type, str]] = ..., index: _Optional[int] = ..., origin: _Optional[str] = ..., flows: _Optional[_Iterable[_Union[FlowRecord, _Mapping]]] = ..., batch: _Optional[bytes] = ..., keys: _Optional[_Iterable[bytes]] = ..., packed_keys: _Optional[bytes] = ..., key_bytes: _Optional[int] = ..., early: _Optional[bool] = ...) -> None: ...
 
 class WatchFlowsResponse(_message.Message):
-    __slots__ = ("state", "index", "events")
+    __slots__ = ("state", "index", "events", "heartbeat")
     class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         EVENTS: _ClassVar[WatchFlowsResponse.State]
@@ -395,7 +401,17 @@ class WatchFlowsResponse(_message.Message):
     STATE_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     EVENTS_FIELD_NUMBER: _ClassVar[int]
+    HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     state: WatchFlowsResponse.State
     index: int
     events: _containers.RepeatedCompositeFieldContainer[FlowEvent]
-    def __init__(self, state: _Optional[_Union[WatchFlowsResponse.State, str]] = ..., index: _Optional[int] = ..., events: _Optional[_Iterable[_Union[FlowEvent, _Mapping]]] = ...) -> None: ...
+    heartbeat: WatchHeartbeat
+    def __init__(self, state: _Optional[_Union[WatchFlowsResponse.State, str]] = ..., index: _Optional[int] = ..., events: _Optional[_Iterable[_Union[FlowEvent, _Mapping]]] = ..., heartbeat: _Optional[_Union[WatchHeartbeat, _Mapping]] = ...) -> None: ...
+
+class WatchHeartbeat(_message.Message):
+    __slots__ = ("clock_ms", "index")
+    CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    clock_ms: int
+    index: int
+    def __init__(self, clock_ms: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...

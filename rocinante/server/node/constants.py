@@ -100,7 +100,10 @@ The pauses halve the latency of writes during a snapshot."""
 # --- watches
 WATCH_HISTORY_ENTRIES_MAX: Final = 8192
 WATCH_HISTORY_BYTES_MAX: Final = 64 * MIB
-WATCHERS_MAX: Final = 1024
+WATCH_RETAINED_BYTES_MAX: Final = 160 * MIB
+"""Replaces both limits of the history while its oldest entry is needed by a watch that is loading a snapshot."""
+WATCHERS_MAX: Final = 2048
+"""Half of a node's concurrent calls (`net.constants.CALLS_MAX`), so that every watcher can also make a request."""
 
 # --- agents
 AGENTS_MAX: Final = 10_000

@@ -9,7 +9,7 @@ from rocinante.client.stick_tables import StickChange
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfRange
 from rocinante.pb.v1.stick_pb2 import StickBatch
 from rocinante.server.api.grpc import constants
-from rocinante.server.api.grpc.stick_table import split_batches
+from rocinante.server.api.grpc.watch.stick_tables import split_batches
 from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION
 from rocinante.stick_tables import TYPES, Column, KeyType, Rate, StickTable, encode_data
 from rocinante.stick_tables import constants as stick_constants

@@ -1,141 +1,19 @@
-"""Tests of uncommitted stick table and flow changes, which are sent to watches before they are committed."""
+"""Tests of uncommitted flow changes, which are sent to watches before they are committed."""
 
 from __future__ import annotations
 
-import asyncio
-from contextlib import ExitStack
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.formats import flow_messages
-from rocinante.pb.v1 import flow_pb2, stick_pb2
-from rocinante.ratelimit import COUNTS_TABLE
-from rocinante.server.api import grpc
+from rocinante.pb.v1 import flow_pb2
 from rocinante.server.api.grpc import constants
-from rocinante.server.api.grpc.log_watch import UncommittedChangePublisher
-from rocinante.server.api.grpc.stick_table import _StickTableWatchStream
-from rocinante.state.events import AppliedEvents
-from rocinante.state.stick_tables.commands import StickTableChange
 from tests.integration.grpc.flow_calls import PUT, make_record, put_batch
 from tests.integration.grpc.flow_watch_client import FlowWatchClient
 from tests.integration.grpc.raw_client import WAIT_S, RawGrpcClient
 from tests.support.local_node import LocalNode
-
-
-class FakeWatchCall:
-    """A fake watch call that records the batches written to it."""
-
-    def __init__(self) -> None:
-        self.read: list[bytes] = []
-        self.is_writable = True
-
-    async def write(self, response: stick_pb2.WatchSticksResponse) -> None:
-        self.read += [entry.batch for entry in response.batches]
-
-    async def write_bytes(self, response: bytes) -> None:
-        await self.write(stick_pb2.WatchSticksResponse.FromString(response))
-
-    def write_now(self, response: bytes) -> bool:
-        if self.is_writable:
-            self.read += [entry.batch for entry in stick_pb2.WatchSticksResponse.FromString(response).batches]
-        return self.is_writable
-
-
-def make_stick_watch(reader: Any, name: str = "") -> _StickTableWatchStream:
-    shared: Any = SimpleNamespace(node=SimpleNamespace(state=None))
-    return _StickTableWatchStream(shared, reader, COUNTS_TABLE.name, name, cleared=False)
-
-
-def make_uncommitted_batch(batch: bytes, index: int) -> stick_pb2.StickBatch:
-    return stick_pb2.StickBatch(batch=batch, index=index, early=True)
-
-
-def make_committed_events(batch: bytes, index: int) -> AppliedEvents:
-    return AppliedEvents(index, (), (), 0, sticks=(StickTableChange(COUNTS_TABLE, b"", "", batch),))
-
-
-def test_uncommitted_change_is_ordered_among_committed_events() -> None:
-    """This is the common case, because writers start their next write as soon as the previous one is committed."""
-
-    async def main() -> None:
-        reader, publisher = FakeWatchCall(), UncommittedChangePublisher[stick_pb2.StickBatch]()
-        stream = make_stick_watch(reader)
-        with (
-            publisher.subscribe(stream.uncommitted),
-            publisher.publish(COUNTS_TABLE.name, make_uncommitted_batch(b"5 or later", 4)),
-            publisher.publish(COUNTS_TABLE.name, make_uncommitted_batch(b"6 or later", 5)),
-        ):
-            assert (
-                await stream.send_events(
-                    [make_committed_events(b"4", 4), make_committed_events(b"5", 5), make_committed_events(b"6", 6)],
-                    sent_index=3,
-                )
-                == 6
-            )
-            assert reader.read == [b"4", b"5 or later", b"5", b"6 or later", b"6"]
-            assert not await stream.send_uncommitted(sent_index=6), "each change must be sent only once"
-
-    asyncio.run(main())
-
-
-def test_uncommitted_change_is_dropped_once_its_write_completes() -> None:
-    async def main() -> None:
-        reader, publisher = FakeWatchCall(), UncommittedChangePublisher[stick_pb2.StickBatch]()
-        stream = make_stick_watch(reader)
-        with publisher.subscribe(stream.uncommitted):
-            with publisher.publish(COUNTS_TABLE.name, make_uncommitted_batch(b"done", 4)):
-                pass
-            assert not await stream.send_uncommitted(sent_index=5)
-        assert not reader.read
-
-    asyncio.run(main())
-
-
-def test_idle_watch_sends_immediately_unless_backpressured(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The writer yields the CPU to the client only if something was sent."""
-    yields: list[bool] = []
-    monkeypatch.setattr(grpc.log_watch, "yield_cpu", lambda: yields.append(True))
-
-    async def main() -> None:
-        reader, publisher = FakeWatchCall(), UncommittedChangePublisher[stick_pb2.StickBatch]()
-        stream = make_stick_watch(reader)
-        stream._idle_index = 4
-        with publisher.subscribe(stream.uncommitted):
-            with publisher.publish(COUNTS_TABLE.name, make_uncommitted_batch(b"first", 4)):
-                assert reader.read == [b"first"]
-                reader.is_writable = False
-                with publisher.publish(COUNTS_TABLE.name, make_uncommitted_batch(b"second", 4)):
-                    assert reader.read == [b"first"]
-                    assert await stream.send_uncommitted(sent_index=4)
-            assert reader.read == [b"first", b"second"]
-            assert len(yields) == 1
-
-    asyncio.run(main())
-
-
-def test_writer_does_not_receive_own_uncommitted_entries() -> None:
-    async def main() -> None:
-        own, others, publisher = FakeWatchCall(), FakeWatchCall(), UncommittedChangePublisher[stick_pb2.StickBatch]()
-        streams = [make_stick_watch(own, "me"), make_stick_watch(others, "you"), make_stick_watch(others)]
-        with ExitStack() as stack:
-            for stream in streams:
-                stack.enter_context(publisher.subscribe(stream.uncommitted))
-            stack.enter_context(publisher.publish(COUNTS_TABLE.name, make_uncommitted_batch(b"mine", 4), "me"))
-            stack.enter_context(publisher.publish(COUNTS_TABLE.name, make_uncommitted_batch(b"of an older client", 4)))
-            for stream in streams:
-                await stream.send_uncommitted(sent_index=4)
-        assert own.read == [b"of an older client"]
-        assert others.read == 2 * [b"mine", b"of an older client"]
-
-    asyncio.run(main())
-
-
-# --- flows, over a real socket
 
 
 def start_uncommitted_put(

@@ -115,9 +115,9 @@ class TransportCall(Protocol):
     async def write(self, message: bytes) -> None:
         """Sends one message of a response stream. Waits while the client's flow-control window is full."""
 
-    def write_now(self, message: bytes) -> bool:
+    def try_write(self, message: bytes, *, is_urgent: bool = False) -> bool:
         """Sends one message of a response stream without waiting. Returns False and sends nothing if that is not
-        possible."""
+        possible. An urgent message leaves before the event loop runs anything else."""
 
     supports_chunks: bool
     """Whether the transport can send a response in chunks, with `announce` and `write_part`."""
@@ -251,11 +251,6 @@ class GrpcContext:
         """Serializes and sends one message of a response stream. Waits while the client's flow-control window is
         full."""
         await self.incoming.write(message.SerializeToString())
-
-    def write_now(self, message: bytes) -> bool:
-        """Sends one message of a response stream without waiting. Returns False and sends nothing if that is not
-        possible."""
-        return self.incoming.write_now(message)
 
     async def write_bytes(self, message: bytes) -> None:
         """Sends one already serialized message of a response stream."""

@@ -64,15 +64,30 @@ committed."""
 FLOW_UNCOMMITTED_BYTES_MAX: Final = 4 * KIB
 """Maximum size of a flow write (about 45 flows) that is sent to watches before commit. A gateway writes larger batches
 only under heavy load, and then each extra event costs the other gateways more than it helps them."""
-UNCOMMITTED_CHANGES_MAX: Final = 64
-"""Maximum number of uncommitted changes queued for a slow watch. Further changes are delivered once they are
-committed."""
+FLOW_WATCH_MERGE_BYTES_MAX: Final = 64 * KIB
+"""Maximum size of a flow write that is combined with others for a `merged` watch. Copying a larger one gains
+nothing."""
+WATCH_BACKLOG_BYTES_MAX: Final = 4 * MIB
+"""A live watch with more unsent responses than this leaves the broadcast and catches up from the node's history."""
+WATCH_UNPACED_SENDS: Final = 16
+"""Number of watchers that can receive every change without a pause between the rounds (`watch/pacing.py`)."""
+WATCH_SENDS_PER_S: Final = 1_000
+"""Rate of responses to any further watchers, which determines the pause."""
+WATCH_PAUSE_S_MAX: Final = 0.1
+WATCH_SNAPSHOTS_ACTIVE: Final = 4
+"""Number of watch snapshots that are sent at a time, not counting those that exceed `WATCH_SNAPSHOT_TURN_S`."""
+WATCH_SNAPSHOT_TURN_S: Final = 5.0
+WATCH_SNAPSHOTS_MAX: Final = 16
+"""Maximum number of watch snapshots in progress, including slow ones. Each holds about 4 MiB."""
+WATCH_SNAPSHOT_STALL_S: Final = 30.0
+"""At `WATCH_SNAPSHOTS_MAX`, a snapshot is aborted for a waiting one if its client has taken no page for this long."""
+WATCH_HEARTBEAT_TIMEOUT_S: Final = 1.0
 FLOW_LIST_RECORDS_DEFAULT: Final = 100
 STICK_LIST_ENTRIES_DEFAULT: Final = 1_000
 STICK_LIST_ENTRIES_MAX: Final = 10_000
 WATCH_IDLE_PROGRESS_S: Final = 0.5
 """A flow or stick table watch that has received no response for this long is sent just the log index, if the index has
-advanced."""
+advanced. It is also the interval between heartbeats."""
 LOG_LINES_DEFAULT: Final = 20
 ETCD_SNAPSHOTS_MAX: Final = 2
 """Maximum number of concurrent etcd snapshot downloads. Each one pins the key versions that existed when it started."""

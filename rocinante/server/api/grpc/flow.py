@@ -1,11 +1,10 @@
 """The rocinante.v1.Flow service. It translates protobuf messages for `server/api/handlers/flows.py` and starts the
-watches of `flow_watch.py`."""
+watches of `watch/`."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, Final
 
@@ -18,9 +17,9 @@ from rocinante.formats import flow_messages
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, GrpcSharedResources, RpcMethod
-from rocinante.server.api.grpc.flow_watch import FlowWatchEncoder, FlowWatchStream
-from rocinante.server.api.grpc.log_watch import UncommittedChangePublisher
 from rocinante.server.api.grpc.request import make_entry_count_check
+from rocinante.server.api.grpc.watch.flows import FlowView
+from rocinante.server.api.grpc.watch.stream import WatchOptions, WatchPool
 from rocinante.server.api.handlers import cluster, flow_updates, flows
 from rocinante.server.auth.permissions import ANY_PERMISSION, READ_FLOWS, WRITE_FLOWS
 from rocinante.server.interfaces import ReadPoint
@@ -41,7 +40,8 @@ class FlowService(GrpcService):
     def __init__(self, shared: GrpcSharedResources) -> None:
         super().__init__(shared)
         self._status = shared.leader.status
-        self._uncommitted = UncommittedChangePublisher[AppliedEvents]()
+        self._watches = WatchPool[AppliedEvents](shared)
+        self._uncommitted_watches = WatchPool[AppliedEvents](shared)
 
     def methods(self) -> dict[str, RpcMethod]:
         check_key_count = make_entry_count_check(limits.FLOW_GET_KEYS_MAX, "tuples")
@@ -73,12 +73,12 @@ class FlowService(GrpcService):
 
     async def put_flows(self, ctx: GrpcContext, request: pb.PutFlowsRequest) -> pb.PutFlowsResponse:
         batch = request.batch or ctx.leading_bytes  # If the field occurs twice, the last one wins, as in protobuf.
-        write_scope = partial(self._publish_before_commit, request.reader) if request.early else None
+        publish = partial(self._publish_before_commit, request.reader) if request.early else None
         if batch and request.flows:
             raise InvalidArgument("flows", "specify either batch or flows, not both")
         if batch:
             result = await flows.put(
-                ctx, batch, size_bytes=len(ctx.raw_request), origin=request.origin, write_scope=write_scope
+                ctx, batch, size_bytes=len(ctx.raw_request), origin=request.origin, on_validated=publish
             )
         else:
             result = await flows.put(
@@ -87,7 +87,7 @@ class FlowService(GrpcService):
                 size_bytes=len(ctx.raw_request),
                 origin=request.origin,
                 field_name="flows",
-                write_scope=write_scope,
+                on_validated=publish,
             )
         return pb.PutFlowsResponse(
             records=result.records, index=result.index, ended=result.ended, leader=self._status().leader
@@ -120,22 +120,28 @@ class FlowService(GrpcService):
             else await ctx.offload(partial(_expand_update_response, response))
         )
 
-    def _publish_before_commit(self, reader: str, body: bytes) -> AbstractContextManager[None]:
-        """Returns a context manager that sends the flows of a write to watch streams before Raft commits the write.
-        `body` is the body of its command."""
+    def _publish_before_commit(self, reader: str, body: bytes) -> None:
+        """Sends the flows of a small write to watches before it is committed. `body` is the body of its command."""
         if len(body) > constants.FLOW_UNCOMMITTED_BYTES_MAX:
-            return nullcontext()
+            return
         origin, batch = decode_put(body)
         changes = (FlowChangeEvent(FlowChangeKind.PUT, origin, batch),)
         events = AppliedEvents(self._shared.node.state.position.index, (), changes, len(body))
-        return self._uncommitted.publish(origin, events, reader)
+        self._uncommitted_watches.broadcast.send_uncommitted(events, reader)
 
     async def watch(self, ctx: GrpcContext, request: pb.WatchFlowsRequest) -> None:
-        view = FlowWatchEncoder(flow_messages.filter_from_message(request.filter), request.batches)
+        view = FlowView.from_request(request)
         ctx.principal.check_zone(view.flow_filter.zone)
-        stream = FlowWatchStream(self._shared, ctx, view, split_entries=request.pieces, reader=request.reader)
-        with self._uncommitted.subscribe(stream.uncommitted) if request.early else nullcontext():
-            await stream.run(from_index=request.from_index, snapshot=request.snapshot)
+        if request.reassignments:
+            self._state.track_reassignments()
+        options = WatchOptions(
+            from_index=request.from_index,
+            snapshot=request.snapshot,
+            reader=request.reader,
+            heartbeats=request.heartbeats,
+        )
+        pool = self._uncommitted_watches if request.early else self._watches
+        await pool.serve(ctx, view, options)
 
     async def get_flows(self, ctx: GrpcContext, request: pb.GetFlowsRequest) -> bytes:
         leader, is_linearizable = self._status().leader, wants_linearizable(request.consistency)

@@ -97,9 +97,6 @@ class _GrpcioCall(RecordingCall):
         except grpc.aio.InternalError:  # the client has disconnected
             raise asyncio.CancelledError from None
 
-    def write_now(self, _message: bytes) -> bool:
-        return False
-
     async def send_outcome(self) -> None:
         self._context.set_trailing_metadata(tuple(self.trailing_metadata))
         if self.message is not None:

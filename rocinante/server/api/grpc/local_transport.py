@@ -52,6 +52,9 @@ class RecordingCall:
     async def write(self, message: bytes) -> None:
         raise NotImplementedError
 
+    def try_write(self, message: bytes, *, is_urgent: bool = False) -> bool:  # noqa: ARG002  (every write waits)
+        return False
+
     async def write_part(self, part: bytes) -> None:
         await self.write(part)
 
@@ -73,10 +76,10 @@ class _LocalCall(RecordingCall):
         super().__init__(path, (("token", caller.token),) if caller.token else (), deadline_s)
         self.supports_chunks = put is not None
         self.certificate_names, self.address = caller.names, caller.address
-        self.write_now = put or (lambda _: True)
+        self._put = put or (lambda _: True)
 
     async def write(self, message: bytes) -> None:
-        while not self.write_now(message):
+        while not self._put(message):
             await asyncio.sleep(_QUEUE_FULL_POLL_S)
 
     @property

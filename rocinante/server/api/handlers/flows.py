@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from time import monotonic
@@ -73,7 +72,7 @@ async def put(
     size_bytes: int,
     origin: str = "",
     field_name: str = "batch",
-    write_scope: Callable[[bytes], AbstractContextManager[None]] | None = None,
+    on_validated: Callable[[bytes], None] | None = None,
 ) -> FlowPutResult:
     """Writes flows atomically, in a single command.
 
@@ -82,13 +81,14 @@ async def put(
     one.
 
     `size_bytes` is the size of the request. `origin` is the datacenter that owns the flows, or "" for this node's.
-    `field_name` names the flows in error messages. `write_scope` is called with the command's body after validation,
-    and the context manager that it returns is held until the flows are written."""
+    `field_name` names the flows in error messages. `on_validated` is called with the command's body just before the
+    write starts."""
     prepare = partial(build_put_body, ctx, batch, origin or ctx.datacenter, field_name)
     is_inline = size_bytes <= INLINE_BYTES_MAX or (not callable(batch) and is_cheap_to_validate(batch))
     body, expired_count = prepare() if is_inline else await ctx.prepare_command(prepare)
-    with nullcontext() if write_scope is None else write_scope(body):
-        outcome = await ctx.propose(CommandKind.FLOW_PUT, body)
+    if on_validated is not None:
+        on_validated(body)
+    outcome = await ctx.propose(CommandKind.FLOW_PUT, body)
     return FlowPutResult(affected_count(outcome), outcome.index, expired_count)
 
 

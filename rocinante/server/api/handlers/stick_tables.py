@@ -5,8 +5,7 @@ An invalid request raises InvalidArgument, and an unknown table raises NotFound.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import groupby
 from operator import itemgetter
@@ -65,16 +64,16 @@ async def put(
     batch: Buffer,
     seen: int = 0,
     *,
-    write_scope: AbstractContextManager[None] | None = None,
+    on_validated: Callable[[], None] | None = None,
 ) -> StickTableWriteResult:
     """Validates and writes stick table entries, whose lifetimes start now.
 
-    `seen` is described in `StickTablePut`. The context manager `write_scope` is entered after validation and exited
-    once the entries are written."""
+    `seen` is described in `StickTablePut`. `on_validated` is called just before the write starts."""
     prepare = partial(build_put_body, ctx.node, definition, source, writer, batch, seen)
     body = prepare() if len(batch) <= _INLINE_BYTES_MAX else await ctx.prepare_command(prepare)
-    with write_scope or nullcontext():
-        return _to_write_result(await ctx.propose(CommandKind.STICK_PUT, body))
+    if on_validated is not None:
+        on_validated()
+    return _to_write_result(await ctx.propose(CommandKind.STICK_PUT, body))
 
 
 def build_put_body(

@@ -20,6 +20,7 @@ from rocinante.state.events import AppliedEvents
 
 _INDEX_KEY: Final = attrgetter("index")
 _RECENT_ACTIVITY_S: Final = 10.0
+_ENTRY_OVERHEAD_BYTES: Final = 256
 EVICTION_BATCH_MAX: Final = 4
 """Maximum number of entries evicted from the history per published entry. Each may hold the events of hundreds of puts,
 and no other thread runs while they are freed."""
@@ -63,9 +64,8 @@ class WatchCursor:
         hub = self._hub
         with hub.lock:
             while True:
+                self.check_retained()
                 offset = self.position - hub.evicted_count
-                if offset < 0:
-                    raise OutOfRange("the watch fell too far behind; restart it from a snapshot")
                 if offset == len(hub.history):
                     if hub.is_closed:
                         raise Unavailable("the node is stopping")
@@ -91,6 +91,21 @@ class WatchCursor:
         self._delivered_index = max(self._delivered_index, index)
         self._hub.resume(self, self._delivered_index)
 
+    def retain(self) -> None:
+        with self._hub.lock:
+            self._hub.retaining.add(self)
+
+    def check_retained(self) -> None:
+        if self.position < self._hub.evicted_count:
+            raise OutOfRange("the watch fell too far behind; restart it from a snapshot")
+
+    def fork(self) -> WatchCursor:
+        hub = self._hub
+        with hub.lock:
+            fork = WatchCursor(hub, self.position, self._delivered_index)
+            hub.forks += (fork,)
+        return fork
+
     def close(self) -> None:
         self._hub.remove(self)
 
@@ -109,6 +124,10 @@ class WatchDispatcher:
         self.watchers: dict[WatchCursor, None] = {}
         """Active watchers in registration order, which is also the order in which they are woken."""
         self._paused: set[WatchCursor] = set()
+        self.forks: tuple[WatchCursor, ...] = ()
+        """Cursors that read on behalf of paused watchers."""
+        self.retaining: set[WatchCursor] = set()
+        """Watchers for which the history may exceed its usual limits."""
         self.history: deque[AppliedEvents] = deque()
         self.history_bytes = 0
         self.evicted_count = 0
@@ -144,7 +163,8 @@ class WatchDispatcher:
             self.history.clear()
             self.history_bytes = 0
             self._complete_after_index = self.published_index = index
-            watchers, self.watchers = self.watchers, {}
+            watchers = [*self.forks, *self.watchers]
+            self.watchers = {}
         for watcher in watchers:
             watcher.notify()
 
@@ -153,18 +173,23 @@ class WatchDispatcher:
             self.history.append(events)
             self.history_bytes += events.size_bytes
             self.published_index = events.index
-            if len(self.history) > self.entries_max or self.history_bytes > constants.WATCH_HISTORY_BYTES_MAX:
+            if not self._is_within_limits():
                 self._evict_oldest()
-            watchers = list(self.watchers)
+            watchers = [*self.forks, *self.watchers]
         for watcher in watchers:
             watcher.notify()
+
+    def _is_within_limits(self) -> bool:
+        if self.retaining and any(watcher.position == self.evicted_count for watcher in self.retaining):
+            return self.history_bytes + len(self.history) * _ENTRY_OVERHEAD_BYTES <= constants.WATCH_RETAINED_BYTES_MAX
+        return len(self.history) <= self.entries_max and self.history_bytes <= constants.WATCH_HISTORY_BYTES_MAX
 
     def _evict_oldest(self) -> None:
         """Evicts a few of the oldest entries to bring the history back within its limits. Eviction is incremental
         because one large entry may displace all others. A watcher whose position is evicted receives an error on its
         next read."""
         for _ in range(min(EVICTION_BATCH_MAX, len(self.history) - 1)):
-            if len(self.history) <= self.entries_max and self.history_bytes <= constants.WATCH_HISTORY_BYTES_MAX:
+            if self._is_within_limits():
                 break
             evicted = self.history.popleft()
             self.history_bytes -= evicted.size_bytes
@@ -186,7 +211,7 @@ class WatchDispatcher:
     def wake_all(self) -> None:
         """Wakes all watchers without an event, for example after a compaction of old revisions."""
         with self.lock:
-            watchers = list(self.watchers)
+            watchers = [*self.forks, *self.watchers]
         for watcher in watchers:
             watcher.notify()
 
@@ -213,6 +238,7 @@ class WatchDispatcher:
 
     def pause(self, watcher: WatchCursor) -> None:
         with self.lock:
+            self.retaining.discard(watcher)
             if watcher in self.watchers:
                 del self.watchers[watcher]
                 self._paused.add(watcher)
@@ -226,6 +252,7 @@ class WatchDispatcher:
             self._paused.remove(watcher)
             if index < self._complete_after_index:
                 watcher.position = -1
+                self.fell_behind_count += 1
                 return
             watcher.position = self.evicted_count + bisect_right(self.history, index, key=_INDEX_KEY)
             self.watchers[watcher] = None
@@ -233,12 +260,15 @@ class WatchDispatcher:
     def remove(self, watcher: WatchCursor) -> None:
         with self.lock:
             self._paused.discard(watcher)
+            self.retaining.discard(watcher)
+            self.forks = tuple(fork for fork in self.forks if fork is not watcher)
             self.watchers.pop(watcher, None)
 
     def terminate_watches(self) -> None:
         """Terminates all watches because the node is stopping."""
         with self.lock:
             self.is_closed = True
-            watchers, self.watchers = self.watchers, {}
+            watchers = [*self.forks, *self.watchers]
+            self.watchers = {}
         for watcher in watchers:
             watcher.notify()

@@ -1,0 +1,11 @@
+"""Watches of flows and stick tables. Everything here runs on the server's event loop, unless it says otherwise.
+
+A watch (`stream.py`) is in one of three phases:
+
+    phase        who encodes its responses              it ends when
+    snapshot     the watch, once `snapshots.py` admits  the last page is sent
+    catching up  the watch, from the node's history     it has reached the broadcast
+    live         `broadcast.py`, once for equal views   its client reads too slowly; it then catches up again
+
+A *view* (`view.py`) defines what a watch receives; `flows.py` and `stick_tables.py` implement it. `heartbeats.py` tells
+clients how fresh their copy is."""

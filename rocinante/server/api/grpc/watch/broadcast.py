@@ -1,0 +1,260 @@
+"""Serves all live watches from one cursor. A change is filtered and encoded once per distinct view, and every watch
+with that view receives the same bytes.
+
+Invariant: each member has been sent, or has in its backlog, exactly the changes up to its group's position. A watch may
+therefore join only if it is not behind the broadcast, and it continues from that position when it leaves. The broadcast
+never waits for a client: it releases a member whose backlog is full.
+
+**Uncommitted changes** can reach the members before the commit, which involves two disks and several threads. Writers
+opt in with `PutSticksRequest.early` or `PutFlowsRequest.early`, in these cases:
+
+- Rate limit counts are valid regardless of the outcome of their write. Every millisecond in which the other instances
+  do not know them lets requests through beyond the limit.
+- A client may connect to another HAProxy immediately. The agents correct an entry whose write was not committed.
+- A connection in a gateway's kernel also exists regardless of the write, and its packets may reach another gateway
+  immediately.
+
+A watch that misses an uncommitted change receives it once it is committed. An uncommitted change keeps its position in
+log order: after everything committed before it, and before everything committed later. It therefore never follows its
+own outcome or precedes that of its writer's previous write. Only a write that is retried because its response was lost
+may be published again after it was committed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, Generic, NamedTuple, TypeVar
+
+from rocinante.errors import RocinanteError
+from rocinante.net.scheduler import yield_cpu
+from rocinante.server.api.grpc import constants
+from rocinante.server.api.grpc.call import GrpcSharedResources, TransportCall
+from rocinante.server.api.grpc.futures import WakeupEvent
+from rocinante.server.api.grpc.watch.pacing import RoundPacer
+from rocinante.server.api.grpc.watch.view import EntryRun, ResponseBody, WatchView
+from rocinante.server.interfaces import NodeWatch
+
+U = TypeVar("U")
+_QUEUED_OVERHEAD_BYTES: Final = 256
+
+
+class QueuedResponses(NamedTuple):
+    responses: Sequence[bytes] | asyncio.Future[list[bytes]]
+    """Serialized responses, or their future while a worker thread encodes them. Shared between members."""
+    size_bytes: int
+
+
+class BroadcastMember:
+    """A live watch. Responses that its call cannot take immediately wait in `backlog` for the watch's own task."""
+
+    def __init__(self, call: TransportCall, reader: str) -> None:
+        self.call = call
+        self.reader = reader
+        """Identifies the client, which does not receive its own uncommitted changes."""
+        self.wake = WakeupEvent()
+        self.backlog: deque[QueuedResponses] = deque()
+        self.backlog_bytes = 0
+        self.group: _ViewGroup | None = None
+        """None once the member has left the broadcast."""
+        self.last_index = 0
+        """After it has left: the log index up to which the responses and the backlog are complete."""
+        self.error: RocinanteError | None = None
+        """After it has left: the reason why the watch cannot continue, if any."""
+
+    def send(self, response: bytes, *, is_urgent: bool = False) -> None:
+        if self.backlog or not self.call.try_write(response, is_urgent=is_urgent):
+            self.enqueue(QueuedResponses((response,), len(response) + _QUEUED_OVERHEAD_BYTES))
+
+    def enqueue(self, queued: QueuedResponses) -> None:
+        self.backlog.append(queued)
+        self.backlog_bytes += queued.size_bytes
+        self.wake()
+
+    async def write_backlog(self) -> None:
+        while self.backlog:
+            responses = self.backlog[0].responses  # it stays queued, so that `send` cannot overtake it
+            for response in await asyncio.shield(responses) if isinstance(responses, asyncio.Future) else responses:
+                await self.call.write(response)
+            self.backlog_bytes -= self.backlog.popleft().size_bytes
+
+
+class _GroupKey(NamedTuple):
+    view: WatchView[Any]
+    has_heartbeats: bool
+    ahead_index: int = 0
+    """The position of members that joined ahead of the broadcast, until it gets there. Otherwise 0."""
+
+
+@dataclass(slots=True, eq=False)
+class _ViewGroup:
+    """The members that receive the same responses."""
+
+    key: _GroupKey
+    reported_index: int
+    """The lowest log index that a member has seen in its last response."""
+    reported_s: float
+    members: dict[BroadcastMember, None] = field(default_factory=dict)
+
+
+class WatchBroadcast(Generic[U]):
+    """The live watches of one kind. `U` is the type of its uncommitted changes."""
+
+    def __init__(self, shared: GrpcSharedResources) -> None:
+        self._shared = shared
+        self._groups: dict[_GroupKey, _ViewGroup] = {}
+        self._source: NodeWatch | None = None
+        """Open while there are members."""
+        self._index = 0
+        self._pacer = RoundPacer(self._send_round)
+        self._progress_timer: asyncio.TimerHandle | None = None
+
+    # --- membership
+
+    def join(
+        self, member: BroadcastMember, view: WatchView[U], source: NodeWatch, *, reported_index: int, heartbeats: bool
+    ) -> bool:
+        """Adds a watch that has sent everything that it has read from `source`. Returns False if it is behind."""
+        index = source.index
+        if self._source is None:
+            self._source = source.fork()
+            self._index = index
+            self._source.on_events(self._pacer.request_round)
+        elif index < self._index:
+            return False
+        self._add_member(member, _GroupKey(view, heartbeats, index if index > self._index else 0), reported_index)
+        self._pacer.request_round()
+        return True
+
+    def _add_member(self, member: BroadcastMember, key: _GroupKey, reported_index: int) -> None:
+        if (group := self._groups.get(key)) is None:
+            group = self._groups[key] = _ViewGroup(key, reported_index, self._shared.now_s())
+        group.reported_index = min(group.reported_index, reported_index)
+        group.members[member] = None
+        member.group = group
+
+    def release(self, member: BroadcastMember) -> None:
+        """Removes a member, if it is still one, and wakes its task."""
+        if (group := member.group) is None:
+            return
+        member.group = None
+        member.last_index = max(self._index, group.key.ahead_index)
+        member.wake()
+        del group.members[member]
+        if not group.members:
+            del self._groups[group.key]
+        if not self._groups and self._source is not None:
+            self._source.close()
+            self._source = None
+
+    def _release_all(self, error: RocinanteError) -> None:
+        for group in list(self._groups.values()):
+            for member in list(group.members):
+                member.error = None if group.key.ahead_index else error  # its own cursor may still be valid
+                self.release(member)
+
+    # --- sending
+
+    def send_heartbeat(self, heartbeat: bytes) -> None:
+        self._send_round(heartbeat=heartbeat)
+
+    def send_uncommitted(self, change: U, reader: str) -> None:
+        """Sends a change whose write is about to start to all members but its writer.
+
+        The write then occupies the event loop for longer than the delivery takes, so the readers get the CPU first."""
+        if any(member.reader != reader or not reader for group in self._groups.values() for member in group.members):
+            self._send_round(uncommitted=change, writer=reader)
+            yield_cpu()
+
+    def _send_round(self, *, heartbeat: bytes = b"", uncommitted: U | None = None, writer: str = "") -> None:
+        """Sends the pending changes to all members, followed by a heartbeat or an uncommitted change."""
+        if self._source is None:
+            return
+        try:
+            run = EntryRun(self._source)
+        except RocinanteError as error:
+            self._release_all(error)
+            return
+        if run.is_full:
+            uncommitted = None  # it would overtake committed changes
+            self._pacer.request_round()
+        sends = 0
+        overloaded: list[BroadcastMember] = []
+        for group in self._groups.values():
+            if self._send_to_group(group, run, heartbeat, uncommitted, writer):
+                sends += len(group.members)
+                overloaded += [m for m in group.members if m.backlog_bytes > constants.WATCH_BACKLOG_BYTES_MAX]
+        self._advance_to(run.last_index)
+        for member in overloaded:
+            self.release(member)
+        # A heartbeat must not delay the next change on an idle cluster.
+        if run.entries and not run.is_full:
+            self._pacer.pause_after(sends)
+
+    def _advance_to(self, index: int) -> None:
+        self._index = index
+        for key in [key for key in self._groups if 0 < key.ahead_index <= index]:
+            group = self._groups.pop(key)
+            for member in group.members:
+                self._add_member(member, key._replace(ahead_index=0), group.reported_index)
+
+    def _send_to_group(
+        self, group: _ViewGroup, run: EntryRun, heartbeat: bytes, uncommitted: U | None, writer: str
+    ) -> bool:
+        """Sends one round to a group. Returns whether there was anything to send."""
+        view = group.key.view
+        after_index = max(self._index, group.key.ahead_index)
+        last_index = max(after_index, run.last_index)
+        bodies: list[ResponseBody] = []
+        if is_offloaded := view.is_slow_to_encode(run):
+            self._encode_on_worker(group, run, after_index)
+        elif run.entries:
+            bodies += view.encode_changes(run, after_index)
+        if heartbeat and group.key.has_heartbeats:
+            bodies.append(ResponseBody(last_index, (*(bodies.pop().parts if bodies else ()), heartbeat)))
+        elif not bodies and self._is_progress_due(group, last_index):
+            bodies.append(ResponseBody(last_index))
+        if bodies:
+            group.reported_index = bodies[-1].last_index
+            group.reported_s = self._shared.now_s()
+        self._schedule_progress(group, last_index)
+        responses = with_uncommitted = [body.serialize() for body in bodies]
+        if uncommitted is not None and (parts := view.encode_uncommitted(uncommitted)):
+            # Concatenated protobuf messages merge, which saves the client a response.
+            with_uncommitted = [
+                *responses[:-1],
+                b"".join((*responses[-1:], ResponseBody(last_index, parts).serialize())),
+            ]
+        for member in group.members if with_uncommitted else ():
+            is_urgent = with_uncommitted is not responses and not (writer and member.reader == writer)
+            for response in with_uncommitted if is_urgent else responses:
+                member.send(response, is_urgent=is_urgent)
+        return is_offloaded or bool(with_uncommitted)
+
+    def _encode_on_worker(self, group: _ViewGroup, run: EntryRun, after_index: int) -> None:
+        responses = (body.serialize() for body in group.key.view.encode_changes(run, after_index))
+        queued = QueuedResponses(asyncio.ensure_future(self._shared.offload(list, responses)), run.size_bytes)
+        for member in group.members:
+            member.enqueue(queued)
+
+    # --- progress: a client without changes still needs a recent index to resume from. Heartbeats include one.
+
+    def _is_progress_due(self, group: _ViewGroup, index: int) -> bool:
+        return self._lacks_index(group, index) and self._time_to_progress_s(group) <= 0
+
+    def _schedule_progress(self, group: _ViewGroup, index: int) -> None:
+        if self._progress_timer is None and self._lacks_index(group, index):
+            loop = asyncio.get_running_loop()
+            self._progress_timer = loop.call_later(self._time_to_progress_s(group), self._on_progress_timer)
+
+    def _on_progress_timer(self) -> None:
+        self._progress_timer = None
+        self._pacer.request_round()
+
+    @staticmethod
+    def _lacks_index(group: _ViewGroup, index: int) -> bool:
+        return group.reported_index < index and not group.key.has_heartbeats
+
+    def _time_to_progress_s(self, group: _ViewGroup) -> float:
+        return group.reported_s + constants.WATCH_IDLE_PROGRESS_S - self._shared.now_s()

@@ -1,0 +1,219 @@
+"""The view of a flow watch: filtered changes of the flow table, as objects or as batches, in responses of bounded size.
+
+Events are built directly as serialized `rocinante.v1.FlowEvent` messages. An unfiltered batch is therefore copied once,
+into the response, and never parsed, so the cost of an unfiltered watch does not depend on the number of records."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import islice
+from typing import Final
+
+from rocinante import limits
+from rocinante.flows import FlowFilter, iter_pairs, unpack_record
+from rocinante.flows.batch import BatchInfo, BatchKind, peek_header
+from rocinante.flows.matching import filter_batch, filter_keys
+from rocinante.formats import flow_messages, protobuf_wire
+from rocinante.pb.v1 import flow_pb2 as pb
+from rocinante.server.api.grpc import constants
+from rocinante.server.api.grpc.watch.view import EntryRun, ResponseBody
+from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX
+from rocinante.server.interfaces import NodeInterface
+from rocinante.state.events import AppliedEvents
+from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
+from rocinante.tables.flow_rows import StoredFlow
+
+_EVENT_TYPES: Final = {
+    FlowChangeKind.PUT: pb.FlowEvent.PUT,
+    FlowChangeKind.DELETE: pb.FlowEvent.DELETE,
+    FlowChangeKind.EXPIRE: pb.FlowEvent.EXPIRE,
+}
+_UNSPLIT_ENTRY_BYTES_MAX: Final = 16 * limits.MIB
+"""Maximum size of a log entry that is sent in a single response to clients that do not accept split entries. Clients
+accept messages of up to 20 MiB."""
+_BATCH_TAG: Final = protobuf_wire.encode_tag(pb.FlowEvent, "batch")
+_EVENTS_TAG: Final = protobuf_wire.encode_tag(pb.WatchFlowsResponse, "events")
+
+
+class EncodedFlowEvent:
+    """A serialized FlowEvent, kept as separate byte strings so that they are joined only once."""
+
+    __slots__ = ("parts", "size")
+
+    def __init__(self, *parts: bytes) -> None:
+        self.size = sum(map(len, parts))
+        self.parts = (_EVENTS_TAG, protobuf_wire.encode_varint(self.size), *parts)
+
+    @classmethod
+    def from_message(cls, event: pb.FlowEvent) -> EncodedFlowEvent:
+        return cls(event.SerializeToString())
+
+    @classmethod
+    def from_batch(cls, index: int, origin: str, batch: bytes, *, early: bool = False) -> EncodedFlowEvent:
+        header = pb.FlowEvent(index=index, origin=origin, early=early).SerializeToString()
+        return cls(header, _BATCH_TAG, protobuf_wire.encode_varint(len(batch)), batch)
+
+
+@dataclass(frozen=True, kw_only=True)
+class FlowView:
+    """Implements `WatchView`. The fields are those of `WatchFlowsRequest`."""
+
+    flow_filter: FlowFilter
+    batches: bool
+    pieces: bool
+    merged: bool
+    reassignments: bool
+
+    @classmethod
+    def from_request(cls, request: pb.WatchFlowsRequest) -> FlowView:
+        """Creates the view that a client requested. Raises InvalidArgument."""
+        return cls(
+            flow_filter=flow_messages.filter_from_message(request.filter),
+            batches=request.batches,
+            pieces=request.pieces,
+            merged=request.merged,
+            reassignments=request.reassignments,
+        )
+
+    @cached_property
+    def _filters_records(self) -> bool:
+        return not replace(self.flow_filter, origin="").is_empty
+
+    def encode_snapshot(self, node: NodeInterface, index: int) -> Iterator[ResponseBody]:
+        """Encodes the flow table. Batches contain the records of all origins, like the writes that follow. Objects
+        contain only the newest record of each flow."""
+        cursor = b""
+        while True:
+            if self.batches:
+                origin, batches, cursor = node.state.export_flow_batches(self.flow_filter, cursor, node.now_ms())
+                events = [EncodedFlowEvent.from_batch(index, origin, batch) for batch in batches]
+            else:
+                page = node.state.list_flows(self.flow_filter, constants.FLOW_WATCH_RECORDS_MAX, cursor, node.now_ms())
+                events = self._encode_page(page.flows, index)
+                cursor = page.cursor
+            yield from build_watch_responses([(index, events)], index) if events else [ResponseBody(index)]
+            if not cursor:
+                return
+
+    def encode_changes(self, run: EntryRun, after_index: int) -> Iterator[ResponseBody]:
+        entries: list[tuple[int, Iterable[FlowChangeEvent]]]
+        if self.reassignments:
+            entries = [(entry.index, _select_reassignments(entry.flows)) for entry in run.entries_after(after_index)]
+        elif self.merged:
+            entries = [(run.last_index, run.merged_flows_after(after_index))]
+        else:
+            entries = [(entry.index, entry.flows) for entry in run.entries_after(after_index) if entry.flows]
+        events = ((index, self._encode_entry(index, changes)) for index, changes in entries)
+        yield from build_watch_responses(events, after_index, split_entries=self.pieces)
+
+    def is_slow_to_encode(self, run: EntryRun) -> bool:
+        if not self.batches:
+            return run.size_bytes > INLINE_BYTES_MAX
+        return run.is_full and (self._filters_records or not self.pieces)
+
+    def encode_uncommitted(self, change: AppliedEvents) -> Sequence[bytes]:
+        return [part for event in self._encode_entry(change.index, change.flows, early=True) for part in event.parts]
+
+    def _encode_entry(
+        self, index: int, changes: Iterable[FlowChangeEvent], *, early: bool = False
+    ) -> Iterator[EncodedFlowEvent]:
+        """Lazily yields the events of one log entry that match this view.
+
+        Flows and keys have the same order on every node, so a client that was disconnected in the middle of an entry
+        can count what it has already received. `early` marks an entry that is not committed yet."""
+        origin = self.flow_filter.origin
+        for change in changes:
+            if origin and change.origin != origin:
+                continue
+            if change.kind == FlowChangeKind.PUT:
+                yield from self._encode_put_events(change, index, early=early)
+            else:
+                yield from self._encode_deletions(change, index)
+
+    def _encode_put_events(self, change: FlowChangeEvent, index: int, *, early: bool) -> Iterator[EncodedFlowEvent]:
+        batch = change.batch
+        if self._filters_records:
+            batch = filter_batch(batch, _describe_batch(batch), self.flow_filter)
+        if not batch:
+            return
+        if self.batches:
+            yield EncodedFlowEvent.from_batch(index, change.origin, batch, early=early)
+            return
+        pairs = iter_pairs(batch, _describe_batch(batch))
+        while part := list(islice(pairs, constants.FLOW_WATCH_RECORDS_MAX)):
+            flows = [flow_messages.record_to_message(unpack_record(key, value), change.origin) for key, value in part]
+            yield EncodedFlowEvent.from_message(
+                pb.FlowEvent(index=index, origin=change.origin, flows=flows, early=early)
+            )
+
+    def _encode_deletions(self, change: FlowChangeEvent, index: int) -> Iterator[EncodedFlowEvent]:
+        """Yields the event for deleted or expired flows. Their values are no longer known, so the event lists every key
+        that may have matched the filter."""
+        key_bytes = change.keys.key_bytes
+        packed = change.keys.packed
+        if self._filters_records:
+            packed = filter_keys(packed, key_bytes, self.flow_filter)
+        if not packed:
+            return
+        event = pb.FlowEvent(type=_EVENT_TYPES[change.kind], index=index, origin=change.origin)
+        if self.batches:
+            event.packed_keys, event.key_bytes = packed, key_bytes
+        else:
+            event.keys.extend(packed[offset : offset + key_bytes] for offset in range(0, len(packed), key_bytes))
+        yield EncodedFlowEvent.from_message(event)
+
+    def _encode_page(self, entries: Sequence[StoredFlow], index: int) -> list[EncodedFlowEvent]:
+        """Encodes a page of the flow table as watch events with one message per flow, in the same format as a write."""
+        by_origin: dict[str, list[StoredFlow]] = {}
+        for entry in entries:
+            by_origin.setdefault(entry.origin, []).append(entry)
+        events: list[EncodedFlowEvent] = []
+        for origin, origin_entries in by_origin.items():
+            flows = [
+                flow_messages.record_to_message(unpack_record(entry.key, entry.value), origin)
+                for entry in origin_entries
+            ]
+            events.append(EncodedFlowEvent.from_message(pb.FlowEvent(index=index, origin=origin, flows=flows)))
+        return events
+
+
+def _describe_batch(batch: bytes) -> BatchInfo:
+    """Returns the kind and size of a batch that was validated when it was written."""
+    header = peek_header(batch)
+    return BatchInfo(BatchKind(header.kind), header.count)
+
+
+def _select_reassignments(changes: Iterable[FlowChangeEvent]) -> Iterator[FlowChangeEvent]:
+    """Yields the deletions, and the records that may have changed the backend of an existing flow."""
+    for change in changes:
+        if change.reassigned:
+            yield FlowChangeEvent(FlowChangeKind.PUT, change.origin, change.reassigned)
+        elif change.kind == FlowChangeKind.DELETE or (change.kind == FlowChangeKind.PUT and change.reassigned is None):
+            yield change
+
+
+def build_watch_responses(
+    events: Iterable[tuple[int, Iterable[EncodedFlowEvent]]], start_index: int, *, split_entries: bool = True
+) -> Iterator[ResponseBody]:
+    """Groups log entries, given as (index, events), into responses of about `constants.FLOW_WATCH_RESPONSE_BYTES_MAX`.
+
+    Without `split_entries`, an entry of up to `_UNSPLIT_ENTRY_BYTES_MAX` stays in one response. The `index` of a
+    response is that of the last complete entry, so a client that resumes from it misses nothing. `start_index` is the
+    last index that the client has received."""
+    parts: list[bytes] = []
+    size, sent_index = 0, start_index
+    for index, entry in events:
+        bytes_max = constants.FLOW_WATCH_RESPONSE_BYTES_MAX
+        for event in entry:
+            if size and size + event.size > bytes_max:
+                yield ResponseBody(sent_index, parts)
+                parts, size = [], 0
+            if not split_entries:
+                bytes_max = _UNSPLIT_ENTRY_BYTES_MAX
+            parts += event.parts
+            size += event.size
+        sent_index = index
+    if size:
+        yield ResponseBody(sent_index, parts)

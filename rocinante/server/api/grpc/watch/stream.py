@@ -1,0 +1,171 @@
+"""Serves one watch: the changes after a log index, or a snapshot of the current tables followed by changes.
+
+With `snapshot`, the node watch is opened before the tables are read, at the index that SNAPSHOT and SNAPSHOT_DONE
+report. All changes after that index follow in order. The tables are read in pages while writes continue, so a page may
+be newer than the index, but the subsequent changes converge on the same state. The node retains those changes beyond
+its usual history until the watch is live, so that a slow download is not wasted.
+
+The client always knows the index from which it can resume on another node. A watch that starts at the current index
+receives that index immediately. A watch without events periodically receives the node's current index.
+
+Backpressure: until a watch is live, its responses are built one at a time, as the client reads them. Once the node's
+history no longer reaches back far enough, the stream ends with FELL_BEHIND."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from rocinante.errors import OutOfRange
+from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources
+from rocinante.server.api.grpc.watch.broadcast import BroadcastMember, WatchBroadcast
+from rocinante.server.api.grpc.watch.heartbeats import HeartbeatSource
+from rocinante.server.api.grpc.watch.snapshots import AdmittedSnapshot, SnapshotAdmission
+from rocinante.server.api.grpc.watch.view import EntryRun, ResponseBody, State, WatchView
+from rocinante.server.interfaces import NodeWatch
+
+U = TypeVar("U")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WatchOptions:
+    """The fields of a watch request that are not part of its view, as documented in flow.proto."""
+
+    from_index: int
+    snapshot: bool
+    reader: str
+    heartbeats: bool = False
+
+
+class WatchPool(Generic[U]):
+    """The watches that share a broadcast and a queue for snapshots.
+
+    Watches that receive uncommitted changes have a pool of their own, so that a fleet of mirrors delays no agent."""
+
+    def __init__(self, shared: GrpcSharedResources) -> None:
+        self.shared = shared
+        self.broadcast = WatchBroadcast[U](shared)
+        self.heartbeats = HeartbeatSource(shared, self.broadcast.send_heartbeat)
+        self.snapshots = SnapshotAdmission(shared.now_s)
+
+    async def serve(self, ctx: GrpcContext, view: WatchView[U], options: WatchOptions) -> None:
+        """Serves a watch until its client disconnects or falls behind."""
+        await _WatchStream(self, ctx, view, options).run()
+
+
+class _WatchStream(Generic[U]):
+    def __init__(self, pool: WatchPool[U], ctx: GrpcContext, view: WatchView[U], options: WatchOptions) -> None:
+        self._pool = pool
+        self._shared = pool.shared
+        self._ctx = ctx
+        self._view = view
+        self._options = options
+        self._reported_index = 0 if options.snapshot else options.from_index
+        """The log index in the last response."""
+        self._heartbeat = pool.heartbeats.latest
+        """The last periodic heartbeat that the client has no further use for."""
+
+    async def run(self) -> None:
+        try:
+            with ExitStack() as stack:
+                source = stack.enter_context(closing(await self._open_source()))
+                if self._options.heartbeats:
+                    stack.enter_context(self._pool.heartbeats.subscribe())
+                await (
+                    self._start_with_snapshot(source) if self._options.snapshot else self._start_with_changes(source)
+                )
+                while True:
+                    await self._catch_up(source)
+                    await self._follow_broadcast(source)
+        except OutOfRange:
+            await self._send(ResponseBody(self._reported_index), State.FELL_BEHIND)
+
+    async def _open_source(self) -> NodeWatch:
+        node = self._shared.node
+        if self._reported_index > node.state.position.index:
+            # The client may have this index from a node that is ahead of this one, so wait until all committed entries
+            # are applied. If the index is still ahead then, it comes from another cluster's log.
+            await self._ctx.read(linearizable=True)
+        return node.watch(self._reported_index)
+
+    async def _send(self, body: ResponseBody, state: State = State.EVENTS, heartbeat: bytes = b"") -> None:
+        """Sends a response, with the given heartbeat or else any new periodic one."""
+        if self._options.heartbeats:
+            latest = self._pool.heartbeats.latest
+            heartbeat = heartbeat or (b"" if latest is self._heartbeat or state == State.SNAPSHOT_DONE else latest)
+            self._heartbeat = latest
+            body = body._replace(parts=(*body.parts, heartbeat))
+        self._reported_index = body.last_index
+        await self._ctx.write_bytes(body.serialize(state))
+
+    # --- starting
+
+    async def _start_with_changes(self, source: NodeWatch) -> None:
+        first = ResponseBody(self._options.from_index or source.index)
+        if self._options.heartbeats:
+            await self._send(first, heartbeat=self._pool.heartbeats.read_clock())
+            await self._send(first, heartbeat=await self._pool.heartbeats.confirm())
+        elif not self._options.from_index:
+            await self._send(first)
+
+    async def _start_with_snapshot(self, source: NodeWatch) -> None:
+        source.pause()  # a queued watch counts toward the node's limit, but needs no history yet
+        if self._options.heartbeats:
+            await self._send(ResponseBody(0), State.SNAPSHOT, self._pool.heartbeats.read_clock())
+        async with self._pool.snapshots.admit(self._report_waiting) as admitted:
+            index = self._shared.node.state.position.index
+            source.resume(index)
+            source.retain()
+            await self._send_pages(source, self._view.encode_snapshot(self._shared.node, index), admitted)
+        heartbeat = await self._pool.heartbeats.confirm() if self._options.heartbeats else b""
+        await self._send(ResponseBody(index), State.SNAPSHOT_DONE, heartbeat)
+
+    def _report_waiting(self) -> None:
+        if self._options.heartbeats and self._pool.heartbeats.latest is not self._heartbeat:
+            self._heartbeat = self._pool.heartbeats.latest
+            # This must not wait for the client, because the whole queue would wait too.
+            self._ctx.incoming.try_write(ResponseBody(0, (self._heartbeat,)).serialize(State.SNAPSHOT))
+
+    async def _send_pages(self, source: NodeWatch, pages: Iterator[ResponseBody], admitted: AdmittedSnapshot) -> None:
+        while (page := await self._shared.offload(next, pages, None)) is not None:
+            source.check_retained()  # the rest of the download would be wasted
+            if page.parts:
+                await self._send(page, State.SNAPSHOT)
+            admitted.progress_s = self._shared.now_s()
+
+    # --- changes
+
+    async def _catch_up(self, source: NodeWatch) -> None:
+        """Sends the changes in the node's history, until little or nothing is pending."""
+        while True:
+            run = EntryRun(source)
+            bodies = self._view.encode_changes(run, self._reported_index)
+            is_slow = self._view.is_slow_to_encode(run)
+            while body := await self._shared.offload(next, bodies, None) if is_slow else next(bodies, None):
+                await self._send(body)
+            if not run.is_full:
+                break
+        if self._options.heartbeats and run.last_index > self._reported_index:
+            await self._send(ResponseBody(run.last_index))  # a mirror needs it to finish loading
+
+    async def _follow_broadcast(self, source: NodeWatch) -> None:
+        """Lets the broadcast serve this watch for as long as its client keeps up. Returns at once if it is behind."""
+        broadcast = self._pool.broadcast
+        member = BroadcastMember(self._ctx.incoming, self._options.reader)
+        if not broadcast.join(
+            member, self._view, source, reported_index=self._reported_index, heartbeats=self._options.heartbeats
+        ):
+            return
+        source.pause()
+        try:
+            while member.group is not None:
+                await self._shared.leader_loss.wait_idle(member.wake, None, self._ctx.metadata)
+                await member.write_backlog()
+        finally:
+            broadcast.release(member)
+        self._reported_index = member.last_index
+        if member.error is not None:
+            raise member.error
+        source.resume(member.last_index)
