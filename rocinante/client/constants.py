@@ -85,7 +85,12 @@ MIRROR_RETRY_DELAY_S: Final = 0.1
 """Initial retry delay after a mirror's stream has failed on all nodes. It doubles up to `MIRROR_RETRY_DELAY_S_MAX`."""
 MIRROR_RETRY_DELAY_S_MAX: Final = 5.0
 MIRROR_OVERFLOW_RETRY_S: Final = 30.0
-"""Delay before a mirror that exceeded its memory limit is reloaded, since the table may have shrunk by then."""
+"""Average delay before a mirror that exceeded its memory limit first checks whether the table has shrunk. Each further
+delay is longer by as much."""
+MIRROR_OVERFLOW_CHECKS_MAX: Final = 15
+"""Number of checks (an hour) after which a mirror reloads anyway, because its records may have become smaller."""
+MIRROR_HEARTBEAT_TIMEOUT_S: Final = 1.5
+"""Time without a heartbeat from its node after which a flow mirror polls."""
 MIRROR_TAKEOVER_POLL_S: Final = 0.25
 """Interval at which a process that reads a shared mirror checks whether the process that updates it has exited."""
 MIRROR_UPDATE_PAUSE_S_MAX: Final = 0.1

@@ -118,13 +118,29 @@ class EndpointSelector:
             candidates = [endpoint for endpoint in self._known_endpoints() if endpoint not in tried]
             if not candidates:
                 return None
-            now = self._clock()
-            healthy = [e for e in candidates if e not in self._health or self._health[e].cooldown_until_s <= now]
+            healthy = list(filter(self._is_healthy, candidates))
             if self._leader in healthy:
                 return self._leader
             if healthy:
                 return self._rng.choice(healthy)
             return min(candidates, key=lambda e: self._health[e].cooldown_until_s)
+
+    def pick_follower(self, tried: Collection[str] = ()) -> str | None:
+        """Returns a random healthy member other than the leader, or else the result of `pick_endpoint`."""
+        with self._lock:
+            # A seed may be another name for the leader.
+            members = self._discovered if self._discover and self._discovered else self._seeds
+            followers = [
+                endpoint
+                for endpoint in members
+                if endpoint != self._leader and endpoint not in tried and self._is_healthy(endpoint)
+            ]
+            if followers:
+                return self._rng.choice(followers)
+        return self.pick_endpoint(tried)
+
+    def _is_healthy(self, endpoint: str) -> bool:
+        return endpoint not in self._health or self._health[endpoint].cooldown_until_s <= self._clock()
 
     def record_success(self, endpoint: str) -> None:
         """Records that a node responded, which ends its cooldown."""

@@ -54,7 +54,12 @@ class ResumableStream(Generic[R]):
         connection: Connection,
         open_call: Callable[[str], ClientResponseStream[R]],
         timeout_s: float | None = None,
+        *,
+        prefers_follower: bool = False,
     ) -> None:
+        self._prefers_follower = prefers_follower
+        self._tried_nodes: set[str] = set()
+        """Nodes that have failed or were at capacity since the last message. All others are tried before them."""
         self._connection, self._open_call = connection, open_call
         self._timeout_s = None if timeout_s is None else check_timeout(timeout_s)
         self._lock = threading.Lock()
@@ -142,7 +147,7 @@ class ResumableStream(Generic[R]):
                 deadline = None
             # discover the other members now, so that they are known if this node fails
             self._connection.discover(deadline or self._connection.caller.deadline())
-            endpoint = self._connection.router.pick_endpoint(self._rejected_nodes) or self._connection.router.seeds[0]
+            endpoint = self._pick_endpoint()
             started_s = math.inf
             try:
                 call = self._start_call(endpoint)
@@ -157,6 +162,7 @@ class ResumableStream(Generic[R]):
                     backoff = deadline = self._rejection = None
                     self._disconnect_reason = ""
                     self._rejected_nodes.clear()
+                    self._tried_nodes.clear()
                 failed = AttemptFailed(Unavailable("the node closed the stream"), RetryAction.TRY_OTHER_NODE)
             except AttemptFailed as error:
                 failed = error
@@ -170,6 +176,14 @@ class ResumableStream(Generic[R]):
             backoff = backoff or self._connection.caller.create_backoff()
             deadline = deadline or self._connection.caller.deadline(self._timeout_s)
             self._handle_failure(endpoint, failed, backoff, deadline)
+
+    def _pick_endpoint(self) -> str:
+        router = self._connection.router
+        pick = router.pick_follower if self._prefers_follower else router.pick_endpoint
+        if endpoint := pick(self._rejected_nodes | self._tried_nodes):
+            return endpoint
+        self._tried_nodes.clear()
+        return pick(self._rejected_nodes) or router.seeds[0]
 
     def _start_call(self, endpoint: str) -> Iterator[R]:
         self._is_moving, self.endpoint = False, endpoint
@@ -187,6 +201,7 @@ class ResumableStream(Generic[R]):
             failed = AttemptFailed(self._rejection, RetryAction.TRY_EACH_NODE_ONCE, node_down=failed.node_down)
         if failed.action is RetryAction.TRY_EACH_NODE_ONCE:
             self._rejected_nodes.add(endpoint)
+        self._tried_nodes.add(endpoint)
         router = self._connection.router
         is_node_failure = failed.node_down or failed.action is RetryAction.TRY_OTHER_NODE
         if resolve_retry_action(failed, router, self._rejected_nodes) is RetryAction.STOP:

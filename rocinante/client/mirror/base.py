@@ -3,9 +3,9 @@
 Reads never wait for the network. The `mirror` thread consumes the change stream until the mirror is closed, and fails
 over to another node if one dies. While the whole cluster is unavailable, the mirror keeps its data and its age grows.
 
-The age depends neither on synchronized clocks nor on the node that serves the stream. The `mirror-age` thread
-periodically fetches the cluster's index with a linearizable read. Once the mirror reaches that index, it contains
-everything that existed when the request was sent.
+The age does not depend on synchronized clocks. It comes from linearizable reads of the cluster's index: once the mirror
+reaches that index, it contains everything that existed when the read started. A node makes these reads for all its flow
+mirrors, and sends them as heartbeats. While no heartbeats arrive, the `mirror-age` thread polls instead.
 
 A forked child inherits its parent's data, and starts its own threads and stream on first use. That first read blocks
 until the mirror has caught up."""
@@ -196,6 +196,8 @@ class StreamingMirror(BaseMirror):
         """The error that ended the change stream."""
         self._poll_error: RocinanteError | None = None
         """The error from the last failed poll of the cluster's position."""
+        self._poll_due_s = 0.0
+        """The time before which a recent heartbeat makes polls unnecessary."""
         self._stream: ResumableStream[Any] | None = None
         self._thread: threading.Thread | None = None
 
@@ -216,6 +218,13 @@ class StreamingMirror(BaseMirror):
 
     def _on_status_change(self) -> None:
         """Handles a change in the mirror's staleness or error state. Does nothing by default."""
+
+    def _record_overflow(self) -> None:
+        """Notes the size of a table that is about to be dropped because it exceeds the memory limit."""
+
+    def _may_fit_again(self) -> bool:
+        """Returns whether the table may have shrunk enough since `_record_overflow`."""
+        return True
 
     # --- lifecycle
 
@@ -329,7 +338,7 @@ class StreamingMirror(BaseMirror):
             self._position = max(self._position, position)
             self._stream_error = None
             while self._position_samples and self._position_samples[0][0] <= position:
-                self._fresh_as_of_s = self._position_samples.popleft()[1]
+                self._fresh_as_of_s = max(self._fresh_as_of_s, self._position_samples.popleft()[1])
             self._changed.notify_all()
         self._on_status_change()
 
@@ -338,6 +347,7 @@ class StreamingMirror(BaseMirror):
         decrease after a cluster restore."""
         with self._changed:
             self._position = position
+            self._cluster_position = min(self._cluster_position, position)
             self._position_samples.clear()
             self._stream_error = None
             self._is_loaded, self._fresh_as_of_s = True, max(self._fresh_as_of_s, requested_s)
@@ -345,13 +355,21 @@ class StreamingMirror(BaseMirror):
         self._on_status_change()
 
     def _raise_memory_exhausted(self, message: str) -> Never:
-        """Marks the mirror as unloaded after it exceeded its memory limit, and fails waiting callers. Then pauses and
-        raises ResourceExhausted, which triggers a reload."""
+        """Marks the mirror as unloaded after it exceeded its memory limit, and fails waiting callers. Then waits until
+        the table may fit, and raises ResourceExhausted, which triggers a reload."""
         with self._changed:
             self._stream_error, self._is_loaded = ResourceExhausted(message), False
             self._changed.notify_all()
         self._on_status_change()
-        self._closed_event.wait(constants.MIRROR_OVERFLOW_RETRY_S)
+        if self._stream is not None:
+            self._stream.close()  # frees the node's capacity for snapshots
+        self._poll_due_s = math.inf
+        for attempt in range(constants.MIRROR_OVERFLOW_CHECKS_MAX):
+            # The jitter separates the mirrors of a fleet, which all overflow at the same moment.
+            pause_s = constants.MIRROR_OVERFLOW_RETRY_S * (1 + attempt) * self._connection.caller.rng.uniform(0.5, 1.5)
+            if self._closed_event.wait(pause_s) or self._may_fit_again():
+                break
+        self._resume_polling()
         raise ResourceExhausted(message)
 
     def _drop_table(self) -> None:
@@ -360,6 +378,7 @@ class StreamingMirror(BaseMirror):
 
     def _check_memory_limit(self, size_bytes: int, item_name: str, advice: str) -> None:
         if size_bytes > self._bytes_max:
+            self._record_overflow()
             self._drop_table()
             self._raise_memory_exhausted(
                 f"the mirrored {item_name} exceed the memory limit of {self._bytes_max} bytes: "
@@ -402,6 +421,8 @@ class StreamingMirror(BaseMirror):
         closed_event, pause_s = self._closed_event, 0.0
         while not closed_event.wait(pause_s) and not self.closed:
             requested_s, pause_s = time.monotonic(), constants.MIRROR_POLL_INTERVAL_S
+            if requested_s < self._poll_due_s:
+                continue
             try:
                 position = self._fetch_cluster_position(is_once=True)
             except RocinanteError as error:
@@ -414,14 +435,28 @@ class StreamingMirror(BaseMirror):
             if position < self._cluster_position:
                 self._force_reload()
             self._cluster_position = position
-            with self._changed:
-                if self._position >= position:
-                    self._fresh_as_of_s = max(self._fresh_as_of_s, requested_s)
-                elif len(self._position_samples) < constants.MIRROR_PENDING_POLLS_MAX:
-                    self._position_samples.append((position, requested_s))
-            self._on_status_change()
+            self._record_cluster_position(position, requested_s)
             if self._position_samples:
                 self._request_progress()
+
+    def _record_cluster_position(self, position: int, requested_s: float) -> None:
+        with self._changed:
+            if self._needs_full_load:
+                pass  # the positions may belong to different histories
+            elif self._position >= position:
+                self._fresh_as_of_s = max(self._fresh_as_of_s, requested_s)
+            elif len(self._position_samples) < constants.MIRROR_PENDING_POLLS_MAX:
+                self._position_samples.append((position, requested_s))
+        self._on_status_change()
+
+    def _record_heartbeat(self, position: int, requested_s: float) -> None:
+        """Records the result of a poll that the stream's node made, and postpones this mirror's own."""
+        self._poll_due_s = time.monotonic() + constants.MIRROR_HEARTBEAT_TIMEOUT_S
+        self._poll_error = None
+        self._record_cluster_position(position, requested_s)
+
+    def _resume_polling(self) -> None:
+        self._poll_due_s = 0.0
 
     def _force_reload(self) -> None:
         """Forces a full reload after the cluster's position moved backward. This happens only after a restore, when the

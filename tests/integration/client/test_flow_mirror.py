@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from rocinante.client import Client, EventKind, FlowChange, FlowSelection
-from rocinante.client.mirror.flow_mirror import FlowMirror, group_mergeable_events, merge_batches
+from rocinante.client.mirror.flow_mirror import FlowMirror
+from rocinante.client.mirror.flow_stream import group_mergeable_events, merge_batches
 from rocinante.client.mirror.table import MirrorTable
 from rocinante.errors import Closed, FailedPrecondition, InvalidArgument, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import Backend, FlowColumns, FlowFilter, FlowRecord, FlowTuple, TcpState, encode_batch, encode_keys
@@ -297,8 +298,13 @@ def test_flow_mirror_reloads_after_log_compaction(three_nodes: InProcessCluster)
 
 
 @pytest.mark.slow
-def test_flow_mirror_reloads_after_cluster_restore(single_node: InProcessCluster) -> None:
+def test_flow_mirror_reloads_after_cluster_restore(
+    single_node: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """After a restore, the cluster's commit index is lower than the mirror's position."""
+    monkeypatch.setattr(
+        "rocinante.client.constants.MIRROR_HEARTBEAT_TIMEOUT_S", 0
+    )  # a real restore ends the heartbeats
     changes: list[FlowChange] = []
     with (
         Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as client,

@@ -166,6 +166,9 @@ class SharedTableWriter:
     def size_bytes(self) -> int:
         return self.file.size_bytes
 
+    def count_flow_records(self) -> int:
+        return max(buffer.count_flow_records() for buffer in self._buffers)
+
     def filter_batch(self, batch: bytes) -> bytes:
         return self._buffers[0].filter_batch(batch)
 

@@ -40,7 +40,8 @@ from rocinante.client.mirror.base import (
     make_timeout_error,
     validate_bytes_max,
 )
-from rocinante.client.mirror.flow_mirror import FlowMirror, StreamingFlowMirror, WritableFlowTable
+from rocinante.client.mirror.flow_mirror import FlowMirror
+from rocinante.client.mirror.flow_stream import StreamingFlowMirror, WritableFlowTable
 from rocinante.client.mirror.shared.double_buffer import SharedTableReader, SharedTableWriter
 from rocinante.client.mirror.shared.header import GENERATION_BITS, SharedHeader
 from rocinante.client.mirror.shared.layout import SharedMemoryFull, SharedTableFile
@@ -234,6 +235,8 @@ class SharedMirrorUpdater(StreamingFlowMirror):
         try:
             super()._consume_stream()
         except SharedMemoryFull as error:
+            if not isinstance(error.__cause__, OSError):  # a full file system may have space again for the same flows
+                self._record_overflow()
             self._drop_table()
             self._raise_memory_exhausted(error.message)
 

@@ -1,0 +1,313 @@
+"""Keeps the table of a flow mirror up to date from a watch stream, which a follower or learner serves if possible.
+
+The node filters the stream only by conditions on flow keys. Conditions on TCP state and backend are evaluated locally,
+because otherwise the stream would not report a flow that stops matching."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager
+from typing import Any, Final, Protocol
+
+from rocinante.client import atfork
+from rocinante.client.connection import Connection
+from rocinante.client.constants import MIRROR_APPLY_BYTES_MAX
+from rocinante.client.flow_messages import (
+    FLOW_COUNT,
+    FLOW_GET,
+    FLOW_WATCH,
+    FlowSelection,
+    selection_to_pb,
+)
+from rocinante.client.key_types import EventKind
+from rocinante.client.mirror.base import StreamingMirror, UnavailableTable
+from rocinante.client.mirror.node_clock import NodeClock
+from rocinante.client.mirror.table import LazyBatchChange
+from rocinante.client.streams import RESUMABLE_METADATA, ResumableStream
+from rocinante.client.types import FlowChange
+from rocinante.errors import OutOfRange, RocinanteError
+from rocinante.flows import PAIRS, FlowTuple, payload
+from rocinante.flows.batch import build_batch, peek_header
+from rocinante.formats.flow_messages import filter_from_message
+from rocinante.pb.v1 import flow_pb2
+from rocinante.tables.events import FlowKeyBuffer
+
+_WATCH_STATE: Final = flow_pb2.WatchFlowsResponse.State
+_INDEX_PROBE_REQUEST: Final = flow_pb2.GetFlowsRequest(packed_keys=FlowTuple(0, 0, bytes(4), 0, bytes(4), 0).key())
+"""A lookup of a nonexistent flow, used only to obtain the log index from the response."""
+_RELOAD_FRACTION: Final = 0.9
+"""After an overflow, the table must shrink to this fraction of the flows that did not fit."""
+FlowChangeList = list[FlowChange]
+FlowEventList = list[flow_pb2.FlowEvent]
+FlowChangeCallback = Callable[[FlowChange], object]
+
+
+class WritableFlowTable(Protocol):
+    """Write interface of the table behind a flow mirror. A single thread modifies it, and holds `lock` across related
+    changes."""
+
+    lock: AbstractContextManager[object]
+    has_value_filter: bool
+    """Whether the filter has conditions on flow values, so that incoming batches may contain flows that do not
+    match."""
+
+    @property
+    def index(self) -> int:
+        """The log index up to which all changes have been applied."""
+
+    @property
+    def size_bytes(self) -> int:
+        """Estimated memory usage of the table."""
+
+    def count_flow_records(self) -> int:
+        """Returns the number of records of all origins."""
+
+    def filter_batch(self, batch: bytes) -> bytes:
+        """Returns the records of a batch that match the mirror's filter, or empty bytes if none match."""
+
+    def put(self, origin: str, batch: bytes) -> list[bytes]:
+        """Applies a batch of flow records. Returns the keys of existing flows that were removed because they no longer
+        match the filter."""
+
+    def delete(self, origin: str, packed_keys: bytes, key_bytes: int) -> None:
+        """Deletes flows by their keys. Keys that are not in the table are ignored."""
+
+    def commit_changes(self, index: int) -> None:
+        """Records that all changes up to this log index have been applied. The caller holds the lock."""
+
+
+class StreamingFlowMirror(StreamingMirror):
+    """Base class for flow mirrors that consume the cluster's flow change stream and apply it to a
+    `WritableFlowTable`."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        selection: FlowSelection | None,
+        *,
+        bytes_max: int,
+        on_change: FlowChangeCallback | None = None,
+        merges_changes: bool = False,
+        reassignments_only: bool = False,
+    ) -> None:
+        """Creates the mirror. With `merges_changes`, `on_change` may get several writes as one change.
+
+        With `reassignments_only`, the table starts empty, also after a gap in the stream, and receives only deletions
+        and changes of backends."""
+        key_filter = selection_to_pb(selection) or flow_pb2.FlowFilter()
+        self._count_request = flow_pb2.CountFlowsRequest(filter=key_filter, consistency=flow_pb2.STALE)
+        self._flow_filter = filter_from_message(key_filter)
+        del key_filter.tcp_state[:]
+        key_filter.backend = ""
+        self._request = flow_pb2.WatchFlowsRequest(
+            filter=key_filter,
+            batches=True,
+            pieces=True,
+            heartbeats=True,
+            merged=merges_changes or on_change is None,
+        )
+        self._reassignments_only = reassignments_only
+        """A change takes effect with the next stream."""
+        self._node_clock = NodeClock()
+        self._overflow_flows = 0
+        """A number of flows that is known to exceed the memory limit, or 0."""
+        self.history_changes = 0
+        """How often the mirror has found that the cluster was wiped, restored or rolled back."""
+        self._loading_table: WritableFlowTable | None = None
+        """The replacement table that is still loading or has not reached `_load_target` yet."""
+        self._load_target: tuple[int, float] | None = None
+        """The cluster's index after the last snapshot chunk was received, and the time at which it was requested."""
+        self._partial_events: list[flow_pb2.FlowEvent] = []
+        """Buffered events of a log entry that has been only partially received."""
+        super().__init__(connection, bytes_max, on_change)
+
+    # --- table management
+
+    def _create_table(self) -> WritableFlowTable:
+        """Creates an empty table for a full load."""
+        raise NotImplementedError
+
+    def _publish_table(self, table: WritableFlowTable) -> None:
+        """Makes a fully loaded table visible to readers."""
+        self._table = table
+
+    def _drop_table(self) -> None:
+        super()._drop_table()
+        self._loading_table = None
+
+    def _report_full_load(self, table: Any) -> None:
+        """Reports the contents of a newly loaded table to `on_change`. Runs after `_publish_table`."""
+
+    def _record_overflow(self) -> None:
+        table = self._loading_table or self._underlying_table
+        flows = 0 if isinstance(table, UnavailableTable) else table.count_flow_records()
+        self._overflow_flows = min(flows, self._overflow_flows or flows)
+
+    def _may_fit_again(self) -> bool:
+        if not self._overflow_flows:
+            return True
+        endpoint = self._connection.router.pick_follower() or self._connection.router.seeds[0]
+        try:
+            flows = self._connection.query_node(FLOW_COUNT, self._count_request, endpoint).flows
+        except RocinanteError:
+            return False
+        if flows > _RELOAD_FRACTION * self._overflow_flows:
+            return False
+        self._overflow_flows = flows  # applies if this reload fails too
+        return True
+
+    # --- `mirror` thread
+
+    def _fetch_cluster_position(self, timeout_s: float | None = None, *, is_once: bool = False) -> int:
+        return self._connection.read(FLOW_GET, _INDEX_PROBE_REQUEST, timeout_s, is_once=is_once).index
+
+    def _open_stream(self, endpoint: str) -> Any:
+        self._partial_events = []
+        table = self._loading_table or self._underlying_table
+        if self._needs_full_load or isinstance(table, UnavailableTable) or not table.index:
+            self._needs_full_load, self._load_target = True, None
+            self._loading_table = self._create_table()
+        self._node_clock = NodeClock()
+        self._resume_polling()
+        self._request.reassignments = self._reassignments_only
+        self._request.snapshot = self._needs_full_load and not self._request.reassignments
+        self._request.from_index = 0 if self._needs_full_load else table.index
+        return self._connection.transport.open_stream(FLOW_WATCH, self._request, endpoint, metadata=RESUMABLE_METADATA)
+
+    def _consume_stream(self) -> None:
+        self._try_finish_full_load()
+        timeout_s = self._connection.caller.timeout_s
+        stream: ResumableStream[flow_pb2.WatchFlowsResponse] = ResumableStream(
+            self._connection, self._open_stream, timeout_s, prefers_follower=True
+        )
+        try:
+            for response in self._iter_messages(stream, stream.messages()):
+                if response.state == _WATCH_STATE.FELL_BEHIND:
+                    stream.reject_node(OutOfRange("the log entries that the mirror needs next are no longer retained"))
+                else:
+                    self._handle_response(response)
+        except OutOfRange:
+            self._needs_full_load = True
+
+    def _handle_response(self, response: flow_pb2.WatchFlowsResponse) -> None:
+        if response.HasField("heartbeat"):
+            confirmed_s = self._node_clock.to_local_s(response.heartbeat.clock_ms, time.monotonic())
+            if response.heartbeat.index:
+                self._record_heartbeat(response.heartbeat.index, confirmed_s)
+                if response.state == _WATCH_STATE.SNAPSHOT_DONE or self._request.reassignments:
+                    self._load_target = self._load_target or (response.heartbeat.index, confirmed_s)
+            elif not self._request.from_index:
+                return  # it only reports the clock, and the next response has the index from which the mirror starts
+        if response.state != _WATCH_STATE.EVENTS:
+            self._load_snapshot_chunk(response)
+            return
+        if self._request.reassignments and self._loading_table is not None:
+            self._needs_full_load = False
+        self._apply_response(response)
+
+    def _load_snapshot_chunk(self, response: flow_pb2.WatchFlowsResponse) -> None:
+        table = self._loading_table
+        assert table is not None
+        for event in response.events:
+            table.put(event.origin, event.batch)
+        self._check_memory_limit(table.size_bytes, "flows", "narrow the selection")
+        if response.state == _WATCH_STATE.SNAPSHOT_DONE:
+            table.commit_changes(response.index)
+            self._needs_full_load = False
+            self._try_finish_full_load()
+
+    def _try_finish_full_load(self) -> None:
+        """Publishes the newly loaded table once it reaches the index that the cluster had after the last snapshot
+        chunk. Before that, some chunks may be newer than others."""
+        table = self._loading_table
+        if table is None or self._needs_full_load:
+            return
+        if self._load_target is None:
+            requested_s = time.monotonic()
+            self._load_target = self._fetch_cluster_position(), requested_s
+        index, requested_s = self._load_target
+        if table.index < index:
+            return
+        self._publish_table(table)
+        self._loading_table = self._load_target = None
+        self._overflow_flows = 0
+        self._mark_loaded(table.index, requested_s)
+        if self._on_change is not None or self._request.reassignments:
+            self._report_full_load(table)
+
+    def _apply_response(self, response: flow_pb2.WatchFlowsResponse) -> None:
+        """Applies the events of a watch response. Events of a partially received log entry are buffered until the rest
+        arrives."""
+        table: WritableFlowTable = self._loading_table or self._underlying_table
+        events = [*self._partial_events, *response.events]
+        complete_count = sum(event.index <= response.index for event in events)
+        events, self._partial_events = events[:complete_count], events[complete_count:]
+        changes: FlowChangeList = []
+        with atfork.fork_guard, table.lock:
+            self._is_applying = True
+            # With value filters, apply batches one at a time to detect the flows that stop matching.
+            for group in [[event] for event in events] if table.has_value_filter else group_mergeable_events(events):
+                self._apply_event_group(table, group, changes)
+            table.commit_changes(max(table.index, response.index))
+            self._is_applying = False
+        self._check_memory_limit(table.size_bytes, "flows", "narrow the selection")
+        if self._loading_table is not None:
+            self._try_finish_full_load()
+            return
+        self._advance_position(table.index)
+        for change in changes:
+            self._notify_change(change)
+
+    def _apply_event_group(self, table: WritableFlowTable, events: FlowEventList, changes: FlowChangeList) -> None:
+        """Applies a group of related events to the table, and appends the resulting changes for `on_change` to
+        `changes`."""
+        first_event = events[0]
+        if first_event.type == flow_pb2.FlowEvent.PUT:
+            removed_keys = tuple(table.put(first_event.origin, merge_batches([event.batch for event in events])))
+            if self._on_change:
+                written = ((event.index, table.filter_batch(event.batch)) for event in events)
+                changes += [LazyBatchChange(index, first_event.origin, batch) for index, batch in written if batch]
+            kind = EventKind.DELETE
+        else:
+            table.delete(first_event.origin, first_event.packed_keys, first_event.key_bytes)
+            removed_keys = (
+                tuple(FlowKeyBuffer(first_event.packed_keys, first_event.key_bytes)) if self._on_change else ()
+            )
+            kind = EventKind(int(first_event.type))
+        if removed_keys:
+            changes.append(FlowChange(kind, events[-1].index, first_event.origin, keys=removed_keys))
+
+
+def group_mergeable_events(events: Iterable[flow_pb2.FlowEvent]) -> Iterator[FlowEventList]:
+    """Groups consecutive flow batch events of the same kind and source datacenter so that they can be applied as one
+    batch. This helps a lagging mirror catch up, because the cost per flow is much lower in a large batch."""
+    group: FlowEventList = []
+    size = 0
+    for event in events:
+        size += len(event.batch)
+        if group and (
+            _get_merge_key(event) != _get_merge_key(group[0])
+            or not _get_merge_key(event)
+            or size > MIRROR_APPLY_BYTES_MAX
+        ):
+            yield group
+            group, size = [], len(event.batch)
+        group.append(event)
+    if group:
+        yield group
+
+
+def _get_merge_key(event: flow_pb2.FlowEvent) -> tuple[str, int] | None:
+    """Returns a key that is equal for events whose batches can be merged, or None if the event cannot be merged."""
+    kind = peek_header(event.batch).kind if event.batch else 0
+    return (event.origin, kind) if kind in PAIRS else None
+
+
+def merge_batches(batches: list[bytes]) -> bytes:
+    """Concatenates encoded flow batches with the same fixed-width record format into one batch."""
+    if len(batches) == 1:
+        return batches[0]
+    return build_batch(
+        peek_header(batches[0]).kind, sum(peek_header(batch).count for batch in batches), map(payload, batches)
+    )
