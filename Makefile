@@ -29,7 +29,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all verify types checks format lock proto wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-test molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all verify types checks format lock proto wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-test molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -228,6 +228,10 @@ lower-bounds: setup-dev .deps/python-3.11/bin/python ## Test with the oldest sup
 bench-flows: setup-dev ## Compare flow write throughput with Redis and etcd (6 minutes; ARGS="--rounds 5")
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.compare $(ARGS)
+
+bench-fleet: setup-dev ## Compare a fleet of balancers with etcd and Redis (15 minutes; ARGS="mirror --rounds 1")
+	@$(BOOTSTRAP) apt-test
+	$(PY) -m tests.benchmarks.fleet $(ARGS)
 
 bench-keys: setup-dev ## Compare one node with etcd at 5,000,000 keys of 1 KiB (ARGS="--keys 500000")
 	@$(BOOTSTRAP) apt-test

@@ -1,0 +1,180 @@
+"""A fleet of simulated and real balancers on one system, and its measurement at one rate."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from contextlib import ExitStack, closing, nullcontext
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any, Final
+
+from tests.benchmarks.fleet.generator import BATCH_FLOWS_MAX, LoadGenerator, percentile_ms
+from tests.benchmarks.fleet.targets import RocinanteTarget, Target
+from tests.benchmarks.fleet.verifier import REAL_AFFINITIES, Verifier
+from tests.benchmarks.fleet.wire import FIRST_PORT
+from tests.benchmarks.systems import process_cpu_s
+
+CLAIM_P99_MS_MAX: Final = 100
+LAG_P99_MS_MAX: Final = 250
+WARM_UP_S: Final = 0.3
+_SAMPLE_EVERY: Final = 11
+"""Every 11th watch times each flow. The number is prime, so that the samples spread over nodes and filters."""
+Metrics = dict[str, float]
+
+
+class Watches(Enum):
+    ALL_FLOWS = auto()
+    REASSIGNMENTS = auto()
+    """`affinity(mirror=False)`. etcd and Redis have no equivalent, and run without watches."""
+    NONE = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class FleetShape:
+    balancers: int
+    watches: Watches = Watches.ALL_FLOWS
+    filters: int = 0
+    """The number of different port filters. Each balancer claims flows to the port that it watches."""
+
+
+class CpuMeter:
+    """Measures CPU use from its creation, in percent of a core. The generator runs on the calling thread."""
+
+    def __init__(self, target: Target) -> None:
+        self._pids = target.system.pids()
+        self._started_s = time.monotonic()
+        self._before_s = self._read_clocks()
+
+    def _read_clocks(self) -> Metrics:
+        return {
+            "nodes_cpu_%": sum(map(process_cpu_s, self._pids)),
+            "generator_cpu_%": time.thread_time(),
+            "affinities_cpu_%": time.process_time() - time.thread_time(),
+        }
+
+    @property
+    def elapsed_s(self) -> float:
+        return time.monotonic() - self._started_s
+
+    def read(self) -> Metrics:
+        return {
+            name: 100 * max(0, now_s - self._before_s[name]) / self.elapsed_s
+            for name, now_s in self._read_clocks().items()
+        }
+
+
+class Fleet:
+    """Connects balancers to a system. `stack` closes them."""
+
+    def __init__(self, stack: ExitStack, target: Target, shape: FleetShape, *, measures_lag: bool = True) -> None:
+        self.target = target
+        self._stack = stack
+        self._shape = shape
+        self._is_mirror = shape.watches is Watches.ALL_FLOWS
+        self._verifier: Verifier | None = None
+        is_rocinante = isinstance(target, RocinanteTarget)
+        self._has_affinities = is_rocinante and shape.watches is not Watches.NONE
+        templates = [target.encode_claims(count) for count in range(1, BATCH_FLOWS_MAX + 1)]
+        self.generator = stack.enter_context(
+            closing(LoadGenerator(templates, is_grpc=target.is_grpc, has_sessions=is_rocinante))
+        )
+        self.counters = self.generator.counters
+        simulated = shape.balancers - (REAL_AFFINITIES if self._has_affinities else 0)
+        self._ports = [FIRST_PORT + number % (shape.filters or 1) for number in range(simulated)]
+        self._watch_count = simulated if self._is_mirror or self._has_affinities else 0
+        self._sampled = range(0, simulated if self._is_mirror and measures_lag else 0, _SAMPLE_EVERY)
+        sampled_by_port = Counter(self._ports[number] for number in self._sampled)
+        self._balancers = target.connect_balancers(simulated)
+        for (connection, headers), port in zip(self._balancers, self._ports, strict=True):
+            self.generator.add_balancer(connection, headers, port, sampled_by_port[port])
+
+    def start_watches(self) -> None:
+        """Starts all watches and the real affinities, without waiting for them."""
+        target = self.target
+        filters = self._shape.filters
+        for number, port in enumerate(self._ports[: self._watch_count]):
+            # Every follower gets every filter, as when balancers choose at random.
+            endpoint = target.followers[number // (filters or 1) % len(target.followers)]
+            connection, request = target.connect_watch(endpoint, port if filters else None, is_mirror=self._is_mirror)
+            self.generator.start_watch(
+                connection,
+                request,
+                awaits_snapshot=self._has_affinities and self._is_mirror,
+                is_sampled=number in self._sampled,
+            )
+        if self._has_affinities:
+            assert isinstance(target, RocinanteTarget)
+            for connection, _ in self._balancers:
+                target.start_periodic_calls(self.generator, connection)
+            options: dict[str, Any] = {"port": FIRST_PORT} if filters else {}
+            if not self._is_mirror:
+                options["mirror"] = False
+            self._verifier = Verifier(self._stack, target.system.endpoints(), self.counters, **options)
+
+    def has_loaded(self) -> bool:
+        return bool(self.counters.loaded == self._watch_count)
+
+    def start(self) -> None:
+        self.start_watches()
+        self.generator.run_until(self.has_loaded, "all watches have started")
+        self.catch_up()
+
+    def drain(self) -> None:
+        counters = self.counters
+        self.generator.run_until(lambda: counters.confirmed == counters.arrived, "all claims are confirmed")
+        self.generator.run_until(lambda: counters.delivered >= counters.expected, "the sampled watches have all flows")
+
+    def catch_up(self) -> float:
+        """Claims one more flow per filter, and returns the milliseconds until every mirror has it."""
+        self.drain()
+        started_s = time.monotonic()
+        self.generator.send_sentinels(len(set(self._ports)))
+        self.drain()
+        if self._is_mirror:
+            self.generator.run_until(lambda: self.counters.caught_up == self._watch_count, "all watches have caught up")
+            if verifier := self._verifier:
+                self.generator.run_until(
+                    lambda: verifier.has_mirrored(self.counters.last_confirmed), "the real affinities have caught up"
+                )
+        return 1000 * (time.monotonic() - started_s)
+
+    def probe(self, rate: float, seconds: float, *, stops_early: bool = False) -> Metrics:
+        """Offers `rate` new flows per second. `stops_early` ends the load once the p99 cannot meet its limit."""
+        counters = self.counters
+        with self._verifier.checking() if self._verifier else nullcontext():
+            self.generator.run(WARM_UP_S, rate)
+            self.generator.start_measurement(CLAIM_P99_MS_MAX / 1000)
+            meter = CpuMeter(self.target)
+            requests = counters.requests
+            received_bytes = counters.received_bytes
+            self.generator.run(seconds, rate, late_max=0.02 * rate * seconds if stops_early else math.inf)
+            usage = meter.read()
+            usage["requests/s"] = (counters.requests - requests) / meter.elapsed_s
+            usage["watch_MB/s"] = (counters.received_bytes - received_bytes) / meter.elapsed_s / 1e6
+            self.drain()
+        return {
+            "flows/s": rate,
+            "claim_p50_ms": percentile_ms(counters.claim_latency, 0.5),
+            "claim_p99_ms": percentile_ms(counters.claim_latency, 0.99),
+            "lag_p99_ms": percentile_ms(counters.lag, 0.99),
+            "catch_up_ms": self.catch_up(),
+            **usage,
+        }
+
+    def verify(self) -> None:
+        """Raises SystemExit unless every confirmed flow is stored, and reached each sampled watch once."""
+        self.drain()
+        counters = self.counters
+        if (stored := self.target.count_flows()) != counters.confirmed:
+            raise SystemExit(f"{counters.confirmed} flows were confirmed, but {stored} are stored")
+        if counters.delivered != counters.expected:
+            raise SystemExit(f"the sampled watches received {counters.delivered} flows instead of {counters.expected}")
+
+
+def meets_limits(probe: Metrics) -> bool:
+    """Returns whether a rate was sustained. `catch_up_ms` exposes a backlog in a mirror that is not sampled."""
+    return (
+        probe["claim_p99_ms"] <= CLAIM_P99_MS_MAX and max(probe["lag_p99_ms"], probe["catch_up_ms"]) <= LAG_P99_MS_MAX
+    )

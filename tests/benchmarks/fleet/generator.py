@@ -1,0 +1,168 @@
+"""Compiles and drives the load generator in `generator.c`. Its connections are served only during `run`."""
+
+from __future__ import annotations
+
+import ctypes
+import math
+import select
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from ctypes import c_bool, c_double, c_int64, c_void_p
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from rocinante.net.constants import STREAM_WINDOW_BYTES
+from tests.benchmarks.fleet.wire import FIRST_CLIENT_ADDRESS, TIMEOUT_S, RawConnection, Request, make_flow
+from tests.support.seeds import SEED
+
+BALANCERS_MAX: Final = 2_000
+BATCH_FLOWS_MAX: Final = 256
+"""Keeps a request within HTTP/2's initial window. 200 balancers would need 500,000 flows/s to fill it in 100 ms."""
+_BINS_PER_S: Final = 10_000
+_HISTOGRAM_BINS: Final = 10 * _BINS_PER_S
+_POLL_INTERVAL_S: Final = 0.01
+_MARKER: Final = make_flow(0).key()[:8]
+
+
+class FleetFailure(Exception):
+    """The system rejected a request, ended a watch or did not catch up. The fleet cannot be used any further."""
+
+
+class Counters(ctypes.Structure):
+    _fields_ = (
+        ("arrived", c_int64),  # flows
+        ("confirmed", c_int64),
+        ("requests", c_int64),
+        ("late", c_int64),  # flows of this measurement that were confirmed too late
+        ("expected", c_int64),  # flows that the sampled watches must receive
+        ("delivered", c_int64),
+        ("received_bytes", c_int64),  # by all watches
+        ("loaded", c_int64),  # watches
+        ("caught_up", c_int64),  # watches that have received a sentinel
+        ("failures", c_int64),
+        ("last_confirmed", c_int64),  # the number of a flow to the first balancer's port
+        ("claim_latency", c_int64 * _HISTOGRAM_BINS),
+        ("lag", c_int64 * _HISTOGRAM_BINS),
+    )
+
+
+class _Bytes(ctypes.Structure):
+    _fields_ = (("data", ctypes.c_char_p), ("size", ctypes.c_size_t))
+
+
+def percentile_ms(histogram: Any, fraction: float) -> float:
+    """Returns the upper bound of the bin that contains a percentile, or 0 for an empty histogram."""
+    totals = np.cumsum(np.frombuffer(histogram, np.int64))
+    return 1000 * (1 + int(np.searchsorted(totals, fraction * totals[-1]))) / _BINS_PER_S if totals[-1] else 0.0
+
+
+@cache
+def _load_library() -> ctypes.CDLL:
+    definitions = {
+        "BALANCERS_MAX": BALANCERS_MAX,
+        "BATCH_FLOWS_MAX": BATCH_FLOWS_MAX,
+        "FIRST_CLIENT_ADDRESS": FIRST_CLIENT_ADDRESS,
+        "HISTOGRAM_BINS": _HISTOGRAM_BINS,
+        "BINS_PER_S": _BINS_PER_S,
+        "WINDOW_UPDATE_BYTES": STREAM_WINDOW_BYTES // 2,
+    }
+    with tempfile.TemporaryDirectory() as directory:
+        path = f"{directory}/generator.so"
+        command = ["cc", "-O2", "-Wall", "-shared", "-fPIC", "-o", path, str(Path(__file__).with_suffix(".c")), "-lm"]
+        subprocess.run([*command, *(f"-D{name}={value}" for name, value in definitions.items())], check=True)
+        library = ctypes.CDLL(path)
+    library.fleet_create.restype = c_void_p
+    library.fleet_add_connection.restype = c_void_p
+    return library
+
+
+class LoadGenerator:
+    """Simulates balancers, and owns their connections. `templates[n - 1]` claims the flows 0 to n - 1."""
+
+    def __init__(self, templates: Sequence[bytes], *, is_grpc: bool, has_sessions: bool) -> None:
+        self.counters = Counters()
+        self._library = _load_library()
+        self._buffers: list[bytes] = []
+        """Everything that the C code points to."""
+        self._connections: dict[RawConnection, c_void_p] = {}
+        self._epoll = select.epoll()
+        array = (_Bytes * BATCH_FLOWS_MAX)(*map(self._share, templates))
+        self._fleet = c_void_p(
+            self._library.fleet_create(
+                ctypes.byref(self.counters), _MARKER, array, is_grpc, has_sessions, self._epoll.fileno(), SEED
+            )
+        )
+        if not self._fleet:
+            raise MemoryError("cannot allocate the load generator")
+
+    def close(self) -> None:
+        for connection in self._connections:
+            connection.socket.close()
+        self._epoll.close()
+        self._library.fleet_free(self._fleet)
+
+    def _share(self, data: bytes) -> _Bytes:
+        self._buffers.append(data)
+        return _Bytes(data, len(data))
+
+    def _adopt(self, connection: RawConnection) -> c_void_p:
+        if connection not in self._connections:
+            handle = self._library.fleet_add_connection(self._fleet, connection.socket.fileno(), connection.next_stream)
+            if not handle:
+                raise OSError("the load generator cannot take another connection")
+            self._connections[connection] = c_void_p(handle)
+        return self._connections[connection]
+
+    def add_balancer(self, connection: RawConnection, headers: bytes, port: int, sampled_watches: int) -> None:
+        """Adds a balancer that claims flows to `port`, each of which `sampled_watches` sampled watches receive."""
+        self._library.fleet_add_balancer(
+            self._fleet, self._adopt(connection), self._share(headers), port, sampled_watches
+        )
+
+    def start_watch(
+        self, connection: RawConnection, request: Request, *, awaits_snapshot: bool, is_sampled: bool
+    ) -> None:
+        """Sends a watch request. Every watch is read in full, and a sampled one also times each flow."""
+        headers = self._share(request.headers)
+        body = self._share(request.body)
+        self._library.fleet_start_watch(
+            self._fleet, self._adopt(connection), headers, body, request.is_last, awaits_snapshot, is_sampled
+        )
+
+    def repeat_call(self, connection: RawConnection, request: Request, delay_s: float, interval_s: float) -> None:
+        headers = self._share(request.headers)
+        body = self._share(request.body)
+        self._library.fleet_add_timer(
+            self._fleet, self._adopt(connection), headers, body, c_double(delay_s), c_double(interval_s)
+        )
+
+    def start_measurement(self, late_s: float) -> None:
+        """Restricts the histograms and `late` to the flows that arrive from now on."""
+        self._library.fleet_start_measurement(self._fleet, c_double(late_s))
+
+    def send_sentinels(self, balancers: int) -> None:
+        """Claims one flow at each of the first balancers. A watch that receives one has received all earlier flows."""
+        self._library.fleet_send_sentinels(self._fleet, balancers)
+
+    def run(self, seconds: float, rate: float = 0, *, is_closed_loop: bool = False, late_max: float = math.inf) -> None:
+        """Generates Poisson arrivals of `rate` flows per second, or in a closed loop one flow per response. Returns
+        early after `late_max` late claims. Raises FleetFailure."""
+        self._library.fleet_run(
+            self._fleet, c_double(seconds), c_double(rate), c_bool(is_closed_loop), c_double(late_max)
+        )
+        if self.counters.failures:
+            raise FleetFailure("a request failed, or a watch or connection ended")
+
+    def run_until(
+        self, condition: Callable[[], bool], description: str, rate: float = 0, timeout_s: float = TIMEOUT_S
+    ) -> None:
+        deadline_s = time.monotonic() + timeout_s
+        while not condition():
+            if time.monotonic() > deadline_s:
+                raise FleetFailure(f"timed out after {timeout_s:g} s waiting until {description}")
+            self.run(_POLL_INTERVAL_S, rate)

@@ -1,0 +1,199 @@
+"""What a balancer sends to Rocinante, etcd and Redis. Where a baseline has several ways, it gets the cheapest."""
+
+from __future__ import annotations
+
+import random
+from abc import ABC, abstractmethod
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+from rocinante.client import Client, FlowSelection, constants
+from rocinante.client.flow_messages import FLOW_GET, FLOW_UPDATE, FLOW_WATCH
+from rocinante.client.streams import RESUMABLE_METADATA
+from rocinante.flows import FlowRecord, FlowTuple, encode_batch
+from rocinante.flows.batch import HEADER_BYTES
+from rocinante.flows.key import KEY_V4_BYTES
+from rocinante.pb.etcd import rpc_pb2
+from rocinante.pb.v1 import cluster_pb2, flow_pb2
+from tests.benchmarks.fleet.generator import BATCH_FLOWS_MAX, LoadGenerator
+from tests.benchmarks.fleet.wire import (
+    BACKEND,
+    SERVICE_ADDRESS,
+    TIMEOUT_S,
+    TTL_MS,
+    GrpcConnection,
+    RawConnection,
+    Request,
+    encode_command,
+    frame_message,
+    make_flow,
+)
+from tests.benchmarks.systems import BenchmarkCluster, EtcdCluster, RedisCluster, RocinanteCluster
+from tests.support.ports import HOST
+from tests.support.seeds import SEED
+
+_RECORDS: Final = [FlowRecord(make_flow(number), backend=BACKEND) for number in range(BATCH_FLOWS_MAX)]
+_ROWS: Final = [batch[HEADER_BYTES:] for record in _RECORDS for batch in encode_batch([record])]
+"""Key and value of each record. All systems store and deliver these 90 bytes."""
+_REQUEST_TIMEOUT_S: Final = constants.AFFINITY_REQUEST_TIMEOUT_S
+
+
+class Target(ABC):
+    """A running system. Claims go to the leader, and watches to the followers in turn."""
+
+    system: BenchmarkCluster | RedisCluster
+    leader: str
+    followers: list[str]
+    is_grpc = True
+
+    @abstractmethod
+    def encode_claims(self, count: int) -> bytes:
+        """Encodes the request that claims `make_flow(0)` to `make_flow(count - 1)`."""
+
+    @abstractmethod
+    def connect_balancers(self, count: int) -> list[tuple[RawConnection, bytes]]:
+        """Opens connections for claims, and returns each with the headers of its requests."""
+
+    @abstractmethod
+    def connect_watch(self, endpoint: str, port: int | None, *, is_mirror: bool) -> tuple[RawConnection, Request]:
+        """Opens a connection for a watch. Only Rocinante is measured with a filter, or watched without a mirror."""
+
+    @abstractmethod
+    def count_flows(self) -> int:
+        """Returns the number of generated flows that the system stores."""
+
+
+class RocinanteTarget(Target):
+    system: RocinanteCluster
+
+    def __init__(self, stack: ExitStack, directory: Path, tree: Path | None = None) -> None:
+        self.system = stack.enter_context(RocinanteCluster(directory, tree=tree))
+        self.followers = self.system.endpoints()
+        self.leader = self.followers.pop(self.system.wait_for_leader())
+        self.client = stack.enter_context(Client(self.leader, timeout_s=TIMEOUT_S))
+        self.client.flows.renew([make_flow(0)], 1)  # waits until the cluster version allows conditional writes
+        self._needs_polls = str(self.system.cluster.status(1)["version"]).startswith("0.5.")
+        self._random = random.Random(SEED)
+
+    def encode_claims(self, count: int) -> bytes:
+        (batch,) = encode_batch(_RECORDS[:count])
+        return frame_message(
+            flow_pb2.UpdateFlowsRequest(
+                batch=batch, if_absent=True, if_unassigned=True, fields=["backend"], ttl_ms=TTL_MS
+            )
+        )
+
+    def connect_balancers(self, count: int) -> list[tuple[RawConnection, bytes]]:
+        connections = [GrpcConnection(self.leader) for _ in range(count)]
+        for connection in connections:
+            connection.start_call("/rocinante.v1.Cluster/OpenSession", cluster_pb2.OpenSessionRequest())
+        balancers: list[tuple[RawConnection, bytes]] = []
+        for connection in connections:
+            session = cluster_pb2.OpenSessionResponse.FromString(connection.finish_call()).session
+            metadata = ("rocinante-session", f"{session:016x}")
+            balancers.append(
+                (connection, connection.encode_headers(FLOW_UPDATE.path, metadata, timeout_s=_REQUEST_TIMEOUT_S))
+            )
+        return balancers
+
+    def connect_watch(self, endpoint: str, port: int | None, *, is_mirror: bool) -> tuple[RawConnection, Request]:
+        connection = GrpcConnection(endpoint)
+        request = flow_pb2.WatchFlowsRequest(
+            filter=flow_pb2.FlowFilter(port=[port] if port else []),
+            batches=True,
+            pieces=True,
+            snapshot=is_mirror,
+        )
+        request.MergeFromString(b"\x48\x01" if is_mirror else b"\x40\x01\x48\x01")  # reassignments, heartbeats
+        return connection, Request(
+            frame_message(request), connection.encode_headers(FLOW_WATCH.path, *RESUMABLE_METADATA)
+        )
+
+    def start_periodic_calls(self, generator: LoadGenerator, connection: RawConnection) -> None:
+        """Schedules the calls that an affinity makes even when it is idle."""
+        assert isinstance(connection, GrpcConnection)
+        if self._needs_polls:  # these nodes send no heartbeats
+            poll = flow_pb2.GetFlowsRequest(packed_keys=FlowTuple(0, 0, bytes(4), 0, bytes(4), 0).key())
+            request = Request(
+                frame_message(poll), connection.encode_headers(FLOW_GET.path, timeout_s=_REQUEST_TIMEOUT_S)
+            )
+            interval_s = constants.MIRROR_POLL_INTERVAL_S
+            generator.repeat_call(connection, request, self._random.uniform(0, interval_s), interval_s)
+
+    def count_flows(self) -> int:
+        return self.client.flows.count(FlowSelection(address=SERVICE_ADDRESS)).flows
+
+
+class EtcdTarget(Target):
+    """A batch is one transaction that puts all keys if none exists, and otherwise reads them. Keys have no lease."""
+
+    def __init__(self, stack: ExitStack, directory: Path) -> None:
+        self.system = stack.enter_context(EtcdCluster(directory, 3, f"--max-txn-ops={BATCH_FLOWS_MAX}"))
+        self.followers = list(self.system.endpoints())
+        self.leader = self.followers.pop(self.system.wait_for_leader())
+
+    def encode_claims(self, count: int) -> bytes:
+        request = rpc_pb2.TxnRequest()
+        for row in _ROWS[:count]:
+            key = row[:KEY_V4_BYTES]
+            request.compare.add(key=key, version=0)
+            request.success.add(request_put=rpc_pb2.PutRequest(key=key, value=row[KEY_V4_BYTES:]))
+            request.failure.add(request_range=rpc_pb2.RangeRequest(key=key))
+        return frame_message(request)
+
+    def connect_balancers(self, count: int) -> list[tuple[RawConnection, bytes]]:
+        balancers: list[tuple[RawConnection, bytes]] = []
+        for _ in range(count):
+            connection = GrpcConnection(self.leader)
+            connection.start_call("/etcdserverpb.Maintenance/Status", rpc_pb2.StatusRequest())  # fills the HPACK table
+            connection.finish_call()
+            balancers.append(
+                (connection, connection.encode_headers("/etcdserverpb.KV/Txn", timeout_s=_REQUEST_TIMEOUT_S))
+            )
+        return balancers
+
+    def connect_watch(self, endpoint: str, port: int | None, *, is_mirror: bool) -> tuple[RawConnection, Request]:
+        assert (port, is_mirror) == (None, True)
+        connection = GrpcConnection(endpoint)
+        request = rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\1"))
+        return connection, Request(
+            frame_message(request), connection.encode_headers("/etcdserverpb.Watch/Watch"), is_last=False
+        )
+
+    def count_flows(self) -> int:
+        connection = GrpcConnection(self.leader)
+        with connection.socket:
+            connection.start_call(
+                "/etcdserverpb.KV/Range", rpc_pb2.RangeRequest(key=b"\0", range_end=b"\1", count_only=True)
+            )
+            return rpc_pb2.RangeResponse.FromString(connection.finish_call()).count
+
+
+class RedisTarget(Target):
+    """A batch is one pipeline: `SET NX GET` for each flow, one `PUBLISH` of all records, and `WAIT` for the replica."""
+
+    system: RedisCluster
+    is_grpc = False
+
+    def __init__(self, stack: ExitStack, directory: Path) -> None:
+        self.system = stack.enter_context(RedisCluster(directory, nodes=2))
+        self.leader, *self.followers = (f"{HOST}:{port}" for port in self.system.ports)
+
+    def encode_claims(self, count: int) -> bytes:
+        rows = _ROWS[:count]
+        options = (b"NX", b"GET", b"PX", b"%d" % TTL_MS)
+        commands = [encode_command(b"SET", row[:KEY_V4_BYTES], row[KEY_V4_BYTES:], *options) for row in rows]
+        commands.append(encode_command(b"PUBLISH", b"flows", b"".join(rows)))
+        commands.append(encode_command(b"WAIT", b"1", b"0"))
+        return b"".join(commands)
+
+    def connect_balancers(self, count: int) -> list[tuple[RawConnection, bytes]]:
+        return [(RawConnection(self.leader), b"") for _ in range(count)]
+
+    def connect_watch(self, endpoint: str, port: int | None, *, is_mirror: bool) -> tuple[RawConnection, Request]:
+        assert (port, is_mirror) == (None, True)
+        return RawConnection(endpoint), Request(encode_command(b"SUBSCRIBE", b"flows"))
+
+    def count_flows(self) -> int:
+        return int(min(self.system.key_counts()))

@@ -1,0 +1,64 @@
+"""The real affinities of a fleet, which check that balancers agree under the generated load."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from typing import Any, Final
+
+from rocinante.client import Client
+from rocinante.flows import Backend, FlowTuple
+from tests.benchmarks.fleet.generator import Counters
+from tests.benchmarks.fleet.wire import BACKEND, TIMEOUT_S, make_flow
+
+REAL_AFFINITIES: Final = 2
+_CHECK_INTERVAL_S: Final = 0.1
+_RACE_SERVICE: Final = "10.99.77.8"
+"""Differs from the generator's service, so that its counts exclude these flows."""
+
+
+class Verifier:
+    """Runs affinities on their own clients. Their timeout is long, so no disagreement is excused by a fallback."""
+
+    def __init__(self, stack: ExitStack, endpoints: list[str], counters: Counters, **options: Any) -> None:
+        clients = [stack.enter_context(Client(endpoints)) for _ in range(REAL_AFFINITIES)]
+        self._affinities = [
+            stack.enter_context(client.flows.affinity(timeout_s=TIMEOUT_S, **options)) for client in clients
+        ]
+        self._pool = stack.enter_context(ThreadPoolExecutor(REAL_AFFINITIES + 1))
+        self._counters = counters
+        self._numbers = itertools.count()
+
+    def has_mirrored(self, number: int) -> bool:
+        return all(affinity.get(make_flow(number)) == BACKEND for affinity in self._affinities)
+
+    @contextmanager
+    def checking(self) -> Iterator[None]:
+        """Checks in the background. Raises SystemExit afterwards if balancers disagreed."""
+        stopped = threading.Event()
+        result = self._pool.submit(self._check_until, stopped)
+        try:
+            yield
+        finally:
+            stopped.set()
+        result.result()
+
+    def _check_until(self, stopped: threading.Event) -> None:
+        while True:
+            contested = make_flow(next(self._numbers), _RACE_SERVICE)
+            if len(backends := self._race(contested)) != 1:
+                raise SystemExit(f"racing affinities disagree about {contested}: {backends}")
+            claimed = make_flow(self._counters.last_confirmed)
+            if (backends := self._race(claimed)) != {BACKEND}:
+                raise SystemExit(f"{claimed} was confirmed with {BACKEND}, but the affinities returned {backends}")
+            if stopped.wait(_CHECK_INTERVAL_S):
+                return
+
+    def _race(self, flow: FlowTuple) -> set[Backend]:
+        def assign(number: int) -> Backend:
+            return self._affinities[number].get_or_assign(flow, lambda: f"10.0.1.{number + 1}:80")
+
+        return set(self._pool.map(assign, range(REAL_AFFINITIES)))

@@ -1,0 +1,132 @@
+"""The flows, requests and connections that the load generator works with."""
+
+from __future__ import annotations
+
+import socket
+import struct
+from typing import Final, NamedTuple
+
+from google.protobuf.message import Message
+
+from rocinante.flows import Backend, FlowTuple
+from rocinante.net.constants import CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES
+from rocinante.net.http2_extension_frames import HEADER_BYTES, PREFACE, SETTING_ID
+from rocinante.net.metadata import ENCODINGS, encode_timeout
+from rocinante.version import __version__
+
+SERVICE_ADDRESS: Final = "10.99.77.7"
+"""Lower than every client's address, so that the keys of all generated flows start with the same eight bytes."""
+FIRST_CLIENT_ADDRESS: Final = 0x6400_0000
+FIRST_PORT: Final = 443
+BACKEND: Final = Backend(bytes((10, 0, 0, 5)), 8443)
+TTL_MS: Final = 600_000
+TIMEOUT_S: Final = 60.0
+_DATA: Final = 0
+_HEADERS: Final = 1
+_SETTINGS: Final = 4
+_PING: Final = 6
+_WINDOW_UPDATE: Final = 8
+_END_STREAM: Final = 1
+_ACK: Final = 1
+_END_HEADERS: Final = 4
+_INITIAL_WINDOW_SETTING: Final = 4
+_ADD_TO_TABLE: Final = 0x40
+_NEWEST_TABLE_ENTRY: Final = 0x80 | 62
+
+
+def make_flow(number: int, service: str = SERVICE_ADDRESS) -> FlowTuple:
+    return FlowTuple(0, 6, (FIRST_CLIENT_ADDRESS + number).to_bytes(4), 0, socket.inet_aton(service), FIRST_PORT)
+
+
+def frame_message(message: Message) -> bytes:
+    """Encodes a message with gRPC's length prefix."""
+    body: bytes = message.SerializeToString()
+    return len(body).to_bytes(5) + body
+
+
+def encode_command(*arguments: bytes) -> bytes:
+    """Encodes a Redis command."""
+    return b"*%d\r\n" % len(arguments) + b"".join(b"$%d\r\n%b\r\n" % (len(item), item) for item in arguments)
+
+
+def _encode_literals(headers: list[tuple[str, str]], prefix: int = 0) -> bytes:
+    """Encodes headers of under 127 bytes as HPACK literals (RFC 7541, section 6.2)."""
+    return b"".join(
+        b"%c%c%b%c%b" % (prefix, len(name), name.encode(), len(value), value.encode()) for name, value in headers
+    )
+
+
+class Request(NamedTuple):
+    body: bytes
+    headers: bytes = b""
+    is_last: bool = True
+    """Whether the request stream ends with this message."""
+
+
+class RawConnection:
+    """A blocking TCP connection."""
+
+    def __init__(self, endpoint: str) -> None:
+        host, _, port = endpoint.rpartition(":")
+        self.socket = socket.create_connection((host, int(port)))
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        # Python's own timeout would make the socket nonblocking.
+        for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+            self.socket.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", int(TIMEOUT_S), 0))
+        self.next_stream = 1
+
+
+class GrpcConnection(RawConnection):
+    """An HTTP/2 connection with the windows and headers of the Python client."""
+
+    def __init__(self, endpoint: str) -> None:
+        super().__init__(endpoint)
+        self._endpoint = endpoint
+        self.socket.sendall(PREFACE)
+        self._send_frame(
+            _SETTINGS, 0, 0, struct.pack(">HIHI", _INITIAL_WINDOW_SETTING, STREAM_WINDOW_BYTES, SETTING_ID, 0)
+        )
+        self._send_frame(_WINDOW_UPDATE, 0, 0, CONNECTION_WINDOW_BYTES.to_bytes(4))
+
+    def encode_headers(self, path: str, *metadata: tuple[str, str], timeout_s: float | None = None) -> bytes:
+        """Encodes the headers of a call. Only a connection's first call adds to the HPACK table, so the headers of
+        later ones can be repeated in any order."""
+        timeout = [] if timeout_s is None else [("grpc-timeout", encode_timeout(timeout_s).decode())]
+        common = [
+            (":method", "POST"),
+            (":scheme", "http"),
+            (":authority", self._endpoint),
+            ("te", "trailers"),
+            ("content-type", "application/grpc"),
+            ("user-agent", f"rocinante/{__version__}"),
+            ("grpc-accept-encoding", ",".join(ENCODINGS)),
+        ]
+        if self.next_stream == 1:
+            block = _encode_literals(common, _ADD_TO_TABLE)
+        else:
+            block = bytes(_NEWEST_TABLE_ENTRY + age for age in reversed(range(len(common))))
+        return _encode_literals([(":path", path)]) + block + _encode_literals([*timeout, *metadata])
+
+    def start_call(self, path: str, request: Message) -> None:
+        self._send_frame(_HEADERS, _END_HEADERS, self.next_stream, self.encode_headers(path))
+        self._send_frame(_DATA, _END_STREAM, self.next_stream, frame_message(request))
+        self.next_stream += 2
+
+    def finish_call(self) -> bytes:
+        """Waits for the end of the call and returns its response. Raises ConnectionError."""
+        response = b""
+        while len(header := self.socket.recv(HEADER_BYTES, socket.MSG_WAITALL)) == HEADER_BYTES:
+            body = self.socket.recv(int.from_bytes(header[:3]), socket.MSG_WAITALL)
+            kind, flags = header[3:5]
+            if kind == _DATA:
+                response += body
+            elif kind in (_SETTINGS, _PING) and not flags & _ACK:
+                self._send_frame(kind, _ACK, 0, body if kind == _PING else b"")
+            elif kind == _HEADERS and flags & _END_STREAM:
+                break
+        if not response:
+            raise ConnectionError(f"{self._endpoint} ended a call without a response")
+        return response[5:]
+
+    def _send_frame(self, kind: int, flags: int, stream: int, body: bytes) -> None:
+        self.socket.sendall(len(body).to_bytes(3) + struct.pack(">BBI", kind, flags, stream) + body)
