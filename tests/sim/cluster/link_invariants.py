@@ -370,7 +370,7 @@ class LinkInvariants:
 
     def _check_own_flows_recovered(self) -> None:
         """Checks that a cluster that announces a new incarnation has recovered its own flows from at least one other
-        datacenter. That may be one without a replica, if it responds first. The others are recovered from later."""
+        datacenter."""
         newest_ms: dict[bytes, int] = {}
         """Flow → time of its newest record, either local (even if deleted since) or in another datacenter to which the
         flow moved and where it may have ended."""
@@ -380,22 +380,20 @@ class LinkInvariants:
                     newest_ms[key] = max(times_ms(value)[1], newest_ms.get(key, 0))
         now_ms = self.registry.expiry_time_ms(self.datacenter, self.datacenter)
         hub = self.hosts[0].config.links.via  # the only datacenter that it recovers from
-        replicas = [
-            other._versions[-1].tables.get(self.datacenter, {})
-            for name, other in self.registry.current.items()
-            if name != self.datacenter and hub in ("", name)
-        ]
         missing = [
             [
                 key
                 for key, value in replica.items()
                 if not _is_expired(value, now_ms) and newest_ms.get(key, -1) < times_ms(value)[1]
             ]
-            for replica in replicas
+            for name, other in self.registry.current.items()
+            if name != self.datacenter
+            and hub in ("", name)
+            and (replica := other._versions[-1].tables.get(self.datacenter, {}))
         ]
         if missing and all(missing):
             self._fail(f"started without its own flows that other datacenters have: {missing[0][0].hex()}")
-        if any(replicas):
+        if missing:
             self._scheduler.count("datacenters that recovered their flows")
 
 
