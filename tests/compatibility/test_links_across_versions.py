@@ -1,4 +1,4 @@
-"""Tests replication in both directions between a datacenter that runs 0.4.0 and one that runs this version."""
+"""Tests replication in both directions between a datacenter that runs a release and one that runs this version."""
 
 from __future__ import annotations
 
@@ -29,22 +29,25 @@ from tests.support.node_versions import select_version
 
 pytestmark = pytest.mark.slow
 
-RELEASE: Final = "0.4.0"
+RELEASES: Final = ("0.4.0", "0.5.0")
 OLD, NEW = "dc1", "dc2"
 DIRECTIONS: Final = tuple(itertools.permutations((OLD, NEW)))
 
 
-@pytest.fixture
-def sites(tmp_path: Path) -> Iterator[Datacenters]:
-    """Starts one old and one new site. Only the new site verifies its replica, because 0.4.0 lacks that option."""
+@pytest.fixture(params=RELEASES)
+def sites(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Datacenters]:
+    """Starts one old and one new site. Each verifies its replica, except with 0.4.0, which lacks that option."""
+    release = request.param
     shared = {"keys": ["shared/"]}
-    overrides = {NEW: {"links": {**shared, "verifySeconds": 1}}}
+    overrides = {
+        name: {"links": {**shared, "verifySeconds": 1}} for name in ([NEW] if release == "0.4.0" else [OLD, NEW])
+    }
     with Datacenters(tmp_path, nodes=1, timers=TIMERS, links=shared, own=overrides) as sites:
-        select_version(sites[OLD], 1, extract_release(RELEASE))
+        select_version(sites[OLD], 1, extract_release(release))
         sites.start()
         sites[NEW].wait_cluster_version(LATEST_CLUSTER_VERSION.number)
         sites.wait_links()
-        wait_equal(lambda: sites.links(NEW)[OLD]["version"].startswith(RELEASE), True, f"{OLD} runs {RELEASE}")
+        wait_equal(lambda: sites.links(NEW)[OLD]["version"].startswith(release), True, f"{OLD} runs {release}")
         wait_link(sites, OLD, NEW, version=__version__)
         yield sites
 
@@ -72,6 +75,7 @@ def assert_replicating(sites: Datacenters, flows: dict[int, int]) -> None:
         flows = flows | {number: 1}
         assert visible_flows(sites.clients(subscriber)) == flows
     assert sites.links(NEW)[OLD]["mismatchesTotal"] == 0
+    assert sites.links(OLD)[NEW].get("mismatchesTotal", 0) == 0
 
 
 @pytest.mark.parametrize(("source", "subscriber"), DIRECTIONS, ids=["old-to-new", "new-to-old"])
