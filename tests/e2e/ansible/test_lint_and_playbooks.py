@@ -149,7 +149,7 @@ FACTS_PLAYBOOK: Final = """\
         (
             {"rocinante_address": "fd00::{{ ansible_host.split('.')[2:] | join(':') }}"},
             False,
-            '"facts_endpoints": "[fd00::1:11]:7400,[fd00::1:12]:7400,[fd00::1:13]:7400"',
+            '"facts_endpoints": "[fd00::1:11]:35001,[fd00::1:12]:35001,[fd00::1:13]:35001"',
         ),
     ],
 )
@@ -270,7 +270,7 @@ def test_membership_check_rejects_new_host_of_running_cluster(
     limit: str, status: int, rejected: bool, tmp_path: Path
 ) -> None:
     """This also applies if the run is limited to the new host. If no cluster responds, the hosts bootstrap one."""
-    members = json.dumps({"members": [{"endpoint": "10.81.1.11:7400"}]})
+    members = json.dumps({"members": [{"endpoint": "10.81.1.11:35001"}]})
     programs = tmp_path / "programs"
     programs.mkdir()
     for name, script in {

@@ -1,6 +1,10 @@
 ---
 # The cluster's name, the same in all datacenters.
 rocinante_cluster: example
+# The ports of the manual and its firewall example; the defaults are 7400 and 7401. The gRPC port is part of a node's
+# identity, so a running cluster must keep its own.
+rocinante_port: 35001
+rocinante_rest_port: 8001
 # The .deb on the control machine. It is copied to every node.
 rocinante_package: "{{ playbook_dir }}/../../dist/rocinante_0.6.0.dev0_amd64.deb"
 # The settings under artifact.cluster in packaging/rocinante.example.yaml, except the names and the members.
