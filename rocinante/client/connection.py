@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Protocol, Self, TypedDict, TypeVar
 from weakref import WeakSet
 
 from rocinante.client import atfork
-from rocinante.client.constants import CLIENT_CLOSE_TIMEOUT_S
+from rocinante.client.constants import CLIENT_CLOSE_TIMEOUT_S, CLIENT_FIRST_CONNECT_TIMEOUT_S
 from rocinante.client.endpoints import EndpointSelector, parse_endpoint, parse_endpoints
 from rocinante.client.methods import CLOSE_SESSION, MEMBERS, OPEN_SESSION, ClientMethod
 from rocinante.client.retry import (
@@ -236,6 +236,8 @@ class Connection:
     def discover(self, deadline: Deadline) -> None:
         """Refreshes the member list if a discovery is due. Failures are ignored, so that the caller's request proceeds
         anyway."""
+        if first_contact := self.router.first_contact:
+            self._check_first_contact(first_contact, deadline)
         if not self.router.claim_discovery():
             return
         try:
@@ -248,6 +250,12 @@ class Connection:
         except RocinanteError:
             return
         self.update_members(response)
+
+    def _check_first_contact(self, endpoint: str, deadline: Deadline) -> None:
+        """Makes the client prefer the other nodes unless this one accepts a connection at once. A host that is down
+        would otherwise delay the client's start by the whole connect timeout."""
+        if not self.transport.is_reachable(endpoint, min(CLIENT_FIRST_CONNECT_TIMEOUT_S, deadline.remaining_s() / 2)):
+            self.router.record_failure(endpoint)
 
     def update_members(self, answer: cluster_pb2.MembersResponse) -> None:
         """Updates the known endpoints and the leader from a member list, and closes the connections to former

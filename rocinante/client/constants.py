@@ -28,6 +28,8 @@ CLIENT_CLOSE_TIMEOUT_S: Final = 0.5
 CLIENT_CONNECT_TIMEOUT_S: Final = 1.0
 """Initial timeout for connecting to a node. It grows if earlier attempts show that connecting takes longer."""
 CLIENT_CONNECT_TIMEOUT_S_MAX: Final = 4.0
+CLIENT_FIRST_CONNECT_TIMEOUT_S: Final = 0.1
+"""Timeout of the first connection to a randomly chosen node, after which the client prefers the others."""
 CLIENT_IDLE_TIMEOUT_S: Final = 10.0
 """Idle time after which a connection is not reused, because the node's pings go unanswered while no call is in
 progress."""

@@ -78,6 +78,8 @@ class EndpointSelector:
         self._discovery_due_s = 0.0
         self._clock = clock
         self._rng = rng
+        self.first_contact = rng.choice(self._seeds) if len(self._seeds) > 1 else ""
+        """The seed that all threads try first, until a node has responded or failed. Empty if there is no choice."""
         self._connect_errors: dict[str, BaseException] = {}
         """The last connection error of each endpoint."""
         self.on_seeds_unreachable: Callable[[Mapping[str, BaseException]], None] | None = None
@@ -121,6 +123,8 @@ class EndpointSelector:
             healthy = list(filter(self._is_healthy, candidates))
             if self._leader in healthy:
                 return self._leader
+            if self.first_contact in healthy:
+                return self.first_contact
             if healthy:
                 return self._rng.choice(healthy)
             return min(candidates, key=lambda e: self._health[e].cooldown_until_s)
@@ -145,6 +149,7 @@ class EndpointSelector:
     def record_success(self, endpoint: str) -> None:
         """Records that a node responded, which ends its cooldown."""
         self.on_seeds_unreachable = None
+        self.first_contact = ""
         if endpoint in self._health:
             with self._lock:
                 self._health.pop(endpoint, None)
@@ -153,6 +158,7 @@ class EndpointSelector:
         """Records that a node did not respond: it is tried last during a cooldown, and a discovery is scheduled.
         `connect_error` is the cause if no connection could be established."""
         with self._lock:
+            self.first_contact = ""
             health = self._health.setdefault(endpoint, _EndpointHealth())
             health.failures += 1
             cooldown_s = min(

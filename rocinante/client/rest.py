@@ -43,7 +43,7 @@ from rocinante.client.rest_transport import (
     filter_to_query,
     key_path,
 )
-from rocinante.client.retry import Timeout
+from rocinante.client.retry import Deadline, Timeout
 from rocinante.client.types import CutFlowsResult, FlowEntry, Member, Members
 from rocinante.errors import InvalidArgument, NotFound, ResourceExhausted
 from rocinante.formats.agents import AgentView, agent_from_json
@@ -116,6 +116,9 @@ class RestConnection(Connection):
     def after_fork(self) -> None:
         self.transport.after_fork()
         super().after_fork()
+
+    def _check_first_contact(self, endpoint: str, deadline: Deadline) -> None:
+        """Does nothing, because the HTTP library cannot connect without a request."""
 
     def update_members(self, answer: cluster_pb2.MembersResponse) -> None:
         self._urls = {

@@ -213,10 +213,11 @@ class GrpcClientTransport:
         metadata: Metadata = (),
         timeout_s: float | None = None,
         is_open: bool = False,
+        connect_timeout_s: float | None = None,
     ) -> ClientResponseStream[R]:
         """Starts a streaming call. `is_open` keeps the request stream open for more messages. Raises
         `AttemptFailed`."""
-        attempt = AttemptParams(endpoint, self._connect_timeouts_s[endpoint], None)
+        attempt = AttemptParams(endpoint, connect_timeout_s or self._connect_timeouts_s[endpoint], None)
         call_args = method.path, _encode_request(request), (*metadata, *self._metadata)
         with self._lock:
             self._dedicated_channels = {channel for channel in self._dedicated_channels if not channel.is_closed}
@@ -247,6 +248,14 @@ class GrpcClientTransport:
             raise classify_grpc_status(ended.status.name, ended.text, ended.metadata, method.name)
 
     # --- connections
+
+    def is_reachable(self, endpoint: str, timeout_s: float) -> bool:
+        """Returns whether the shared connection to a node is open, or can be opened within the timeout."""
+        try:
+            blocking_primitives.run_blocking(lambda: self._open_shared_channel(endpoint, timeout_s))
+        except AttemptFailed:
+            return False
+        return True
 
     def _start_call(
         self, attempt: AttemptParams, path: str, request: bytes, metadata: Metadata, **options: Any
