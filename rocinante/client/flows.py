@@ -616,6 +616,7 @@ class FlowTableClient(CommonFlows):
         selection: FlowSelection | None = None,
         *,
         from_index: int = 0,
+        history: str = "",
         snapshot: bool = False,
         batches: bool = False,
         uncommitted: bool = False,
@@ -626,6 +627,8 @@ class FlowTableClient(CommonFlows):
         """Watches the flow table for changes after the log index `from_index`, or from now on if it is 0. The returned
         iterator resumes on another node if its node fails (client/log_watch.py).
 
+        - `history`: the `history` of the watch that reached `from_index`. If the cluster has since been wiped, restored
+          or rolled back, the watch raises OutOfRange.
         - `snapshot`: delivers the current table first. If such a watch falls behind, it receives a RESET event and the
           table again. Without `snapshot`, it raises OutOfRange.
         - `batches`: delivers written flows as encoded batches.
@@ -638,6 +641,7 @@ class FlowTableClient(CommonFlows):
             self._connection,
             flow_filter,
             from_index=from_index,
+            history=history,
             snapshot=snapshot,
             batches=batches,
             early=uncommitted or early,

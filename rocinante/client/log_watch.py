@@ -4,7 +4,8 @@ fail.
 A log index has the same meaning on every node, so a broken stream resumes on another node after the last fully
 delivered index. If a node no longer retains the entries after that index, the other nodes are tried. If none retains
 them, or if a stream breaks during a snapshot, a watch with `snapshot` restarts from a new snapshot. A RESET event then
-tells the reader to discard all entries.
+tells the reader to discard all entries. The same happens if the cluster was wiped, restored or rolled back, which the
+node detects from the watch's `history`.
 
 A watch normally stays on its node until that node fails. A watch with `uncommitted` follows the leader instead, because
 writers send to the leader, and only the node that receives a write forwards it before the commit."""
@@ -44,15 +45,29 @@ class LogWatch(ResumableWatch[C]):
     _last_move_s = float("-inf")
 
     def __init__(
-        self, connection: Connection, request: Any, *, from_index: int, snapshot: bool, timeout_s: float | None
+        self,
+        connection: Connection,
+        request: Any,
+        *,
+        from_index: int,
+        snapshot: bool,
+        timeout_s: float | None,
+        history: str = "",
     ) -> None:
-        """Creates the watch. `request` must have all fields set except `snapshot`, `from_index` and `reader`."""
+        """Creates the watch. `request` must have all fields set except `snapshot`, `from_index`, `history` and
+        `reader`."""
         if from_index < 0:
             raise InvalidArgument("from_index", f"is {from_index}, must not be negative")
         if snapshot and from_index:
             raise InvalidArgument(
                 "from_index", "cannot be combined with snapshot, which starts from the current state of the table"
             )
+        try:
+            self._history = bytes.fromhex(history)
+        except (TypeError, ValueError):
+            raise InvalidArgument("history", f"is {history!r}, must be the `history` of an earlier watch") from None
+        if history and not from_index:
+            raise InvalidArgument("history", "requires from_index")
         self._request = request
         self._request.reader = connection.reader if request.early else ""
         self._may_reset = self._needs_snapshot = snapshot
@@ -67,6 +82,12 @@ class LogWatch(ResumableWatch[C]):
         return self._index
 
     @property
+    def history(self) -> str:
+        """Identifies the log that `index` belongs to. Save both to resume later, so that the new watch notices if the
+        cluster was wiped, restored or rolled back. Empty until all nodes run 0.6.0 or later."""
+        return self._history.hex()
+
+    @property
     def endpoint(self) -> str:
         """The node that the watch is reading from, or last read from."""
         return self.stream.endpoint
@@ -75,6 +96,7 @@ class LogWatch(ResumableWatch[C]):
         self._in_snapshot = False
         self._request.snapshot = self._needs_snapshot
         self._request.from_index = 0 if self._needs_snapshot else self._index
+        self._request.history = b"" if self._needs_snapshot else self._history
         return self._connection.transport.open_stream(
             self._method, self._request, endpoint, metadata=RESUMABLE_METADATA
         )
@@ -94,12 +116,15 @@ class LogWatch(ResumableWatch[C]):
     def _handle_response(self, response: Any) -> Iterator[C]:
         if response.state == response.FELL_BEHIND:
             reason = "the reader is too slow, or the index belongs to another cluster"
+            if response.history_changed:
+                reason = "the cluster was wiped, restored or rolled back, or the index belongs to another cluster"
             text = (
                 f"the changes after log index {self._index} are no longer retained ({reason}): "
                 "restart the watch with a snapshot"
             )
             self.stream.reject_node(OutOfRange(text))
             return
+        self._history = response.history
         # the snapshot of an empty table consists only of SNAPSHOT_DONE
         if response.state != response.EVENTS and not self._in_snapshot:
             self._in_snapshot = True
@@ -156,10 +181,13 @@ class FlowWatch(LogWatch[FlowChange]):
         batches: bool,
         early: bool = False,
         timeout_s: float | None = None,
+        history: str = "",
     ) -> None:
         self._cursor = ReplayCursor()
         request = flow_pb2.WatchFlowsRequest(filter=selection, batches=batches, pieces=True, early=early)
-        super().__init__(connection, request, from_index=from_index, snapshot=snapshot, timeout_s=timeout_s)
+        super().__init__(
+            connection, request, from_index=from_index, snapshot=snapshot, timeout_s=timeout_s, history=history
+        )
 
     def _open_stream(self, endpoint: str) -> Any:
         self._cursor.reset_stream()

@@ -231,10 +231,13 @@ class StickWatch(LogWatch[StickChange]):
         cleared: bool = False,
         early: bool = False,
         timeout_s: float | None = None,
+        history: str = "",
     ) -> None:
         self._batches = batches
         request = stick_pb2.WatchSticksRequest(table=table, cleared=cleared, early=early)
-        super().__init__(connection, request, from_index=from_index, snapshot=snapshot, timeout_s=timeout_s)
+        super().__init__(
+            connection, request, from_index=from_index, snapshot=snapshot, timeout_s=timeout_s, history=history
+        )
 
     def _create_snapshot_marker(self, kind: EventKind, index: int) -> StickChange:
         return StickChange(kind, index)
@@ -431,6 +434,7 @@ class StickTableClient:
         table: str = "",
         *,
         from_index: int = 0,
+        history: str = "",
         snapshot: bool = False,
         batches: bool = False,
         cleared: bool = False,
@@ -442,6 +446,8 @@ class StickTableClient:
         now on if it is 0. The returned iterator resumes on another node if its node fails. Expirations are not
         reported, because each entry carries its remaining time to live.
 
+        - `history`: the `history` of the watch that reached `from_index`. If the cluster has since been wiped, restored
+          or rolled back, the watch raises OutOfRange.
         - `snapshot`: delivers the current tables first. If such a watch falls behind, it receives them again. Without
           `snapshot`, it raises OutOfRange.
         - `batches`: delivers a `batch` instead of `entries`, for readers of millions of entries.
@@ -454,6 +460,7 @@ class StickTableClient:
             self._connection,
             table,
             from_index=from_index,
+            history=history,
             snapshot=snapshot,
             batches=batches,
             cleared=cleared,

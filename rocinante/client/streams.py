@@ -66,6 +66,7 @@ class ResumableStream(Generic[R]):
         self._call: ClientResponseStream[R] | None = None
         self.endpoint = ""
         """The node that the stream is reading from, or last read from."""
+        self.calls_started = 0
         self._closed = False
         self._client_was_closed = connection.caller.closed
         self._rejected_nodes: set[str] = set()
@@ -187,6 +188,7 @@ class ResumableStream(Generic[R]):
 
     def _start_call(self, endpoint: str) -> Iterator[R]:
         self._is_moving, self.endpoint = False, endpoint
+        self.calls_started += 1
         call = self._open_call(endpoint)
         with self._lock:
             if self._closed:

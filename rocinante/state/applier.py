@@ -126,7 +126,9 @@ class CommandApplier:
         if term != self._state.term:
             recovery.end_log_epoch(self._state, index - 1)
         self._state.entry.begin(index, track_changes=self._state.tables.links.tracks_changes)
+        previous_time_ms = self._state.now_ms
         outcomes = self._execute_entry(data)
+        self._advance_log_epochs(index, term, data, 0 if self._state.now_ms == previous_time_ms else self._state.now_ms)
         self._flush_single_writes()
         importing.finish_completed_sweeps(self._state.tables)
         for change in self._flow_changes:
@@ -193,7 +195,12 @@ class CommandApplier:
                 self._state.replicated_keys.init_latest_timestamp()
             if current.causal_links and not previous.causal_links:
                 recovery.init_link_history(self._state, index)
+        self._advance_log_epochs(index, term, b"", 0)
         self._state.index, self._state.term = index, term
+
+    def _advance_log_epochs(self, index: int, term: int, data: bytes, new_time_ms: int) -> None:
+        if self._state.cluster_version.log_epochs:
+            self._state.log_epochs = self._state.log_epochs.after_entry(index, term, data, new_time_ms)
 
     def _execute_in_session(self, command: LogCommand) -> CommandResult:
         kind, session, seq, ack, body = command

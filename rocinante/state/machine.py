@@ -33,6 +33,7 @@ from rocinante.state.kv.validation import check_range_request, check_txn_request
 from rocinante.state.kv.versions import Version
 from rocinante.state.kv.writer import check_txn_branch, execute_txn_branch, select_txn_branch
 from rocinante.state.lease_reads import LeaseReads
+from rocinante.state.log_epochs import HistoryToken, LogEpochs
 from rocinante.state.replicated_state import Alarms, ReplicatedState
 from rocinante.state.snapshot.encode import FrozenState
 from rocinante.state.snapshot.restore import restore_state
@@ -130,6 +131,15 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
     @property
     def position(self) -> AppliedPosition:
         return self._position
+
+    def history_token(self, index: int) -> bytes:
+        """Returns the token that identifies the log up to an applied index (`log_epochs.py`), or empty bytes."""
+        return self._state.log_epochs.get_token(index)
+
+    def is_in_history(self, token: bytes) -> bool:
+        """Returns whether this node has applied the position of a history token. Raises InvalidArgument."""
+        applied_index = self._position.index  # read first, because an entry updates its epoch before the position
+        return self._state.log_epochs.contains(HistoryToken.decode(token), applied_index)
 
     @property
     def cluster_version(self) -> ClusterVersion:
@@ -419,6 +429,7 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
                 for origin in state.tables.tables.keys() - links.imports.keys():
                     state.tables.mark_origin_for_sweep(origin)
             state.index += entries
+            state.log_epochs = LogEpochs()
             links.incarnation = 0
             state.reset_change_tracking()
             self._position = AppliedPosition(state.index, state.term)

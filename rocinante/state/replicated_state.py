@@ -10,6 +10,7 @@ from rocinante.state.auth_store import AuthStore
 from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, ClusterVersion
 from rocinante.state.kv.mvcc import KvStore
 from rocinante.state.leases import LeaseTable
+from rocinante.state.log_epochs import LogEpochs
 from rocinante.state.replicated_keys.keys import ReplicatedKeys
 from rocinante.state.sessions import SessionTable
 from rocinante.state.stick_tables.store import StickTables
@@ -34,6 +35,7 @@ class ReplicatedState:
     """Total time for which the cluster has had a leader (`leases.py`). It is initialized to `now_ms` on the upgrade to
     cluster version 3, and unused before."""
     cluster_version: ClusterVersion = FIRST_CLUSTER_VERSION
+    log_epochs: LogEpochs = field(default_factory=LogEpochs)
     store: KvStore = field(default_factory=KvStore)
     entry: CurrentLogEntry = field(default_factory=CurrentLogEntry)
     tables: FlowTables = field(init=False)

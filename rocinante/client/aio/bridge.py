@@ -224,9 +224,11 @@ class FlowWatch(_AsyncWatch[FlowChange]):
     """Asynchronous version of `rocinante.client.FlowWatch`."""
 
     index = wrap_property(log_watch.FlowWatch.index)
+    history = wrap_property(log_watch.FlowWatch.history)
 
 
 class StickWatch(_AsyncWatch[stick_tables.StickChange]):
     """Asynchronous version of `rocinante.client.StickWatch`."""
 
     index = wrap_property(stick_tables.StickWatch.index)
+    history = wrap_property(stick_tables.StickWatch.history)

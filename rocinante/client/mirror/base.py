@@ -213,6 +213,10 @@ class StreamingMirror(BaseMirror):
         """Fetches the cluster's current log index or revision with a linearizable read. If `is_once` is set, tries each
         node at most once. Raises RocinanteError."""
 
+    def _poll_cluster(self) -> int:
+        """Fetches the cluster's position for the `mirror-age` thread. Raises RocinanteError."""
+        return self._fetch_cluster_position(is_once=True)
+
     def _request_progress(self) -> None:
         """Requests a progress notification from the stream's node, for streams that do not send them automatically."""
 
@@ -423,8 +427,9 @@ class StreamingMirror(BaseMirror):
             requested_s, pause_s = time.monotonic(), constants.MIRROR_POLL_INTERVAL_S
             if requested_s < self._poll_due_s:
                 continue
+            reached = self._position
             try:
-                position = self._fetch_cluster_position(is_once=True)
+                position = self._poll_cluster()
             except RocinanteError as error:
                 # `_consume_stream` determines whether other errors are permanent.
                 if isinstance(error, TRANSIENT_ERRORS):
@@ -435,7 +440,10 @@ class StreamingMirror(BaseMirror):
             if position < self._cluster_position:
                 self._force_reload()
             self._cluster_position = position
-            self._record_cluster_position(position, requested_s)
+            if position >= reached:  # otherwise it may be a position in another history, which proves nothing
+                self._record_cluster_position(position, requested_s)
+            else:
+                self._on_status_change()
             if self._position_samples:
                 self._request_progress()
 

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 
 from rocinante.client import atfork
 from rocinante.client.connection import Connection
-from rocinante.client.constants import MIRROR_APPLY_BYTES_MAX
+from rocinante.client.constants import CLIENT_FIRST_CONNECT_TIMEOUT_S, MIRROR_APPLY_BYTES_MAX
 from rocinante.client.flow_messages import (
     FLOW_COUNT,
     FLOW_GET,
@@ -22,6 +22,7 @@ from rocinante.client.flow_messages import (
 )
 from rocinante.client.key_types import EventKind
 from rocinante.client.mirror.base import StreamingMirror, UnavailableTable
+from rocinante.client.mirror.newest_records import NewestRecordFilter
 from rocinante.client.mirror.node_clock import NodeClock
 from rocinante.client.mirror.table import LazyBatchChange
 from rocinante.client.streams import RESUMABLE_METADATA, ResumableStream
@@ -112,6 +113,12 @@ class StreamingFlowMirror(StreamingMirror):
         self._node_clock = NodeClock()
         self._overflow_flows = 0
         """A number of flows that is known to exceed the memory limit, or 0."""
+        self._history = b""
+        """The last history token received, which the node verifies for every new stream."""
+        self._origins: set[str] = set()
+        """With conditions on values: the origins from which the mirror has ever received a record."""
+        self._newest_records: NewestRecordFilter | None = None
+        """With conditions on values and several origins: the filter in front of the table that the stream feeds."""
         self.history_changes = 0
         """How often the mirror has found that the cluster was wiped, restored or rolled back."""
         self._loading_table: WritableFlowTable | None = None
@@ -134,7 +141,16 @@ class StreamingFlowMirror(StreamingMirror):
 
     def _drop_table(self) -> None:
         super()._drop_table()
-        self._loading_table = None
+        self._loading_table = self._newest_records = None
+
+    def after_fork(self) -> None:
+        super().after_fork()
+        if self._newest_records is not None:
+            self._newest_records.all_records.after_fork()
+
+    def _check_table_size(self, table: WritableFlowTable) -> None:
+        hidden_bytes = 0 if self._newest_records is None else self._newest_records.all_records.size_bytes
+        self._check_memory_limit(table.size_bytes + hidden_bytes, "flows", "narrow the selection")
 
     def _report_full_load(self, table: Any) -> None:
         """Reports the contents of a newly loaded table to `on_change`. Runs after `_publish_table`."""
@@ -168,12 +184,24 @@ class StreamingFlowMirror(StreamingMirror):
         if self._needs_full_load or isinstance(table, UnavailableTable) or not table.index:
             self._needs_full_load, self._load_target = True, None
             self._loading_table = self._create_table()
+            needs_filter = len(self._origins) > 1 and not self._reassignments_only
+            self._newest_records = NewestRecordFilter(self._flow_filter) if needs_filter else None
+        self._request.history = self._history
         self._node_clock = NodeClock()
         self._resume_polling()
         self._request.reassignments = self._reassignments_only
         self._request.snapshot = self._needs_full_load and not self._request.reassignments
         self._request.from_index = 0 if self._needs_full_load else table.index
-        return self._connection.transport.open_stream(FLOW_WATCH, self._request, endpoint, metadata=RESUMABLE_METADATA)
+        # The follower is a random choice, and may be down.
+        is_first = self._stream is not None and self._stream.calls_started == 1
+        has_choice = len(self._connection.router.endpoints) > 1
+        return self._connection.transport.open_stream(
+            FLOW_WATCH,
+            self._request,
+            endpoint,
+            metadata=RESUMABLE_METADATA,
+            connect_timeout_s=CLIENT_FIRST_CONNECT_TIMEOUT_S if is_first and has_choice else None,
+        )
 
     def _consume_stream(self) -> None:
         self._try_finish_full_load()
@@ -183,14 +211,25 @@ class StreamingFlowMirror(StreamingMirror):
         )
         try:
             for response in self._iter_messages(stream, stream.messages()):
+                if response.history_changed:
+                    self.history_changes += 1
+                    self._history = b""
+                    raise OutOfRange("the cluster was wiped, restored or rolled back")
                 if response.state == _WATCH_STATE.FELL_BEHIND:
                     stream.reject_node(OutOfRange("the log entries that the mirror needs next are no longer retained"))
                 else:
                     self._handle_response(response)
         except OutOfRange:
             self._needs_full_load = True
+        finally:
+            stream.close()
 
     def _handle_response(self, response: flow_pb2.WatchFlowsResponse) -> None:
+        self._history = response.history or self._history
+        if (self._flow_filter.states or self._flow_filter.backend) and not self._request.reassignments:
+            self._origins.update(event.origin for event in response.events)
+            if len(self._origins) > 1 and self._newest_records is None:
+                raise OutOfRange("with a second datacenter, the mirror needs the records that it has discarded")
         if response.HasField("heartbeat"):
             confirmed_s = self._node_clock.to_local_s(response.heartbeat.clock_ms, time.monotonic())
             if response.heartbeat.index:
@@ -209,9 +248,13 @@ class StreamingFlowMirror(StreamingMirror):
     def _load_snapshot_chunk(self, response: flow_pb2.WatchFlowsResponse) -> None:
         table = self._loading_table
         assert table is not None
+        newest = self._newest_records
         for event in response.events:
-            table.put(event.origin, event.batch)
-        self._check_memory_limit(table.size_bytes, "flows", "narrow the selection")
+            (table if newest is None else newest.all_records).put(event.origin, event.batch)
+        if newest is not None and response.state == _WATCH_STATE.SNAPSHOT_DONE:
+            for event in newest.list_matches(response.index):
+                table.put(event.origin, event.batch)
+        self._check_table_size(table)
         if response.state == _WATCH_STATE.SNAPSHOT_DONE:
             table.commit_changes(response.index)
             self._needs_full_load = False
@@ -246,12 +289,14 @@ class StreamingFlowMirror(StreamingMirror):
         changes: FlowChangeList = []
         with atfork.fork_guard, table.lock:
             self._is_applying = True
+            if (newest := self._newest_records) is not None:
+                events = [translated for event in events for translated in newest.translate(event)]
             # With value filters, apply batches one at a time to detect the flows that stop matching.
             for group in [[event] for event in events] if table.has_value_filter else group_mergeable_events(events):
                 self._apply_event_group(table, group, changes)
             table.commit_changes(max(table.index, response.index))
             self._is_applying = False
-        self._check_memory_limit(table.size_bytes, "flows", "narrow the selection")
+        self._check_table_size(table)
         if self._loading_table is not None:
             self._try_finish_full_load()
             return

@@ -21,6 +21,7 @@ from sortedcontainers import SortedDict
 from rocinante.client import atfork
 from rocinante.client.connection import Connection
 from rocinante.client.constants import KEY_OVERHEAD_BYTES
+from rocinante.client.flow_messages import FLOW_WAIT_APPLIED
 from rocinante.client.key_types import (
     KV_RANGE,
     UNBOUNDED_RANGE_END,
@@ -35,8 +36,9 @@ from rocinante.client.key_types import (
 )
 from rocinante.client.kv_watch import KvReadApi, KvWatch
 from rocinante.client.mirror.base import StreamingMirror, get_write_position
-from rocinante.errors import InvalidArgument, OutOfRange
+from rocinante.errors import FailedPrecondition, InvalidArgument, OutOfRange
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.pb.v1 import flow_pb2
 
 _REVISION_PROBE_REQUEST: Final = rpc_pb2.RangeRequest(key=UNBOUNDED_RANGE_END, count_only=True)
 """A count-only range request, used to obtain the store's revision whether or not any key exists."""
@@ -77,6 +79,9 @@ class KeyMirror(StreamingMirror):
     ) -> None:
         self._kv, self._prefix = kv, to_bytes(prefix, "prefix")
         self._watch: KvWatch | None = None
+        self._history = b""
+        self._verified_position: tuple[int, int] | None = None
+        """The cluster's revision and the number of reconnects at the last check of `_history`."""
         super().__init__(connection, bytes_max, on_change)
         self._start_threads()
         self._wait_for_initial_load(timeout_s)
@@ -148,6 +153,25 @@ class KeyMirror(StreamingMirror):
     def _fetch_cluster_position(self, timeout_s: float | None = None, *, is_once: bool = False) -> int:
         return self._connection.read(KV_RANGE, _REVISION_PROBE_REQUEST, timeout_s, is_once=is_once).header.revision
 
+    def _poll_cluster(self) -> int:
+        revision = super()._poll_cluster()
+        position = revision, self._watch.stream.calls_started if self._watch else 0
+        if position != self._verified_position:
+            self._verify_history()
+            self._verified_position = position
+        return revision
+
+    def _verify_history(self) -> None:
+        """Reloads the keys if the cluster was wiped, restored or rolled back, which etcd's watch cannot tell."""
+        request = flow_pb2.WaitAppliedRequest(history=self._history)
+        try:
+            response = self._connection.read(FLOW_WAIT_APPLIED, request, is_once=True)
+        except FailedPrecondition:
+            return  # the server does not implement the method
+        self._history = response.history
+        if response.history_changed:
+            self._force_reload()
+
     def _request_progress(self) -> None:
         if self._watch is not None:
             self._watch.request_progress()
@@ -163,6 +187,8 @@ class KeyMirror(StreamingMirror):
         events: list[KvEvent] = []
         try:
             for new_events in self._iter_messages(watch.stream, watch.iter_responses()):
+                if self._needs_full_load:
+                    return  # requested before this stream existed
                 events += new_events
                 # Buffer the events of a partially received revision until the rest arrives.
                 complete_count = sum(event.item.mod_revision < watch.next_revision for event in events)
@@ -175,7 +201,7 @@ class KeyMirror(StreamingMirror):
         keys = _KeyTable()
         requested_s = time.monotonic()
         # Fail fast: `pages` would wait for an unavailable cluster and delay `close`.
-        self._fetch_cluster_position(is_once=True)
+        self._poll_cluster()
         for page in self._kv.pages(self._prefix):
             keys.items.update((item.key, item) for item in page.items)
             keys.size_bytes += sum(map(_estimate_item_bytes, page.items))

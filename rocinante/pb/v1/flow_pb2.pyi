@@ -189,22 +189,28 @@ class PackedFlows(_message.Message):
     def __init__(self, found: _Optional[bytes] = ..., origins: _Optional[_Iterable[str]] = ..., batch: _Optional[bytes] = ..., variable: _Optional[bytes] = ...) -> None: ...
 
 class WaitAppliedRequest(_message.Message):
-    __slots__ = ("index", "timeout_ms", "datacenter")
+    __slots__ = ("index", "timeout_ms", "datacenter", "history")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     DATACENTER_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
     index: int
     timeout_ms: int
     datacenter: str
-    def __init__(self, index: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., datacenter: _Optional[str] = ...) -> None: ...
+    history: bytes
+    def __init__(self, index: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., datacenter: _Optional[str] = ..., history: _Optional[bytes] = ...) -> None: ...
 
 class WaitAppliedResponse(_message.Message):
-    __slots__ = ("index", "datacenter")
+    __slots__ = ("index", "datacenter", "history", "history_changed")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     DATACENTER_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_CHANGED_FIELD_NUMBER: _ClassVar[int]
     index: int
     datacenter: str
-    def __init__(self, index: _Optional[int] = ..., datacenter: _Optional[str] = ...) -> None: ...
+    history: bytes
+    history_changed: bool
+    def __init__(self, index: _Optional[int] = ..., datacenter: _Optional[str] = ..., history: _Optional[bytes] = ..., history_changed: _Optional[bool] = ...) -> None: ...
 
 class FlowFilter(_message.Message):
     __slots__ = ("address", "port", "protocol", "tcp_state", "backend", "zone", "origin")
@@ -333,7 +339,7 @@ class DeleteFlowsResponse(_message.Message):
     def __init__(self, index: _Optional[int] = ..., deleted: _Optional[int] = ..., leader: _Optional[int] = ..., cursor: _Optional[bytes] = ..., looked_at: _Optional[int] = ..., places: _Optional[int] = ...) -> None: ...
 
 class WatchFlowsRequest(_message.Message):
-    __slots__ = ("from_index", "filter", "snapshot", "batches", "pieces", "early", "reader", "reassignments", "heartbeats", "merged")
+    __slots__ = ("from_index", "filter", "snapshot", "batches", "pieces", "early", "reader", "reassignments", "heartbeats", "merged", "history")
     FROM_INDEX_FIELD_NUMBER: _ClassVar[int]
     FILTER_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
@@ -344,6 +350,7 @@ class WatchFlowsRequest(_message.Message):
     REASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
     HEARTBEATS_FIELD_NUMBER: _ClassVar[int]
     MERGED_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
     from_index: int
     filter: FlowFilter
     snapshot: bool
@@ -354,7 +361,8 @@ class WatchFlowsRequest(_message.Message):
     reassignments: bool
     heartbeats: bool
     merged: bool
-    def __init__(self, from_index: _Optional[int] = ..., filter: _Optional[_Union[FlowFilter, _Mapping]] = ..., snapshot: _Optional[bool] = ..., batches: _Optional[bool] = ..., pieces: _Optional[bool] = ..., early: _Optional[bool] = ..., reader: _Optional[str] = ..., reassignments: _Optional[bool] = ..., heartbeats: _Optional[bool] = ..., merged: _Optional[bool] = ...) -> None: ...
+    history: bytes
+    def __init__(self, from_index: _Optional[int] = ..., filter: _Optional[_Union[FlowFilter, _Mapping]] = ..., snapshot: _Optional[bool] = ..., batches: _Optional[bool] = ..., pieces: _Optional[bool] = ..., early: _Optional[bool] = ..., reader: _Optional[str] = ..., reassignments: _Optional[bool] = ..., heartbeats: _Optional[bool] = ..., merged: _Optional[bool] = ..., history: _Optional[bytes] = ...) -> None: ...
 
 class FlowEvent(_message.Message):
     __slots__ = ("type", "index", "origin", "flows", "batch", "keys", "packed_keys", "key_bytes", "early")
@@ -387,7 +395,7 @@ class FlowEvent(_message.Message):
     def __init__(self, type: _Optional[_Union[FlowEvent.Type, str]] = ..., index: _Optional[int] = ..., origin: _Optional[str] = ..., flows: _Optional[_Iterable[_Union[FlowRecord, _Mapping]]] = ..., batch: _Optional[bytes] = ..., keys: _Optional[_Iterable[bytes]] = ..., packed_keys: _Optional[bytes] = ..., key_bytes: _Optional[int] = ..., early: _Optional[bool] = ...) -> None: ...
 
 class WatchFlowsResponse(_message.Message):
-    __slots__ = ("state", "index", "events", "heartbeat")
+    __slots__ = ("state", "index", "events", "heartbeat", "history", "history_changed")
     class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         EVENTS: _ClassVar[WatchFlowsResponse.State]
@@ -402,11 +410,15 @@ class WatchFlowsResponse(_message.Message):
     INDEX_FIELD_NUMBER: _ClassVar[int]
     EVENTS_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_CHANGED_FIELD_NUMBER: _ClassVar[int]
     state: WatchFlowsResponse.State
     index: int
     events: _containers.RepeatedCompositeFieldContainer[FlowEvent]
     heartbeat: WatchHeartbeat
-    def __init__(self, state: _Optional[_Union[WatchFlowsResponse.State, str]] = ..., index: _Optional[int] = ..., events: _Optional[_Iterable[_Union[FlowEvent, _Mapping]]] = ..., heartbeat: _Optional[_Union[WatchHeartbeat, _Mapping]] = ...) -> None: ...
+    history: bytes
+    history_changed: bool
+    def __init__(self, state: _Optional[_Union[WatchFlowsResponse.State, str]] = ..., index: _Optional[int] = ..., events: _Optional[_Iterable[_Union[FlowEvent, _Mapping]]] = ..., heartbeat: _Optional[_Union[WatchHeartbeat, _Mapping]] = ..., history: _Optional[bytes] = ..., history_changed: _Optional[bool] = ...) -> None: ...
 
 class WatchHeartbeat(_message.Message):
     __slots__ = ("clock_ms", "index")

@@ -175,23 +175,25 @@ class ClearServerResponse(_message.Message):
     def __init__(self, index: _Optional[int] = ..., cleared: _Optional[int] = ..., leader: _Optional[int] = ..., cursor: _Optional[bytes] = ...) -> None: ...
 
 class WatchSticksRequest(_message.Message):
-    __slots__ = ("table", "from_index", "snapshot", "cleared", "early", "reader")
+    __slots__ = ("table", "from_index", "snapshot", "cleared", "early", "reader", "history")
     TABLE_FIELD_NUMBER: _ClassVar[int]
     FROM_INDEX_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     CLEARED_FIELD_NUMBER: _ClassVar[int]
     EARLY_FIELD_NUMBER: _ClassVar[int]
     READER_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
     table: str
     from_index: int
     snapshot: bool
     cleared: bool
     early: bool
     reader: str
-    def __init__(self, table: _Optional[str] = ..., from_index: _Optional[int] = ..., snapshot: _Optional[bool] = ..., cleared: _Optional[bool] = ..., early: _Optional[bool] = ..., reader: _Optional[str] = ...) -> None: ...
+    history: bytes
+    def __init__(self, table: _Optional[str] = ..., from_index: _Optional[int] = ..., snapshot: _Optional[bool] = ..., cleared: _Optional[bool] = ..., early: _Optional[bool] = ..., reader: _Optional[str] = ..., history: _Optional[bytes] = ...) -> None: ...
 
 class WatchSticksResponse(_message.Message):
-    __slots__ = ("state", "index", "batches")
+    __slots__ = ("state", "index", "batches", "history", "history_changed")
     class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         EVENTS: _ClassVar[WatchSticksResponse.State]
@@ -205,7 +207,11 @@ class WatchSticksResponse(_message.Message):
     STATE_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_CHANGED_FIELD_NUMBER: _ClassVar[int]
     state: WatchSticksResponse.State
     index: int
     batches: _containers.RepeatedCompositeFieldContainer[StickBatch]
-    def __init__(self, state: _Optional[_Union[WatchSticksResponse.State, str]] = ..., index: _Optional[int] = ..., batches: _Optional[_Iterable[_Union[StickBatch, _Mapping]]] = ...) -> None: ...
+    history: bytes
+    history_changed: bool
+    def __init__(self, state: _Optional[_Union[WatchSticksResponse.State, str]] = ..., index: _Optional[int] = ..., batches: _Optional[_Iterable[_Union[StickBatch, _Mapping]]] = ..., history: _Optional[bytes] = ..., history_changed: _Optional[bool] = ...) -> None: ...

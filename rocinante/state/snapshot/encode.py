@@ -98,6 +98,7 @@ class FrozenState:
         self.term = state.term
         self.revision = state.store.revision
         self._now_ms, self._time_corrections = state.now_ms, state.time_corrections
+        self._log_epochs = state.log_epochs
         self._cluster_version = state.cluster_version
         self._incarnation, self._imports = state.tables.links.incarnation, state.tables.links.imports
         self._history, self._tracks_changes = state.tables.links.history, state.tables.links.tracks_changes
@@ -215,6 +216,8 @@ class FrozenState:
             )
         if self._time_corrections:
             yield Tag.TIME_CORRECTIONS, NUMBER_LAYOUT.pack(self._time_corrections)
+        if self._log_epochs.epochs:
+            yield Tag.LOG_EPOCHS, self._log_epochs.encode()
         yield from pack_into_sections(Tag.ETCD_ALARMS, (ALARM_LAYOUT.pack(*alarm) for alarm in sorted(self._alarms)))
         if self.auth_store.revision > 1:
             yield Tag.ACCESS, encode_auth_header(self.auth_store)

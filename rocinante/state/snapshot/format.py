@@ -91,6 +91,8 @@ class Tag(IntEnum):
     index)…`."""
     TIME_CORRECTIONS = 40
     """The number of cluster time corrections, as a `u64`. Omitted if there have been none."""
+    LOG_EPOCHS = 42
+    """The epochs of the log, from cluster version 6: `(u64 id | u64 first index | u64 term | u8 trigger)…`."""
     ETCD_ALARMS = 41
     """The active etcd alarms, sorted: `(u64 member | u8 alarm type)…`. Omitted if there are none."""
     ACCESS = 21

@@ -21,6 +21,7 @@ from rocinante.state.kv.backend import IN_MEMORY, BackendFactory, DiskReference,
 from rocinante.state.kv.index import BlockKeyCounts
 from rocinante.state.kv.versions import Version
 from rocinante.state.leases import LEASE_LAYOUT, RENEWED_LAYOUT, UPTIME_LAYOUT, Lease, load_leader_outages
+from rocinante.state.log_epochs import LogEpochs
 from rocinante.state.replicated_keys.snapshot_format import ReplicatedKeysLoader
 from rocinante.state.replicated_state import ReplicatedState
 from rocinante.state.sessions import SavedOutcome, SavedSession, SessionTable
@@ -263,6 +264,9 @@ class _StateBuilder:
 
     def load_time_corrections(self, payload: bytes) -> None:
         (self._state.time_corrections,) = encode.NUMBER_LAYOUT.unpack(payload)
+
+    def load_log_epochs(self, payload: bytes) -> None:
+        self._state.log_epochs = LogEpochs.decode(payload)
 
     def load_etcd_alarms(self, payload: bytes) -> None:
         self._state.alarms |= frozenset(ALARM_LAYOUT.iter_unpack(payload))

@@ -407,3 +407,31 @@ def test_flow_mirror_stops_when_client_closes(single_node: InProcessCluster) -> 
     assert thread is not None
     thread.join(WAIT_TIMEOUT_S)
     assert not thread.is_alive()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("condition", [{"backend": "10.0.0.1:80"}, {"tcp_state": "ESTABLISHED"}], ids=str)
+def test_filtered_mirror_returns_what_list_returns_with_several_origins(
+    client: Client, tmp_path: Path, condition
+) -> None:
+    rng = random.Random(3)
+    selection = FlowSelection(**condition)
+    with client.flows.mirror(selection) as local, client.flows.mirror(selection, shared=tmp_path) as shared:
+        for step in range(60):
+            origin = rng.choice(["dc1", "dc2", "dc3"][: 1 + step // 5])
+            records = [
+                replace(
+                    tcp_record(number, backend=f"10.0.0.{rng.randint(1, 2)}:80", backend_name=rng.choice(["", "web"])),
+                    tcp_state=rng.choice([TcpState.ESTABLISHED, TcpState.TIME_WAIT]),
+                    updated_ms=NOW_MS + rng.randrange(20),
+                )
+                for number in rng.sample(range(12), 4)
+            ]
+            if rng.random() < 0.3:
+                client.flows.delete(records[:2], origin=origin)
+            written = client.flows.put(records[2:], origin=origin)
+            for mirror in (local, shared):
+                mirror.wait(written)
+                assert sorted_rows(mirror) == sorted_rows(client, selection)
+        with client.flows.mirror(selection) as late:
+            assert sorted_rows(late) == sorted_rows(client, selection) != []

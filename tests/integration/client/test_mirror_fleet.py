@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import time
 from contextlib import ExitStack
 
@@ -106,3 +107,17 @@ def test_clock_drift_does_not_accumulate(rate):
     clock = NodeClock()
     for now_s in range(10_000):
         assert now_s - 0.2 < clock.to_local_s(int((5000 + now_s * rate) * 1000), now_s + 0.002) <= now_s
+
+
+@pytest.mark.slow
+def test_dead_node_does_not_cost_a_new_client_the_connect_timeout(three_nodes, monkeypatch):
+    """The dead node accepts connections and never responds. A client that waited for it would time out."""
+    monkeypatch.setattr("rocinante.client.transport.CLIENT_CONNECT_TIMEOUT_S", 1000)
+    monkeypatch.setattr("rocinante.client.transport.CLIENT_CONNECT_TIMEOUT_S_MAX", 1000)
+    monkeypatch.setattr("rocinante.client.endpoints.random.Random.choice", lambda _, choices: choices[-1])
+    three_nodes.stop_server(2)
+    with socket.create_server(("127.0.0.1", three_nodes.grpc_ports[2])):
+        with Client(three_nodes.endpoints, timeout_s=WAIT_TIMEOUT_S, try_timeout_s=1000, discover=False) as client:
+            client.flows.put(tcp_record(1))
+        with Client(three_nodes.endpoints[0], timeout_s=WAIT_TIMEOUT_S) as client, client.flows.mirror() as mirror:
+            assert len(mirror) == 1

@@ -9,6 +9,7 @@ The page consists of 8-byte words. The updater process writes each word atomical
        the same for all processes on a host)
     3  a counter of changes to this page, on which waiting processes sleep
     4  the time until which a starved reader wants updates paused, on the same clock as word 2
+    5  (two words) the history token of the table, for the next updater. A torn one only causes a reload
 
 The words are followed by the current error, stored as JSON with a checksum."""
 
@@ -37,6 +38,8 @@ GENERATION_MASK: Final = 0xFFFFFFFF
 GENERATION_BITS: Final = 32
 """Number of low bits of the version word that hold the generation."""
 _VERSION_WORD, _INDEX_WORD, _FRESHNESS_WORD, _CHANGE_COUNT_WORD, _PAUSE_WORD = range(5)
+_HISTORY_SLICE: Final = slice(8 * 5, 8 * 7)
+_NO_HISTORY: Final = bytes(16)
 _ERROR_INFO_WORD: Final = 8
 """Index of the word that holds the stored error's length and checksum. The word is 0 if there is no error."""
 _ERROR_OFFSET: Final = 8 * _ERROR_INFO_WORD
@@ -128,6 +131,15 @@ class SharedHeader:
     def requested_pause_s(self) -> float:
         """Remaining duration of the update pause that a reader has requested."""
         return (self.words[_PAUSE_WORD] - time.monotonic_ns()) / 1e9
+
+    @property
+    def history(self) -> bytes:
+        token = self._mapping[_HISTORY_SLICE]
+        return b"" if token == _NO_HISTORY else token
+
+    @history.setter
+    def history(self, token: bytes) -> None:
+        self._mapping[_HISTORY_SLICE] = token if len(token) == len(_NO_HISTORY) else _NO_HISTORY
 
     def publish_version(self, version: int, index: int) -> None:
         """Publishes a table version and its log index to readers. Version 0 means that there is no table."""

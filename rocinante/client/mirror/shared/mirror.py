@@ -203,7 +203,9 @@ class SharedMirrorUpdater(StreamingFlowMirror):
         except (OSError, ValueError, KeyError, TypeError, SharedMemoryFull) as error:
             logger.warning("cannot take over the shared mirror's existing table, reloading it: %s", error)
             return
-        self._table, self._needs_full_load = table, False
+        self._table = table
+        self._history = header.history
+        self._needs_full_load = table.has_value_filter  # the records that do not match were private to that process
         self._position, self._fresh_as_of_s, self._is_loaded = table.index, header.fresh_as_of_s, True
 
     def _create_table(self) -> WritableFlowTable:
@@ -217,6 +219,7 @@ class SharedMirrorUpdater(StreamingFlowMirror):
     def _publish_table(self, table: Any) -> None:
         previous_table = self._table
         table.publish()
+        self._files.head.history = self._history
         super()._publish_table(table)
         if not isinstance(previous_table, UnavailableTable):
             self._files.remove(previous_table.number)
@@ -227,6 +230,10 @@ class SharedMirrorUpdater(StreamingFlowMirror):
             if isinstance(table, SharedTableWriter):
                 self._files.remove(table.number)
         super()._drop_table()
+
+    def _advance_position(self, position: int) -> None:
+        self._files.head.history = self._history
+        super()._advance_position(position)
 
     def _on_status_change(self) -> None:
         self._files.head.publish_status(self._fresh_as_of_s, self.problem)

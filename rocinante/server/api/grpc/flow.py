@@ -136,6 +136,7 @@ class FlowService(GrpcService):
             self._state.track_reassignments()
         options = WatchOptions(
             from_index=request.from_index,
+            history=request.history,
             snapshot=request.snapshot,
             reader=request.reader,
             heartbeats=request.heartbeats,
@@ -183,7 +184,11 @@ class FlowService(GrpcService):
         if request.timeout_ms:
             timeout_s = min(timeout_s, request.timeout_ms / 1000)
         index = await cluster.wait_applied(ctx, request.index, datacenter=request.datacenter, timeout_s=timeout_s)
-        return pb.WaitAppliedResponse(index=index, datacenter=request.datacenter)
+        history_changed = await cluster.has_lost_position(ctx, 0, request.history)
+        history = self._state.history_token(self._state.position.index)
+        return pb.WaitAppliedResponse(
+            index=index, datacenter=request.datacenter, history=history, history_changed=history_changed
+        )
 
     async def list_flows(self, ctx: GrpcContext, request: pb.ListFlowsRequest) -> bytes:
         if request.limit > limits.FLOW_LIST_RECORDS_MAX:

@@ -62,7 +62,9 @@ class StickTableService(GrpcService):
         self._uncommitted_watches.broadcast.send_uncommitted(entries, request.reader)
 
     async def watch(self, ctx: GrpcContext, request: pb.WatchSticksRequest) -> None:
-        options = WatchOptions(from_index=request.from_index, snapshot=request.snapshot, reader=request.reader)
+        options = WatchOptions(
+            from_index=request.from_index, history=request.history, snapshot=request.snapshot, reader=request.reader
+        )
         pool = self._uncommitted_watches if request.early else self._watches
         await pool.serve(ctx, StickTableView(request.table, request.cleared), options)
 

@@ -85,6 +85,19 @@ async def wait_applied(ctx: RequestContext, index: int, *, datacenter: str, time
     return (await ctx.wait_for_node_condition(start_wait, timeout_s)).index
 
 
+async def has_lost_position(ctx: RequestContext, index: int, history: bytes) -> bool:
+    """Returns whether a client's log index or history token, if it has one, is not part of this cluster's log."""
+
+    def is_applied() -> bool:
+        state = ctx.node.state
+        return (not history or state.is_in_history(history)) and index <= state.position.index
+
+    if is_applied():
+        return False
+    await ctx.read(linearizable=True)  # the position may come from a node that is ahead of this one
+    return not is_applied()
+
+
 async def list_events(
     ctx: RequestContext,
     since_ms: int,

@@ -219,12 +219,12 @@ class WatchBroadcast(Generic[U]):
             group.reported_index = bodies[-1].last_index
             group.reported_s = self._shared.now_s()
         self._schedule_progress(group, last_index)
-        responses = with_uncommitted = [body.serialize() for body in bodies]
+        responses = with_uncommitted = [body.serialize(self._shared.node) for body in bodies]
         if uncommitted is not None and (parts := view.encode_uncommitted(uncommitted)):
             # Concatenated protobuf messages merge, which saves the client a response.
             with_uncommitted = [
                 *responses[:-1],
-                b"".join((*responses[-1:], ResponseBody(last_index, parts).serialize())),
+                b"".join((*responses[-1:], ResponseBody(last_index, parts).serialize(self._shared.node))),
             ]
         for member in group.members if with_uncommitted else ():
             is_urgent = with_uncommitted is not responses and not (writer and member.reader == writer)
@@ -233,7 +233,7 @@ class WatchBroadcast(Generic[U]):
         return is_offloaded or bool(with_uncommitted)
 
     def _encode_on_worker(self, group: _ViewGroup, run: EntryRun, after_index: int) -> None:
-        responses = (body.serialize() for body in group.key.view.encode_changes(run, after_index))
+        responses = (body.serialize(self._shared.node) for body in group.key.view.encode_changes(run, after_index))
         queued = QueuedResponses(asyncio.ensure_future(self._shared.offload(list, responses)), run.size_bytes)
         for member in group.members:
             member.enqueue(queued)

@@ -19,11 +19,13 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from rocinante.errors import OutOfRange
+from rocinante.pb.v1.flow_pb2 import WatchFlowsResponse
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources
 from rocinante.server.api.grpc.watch.broadcast import BroadcastMember, WatchBroadcast
 from rocinante.server.api.grpc.watch.heartbeats import HeartbeatSource
 from rocinante.server.api.grpc.watch.snapshots import AdmittedSnapshot, SnapshotAdmission
 from rocinante.server.api.grpc.watch.view import EntryRun, ResponseBody, State, WatchView
+from rocinante.server.api.handlers.cluster import has_lost_position
 from rocinante.server.interfaces import NodeWatch
 
 U = TypeVar("U")
@@ -34,6 +36,7 @@ class WatchOptions:
     """The fields of a watch request that are not part of its view, as documented in flow.proto."""
 
     from_index: int
+    history: bytes
     snapshot: bool
     reader: str
     heartbeats: bool = False
@@ -68,9 +71,14 @@ class _WatchStream(Generic[U]):
         """The last periodic heartbeat that the client has no further use for."""
 
     async def run(self) -> None:
+        if await has_lost_position(self._ctx, self._reported_index, self._options.history):
+            await self._ctx.write(
+                WatchFlowsResponse(state=State.FELL_BEHIND, index=self._reported_index, history_changed=True)
+            )
+            return
         try:
             with ExitStack() as stack:
-                source = stack.enter_context(closing(await self._open_source()))
+                source = stack.enter_context(closing(self._shared.node.watch(self._reported_index)))
                 if self._options.heartbeats:
                     stack.enter_context(self._pool.heartbeats.subscribe())
                 await (
@@ -82,14 +90,6 @@ class _WatchStream(Generic[U]):
         except OutOfRange:
             await self._send(ResponseBody(self._reported_index), State.FELL_BEHIND)
 
-    async def _open_source(self) -> NodeWatch:
-        node = self._shared.node
-        if self._reported_index > node.state.position.index:
-            # The client may have this index from a node that is ahead of this one, so wait until all committed entries
-            # are applied. If the index is still ahead then, it comes from another cluster's log.
-            await self._ctx.read(linearizable=True)
-        return node.watch(self._reported_index)
-
     async def _send(self, body: ResponseBody, state: State = State.EVENTS, heartbeat: bytes = b"") -> None:
         """Sends a response, with the given heartbeat or else any new periodic one."""
         if self._options.heartbeats:
@@ -98,7 +98,7 @@ class _WatchStream(Generic[U]):
             self._heartbeat = latest
             body = body._replace(parts=(*body.parts, heartbeat))
         self._reported_index = body.last_index
-        await self._ctx.write_bytes(body.serialize(state))
+        await self._ctx.write_bytes(body.serialize(self._shared.node, state))
 
     # --- starting
 
@@ -126,7 +126,9 @@ class _WatchStream(Generic[U]):
         if self._options.heartbeats and self._pool.heartbeats.latest is not self._heartbeat:
             self._heartbeat = self._pool.heartbeats.latest
             # This must not wait for the client, because the whole queue would wait too.
-            self._ctx.incoming.try_write(ResponseBody(0, (self._heartbeat,)).serialize(State.SNAPSHOT))
+            self._ctx.incoming.try_write(
+                ResponseBody(0, (self._heartbeat,)).serialize(self._shared.node, State.SNAPSHOT)
+            )
 
     async def _send_pages(self, source: NodeWatch, pages: Iterator[ResponseBody], admitted: AdmittedSnapshot) -> None:
         while (page := await self._shared.offload(next, pages, None)) is not None:

@@ -58,9 +58,11 @@ class ResponseBody(NamedTuple):
     parts: Sequence[bytes] = ()
     """Serialized fields of the response, kept apart so that a large batch is copied only once."""
 
-    def serialize(self, state: State = State.EVENTS) -> bytes:
+    def serialize(self, node: NodeInterface, state: State = State.EVENTS) -> bytes:
         """Returns the complete response. Flow and stick table responses number their common fields alike."""
-        header = pb.WatchFlowsResponse(state=state, index=self.last_index)
+        header = pb.WatchFlowsResponse(
+            state=state, index=self.last_index, history=node.state.history_token(self.last_index)
+        )
         return b"".join((header.SerializeToString(), *self.parts))
 
 
