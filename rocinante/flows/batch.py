@@ -297,12 +297,11 @@ def _parse_variable_pairs(batch: bytes, count: int) -> list[tuple[bytes, bytes]]
     return pairs
 
 
-def is_complete(batch: Buffer) -> bool:
-    """Returns whether a fast check shows that a batch is valid and can be stored unchanged.
+def is_valid_fixed(batch: Buffer) -> bool:
+    """Returns whether a fast check shows that a batch has fixed-width records that are valid and need no conversion.
 
-    If not, the caller must use full validation, which finds the reason, such as a missing deadline or IPv4-mapped
-    addresses."""
-    return native.compiled.is_complete(batch)
+    If not, the caller must use full validation, which finds the reason, such as IPv4-mapped addresses."""
+    return native.compiled.is_valid_fixed(batch)
 
 
 def check_records(
@@ -365,15 +364,16 @@ VALUE_DTYPES: Final = batch_dtypes.VALUE_DTYPES
 """Maps the width of a packed value to its structured numpy dtype. `KEY_DTYPES` is the equivalent for keys."""
 SLOT_BYTES: Final = batch_dtypes.SLOT_BYTES
 """Maps key width to value width in fixed-kind batches."""
+_RECORD_DTYPES: Final = {
+    key_bytes: np.dtype([("key", f"V{key_bytes}"), ("value", f"V{value_bytes}")])
+    for key_bytes, value_bytes in SLOT_BYTES.items()
+}
 
 
 def split_payload(payload: bytes | memoryview, key_bytes: int) -> tuple[RawArray, RawArray]:
     """Splits the payload of a batch of fixed-width flow records into zero-copy views of its keys and values. The length
     must be a multiple of the record width."""
-    width = key_bytes + SLOT_BYTES[key_bytes]
-    records = np.frombuffer(payload, np.dtype([("key", f"V{key_bytes}"), ("value", f"V{SLOT_BYTES[key_bytes]}")]))
-    if records.dtype.itemsize != width:
-        raise AssertionError("the record dtype has unexpected padding")
+    records = np.frombuffer(payload, _RECORD_DTYPES[key_bytes])
     return records["key"], records["value"]
 
 

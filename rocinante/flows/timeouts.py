@@ -17,6 +17,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
+from rocinante import native
 from rocinante.flows.batch import (
     FRAME_HEADER,
     HEADER_BYTES,
@@ -96,6 +97,9 @@ class TimeoutTable:
         which keeps its encoding.
 
         The batch must be valid and within the given limits. It is returned unchanged if no time is missing."""
+        timeouts = self._tables if self._enabled else b""
+        if filled := native.compiled.fill_times(batch, now_ms, now_ms + ahead_ms, timeouts, self._zone_offsets):
+            return filled
         if (
             is_columnar(batch)
             and column_min(batch, "updated_ms")

@@ -16,6 +16,7 @@ from typing import Any, TypeAlias
 from numpy.typing import NDArray
 
 from rocinante.raft.types import EntryKind, Message, MessageType, RaftEntry
+from rocinante.state.command import LogCommand
 from rocinante.state.kv.single_key import SingleWrite
 from rocinante.state.kv.versions import Version, VersionChange
 
@@ -128,11 +129,36 @@ def has_invalid_records(batch: Buffer, /) -> bool:
 def find_invalid_record(batch: Buffer, /) -> int:
     """Return the index of the first record of a fixed-kind batch that violates the format, or -1 if all are valid."""
 
-def is_complete(batch: Buffer, /) -> bool:
-    """Return whether this is a fixed-kind batch that can be stored unchanged.
+def is_valid_fixed(batch: Buffer, /) -> bool:
+    """Return whether this is a fixed-kind batch that needs no further validation or conversion.
 
-    All records must be valid and have a deadline and an update time, and the first must not be between IPv4-mapped
-    addresses. The Python fallback always returns False."""
+    All records must be valid, and the first must not be between IPv4-mapped addresses. The Python fallback always
+    returns False."""
+
+def fill_times(
+    batch: bytes | memoryview, now_ms: int, updated_ms: int, timeouts: Buffer, zone_offsets: Buffer, /
+) -> bytes | memoryview | None:
+    """Return a fixed-kind batch with its missing update times and deadlines filled in (`flows/timeouts.py`).
+
+    If `timeouts` is empty, no deadline is set. Returns None for any other kind, and always in the Python fallback."""
+
+def evaluate_flow_writes(
+    commands: list[LogCommand],
+    first: int,
+    stop: int,
+    stores: list[tuple[str, tuple[Index, NDArray[Any], NDArray[Any]], bool, int, int]],
+    now_ms: int,
+    hold_ms: int,
+    node_start_ms: int,
+    is_linked: bool,
+    tracks_changes: bool,
+    /,
+) -> tuple[list[bytes], str, bytes, bytes] | None:
+    """Evaluate the run of flow writes at the start of `commands[first:stop]` (`state/flow_write_runs.py`).
+
+    A store is (origin, `RowStore.lookup_arrays`, whether it is imported, its link's `source_ms` and `local_ms`), and
+    `stores` is sorted by origin. Returns (encoded outcomes, origin, batch to write, batch of reassignments); a batch
+    without records is empty. Returns None if there is no run, and always in the Python fallback."""
 
 def unpack(batch: Buffer, /) -> bytes:
     """Convert a packed batch to the fixed-kind batch with the same records."""

@@ -1,6 +1,7 @@
 /* Python bindings for packed.h and rows.h. */
 #include "glue.h"
 
+#include "flow_record.h"
 #include "packed.h"
 #include "rows.h"
 
@@ -155,7 +156,7 @@ static PyObject *find_invalid_record(PyObject *module, PyObject *obj) {
     return release_buffers(&bufs, PyLong_FromLong(invalid < count ? (long)invalid : -1));
 }
 
-static PyObject *is_complete(PyObject *module, PyObject *obj) {
+static PyObject *is_valid_fixed(PyObject *module, PyObject *obj) {
     (void)module;
     buffer_set bufs = {.count = 0};
     size_t size;
@@ -163,13 +164,67 @@ static PyObject *is_complete(PyObject *module, PyObject *obj) {
     const uint8_t *records;
     const record_layout *layout = acquire_fixed(&bufs, obj, &records, &count, &size);
     if (PyErr_Occurred()) return release_buffers(&bufs, NULL);
-    int complete = layout && count && (layout->key_bytes == 16 || !fixed_may_be_mapped(records));
-    if (complete) {
+    int valid = layout && (layout->key_bytes == KEY_V4_BYTES || !fixed_may_be_mapped(records));
+    if (valid) {
         RELEASE_GIL_IF_LARGE(count);
-        complete = fixed_find_invalid(layout, records, count) == count && fixed_has_timestamps(layout, records, count);
+        valid = fixed_find_invalid(layout, records, count) == count;
         REACQUIRE_GIL;
     }
-    return release_buffers(&bufs, PyBool_FromLong(complete));
+    return release_buffers(&bufs, PyBool_FromLong(valid));
+}
+
+/* The arrays of a `TimeoutTable` (flows/timeouts.py). */
+typedef struct {
+    const uint8_t *timeouts, *zone_offsets;
+    size_t timeouts_bytes, zone_offsets_bytes;
+} timeout_table;
+
+/* Sets the deadline of a record from its timeout. Returns 0 if the table has no entry for the record. */
+static int fill_deadline(const timeout_table *table, const uint8_t *key, uint8_t *value, uint64_t now_ms) {
+    size_t zone = load_be16(key);
+    if (zone >= table->zone_offsets_bytes / 8) return 0;
+    uint64_t entry = load64(table->zone_offsets + 8 * zone) + ((get_flags(value) & SEEN_REPLY) != 0);
+    entry += 2 * ((uint64_t)key[PROTOCOL_OFFSET] * (TCP_STATE_MAX + 1) + value[STATE_OFFSET]);
+    if (entry >= table->timeouts_bytes / 8) return 0;
+    uint64_t timeout_ms = load64(table->timeouts + 8 * entry);
+    uint64_t updated_ms = get_updated_ms(value);
+    int is_recent = updated_ms <= now_ms && updated_ms + timeout_ms > now_ms;
+    store_be64(value, (is_recent ? updated_ms : now_ms) + timeout_ms);
+    return 1;
+}
+
+static PyObject *fill_times(PyObject *module, PyObject *const *args, Py_ssize_t nargs) {
+    (void)module;
+    if (!check_arg_count(nargs, 5)) return NULL;
+    buffer_set bufs = {.count = 0};
+    timeout_table table;
+    size_t size;
+    uint32_t count;
+    const uint8_t *records;
+    const record_layout *layout = acquire_fixed(&bufs, args[0], &records, &count, &size);
+    if (!layout) return release_buffers(&bufs, PyErr_Occurred() ? NULL : Py_NewRef(Py_None));
+    if (fixed_has_timestamps(layout, records, count)) return release_buffers(&bufs, Py_NewRef(args[0]));
+    uint64_t now_ms = PyLong_AsUnsignedLongLong(args[1]);
+    uint64_t updated_ms = PyErr_Occurred() ? 0 : PyLong_AsUnsignedLongLong(args[2]);
+    if (PyErr_Occurred() || !(table.timeouts = acquire_buffer(&bufs, args[3], 0, &table.timeouts_bytes)) ||
+        !(table.zone_offsets = acquire_buffer(&bufs, args[4], 0, &table.zone_offsets_bytes)))
+        return release_buffers(&bufs, NULL);
+    PyObject *result = PyBytes_FromStringAndSize((const char *)records - HEADER_BYTES, (Py_ssize_t)size);
+    if (!result) return release_buffers(&bufs, NULL);
+    uint8_t *key = (uint8_t *)PyBytes_AsString(result) + HEADER_BYTES;
+    int valid = 1;
+    RELEASE_GIL_IF_LARGE(count);
+    for (uint32_t i = 0; valid && i < count; i++, key += layout->key_bytes + layout->value_bytes) {
+        uint8_t *value = key + layout->key_bytes;
+        if (!get_updated_ms(value)) store_be64(value + UPDATED_OFFSET, updated_ms);
+        if (table.timeouts_bytes && !load64(value)) valid = fill_deadline(&table, key, value, now_ms);
+    }
+    REACQUIRE_GIL;
+    if (valid && memcmp(PyBytes_AsString(result), records - HEADER_BYTES, size)) return release_buffers(&bufs, result);
+    Py_DECREF(result);
+    if (valid) return release_buffers(&bufs, Py_NewRef(args[0]));
+    PyErr_SetString(PyExc_IndexError, "the table has no timeout for a record");
+    return release_buffers(&bufs, NULL);
 }
 
 /* --- table rows */
@@ -354,9 +409,10 @@ PyMethodDef batch_methods[] = {
     {"is_canonical_packed", is_canonical_packed, METH_O, NULL},
     {"has_invalid_records", has_invalid_records, METH_O, NULL},
     {"find_invalid_record", find_invalid_record, METH_O, NULL},
-    {"is_complete", is_complete, METH_O, NULL},
+    {"is_valid_fixed", is_valid_fixed, METH_O, NULL},
     {"unpack", unpack, METH_O, NULL},
     {"pack", pack, METH_O, NULL},
+    FASTCALL_METHOD(fill_times),
     FASTCALL_METHOD(unpack_keys),
     FASTCALL_METHOD(unpack_values),
     FASTCALL_METHOD(write_packed),

@@ -2,9 +2,7 @@
 
    Some calls release the GIL, so another thread could use the same index concurrently. The owner of a table prevents
    that with its own lock. Without such a lock, a conflicting call raises an exception and nothing is corrupted. */
-#include "glue.h"
-
-#include "index.h"
+#include "index_type.h"
 
 typedef struct {
     PyObject_HEAD
@@ -77,6 +75,15 @@ static int check_access(const Index *self, int for_writer) {
     else
         return 1;
     return 0;
+}
+
+const row_index *borrow_index(PyObject *object) {
+    if (PyType_GetSlot(Py_TYPE(object), Py_tp_dealloc) != (void *)dealloc) {
+        PyErr_SetString(PyExc_TypeError, "expected an Index");
+        return NULL;
+    }
+    const Index *self = (const Index *)object;
+    return check_access(self, 0) ? &self->index : NULL;
 }
 
 /* Acquires a buffer of keys. Returns 0 with an exception set on failure. */

@@ -79,6 +79,7 @@ static int module_exec(PyObject *module) {
     if (PyModule_AddFunctions(module, write_methods) < 0 || PyModule_AddFunctions(module, flow_key_methods) < 0)
         return -1;
     if (PyModule_AddFunctions(module, stick_update_methods) < 0) return -1;
+    if (PyModule_AddFunctions(module, flow_write_methods) < 0) return -1;
     return PyModule_AddStringConstant(module, "SOURCES", SOURCES);
 }
 

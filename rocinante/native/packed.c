@@ -1,6 +1,7 @@
 #include "packed.h"
 
 #include "bytes.h"
+#include "flow_record.h"
 
 #define COMMON_FIELD_BYTES 8, 8, 4, 2, 1, 1, 8, 8, 8, 8
 
@@ -11,8 +12,7 @@ static const record_layout V6 = {
 /* The value columns that validation ignores: both timestamps, the mark and the counters. */
 static const uint64_t UNCHECKED_VALUE_COLUMNS = 0x3C7;
 
-enum { REVERSED = 0x1, HAS_BACKEND = 0x20, HAS_REPLY = 0x40, BACKEND_V4 = 0x80, REPLY_V4 = 0x100, KNOWN_FLAGS = 0x1FF };
-enum { ICMP = 1, ICMPV6 = 58, TCP_STATE_MAX = 9 };
+enum { ICMP = 1, ICMPV6 = 58 };
 
 static const uint8_t MAGIC[5] = {'R', 'F', 'B', '1', 1};
 

@@ -37,6 +37,7 @@ from rocinante.state.datacenter_links import apply as importing
 from rocinante.state.datacenter_links import recovery
 from rocinante.state.datacenter_links.commands import decode_incarnation, decode_link_time, decode_replicated_prefixes
 from rocinante.state.events import AppliedEvents, KvRevisionChanges, KvRevisionRange
+from rocinante.state.flow_write_runs import RUN_KINDS, evaluate_run
 from rocinante.state.kv.single_key import SingleKeyBatch
 from rocinante.state.kv.writer import KvWriter, reject_oversized_response
 from rocinante.state.leases import decode_lease_grant, decode_lease_ids, decode_uptime
@@ -175,9 +176,41 @@ class CommandApplier:
             sessions.cache_outcomes(session, seq, ack, self._state.session_clock_ms, results)
             seqs = range(seq, seq + len(results))
             outcomes += map(_NEW_TUPLE, repeat(CommandOutcome), zip(repeat(session), seqs, results))
-        return outcomes + [
-            CommandOutcome(command.session, command.seq, self._execute_in_session(command)) for command in commands
-        ]
+        position = 0
+        while position < len(commands):
+            command = commands[position]
+            if command.kind in RUN_KINDS and (run_outcomes := self._execute_flow_write_run(commands, position)):
+                outcomes += run_outcomes
+                position += len(run_outcomes)
+            else:
+                outcomes.append(CommandOutcome(command.session, command.seq, self._execute_in_session(command)))
+                position += 1
+        return outcomes
+
+    def _execute_flow_write_run(self, commands: list[LogCommand], first: int) -> list[CommandOutcome]:
+        """Executes the run of flow writes that starts at `first` (`flow_write_runs.py`), and returns its outcomes.
+        Returns no outcome, and changes nothing, if that command must be executed alone."""
+        state = self._state
+        if state.alarms or not state.cluster_version.causal_links:
+            return []
+        run = evaluate_run(state.tables, commands, first, len(commands), state.now_ms)
+        if run is None:
+            return []
+        members = commands[first : first + len(run.outcomes)]
+        outcomes: list[CommandOutcome] = []
+        if run.can_write(state.tables):
+            outcomes = state.sessions.cache_while_new(members, run.outcomes, state.session_clock_ms)
+        if len(outcomes) < len(members):
+            run = evaluate_run(state.tables, commands, first, first + len(outcomes), state.now_ms)
+        if run is not None:
+            self._flush_single_writes()
+            count, changes = run.write(state.tables)
+            self.flow_records += count
+            self._record_flow_changes(changes)
+        # Evaluating the rest again after each retry would take quadratic time.
+        for command in members[len(outcomes) :]:
+            outcomes.append(CommandOutcome(command.session, command.seq, self._execute_in_session(command)))
+        return outcomes
 
     def upgrade_cluster_version(self, index: int, term: int, data: bytes) -> None:
         """Applies a RULES log entry, which upgrades the cluster version for all later entries. Raises ValueError if

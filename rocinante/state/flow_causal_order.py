@@ -43,9 +43,12 @@ def apply_flow_put(tables: FlowTables, body: bytes | memoryview) -> tuple[int, F
 def write_local_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatch, now_ms: int = 0) -> FlowChangeEvent:
     """Writes a batch of local flows, raising the timestamp of each record that would otherwise lose to data already in
     this datacenter. `now_ms` is the time of the command, if it has one."""
-    if tables.causal_links and tables.links.imports:
-        batch = _raise_flow_timestamps(tables, origin, batch)
-    return write_batch(tables, origin, batch, now_ms)
+    return write_batch(tables, origin, order_local_batch(tables, origin, batch), now_ms)
+
+
+def order_local_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> ParsedFlowBatch:
+    """Returns a batch of local flows with timestamps that win in this datacenter, or `batch` itself if it has them."""
+    return _raise_flow_timestamps(tables, origin, batch) if tables.causal_links and tables.links.imports else batch
 
 
 def apply_flow_end(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChangeEvent]]:

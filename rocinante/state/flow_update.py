@@ -5,7 +5,7 @@ a linked datacenter. Records that meet the condition are written as in FLOW_PUT.
 occurrence sees the effect of the first.
 
 `_FlowUpdater.apply_vectorized` handles typical batches with NumPy. `apply_sequentially` handles any batch and defines
-the semantics."""
+the semantics. Most small commands are evaluated by the C extension instead (`flow_write_runs.py`)."""
 
 from __future__ import annotations
 
@@ -60,12 +60,16 @@ from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import I64
 from rocinante.tables.rows import get_slot_deadlines
 
+UPDATE_TIMES: Final = struct.Struct(">QQQQ")
+"""The start of a FLOW_UPDATE body: `deadline_ms`, `now_ms`, `hold_ms` and `node_start_ms`."""
+_RULES_LAYOUT: Final = struct.Struct(">BI")
 _HEADER: Final = struct.Struct(">QQQQBI")
 _PORT_LAYOUT: Final = struct.Struct(">i")
 _NETWORK_LAYOUT: Final = struct.Struct(">B16s16s")
 _TIMESTAMPS_LAYOUT: Final = struct.Struct(">QQ")
 _BULK_RECORDS_MIN: Final = 24
-"""Minimum batch size for the vectorized path. Smaller batches are faster to apply record by record."""
+"""Minimum batch size for the vectorized path. Smaller batches are faster to apply record by record. The two paths
+number the origins of a response differently, so this value and `native/flow_writes.c` must agree on all nodes."""
 _HASH_FACTOR: Final = np.uint64(0x9E3779B97F4A7C15)
 _FIXED_KINDS: Final = {KEY_V4_BYTES: BatchKind.V4, KEY_V6_BYTES: BatchKind.V6}
 _WIDTHS_BY_KIND: Final = {kind: (key_bytes, SLOT_BYTES[key_bytes]) for key_bytes, kind in _FIXED_KINDS.items()}
@@ -100,9 +104,14 @@ class FlowUpdateOptions(NamedTuple):
 def encode_flow_update(update: FlowUpdateOptions, put_body: bytes) -> bytes:
     """Encodes the body of a FLOW_UPDATE command: `u64 deadline | u64 now | u64 hold | u64 node start | u8 existence |
     u32 fields | u16 length | backend | FLOW_PUT body`."""
-    header = _HEADER.pack(*update[3:], update.existence, update.fields)
+    times = UPDATE_TIMES.pack(update.deadline_ms, update.now_ms, update.hold_ms, update.node_start_ms)
+    return b"".join((times, encode_update_rules(update), put_body))
+
+
+def encode_update_rules(update: FlowUpdateOptions) -> bytes:
+    """Encodes the conditions and fields of an update, which follow `UPDATE_TIMES` in its body."""
     condition = b"" if update.if_backend is None else _encode_backend_condition(update.if_backend)
-    return b"".join((header, encode_prefixed_bytes(condition), put_body))
+    return _RULES_LAYOUT.pack(update.existence, update.fields) + encode_prefixed_bytes(condition)
 
 
 def decode_flow_update(body: bytes | memoryview) -> tuple[FlowUpdateOptions, memoryview]:

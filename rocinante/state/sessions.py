@@ -24,7 +24,7 @@ from typing import NamedTuple
 from rocinante import limits
 from rocinante.errors import InvalidArgument, SessionExpired
 from rocinante.state import constants
-from rocinante.state.command import encode_outcome
+from rocinante.state.command import CommandOutcome, LogCommand, encode_outcome
 
 
 class SavedSession(NamedTuple):
@@ -163,6 +163,23 @@ class SessionTable:
         if len(entry.seqs) > limits.SESSION_WINDOW_MAX:
             self._discard_outcomes_below(session, entry, entry.seqs[-limits.SESSION_WINDOW_MAX - 1] + 1)
 
+    def cache_while_new(
+        self, commands: Sequence[LogCommand], outcomes: Sequence[bytes], now_ms: int
+    ) -> list[CommandOutcome]:
+        """Caches the outcomes of commands of any sessions, as `begin_command` and `cache_outcome` would, and returns
+        them. Stops before the first command that is a retry or that its session rejects."""
+        cached: list[CommandOutcome] = []
+        for (_, session, seq, ack, _), outcome in zip(commands, outcomes, strict=True):
+            if session:
+                entry = self._sessions.get(session)
+                if entry is None or seq < entry.floor or seq < ack or (session, seq) in self._outcomes:
+                    break
+                self._mark_used(session, entry, now_ms)
+                self._discard_outcomes_below(session, entry, ack)
+                self.cache_outcome(session, seq, outcome)
+            cached.append(CommandOutcome(session, seq, outcome))
+        return cached
+
     def expire(self, before_ms: int, now_ms: int) -> int:
         """Closes the sessions that have been idle for more than `SESSION_IDLE_MS_MAX`, and returns their number. Call
         it whenever the session clock advances from `before_ms` to `now_ms`.
@@ -223,6 +240,7 @@ class SessionTable:
             self._discard_outcomes(session, evicted)
 
     def _discard_outcomes(self, session: int, seqs: list[int]) -> None:
-        pop = self._outcomes.pop
-        self._cached_bytes -= sum([len(pop((session, seq))) for seq in seqs])
-        self._cached_bytes -= len(seqs) * constants.SESSION_OUTCOME_OVERHEAD_BYTES
+        freed_bytes = len(seqs) * constants.SESSION_OUTCOME_OVERHEAD_BYTES
+        for seq in seqs:
+            freed_bytes += len(self._outcomes.pop((session, seq)))
+        self._cached_bytes -= freed_bytes

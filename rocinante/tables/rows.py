@@ -171,6 +171,11 @@ class RowStore:
 
     # --- lookups
 
+    @property
+    def lookup_arrays(self) -> tuple[native.compiled.Index, RawArray, RawArray]:
+        """The hash index, the slots and the states, with which the C extension looks up values."""
+        return self._index, self.slots, self.states
+
     def find(self, keys: RawArray) -> I64:
         """Returns the row number of each key, or -1 for a missing key."""
         rows: I64 = np.empty(len(keys), np.int64)

@@ -50,6 +50,10 @@ BROAD_EXCEPTS: dict[str, str] = {
     "RequestBatcher._send_responses": "request batch entry point: logged, returns INTERNAL",
     "rocinante/server/api/grpc/etcd/kv.py: "
     "RequestBatcher._submit_batch": "request batch entry point: logged, returns INTERNAL",
+    "rocinante/server/api/grpc/flow_fast_path.py: "
+    "_FlowWriteFastPath.try_accept": "request entry point: logged, returns INTERNAL",
+    "rocinante/server/api/grpc/flow_fast_path.py: "
+    "_FlowWriteFastPath._respond": "request entry point: logged, returns INTERNAL",
     "rocinante/net/transport.py: ReceivedMessageQueue.deliver_direct": "re-raised in the waiting task",
     "rocinante/server/api/grpc/server.py: GrpcServer._serve": "thread entry point: passed to the caller of `start`",
 }

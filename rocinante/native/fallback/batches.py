@@ -187,7 +187,7 @@ def find_invalid_record(batch: Buffer) -> int:
     return int(invalid_rows[0]) if invalid_rows.size else -1
 
 
-def is_complete(_batch: Buffer) -> bool:
+def is_valid_fixed(_batch: Buffer) -> bool:
     """Always returns False, so that the caller validates the batch in full."""
     return False
 

@@ -20,6 +20,14 @@ def flow_key(_flow: object) -> None:
     return None
 
 
+def fill_times(*_arguments: object) -> None:
+    return None
+
+
+def evaluate_flow_writes(*_arguments: object) -> None:
+    return None
+
+
 def parse_write(_kind: int, _request: Buffer) -> None:
     return None
 

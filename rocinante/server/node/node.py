@@ -226,9 +226,12 @@ class Node:
         return self.clock.wall_clock_correction()
 
     def prepare_flows(self, batch: Buffer) -> Buffer:
-        batch_limits = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
         return self._timeouts.fill_times_any_encoding(
-            batch, self.clock.now_ms(), ahead_ms=self.state.links.max_skew_ms, **batch_limits
+            batch,
+            self.clock.now_ms(),
+            ahead_ms=self._state.links.max_skew_ms,
+            records_max=limits.FLOW_BATCH_RECORDS_MAX,
+            bytes_max=limits.FLOW_BATCH_BYTES_MAX,
         )
 
     def read(self, *, linearizable: bool = True, timeout_s: float | None = None) -> Future[ReadPoint]:

@@ -25,7 +25,7 @@ from rocinante.flows.batch import payload, split_payload
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.raft.types import EntryKind, MessageType, RaftEntry
 from rocinante.server.peers.codec import _NATIVE_DECODER_TYPES
-from rocinante.state.command import CommandKind, encode_framed_command
+from rocinante.state.command import CommandKind, LogCommand, encode_framed_command
 from rocinante.state.kv.versions import UNREAD, Version, VersionChange
 from rocinante.storage.leveldb import _resolve_symbol
 from rocinante.storage.wal_format import WalState
@@ -54,11 +54,13 @@ def call_flow_functions() -> None:
     record_call(EXTENSION, "flow_key", FlowTuple.from_text("tcp", "[2001:db8::1]:1", "[2001:db8::2]:2"))
     (batch,) = encode_batch([FlowRecord(flow) for flow in flows])
     record_call(EXTENSION, "pack", batch)  # too uniform to be packed
+    for candidate in (batch, b""):
+        record_call(EXTENSION, "fill_times", candidate, 1, 2, np.ones(256, np.uint64), np.zeros(1, np.int64))
     (batch,) = encode_batch(
         [FlowRecord(flow, deadline_ms=position << 36, updated_ms=position << 35) for position, flow in enumerate(flows)]
     )
     packed = record_call(EXTENSION, "pack", batch)
-    for name in ("find_invalid_record", "is_complete"):
+    for name in ("find_invalid_record", "is_valid_fixed"):
         record_call(EXTENSION, name, batch)
     for name in ("is_canonical_packed", "has_invalid_records", "unpack"):
         record_call(EXTENSION, name, packed)
@@ -81,6 +83,9 @@ def call_flow_functions() -> None:
     record_call(index, "add", keys[:8], rows[:8], np.zeros(0, np.int64), 1)
     states[8:] = 0
     record_call(index, "find_or_add", keys[:16], rows[:16], np.zeros(0, np.uint32), 8, states)
+    commands = [LogCommand(CommandKind.FLOW_PUT, 0, 0, 0, memoryview(b"\x03dc1" + batch))]
+    for stores in ([], [("dc1", (index, values, np.ones(ROWS, np.uint8)), False, 0, 0)]):
+        record_call(EXTENSION, "evaluate_flow_writes", commands, 0, 1, stores, 1, 0, 0, False, False)
     record_call(index, "remove", rows[:4])
     index.counts = index.counts
     RESULT_DIGESTS["Index.counts"].update(repr(index.counts).encode())

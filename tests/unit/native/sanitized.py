@@ -29,6 +29,7 @@ TESTS: Final = (
     "tests/integration/grpc/test_etcd_database.py",
     "tests/unit/state/test_snapshot_scan.py",
     "tests/unit/state/test_single_writes.py",
+    "tests/unit/state/test_flow_write_runs.py",
     "tests/unit/tables/test_rows.py",
     "tests/unit/state/test_flow_tables.py",
 )

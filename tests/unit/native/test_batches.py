@@ -86,7 +86,7 @@ def test_complete_batch_is_accepted_unchanged(flows: list[FlowRecord], has_times
     with_times = [replace(flow, deadline_ms=flow.deadline_ms or 5, updated_ms=flow.updated_ms or 4) for flow in flows]
     for batch in encode_batch(with_times if has_times else flows):
         accepted = compare_backends(lambda batch=batch: build_put_body(ctx, batch, "dc1", "batch"))
-        assert not native.compiled.is_complete(batch) or accepted == (encode_put("dc1", batch), 0)
+        assert not (has_times and native.compiled.is_valid_fixed(batch)) or accepted == (encode_put("dc1", batch), 0)
         mutated = bytearray(batch)
         for offset in data.draw(st.lists(st.integers(0, len(batch) - 1), max_size=2)):
             mutated[offset] ^= 1 << data.draw(st.integers(0, 7))
@@ -135,14 +135,14 @@ def test_fast_path_applies_to_ordinary_flows() -> None:
     for flow, expected in (
         (complete_flow, True),
         (replace(complete_flow, original=FlowTuple.from_text("udp", "[2001:db8::1]:53", "[2001:db8::2]:53")), True),
-        (replace(complete_flow, deadline_ms=0), False),
-        (replace(complete_flow, updated_ms=0), False),
+        (replace(complete_flow, deadline_ms=0), True),
+        (replace(complete_flow, updated_ms=0), True),
         (replace(complete_flow, backend_name="web"), False),
     ):
         (batch,) = encode_batch([flow, replace(flow, mark=7)])
-        assert native.compiled.is_complete(batch) == expected, flow
-        assert not native.compiled.is_complete(batch + b"\0")
-    assert not native.compiled.is_complete(packed(UNPACKED))
+        assert native.compiled.is_valid_fixed(batch) == expected, flow
+        assert not native.compiled.is_valid_fixed(batch + b"\0")
+    assert not native.compiled.is_valid_fixed(packed(UNPACKED))
 
 
 def test_mapped_flows_are_stored_as_ipv4() -> None:

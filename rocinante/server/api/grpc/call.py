@@ -37,7 +37,7 @@ from rocinante.server.api.grpc.futures import FutureBridge
 from rocinante.server.api.grpc.metrics import GrpcServerMetrics
 from rocinante.server.api.grpc.request import SizeCheck, reject_oversized
 from rocinante.server.api.grpc.streams import LeaderLossMonitor, StreamRegistry
-from rocinante.server.api.handlers.context import POLL_INTERVAL_S, SESSION_KEYS, parse_session_headers
+from rocinante.server.api.handlers.context import POLL_INTERVAL_S, parse_session_headers
 from rocinante.server.auth.permissions import RequiredPermission
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
@@ -259,9 +259,7 @@ class GrpcContext:
 
 def session_from_metadata(metadata: Iterable[tuple[str, Any]]) -> SessionRequestId | None:
     """Returns the client session specified in a call's metadata, or None if there is none. Raises InvalidArgument."""
-    return parse_session_headers(
-        {key: value for key, value in metadata if key.startswith("rocinante-") and key in SESSION_KEYS}
-    )
+    return parse_session_headers(dict(metadata))
 
 
 class EagerExecutor(ThreadPoolExecutor):

@@ -17,6 +17,7 @@ from rocinante.formats import flow_messages
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, GrpcSharedResources, RpcMethod
+from rocinante.server.api.grpc.flow_fast_path import PutFastPath, UpdateFastPath
 from rocinante.server.api.grpc.request import make_entry_count_check
 from rocinante.server.api.grpc.watch.flows import FlowView
 from rocinante.server.api.grpc.watch.stream import WatchOptions, WatchPool
@@ -54,6 +55,7 @@ class FlowService(GrpcService):
                 self.put_flows,
                 has_leading_bytes=True,
                 check_oversized=check_flow_count,
+                fast_path=PutFastPath(self._shared, self._publish_before_commit).try_accept,
                 runs_without_task=True,
             ),
             "Update": RpcMethod(
@@ -61,6 +63,7 @@ class FlowService(GrpcService):
                 self.update_flows,
                 has_leading_bytes=True,
                 check_oversized=check_update_count,
+                fast_path=UpdateFastPath(self._shared).try_accept,
                 runs_without_task=True,
             ),
             "Get": RpcMethod(READ_FLOWS, self.get_flows, check_oversized=check_key_count),
@@ -97,14 +100,7 @@ class FlowService(GrpcService):
         encoded_batch = request.batch or ctx.leading_bytes
         if encoded_batch and request.flows:
             raise InvalidArgument("flows", "specify either batch or flows, not both")
-        options = flow_updates.UpdateFlowsRequestOptions(
-            request.if_absent,
-            request.if_present,
-            request.if_backend,
-            tuple(request.fields),
-            request.ttl_ms,
-            request.if_unassigned,
-        )
+        options = flow_updates.UpdateFlowsRequestOptions.from_message(request)
         batch = encoded_batch or partial(flow_messages.records_from_messages, request.flows)
         field_name = "batch" if encoded_batch else "flows"
         response = await flow_updates.update(

@@ -3,6 +3,7 @@ a request requires."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from string import hexdigits
@@ -101,13 +102,21 @@ async def require_cluster_version(ctx: RequestContext, version: int, feature: st
 U64_MAX: Final = 2**64 - 1
 SESSION_KEYS: Final = ("rocinante-session", "rocinante-seq", "rocinante-ack")
 """The HTTP headers or gRPC metadata keys that specify a client session (proto/rocinante/v1/flow.proto)."""
+_COMMON_SESSION_HEADERS: Final = re.compile(r"([0-9a-f]{1,16}) ([0-9]{1,19}) ([0-9]{1,19})")
+"""The usual form of the three values, joined by spaces. One match is much cheaper than checking each value."""
 
 
 def parse_session_headers(headers: Mapping[str, str]) -> SessionRequestId | None:
     """Parses the client session from a request's `SESSION_KEYS` headers. Returns None if there are none. Raises
     InvalidArgument with the name of the invalid header."""
-    if not headers:
+    session_key, seq_key, ack_key = SESSION_KEYS
+    if session_key not in headers and seq_key not in headers and ack_key not in headers:
         return None
+    values = f"{headers.get(session_key)} {headers.get(seq_key)} {headers.get(ack_key, 0)}"
+    if match := _COMMON_SESSION_HEADERS.fullmatch(values):
+        request_id = SessionRequestId(int(match[1], 16), int(match[2]), int(match[3]))
+        if request_id.session and request_id.seq and request_id.ack <= request_id.seq:
+            return request_id
     for key in SESSION_KEYS[:2]:
         if key not in headers:
             raise InvalidArgument(key, "is missing; a session requires both rocinante-session and rocinante-seq")

@@ -14,14 +14,15 @@ from rocinante.flows.field_mask import FieldMask, parse_fields
 from rocinante.flows.filter import BackendMatch
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.handlers.context import RequestContext, require_cluster_version
-from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX, build_put_body, is_cheap_to_validate
+from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX, is_cheap_to_validate, validate_write
+from rocinante.server.interfaces import NodeInterface, ProposalOutcome
 from rocinante.state.command import CommandKind
-from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_flow_update
-from rocinante.tables.flow_commands import decode_put
+from rocinante.state.flow_update import UPDATE_TIMES, ExistenceCondition, FlowUpdateOptions, encode_update_rules
+from rocinante.tables.flow_commands import encode_origin
 from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG
 from rocinante.tables.flow_rows import StoredFlow
 
-_UPDATE_CLUSTER_VERSION: Final = 5
+UPDATE_CLUSTER_VERSION: Final = 5
 BatchSource = Buffer | Callable[[], Sequence[FlowRecord]]
 
 
@@ -34,6 +35,37 @@ class UpdateFlowsRequestOptions(NamedTuple):
     fields: tuple[str, ...] = ()
     ttl_ms: int = 0
     if_unassigned: bool = False
+
+    @classmethod
+    def from_message(cls, request: pb.UpdateFlowsRequest) -> UpdateFlowsRequestOptions:
+        return cls(
+            if_absent=request.if_absent,
+            if_present=request.if_present,
+            if_backend=request.if_backend,
+            fields=tuple(request.fields),
+            ttl_ms=request.ttl_ms,
+            if_unassigned=request.if_unassigned,
+        )
+
+
+class UpdateEncoder:
+    """Builds the FLOW_UPDATE commands of all requests that have the same options."""
+
+    def __init__(self, options: UpdateFlowsRequestOptions) -> None:
+        """Raises InvalidArgument for invalid options."""
+        self._ttl_ms = options.ttl_ms
+        self._rules = encode_update_rules(_parse_update_options(options))
+
+    def encode(self, node: NodeInterface, encoded_origin: bytes, valid_batch: Buffer) -> bytes:
+        """Returns the body of the command, at the node's current time."""
+        batch = node.prepare_flows(valid_batch)
+        now_ms = node.now_ms()
+        links = node.state.links
+        times = UPDATE_TIMES.pack(self._ttl_ms and now_ms + self._ttl_ms, now_ms, links.hold_ms, links.started_ms)
+        return b"".join((times, self._rules, encoded_origin, batch))
+
+
+_get_encoder: Final = lru_cache(maxsize=256)(UpdateEncoder)
 
 
 async def update(
@@ -49,15 +81,16 @@ async def update(
 
     The arguments other than `options` are the same as for `flows.put`. The response has `applied` and `packed` set.
     Raises FailedPrecondition until all nodes support the command."""
-    parsed = _parse_update_options(options)
-    prepare = partial(_build_flow_put_body, ctx, batch, origin or ctx.datacenter, field_name)
+    encoder = _get_encoder(options)
+    await require_cluster_version(ctx, UPDATE_CLUSTER_VERSION, "conditional and partial flow writes")
+    prepare = partial(_build_update_body, ctx, encoder, batch, origin or ctx.datacenter, field_name)
     is_inline = size_bytes <= INLINE_BYTES_MAX or (not callable(batch) and is_cheap_to_validate(batch))
-    put_body = prepare() if is_inline else await ctx.prepare_command(prepare)
-    await require_cluster_version(ctx, _UPDATE_CLUSTER_VERSION, "conditional and partial flow writes")
-    now_ms, links = ctx.node.now_ms(), ctx.node.state.links
-    deadline_ms = options.ttl_ms and now_ms + options.ttl_ms
-    parsed = FlowUpdateOptions(*parsed[:3], deadline_ms, now_ms, links.hold_ms, links.started_ms)
-    outcome = await ctx.propose(CommandKind.FLOW_UPDATE, encode_flow_update(parsed, put_body))
+    body = prepare() if is_inline else await ctx.prepare_command(prepare)
+    return get_response(await ctx.propose(CommandKind.FLOW_UPDATE, body))
+
+
+def get_response(outcome: ProposalOutcome) -> pb.UpdateFlowsResponse:
+    """Returns the response in the outcome of a FLOW_UPDATE command. Raises InvalidArgument."""
     if not isinstance(response := outcome.result, pb.UpdateFlowsResponse):
         raise InvalidArgument("rocinante-seq", "was already used for a different type of request")
     response.index = outcome.index
@@ -79,16 +112,16 @@ def _iter_batch_records(batch: bytes) -> Iterator[tuple[bytes, bytes]]:
     return iter_pairs(batch, validate_batch(batch, records_max=limits.FLOW_UPDATE_RECORDS_MAX, bytes_max=len(batch)))
 
 
-def _build_flow_put_body(ctx: RequestContext, batch: BatchSource, origin: str, field_name: str) -> bytes:
-    body, _ = build_put_body(ctx, batch, origin, field_name)
-    _, encoded_batch = decode_put(body)
-    if (count := peek_header(encoded_batch).count) > limits.FLOW_UPDATE_RECORDS_MAX:
+def _build_update_body(
+    ctx: RequestContext, encoder: UpdateEncoder, batch: BatchSource, origin: str, field_name: str
+) -> bytes:
+    valid_batch, _ = validate_write(ctx, batch, origin, field_name)
+    if (count := peek_header(valid_batch).count) > limits.FLOW_UPDATE_RECORDS_MAX:
         limit_text = f"a conditional or partial write allows at most {limits.FLOW_UPDATE_RECORDS_MAX}"
         raise InvalidArgument(field_name, f"has {count} flows; {limit_text}")
-    return body
+    return encoder.encode(ctx.node, encode_origin(origin), valid_batch)
 
 
-@lru_cache(maxsize=256)
 def _parse_update_options(options: UpdateFlowsRequestOptions) -> FlowUpdateOptions:
     if options.ttl_ms > limits.FLOW_TTL_MS_MAX:
         raise InvalidArgument("ttl_ms", f"must be at most {limits.FLOW_TTL_MS_MAX} (100 years), not {options.ttl_ms}")

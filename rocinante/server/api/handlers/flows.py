@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, TypeVar
 from rocinante import limits
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import FlowError, FlowFilter, FlowRecord
-from rocinante.flows.batch import BatchKind, Buffer, is_complete, peek_header
+from rocinante.flows.batch import BatchKind, Buffer, is_valid_fixed, peek_header
 from rocinante.flows.columnar import column_min, is_columnar
 from rocinante.flows.extensions import build_cut_batch
 from rocinante.flows.matching import zones_in_batch, zones_in_keys
@@ -97,6 +97,15 @@ def build_put_body(
 ) -> tuple[bytes, int]:
     """Validates a batch and builds the body of its FLOW_PUT command. Returns the body and the number of records that
     have already expired."""
+    valid_batch, expired_count = validate_write(ctx, batch, origin, field_name)
+    return encode_put(origin, ctx.node.prepare_flows(valid_batch)), expired_count
+
+
+def validate_write(
+    ctx: RequestContext, batch: Buffer | Callable[[], Sequence[FlowRecord]], origin: str, field_name: str
+) -> tuple[Buffer, int]:
+    """Checks the records, the origin and the caller's permissions. Returns the encoded batch and the number of records
+    that have already expired."""
     if not is_valid_name(origin):
         encode_origin(origin)  # raises if it is too long
         raise InvalidArgument(
@@ -108,13 +117,12 @@ def build_put_body(
         for record in records:
             expired_count += 0 < record.deadline_ms <= now_ms
         valid_batch: Buffer = flow_messages.encode_put_batch(records, field_name)
-    elif len(batch) <= INLINE_BYTES_MAX and is_complete(batch):  # this size implies a record count below the limit
-        ctx.principal.check_zones(lambda: zones_in_batch(batch), write=True)
-        return encode_put(origin, batch), 0
+    elif len(batch) <= INLINE_BYTES_MAX and is_valid_fixed(batch):
+        valid_batch = batch  # this size implies a record count below the limit
     else:
         valid_batch = flow_messages.sanitize_batch(batch, field_name)
     ctx.principal.check_zones(lambda: zones_in_batch(valid_batch), write=True)
-    return encode_put(origin, ctx.node.prepare_flows(valid_batch)), expired_count
+    return valid_batch, expired_count
 
 
 def is_cheap_to_validate(batch: Buffer) -> bool:

@@ -183,10 +183,10 @@ class Proposal:
     rejection_reason: str = ""
     """Reason why the last attempt was rejected."""
     is_resource_exhausted: bool = False
+    command_count: int = field(init=False)
 
-    @property
-    def command_count(self) -> int:
-        return len(self.frames) or len(self.bodies)
+    def __post_init__(self) -> None:
+        self.command_count = len(self.bodies)
 
     @property
     def command_bodies(self) -> Sequence[bytes | memoryview]:

@@ -34,11 +34,11 @@ from rocinante.tables.rows import OVERFLOW_OVERHEAD_BYTES, ROW_OVERHEAD_BYTES
 logger = logging.getLogger(__name__)
 
 _KEY_WRITE_KINDS: Final = frozenset({CommandKind.KV_PUT, CommandKind.KV_TXN})
+_FLOW_WRITE_KINDS: Final = frozenset({CommandKind.FLOW_PUT, CommandKind.FLOW_UPDATE})
 _KINDS_NEEDING_SPACE: Final = frozenset(
     {
         *_KEY_WRITE_KINDS,
-        CommandKind.FLOW_PUT,
-        CommandKind.FLOW_UPDATE,
+        *_FLOW_WRITE_KINDS,
         CommandKind.LINK_IMPORT,
         CommandKind.STICK_PUT,
         CommandKind.LEASE_GRANT,
@@ -96,11 +96,10 @@ class QuotaManager:
         rejection = self._disk_rejection or self._rejections.get(kind, "")
         if rejection and not self._is_disk_full and self.is_exempt_from_quota(kind, body):
             return
-        if not rejection and kind is CommandKind.FLOW_PUT:
-            rejection = self._check_flow_quota(body)
-        elif not rejection and kind is CommandKind.FLOW_UPDATE:
-            update, put_body = decode_flow_update(body)
-            rejection = self._check_flow_quota(put_body, may_create=ExistenceCondition.ABSENT in update.existence)
+        if not rejection and kind in _FLOW_WRITE_KINDS:
+            self._flow_budget_bytes -= len(body)
+            if self._flow_budget_bytes < 0:
+                rejection = self._check_flow_quota(kind, body)
         if rejection:
             self.rejected_count += 1
             raise ResourceExhausted(rejection)
@@ -136,14 +135,15 @@ class QuotaManager:
             for operation in (txn.success if comparison.succeeded else txn.failure)
         )
 
-    def _check_flow_quota(self, body: bytes | memoryview, *, may_create: bool = True) -> str:
+    def _check_flow_quota(self, command_kind: CommandKind, body: bytes | memoryview) -> str:
         """Returns the reason why a flow batch exceeds the quota, or "" if it fits.
 
         Near the limits it counts how many of the flows are new, because a full table still accepts updates. In-flight
         batches are not counted, so a limit may be exceeded by their size."""
-        self._flow_budget_bytes -= len(body)
-        if self._flow_budget_bytes >= 0:
-            return ""
+        may_create = True
+        if command_kind is CommandKind.FLOW_UPDATE:
+            update, body = decode_flow_update(body)
+            may_create = ExistenceCondition.ABSENT in update.existence
         try:
             _, batch = decode_put(body)
             kind, count = peek_header(batch)

@@ -1,0 +1,183 @@
+"""Differential tests: flow writes that are applied as runs must have the same effect as when applied one by one."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from rocinante import limits
+from rocinante.flows import iter_pairs, unpacked, validate_batch
+from rocinante.flows.batch import BatchKind, build_fixed_width_batch, encode_single_batch, split_batch
+from rocinante.flows.field_mask import FIELD_NAMES, parse_fields
+from rocinante.flows.filter import BackendMatch
+from rocinante.flows.ipv4_mapped import to_mapped_keys, widen_values
+from rocinante.state import applier, constants
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
+from rocinante.state.command import CommandKind, encode_command, encode_outcome
+from rocinante.state.datacenter_links.commands import encode_incarnation
+from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_flow_update
+from rocinante.tables.flow_commands import encode_flow_end, encode_put
+from tests.support.native_backends import require_c_extension
+from tests.unit.state.harness import state_digest, upgrade_driver
+from tests.unit.state.link_helpers import Cluster, flow, import_changes, new_cluster, put, put_changes
+from tests.unit.state.random_flows import random_record
+
+SESSIONS = (1, 2, 3)
+UNKNOWN_SESSION = 4
+
+
+@pytest.fixture(autouse=True)
+def _c_extension():
+    require_c_extension()
+
+
+class Workload:
+    """Generates flow commands, most of which qualify for a run."""
+
+    def __init__(self, seed):
+        self.rng = random.Random(seed)
+        self.now_ms = 1000
+        self._families = self.rng.choice([[4], [6], [4, 4, 4, 6]])
+        self._seq = 0
+
+    def records(self):
+        rng = self.rng
+        family = rng.choice(self._families)
+        count = rng.choice([1, 1, 1, 2, 5, 23, 24])
+        numbers = rng.sample(range(190), count) if rng.random() < 0.95 else rng.choices(range(9), k=count)
+        is_fixed = count > 1 or rng.random() < 0.98
+        records = [
+            replace(
+                random_record(rng, number, family, is_fixed),
+                updated_ms=self.now_ms - rng.choice([0] * 30 + [30, 200]),
+                deadline_ms=rng.choice([0, self.now_ms + 30, self.now_ms + 200]),
+            )
+            for number in numbers
+        ]
+        if rng.random() < 0.03:
+            records[0] = replace(records[0], original=records[0].original.turned())
+        return records
+
+    def command(self):
+        rng = self.rng
+        records = self.records()
+        batch = encode_single_batch(records)
+        if rng.random() < 0.02 and len(records) == 1 and batch[5] == BatchKind.V4:
+            keys, values = split_batch(batch, BatchKind.V4)
+            batch = build_fixed_width_batch(to_mapped_keys(keys), widen_values(values))
+        kind = rng.choices([CommandKind.FLOW_UPDATE, CommandKind.FLOW_PUT, CommandKind.FLOW_END], [14, 4, 1])[0]
+        body = encode_put(rng.choices(["dc2", "dc1", "other"], [20, 1, 1])[0], batch)
+        if kind is CommandKind.FLOW_UPDATE:
+            body = encode_flow_update(self._options(), body)
+        elif kind is CommandKind.FLOW_END:
+            body = encode_flow_end(self.now_ms, "", [record.key for record in records])
+        if rng.random() < 0.03:
+            body = body[: rng.randrange(len(body))]
+        self._seq += 1
+        seq = max(0, self._seq - rng.choice([0] * 20 + [1, 2, 9]))
+        session = rng.choice([*SESSIONS * 10, 0, UNKNOWN_SESSION])
+        return encode_command(kind, session, seq, max(0, seq - rng.randrange(8)), body)
+
+    def _options(self):
+        rng = self.rng
+        backend = rng.choice([None] * 6 + ["10.1.0.1:80", "10.1.0.1:81", "10.1.0.2/31", "[2001:db8::2]:80", "web"])
+        return FlowUpdateOptions(
+            ExistenceCondition(rng.randrange(8)),
+            backend and BackendMatch.parse(backend),
+            parse_fields(rng.choice([[], ["deadline_ms"], ["backend", "deadline_ms"], rng.sample(FIELD_NAMES, 5)])),
+            deadline_ms=rng.choice([0, self.now_ms + 100] * 10 + [self.now_ms]),
+            now_ms=self.now_ms,
+        )
+
+
+def observe(applied):
+    """Returns the outcomes and the changes of an entry, regardless of how the changes are grouped into events."""
+
+    def pairs(batch):
+        return iter_pairs(batch, validate_batch(batch, records_max=4096, bytes_max=1 << 20)) if batch else ()
+
+    changes = applied.events.flows if applied.events else ()
+    return (
+        [(outcome.session, outcome.seq, encode_outcome(outcome.result)) for outcome in applied.outcomes],
+        [(change.origin, item) for change in changes for item in change.keys or pairs(unpacked(change.raw_batch))],
+        [pair for change in changes for pair in pairs(change.reassigned)],
+    )
+
+
+def run_workload(seed, version):
+    """Returns the cluster after a random workload, and what was observable after each of its entries."""
+    workload = Workload(seed)
+    cluster = Cluster()
+    upgrade_driver(cluster, version)
+    cluster.machine.track_reassignments()
+    for session in SESSIONS:
+        cluster.do(CommandKind.SESSION_OPEN, session=session)
+    is_linked = seed % 2
+    if is_linked:
+        cluster.do(CommandKind.LINK_INCARNATION, encode_incarnation(7))
+    observed = []
+    for step in range(40):
+        workload.now_ms += 10
+        cluster.do(CommandKind.CLOCK, workload.now_ms.to_bytes(8))
+        applied = cluster.apply_entry(*[workload.command() for _ in range(workload.rng.choice([1, 4, 12]))])
+        observed.append((*observe(applied), state_digest(cluster.machine)))
+        if is_linked and step % 2:
+            origin = workload.rng.choice(["dc1", "dc3"])
+            changes = put_changes(*workload.records(), origin=origin)
+            import_changes(cluster, changes, origin=origin, source_ms=workload.now_ms - 20, local_ms=workload.now_ms)
+    return cluster, observed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", [5, LATEST_CLUSTER_VERSION.number])
+@pytest.mark.parametrize("seed", range(6))
+def test_runs_match_sequential_application(seed, version, monkeypatch):
+    if seed % 3 == 2:
+        monkeypatch.setattr(constants, "SESSION_RESULT_BYTES_MAX", 3000)
+        monkeypatch.setattr(limits, "FLOW_RECORDS_MAX", 200 + 500 * (seed % 2))
+    with_runs, observed = run_workload(seed, version)
+    monkeypatch.setattr(applier, "RUN_KINDS", frozenset())
+    sequential, expected = run_workload(seed, version)
+    for entry, expected_entry in zip(observed, expected, strict=True):
+        assert entry == expected_entry
+    assert with_runs.machine.flow_records_written == sequential.machine.flow_records_written
+
+
+def encode_claim(number, backend):
+    options = FlowUpdateOptions(ExistenceCondition.ABSENT, BackendMatch.parse("10.9.9.9:1"), now_ms=1)
+    return encode_flow_update(options, encode_put("dc2", encode_single_batch([flow(number, backend=backend)])))
+
+
+def test_claims_of_different_sessions_share_one_write_and_retries_write_nothing():
+    cluster = new_cluster()
+    put(cluster, "dc2", flow(0))
+    for session in SESSIONS:
+        cluster.do(CommandKind.SESSION_OPEN, session=session)
+    claims = [
+        encode_command(CommandKind.FLOW_UPDATE, session, 1, 1, encode_claim(session, "10.0.0.1:80"))
+        for session in SESSIONS
+    ]
+    first = cluster.apply_entry(*claims)
+    assert [outcome.result.records for outcome in first.outcomes] == [1, 1, 1]
+    assert len(first.events.flows) == 1
+    cluster.do(CommandKind.FLOW_END, encode_flow_end(5, "", [flow(session).key for session in SESSIONS]))
+    retried = cluster.apply_entry(*claims)
+    assert retried.outcomes == first.outcomes
+    assert retried.events is None
+
+
+def test_corrupt_commands_match_sequential_application(monkeypatch):
+    def apply_corrupt_claims():
+        cluster = new_cluster()
+        put(cluster, "dc2", flow(1, backend="10.9.9.9:1"))
+        body = encode_claim(1, "10.9.9.9:1")
+        bodies = [body[:length] for length in range(len(body))]
+        bodies += [body[:offset] + b"\x7f" + body[offset + 1 :] for offset in range(len(body))]
+        outcomes = [encode_outcome(cluster.outcome(CommandKind.FLOW_UPDATE, corrupt)) for corrupt in bodies]
+        return outcomes, state_digest(cluster.machine)
+
+    with_runs = apply_corrupt_claims()
+    monkeypatch.setattr(applier, "RUN_KINDS", frozenset())
+    assert with_runs == apply_corrupt_claims()
