@@ -104,8 +104,10 @@ class RocinanteTarget(Target):
             batches=True,
             pieces=True,
             snapshot=is_mirror,
+            reassignments=not is_mirror,
+            heartbeats=True,
+            merged=True,
         )
-        request.MergeFromString(b"\x48\x01" if is_mirror else b"\x40\x01\x48\x01")  # reassignments, heartbeats
         return connection, Request(
             frame_message(request), connection.encode_headers(FLOW_WATCH.path, *RESUMABLE_METADATA)
         )
