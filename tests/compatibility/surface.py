@@ -21,6 +21,7 @@ MODULES: Final = (
     "rocinante.client.aio",
     "rocinante.client.rest",
     "rocinante.client.txn",
+    "rocinante.client.types",
     "rocinante.errors",
     "rocinante.flows",
     "rocinante.stick_tables",
