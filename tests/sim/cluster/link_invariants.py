@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
 from rocinante.flows import iter_pairs, times_ms, unpacked, validate_batch
@@ -354,11 +355,19 @@ class LinkInvariants:
         for key, value in at_sync_start.tables.get(origin, {}).items():
             if key in local or key in superseded or _is_expired(value, now_ms):
                 continue
+            if self.registry.current[origin]._removed_flow_while_recovering(key):
+                continue
             if not any(
                 history._lacked_flow_since(origin, key, at_sync_start.time_s)
                 for history in self.registry.histories.values()
             ):
                 self._fail(f"flow {key.hex()} of {origin} disappeared during a sync; it was {format_flow_value(value)}")
+
+    def _removed_flow_while_recovering(self, key: bytes) -> bool:
+        """Returns whether this cluster wrote a flow and then removed it, before it has an incarnation. Such changes are
+        replicated, although the cluster is not in `histories` yet. A flow that it merely lacks must survive."""
+        presence = (key in version.tables.get(self.datacenter, {}) for version in self._versions)
+        return not self._incarnation and (True, False) in pairwise(presence)
 
     def _lacked_flow_since(self, origin: str, key: bytes, since: float) -> bool:
         for version in reversed(self._versions):
