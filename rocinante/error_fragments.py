@@ -23,6 +23,8 @@ ETCD_TIMED_OUT: Final = "etcdserver: request timed out"
 """The outcome of a write without a session is unknown, although the status is UNAVAILABLE."""
 NO_SUCH_PATH: Final = "there is nothing at "
 """Error prefix for an unknown REST route, followed by the path. Distinguishes it from a missing key or flow."""
+FLOW_QUOTA: Final = "the flow table is full"
+"""Prefix of the RESOURCE_EXHAUSTED error for new flows. An affinity then sends only writes of existing flows."""
 STICK_QUOTA: Final = ("table:", "batch:")
 """Prefixes of RESOURCE_EXHAUSTED errors caused by stick table limits rather than load. The HAProxy agent does not
 retry."""

@@ -10,7 +10,7 @@ from rocinante.client.client import Client
 
 if TYPE_CHECKING:
     from rocinante.client.affinity.affinity import FlowAffinity
-    from rocinante.client.affinity.assignment import AffinityConflict, AffinityStats
+    from rocinante.client.affinity.assignment import AffinityConflict, AffinityStats, ConflictReason
     from rocinante.client.flow_lookup import FlowLookupResult, FlowsFound
     from rocinante.client.flow_messages import FlowSelection
     from rocinante.client.flow_updates import FlowOutcome, FlowOutcomes
@@ -41,20 +41,20 @@ if TYPE_CHECKING:
     )
 
 __all__ = [
-    "AffinityConflict", "AffinityStats", "AgentState", "AgentView", "BatchReport", "Client", "CutFlowsResult",
-    "Decision", "DeleteFlowsResult", "DeleteProgress", "DeleteResult", "EventKind", "FlowAffinity", "FlowChange",
-    "FlowCount", "FlowCounts", "FlowEntry", "FlowLookupResult", "FlowMirror", "FlowOutcome", "FlowOutcomes", "FlowPage",
-    "FlowSelection", "FlowWatch", "FlowWriter", "FlowsFound", "FoundStick", "KeyConflict", "KeyConflicts", "KeyMirror",
-    "KeyValue", "KeyWrite", "KvEvent", "KvWatch", "LinkAction", "LinkActionResult", "LinkDone", "LinkState", "LinkView",
-    "LogEntry", "Member", "Members", "MirroredFlow", "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult",
-    "RestClient", "SnapshotResult", "SortTarget", "StateDigest", "Status", "StickChange", "StickPage", "StickTableInfo",
-    "StickWatch", "TimeChange", "Txn", "TxnResult", "WriterCounters",
+    "AffinityConflict", "AffinityStats", "AgentState", "AgentView", "BatchReport", "Client", "ConflictReason",
+    "CutFlowsResult", "Decision", "DeleteFlowsResult", "DeleteProgress", "DeleteResult", "EventKind", "FlowAffinity",
+    "FlowChange", "FlowCount", "FlowCounts", "FlowEntry", "FlowLookupResult", "FlowMirror", "FlowOutcome",
+    "FlowOutcomes", "FlowPage", "FlowSelection", "FlowWatch", "FlowWriter", "FlowsFound", "FoundStick", "KeyConflict",
+    "KeyConflicts", "KeyMirror", "KeyValue", "KeyWrite", "KvEvent", "KvWatch", "LinkAction", "LinkActionResult",
+    "LinkDone", "LinkState", "LinkView", "LogEntry", "Member", "Members", "MirroredFlow", "PeerStatus",
+    "PutFlowsResult", "PutResult", "RangeResult", "RestClient", "SnapshotResult", "SortTarget", "StateDigest", "Status",
+    "StickChange", "StickPage", "StickTableInfo", "StickWatch", "TimeChange", "Txn", "TxnResult", "WriterCounters",
 ]  # fmt: skip
 
 _LAZY_EXPORTS: Final = {
     "formats.agents": "AgentState AgentView",
     "client.affinity.affinity": "FlowAffinity",
-    "client.affinity.assignment": "AffinityConflict AffinityStats",
+    "client.affinity.assignment": "AffinityConflict AffinityStats ConflictReason",
     "client.flow_lookup": "FlowLookupResult FlowsFound",
     "client.flow_messages": "FlowSelection",
     "client.flow_updates": "FlowOutcome FlowOutcomes",

@@ -24,6 +24,7 @@ from rocinante.client.retry import (
     AttemptParams,
     ClientCallContext,
     Deadline,
+    RetryAction,
     RetryingCall,
     Timeout,
     check_timeout,
@@ -193,6 +194,21 @@ class Connection:
         session."""
         call = RetryingCall(self.caller, self.caller.deadline(timeout_s), sessions=self._sessions)
         return self._run_with_retries(method, request, call)
+
+    def write_unless_rejected(self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout, rejection: str) -> R:
+        """Makes a call like `write`, but does not retry after an error whose message starts with `rejection`."""
+
+        def send(attempt: AttemptParams) -> R:
+            try:
+                return self.transport.call(method, request, attempt)
+            except AttemptFailed as failed:
+                if failed.error.message.startswith(rejection):
+                    failed.action = RetryAction.STOP
+                raise
+
+        call = RetryingCall(self.caller, self.caller.deadline(timeout_s), sessions=self._sessions)
+        self.discover(call.deadline)
+        return call.run(send)
 
     def call_non_idempotent(self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None) -> R:
         """Makes a non-idempotent call without a session. If the outcome of an attempt is unknown, raises OutcomeUnknown

@@ -61,6 +61,15 @@ AFFINITY_TICK_S: Final = 0.5
 """Maximum sleep time of an affinity's background threads."""
 AFFINITY_PROBE_INTERVAL_S: Final = 0.1
 """Interval at which an affinity in fallback mode checks whether the cluster responds in time again."""
+AFFINITY_FULL_RETRY_S: Final = 0.5
+"""Interval at which an affinity checks whether a full flow table has space again."""
+AFFINITY_PROBLEM_FALLBACKS: Final = 3
+"""Number of consecutive fallbacks that an affinity reports as a problem."""
+AFFINITY_PROBLEM_HOLD_S: Final = 2.0
+"""Time after the last of them for which the problem remains, unless a claim succeeds in time."""
+AFFINITY_LINK_LAG_S_MAX: Final = 2.0
+"""Delay above which another datacenter's change of a backend counts as a conflict instead of a move."""
+AFFINITY_NAME_BYTES_MAX: Final = 200
 AFFINITY_MIRROR_WAIT_S: Final = 5.0
 """Time to wait for a stale mirror to show whether a flow that has disappeared was released."""
 AFFINITY_CLOSE_TIMEOUT_S: Final = 2.0

@@ -113,7 +113,7 @@ class FlowLookupResult:
     def decoder(self) -> Callable[[int], FlowEntry | None]:
         """Returns a function that decodes the flow at a given position."""
         tags, origins = self.packed.found, list(self.packed.origins)
-        pairs = self._decode_or_raise(self._pairs_by_position)
+        pairs = self.pairs()
 
         def decode_entry(number: int) -> FlowEntry | None:
             if (pair := pairs[number]) is None:
@@ -122,8 +122,11 @@ class FlowLookupResult:
 
         return lambda number: self._decode_or_raise(lambda: decode_entry(number))
 
+    def pairs(self) -> list[tuple[bytes, bytes] | None]:
+        """Returns the binary (key, value) pair of each flow in request order, with None for missing flows."""
+        return self._decode_or_raise(self._pairs_by_position)
+
     def _pairs_by_position(self) -> list[tuple[bytes, bytes] | None]:
-        """The binary (key, value) pair of each requested flow in request order, with None for missing flows."""
         fixed, variable = _iter_batch_pairs(self.packed.batch), _iter_batch_pairs(self.packed.variable)
         try:
             return [

@@ -694,6 +694,9 @@ class FlowTableClient(CommonFlows):
         on_conflict: Callable[[AffinityConflict], object] | None = None,
         flows_max: int = constants.AFFINITY_FLOWS_MAX,
         bytes_max: int = MIRROR_BYTES_MAX,
+        mirror: bool = True,
+        name: str = "",
+        destination: Backend | str | tuple[str, int] | None = None,
         **conditions: Unpack[AllConditions],
     ) -> FlowAffinity:
         """Creates a `FlowAffinity`, with which a load balancer looks up and assigns the backends of flows
@@ -702,10 +705,14 @@ class FlowTableClient(CommonFlows):
 
         - `ttl`: how long a flow lives after its last lookup.
         - `timeout_s`: the maximum wait for the cluster, after which the locally chosen backend is used.
-        - `on_conflict`: called in a background thread when a backend that this process has used loses to another one.
-          It must return quickly.
+        - `on_conflict`: called in a background thread when a backend that this process has used is replaced. It must
+          return quickly. A coroutine function runs in the event loop that created the affinity.
         - `flows_max`: the maximum number of active flows to track.
-        - `selection`, `bytes_max`: the same as for `mirror`.
+        - `mirror`: whether to keep a copy of all selected flows. With False, the first lookup of each flow in this
+          process is a request, and only flows in use are known during an outage.
+        - `selection`, `bytes_max`: the same as for `mirror()`. Above `bytes_max`, the affinity drops its mirror.
+        - `destination`: selects the flows of one service, such as "198.51.100.7:443".
+        - `name`: the service under which operators see this load balancer, such as "web".
 
         Raises InvalidArgument."""
         from rocinante.client.affinity.affinity import FlowAffinity
@@ -713,12 +720,15 @@ class FlowTableClient(CommonFlows):
         return FlowAffinity(
             self,
             self._connection,
-            selected(selection, conditions),
+            selected(selection, conditions, others=", destination; to save memory in each process, use mirror=False"),
             ttl=ttl,
             timeout_s=timeout_s,
             on_conflict=on_conflict,
             flows_max=flows_max,
             bytes_max=bytes_max,
+            mirror=mirror,
+            name=name,
+            destination=destination,
         )
 
     def _get_mirror_class(self, *, shared: bool) -> Any:

@@ -65,13 +65,16 @@ class FlowTuple(NamedTuple):
         """Creates a tuple from a protocol and two endpoints (`tcp`, `192.0.2.1:1234`, `[2001:db8::1]:443`), or from a
         single string such as `tcp 192.0.2.1:1234 > 198.51.100.7:443`.
 
-        An endpoint may also be a socket address from `getpeername` or `recvfrom`. Raises FlowError for invalid input,
+        An endpoint may also be a socket address from `getpeername` or `recvfrom`. An IPv4 destination of an IPv6
+        source is mapped to IPv6, so that one address can name a dual-stack service. Raises FlowError for invalid input,
         including a missing port if the protocol has ports."""
         if isinstance(protocol, str) and not source and not destination:
             protocol, source, destination, zone = _split_tuple_text(protocol, zone)
         number = parse_protocol(protocol)
         source_address, source_port = parse_endpoint(_endpoint_to_str(source), "source", number)
         destination_address, destination_port = parse_endpoint(_endpoint_to_str(destination), "destination", number)
+        if len(source_address) > len(destination_address):
+            destination_address = IPV4_MAPPED_PREFIX + destination_address
         flow = cls(zone, number, source_address, source_port, destination_address, destination_port).plain()
         flow.check()
         return flow

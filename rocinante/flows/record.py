@@ -12,7 +12,7 @@ from dataclasses import dataclass, fields, replace
 from enum import IntEnum, IntFlag
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from rocinante.enums import NamedIntEnum
 from rocinante.flows.errors import FlowError, check_range
@@ -112,12 +112,24 @@ _STATE_MAX: Final = int(max(TcpState))
 NO_FLAGS: Final = FlowFlag(0)
 
 
-class Backend(NamedTuple):
-    """The server to which a load balancer sent a flow. It is formatted like `10.0.0.5:8443` and compares equal to that
-    string."""
-
+class _BackendFields(NamedTuple):
     address: bytes
     port: int
+
+
+class Backend(_BackendFields):
+    """The server to which a load balancer sent a flow. It is formatted like `10.0.0.5:8443`, and is interchangeable
+    with that string in comparisons, sets and dictionary keys.
+
+    The address may be passed as a string. An invalid one is kept, and causes an error when it is written."""
+
+    __slots__ = ()
+
+    def __new__(cls, address: bytes | str, port: int) -> Self:
+        if isinstance(address, str):
+            with suppress(FlowError):
+                address = parse_address(address, "backend")
+        return tuple.__new__(cls, (address, port))
 
     @property
     def host(self) -> str:
@@ -139,7 +151,13 @@ class Backend(NamedTuple):
         return not self == other
 
     def __hash__(self) -> int:
-        return tuple.__hash__(self)
+        return _hash_endpoint(*self)
+
+
+@lru_cache(maxsize=4096)  # formatting an address takes over a microsecond
+def _hash_endpoint(address: bytes, port: int) -> int:
+    is_valid = isinstance(address, bytes) and len(address) in ADDRESS_BYTES
+    return hash(format_endpoint(address, port) if is_valid else (address, port))
 
 
 @dataclass(slots=True, repr=False)
@@ -324,7 +342,7 @@ def coerce_record(value: object) -> FlowRecord:
     if not isinstance(value.application_data, bytes):
         raise _wrong_type_error("application_data", value.application_data, "bytes")
     if value.backend is not None:
-        coerced.backend = _coerce_backend(value.backend)
+        coerced.backend = coerce_backend(value.backend)
     return coerced
 
 
@@ -378,7 +396,7 @@ def _parse_backend(text: str) -> Backend | None:
     return Backend(*parse_endpoint(text, "backend")) if text.strip() else None
 
 
-def _coerce_backend(value: object) -> Backend | None:
+def coerce_backend(value: object) -> Backend | None:
     """Converts a string such as `10.0.0.5:8443` or an (address, port) tuple to a `Backend`. The address may be a
     string, packed bytes or an `ipaddress` object."""
     if isinstance(value, str):

@@ -48,6 +48,7 @@ FRAGMENTS = {
     "NO_LEADER": "no leader",
     "ETCD_TIMED_OUT": "etcdserver: request timed out",
     "NO_SUCH_PATH": "there is nothing at ",
+    "FLOW_QUOTA": "the flow table is full",
     "STICK_QUOTA": ("table:", "batch:"),
     "MESSAGE_TOO_LARGE": "larger than max",
     "ASKS_FOR_PAGES": "page through",

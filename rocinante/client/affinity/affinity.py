@@ -8,39 +8,49 @@ resolved locally. A new flow waits up to `timeout_s` for the cluster to confirm 
 calls stop waiting until the cluster responds in time again. Calls raise only InvalidArgument, Closed, and exceptions
 from `choose`.
 
-A forked child starts with an empty table, and creates its own mirror and threads on its first call."""
+A forked child creates its own table, stream and threads on its first call. Until it is ready, it claims the backends
+that its parent knew instead of choosing new ones."""
 
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from collections.abc import Callable
 from concurrent.futures import TimeoutError as FutureTimeoutError
-from functools import lru_cache
-from time import monotonic
+from contextlib import suppress
 from typing import Final
 
 from rocinante.client import atfork, constants
-from rocinante.client.affinity.assignment import AffinityConflict, AffinityStats, FlowAssignment
+from rocinante.client.affinity.arguments import (
+    BackendLike,
+    ConflictCallback,
+    adapt_callback,
+    check_name,
+    parse_backend,
+    parse_flow,
+    resolve_selection,
+)
+from rocinante.client.affinity.assignment import AffinityStats, FlowAssignment
+from rocinante.client.affinity.requests import AffinityFlowApi, AffinityRequests
 from rocinante.client.affinity.table import AssignmentTable
 from rocinante.client.affinity.view import AffinityMirror
-from rocinante.client.affinity.workers import AffinityFlowApi, AffinityWorkers
+from rocinante.client.affinity.workers import AffinityWorkers
 from rocinante.client.blocking_primitives import run_blocking, wait_for_result
 from rocinante.client.connection import ClosingContext, Connection
 from rocinante.client.flow_messages import FlowSelection, pack_flow_key
 from rocinante.client.key_types import Ttl, ttl_to_exact_seconds
 from rocinante.client.retry import CLIENT_CLOSED_MESSAGE, check_timeout
-from rocinante.errors import Closed, InvalidArgument, RocinanteError
-from rocinante.flows import Backend, FlowError, FlowTuple
-from rocinante.flows.key import ADDRESS_BYTES, fast_ipv4_key, parse_endpoint, unmap_address
+from rocinante.errors import Closed, InvalidArgument, RocinanteError, Unavailable
+from rocinante.flows import Backend, FlowTuple
+from rocinante.flows.key import fast_ipv4_key
 from rocinante.limits import FLOW_TTL_MS_MAX
+from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 
 logger = logging.getLogger(__name__)
-BackendChooser = Callable[[], Backend | str]
+BackendChooser = Callable[[], BackendLike]
 _CHOOSE_ATTEMPTS_MAX: Final = 8
 """Maximum number of times `reassign` calls `choose` to get a backend other than the failed one."""
-_parse_endpoint: Final = lru_cache(maxsize=4096)(parse_endpoint)
-"""Cached because `choose` returns the same few strings, and parsing accounts for a fifth of the cost of a claim."""
 
 
 class FlowAffinity(ClosingContext):
@@ -54,29 +64,46 @@ class FlowAffinity(ClosingContext):
         *,
         ttl: Ttl,
         timeout_s: float,
-        on_conflict: Callable[[AffinityConflict], object] | None,
+        on_conflict: ConflictCallback | None,
         flows_max: int,
         bytes_max: int,
+        mirror: bool = True,
+        name: str = "",
+        destination: BackendLike | None = None,
+        env: RuntimeEnv = SYSTEM_ENV,
     ) -> None:
-        self._ttl_s, self._timeout_s = ttl_to_exact_seconds(ttl), check_timeout(timeout_s)
+        self._ttl_s = ttl_to_exact_seconds(ttl)
+        self._timeout_s = check_timeout(timeout_s)
         if not constants.AFFINITY_TTL_S_MIN <= self._ttl_s <= FLOW_TTL_MS_MAX / 1000:
             raise InvalidArgument("ttl", f"is {ttl!r}, must be from {constants.AFFINITY_TTL_S_MIN:g} s to 100 years")
         if not isinstance(flows_max, int) or flows_max < 1:
             raise InvalidArgument("flows_max", f"is {flows_max!r}, must be an integer of at least 1")
-        if on_conflict is not None and not callable(on_conflict):
-            raise InvalidArgument("on_conflict", f"must be a function, not {type(on_conflict).__name__}")
-        self._flows, self._connection, self._selection = flows, connection, selection
-        self._on_conflict, self._flows_max, self._bytes_max = on_conflict, flows_max, bytes_max
+        check_name(name)
+        self._requests = AffinityRequests(flows, connection, env.monotonic)
+        self._connection = connection
+        self._selection = resolve_selection(selection, destination, mirror=mirror)
+        self._on_conflict = adapt_callback(on_conflict)
+        self._flows_max = flows_max
+        self._bytes_max = bytes_max
+        self._wants_mirror = mirror
+        self._name = name
+        self._env = env
+        self._now_s = env.monotonic
         self._is_closed = False
-        self.after_fork()
+        self._reset_state()
         self._ensure_started()
         atfork.register_fork_reset(self)
         connection.writers.add(self)
 
     def after_fork(self) -> None:
-        """Resets the state at construction and in a forked child. The parent process completes its own pending
-        writes."""
-        self._table = AssignmentTable(self._ttl_s, self._flows_max)
+        """Resets the state in a forked child. The parent process completes its own pending writes."""
+        inherited = self._table
+        self._wants_mirror = self.is_mirroring
+        self._reset_state()
+        self._table.inherited = inherited
+
+    def _reset_state(self) -> None:
+        self._table: AssignmentTable = AssignmentTable(self._ttl_s, self._flows_max, self._env)
         self._get_assignment = self._table.assignments.get
         self._choose_lock = threading.RLock()
         """Held from a lookup miss until the claim is queued, so that `choose` runs once per flow and never
@@ -91,28 +118,72 @@ class FlowAffinity(ClosingContext):
             if self._is_closed:
                 raise Closed("this affinity is closed: create a new one")
             if self._mirror_and_workers is None:
-                mirror = AffinityMirror(self._connection, self._selection, self._bytes_max, self._table)
-                self._table.find_in_mirror = mirror.find
+                mirror = AffinityMirror(
+                    self._connection, self._selection, self._bytes_max, self._table, is_mirroring=self._wants_mirror
+                )
                 workers = AffinityWorkers(
-                    self._flows,
+                    self._requests,
                     self._connection.caller,
                     self._table,
                     ttl_s=self._ttl_s,
                     timeout_s=self._timeout_s,
                     on_conflict=self._on_conflict,
                 )
+                workers.start()
                 self._mirror_and_workers = mirror, workers
+
+    @property
+    def name(self) -> str:
+        """The name of the service under which operators see this load balancer, or ""."""
+        return self._name
+
+    @property
+    def is_mirroring(self) -> bool:
+        """False with `mirror=False`, and after the flows have exceeded `bytes_max`."""
+        if (started := self._mirror_and_workers) is None:
+            return self._wants_mirror
+        mirror, _ = started
+        return mirror.is_mirroring
+
+    @property
+    def ready(self) -> bool:
+        """Whether the affinity has reached the cluster and loaded its mirror, if it has one. It stays true during an
+        outage, so that a readiness probe does not take all load balancers out of service."""
+        if self._is_closed:
+            return False
+        if self._mirror_and_workers is None:
+            with suppress(Closed):
+                self._ensure_started()
+        return self._table.is_ready
+
+    def wait(self, timeout_s: float | None = None) -> bool:
+        """Waits until the affinity is `ready`, by default for the client's timeout, and returns whether it is. Before
+        that, a known client can get another backend if the cluster responds slowly."""
+        self._ensure_started()
+        if timeout_s == 0:
+            return self.ready
+        return self._table.wait_until_ready(self._connection.caller.deadline(timeout_s).timeout_s)
+
+    @property
+    def age_s(self) -> float:
+        """Upper bound on the staleness in seconds: the affinity has been notified of every older move and release.
+        Infinite until it is ready."""
+        if not self.ready or (started := self._mirror_and_workers) is None:
+            return math.inf
+        mirror, _ = started
+        return mirror.age_s
 
     def get(self, flow: FlowTuple | str) -> Backend | None:
         """Returns the flow's backend and marks the flow as in use. Never blocks. Returns None if this process does not
         know a backend for the flow yet."""
         key = fast_ipv4_key(flow) or pack_flow_key(flow)
         assignment = self._get_assignment(key)
-        if assignment is None or (backend := assignment.backend) is None:
-            assignment = self._touch_flow(key, flow)
+        now_s = self._now_s()
+        if assignment is None or (backend := assignment.backend) is None or now_s >= assignment.check_s:
+            assignment = self._touch_flow(key)
             if assignment is None or (backend := assignment.backend) is None:
                 return None
-        assignment.last_used_s = monotonic()
+        assignment.last_used_s = now_s
         self._hits += 1
         return backend
 
@@ -127,37 +198,50 @@ class FlowAffinity(ClosingContext):
     def _assign_backend(self, flow: FlowTuple | str, choose: BackendChooser) -> Backend:
         """Claims a backend for a flow after a lookup miss. This is the blocking part of `get_or_assign`, which the
         asyncio client calls separately."""
-        flow, key = _parse_flow(flow)
+        flow, key = parse_flow(flow)
         with self._choose_lock:
-            assignment = self._touch_flow(key, flow) or self._table.assign_backend(
-                key, flow, _parse_backend(choose()), None
-            )
+            assignment = self._touch_flow(key)
+            if assignment is None:
+                choice = self._table.find_inherited(key) or parse_backend(choose())
+                assignment = self._table.assign_backend(key, flow, choice, None)
         return self._resolve_backend(assignment)
 
-    def reassign(self, flow: FlowTuple | str, failed: Backend | str, choose: BackendChooser) -> Backend:
-        """Moves a flow off a failed backend with a compare-and-set, and returns the flow's new backend.
+    def reassign(self, flow: FlowTuple | str, failed: BackendLike, choose: BackendChooser) -> Backend:
+        """Moves a flow off a failed backend with a compare-and-set, and returns the flow's new backend. Without a port,
+        `failed` stands for all ports of its address.
 
         If another load balancer has already moved the flow, its choice is kept. Waiting and fallback work as in
         `get_or_assign`."""
-        (flow, key), failed = _parse_flow(flow), _parse_backend(failed, "failed")
-        if (assignment := self._touch_flow(key, flow)) is not None and (
-            backend := self._resolve_backend(assignment)
-        ) != failed:
-            return backend
+        flow, key = parse_flow(flow)
+        pattern = parse_backend(failed, "failed")
+
+        def has_failed(backend: Backend) -> bool:
+            return backend.address == pattern.address and pattern.port in (0, backend.port)
+
+        def choose_replacement() -> Backend:
+            for _ in range(_CHOOSE_ATTEMPTS_MAX):
+                if not has_failed(choice := parse_backend(choose())):
+                    break
+            return choice
+
+        if (assignment := self._touch_flow(key)) is not None:
+            current = self._resolve_backend(assignment)
+        else:  # a claim reveals the port
+            current = pattern if pattern.port else self._assign_backend(flow, choose_replacement)
+        if not has_failed(current):
+            return current
         with self._choose_lock:
-            assignment = self._touch_flow(key, flow)
-            if assignment is None or assignment.choice == failed:
-                choices = (_parse_backend(choose()) for _ in range(_CHOOSE_ATTEMPTS_MAX))
-                choice = next((backend for backend in choices if backend != failed), failed)
-                assignment = self._table.assign_backend(key, flow, choice, failed)
+            assignment = self._touch_flow(key)
+            if assignment is None or assignment.choice == current:
+                assignment = self._table.assign_backend(key, flow, choose_replacement(), current)
         return self._resolve_backend(assignment)
 
     def release(self, flow: FlowTuple | str) -> None:
         """Removes a flow's assignment on all load balancers. Waits up to `timeout_s`, after which the deletion
         continues in the background."""
-        flow, key = _parse_flow(flow)
+        _, key = parse_flow(flow)
         self._ensure_started()
-        self._wait_for_write(self._table.release(key, flow))
+        self._wait_for_write(self._table.release(key))
 
     @property
     def stats(self) -> AffinityStats:
@@ -166,34 +250,43 @@ class FlowAffinity(ClosingContext):
 
     @property
     def problem(self) -> RocinanteError | None:
-        """The error that currently prevents writing backend assignments or updating their local replica, or None if
-        both are working."""
-        if self._mirror_and_workers is None:
+        """The error that currently prevents writing backend assignments in time or updating their local replica, or
+        None if both are working."""
+        if (started := self._mirror_and_workers) is None:
             return None
-        mirror, workers = self._mirror_and_workers
-        return workers.last_error or mirror.problem
+        mirror, workers = started
+        if error := workers.last_error or mirror.problem:
+            return error
+        if count := self._table.repeated_fallbacks:
+            return Unavailable(
+                f"the cluster did not confirm the last {count} backends within {self._timeout_s:g} s, "
+                "so other load balancers may disagree: check the cluster's health and load"
+            )
+        return mirror.overflow_error
 
     def close(self) -> None:
-        """Waits briefly for pending writes, logs how many are lost, and stops the threads. Idempotent. The flows remain
-        in the cluster until they expire."""
+        """Waits briefly for pending writes and renewals, logs how many writes are lost, and stops the threads.
+        Idempotent. The flows remain in the cluster until they expire."""
         with self._choose_lock:
-            mirror_and_workers, self._mirror_and_workers, self._is_closed = self._mirror_and_workers, None, True
-        if mirror_and_workers is None:
+            started = self._mirror_and_workers
+            self._is_closed = True
+            self._wants_mirror = self.is_mirroring
+            self._mirror_and_workers = None
+        if started is None:
             return
-        mirror, workers = mirror_and_workers
+        mirror, workers = started
         try:
-            if lost_writes := self._table.close(
-                self._timeout_s if self._table.is_degraded else constants.AFFINITY_CLOSE_TIMEOUT_S
-            ):
-                logger.warning("flow affinity closed with %d flows that the cluster has not confirmed", lost_writes)
+            workers.flush(self._timeout_s if self._table.is_degraded else constants.AFFINITY_CLOSE_TIMEOUT_S)
         finally:
+            if lost_writes := self._table.close():
+                logger.warning("flow affinity closed with %d flows that the cluster has not confirmed", lost_writes)
             mirror.end()
             run_blocking(workers.stop)
 
-    def _touch_flow(self, key: bytes, flow: FlowTuple | str) -> FlowAssignment | None:
+    def _touch_flow(self, key: bytes) -> FlowAssignment | None:
         if self._mirror_and_workers is None:
             self._ensure_started()
-        return self._table.touch_flow(key, flow if isinstance(flow, FlowTuple) else key)
+        return self._table.touch_flow(key)
 
     def _resolve_backend(self, assignment: FlowAssignment) -> Backend:
         if assignment.backend is None:
@@ -206,29 +299,3 @@ class FlowAffinity(ClosingContext):
                 wait_for_result(future, self._timeout_s)
             except FutureTimeoutError:
                 self._table.enter_degraded_mode()
-
-
-def _parse_flow(flow: FlowTuple | str) -> tuple[FlowTuple, bytes]:
-    """Returns the address and port tuple and the binary key of a flow. Raises InvalidArgument."""
-    if isinstance(flow, str):
-        try:
-            flow = FlowTuple.from_text(flow)
-        except FlowError as error:
-            raise InvalidArgument(f"flow.{error.field}".rstrip("."), error.problem) from None
-    if not isinstance(flow, FlowTuple):
-        raise InvalidArgument("flow", f"must be a FlowTuple or its string form, not {type(flow).__name__}")
-    return flow, fast_ipv4_key(flow) or pack_flow_key(flow)
-
-
-def _parse_backend(backend: object, field: str = "choose") -> Backend:
-    """Parses and validates a backend. Raises InvalidArgument.
-
-    Validation happens on the client because one invalid backend would fail the whole batch, including the claims of
-    other callers."""
-    try:
-        match _parse_endpoint(backend, field) if isinstance(backend, str) else backend:
-            case (bytes(address), int(port)) if len(address) in ADDRESS_BYTES and 0 <= port <= 0xFFFF:
-                return Backend(unmap_address(address), port)
-    except FlowError as error:
-        raise InvalidArgument(field, error.problem) from None
-    raise InvalidArgument(field, f"{backend!r} is neither a Backend nor a string like '10.0.0.5:8443'")

@@ -1,69 +1,135 @@
-"""The local flow table replica (mirror) behind flow-to-backend assignments. It reports changed flow keys and its log
-position to a listener."""
+"""The change stream behind an affinity: a mirror of the flow table, or only its moves and deletions."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterable
-from typing import Any, Protocol
+import logging
+from collections.abc import Iterable, Iterator
+from typing import Any
 
+from rocinante.client.affinity.stored import StoredAssignment, parse_stored
+from rocinante.client.affinity.table import AssignmentTable, StreamHistory
 from rocinante.client.connection import Connection
 from rocinante.client.flow_messages import FlowSelection
 from rocinante.client.key_types import EventKind
 from rocinante.client.mirror.flow_mirror import LocalFlowMirror
-from rocinante.client.mirror.table import MirroredFlow
+from rocinante.client.mirror.flow_stream import WritableFlowTable
+from rocinante.client.mirror.table import MirrorTable
 from rocinante.client.types import FlowChange
-from rocinante.errors import RocinanteError
-from rocinante.flows import iter_pairs, validate_batch
+from rocinante.errors import OutOfRange, ResourceExhausted, RocinanteError
+from rocinante.flows import Backend, FlowFilter, iter_pairs, validate_batch
+from rocinante.flows.key import unmap_key
 from rocinante.limits import FLOW_BATCH_RECORDS_MAX, GRPC_MESSAGE_BYTES_MAX
 from rocinante.pb.v1 import flow_pb2
 
+logger = logging.getLogger(__name__)
 
-class MirrorListener(Protocol):
-    """Receives change notifications from the local flow table replica (`AffinityMirror`), on the replica's thread."""
 
-    def on_changed(self, keys: Iterable[bytes], *, is_deleted: bool) -> None:
-        """Handles flows that were written, expired or deleted."""
+class _PositionOnlyTable(MirrorTable):
+    """Follows the log index and stores no flows."""
 
-    def on_progress(self, index: int) -> None:
-        """Handles a progress notification: all changes up to this log index have been reported."""
-
-    def on_loaded(self, index: int, as_of_s: float) -> None:
-        """Handles a full load of the flow table, which includes every write made before the monotonic time `as_of_s`.
-        Individual changes may not have been reported."""
+    def put(self, origin: str, batch: bytes) -> list[bytes]:  # noqa: ARG002
+        return []
 
 
 class AffinityMirror(LocalFlowMirror):
-    """A local replica of the flow table that loads in the background and reports changes to a listener."""
+    """Follows the cluster in the background, and reports changes to an `AssignmentTable`."""
 
     def __init__(
-        self, connection: Connection, selection: FlowSelection | None, bytes_max: int, listener: MirrorListener
+        self,
+        connection: Connection,
+        selection: FlowSelection | None,
+        bytes_max: int,
+        assignments: AssignmentTable,
+        *,
+        is_mirroring: bool,
     ) -> None:
-        self._listener = listener
+        self._assignments = assignments
+        self.overflow_error: ResourceExhausted | None = None
+        self._reported_history_changes = 0
+        self._history_of_load = StreamHistory.UNKNOWN
         super().__init__(
-            connection, selection, columns_only=False, bytes_max=bytes_max, on_change=self._report_change, timeout_s=0
+            connection,
+            selection,
+            columns_only=False,
+            bytes_max=bytes_max,
+            on_change=self._report_change,
+            timeout_s=0,
+            merges_changes=True,
+            reassignments_only=not is_mirroring,
         )
 
-    def find(self, flow: Any) -> MirroredFlow | None:
-        """Looks up a flow like `get`, but returns None instead of raising if the mirror is not loaded."""
-        if not self._is_loaded:
-            return None
+    @property
+    def is_mirroring(self) -> bool:
+        return not self._reassignments_only
+
+    def find(self, key: bytes) -> StoredAssignment | None:
+        """Returns a flow's record if the mirror is loaded and the record has a backend."""
         try:
-            return self.get(flow)
+            return _parse_entry(self.get(key))
         except RocinanteError:
             return None
 
+    def _suspend_until_first_read(self) -> None:
+        """Keeps the table of a forked child frozen, because the child's affinity starts a stream of its own."""
+
+    # --- `mirror` thread
+
+    def _create_table(self) -> WritableFlowTable:
+        if self.is_mirroring:
+            return super()._create_table()
+        return _PositionOnlyTable(FlowFilter(), columns_only=True)
+
+    def _check_memory_limit(self, size_bytes: int, item_name: str, advice: str) -> None:
+        if not self.is_mirroring or size_bytes <= self._bytes_max:
+            return
+        self.overflow_error = ResourceExhausted(
+            f"the mirrored {item_name} exceed the memory limit of {self._bytes_max} bytes, so the affinity keeps only "
+            f"the flows that it uses: pass mirror=False, increase bytes_max or {advice}"
+        )
+        logger.warning("%s", self.overflow_error.message)
+        self._reassignments_only = True
+        self._assignments.on_mirror_dropped()
+        self._drop_table()
+        raise OutOfRange("the stream must restart without a mirror")
+
     def _report_change(self, change: FlowChange) -> None:
-        keys: Iterable[bytes] = change.keys
+        changes: Iterable[tuple[bytes, Backend | None]] = ((key, None) for key in change.keys)
         if change.batch:
             info = validate_batch(change.batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=GRPC_MESSAGE_BYTES_MAX)
-            keys = (key for key, _ in iter_pairs(change.batch, info))
-        self._listener.on_changed(keys, is_deleted=change.kind is EventKind.DELETE)
+            in_use = self._assignments.assignments
+            changes = (
+                (key, stored.backend if (stored := parse_stored("", key, value)) else None)
+                for key, value in iter_pairs(change.batch, info)
+                if key in in_use
+            )
+        self._assignments.on_changed(changes, change.index, is_deleted=change.kind is EventKind.DELETE)
 
     def _apply_response(self, response: flow_pb2.WatchFlowsResponse) -> None:
         super()._apply_response(response)
         if self._loading_table is None:
-            self._listener.on_progress(self._position)
+            self._assignments.on_progress(self._position)
+
+    def _publish_table(self, table: Any) -> None:
+        self._history_of_load = StreamHistory.UNKNOWN
+        if self.history_changes != self._reported_history_changes or table.index < self._position:
+            self._history_of_load = StreamHistory.LOST
+            if self._assignments.has_mirror:
+                self._assignments.retain_lost_records(self._iter_lost_records(table))
+        self._reported_history_changes = self.history_changes
+        super()._publish_table(table)
+
+    def _iter_lost_records(self, table: MirrorTable) -> Iterator[StoredAssignment]:
+        """Yields the records of the current table of which its replacement has no version, or an older one."""
+        for old in filter(None, map(_parse_entry, self.list())):
+            new = _parse_entry(table.find_newest_record(old.key))
+            if new is None or (new.updated_ms, new.deadline_ms) < (old.updated_ms, old.deadline_ms):
+                yield old
 
     def _report_full_load(self, table: Any) -> None:
-        self._listener.on_loaded(table.index, time.monotonic() - self.age_s)
+        lookup = self.find if self.is_mirroring else None
+        self._assignments.on_loaded(lookup, table.index, self._fresh_as_of_s, self._history_of_load)
+
+
+def _parse_entry(entry: Any) -> StoredAssignment | None:
+    """Reads a `MirroredFlow`, or returns None for None."""
+    return None if entry is None else parse_stored(entry.origin, unmap_key(entry._key), entry._value)

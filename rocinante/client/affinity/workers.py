@@ -1,66 +1,52 @@
-"""Background threads that write flow-to-backend assignments to the cluster and renew their TTLs.
+"""The two background loops that write flow-to-backend assignments to the cluster and keep them up to date.
 
 `affinity-write` sends pending writes. It keeps one batch in flight, which preserves the write order of each flow;
-claims that arrive in that time form the next batch. `affinity-renew` renews flows and calls `on_conflict`, so that
-neither delays a claim. Errors are logged once and retried with backoff, and never propagate to the application's
-calls."""
+claims that arrive in that time form the next batch. `affinity-renew` reads and renews flows and calls `on_conflict`, so
+that these neither delay a claim nor wait behind one. Errors are logged once and retried with backoff, and never
+propagate to the application's calls."""
 
 from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
-from typing import Final, Protocol
+from typing import Final, NamedTuple
 
+from rocinante import error_fragments
 from rocinante.client import constants
-from rocinante.client.affinity.assignment import AffinityConflict, FlowAssignment
+from rocinante.client.affinity.assignment import AffinityConflict, AssignmentPhase, FlowAssignment
+from rocinante.client.affinity.requests import AffinityRequests
 from rocinante.client.affinity.table import AssignmentTable, iter_batches
-from rocinante.client.flow_lookup import FlowLookupResult
-from rocinante.client.flow_updates import FlowOutcomes
+from rocinante.client.blocking_primitives import TaskAwareEvent
 from rocinante.client.retry import ClientCallContext
-from rocinante.client.types import DeleteFlowsResult
-from rocinante.errors import Internal, OutcomeUnknown, RocinanteError, Unavailable
-from rocinante.flows import Backend, FlowRecord
+from rocinante.errors import Internal, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
+from rocinante.flows import Backend
 
 logger = logging.getLogger(__name__)
 _SWEEPS_PER_TTL: Final = 6
-_REQUEST_TIMEOUT_S: Final = constants.AFFINITY_REQUEST_TIMEOUT_S
+_TTL_STEPS: Final = 16
+"""A request has one TTL, so the rest of a delayed claim's TTL is rounded up to one of this many values."""
 
 
-class AffinityFlowApi(Protocol):
-    """The subset of the flow table API (`client.flows`) that the affinity's background threads use."""
+class _WriteKind(NamedTuple):
+    """What the writes of one request have in common."""
 
-    def get_many(self, flows: bytes, *, timeout_s: float) -> FlowLookupResult: ...
-
-    def update(
-        self,
-        flows: Iterable[FlowRecord],
-        *,
-        fields: str,
-        if_backend: Backend | None,
-        if_unassigned: bool,
-        create: bool,
-        ttl: float,
-        timeout_s: float,
-    ) -> FlowOutcomes: ...
-
-    def renew(
-        self, flows: Iterable[bytes], ttl: float, *, if_backend: str | None = ..., timeout_s: float
-    ) -> FlowOutcomes: ...
-
-    def delete(self, flows: Iterable[bytes], *, timeout_s: float) -> DeleteFlowsResult: ...
+    expected: Backend | None
+    ttl_s: float
+    key_bytes: int
+    backend_bytes: int
+    awaits_space: bool
 
 
 class AffinityWorkers:
-    """Runs the threads that write and renew flow-to-backend assignments until the `AssignmentTable` is closed."""
+    """Sends the requests of an `AssignmentTable` until it is closed. Time and randomness come from `caller`."""
 
     def __init__(
         self,
-        flows: AffinityFlowApi,
+        requests: AffinityRequests,
         caller: ClientCallContext,
         table: AssignmentTable,
         *,
@@ -68,39 +54,61 @@ class AffinityWorkers:
         timeout_s: float,
         on_conflict: Callable[[AffinityConflict], object] | None,
     ) -> None:
-        self._flows, self._caller, self._table = flows, caller, table
-        self._ttl_s, self._timeout_s, self._on_conflict = ttl_s, timeout_s, on_conflict
+        self._requests = requests
+        self._caller = caller
+        self._now_s = caller.clock
+        self._table = table
+        self._ttl_s = ttl_s
+        self._timeout_s = timeout_s
+        self._on_conflict = on_conflict
         self._last_errors: dict[str, RocinanteError] = {}
-        """Last error of each thread, cleared on its next success."""
-        self._stopped = threading.Event()
+        """Last error of each loop, cleared on its next success."""
+        self._table_full_error: ResourceExhausted | None = None
+        """Set while writes wait for space."""
+        self._stopped = TaskAwareEvent()
         self._backoff = caller.create_backoff()
-        self._probe_key = b""
-        """Key of the most recently written flow, used to probe the cluster in degraded mode."""
+        self._last_written: FlowAssignment | None = None
+        """The flow with which the cluster is probed in degraded mode."""
         self._next_sweep_s = 0.0
-        """Monotonic time at which the next sweep is due."""
+        self._threads: list[threading.Thread] = []
+
+    @property
+    def last_error(self) -> RocinanteError | None:
+        return self._last_errors.get("write") or self._last_errors.get("renew") or self._table_full_error
+
+    def start(self) -> None:
+        run = self._run_worker_loop
         self._threads = [
-            threading.Thread(
-                target=self._run_worker_loop, args=(self._write_batch,), name="affinity-write", daemon=True
-            ),
-            threading.Thread(
-                target=self._run_worker_loop, args=(self._run_maintenance,), name="affinity-renew", daemon=True
-            ),
+            threading.Thread(target=run, args=(self._write_batch,), name="affinity-write", daemon=True),
+            threading.Thread(target=run, args=(self._run_maintenance,), name="affinity-renew", daemon=True),
         ]
         for thread in self._threads:
             thread.start()
 
-    @property
-    def last_error(self) -> RocinanteError | None:
-        return self._last_errors.get("write") or self._last_errors.get("renew")
+    def flush(self, timeout_s: float) -> None:
+        """Waits for the pending writes, and then sends the renewals that later sweeps would have sent."""
+        deadline = self._caller.deadline(timeout_s)
+        self._table.wait_for_writes(timeout_s)
+        try:
+            for batch in iter_batches(self._table.collect_final_renewals()):
+                for group in _group_by_family(batch):
+                    # Without a mirror, a record may live longer than is known, and a renewal would shorten it.
+                    if not self._table.has_mirror and (remaining_s := deadline.remaining_s()):
+                        self._read_flows(group, remaining_s)
+                    owed = [flow for flow in group if self._table.is_owed_renewal(flow, self._now_s())]
+                    if owed and (remaining_s := deadline.remaining_s()):
+                        self._renew_flows(owed, remaining_s)
+        except RocinanteError as error:
+            logger.warning("flow affinity could not renew its flows before closing: %s", error.message)
 
     def stop(self) -> None:
         """Signals both threads to stop and waits briefly for them. A thread with a request in flight exits when the
         request completes."""
         self._stopped.set()
-        deadline_s = time.monotonic() + constants.CLIENT_CLOSE_TIMEOUT_S
+        deadline = self._caller.deadline(constants.CLIENT_CLOSE_TIMEOUT_S)
         for thread in self._threads:
             if thread is not threading.current_thread():
-                thread.join(max(0.0, deadline_s - time.monotonic()))
+                thread.join(deadline.remaining_s())
 
     def _run_worker_loop(self, step: Callable[[], None]) -> None:
         while not self._table.is_closed and not self._caller.closed:
@@ -125,121 +133,151 @@ class AffinityWorkers:
                 if isinstance(error, Unavailable | OutcomeUnknown):
                     break
         if failure is not None:
-            if self.last_error is None and not self._table.is_closed:
-                logger.warning(
-                    "flow affinity failed to %s flows, continuing with local state: %s", operation, failure.message
-                )
+            self._log_first_error(operation, failure)
             self._last_errors[operation] = failure
         elif self._last_errors.pop(operation, None) and self.last_error is None:
             logger.warning("flow affinity recovered and can %s flows again", operation)
         return failure is None
 
+    def _log_first_error(self, operation: str, error: RocinanteError) -> None:
+        if self.last_error is None and not self._table.is_closed:
+            logger.warning(
+                "flow affinity failed to %s flows, continuing with local state: %s", operation, error.message
+            )
+
     # --- `affinity-write` thread
 
     def _write_batch(self) -> None:
         table = self._table
+        if self._table_full_error is not None and not table.awaits_space:
+            self._table_full_error = None
         batch = table.dequeue_writes(
             constants.AFFINITY_PROBE_INTERVAL_S if table.is_degraded else constants.AFFINITY_TICK_S
         )
-        started_s = time.monotonic()
+        started_s = self._now_s()
         if batch:
-            self._probe_key = batch[-1].key
+            self._last_written = batch[-1]
             try:
-                succeeded = self._send_requests(
-                    "write", chain(self._build_release_requests(batch), self._iter_write_requests(batch))
-                )
+                succeeded = self._send_requests("write", self._iter_write_requests(batch))
             finally:
                 table.finish_writes(batch)
-        elif table.is_degraded and self._probe_key and not table.is_closed:
+        elif table.is_degraded and self._last_written and not table.is_closed:
             # Probe for recovery. Otherwise the first new flow after an outage would not wait for its claim.
-            succeeded = self._send_requests("write", [partial(self._probe_cluster, self._probe_key)])
+            succeeded = self._send_requests("write", [partial(self._requests.probe, self._last_written, self._ttl_s)])
         else:
             return
         if not succeeded:
             table.enter_degraded_mode()
             self._stopped.wait(self._backoff.next_delay_s())
-        elif table.is_degraded and time.monotonic() - started_s < self._timeout_s:
-            self._backoff, self._next_sweep_s = self._caller.create_backoff(), 0.0
+        elif table.is_degraded and self._now_s() - started_s < self._timeout_s:
+            self._backoff = self._caller.create_backoff()
+            self._next_sweep_s = 0.0
             table.leave_degraded_mode()
 
-    def _probe_cluster(self, key: bytes) -> None:
-        """Probes the cluster with a no-op conditional write. The condition never matches, because no backend has the
-        address 0.0.0.0."""
-        self._flows.renew([key], self._ttl_s, if_backend="0.0.0.0:1", timeout_s=_REQUEST_TIMEOUT_S)
-
-    def _build_release_requests(self, batch: Sequence[FlowAssignment]) -> list[Callable[[], object]]:
-        families: dict[int, list[FlowAssignment]] = defaultdict(list)
-        for assignment in batch:
-            if assignment.pending_release:
-                families[len(assignment.key)].append(assignment)
-        return [partial(self._delete_flows, group) for group in families.values()]
-
-    def _delete_flows(self, group: list[FlowAssignment]) -> None:
-        """Deletes the records of flows of one address family whose backend assignment was released. A delayed deletion
-        skips flows that have since been assigned another backend."""
-        index, keys = 0, [assignment.key for assignment in group]
-        releases = [assignment.release for assignment in group if assignment.release]
-        if time.monotonic() - min(release.requested_s for release in releases) > self._timeout_s:
-            lookup_result = self._flows.get_many(b"".join(keys), timeout_s=_REQUEST_TIMEOUT_S)
-            index = lookup_result.index
-            keys = [
-                key
-                for key, release, entry in zip(keys, releases, lookup_result.entries(), strict=True)
-                if entry is not None and (not release.backends or entry.backend in release.backends)
-            ]
-        self._table.on_released(group, max(index, self._flows.delete(keys, timeout_s=_REQUEST_TIMEOUT_S).index))
-
     def _iter_write_requests(self, batch: Sequence[FlowAssignment]) -> Iterator[Callable[[], object]]:
-        """Yields one conditional write request per expected current backend. Evaluated lazily, because a flow's new
-        assignment must be sent after the deletion of its old one."""
-        groups: dict[Backend | None, list[FlowAssignment]] = defaultdict(list)
+        """Yields the requests for a batch. Evaluated lazily, because a flow's new assignment must be sent after the
+        deletion of its old one."""
+        if releases := [assignment for assignment in batch if assignment.pending_release]:
+            yield from (partial(self._delete_flows, group) for group in _group_by_family(releases))
+        now_s = self._now_s()
+        groups: dict[_WriteKind, list[FlowAssignment]] = defaultdict(list)
         for assignment in batch:
             if assignment.choice is not None and not assignment.pending_release:
-                groups[assignment.expected_backend].append(assignment)
-        for expected, group in groups.items():
-            yield partial(self._write_assignments, group, expected)
+                kind = _WriteKind(
+                    expected=assignment.expected_backend,
+                    ttl_s=self._get_remaining_ttl_s(assignment, now_s),
+                    key_bytes=len(assignment.key),
+                    backend_bytes=len(assignment.choice.address),
+                    awaits_space=assignment.awaits_space,
+                )
+                groups[kind].append(assignment)
+        for kind, group in groups.items():
+            yield partial(self._write_assignments, group, kind)
 
-    def _write_assignments(self, group: list[FlowAssignment], expected: Backend | None) -> None:
-        """Claims backends for a group of flows, or moves the flows off `expected`. Existing records without a backend,
-        such as those written by the sniffer, are also assigned."""
-        records = [FlowRecord(assignment.flow, backend=assignment.choice) for assignment in group]
-        sent_s = time.monotonic()
-        outcomes = self._flows.update(
-            records,
-            fields="backend",
-            if_backend=expected,
-            if_unassigned=True,
-            create=True,
-            ttl=self._ttl_s,
-            timeout_s=_REQUEST_TIMEOUT_S,
-        )
-        self._table.on_written(list(zip(group, outcomes, strict=True)), sent_s)
+    def _get_remaining_ttl_s(self, assignment: FlowAssignment, now_s: float) -> float:
+        if assignment.expected_backend is not None:  # must not shorten a record that other processes use
+            return self._ttl_s
+        elapsed_steps = int((now_s - assignment.last_used_s) / self._ttl_s * _TTL_STEPS)
+        return self._ttl_s * max(1, _TTL_STEPS - elapsed_steps) / _TTL_STEPS
+
+    def _delete_flows(self, group: list[FlowAssignment]) -> None:
+        """Deletes released flows. A delayed deletion skips flows that have since been assigned another backend."""
+        index = 0
+        targets = group
+        releases = [assignment.release for assignment in group if assignment.release]
+        if self._now_s() - min(release.requested_s for release in releases) > self._timeout_s:
+            response = self._requests.read(group)
+            index = response.log_index
+            targets = [
+                assignment
+                for assignment, release, stored in zip(group, releases, response.records, strict=True)
+                if stored is not None and (not release.backends or stored.backend in release.backends)
+            ]
+        self._table.on_released(group, max(index, self._requests.delete(targets)))
+
+    def _write_assignments(self, group: list[FlowAssignment], kind: _WriteKind) -> None:
+        """Sends claims or moves. If the flow table is full, sends them without creating records, which serves the
+        established clients among them and shows which writes must wait for space."""
+        group = [assignment for assignment in group if assignment.phase is AssignmentPhase.PENDING]
+        if not group:
+            return
+        create = kind.awaits_space or self._table_full_error is None
+        try:
+            response = self._requests.write(group, kind.expected, kind.ttl_s, create=create)
+        except ResourceExhausted as error:
+            if not error.message.startswith(error_fragments.FLOW_QUOTA):
+                raise
+            self._log_first_error("write", error)
+            self._table_full_error = error
+            self._table.on_table_full()
+            if kind.awaits_space:
+                return
+            response = self._requests.write(group, kind.expected, kind.ttl_s, create=False)
+        self._table.on_written(response)
 
     # --- `affinity-renew` thread
 
     def _run_maintenance(self) -> None:
-        table, interval_s = self._table, self._ttl_s / _SWEEPS_PER_TTL
-        table.wakeup_event.wait(min(constants.AFFINITY_TICK_S, interval_s / 2))
-        table.wakeup_event.clear()
+        table = self._table
+        interval_s = self._ttl_s / _SWEEPS_PER_TTL
+        tick_s = min(constants.AFFINITY_TICK_S, interval_s / 2)
+        table.wait_for_maintenance(max(0.0, min(tick_s, self._next_sweep_s - self._now_s())))
         self._report_conflicts()
-        batches: Iterable[list[FlowAssignment]] = iter_batches(table.collect_urgent_renewals())
-        if (now_s := time.monotonic()) >= self._next_sweep_s:
-            self._next_sweep_s = now_s + interval_s
+        batches: Iterable[list[FlowAssignment]] = table.collect_urgent()
+        is_sweep = self._now_s() >= self._next_sweep_s
+        if is_sweep:
+            # Processes that start together must not sweep together, or none would see the renewals of the others.
+            self._next_sweep_s = self._now_s() + interval_s * self._caller.rng.uniform(0.75, 1.0)
             batches = chain(batches, table.sweep_assignments())
         is_available = True
         for batch in batches:  # keep iterating after a failure, so that the sweep still drops idle flows
             if batch and is_available and not table.is_closed:
-                is_available = self._send_requests("renew", [partial(self._renew_batch, batch)])
+                requests = [partial(self._refresh_flows, group) for group in _group_by_family(batch)]
+                is_available = self._send_requests("renew", requests)
             self._report_conflicts()
         if not is_available:
-            self._next_sweep_s = min(self._next_sweep_s, time.monotonic() + constants.CLIENT_BACKOFF_S_MAX)
+            self._next_sweep_s = min(self._next_sweep_s, self._now_s() + constants.CLIENT_BACKOFF_S_MAX)
+            self._stopped.wait(tick_s)
+        elif is_sweep:  # the flows that could not be renewed may no longer need it
+            self._last_errors.pop("renew", None)
 
-    def _renew_batch(self, batch: list[FlowAssignment]) -> None:
-        sent_s = time.monotonic()
-        outcomes = self._flows.renew(
-            [assignment.key for assignment in batch], self._ttl_s, timeout_s=_REQUEST_TIMEOUT_S
-        )
-        self._table.on_renewed(list(zip(batch, outcomes, strict=True)), sent_s)
+    def _refresh_flows(self, group: list[FlowAssignment]) -> None:
+        """Reads the flows whose state is unknown, and renews those that are still due. Without a mirror, only a read
+        shows that another process has renewed a flow, and it needs no log entry."""
+        table = self._table
+        if unknown := list(filter(table.needs_read, group)) if table.has_mirror else group:
+            self._read_flows(unknown, constants.AFFINITY_REQUEST_TIMEOUT_S)
+        now_s = self._now_s()
+        if due := [assignment for assignment in group if table.is_renewal_due(assignment, now_s)]:
+            self._renew_flows(due, constants.AFFINITY_REQUEST_TIMEOUT_S)
+
+    def _read_flows(self, group: list[FlowAssignment], timeout_s: float) -> None:
+        stream_index = self._table.stream_index
+        self._table.on_refreshed(self._requests.read(group, timeout_s), stream_index, is_read=True)
+
+    def _renew_flows(self, group: list[FlowAssignment], timeout_s: float) -> None:
+        stream_index = self._table.stream_index
+        self._table.on_refreshed(self._requests.renew(group, self._ttl_s, timeout_s), stream_index, is_read=False)
 
     def _report_conflicts(self) -> None:
         while self._table.conflicts:
@@ -249,3 +287,10 @@ class AffinityWorkers:
                     self._on_conflict(conflict)
             except Exception:  # the application's callback must not stop renewals
                 logger.exception("on_conflict callback raised an exception")
+
+
+def _group_by_family(assignments: Iterable[FlowAssignment]) -> Iterable[list[FlowAssignment]]:
+    families: dict[int, list[FlowAssignment]] = defaultdict(list)
+    for assignment in assignments:
+        families[len(assignment.key)].append(assignment)
+    return families.values()

@@ -224,13 +224,18 @@ class FlowWriter(AsyncContextWrapper):
 
 
 class FlowAffinity(AsyncContextWrapper):
-    """Asynchronous version of `rocinante.client.FlowAffinity`. `choose` runs in the event loop, and `on_conflict` on
-    another thread."""
+    """Asynchronous version of `rocinante.client.FlowAffinity`. `choose` runs in the event loop. So does
+    `on_conflict` if it is a coroutine function; otherwise it runs on another thread."""
 
     _wrapped: affinity.FlowAffinity
     reassign = wrap_blocking(affinity.FlowAffinity.reassign)
     release = wrap_blocking(affinity.FlowAffinity.release)
     close = wrap_blocking(affinity.FlowAffinity.close)
+    wait = wrap_blocking(affinity.FlowAffinity.wait)
+    name = wrap_property(affinity.FlowAffinity.name)
+    ready = wrap_property(affinity.FlowAffinity.ready)
+    age_s = wrap_property(affinity.FlowAffinity.age_s)
+    is_mirroring = wrap_property(affinity.FlowAffinity.is_mirroring)
     stats = wrap_property(affinity.FlowAffinity.stats)
     problem = wrap_property(affinity.FlowAffinity.problem)
 

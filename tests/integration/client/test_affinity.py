@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import itertools
 import threading
 import time
@@ -18,7 +19,7 @@ from rocinante.client import AffinityConflict, Client, FlowAffinity, aio
 from rocinante.client.blocking_primitives import wait_for_result
 from rocinante.client.mirror.flow_mirror import StreamingFlowMirror
 from rocinante.errors import Closed, FailedPrecondition, InvalidArgument, ResourceExhausted
-from rocinante.flows import FlowRecord, FlowTuple
+from rocinante.flows import Backend, FlowRecord, FlowTuple
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.state.command import CommandKind
 from tests.integration.client.affinity_helpers import A, B, C, make_flow, stored_backend
@@ -26,6 +27,7 @@ from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 from tests.support.polling import wait_until
 
 SHORT_S = 0.2
+BOTH_MODES = pytest.mark.parametrize("mirror", [True, False], ids=["mirror", "no mirror"])
 
 
 def must_not_choose() -> str:
@@ -86,10 +88,14 @@ def rejecting_updates(cluster: InProcessCluster, error: Exception) -> Iterator[N
         (str(make_flow()), "10.0.0.1:0"),
         ("udp [2001:db8::1]:5 > [2001:db8::2]:53", "[2001:db8::9]:53"),
         (make_flow(), "[2001:db8::9]:53"),
+        ("tcp [2001:db8::1]:0 > 198.51.100.7:443", A),
     ],
 )
-def test_affinity_assigns_reassigns_and_releases(client: Client, flow_arg: FlowTuple | str, backend: str) -> None:
-    with open_affinity(client) as affinity:
+@BOTH_MODES
+def test_affinity_assigns_reassigns_and_releases(
+    client: Client, flow_arg: FlowTuple | str, backend: str, mirror: bool
+) -> None:
+    with open_affinity(client, mirror=mirror) as affinity:
         assert affinity.get(flow_arg) is None
         assert affinity.get_or_assign(flow_arg, choose=lambda: backend) == backend
         assert client.flows.get(flow_arg).backend == affinity.get_or_assign(flow_arg, choose=must_not_choose) == backend
@@ -107,7 +113,7 @@ def test_affinity_assigns_reassigns_and_releases(client: Client, flow_arg: FlowT
 @pytest.mark.slow
 def test_affinity_racing_balancers_agree(client: Client, single_node: InProcessCluster) -> None:
     with Client(single_node.endpoints) as other, ThreadPoolExecutor(8) as pool:
-        balancers = [(open_affinity(client), A), (open_affinity(other), B)]
+        balancers = [(open_affinity(client), A), (open_affinity(other, mirror=False), B)]
 
         def race(number: int) -> list[str]:
             affinity, backend = balancers[number % 2]
@@ -275,14 +281,15 @@ def test_affinity_concurrent_reassignments_agree(client: Client) -> None:
         assert client.flows.get(make_flow()).record.mark == 7
 
 
-def test_affinity_reports_reassignment_by_another_balancer(client: Client) -> None:
+@BOTH_MODES
+def test_affinity_reports_reassignment_by_another_balancer(client: Client, mirror: bool) -> None:
     conflicts: list[AffinityConflict] = []
 
     def record_and_raise(conflict: AffinityConflict) -> None:
         conflicts.append(conflict)
         raise RuntimeError("bug in the application's callback")
 
-    with open_affinity(client) as first, open_affinity(client, on_conflict=record_and_raise) as second:
+    with open_affinity(client) as first, open_affinity(client, on_conflict=record_and_raise, mirror=mirror) as second:
         second.get_or_assign(make_flow(), choose=lambda: A)
         first.reassign(make_flow(), failed=A, choose=lambda: B)
         wait_until(lambda: len(conflicts) == 1)
@@ -290,6 +297,7 @@ def test_affinity_reports_reassignment_by_another_balancer(client: Client) -> No
         wait_until(lambda: len(conflicts) == 2)
         assert [(c.local, c.winner) for c in conflicts] == [(A, B), (B, C)]
         assert (second.get(make_flow()), first.stats.conflicts) == (C, 0)
+        assert ({c.reason for c in conflicts}, second.stats.moves, second.stats.conflicts) == ({"moved"}, 2, 0)
 
 
 def test_affinity_keeps_local_changes_while_its_mirror_lags(client: Client) -> None:
@@ -399,6 +407,9 @@ def test_affinity_works_when_mirror_exceeds_memory_limit(client: Client) -> None
     affinity = open_affinity(client, bytes_max=1)
     wait_until(lambda: isinstance(affinity.problem, ResourceExhausted))
     assert [affinity.get_or_assign(make_flow(n), choose=lambda: A) for n in range(2)] == [B, A]
+    assert (affinity.wait(WAIT_TIMEOUT_S), affinity.is_mirroring) == (True, False)
+    client.flows.put(FlowRecord(make_flow(), backend=C))
+    wait_until(lambda: affinity.get(make_flow()) == C)
     client.close()
     with pytest.raises(Closed):
         affinity.get(make_flow())
@@ -412,7 +423,7 @@ def test_affinity_works_when_mirror_exceeds_memory_limit(client: Client) -> None
         (lambda affinity: affinity.get_or_assign(FlowTuple(0, 6, b"123", 1, b"4567", 2), lambda: A), "flow"),
         (lambda affinity: affinity.get_or_assign(make_flow(), lambda: "web1.example.com:80"), "choose"),
         (lambda affinity: affinity.get_or_assign(make_flow(), lambda: None), "choose"),
-        (lambda affinity: affinity.get_or_assign(make_flow(), lambda: ("10.0.0.1", 80)), "choose"),
+        (lambda affinity: affinity.get_or_assign(make_flow(), lambda: ("10.0.0.1", 80_000)), "choose"),
         (lambda affinity: affinity.reassign(make_flow(), None, lambda: A), "failed"),
     ],
 )
@@ -425,8 +436,81 @@ def test_affinity_rejects_bad_input(client: Client, call: Callable[[FlowAffinity
 
 @pytest.mark.parametrize(
     "options",
-    [{"ttl": "soon"}, {"ttl": 0.1}, {"timeout_s": 0}, {"flows_max": 0}, {"bytes_max": 0}, {"on_conflict": 1}],
+    [
+        {"ttl": "soon"},
+        {"ttl": 0.1},
+        {"timeout_s": 0},
+        {"flows_max": 0},
+        {"bytes_max": 0},
+        {"on_conflict": 1},
+        {"on_conflict": asyncio.sleep},
+        {"name": "a\nb"},
+        {"mirror": "no"},
+        {"mirror": False, "backend": A},
+        {"destination": "web:80"},
+        {"destination": A, "port": 1},
+    ],
 )
 def test_affinity_rejects_bad_options(client: Client, options: dict[str, Any]) -> None:
     with pytest.raises(InvalidArgument, match=next(iter(options))):
         client.flows.affinity(**options)
+
+
+@BOTH_MODES
+def test_async_affinity_runs_coroutine_callback_in_its_loop(
+    client: Client, single_node: InProcessCluster, mirror: bool
+) -> None:
+    async def main() -> None:
+        conflicts = asyncio.Queue[AffinityConflict]()
+        async with (
+            asyncio.timeout(WAIT_TIMEOUT_S),
+            aio.Client(single_node.endpoints) as other,
+            other.flows.affinity(
+                timeout_s=WAIT_TIMEOUT_S, on_conflict=conflicts.put, mirror=mirror, name="web"
+            ) as affinity,
+        ):
+            assert await affinity.wait(WAIT_TIMEOUT_S)
+            assert (affinity.ready, affinity.is_mirroring, affinity.name) == (True, mirror, "web")
+            assert affinity.age_s < WAIT_TIMEOUT_S
+            await affinity.get_or_assign(make_flow(), lambda: A)
+            client.flows.put(FlowRecord(make_flow(), backend=B))
+            assert (await conflicts.get()).winner == affinity.get(make_flow()) == B
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("choice", [("10.0.0.1", 80), Backend("10.0.0.1", 80)])
+def test_affinity_accepts_host_and_port_and_returns_backend_that_works_in_sets(client: Client, choice: Any) -> None:
+    with open_affinity(client) as affinity:
+        backend = affinity.get_or_assign(make_flow(), lambda: choice)
+    assert backend in {A, B}
+    assert backend not in {B, C}
+    assert {backend: 1}[A] == {Backend(*choice): 1}[backend] == 1
+
+
+@BOTH_MODES
+def test_affinity_reassigns_off_address_without_port(client: Client, mirror: bool) -> None:
+    client.flows.put([FlowRecord(make_flow(0), backend=A), FlowRecord(make_flow(1), backend=C)])
+    choose = itertools.cycle(["10.0.0.1:81", B]).__next__
+    with open_affinity(client, mirror=mirror) as affinity:
+        assert affinity.wait(WAIT_TIMEOUT_S)
+        assert [affinity.reassign(make_flow(n), "10.0.0.1", choose) for n in range(3)] == [B, C, B]
+    assert [stored_backend(client, n) for n in range(3)] == [B, C, B]
+
+
+def test_affinity_mirrors_both_address_families_of_its_destination(client: Client) -> None:
+    ends = ("192.0.2.1:0 > 198.51.100.7:443", "[2001:db8::1]:0 > 198.51.100.7:443", "192.0.2.1:0 > 198.51.100.8:443")
+    client.flows.put([FlowRecord(f"tcp {text}", backend=A) for text in ends])
+    with open_affinity(client, destination="198.51.100.7:443") as affinity:
+        assert affinity.wait(WAIT_TIMEOUT_S)
+        assert [affinity.get(f"tcp {text}") for text in ends] == [A, A, None]
+
+
+def test_affinity_forked_during_outage_keeps_backends_of_parent(client: Client, single_node: InProcessCluster) -> None:
+    client.flows.put([FlowRecord(make_flow(n), backend=B) for n in range(2)])
+    with client.flows.affinity(timeout_s=SHORT_S) as parent:
+        wait_until(lambda: parent.get(make_flow(0)) == B)
+        single_node.stop_server(0)
+        with copy.copy(parent) as child:
+            child.after_fork()
+            assert [child.get_or_assign(make_flow(n), lambda: A) for n in range(3)] == [B, B, A]

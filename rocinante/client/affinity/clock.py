@@ -1,0 +1,23 @@
+"""Converts the times in flow records to this process's monotonic clock."""
+
+from __future__ import annotations
+
+import math
+
+from rocinante.runtime_env import RuntimeEnv
+
+
+class ClusterTimeEstimate:
+    """The offset between the cluster time and the monotonic clock. It starts from this host's wall clock, and responses
+    correct it, so that a host with a wrong clock still renews its flows in time."""
+
+    def __init__(self, env: RuntimeEnv) -> None:
+        self._offset_s = env.wall_ms() / 1000 - env.monotonic()
+
+    def observe(self, cluster_s: float, sent_s: float, received_s: float) -> None:
+        """Makes the smallest correction after which the cluster time `cluster_s` lies within a request."""
+        self._offset_s = min(max(self._offset_s, cluster_s - received_s), cluster_s - sent_s)
+
+    def to_monotonic_s(self, cluster_ms: int) -> float:
+        """Converts a cluster time. A deadline of 0 means never."""
+        return cluster_ms / 1000 - self._offset_s if cluster_ms else math.inf
