@@ -14,43 +14,59 @@ from rocinante.client import aio
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend, FlowTuple, parse_endpoint
 
-CONNECT_TIMEOUT_S, UDP_IDLE_S, UDP_QUEUE_MAX, UDP_SESSIONS_MAX = 2, 30, 64, 500
+CONNECT_TIMEOUT_S = 2
+READY_TIMEOUT_S = 5
+UDP_IDLE_S = 30
+UDP_QUEUE_MAX = 64
+UDP_SESSIONS_MAX = 500
+LOCAL_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL)  # not the backend's fault
 
 
 class Balancer:
-    def __init__(self, affinity, service, backends):
-        self.affinity, self.service, self.backends = affinity, str(service), set(backends)
-        self.rotation, self.udp_queues = itertools.cycle(backends), {}
+    """`backends` get the new clients. A known client keeps its backend while that works, even if it is not listed: it
+    may be draining, or another instance may have a newer list."""
 
-    async def backend_for(self, flow, failed=frozenset()):
-        """Returns the flow's backend, or None if all have failed. Reassigns the flow if its backend failed or was
-        removed."""
-        if not (usable := self.backends - failed):
-            return None
-        choose = (backend for backend in self.rotation if backend in usable).__next__
-        backend = await self.affinity.get_or_assign(flow, choose=choose)
-        while backend not in usable:
-            backend = await self.affinity.reassign(flow, failed=backend, choose=choose)
-        return backend
+    def __init__(self, affinity, service, backends):
+        self.affinity = affinity
+        self.service = str(service)
+        self.backends = backends
+        self.choose = itertools.cycle(backends).__next__
+        self.udp_sessions = {}  # client → (queue, task), least recently used first
+
+    def replacement(self, failed):
+        """Returns the next backend that has not failed, or None."""
+        return next((backend for _ in self.backends if (backend := self.choose()) not in failed), None)
+
+    async def connect(self, flow):
+        """Connects to the flow's backend. Moves the flow only after a replacement has accepted the connection, so that
+        an instance that reaches no backend moves no client."""
+        backend = assigned = await self.affinity.get_or_assign(flow, self.choose)
+        failed = set()
+        while backend:
+            try:
+                async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                    reader, writer = await asyncio.open_connection(backend.host, backend.port)
+            except OSError as error:
+                if error.errno in LOCAL_ERRORS:
+                    raise
+                failed.add(backend)
+                backend = self.replacement(failed)
+                continue
+            while assigned in failed:
+                assigned = await self.affinity.reassign(flow, failed=assigned, choose=lambda chosen=backend: chosen)
+            if assigned == backend:
+                return reader, writer
+            writer.close()  # another instance moved the flow first
+            backend = assigned
+        raise ConnectionRefusedError
 
     async def proxy_tcp(self, client_in, client_out):
         with closing(client_out), suppress(OSError):  # a reset on either side closes both
             address = client_out.get_extra_info("socket").getpeername()[0]
-            flow, failed = FlowTuple.from_text("tcp", (address, 0), self.service), set()  # port 0: any client port
-            while backend := await self.backend_for(flow, failed):
-                try:
-                    async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                        backend_in, backend_out = await asyncio.open_connection(backend.host, backend.port)
-                except OSError as error:
-                    if error.errno == errno.EMFILE:  # out of file descriptors: not a backend failure
-                        raise
-                    failed.add(backend)
-                    continue
-                with closing(backend_out):
-                    await asyncio.gather(
-                        self.copy(flow, client_in, backend_out), self.copy(flow, backend_in, client_out)
-                    )
-                return
+            flow = FlowTuple.from_text("tcp", (address, 0), self.service)  # port 0: any client port
+            backend_in, backend_out = await self.connect(flow)
+            with closing(backend_out):
+                await asyncio.gather(self.copy(flow, client_in, backend_out), self.copy(flow, backend_in, client_out))
 
     async def copy(self, flow, reader, writer):
         while data := await reader.read(65536):
@@ -63,35 +79,48 @@ class Balancer:
         async with asyncio.TaskGroup() as sessions:
             while True:
                 data, client = await asyncio.get_running_loop().sock_recvfrom(listener, 65536)
-                if client not in self.udp_queues and len(self.udp_queues) < UDP_SESSIONS_MAX:
-                    self.udp_queues[client] = asyncio.Queue(UDP_QUEUE_MAX)
-                    sessions.create_task(self.proxy_udp(listener, client))
-                with suppress(KeyError, asyncio.QueueFull):  # drop datagrams under overload
-                    self.udp_queues[client].put_nowait(data)
+                queue, task = self.udp_sessions.pop(client, (None, None))
+                if task is None or task.done():
+                    queue = asyncio.Queue(UDP_QUEUE_MAX)
+                    task = sessions.create_task(self.proxy_udp(listener, client, queue))
+                self.udp_sessions[client] = queue, task
+                if len(self.udp_sessions) > UDP_SESSIONS_MAX:  # the oldest client loses its socket, not its backend
+                    _, oldest = self.udp_sessions.pop(next(iter(self.udp_sessions)))
+                    oldest.cancel()
+                with suppress(asyncio.QueueFull):  # drop datagrams under overload
+                    queue.put_nowait(data)
                 await asyncio.sleep(0)  # lets the sessions run during a burst
 
-    async def proxy_udp(self, listener, client):
-        async def forward_replies():
+    async def proxy_udp(self, listener, client, queue):
+        """Relays one client's datagrams. Moves the flow only after a replacement has replied."""
+
+        async def forward_replies(upstream, backend):
             while True:
                 listener.sendto(await asyncio.get_running_loop().sock_recv(upstream, 65536), client)
+                if assigned in failed:
+                    await self.affinity.reassign(flow, failed=assigned, choose=lambda: backend)
+                failed.clear()
 
         flow = FlowTuple.from_text("udp", client, self.service)
-        backend = await self.backend_for(flow)
-        try:
-            with udp_socket(backend) as upstream:
-                async with asyncio.TaskGroup() as tasks:
-                    tasks.create_task(forward_replies())
-                    while True:
-                        async with asyncio.timeout(UDP_IDLE_S):
-                            data = await self.udp_queues[client].get()
-                        backend = await self.backend_for(flow)  # local lookup; sees reassignments by other instances
-                        upstream.connect((backend.host, backend.port))
-                        upstream.send(data)
-        except* ConnectionRefusedError:  # ICMP port unreachable: send the next datagram to another backend
-            await self.backend_for(flow, {backend})
-        except* OSError:  # idle, or overloaded: the next datagram starts a new session
-            pass
-        del self.udp_queues[client]
+        failed = set()
+        data = await queue.get()
+        assigned = await self.affinity.get_or_assign(flow, self.choose)
+        while backend := self.replacement(failed) if assigned in failed else assigned:
+            try:
+                with udp_socket(backend) as upstream:
+                    upstream.connect((backend.host, backend.port))
+                    async with asyncio.TaskGroup() as tasks:
+                        replies = tasks.create_task(forward_replies(upstream, backend))
+                        while assigned == backend or assigned in failed:  # until another instance moves the flow
+                            upstream.send(data)
+                            async with asyncio.timeout(UDP_IDLE_S):
+                                data = await queue.get()
+                            assigned = await self.affinity.get_or_assign(flow, self.choose)
+                        replies.cancel()
+            except* ConnectionRefusedError:  # ICMP port unreachable: send the last datagram to another backend
+                failed.add(backend)
+            except* OSError:  # idle, or overloaded: the next datagram starts a new session
+                assigned = None
 
 
 def udp_socket(peer):
@@ -104,12 +133,14 @@ def endpoint(text):
     return Backend(*parse_endpoint(f"0.0.0.0:{text}" if text.isdecimal() else text, "endpoint", socket.IPPROTO_TCP))
 
 
-async def main(listen, backends, service, timeout):
+async def main(listen, backends, drain, service, timeout):
     service = service or listen
     async with aio.Client() as client, client.flows.affinity(port=service.port, timeout_s=timeout) as affinity:
-        balancer = Balancer(affinity, service, backends)
+        balancer = Balancer(affinity, service, [backend for backend in backends if backend not in drain])
         with udp_socket(listen) as listener:
             listener.bind((listen.host, listen.port))
+            if not await affinity.wait(READY_TIMEOUT_S):
+                print(f"starting without the stored backends: {affinity.problem or 'still loading'}", file=sys.stderr)
             async with await asyncio.start_server(balancer.proxy_tcp, listen.host, listen.port):
                 print(f"listening on {listen}, TCP and UDP", flush=True)
                 await balancer.serve_udp(listener)
@@ -118,12 +149,17 @@ async def main(listen, backends, service, timeout):
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("listen", type=endpoint, help="IP:PORT, or PORT for all IPv4 addresses")
-    parser.add_argument("backends", type=endpoint, nargs="+", help="IP:PORT; the same list on all instances")
+    parser.add_argument("backends", type=endpoint, nargs="+", help="IP:PORT")
+    parser.add_argument(
+        "--drain", type=endpoint, action="append", default=[], help="a backend that gets no new clients"
+    )
     parser.add_argument("--service", type=endpoint, help="IP:PORT that all instances share (default: listen)")
     parser.add_argument("--timeout", type=float, default=0.5, help="seconds to wait for the cluster (default: 0.5)")
     options = parser.parse_args()
-    if options.service and len(options.service.address) != len(options.listen.address):
-        parser.error("--service and the listen address must both be IPv4 or both IPv6")
+    if options.service and len(options.service.address) > len(options.listen.address):
+        parser.error("--service must be IPv4 if the listen address is")
+    if not set(options.drain) < set(options.backends):
+        parser.error("--drain must name listed backends, and leave at least one")
     try:
         asyncio.run(main(**vars(options)))
     except OSError as error:

@@ -46,8 +46,9 @@ class EchoBackend:
 
     Over TCP, it sends the name immediately and echoes the request after EOF."""
 
-    def __init__(self, name: str) -> None:
-        prefix, port = f"{name}:".encode(), free_port()
+    def __init__(self, name: str, port: int = 0) -> None:
+        prefix = f"{name}:".encode()
+        self.port = port = port or free_port()
         self.name, self.endpoint = name, f"{HOST}:{port}"
 
         class TcpHandler(socketserver.StreamRequestHandler):
@@ -104,6 +105,10 @@ class EchoClient:
                     if echo == payload:
                         return name.decode()
         raise NetnsError(f"no UDP response from port {port}")
+
+    def send_datagram(self, port: int) -> None:
+        """Sends a datagram without waiting for a response."""
+        self._udp.sendto(b"", (HOST, port))
 
     def request_concurrently(self, ports: Sequence[int]) -> list[str]:
         """Sends a datagram to all balancers on `ports` concurrently. Returns the names of the backends that

@@ -90,14 +90,44 @@ def test_services_do_not_share_backends(site: BalancerSite) -> None:
     site.wait_stored("ab" * 6)
 
 
-def test_clients_leave_removed_backend(site: BalancerSite) -> None:
+def test_clients_keep_backend_while_instances_have_different_lists(site: BalancerSite) -> None:
     old, new = site.start_balancers("ab", "bc")
-    assert site.request_all(old) == "ababab"
-    site.wait_stored("ababab")
-    old.child.kill()
-    after = site.request_all(new)
-    assert (set(after), after[1::2]) == ({"b", "c"}, "bbb")
+    assert site.request_all(new) == site.request_all(old) == site.request_all(new) == "bcbcbc"
+    site.backends["c"].close()
+    after = site.request_all(old)
+    assert (set(after), after[::2]) == ({"a", "b"}, "bbb")
     site.wait_stored(after)
+
+
+def test_draining_backend_keeps_its_clients_and_gets_no_new_ones(site: BalancerSite) -> None:
+    (old,) = site.start_balancers("ab")
+    (new,) = site.start_balancers("ab", options=(*SERVICE_OPTIONS, "--drain", site.backends["a"].endpoint))
+    assert site.request_all(old) == site.request_all(new) == "ababab"
+    assert {client.request(new.port) for client in site.make_clients(6)[3:]} == {"b"}
+
+
+def test_clients_keep_backend_when_all_backends_refuse_for_a_moment(site: BalancerSite) -> None:
+    (balancer,) = site.start_balancers("abc")
+    assert site.request_all(balancer) == "abcabc"
+    for backend in site.backends.values():
+        backend.close()
+    for client in site.clients[3:]:
+        client.send_datagram(balancer.port)
+    for client in site.clients[:3]:
+        with client.connect(balancer.port) as connection:
+            assert connection.recv(1) == b""
+    for name, backend in site.backends.items():
+        site.stack.enter_context(closing(EchoBackend(name, backend.port)))
+    assert site.request_all(balancer) == "abcabc"
+
+
+def test_udp_clients_beyond_session_limit_are_served(site: BalancerSite) -> None:
+    (balancer,) = site.start_balancers("abc")
+    assert site.request_all(balancer) == "abcabc"
+    for number in range(510):
+        with closing(EchoClient("udp", 10 + number % 200)) as client:
+            assert client.request(balancer.port)
+    assert site.request_all(balancer) == "abcabc"
 
 
 def test_clients_leave_dead_backend_at_all_instances(site: BalancerSite) -> None:
@@ -159,7 +189,8 @@ def test_balancer_binds_only_listen_address(site: BalancerSite) -> None:
         ("--help", 0, "--service SERVICE"),
         ("", 2, "the following arguments are required: listen, backends"),
         ("{taken} 127.0.0.1", 2, "invalid endpoint value: '127.0.0.1'"),
-        ("{taken} {taken} --service [2001:db8::1]:80", 2, "both be IPv4 or both IPv6"),
+        ("{taken} {taken} --service [2001:db8::1]:80", 2, "--service must be IPv4"),
+        ("{taken} {taken} --drain {taken}", 2, "leave at least one"),
         ("{taken} {taken} --timeout -1", 2, "timeout_s"),
         ("{taken} {taken}", 1, "Address already in use"),
     ],
