@@ -46,6 +46,8 @@ class AffinityMirror(LocalFlowMirror):
         self._assignments = assignments
         self.overflow_error: ResourceExhausted | None = None
         self._reported_history_changes = 0
+        self._had_history = False
+        """Whether a node has identified the history of the published table."""
         self._history_of_load = StreamHistory.UNKNOWN
         super().__init__(
             connection,
@@ -107,15 +109,18 @@ class AffinityMirror(LocalFlowMirror):
     def _apply_response(self, response: flow_pb2.WatchFlowsResponse) -> None:
         super()._apply_response(response)
         if self._loading_table is None:
+            self._had_history = bool(self._history)
             self._assignments.on_progress(self._position)
 
     def _publish_table(self, table: Any) -> None:
-        self._history_of_load = StreamHistory.UNKNOWN
+        is_identified = self._had_history and bool(self._history)
+        self._history_of_load = StreamHistory.SAME if is_identified else StreamHistory.UNKNOWN
         if self.history_changes != self._reported_history_changes or table.index < self._position:
             self._history_of_load = StreamHistory.LOST
             if self._assignments.has_mirror:
                 self._assignments.retain_lost_records(self._iter_lost_records(table))
         self._reported_history_changes = self.history_changes
+        self._had_history = bool(self._history)
         super()._publish_table(table)
 
     def _iter_lost_records(self, table: MirrorTable) -> Iterator[StoredAssignment]:
