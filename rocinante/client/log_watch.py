@@ -124,7 +124,8 @@ class LogWatch(ResumableWatch[C]):
             )
             self.stream.reject_node(OutOfRange(text))
             return
-        self._history = response.history
+        if response.state == response.EVENTS:  # during a snapshot, `_index` still belongs to the previous history
+            self._history = response.history
         # the snapshot of an empty table consists only of SNAPSHOT_DONE
         if response.state != response.EVENTS and not self._in_snapshot:
             self._in_snapshot = True
@@ -133,6 +134,7 @@ class LogWatch(ResumableWatch[C]):
         if response.state == response.SNAPSHOT_DONE:
             self._needs_snapshot = self._in_snapshot = False
             self._index = response.index
+            self._history = response.history
             yield self._create_snapshot_marker(EventKind.SYNCED, response.index)
         elif response.state == response.EVENTS and response.index > self._index:
             self._index = response.index

@@ -27,7 +27,9 @@ def start_and_write(cluster, numbers):
 
 
 def read_snapshot(watch):
+    position = watch.index, watch.history
     assert next(watch).kind is EventKind.RESET
+    assert (watch.index, watch.history) == position, "a position saved now must not skip the rest of the snapshot"
     while next(watch).kind is not EventKind.SYNCED:
         pass
 
