@@ -86,3 +86,21 @@ def test_idle_key_watch_resumes_after_compaction(three_nodes: InProcessCluster) 
             three_nodes.start_server(node_index)
         client.kv.put("quiet", "at last")
         assert received.result(WAIT_TIMEOUT_S).item.value == b"at last"
+
+
+def test_streams_that_share_encoded_events_keep_their_own_selection(client: Client, single_node) -> None:
+    start = client.kv.put("a1", "old").revision + 1
+    options = [("a", 0, False), ("a", 0, False), ("b", 0, False), ("a", 1, False), ("a", 0, True)]
+
+    def read_first(option):
+        prefix, skipped, previous = option
+        with client.kv.watch(prefix, prefix=True, from_revision=start + skipped, previous=previous) as watch:
+            event = next(watch)
+        return event.item.key, event.previous is not None
+
+    with ThreadPoolExecutor(len(options)) as pool:
+        results = pool.map(read_first, options)
+        wait_until(lambda: single_node.node.watchers == len(options))
+        for key in ("a1", "b1", "a2"):
+            client.kv.put(key, "new")
+        assert list(results) == [(b"a1", False), (b"a1", False), (b"b1", False), (b"a2", False), (b"a1", True)]

@@ -190,7 +190,7 @@ class _ServerWatchStream:
         call: Any = SimpleNamespace(
             write_bytes=self._write, current_principal=lambda: UNRESTRICTED_PRINCIPAL, metadata=(CAN_FAIL_OVER,)
         )
-        stream = service._EtcdWatchStream(calls, call, IdleWatchStreamParker(host.node))
+        stream = service._EtcdWatchStream(calls, call, IdleWatchStreamParker(host.node), service.SharedUpdates())
         create = rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=self._start_revision)
         stream._requests.put_nowait(rpc_pb2.WatchRequest(create_request=create))
         try:

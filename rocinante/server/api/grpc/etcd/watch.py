@@ -25,7 +25,8 @@ from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, RpcMethod
 from rocinante.server.api.grpc.etcd.idle_watches import IdleWatchStreamParker, ParkedWatchStream
 from rocinante.server.api.grpc.etcd.service import NO_LEADER, EtcdService, fill_header, format_cancel_reason
-from rocinante.server.api.grpc.etcd.watcher import EtcdWatcher, WatcherIndex, WatchUpdate
+from rocinante.server.api.grpc.etcd.shared_updates import EncodedUpdate, SharedUpdates, encode_updates
+from rocinante.server.api.grpc.etcd.watcher import EtcdWatcher, WatcherIndex
 from rocinante.server.api.grpc.futures import WakeupEvent
 from rocinante.server.auth.permissions import READ_KEYS
 from rocinante.server.interfaces import NodeWatch
@@ -58,13 +59,17 @@ class WatchService(EtcdService):
     def _idle_stream_parker(self) -> IdleWatchStreamParker:
         return IdleWatchStreamParker(self._shared.node)
 
+    @cached_property
+    def _shared_updates(self) -> SharedUpdates:
+        return SharedUpdates()
+
     async def watch(self, ctx: GrpcContext, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
         """Serves a watch stream until the client disconnects or a request cannot be read. A client that half-closes the
         stream still receives events as long as it has a watch."""
         await self._run_with_leader_check(ctx, lambda: self._serve_watch_stream(ctx, requests), NO_LEADER)
 
     async def _serve_watch_stream(self, ctx: GrpcContext, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
-        stream = _EtcdWatchStream(self._shared, ctx, self._idle_stream_parker)
+        stream = _EtcdWatchStream(self._shared, ctx, self._idle_stream_parker, self._shared_updates)
         self._idle_stream_parker.stream_opened()
         reader_task = asyncio.create_task(stream.read_requests(requests))
         try:
@@ -96,7 +101,14 @@ async def reject_watches(
 class _EtcdWatchStream:
     """One etcd Watch stream and its watches. All methods except `read_requests` are called by a single coroutine."""
 
-    def __init__(self, shared: GrpcSharedResources, ctx: GrpcContext, parker: IdleWatchStreamParker) -> None:
+    def __init__(
+        self,
+        shared: GrpcSharedResources,
+        ctx: GrpcContext,
+        parker: IdleWatchStreamParker,
+        shared_updates: SharedUpdates,
+    ) -> None:
+        self._shared_updates = shared_updates
         self._shared = shared
         self._parker = parker
         self._ctx = ctx
@@ -341,7 +353,8 @@ class _EtcdWatchStream:
             await self._cancel_watch(watcher, COMPACTED, self._state.compacted_revision)
             return
         up_to_revision = page.next_revision - 1
-        if not await self._send_events(watcher, page.changes, up_to_revision, is_large=True, bytes_max=_PAGE_BYTES_MAX):
+        updates = encode_updates(watcher, _consume_changes(page.changes), up_to_revision)
+        if not await self._send_events(watcher, updates, up_to_revision, is_large=True, bytes_max=_PAGE_BYTES_MAX):
             return
         watcher.advance_to(up_to_revision)
         if page.next_revision > page.revision:
@@ -377,54 +390,64 @@ class _EtcdWatchStream:
             self._fall_back_to_history()
             return True
         if changes:
-            await self._send_live_changes(changes, is_large=size > _INLINE_BYTES_MAX)
+            await self._send_live_changes(changes, size)
         return entry_count == constants.WATCH_DRAIN_ENTRIES_MAX or size >= constants.WATCH_RESPONSE_BYTES_MAX
 
-    async def _send_live_changes(self, changes: list[KvRevisionChanges], *, is_large: bool) -> None:
+    async def _send_live_changes(self, changes: list[KvRevisionChanges], size_bytes: int) -> None:
         up_to_revision = max(self._seen_revision, changes[-1].revision)
-        # Builds the events, which may read previous values from disk.
-        group_by_watch = self._live_watchers.group_by_watch
-        changes_by_watch = await self._shared.read_keys(partial(group_by_watch, changes), is_cheap=not is_large)
+        is_large = size_bytes > _INLINE_BYTES_MAX
+        updates_by_watch: dict[int, Iterator[EncodedUpdate]]
+        if size_bytes < constants.WATCH_RESPONSE_BYTES_MAX and (sole := self._find_shareable_watch()):
+            updates_by_watch = {sole.id: iter(self._shared_updates.encode(sole, changes, up_to_revision))}
+        else:
+            # Builds the events, which may read previous values from disk.
+            group_by_watch = partial(self._live_watchers.group_by_watch, changes)
+            updates_by_watch = {
+                watch_id: encode_updates(self._watchers[watch_id], _consume_changes(matching), up_to_revision)
+                for watch_id, matching in (await self._shared.read_keys(group_by_watch, is_cheap=not is_large)).items()
+            }
         changes.clear()
-        for watch_id in list(changes_by_watch):
+        for watch_id in list(updates_by_watch):
             watcher = self._watchers.get(watch_id)
-            watch_changes = changes_by_watch.pop(watch_id)
-            if watcher is not None and await self._send_events(
-                watcher, watch_changes, up_to_revision, is_large=is_large
-            ):
+            updates = updates_by_watch.pop(watch_id)
+            if watcher is not None and await self._send_events(watcher, updates, up_to_revision, is_large=is_large):
                 watcher.advance_to(up_to_revision)
         self._seen_revision = up_to_revision
+
+    def _find_shareable_watch(self) -> EtcdWatcher | None:
+        """Returns the stream's only watch if it is live, and its events are cheap to build and to keep."""
+        if len(self._watchers) != 1 or self._catching_up or self._state.key_reads_may_block():
+            return None
+        (watcher,) = self._watchers.values()
+        return None if watcher.prev_kv else watcher
 
     async def _send_events(
         self,
         watcher: EtcdWatcher,
-        changes: list[KvRevisionChanges],
+        updates: Iterator[EncodedUpdate],
         up_to_revision: int,
         *,
         is_large: bool,
         bytes_max: int | None = None,
     ) -> bool:
-        """Sends the changes that match a watch. `changes` must be complete up to `up_to_revision`.
+        """Sends the updates of a watch, which must be complete up to `up_to_revision`.
 
         Returns False if the watch was canceled, or if `bytes_max` was exceeded and more changes may remain."""
         if self._shared.policy_store.policy is not self._policy:
             await self._reauthorize_watches()
             if self._watchers.get(watcher.id) is not watcher:
                 return False
-        updates = watcher.build_updates(_consume_changes(changes), up_to_revision)
         sent_bytes = 0
         while True:
             try:
-                encoded = await self._shared.read_keys(
-                    partial(_encode_next_watch_update, watcher.id, updates), is_cheap=not is_large
-                )
+                encoded = await self._shared.read_keys(lambda: next(updates, None), is_cheap=not is_large)
             except ResourceExhausted as error:
                 await self._cancel_watch(watcher, error.message)
                 return False
             if encoded is None:
                 return True
             update, body = encoded
-            await self._send(WatchResponse(), update.revision, body)
+            await self._send(WatchResponse(watch_id=watcher.id), update.revision, body)
             watcher.mark_sent(update)
             watcher.progress_due_s = self._loop.time() + constants.WATCH_PROGRESS_INTERVAL_S
             sent_bytes += len(body)
@@ -476,14 +499,6 @@ class _EtcdWatchStream:
         response.header.revision = revision
         fill_header(response.header, self._shared.leader)
         await self._ctx.write_bytes(response.SerializeToString() + body)
-
-
-def _encode_next_watch_update(watch_id: int, updates: Iterator[WatchUpdate]) -> tuple[WatchUpdate, bytes] | None:
-    update = next(updates, None)
-    if update is None:
-        return None
-    response = WatchResponse(watch_id=watch_id, events=update.events, fragment=update.fragment)
-    return update, response.SerializeToString()
 
 
 def _consume_changes(changes: list[KvRevisionChanges]) -> Iterator[KvRevisionChanges]:

@@ -65,6 +65,11 @@ class EtcdWatcher:
         """Whether the watched range cannot contain any key."""
         return self.range_end not in (b"", FROM_KEY) and self.range_end <= self.key
 
+    @property
+    def selection(self) -> tuple[bytes | bool, ...]:
+        """The options that determine the updates for a revision."""
+        return self.key, self.range_end, self.prev_kv, self.fragment, self.skip_puts, self.skip_deletes
+
     def matches(self, event: kv_pb2.Event) -> bool:
         key = event.kv.key
         if not self.range_end:
