@@ -197,6 +197,22 @@ groups:
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} canceled {{ $value | humanize }} slow watches in 15 minutes'
           runbook_url: docs/operations.md#rocinantewatcherstooslow
+      - alert: RocinanteBalancersDisagree
+        expr: >-
+          max by (cluster, datacenter, group) (rocinante_balancer_recent_conflicts * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Balancers {{ $labels.group }} of {{ $labels.cluster }}/{{ $labels.datacenter }} disagreed about {{ $value | humanize }} flows in 5 minutes'
+          runbook_url: docs/operations.md#rocinantebalancersdisagree
+      - alert: RocinanteBalancersNotReady
+        expr: >-
+          max by (cluster, datacenter, group, state) (rocinante_balancers{state!="ready"} * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value }} balancers {{ $labels.group }} of {{ $labels.cluster }}/{{ $labels.datacenter }} are {{ $labels.state }}'
+          runbook_url: docs/operations.md#rocinantebalancersnotready
       - alert: RocinanteClockOff
         expr: >-
           (abs(rocinante_cluster_clock_offset_seconds) > 5) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info

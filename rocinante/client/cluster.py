@@ -26,7 +26,7 @@ from rocinante.client.methods import (
 from rocinante.client.retry import AttemptFailed
 from rocinante.client.types import LogEntry, Member, Members, SnapshotResult, StateDigest, Status, TimeChange
 from rocinante.errors import InvalidArgument, OutcomeUnknown, RocinanteError, Unauthenticated, Unavailable
-from rocinante.formats.agents import AgentView, latest_agent_reports
+from rocinante.formats.agents import BALANCER_KIND, AgentView, agent_from_message, latest_agent_reports
 from rocinante.formats.datacenter_links import KeyConflict, KeyConflicts, LinkAction, LinkActionResult, LinkView
 from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass
 from rocinante.formats.health import ClusterEvent, Incident, incident_from_event
@@ -111,7 +111,7 @@ class ClusterClient:
         Unavailable if no node responds."""
         responses = self._call_all_nodes(LIST_AGENTS, cluster_pb2.ListAgentsRequest(), timeout_s)
         return latest_agent_reports(
-            message_to_dataclass(AgentView, message) for response in responses for message in response.agents
+            agent_from_message(message) for response in responses for message in response.agents
         )
 
     def events(
@@ -147,8 +147,7 @@ class ClusterClient:
     def report_agent(self, view: AgentView, *, ends: bool = False, timeout_s: float | None = None) -> None:
         """Reports an agent's status to every node. Agents call this about every 10 s, and with `ends` when they exit.
         Raises Unavailable if no node accepts the report."""
-        request = cluster_pb2.TellAgentRequest(agent=dataclass_to_message(cluster_pb2.Agent, view), ends=ends)
-        self._call_all_nodes(REPORT_AGENT, request, timeout_s)
+        self._call_all_nodes(REPORT_AGENT, build_agent_report(view, ends=ends), timeout_s)
 
     tell_agent = report_agent  # alias for compatibility with 0.4.0
 
@@ -170,6 +169,13 @@ class ClusterClient:
         if not responses and best_error is not None:
             raise best_error
         return responses
+
+
+def build_agent_report(view: AgentView, *, ends: bool = False) -> cluster_pb2.TellAgentRequest:
+    message = dataclass_to_message(cluster_pb2.Agent, view)
+    if view.kind == BALANCER_KIND:
+        return cluster_pb2.TellAgentRequest(balancer=message, ends=ends)
+    return cluster_pb2.TellAgentRequest(agent=message, ends=ends)
 
 
 def _members_from_pb(response: cluster_pb2.MembersResponse) -> Members:

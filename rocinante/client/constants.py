@@ -118,3 +118,16 @@ FLOW_DICT_ENTRY_BYTES: Final = 230
 dict entry."""
 KEY_OVERHEAD_BYTES: Final = 500
 """Measured memory overhead per mirrored key, in addition to the bytes of the key and its value."""
+
+# --- an affinity's status reports
+AFFINITY_FIRST_REPORT_S: Final = 1.0
+"""Time until the first report. Most affinities are ready by then."""
+AFFINITY_REPORT_INTERVAL_S: Final = 9.0
+"""Shorter than `CLIENT_IDLE_TIMEOUT_S`, so that an idle balancer needs neither new connections nor pings."""
+AFFINITY_REPORT_SLOTS: Final = 36
+"""Number of instants per interval at which balancers report. Fewer would make bursts that delay claims."""
+AFFINITY_REPORT_REJECTED_S: Final = 120.0
+"""Time until the next attempt after all nodes have rejected a report."""
+AFFINITY_REPORT_LAG_S_MAX: Final = 30.0
+"""A balancer whose copy is older reports that it is not ready."""
+AFFINITY_REPORT_PROBLEM_CHARS_MAX: Final = 200

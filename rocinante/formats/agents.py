@@ -5,14 +5,27 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from rocinante.errors import InvalidArgument
 from rocinante.formats.dataclass_convert import dataclass_to_dict
 
+if TYPE_CHECKING:
+    from rocinante.pb.v1 import cluster_pb2
+
+BALANCER_KIND: Final = "balancer"
+"""The kind of a load balancer that uses a flow affinity."""
 AGENT_SILENT_MS: Final = 35_000
 """An agent that has not reported for this long is considered silent and may have exited. Agents report every 10 s."""
-_TEXT_BYTES_MAX: Final = {"kind": 32, "host": 255, "place": 255, "version": 64, "problem": 1_000, "about": 1_000}
+_TEXT_BYTES_MAX: Final = {
+    "kind": 32,
+    "name": 255,
+    "host": 255,
+    "place": 255,
+    "version": 64,
+    "problem": 1_000,
+    "about": 1_000,
+}
 
 
 class AgentState(StrEnum):
@@ -26,7 +39,7 @@ class AgentView:
     """The last status report of an agent, received `heard_ms` ago. The annotations also serve as field descriptions in
     the OpenAPI document."""
 
-    kind: Annotated[str, "conntrack, haproxy, ipvs, ratelimit or sniff"]
+    kind: Annotated[str, "balancer, conntrack, haproxy, ipvs, ratelimit or sniff"]
     host: str
     place: Annotated[str, "Where the agent listens or captures; empty for the default"] = ""
     ready: bool = True
@@ -37,12 +50,19 @@ class AgentView:
     ] = None
     waiting: Annotated[int, "Number of flows or entries that have not been written to the cluster yet"] = 0
     lag_ms: Annotated[
-        int, "Write lag: the latency of the last batch, or the time since the cluster stopped accepting batches"
+        int,
+        "Write lag: the latency of the last batch, or the time since the cluster stopped accepting batches. "
+        "For a balancer, the age of its copy of the flows",
     ] = 0
     up_ms: int = 0
     version: str = ""
     instance: Annotated[int, "Random ID of the agent process"] = 0
     heard_ms: Annotated[int, "Time since this report was received"] = 0
+    name: Annotated[str, "For a balancer, the name by which it is grouped"] = ""
+    claims: Annotated[int, "For a balancer, the number of its claims"] = 0
+    fallbacks: Annotated[int, "For a balancer, the local choices that it used without the cluster's confirmation"] = 0
+    conflicts: Annotated[int, "For a balancer, the flows for which it used another backend than the others"] = 0
+    recent_conflicts: Annotated[int, "For a balancer, its conflicts in the last five minutes"] = 0
 
     @property
     def state(self) -> AgentState:
@@ -60,14 +80,15 @@ def latest_agent_reports(views: Iterable[AgentView]) -> tuple[AgentView, ...]:
     """Returns the latest report of each agent process, sorted by kind, host and `place`.
 
     If an agent was killed and restarted, only the new process is included. Two such processes that both keep reporting
-    run on different hosts with the same name."""
+    run on different hosts with the same name. Balancers are all included, because a process may have several, and the
+    nodes detect their restarts."""
     views = sorted(views, key=lambda view: -view.heard_ms)
     processes = {view.instance: view for view in views}
     latest = {_agent_identity(view): view for view in views}
     current = [
         view
         for view in processes.values()
-        if view is latest[_agent_identity(view)] or view.heard_ms < AGENT_SILENT_MS / 2
+        if view.kind == BALANCER_KIND or view is latest[_agent_identity(view)] or view.heard_ms < AGENT_SILENT_MS / 2
     ]
     return tuple(sorted(current, key=lambda view: (_agent_identity(view), view.instance)))
 
@@ -99,4 +120,15 @@ def agent_to_json(view: AgentView) -> dict[str, Any]:
 
 
 def agent_from_json(item: dict[str, Any]) -> AgentView:
-    return AgentView(**{name: item[name] for name in AgentView.__slots__} | {"instance": int(item["instance"], 16)})
+    """Converts an agent's REST API representation, in which older nodes omit the balancers' fields."""
+    return AgentView(
+        **{name: item[name] for name in AgentView.__slots__ if name in item} | {"instance": int(item["instance"], 16)}
+    )
+
+
+def agent_from_message(message: cluster_pb2.Agent) -> AgentView:
+    """Converts a report several times faster than `message_to_dataclass`, which matters for a fleet of balancers."""
+    fields = {name: getattr(message, name) for name in AgentView.__slots__}
+    if not message.HasField("coverage"):
+        fields["coverage"] = None
+    return AgentView(**fields)

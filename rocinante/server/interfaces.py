@@ -24,6 +24,7 @@ from rocinante.formats.health import ClusterEvent as ClusterEvent
 from rocinante.formats.health import HealthSummary, MetricSeries, TrafficAnomalyReport, TrafficSummary
 from rocinante.formats.health import Incident as Incident
 from rocinante.identity import format_endpoint, normalize_address, server_id
+from rocinante.pb.v1.cluster_pb2 import TellAgentRequest
 from rocinante.state.command import CommandKind
 from rocinante.state.events import AppliedEvents
 from rocinante.state.machine import StateMachine
@@ -304,6 +305,18 @@ class DatacenterLinksInterface(Protocol):
         Unavailable (immediately if the link is down, otherwise on timeout)."""
 
 
+class BalancerRegistryInterface(Protocol):
+    """The registry of the load balancers that have reported to any node (`monitoring/balancers.py`)."""
+
+    def record_report(self, request: TellAgentRequest) -> None: ...
+
+    def list_reports(self) -> list[AgentView]: ...
+
+    def list_problems(self) -> list[AgentView]: ...
+
+    def totals(self) -> dict[str, int]: ...
+
+
 class AgentRegistryInterface(Protocol):
     """The registry of the agents (such as conntrack agents) that have reported their status to a node."""
 
@@ -395,6 +408,9 @@ class NodeInterface(Protocol):
 
     @property
     def agents(self) -> AgentRegistryInterface: ...
+
+    @property
+    def balancers(self) -> BalancerRegistryInterface: ...
 
     @property
     def monitor(self) -> ClusterMonitorInterface: ...

@@ -43,6 +43,7 @@ from rocinante.server.interfaces import (
     SnapshotInfo,
 )
 from rocinante.server.monitoring import ClusterMonitor
+from rocinante.server.monitoring.balancers import BalancerRegistry
 from rocinante.server.monitoring.stats import NodeCounters
 from rocinante.server.node import constants as node_constants
 from rocinante.server.node.persistence.watch_dispatcher import WatchCursor
@@ -102,6 +103,7 @@ class LocalNode:
         self.leader = self.member.id
         self.request_timeout_s = limits.REQUEST_TIMEOUT_S
         self.links = LocalLinks()
+        self.balancers = BalancerRegistry(time.monotonic)
         self.agents = AgentRegistry(time.monotonic)
         self.stopped = threading.Event()
         """Set by `stop()`, so that a test can check that a shutdown was requested."""

@@ -5,39 +5,22 @@ modules."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated
 
 import typer
 
 from rocinante.cli import constants
 from rocinante.cli.agent import conntrack, haproxy, ipvs, ratelimit
 from rocinante.cli.agent.control import QuietOption
-from rocinante.cli.common import get_settings, print_result, subcommand
+from rocinante.cli.agent.listing import print_agents
+from rocinante.cli.common import get_settings, subcommand
 from rocinante.cli.help import CliGroup, auto_named_option, option
-from rocinante.cli.output import Columns, OutputTable, format_duration
-from rocinante.formats.agents import AgentState, agent_to_json
-
-if TYPE_CHECKING:
-    from rocinante.client import AgentView
 
 app = typer.Typer(
     cls=CliGroup,
     help="Run an agent that writes this host's flows or stick tables to the cluster, or list all agents.",
     no_args_is_help=True,
 )
-_COLUMNS: Columns = {
-    "AGENT": "kind",
-    "HOST": lambda agent: f"{agent.host} {agent.place}".rstrip(),
-    "STATE": "state",
-    "COVERED": lambda agent: "-" if agent.coverage is None else f"{agent.coverage:.1%}",
-    "WAITING": "waiting",
-    "LAG": lambda agent: format_duration(agent.lag_ms),
-    "HEARD": lambda agent: f"{format_duration(agent.heard_ms)} ago",
-    "UP": lambda agent: format_duration(agent.up_ms + agent.heard_ms),
-    "VERSION": lambda agent: agent.version or "-",
-    "DOES": lambda agent: agent.about or "-",
-}
-_OPTIONAL_COLUMNS: Final = ("VERSION", "UP", "DOES", "HEARD")
 
 app.add_typer(conntrack.app, name="conntrack")
 app.add_typer(haproxy.app, name="haproxy")
@@ -45,36 +28,19 @@ app.add_typer(ipvs.app, name="ipvs")
 app.add_typer(ratelimit.app, name="ratelimit")
 
 
-@subcommand(app, "list", "rocinante agent list", "rocinante agent list -o json")
-def list_agents(ctx: typer.Context) -> None:
-    """List the agents on all hosts and their state.
+@subcommand(app, "list", "rocinante agent list", "rocinante agent list --all", "rocinante agent list -o json")
+def list_agents(
+    ctx: typer.Context,
+    show_all: Annotated[bool, option("--all", "List every balancer, not only those with a problem.")] = False,
+) -> None:
+    """List the agents on all hosts and their state, and the balancers that use a flow affinity, grouped by name.
 
     COVERED is the fraction of a gateway's flows that another gateway could take over. WAITING is the number of flows or
-    entries not yet written to the cluster. LAG is how far the cluster is behind the agent."""
+    entries not yet written to the cluster. LAG is how far the cluster is behind an agent, or a balancer behind the
+    cluster. JSON, YAML and CSV always include every balancer."""
     with get_settings(ctx).connect() as client:
         agents = client.cluster.agents()
-    document = {"agents": [agent_to_json(agent) for agent in agents]}
-    empty = "no agents have reported yet; an agent reports within ten seconds of starting"
-    notes = filter(None, map(_describe_problem, agents))
-    print_result(
-        ctx,
-        document,
-        OutputTable.from_items(
-            agents,
-            _COLUMNS,
-            right_aligned=("COVERED", "LAG"),
-            optional_columns=_OPTIONAL_COLUMNS,
-            empty_message=empty,
-            notes=notes,
-        ),
-    )
-
-
-def _describe_problem(agent: AgentView) -> str:
-    name = f"{agent.kind} on {agent.host}{f' ({agent.place})' if agent.place else ''}"
-    if agent.state is AgentState.SILENT:
-        return f"{name}: no report for {format_duration(agent.heard_ms)}; it may have stopped"
-    return f"{name}: {agent.problem}" if agent.problem else ""
+    print_agents(ctx, agents, show_all=show_all)
 
 
 InterfacesOption = Annotated[

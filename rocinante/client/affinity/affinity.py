@@ -32,6 +32,7 @@ from rocinante.client.affinity.arguments import (
     resolve_selection,
 )
 from rocinante.client.affinity.assignment import AffinityStats, FlowAssignment
+from rocinante.client.affinity.reporter import AffinityReporter
 from rocinante.client.affinity.requests import AffinityFlowApi, AffinityRequests
 from rocinante.client.affinity.table import AssignmentTable
 from rocinante.client.affinity.view import AffinityMirror
@@ -109,6 +110,7 @@ class FlowAffinity(ClosingContext):
         """Held from a lookup miss until the claim is queued, so that `choose` runs once per flow and never
         concurrently."""
         self._mirror_and_workers: tuple[AffinityMirror, AffinityWorkers] | None = None
+        self._reporter: AffinityReporter | None = None
         self._hits = 0
 
     def _ensure_started(self) -> None:
@@ -131,6 +133,7 @@ class FlowAffinity(ClosingContext):
                 )
                 workers.start()
                 self._mirror_and_workers = mirror, workers
+                self._reporter = AffinityReporter(self._connection, self)
 
     @property
     def name(self) -> str:
@@ -280,6 +283,8 @@ class FlowAffinity(ClosingContext):
         finally:
             if lost_writes := self._table.close():
                 logger.warning("flow affinity closed with %d flows that the cluster has not confirmed", lost_writes)
+            if self._reporter is not None:
+                run_blocking(self._reporter.finish)
             mirror.end()
             run_blocking(workers.stop)
 

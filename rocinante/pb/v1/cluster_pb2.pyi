@@ -216,7 +216,7 @@ class CloseSessionResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class Agent(_message.Message):
-    __slots__ = ("instance", "kind", "host", "place", "version", "ready", "problem", "about", "coverage", "waiting", "lag_ms", "up_ms", "heard_ms")
+    __slots__ = ("instance", "kind", "host", "place", "version", "ready", "problem", "about", "coverage", "waiting", "lag_ms", "up_ms", "heard_ms", "name", "claims", "fallbacks", "conflicts", "recent_conflicts")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
@@ -230,6 +230,11 @@ class Agent(_message.Message):
     LAG_MS_FIELD_NUMBER: _ClassVar[int]
     UP_MS_FIELD_NUMBER: _ClassVar[int]
     HEARD_MS_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    CLAIMS_FIELD_NUMBER: _ClassVar[int]
+    FALLBACKS_FIELD_NUMBER: _ClassVar[int]
+    CONFLICTS_FIELD_NUMBER: _ClassVar[int]
+    RECENT_CONFLICTS_FIELD_NUMBER: _ClassVar[int]
     instance: int
     kind: str
     host: str
@@ -243,15 +248,32 @@ class Agent(_message.Message):
     lag_ms: int
     up_ms: int
     heard_ms: int
-    def __init__(self, instance: _Optional[int] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., place: _Optional[str] = ..., version: _Optional[str] = ..., ready: _Optional[bool] = ..., problem: _Optional[str] = ..., about: _Optional[str] = ..., coverage: _Optional[float] = ..., waiting: _Optional[int] = ..., lag_ms: _Optional[int] = ..., up_ms: _Optional[int] = ..., heard_ms: _Optional[int] = ...) -> None: ...
+    name: str
+    claims: int
+    fallbacks: int
+    conflicts: int
+    recent_conflicts: int
+    def __init__(self, instance: _Optional[int] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., place: _Optional[str] = ..., version: _Optional[str] = ..., ready: _Optional[bool] = ..., problem: _Optional[str] = ..., about: _Optional[str] = ..., coverage: _Optional[float] = ..., waiting: _Optional[int] = ..., lag_ms: _Optional[int] = ..., up_ms: _Optional[int] = ..., heard_ms: _Optional[int] = ..., name: _Optional[str] = ..., claims: _Optional[int] = ..., fallbacks: _Optional[int] = ..., conflicts: _Optional[int] = ..., recent_conflicts: _Optional[int] = ...) -> None: ...
 
 class TellAgentRequest(_message.Message):
-    __slots__ = ("agent", "ends")
+    __slots__ = ("agent", "ends", "balancer")
     AGENT_FIELD_NUMBER: _ClassVar[int]
     ENDS_FIELD_NUMBER: _ClassVar[int]
+    BALANCER_FIELD_NUMBER: _ClassVar[int]
     agent: Agent
     ends: bool
-    def __init__(self, agent: _Optional[_Union[Agent, _Mapping]] = ..., ends: _Optional[bool] = ...) -> None: ...
+    balancer: Agent
+    def __init__(self, agent: _Optional[_Union[Agent, _Mapping]] = ..., ends: _Optional[bool] = ..., balancer: _Optional[_Union[Agent, _Mapping]] = ...) -> None: ...
+
+class BalancerRelay(_message.Message):
+    __slots__ = ("sequence", "reports", "ages_ms")
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    REPORTS_FIELD_NUMBER: _ClassVar[int]
+    AGES_MS_FIELD_NUMBER: _ClassVar[int]
+    sequence: int
+    reports: _containers.RepeatedCompositeFieldContainer[TellAgentRequest]
+    ages_ms: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, sequence: _Optional[int] = ..., reports: _Optional[_Iterable[_Union[TellAgentRequest, _Mapping]]] = ..., ages_ms: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class TellAgentResponse(_message.Message):
     __slots__ = ()

@@ -47,6 +47,7 @@ _IMPACT_REQUESTS_FAIL: Final = "Requests to {subject} fail; its clients must use
 _IMPACT_INBOUND_LAG: Final = f"{_SERVICE_AVAILABLE} If {{subject}} fails now, its newest connections will be dropped."
 _IMPACT_OUTBOUND_LAG: Final = f"{_SERVICE_AVAILABLE} If {{own}} fails now, its newest connections will be dropped."
 _IMPACT_AGENT_LAG: Final = f"{_SERVICE_AVAILABLE} If that host fails now, its newest connections will be dropped."
+_IMPACT_LOCAL_CHOICES: Final = f"{_SERVICE_AVAILABLE} A balancer may send known clients to other backends."
 _IMPACT_NEARLY_FULL: Final = f"{_SERVICE_AVAILABLE} Once the limit is reached, new {{what}} will be rejected."
 _IMPACT_RELOAD_FAILED: Final = f"{_SERVICE_AVAILABLE} The latest changes to the files have not taken effect."
 _IMPACT_TLS_REJECTED: Final = "Nodes and clients refuse to connect to {subject}."
@@ -66,6 +67,7 @@ _REMEDY_SET_TIME: Final = (
 _LOG_COMMAND: Final = "journalctl -u rocinante@{subject} -n 50"
 _TOP_COMMAND: Final = "{cluster} top"
 _LINK_LIST_COMMAND: Final = "{cluster} link list"
+_AGENT_LIST_COMMAND: Final = "{cluster} agent list"
 _AGENT_STATUS_COMMAND: Final = "systemctl status 'rocinante-*'"
 
 ALERT_DEFINITIONS: Final = {
@@ -149,6 +151,16 @@ ALERT_DEFINITIONS: Final = {
         WARN, "do not take this gateway down yet; the other gateways do not have all of its flows", "agents",
         f"{_SERVICE_AVAILABLE} If that host fails now, its unreplicated connections will be dropped.",
         _AGENT_STATUS_COMMAND),
+    "balancer-silent": AlertDefinition(
+        WARN, "check the balancer's process, and its network path to the nodes", "balancers",
+        _IMPACT_LOCAL_CHOICES, _AGENT_LIST_COMMAND, resolved_text="no balancer is listed as silent any more"),
+    "balancer-not-ready": AlertDefinition(
+        WARN, "check the cluster's health and load, then the balancer's log", "balancers",
+        _IMPACT_LOCAL_CHOICES, _AGENT_LIST_COMMAND, resolved_text="no balancer reports a lasting problem any more"),
+    "balancer-conflicts": AlertDefinition(
+        WARN, "look for an outage, a partition or slow claims shortly before", "rocinantebalancersdisagree",
+        "Some clients were sent to different backends, and may have lost their sessions.", _AGENT_LIST_COMMAND,
+        resolved_text="no balancer reports recent conflicts any more"),
 
     "disk-stalled": AlertDefinition(
         BAD, "check that directory's device; the node recovers when the sync completes", "rocinantediskstalled",

@@ -61,6 +61,16 @@ CLOCK_JUMP_MS: Final = 2_000
 """If a node's clock and the monotonic clock diverge by more than this between two checks, the clock has been
 stepped."""
 
+# --- balancers
+BALANCERS_MAX: Final = 10_000
+"""Maximum number of balancers that a node tracks, apart from other agents. Above it, the oldest report is evicted."""
+BALANCER_REPORT_TTL_S: Final = 900.0
+"""A silent balancer is forgotten after this long, because the hosts of a fleet come and go."""
+BALANCER_NOT_READY_S: Final = 60.0
+"""How long a balancer must keep reporting that it is not ready before an alert is raised."""
+BALANCER_RELAY_BYTES_MAX: Final = 256 * KIB
+"""Maximum size of the reports that a node relays at a time, which is about 2,500 of them."""
+
 # --- events
 EVENTS_MAX: Final = 5_000
 """Maximum number of events that a node keeps, across all nodes. The oldest are dropped first."""

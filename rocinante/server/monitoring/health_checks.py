@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from rocinante import error_fragments
 from rocinante.formats.agents import AgentState, AgentView
+from rocinante.formats.balancers import describe_balancer, select_balancers
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.formats.health import (
     BACKEND_GROWN,
@@ -281,6 +282,28 @@ def check_agents(agents: Iterable[AgentView], reporting_elsewhere: Iterable[int]
             text = f"only {(agent.coverage or 0) * 100:.1f} % of the flows of {agent.host} would survive a failover"
             alerts.append(create_alert("agent-coverage", name, text))
     return alerts
+
+
+def check_balancers(problems: Iterable[AgentView]) -> list[Alert]:
+    """Returns at most one alert of each kind for the whole fleet, so that an outage cannot flood the event log."""
+    views = select_balancers(problems)
+    alerts = []
+    if silent := [view for view in views if view.state is AgentState.SILENT]:
+        alerts.append(create_alert("balancer-silent", "balancers", f"{_name_balancers(silent)} stopped reporting"))
+    if failing := [view for view in views if view.state is AgentState.NOT_READY]:
+        verb = "is" if len(failing) == 1 else "are"
+        text = f"{_name_balancers(failing)} {verb} not ready: {failing[0].problem or 'no reason reported'}"
+        alerts.append(create_alert("balancer-not-ready", "balancers", text))
+    if conflicting := [view for view in views if view.recent_conflicts and view.state is not AgentState.SILENT]:
+        count = sum(view.recent_conflicts for view in conflicting)
+        text = f"{_name_balancers(conflicting)} disagreed with the fleet about {count:,} flow{'s' if count > 1 else ''}"
+        alerts.append(create_alert("balancer-conflicts", "balancers", text))
+    return alerts
+
+
+def _name_balancers(views: Sequence[AgentView]) -> str:
+    others = f" and {len(views) - 1:,} more" if len(views) > 1 else ""
+    return f"balancer {describe_balancer(views[0])}{others}"
 
 
 def _has_low_failover_coverage(agent: AgentView) -> bool:

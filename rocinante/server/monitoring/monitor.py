@@ -46,6 +46,7 @@ from rocinante.server.monitoring.health_checks import (
     build_health_summary,
     check_agents,
     check_backend_surges,
+    check_balancers,
     check_datacenter_links,
     check_node,
     is_transient,
@@ -394,7 +395,8 @@ class ClusterMonitor:
         silent = {agent.instance: agent.heard_ms for agent in agents if agent.state is AgentState.SILENT}
         reporting_elsewhere = self._find_agents_reporting_elsewhere(status, silent) if silent else ()
         link_alerts = check_datacenter_links(self._node.links.link_statuses(), now_ms, status.datacenter)
-        return [*link_alerts, *check_agents(agents, reporting_elsewhere, now_ms)]
+        balancer_alerts = check_balancers(self._node.balancers.list_problems())
+        return [*link_alerts, *check_agents(agents, reporting_elsewhere, now_ms), *balancer_alerts]
 
     def _find_agents_reporting_elsewhere(self, status: NodeStatus, silent: Mapping[int, int]) -> set[int]:
         """Returns the agents that have stopped reporting to this node but still report to another one.

@@ -110,6 +110,7 @@ class Node:
             deps=deps,
             dial=dial,
         )
+        self.balancers = self.replica.balancers
         self.links = self.replica.links = LinkManager(self, config, dialer, self.replica.peer_replication_link_states)
         counts = partial(collect_monitor_counters, self.replica, self._state)
         self.monitor = self.replica.monitor = ClusterMonitor(

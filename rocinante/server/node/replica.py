@@ -24,6 +24,7 @@ from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.datacenter_links import LinkManager
 from rocinante.server.interfaces import ReadPoint
 from rocinante.server.monitoring import ClusterMonitor
+from rocinante.server.monitoring.balancers import BalancerRegistry
 from rocinante.server.node import constants
 from rocinante.server.node.bootstrap import NodeDependencies, StartupState, create_raft_core, member_from_config
 from rocinante.server.node.consensus.cluster_version import ClusterVersionUpgrader
@@ -158,6 +159,8 @@ class Replica:
             self.driver.log_tail.add(tail_entries)
         self.driver.on_peer_time = self._clock.observe_peer
         self.wal_writer.on_written = self.driver.on_wal_written
+        self.balancers = BalancerRegistry(self.env.monotonic)
+        self.transport.on_balancer_relay = self.balancers.record_relay
         self.transport.on_change, self.transport.on_disconnect = self.broadcast_node_info, self.driver.on_peer_exit
         self.transport.on_not_member = self._on_membership_rejected
 
@@ -317,6 +320,7 @@ class Replica:
             cluster_ms=self._clock.synchronized_time_ms(),
             clock_offset_ms=self._clock.offset_ms,
             report=self.monitor.report,
+            balancers=self.balancers.take_relay(),
         )
         frame = pb.PeerMessage(info=info)
         for peer in self.transport.list_peer_ids():

@@ -93,6 +93,8 @@ class PeerTransport:
         self._cluster_id = cluster_id
         self._local_member, self._max_cluster_version = local_member, max_cluster_version
         self._node_id = local_member.id
+        self.on_balancer_relay: Callable[[int, bytes], None] = lambda _sender, _relay: None
+        """Called with `NodeInfo.balancers` of every status report, because only the last report is stored."""
         self.on_change: Callable[[], None] = lambda: None
         """A callback for when a channel connects or disconnects."""
         self.on_disconnect: Callable[[int], None] = lambda _peer: None
@@ -252,6 +254,7 @@ class PeerTransport:
             link.info = info
             link.report_timer.record_report(self._monotonic())
             link.lag = max(0, commit - info.applied)
+            self.on_balancer_relay(sender, info.balancers)
 
     def get_replication_lag(self, peer_id: int) -> int:
         """Returns the number of entries by which a peer lagged behind this node at its last report."""

@@ -187,6 +187,15 @@ ALERT_CASES: Final[dict[str, tuple[list[tuple[str, str]], list[tuple[str, str]]]
         ]
         for method in ("etcdserverpb.KV/Put", "etcdserverpb.Watch/Watch")
     ),  # type: ignore[dict-item]
+    "RocinanteBalancersDisagree": alert_case("rocinante_balancer_recent_conflicts", "1x90", "0x90", group="web"),
+    "RocinanteBalancersNotReady": alert_case(
+        "rocinante_balancers",
+        "1x90",
+        "0x90",
+        make_series("rocinante_balancers", "9x90", group="web", state="ready"),
+        group="web",
+        state="silent",
+    ),
     "RocinanteWatchersTooSlow": alert_case("rocinante_watch_fell_behind_total", "0+1x90", "7x90"),
     "RocinanteClockOff": alert_case("rocinante_cluster_clock_offset_seconds", "-90x90", "2x90"),
     "RocinantePeerRefused": alert_case("rocinante_peer_refused_total", "0+1x90", "7x90"),

@@ -91,7 +91,8 @@ ROUTES: Final = (
     (
         AUTHENTICATED,
         "GET /openapi.json, GET /, GET /{file}, GET /v1/login, GET /v1/status, GET /v1/leader, GET /v1/role, "
-        "GET /v1/peers, GET /v1/members, GET /v1/agents, GET /v1/history, GET /v1/history/events, "
+        "GET /v1/peers, GET /v1/members, GET /v1/agents, GET /v1/agents/summary, "
+        "GET /v1/history, GET /v1/history/events, "
         "GET /v1/links, GET /v1/size, GET /v1/applied, GET /v1/events",
     ),
     (

@@ -170,6 +170,7 @@ SCENARIO = [
     ("POST", "/v1/members/{member}/promote", "/v1/members/node9/promote", {"json": {}}, 404),
     ("DELETE", "/v1/members/{member}", "/v1/members/127.0.0.1:35002", {}, 200),
     ("DELETE", "/v1/members/{member}", "/v1/members/127.0.0.1:35002", {}, 404),
+    ("GET", "/v1/agents/summary", "/v1/agents/summary?search=web", {}, 200),
     ("GET", "/v1/agents", "/v1/agents", {}, 200),
     ("GET", "/v1/backends", "/v1/backends", {}, 200),
     ("GET", "/v1/services", "/v1/services", {}, 200),

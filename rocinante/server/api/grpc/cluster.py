@@ -13,8 +13,8 @@ from google.protobuf.message import Message
 
 from rocinante import error_fragments, limits
 from rocinante.errors import InvalidArgument, Unavailable
-from rocinante.formats.agents import AgentView, validate_agent_report
-from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass
+from rocinante.formats.agents import BALANCER_KIND, agent_from_message, validate_agent_report
+from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.formats.health import ClusterEvent, Incident, metrics_to_message
 from rocinante.identity import format_endpoint
 from rocinante.pb.v1 import admin_pb2, monitoring_pb2
@@ -47,7 +47,7 @@ class ClusterService(GrpcService):
             "SetTime": RpcMethod(ADMIN, self.set_time),
             "OpenSession": RpcMethod(ANY_WRITE_PERMISSION, self.open_session),
             "CloseSession": RpcMethod(ANY_WRITE_PERMISSION, self.close_session),
-            "TellAgent": RpcMethod(ANY_WRITE_PERMISSION, self.report_agent),
+            "TellAgent": RpcMethod(ANY_WRITE_PERMISSION, self.report_agent, runs_without_task=True),
             "ListAgents": RpcMethod(ANY_PERMISSION, self.list_agents),
             "ListEvents": RpcMethod(ANY_PERMISSION, self.list_events),
         }
@@ -102,7 +102,12 @@ class ClusterService(GrpcService):
         return pb.CloseSessionResponse()
 
     async def report_agent(self, _ctx: GrpcContext, request: pb.TellAgentRequest) -> pb.TellAgentResponse:
-        view = message_to_dataclass(AgentView, request.agent)
+        if request.agent.kind == BALANCER_KIND:
+            request = pb.TellAgentRequest(balancer=request.agent, ends=request.ends)
+        if request.HasField("balancer"):
+            self._node.balancers.record_report(request)
+            return pb.TellAgentResponse()
+        view = agent_from_message(request.agent)
         validate_agent_report(view)
         if request.ends:
             self._node.agents.record_exit(view.instance)
@@ -110,10 +115,12 @@ class ClusterService(GrpcService):
             self._node.agents.record_report(view)
         return pb.TellAgentResponse()
 
-    async def list_agents(self, _ctx: GrpcContext, _request: pb.ListAgentsRequest) -> pb.ListAgentsResponse:
-        return pb.ListAgentsResponse(
-            agents=[dataclass_to_message(pb.Agent, view) for view in self._node.agents.list_reports()]
-        )
+    async def list_agents(self, ctx: GrpcContext, _request: pb.ListAgentsRequest) -> pb.ListAgentsResponse:
+        def build_response() -> pb.ListAgentsResponse:
+            views = (*self._node.agents.list_reports(), *self._node.balancers.list_reports())
+            return pb.ListAgentsResponse(agents=[dataclass_to_message(pb.Agent, view) for view in views])
+
+        return await ctx.offload(build_response)  # a fleet would block the event loop
 
     async def list_events(
         self, ctx: GrpcContext, request: monitoring_pb2.ListEventsRequest

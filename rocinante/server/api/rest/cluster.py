@@ -17,7 +17,8 @@ from typing import Any, Final
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument, NotFound
-from rocinante.formats.agents import agent_to_json
+from rocinante.formats.agents import agent_to_json, latest_agent_reports
+from rocinante.formats.balancers import LISTED_BALANCERS_MAX, group_balancers, select_balancers
 from rocinante.formats.datacenter_links import LinkAction, conflict_to_json, link_to_json
 from rocinante.formats.dataclass_convert import dataclass_to_dict
 from rocinante.formats.health import NODE_METRIC_NAMES, ClusterEvent, Incident, event_to_json
@@ -115,7 +116,31 @@ def peers(ctx: RestContext) -> JsonObject:
 @routes("GET /v1/agents", ANY_PERMISSION, responses=response_spec("All known agents", "Agents"))
 def agents(ctx: RestContext) -> JsonObject:
     """Lists the agents of the cluster, such as conntrack agents, based on their latest status reports to this node."""
-    return {"agents": [agent_to_json(view) for view in ctx.node.agents.list_reports()]}
+    views = latest_agent_reports((*ctx.node.agents.list_reports(), *ctx.node.balancers.list_reports()))
+    return {"agents": [agent_to_json(view) for view in views]}
+
+
+BALANCER_SEARCH: Final = text_param(
+    "search", "List the balancers whose name, host or process ID contains this text, instead of those with a problem"
+)
+
+
+@routes(
+    "GET /v1/agents/summary",
+    ANY_PERMISSION,
+    BALANCER_SEARCH,
+    responses=response_spec("The agents and the groups of balancers", "AgentSummary"),
+)
+def agent_summary(ctx: RestContext) -> JsonObject:
+    """Lists the agents with the balancers grouped by name, so that the response stays small for any fleet."""
+    balancers = ctx.node.balancers.list_reports()
+    selected = select_balancers(balancers, ctx[BALANCER_SEARCH])
+    return {
+        "agents": [agent_to_json(view) for view in ctx.node.agents.list_reports()],
+        "groups": [dataclass_to_dict(group) for group in group_balancers(balancers)],
+        "balancers": [agent_to_json(view) for view in selected[:LISTED_BALANCERS_MAX]],
+        "matches": len(selected),
+    }
 
 
 @routes("GET /v1/size", ANY_PERMISSION, responses=response_spec("Member counts and state sizes", "Size"))

@@ -30,13 +30,14 @@ from prometheus_client.metrics_core import (
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
+from rocinante.formats.balancers import DEFAULT_NAME, group_balancers, summarize_group
 from rocinante.identity import format_id
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.api.rest.context import RestContext, RestServerState
 from rocinante.server.api.rest.http import RestResponse
 from rocinante.server.api.rest.routing import STRING, RouteGroup, response_spec
 from rocinante.server.auth.permissions import METRICS
-from rocinante.server.interfaces import LinkState, LinkView, NodeStatus
+from rocinante.server.interfaces import BalancerRegistryInterface, LinkState, LinkView, NodeStatus
 from rocinante.version import __version__
 
 routes = RouteGroup("health")
@@ -103,6 +104,7 @@ class NodeCollector(Collector):
         status_samples = [
             *_node_status_samples(status),
             *_link_samples(node.links.link_statuses()),
+            *_balancer_samples(node.balancers),
             growth,
             queue_depth,
         ]
@@ -153,6 +155,17 @@ def _link_samples(links: Iterable[LinkView]) -> Iterable[MetricSample]:
             yield _make_sample("link_mode", link.state is state, datacenter=link.datacenter, mode=state)
         for name, value in _LINK_METRICS.items():
             yield _make_sample(name, value(link), datacenter=link.datacenter)
+
+
+def _balancer_samples(registry: BalancerRegistryInterface) -> Iterable[MetricSample]:
+    """Yields the fleet's counters, and gauges for a bounded number of groups. No label identifies a process."""
+    for name, total in registry.totals().items():
+        yield _make_sample(f"balancer_{name}_total", total)
+    for group in group_balancers(registry.list_reports()) or [summarize_group(DEFAULT_NAME, ())]:
+        for state in ("ready", "not_ready", "silent"):
+            yield _make_sample("balancers", getattr(group, state), group=group.name, state=state)
+        yield _make_sample("balancer_lag_seconds", group.lag_ms / 1000, group=group.name)
+        yield _make_sample("balancer_recent_conflicts", group.recent_conflicts, group=group.name)
 
 
 def _build_families(samples: Iterable[MetricSample], prefix: str) -> Iterable[Metric]:
@@ -326,6 +339,12 @@ METRIC_HELP: Final[dict[str, str]] = {
     "raft_leader_changes": "Leader changes seen by this node.",
     "storage_log_bytes": "Size of the log, on disk or in memory.",
     "storage_alarms": "Number of active alarms, such as a nearly full disk.",
+    "balancers": "Load balancers with a flow affinity in the whole cluster, by name and state.",
+    "balancer_lag_seconds": "Age of the oldest copy of the flows among the balancers that are reporting.",
+    "balancer_recent_conflicts": "Conflicts that the balancers had in the last five minutes.",
+    "balancer_claims": "Claims of all balancers.",
+    "balancer_fallbacks": "Local choices that balancers used before the cluster confirmed them.",
+    "balancer_conflicts": "Flows for which a balancer used another backend than the others.",
     "backend_growth": "Largest growth factor of a backend's flows over the previous hour; 0 if below 10.",
     "backup_scheduled": "1 while rocinante-backup.timer is enabled on this host.",
     "backup_last_success_timestamp_seconds": "Unix time of this host's last verified backup; 0 if there is none.",

@@ -38,7 +38,7 @@ from rocinante.server.api.rest.security import error_body, security_headers
 
 URGENT_PATHS: Final = frozenset(
     {"/livez", "/readyz", "/health", "/metrics"}
-    | {"/v1/status", "/v1/leader", "/v1/role", "/v1/peers", "/v1/links", "/v1/agents"}
+    | {"/v1/status", "/v1/leader", "/v1/role", "/v1/peers", "/v1/links", "/v1/agents", "/v1/agents/summary"}
 )
 _STREAM_PATHS: Final = frozenset({"/v1/events", "/v1/snapshot"})
 TICKET_HEADER: Final = b"rocinante-ticket"

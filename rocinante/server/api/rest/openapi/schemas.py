@@ -7,6 +7,7 @@ from typing import Final
 
 from rocinante.flows import TcpState
 from rocinante.formats.agents import AgentState, AgentView
+from rocinante.formats.balancers import BalancerGroup
 from rocinante.formats.datacenter_links import LinkView, to_camel_case
 from rocinante.formats.flow_json import COUNTER_FIELDS, FLAG_NAMES
 from rocinante.formats.health import (
@@ -434,6 +435,12 @@ SCHEMAS: Final[dict[str, Schema]] = {
         },
     ),
     "Agents": object_schema(agents=list_of(schema_ref("Agent"))),
+    "AgentSummary": object_schema(
+        agents=with_description(list_of(schema_ref("Agent")), "All agents except balancers"),
+        groups=list_of(schema_for_type(BalancerGroup)),
+        balancers=with_description(list_of(schema_ref("Agent")), "The first selected balancers, worst first"),
+        matches=with_description(schema_for_type(int), "The number of selected balancers"),
+    ),
     "Agent": object_schema(**AGENT_FIELDS),
     "Links": object_schema(
         datacenter=with_description(TEXT, "The local datacenter"), links=list_of(schema_ref("Link"))
