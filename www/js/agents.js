@@ -3,7 +3,7 @@ import { byId, h, setClass, setText } from "./dom.js";
 import { formatCompact, formatDuration, formatLag } from "./format.js";
 import { KeyedList } from "./keyed-list.js";
 
-const STATE_LEVELS = { ready: "good", "not ready": "warn", silent: "bad" };
+export const STATE_LEVELS = { ready: "good", "not ready": "warn", silent: "bad" };
 const COVERAGE_MIN = 0.99;
 
 export class AgentTable {

@@ -104,7 +104,7 @@ function createRow({ kind }) {
     if (details === rendered) return;
     rendered = details;
     const states = Object.entries(target.states).sort(([, countA], [, countB]) => countB - countA);
-    cells.states.replaceChildren(...states.map(([state, flows]) => h("span", {}, `${state === "NONE" ? "UDP/other" : stateName(state)} ${approxPrefix}${formatCompact(flows)}`)));
+    cells.states.replaceChildren(...states.map(([state, flows]) => h("span", {}, `${state === "NONE" ? "no TCP state" : stateName(state)} ${approxPrefix}${formatCompact(flows)}`)));
     const clients = target.clients.map((client) => h("a", { href: flowsUrl(target, client.address) }, client.address, h("small", { class: "muted" }, client.bytes_per_second ? ` ${formatByteRate(client.bytes_per_second)}` : ` ${approxPrefix}${formatCompact(client.flows)}`)));
     cells.clients.replaceChildren(...clients);
     setClass(cells.clients, "clients mono");

@@ -10,9 +10,10 @@ const WEEK_S = 7 * 86_400;
  */
 const SOURCES = [
   { name: "links", path: "/v1/links", intervalMs: 2000, emptyIntervalMs: 30_000, parse: ({ links }) => links },
-  { name: "agents", path: "/v1/agents", intervalMs: 5000, emptyIntervalMs: 30_000, parse: ({ agents }) => agents },
+  { name: "fleet", path: "/v1/agents/summary", olderPath: "/v1/agents", intervalMs: 5000, emptyIntervalMs: 30_000, parse: (summary) => ({ ...EMPTY_FLEET, ...summary }), isEmpty: ({ agents, groups }) => !agents.length && !groups.length },
   { name: "incidents", path: `/v1/history/events?seconds=${WEEK_S}&limit=200`, intervalMs: 10_000, emptyIntervalMs: 10_000, parse: parseIncidents },
 ];
+const EMPTY_FLEET = { agents: [], groups: [], balancers: [], matches: 0 };
 const REFRESH_AFTER_CHANGE_MS = 1000;
 /** The status is polled every two seconds. This is slightly less to allow for timer jitter. */
 const STATUS_INTERVAL_MS = 1900;
@@ -66,7 +67,8 @@ export class ClusterStore {
     this.isPolling = false;
     /** The links to other datacenters. */
     this.links = [];
-    this.agents = [];
+    /** The agents, the groups of balancers, and the balancers with a problem. */
+    this.fleet = EMPTY_FLEET;
     /** The latest incidents. */
     this.incidents = [];
     this.sources = SOURCES.map((source) => ({ ...source, nextAt: -Infinity }));
@@ -77,6 +79,10 @@ export class ClusterStore {
   /** Whether the node is unreachable or rejects the session. The data is then stale and actions are disabled. */
   get isDisconnected() {
     return this.connection === "unreachable" || this.connection === "unauthorized";
+  }
+
+  get agents() {
+    return this.fleet.agents;
   }
 
   get isTimedOut() {
@@ -111,9 +117,13 @@ export class ClusterStore {
     try {
       const items = source.parse(await get(source.path));
       this[source.name] = items;
-      if (!items.length) waitMs = source.emptyIntervalMs;
+      if (source.isEmpty?.(items) ?? !items.length) waitMs = source.emptyIntervalMs;
     } catch (error) {
-      if (error.status === 404) waitMs = Infinity; // an older node lacks this route; the status poll detects other failures
+      if (error.status === 404) { // an older node lacks this route; the status poll detects other failures
+        waitMs = source.olderPath ? 0 : Infinity;
+        source.path = source.olderPath ?? source.path;
+        delete source.olderPath;
+      }
     }
     source.nextAt = Math.min(source.nextAt, performance.now() + waitMs);
   }

@@ -1,5 +1,6 @@
 // Overview: write rates, node cards and admin actions.
 import { AgentTable } from "./agents.js";
+import { BalancerTables } from "./balancers.js";
 import { Anomalies } from "./anomalies.js";
 import { post, requestJson } from "./api.js";
 import { confirmDialog } from "./dialog.js";
@@ -32,6 +33,7 @@ export class Overview {
     this.createActions();
     this.links = new LinkPanel(store);
     this.agents = new AgentTable();
+    this.balancers = new BalancerTables();
     this.incidents = new IncidentList(byId("recent-incidents-rows"));
     this.timeline = new Timeline(router);
     this.gettingStarted = new GettingStarted();
@@ -67,6 +69,7 @@ export class Overview {
     this.updateActions(status, !isDisconnected);
     this.links.update(store);
     this.agents.update(store);
+    this.balancers.update(store);
     this.timeline.update(store);
     this.incidents.show(store.incidents.slice(0, INCIDENTS_MAX), status.now_ms);
     this.gettingStarted.update(store);

@@ -31,7 +31,7 @@ export class Timeline {
     byId("latency-chart").addEventListener("click", (event) => this.openHistory(event));
   }
 
-  update({ status, links, agents, incidents, isDisconnected }) {
+  update({ status, links, agents, fleet, incidents, isDisconnected }) {
     const nowMs = status.now_ms;
     const recent = incidents.filter(({ level, to_ms: to, from_ms: from }) => level !== "info" && level !== "good" && (!to || (from !== to && nowMs - to < HOUR_MS)));
     const incidentsWhere = (predicate) => recent.filter(predicate);
@@ -46,6 +46,11 @@ export class Timeline {
       const linkIncidents = (isOutbound) => incidentsWhere(({ kind, subject }) => subject === remote && kind.startsWith("link-") && kind.startsWith("link-out-") === isOutbound);
       bands.push({ name: `${remote} → ${status.datacenter}`, value: link.state === "live" ? `${formatLag(link.lagMs)} behind` : link.state, incidents: linkIncidents(false) });
       bands.push({ name: `${status.datacenter} → ${remote}`, value: link.outState === "live" ? `${formatLag(link.outLagMs)} behind` : link.outState, incidents: linkIncidents(true) });
+    }
+    if (fleet.groups.length) {
+      const sum = (field) => fleet.groups.reduce((total, group) => total + group[field], 0);
+      const notReady = sum("balancers") - sum("ready");
+      bands.push({ name: "balancers", note: String(sum("balancers")), value: notReady ? `${notReady} not ready` : "all ready", incidents: incidentsWhere(({ kind }) => kind.startsWith("balancer-")) });
     }
     if (agents.length) {
       const notReady = agents.filter(({ state }) => state !== "ready").length;
