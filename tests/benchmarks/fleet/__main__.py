@@ -62,7 +62,7 @@ SCENARIOS: Final = {
     "filters": Scenario(measure_rate, FleetShape(200, filters=20)),
     "no-mirror": Scenario(measure_rate, FleetShape(1_000, Watches.REASSIGNMENTS), SYSTEMS),
     "claim-cpu": Scenario(measure_claim_cpu, FleetShape(16, Watches.NONE), SYSTEMS),
-    "idle": Scenario(measure_idle_cpu, FleetShape(1_000), seconds=20.0),
+    "idle": Scenario(measure_idle_cpu, FleetShape(1_000), seconds=18.0),  # two reports of each balancer
     "start": Scenario(measure_start, FleetShape(200), seconds=120.0),
 }
 
@@ -74,7 +74,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--tree", type=Path, help="run the Rocinante nodes from this source tree")
     parser.add_argument("--balancers", type=int, help="size of the fleet")
     parser.add_argument("--rate", type=int, help="offer this many new flows per second, instead of searching")
-    parser.add_argument("--seconds", type=float, help="duration of a probe (default: 2; idle: 20; start: at most 120)")
+    parser.add_argument("--seconds", type=float, help="duration of a probe (default: 2; idle: 18; start: at most 120)")
     parser.add_argument("--flows", type=int, default=1_000_000, help="size of the table in `start`")
     options = parser.parse_args()
     for names, choices in ((options.scenarios, SCENARIOS), (options.systems, SYSTEMS)):

@@ -9,13 +9,16 @@ from pathlib import Path
 from typing import Final
 
 from rocinante.client import Client, FlowSelection, constants
+from rocinante.client.affinity.reporter import seconds_until_report
 from rocinante.client.flow_messages import FLOW_GET, FLOW_UPDATE, FLOW_WATCH
+from rocinante.client.methods import REPORT_AGENT
 from rocinante.client.streams import RESUMABLE_METADATA
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.flows.batch import HEADER_BYTES
 from rocinante.flows.key import KEY_V4_BYTES
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import cluster_pb2, flow_pb2
+from rocinante.version import __version__
 from tests.benchmarks.fleet.generator import BATCH_FLOWS_MAX, LoadGenerator
 from tests.benchmarks.fleet.wire import (
     BACKEND,
@@ -30,6 +33,7 @@ from tests.benchmarks.fleet.wire import (
     make_flow,
 )
 from tests.benchmarks.systems import BenchmarkCluster, EtcdCluster, RedisCluster, RocinanteCluster
+from tests.support.balancers import make_report
 from tests.support.ports import HOST
 from tests.support.seeds import SEED
 
@@ -122,6 +126,15 @@ class RocinanteTarget(Target):
             )
             interval_s = constants.MIRROR_POLL_INTERVAL_S
             generator.repeat_call(connection, request, self._random.uniform(0, interval_s), interval_s)
+        else:  # 0.5.0 rejects reports, so a real affinity rarely sends them there
+            number = self._random.randrange(1, 1 << 22)
+            report = make_report(number, version=__version__, lag_ms=300, claims=100_000)
+            request = Request(
+                frame_message(report), connection.encode_headers(REPORT_AGENT.path, timeout_s=_REQUEST_TIMEOUT_S)
+            )
+            generator.repeat_call(
+                connection, request, seconds_until_report(number), constants.AFFINITY_REPORT_INTERVAL_S
+            )
 
     def count_flows(self) -> int:
         return self.client.flows.count(FlowSelection(address=SERVICE_ADDRESS)).flows

@@ -1,0 +1,118 @@
+"""Tests that the fleet benchmark's generator sends what a real affinity sends, by comparing their bytes on the wire."""
+
+from __future__ import annotations
+
+import select
+import socket
+import socketserver
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from typing import Any, NamedTuple
+
+import pytest
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.events import DataReceived, RequestReceived
+
+from rocinante.client import Client, constants
+from rocinante.client.flow_messages import FLOW_UPDATE, FLOW_WATCH
+from rocinante.client.methods import REPORT_AGENT
+from rocinante.pb.v1.cluster_pb2 import TellAgentRequest
+from tests.benchmarks.fleet.balancers import Fleet, FleetShape, Watches
+from tests.benchmarks.fleet.targets import RocinanteTarget
+from tests.benchmarks.fleet.wire import BACKEND, FIRST_PORT, make_flow
+from tests.support.polling import wait_until
+from tests.support.ports import HOST
+
+pytestmark = pytest.mark.slow
+
+VARYING_HEADERS = (":authority", "grpc-timeout", "rocinante-session")
+
+
+class Call(NamedTuple):
+    headers: dict[Any, Any]
+    body: bytearray
+
+
+class RecordingProxy(socketserver.ThreadingTCPServer):
+    """Forwards connections to a node, and records the first call of each method."""
+
+    def __init__(self, stack: ExitStack, node: str) -> None:
+        super().__init__((HOST, 0), socketserver.BaseRequestHandler)
+        self.endpoint = f"{HOST}:{self.server_address[1]}"
+        self.calls: dict[str, Call] = {}
+        self._node_port = int(node.rpartition(":")[2])
+        threading.Thread(target=self.serve_forever, args=(0.02,)).start()
+        stack.enter_context(self)
+        stack.callback(self.shutdown)
+
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        decoder = H2Connection(H2Configuration(client_side=False, header_encoding="ascii"))
+        decoder.initiate_connection()
+        streams: dict[int, Call] = {}
+        with socket.create_connection((HOST, self._node_port)) as node, suppress(ConnectionError):
+            while data := (source := select.select([request, node], [], [])[0][0]).recv(65_536):
+                for event in decoder.receive_data(data) if source is request else ():
+                    if isinstance(event, RequestReceived):
+                        headers: dict[Any, Any] = dict(event.headers)
+                        headers |= {name: "" for name in VARYING_HEADERS if name in headers}
+                        streams[event.stream_id] = Call(headers, bytearray())
+                        self.calls.setdefault(headers[":path"], streams[event.stream_id])
+                    elif isinstance(event, DataReceived):
+                        streams[event.stream_id].body.extend(event.data)
+                (node if source is request else request).sendall(data)
+
+
+def list_report_fields(proxy: RecordingProxy) -> set[str]:
+    """Returns the fields of a status report, except those that depend on the moment at which it was sent."""
+    report = TellAgentRequest.FromString(bytes(proxy.calls[REPORT_AGENT.path].body[5:]))
+    return {field.name for field, _ in report.balancer.ListFields()} - {
+        "ready",
+        "problem",
+        "lag_ms",
+        "waiting",
+        "claims",
+    }
+
+
+@pytest.fixture(scope="module")
+def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RocinanteTarget]:
+    with ExitStack() as stack:
+        yield RocinanteTarget(stack, tmp_path_factory.mktemp("fleet"))
+
+
+@pytest.mark.parametrize(
+    ("shape", "options"),
+    [
+        (FleetShape(3), {}),
+        (FleetShape(3, filters=1), {"port": FIRST_PORT}),
+        (FleetShape(3, Watches.REASSIGNMENTS), {"mirror": False}),
+    ],
+    ids=["mirror", "filter", "no-mirror"],
+)
+def test_generator_sends_requests_of_real_affinity(
+    target: RocinanteTarget, shape: FleetShape, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(constants, "AFFINITY_REPORT_INTERVAL_S", 0.2)
+    with ExitStack() as stack:
+        real = RecordingProxy(stack, target.leader)
+        generated = RecordingProxy(stack, target.leader)
+        target.client.flows.delete([make_flow(1)])
+        with (
+            Client(real.endpoint, discover=False) as client,
+            client.flows.affinity(timeout_s=30, **options) as affinity,
+        ):
+            assert affinity.wait(30)
+            affinity.get_or_assign(make_flow(1), lambda: BACKEND)
+            wait_until(lambda: REPORT_AGENT.path in real.calls, "the affinity reports")
+        target.client.flows.delete([make_flow(1)])
+        monkeypatch.setattr(target, "leader", generated.endpoint)
+        monkeypatch.setattr(target, "followers", [generated.endpoint])
+        fleet = Fleet(stack, target, shape)
+        fleet.start()  # claims flow 1
+        fleet.generator.run_until(lambda: REPORT_AGENT.path in generated.calls, "the simulated balancer reports")
+    for method in (FLOW_UPDATE, FLOW_WATCH):
+        assert generated.calls[method.path] == real.calls[method.path]
+    assert generated.calls[REPORT_AGENT.path].headers == real.calls[REPORT_AGENT.path].headers
+    assert list_report_fields(generated) == list_report_fields(real) > {"instance"}
