@@ -24,6 +24,7 @@ from rocinante.flows.batch import (
     BatchInfo,
     BatchKind,
     Buffer,
+    RawArray,
     split_batch,
     validate_batch,
     view_key_fields,
@@ -89,6 +90,13 @@ class TimeoutTable:
     def timeout_ms(self, zone: int, protocol: int, state: int, *, seen_reply: bool) -> int:
         """Returns the timeout of a flow with this zone, protocol, TCP state and reply status."""
         return int(self._tables[int(self._zone_offsets[zone]) + (protocol * _STATE_COUNT + state) * 2 + seen_reply])
+
+    def classify(self, zones: RawArray, protocols: RawArray) -> tuple[RawArray, RawArray]:
+        """Groups flows that share their timeouts. Returns the class of each flow, and the timeouts in milliseconds by
+        class, TCP state and whether a reply was seen."""
+        tables = self._tables.reshape(-1, _STATE_COUNT, 2)
+        distinct, classes = np.unique(self._zone_offsets[zones] // tables[0].size + protocols, return_inverse=True)
+        return classes, tables[distinct]
 
     def fill_times_any_encoding(
         self, batch: Buffer, now_ms: int, *, records_max: int, bytes_max: int, ahead_ms: int = 0

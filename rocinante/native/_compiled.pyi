@@ -152,13 +152,14 @@ def evaluate_flow_writes(
     node_start_ms: int,
     is_linked: bool,
     tracks_changes: bool,
+    neutral_renewals: bool,
     /,
-) -> tuple[list[bytes], str, bytes, bytes] | None:
+) -> tuple[list[bytes], str, bytes, bytes, bytes] | None:
     """Evaluate the run of flow writes at the start of `commands[first:stop]` (`state/flow_write_runs.py`).
 
     A store is (origin, `RowStore.lookup_arrays`, whether it is imported, its link's `source_ms` and `local_ms`), and
-    `stores` is sorted by origin. Returns (encoded outcomes, origin, batch to write, batch of reassignments); a batch
-    without records is empty. Returns None if there is no run, and always in the Python fallback."""
+    `stores` is sorted by origin. Returns the fields of a `FlowWriteRun`, with b"" for a batch without records.
+    Returns None if there is no run, and always in the Python fallback."""
 
 def unpack(batch: Buffer, /) -> bytes:
     """Convert a packed batch to the fixed-kind batch with the same records."""

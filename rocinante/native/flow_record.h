@@ -45,6 +45,11 @@ static inline int have_same_backend(const uint8_t *first, const uint8_t *second,
            !memcmp(first + BACKEND_OFFSET, second + BACKEND_OFFSET, get_address_bytes(value_bytes) + 2);
 }
 
+/* Returns whether two values differ at most in their deadlines (tables/record_copies.py). */
+static inline int are_copies(const uint8_t *first, const uint8_t *second, size_t value_bytes) {
+    return !memcmp(first + UPDATED_OFFSET, second + UPDATED_OFFSET, value_bytes - UPDATED_OFFSET);
+}
+
 /* Converts an IPv4 key to the IPv6 key with IPv4-mapped addresses. */
 static inline void map_ipv4_key(const uint8_t *key, uint8_t *mapped) {
     static const uint8_t prefix[12] = {[10] = 0xFF, [11] = 0xFF};

@@ -16,7 +16,7 @@ enum { COMMAND_KIND_ITEM = 0, COMMAND_BODY_ITEM = 4 };     /* LogCommand */
 enum { COUNT_OUTCOME = 1, UPDATE_OUTCOME = 6 };            /* tags of `encode_outcome` */
 enum { IF_ABSENT = 1, IF_PRESENT = 2, IF_UNASSIGNED = 4 }; /* ExistenceCondition */
 enum { ROW_INLINE = 1, ROW_SUPERSEDED = 3 };               /* tables/rows.py */
-enum { ALL_FIELDS = 0x1FFFF };                             /* FieldMask */
+enum { DEADLINE_FIELD = 1, ALL_FIELDS = 0x1FFFF };         /* FieldMask */
 enum { OPTIONS_BYTES = 39, CONDITION_HEADER_BYTES = 6, NETWORK_BYTES = 33 };
 enum { RESPONSE_RECORDS = 2, RESPONSE_APPLIED = 5, RESPONSE_PACKED = 6 }; /* UpdateFlowsResponse */
 enum { PACKED_FOUND = 1, PACKED_ORIGINS = 2, PACKED_BATCH = 3 };          /* PackedFlows */
@@ -39,7 +39,7 @@ typedef struct {
 } flow_store;
 
 typedef struct {
-    int is_update;
+    int is_update, is_renewal;
     uint64_t deadline_ms, now_ms, hold_ms, node_start_ms;
     uint8_t existence;
     uint32_t fields;
@@ -60,7 +60,7 @@ typedef struct {
     flow_store *stores; /* sorted by origin */
     int store_count;
     unsigned long long now_ms, hold_ms, node_start_ms;
-    int is_linked, tracks_changes;
+    int is_linked, tracks_changes, neutral_renewals;
     /* The first command determines the store and layout of the whole run. */
     int target;
     const record_layout *layout;
@@ -68,6 +68,7 @@ typedef struct {
     uint32_t record_count;
     int has_shortened_deadline;
     byte_buffer written, reassigned;
+    byte_buffer ordered; /* the written records whose timestamps must win over those of linked datacenters */
     uint8_t is_slot_used[1 << KEY_SET_BITS];
     uint64_t *key_hashes;
     /* The results of the current command. `found` has 1 + the store of each live record, or 0. */
@@ -130,6 +131,8 @@ static int parse_command(write_run *run, flow_command *command, long kind, const
     };
     size_t offset = command->is_update ? parse_options(command, body, size) : 0;
     if ((!offset && kind != FLOW_PUT) || offset >= size) return 0;
+    command->is_renewal = run->neutral_renewals && command->fields == DEADLINE_FIELD;
+    if (command->is_renewal && command->existence & IF_ABSENT) return 0;
     size_t origin_bytes = body[offset++];
     if (!origin_bytes || origin_bytes > size - offset) return 0;
     command->batch = body + offset + origin_bytes;
@@ -203,9 +206,13 @@ static live_record select_live_record(const write_run *run, const flow_command *
         if (!values[i]) continue;
         int has_expired = is_expired(&run->stores[i], command, values[i]);
         if (has_expired && !run->is_linked) continue;
-        if (newest && get_updated_ms(values[i]) <= get_updated_ms(newest)) continue;
-        newest = values[i];
-        live = (live_record){has_expired ? NULL : newest, i};
+        if (!newest || get_updated_ms(values[i]) > get_updated_ms(newest)) {
+            newest = values[i];
+            live = (live_record){has_expired ? NULL : newest, i};
+        } else if (run->neutral_renewals && !has_expired && are_copies(values[i], newest, run->layout->value_bytes)) {
+            if (!live.value || get_deadline_ms(values[i]) > get_deadline_ms(live.value))
+                live = (live_record){values[i], i};
+        }
     }
     return live;
 }
@@ -275,6 +282,10 @@ static void keep_unselected_fields(uint32_t fields, const uint8_t *live, uint8_t
 static int compute_stored_value(const flow_command *command, const uint8_t *live, uint8_t *value, size_t value_bytes) {
     if (command->deadline_ms) store_be64(value, command->deadline_ms);
     if (!live) return 1;
+    if (command->is_renewal) {
+        memcpy(value + UPDATED_OFFSET, live + UPDATED_OFFSET, value_bytes - UPDATED_OFFSET);
+        return 1;
+    }
     if (get_updated_ms(live) == UINT64_MAX) return 0;
     if (get_updated_ms(value) <= get_updated_ms(live)) store_be64(value + UPDATED_OFFSET, get_updated_ms(live) + 1);
     if (!command->fields) return 1;
@@ -311,7 +322,9 @@ static int evaluate_record(write_run *run, const flow_command *command, uint32_t
             run->has_shortened_deadline = 1;
         values[run->target] = value;
         live = select_live_record(run, command, values);
-        if (command->is_update && live.value != value) return 0;
+        if (command->is_update && !command->is_renewal && live.value != value) return 0;
+        if (command->is_update && is_expired(&run->stores[run->target], command, value)) return 0;
+        if (run->is_linked && !command->is_renewal && !append_record(run, &run->ordered, key, value)) return 0;
         if (!append_record(run, &run->written, key, value)) return 0;
         int is_reassigned = previous && live.value && !have_same_backend(previous, live.value, value_bytes);
         if (is_reassigned && !append_record(run, &run->reassigned, key, live.value)) return 0;
@@ -325,12 +338,14 @@ static int evaluate_record(write_run *run, const flow_command *command, uint32_t
 static int evaluate_command(write_run *run, const flow_command *command) {
     size_t written_bytes = run->written.used;
     size_t reassigned_bytes = run->reassigned.used;
+    size_t ordered_bytes = run->ordered.used;
     run->applied_count = 0;
     run->live.used = 0;
     for (uint32_t position = 0; position < command->count; position++) {
         if (evaluate_record(run, command, position)) continue;
         run->written.used = written_bytes;
         run->reassigned.used = reassigned_bytes;
+        run->ordered.used = ordered_bytes;
         return 0;
     }
     return 1;
@@ -352,12 +367,13 @@ static PyObject *build_batch(const write_run *run, const byte_buffer *records) {
 
 /* Lists the stores whose origins a response names, and renumbers `found` accordingly. Returns their number.
 
-   Sessions cache the response, so its bytes are replicated state: a bulk update that skipped a record lists all
-   origins, and any other update lists those of its records in order of appearance. */
-static int list_origins(write_run *run, uint32_t count, const flow_store **listed) {
+   Sessions cache the response, so its bytes are replicated state: a bulk update that renews, or that skipped a
+   record, lists all origins, and any other update lists those of its records in order of appearance. */
+static int list_origins(write_run *run, const flow_command *command, const flow_store **listed) {
+    uint32_t count = command->count;
     uint8_t numbers[STORES_MAX + 1] = {0};
     int listed_count = 0;
-    int lists_all = count >= BULK_RECORDS_MIN && run->applied_count < count;
+    int lists_all = count >= BULK_RECORDS_MIN && (command->is_renewal || run->applied_count < count);
     for (int i = 0; lists_all && i < run->store_count; i++) {
         if (run->stores[i].index->key_bytes != run->layout->key_bytes) continue;
         listed[listed_count++] = &run->stores[i];
@@ -374,9 +390,10 @@ static int list_origins(write_run *run, uint32_t count, const flow_store **liste
     return listed_count;
 }
 
-static PyObject *encode_update_outcome(write_run *run, uint32_t count) {
+static PyObject *encode_update_outcome(write_run *run, const flow_command *command) {
+    uint32_t count = command->count;
     const flow_store *listed[STORES_MAX];
-    int listed_count = list_origins(run, count, listed);
+    int listed_count = list_origins(run, command, listed);
     size_t batch_bytes = HEADER_BYTES + run->live.used;
     size_t packed_bytes = delimited_bytes(count) + (run->live.used ? delimited_bytes(batch_bytes) : 0);
     for (int i = 0; i < listed_count; i++) packed_bytes += delimited_bytes((size_t)listed[i]->origin_bytes);
@@ -438,7 +455,7 @@ static PyObject *evaluate_log_command(write_run *run, PyObject *log_command) {
     if (!body || !parse_command(run, &command, kind, body, size) || !evaluate_command(run, &command))
         return release_buffers(&bufs, NULL);
     return release_buffers(
-        &bufs, command.is_update ? encode_update_outcome(run, command.count) : encode_put_outcome(command.count));
+        &bufs, command.is_update ? encode_update_outcome(run, &command) : encode_put_outcome(command.count));
 }
 
 static PyObject *evaluate_run(write_run *run, PyObject *commands, Py_ssize_t first, Py_ssize_t stop) {
@@ -456,8 +473,9 @@ static PyObject *evaluate_run(write_run *run, PyObject *commands, Py_ssize_t fir
         return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
     }
     const flow_store *target = &run->stores[run->target];
-    return Py_BuildValue("(NNNN)", outcomes, PyUnicode_FromStringAndSize(target->origin, target->origin_bytes),
-                         build_batch(run, &run->written), build_batch(run, &run->reassigned));
+    return Py_BuildValue("(NNNNN)", outcomes, PyUnicode_FromStringAndSize(target->origin, target->origin_bytes),
+                         build_batch(run, &run->written), build_batch(run, &run->ordered),
+                         build_batch(run, &run->reassigned));
 }
 
 static PyObject *evaluate_flow_writes(PyObject *module, PyObject *args) {
@@ -466,8 +484,9 @@ static PyObject *evaluate_flow_writes(PyObject *module, PyObject *args) {
     write_run run = {.key_hashes = key_hashes};
     PyObject *commands, *stores;
     Py_ssize_t first, stop;
-    if (!PyArg_ParseTuple(args, "O!nnO!KKKpp", &PyList_Type, &commands, &first, &stop, &PyList_Type, &stores,
-                          &run.now_ms, &run.hold_ms, &run.node_start_ms, &run.is_linked, &run.tracks_changes))
+    if (!PyArg_ParseTuple(args, "O!nnO!KKKppp", &PyList_Type, &commands, &first, &stop, &PyList_Type, &stores,
+                          &run.now_ms, &run.hold_ms, &run.node_start_ms, &run.is_linked, &run.tracks_changes,
+                          &run.neutral_renewals))
         return NULL;
     if (PyList_Size(stores) > STORES_MAX) return Py_NewRef(Py_None);
     run.store_count = (int)PyList_Size(stores);
@@ -480,6 +499,7 @@ static PyObject *evaluate_flow_writes(PyObject *module, PyObject *args) {
     PyMem_Free(run.stores);
     free(run.written.data);
     free(run.reassigned.data);
+    free(run.ordered.data);
     free(run.live.data);
     return result;
 }

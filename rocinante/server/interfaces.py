@@ -27,6 +27,7 @@ from rocinante.identity import format_endpoint, normalize_address, server_id
 from rocinante.pb.v1.cluster_pb2 import TellAgentRequest
 from rocinante.state.command import CommandKind
 from rocinante.state.events import AppliedEvents
+from rocinante.state.flow_lifetimes import UpdateLifetimes
 from rocinante.state.machine import StateMachine
 from rocinante.state.time_correction import TimeCorrection
 
@@ -440,6 +441,9 @@ class NodeInterface(Protocol):
 
     def time_correction(self) -> TimeCorrection:
         """Returns the correction that would set the cluster time to this host's clock."""
+
+    def collect_flow_timeouts(self, batch: bytes | memoryview) -> UpdateLifetimes:
+        """Returns the configured timeouts that an update with this validated batch may need."""
 
     def prepare_flows(self, batch: bytes | memoryview) -> bytes | memoryview:
         """Prepares a validated batch of flow records for the Raft log by filling in missing update times and expiry

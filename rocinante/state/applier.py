@@ -63,6 +63,7 @@ class CommandApplier:
         """Creates an applier for `state`. The context manager `unlocked` is entered while a command does expensive
         preparation without modifying the state, so that readers can run concurrently."""
         self._state, self._unlocked = state, unlocked
+        state.tables.links.neutral_renewals = state.cluster_version.neutral_renewals
         self._writer = KvWriter(state.store, state.cluster_version, unlocked, state.leases.check_exists)
         self._single_writes = SingleKeyBatch(state.store, state.leases.check_exists)
         self._kv_runs: list[KvRevisionRange] = []
@@ -107,6 +108,7 @@ class CommandApplier:
             CommandKind.LINK_EPOCH: (5, partial(recovery.start_log_epoch, state)),
             CommandKind.LINK_REWIND: (5, partial(recovery.apply_link_rewind, state)),
             CommandKind.LINK_RECOVER: (5, self._make_flow_handler(recovery.apply_link_recover)),
+            CommandKind.FLOW_END_WHERE: (6, self._make_flow_handler(flow_causal_order.apply_flow_end_where)),
         }
         """Maps each command kind to the first cluster version that supports it and to its handler."""
         self._handlers.update(time_correction.build_clock_handlers(state, self._handlers))
@@ -221,6 +223,7 @@ class CommandApplier:
         if version > self._state.cluster_version.number:
             current, previous = get_cluster_version(version), self._state.cluster_version
             self._state.cluster_version = self._writer.cluster_version = current
+            self._state.tables.links.neutral_renewals = current.neutral_renewals
             if current.expires_by_uptime and not previous.expires_by_uptime:
                 self._state.uptime_ms = self._state.now_ms  # preserves the idle time of sessions
                 self._state.leases.switch_to_uptime(index)

@@ -41,6 +41,9 @@ class ClusterVersion(NamedTuple):
     (`tables/replication_history.py`), and a flow table at capacity skips only the new flows of a link."""
     log_epochs: bool = False
     """Whether the log has epochs, with which a watch position identifies a history (`log_epochs.py`)."""
+    neutral_renewals: bool = False
+    """Whether a renewal or takeover keeps a flow's timestamp (`tables/record_copies.py`), and an update derives its
+    deadline from the stored record (`flow_lifetimes.py`)."""
 
 
 FIRST_CLUSTER_VERSION: Final = ClusterVersion(1, value_bytes_max=512 * limits.KIB)
@@ -50,7 +53,7 @@ _VERSION_3: Final = _VERSION_2._replace(
 )
 _VERSION_4: Final = _VERSION_3._replace(number=4, backdates_lease_expiry=True)
 _VERSION_5: Final = _VERSION_4._replace(number=5, causal_links=True)
-_VERSION_6: Final = _VERSION_5._replace(number=6, log_epochs=True)
+_VERSION_6: Final = _VERSION_5._replace(number=6, neutral_renewals=True, log_epochs=True)
 _ALL_VERSIONS: Final = (
     FIRST_CLUSTER_VERSION,
     _VERSION_2,

@@ -75,6 +75,9 @@ class CommandKind(IntEnum):
     FLOW_UPDATE = 21
     """Writes flows conditionally or partially. Body: `options | FLOW_PUT body` (`flow_update.py`). Requires cluster
     version 5."""
+    FLOW_END_WHERE = 22
+    """Deletes like FLOW_DELETE_WHERE, and also ends the earlier writes of these flows in all linked datacenters. Body:
+    `u64 now (unix ms) | FLOW_DELETE_WHERE body`. Requires cluster version 6."""
     SESSION_OPEN = 32
     """Opens the client session named in the command header, unless it is already open. The body is empty."""
     SESSION_CLOSE = 33

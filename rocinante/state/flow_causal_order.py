@@ -3,7 +3,7 @@
 Flows, replicated keys and stick entries all use a hybrid logical clock: a write gets a later timestamp than every
 record or deletion that it replaces, and the highest timestamp wins everywhere. A flow's timestamp is its `updated_ms`.
 The physical component is the fastest clock among the linked datacenters (`Links.max_skew_ms`), so a write also wins
-over earlier writes that have not arrived yet."""
+over earlier writes that have not arrived yet. Renewals are exempt (`tables/record_copies.py`)."""
 
 from __future__ import annotations
 
@@ -72,6 +72,11 @@ def apply_flow_end(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChang
         tables.end_older_records("", keys[key_indexes], np.maximum(ended_ms[key_indexes], now_ms), changes)
         count += len(key_indexes)
     return count, changes
+
+
+def apply_flow_end_where(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChangeEvent]]:
+    """Applies a FLOW_END_WHERE command. Returns (number of deleted records, change events)."""
+    return tables.delete_where(body[_NOW_BYTES:], int.from_bytes(body[:_NOW_BYTES]))
 
 
 def end_late_records(tables: FlowTables, origin: str, batch: ParsedFlowBatch, changes: list[FlowChangeEvent]) -> None:

@@ -2,7 +2,8 @@
 
 Each record in the batch is compared with the flow's live record: the one that a read would return, which may belong to
 a linked datacenter. Records that meet the condition are written as in FLOW_PUT. If a key occurs twice, the second
-occurrence sees the effect of the first.
+occurrence sees the effect of the first. From cluster version 6, a *renewal*, which selects only the deadline, keeps the
+timestamp of a live record (`tables/record_copies.py`).
 
 `_FlowUpdater.apply_vectorized` handles typical batches with NumPy. `apply_sequentially` handles any batch and defines
 the semantics. Most small commands are evaluated by the C extension instead (`flow_write_runs.py`)."""
@@ -52,18 +53,23 @@ from rocinante.flows.record import HAS_BACKEND, U16_MAX, U64_MAX
 from rocinante.flows.value import NARROW_BYTES, is_past, widen_value
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.state import flow_causal_order
+from rocinante.state.flow_lifetimes import UpdateLifetimes
 from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.flow_commands import decode_prefixed_bytes, decode_put, encode_prefixed_bytes
 from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkFlowLookup, BulkLookupResult, look_up_flows
 from rocinante.tables.flow_rows import StoredFlow, add_saturating, parse_batch
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import I64
+from rocinante.tables.reassignments import write_batch
+from rocinante.tables.record_copies import DEADLINE_BYTES
 from rocinante.tables.rows import get_slot_deadlines
 
 UPDATE_TIMES: Final = struct.Struct(">QQQQ")
 """The start of a FLOW_UPDATE body: `deadline_ms`, `now_ms`, `hold_ms` and `node_start_ms`."""
 _RULES_LAYOUT: Final = struct.Struct(">BI")
 _HEADER: Final = struct.Struct(">QQQQBI")
+_HAS_LIFETIMES: Final = 0x80
+"""Flag in the existence byte: `UpdateLifetimes` follow the backend condition. Requires cluster version 6."""
 _PORT_LAYOUT: Final = struct.Struct(">i")
 _NETWORK_LAYOUT: Final = struct.Struct(">B16s16s")
 _TIMESTAMPS_LAYOUT: Final = struct.Struct(">QQ")
@@ -99,11 +105,12 @@ class FlowUpdateOptions(NamedTuple):
     """Cluster time at which the proposing node started. Together with `now_ms` and `hold_ms`, it determines which
     records have expired (`Links.get_origin_time_ms`). The command carries all three because they differ between
     nodes."""
+    lifetimes: UpdateLifetimes | None = None
 
 
 def encode_flow_update(update: FlowUpdateOptions, put_body: bytes) -> bytes:
     """Encodes the body of a FLOW_UPDATE command: `u64 deadline | u64 now | u64 hold | u64 node start | u8 existence |
-    u32 fields | u16 length | backend | FLOW_PUT body`."""
+    u32 fields | u16 length | backend | lifetimes, if any | FLOW_PUT body`."""
     times = UPDATE_TIMES.pack(update.deadline_ms, update.now_ms, update.hold_ms, update.node_start_ms)
     return b"".join((times, encode_update_rules(update), put_body))
 
@@ -111,14 +118,23 @@ def encode_flow_update(update: FlowUpdateOptions, put_body: bytes) -> bytes:
 def encode_update_rules(update: FlowUpdateOptions) -> bytes:
     """Encodes the conditions and fields of an update, which follow `UPDATE_TIMES` in its body."""
     condition = b"" if update.if_backend is None else _encode_backend_condition(update.if_backend)
-    return _RULES_LAYOUT.pack(update.existence, update.fields) + encode_prefixed_bytes(condition)
+    lifetimes = b"" if update.lifetimes is None else update.lifetimes.encode()
+    existence = int(update.existence) | (_HAS_LIFETIMES if lifetimes else 0)
+    return _RULES_LAYOUT.pack(existence, update.fields) + encode_prefixed_bytes(condition) + lifetimes
 
 
-def decode_flow_update(body: bytes | memoryview) -> tuple[FlowUpdateOptions, memoryview]:
+def decode_flow_update(
+    body: bytes | memoryview, *, allows_lifetimes: bool = True
+) -> tuple[FlowUpdateOptions, memoryview]:
     """Decodes a FLOW_UPDATE body into its options and the embedded FLOW_PUT body. Raises InvalidArgument."""
     condition, end = decode_prefixed_bytes(body, _HEADER.size)
-    *times, existence, fields = _HEADER.unpack_from(body)
-    return FlowUpdateOptions(*_decode_options(existence, condition, fields), *times), memoryview(body)[end:]
+    deadline_ms, now_ms, hold_ms, node_start_ms, existence, fields = _HEADER.unpack_from(body)
+    lifetimes = None
+    if allows_lifetimes and existence & _HAS_LIFETIMES:
+        existence ^= _HAS_LIFETIMES
+        lifetimes, end = UpdateLifetimes.decode(body, end)
+    rules = _decode_options(existence, condition, fields)
+    return FlowUpdateOptions(*rules, deadline_ms, now_ms, hold_ms, node_start_ms, lifetimes), memoryview(body)[end:]
 
 
 @lru_cache(maxsize=256)
@@ -168,7 +184,7 @@ def apply_flow_update(
 ) -> tuple[pb.UpdateFlowsResponse, list[FlowChangeEvent]]:
     """Applies a FLOW_UPDATE command at cluster time `now_ms`. The response contains each flow's live record after the
     update."""
-    update, put_body = decode_flow_update(body)
+    update, put_body = decode_flow_update(body, allows_lifetimes=tables.links.neutral_renewals)
     origin, encoded = decode_put(put_body)
     if not origin:
         raise InvalidArgument("origin", "is empty")
@@ -177,6 +193,8 @@ def apply_flow_update(
     try:
         batch = unpacked(encoded, records_max=_RECORDS_MAX, bytes_max=_BYTES_MAX)
         info = validate_batch(batch, records_max=_RECORDS_MAX, bytes_max=_BYTES_MAX)
+        if update.lifetimes is not None and len(update.lifetimes.classes) != info.count:
+            raise InvalidArgument("timeouts", "do not match the number of records")
         is_bulk = info.count >= _BULK_RECORDS_MIN and info.kind in PAIRS
         result = updater.apply_vectorized(encoded, batch, info) if is_bulk else None
         applied, live_records = result or updater.apply_sequentially(iter_pairs(batch, info), info)
@@ -201,6 +219,7 @@ class _FlowUpdater:
         self._if_absent = ExistenceCondition.ABSENT in update.existence
         self._if_present = ExistenceCondition.PRESENT in update.existence
         self._if_unassigned = ExistenceCondition.UNASSIGNED in update.existence
+        self._is_renewal = tables.links.neutral_renewals and update.fields == FieldMask.DEADLINE_MS
         self._has_ipv6 = any(KEY_V6_BYTES in table.stores for table in tables.tables.values())
         """Whether any IPv6 store exists, in which case IPv4 flows may be stored under IPv4-mapped addresses."""
         self.changes: list[FlowChangeEvent] = []
@@ -213,16 +232,19 @@ class _FlowUpdater:
         keys: list[bytes] = []
         live: dict[bytes, StoredFlow | None] = {}
         written: dict[bytes, bytes] = {}
+        renewed: dict[bytes, bytes] = {}
         applied = bytearray()
-        for raw_key, new_value in pairs:
+        for position, (raw_key, new_value) in enumerate(pairs):
             keys.append(key := unmap_key(raw_key))
             if key not in live:
                 live[key] = self._get_live_record(key)
             applied.append(passes := self._meets_condition(live[key]))
             if passes:
-                written[key] = value = self._compute_stored_value(live[key], new_value)
+                value = self._compute_stored_value(position, live[key], new_value)
+                is_renewed = self._is_renewal and live[key] is not None and key not in written
+                (renewed if is_renewed else written)[key] = value
                 live[key] = None if is_past(value, self._now_ms) else StoredFlow(self._origin, key, value)
-        if not self._write_batches(_encode_batches(written)):
+        if not self._write_batches(_encode_batches(written), _encode_batches(renewed)):
             live = {key: self._get_live_record(key) for key in live}
         return bytes(applied), _pack_live_records(info.kind, keys, live)
 
@@ -240,16 +262,38 @@ class _FlowUpdater:
         condition = self._update.if_backend
         return self._if_present or (condition is not None and condition.matches(live.value))
 
-    def _compute_stored_value(self, live: StoredFlow | None, new_value: bytes) -> bytes:
+    def _compute_stored_value(self, position: int, live: StoredFlow | None, new_value: bytes) -> bytes:
+        update = self._update
         deadline_ms, updated_ms = times_ms(new_value)
-        if live is not None:  # the new record must be newer, so that reads return it
-            updated_ms = max(updated_ms, min(times_ms(live.value)[1] + 1, U64_MAX))
-        value = (
-            _TIMESTAMPS_LAYOUT.pack(self._update.deadline_ms or deadline_ms, updated_ms)
-            + new_value[_TIMESTAMPS_LAYOUT.size :]
-        )
-        fields = self._update.fields
-        return merge_value(fields, live.value, value) if live is not None and fields else value
+        deadline_ms = update.deadline_ms or deadline_ms
+        if live is None:
+            return _with_deadline(new_value, deadline_ms)
+        live_deadline_ms, live_updated_ms = times_ms(live.value)
+        if self._is_renewal:
+            value = _with_deadline(live.value, deadline_ms)
+        else:
+            # The new record must be newer, so that reads return it.
+            updated_ms = max(updated_ms, min(live_updated_ms + 1, U64_MAX))
+            value = _TIMESTAMPS_LAYOUT.pack(deadline_ms, updated_ms) + new_value[_TIMESTAMPS_LAYOUT.size :]
+            if update.fields:
+                value = merge_value(update.fields, live.value, value)
+        if update.lifetimes is not None:
+            deadline_ms = update.lifetimes.derive_deadline(update.fields, position, live.value, value, self._now_ms)
+            value = _with_deadline(value, deadline_ms)
+        if (
+            0 < live_deadline_ms <= self._now_ms
+            and times_ms(value)[0] == live_deadline_ms
+            and self._may_keep_held_deadline()
+        ):
+            remaining_ms = live_deadline_ms - self._links.get_origin_time_ms(live.origin, self._now_ms)
+            value = _with_deadline(value, min(self._now_ms + remaining_ms, U64_MAX))
+        return value
+
+    def _may_keep_held_deadline(self) -> bool:
+        """Returns whether the update may keep the deadline of a record that is live only because its origin's clock is
+        held or behind. Such a deadline is converted to the local clock, or the write would end the flow."""
+        links = self._links
+        return links.neutral_renewals and bool(links.imports) and not (self._update.deadline_ms or self._is_renewal)
 
     def apply_vectorized(
         self, encoded: Buffer, batch: Buffer, info: BatchInfo
@@ -259,6 +303,8 @@ class _FlowUpdater:
         needs the sequential path."""
         keys, slots = split_batch(batch, info.kind)
         keys = keys.copy()
+        if self._is_renewal and self._if_absent:
+            return None
         if _may_have_duplicates(keys) or (info.kind is BatchKind.V6 and find_mapped_keys(keys).any()):
             return None
         update, lookup = self._update, self._look_up_live_records(keys)
@@ -275,15 +321,20 @@ class _FlowUpdater:
             return passes.tobytes(), lookup.build_result()
         replaced, all_pass = np.flatnonzero(passes & is_live), bool(passes.all())
         if update.deadline_ms or replaced.size or not all_pass:
-            if update.fields and not have_same_direction(stored[replaced], slots[replaced]):
+            if update.fields and not self._is_renewal and not have_same_direction(stored[replaced], slots[replaced]):
                 return None
             slots = self._compute_stored_values(slots, replaced, stored[replaced])
+            if self._may_keep_held_deadline() and (get_slot_deadlines(slots)[replaced] <= self._now_ms).any():
+                return None
             encoded = batch = (
                 build_fixed_width_batch(keys, slots)
                 if all_pass
                 else build_fixed_width_batch(keys[passes], slots[passes])
             )
-        if self._write_batches([encoded]) and all_pass and int(get_slot_deadlines(slots).min()) > self._now_ms:
+        is_live_as_written = (
+            self._write_batches([], [encoded]) if self._is_renewal else self._write_batches([encoded], [])
+        )
+        if is_live_as_written and all_pass and int(get_slot_deadlines(slots).min()) > self._now_ms:
             return passes.tobytes(), BulkLookupResult(passes.tobytes(), (self._origin,), bytes(batch), b"")
         return passes.tobytes(), self._look_up_live_records(keys).build_result()
 
@@ -295,25 +346,37 @@ class _FlowUpdater:
             view_value_fields(slots)["deadline_ms"] = update.deadline_ms
         if replaced.size:
             new = slots[replaced]
+            old_ms = view_value_fields(old)["updated_ms"]
             updated_ms = view_value_fields(new)["updated_ms"]
-            updated_ms[:] = np.maximum(updated_ms, add_saturating(view_value_fields(old)["updated_ms"], 1))
-            slots[replaced] = merge_value_arrays(update.fields, old, new) if update.fields else new
+            updated_ms[:] = old_ms if self._is_renewal else np.maximum(updated_ms, add_saturating(old_ms, 1))
+            if update.fields:
+                new = merge_value_arrays(update.fields, old, new)
+            if update.lifetimes is not None:
+                deadlines = update.lifetimes.derive_deadlines(update.fields, replaced, old, new, self._now_ms)
+                view_value_fields(new)["deadline_ms"] = deadlines
+            slots[replaced] = new
         return slots
 
     def _look_up_live_records(self, keys: RawArray) -> BulkFlowLookup:
         return look_up_flows(self._tables.select_tables(""), keys, self._now_ms, self._links)
 
-    def _write_batches(self, encoded: Sequence[Buffer]) -> bool:
-        """Writes flow batches to the table. Returns False if a timestamp had to be raised, in which case the stored
-        records differ from the input."""
-        batches = [parse_batch(batch) for batch in encoded]
-        self._tables.check_capacity(self._origin, batches)
-        is_unchanged = True
+    def _write_batches(self, decided: Sequence[Buffer], renewed: Sequence[Buffer]) -> bool:
+        """Writes flow batches to the table. Returns False if reads may return other records than these, because a
+        timestamp had to be raised or another origin may have a longer-lived copy."""
+        batches = [parse_batch(batch) for batch in decided]
+        renewals = [parse_batch(batch) for batch in renewed]
+        self._tables.check_capacity(self._origin, batches + renewals)
+        self.changes += [write_batch(self._tables, self._origin, batch, self._now_ms) for batch in renewals]
+        is_unchanged = not renewals or len(self._tables.tables) == 1
         for batch in batches:
             change = flow_causal_order.write_local_batch(self._tables, self._origin, batch, self._now_ms)
             self.changes.append(change)
             is_unchanged &= change.raw_batch is batch.raw_batch
         return is_unchanged
+
+
+def _with_deadline(value: bytes, deadline_ms: int) -> bytes:
+    return deadline_ms.to_bytes(DEADLINE_BYTES) + value[DEADLINE_BYTES:]
 
 
 def _may_have_duplicates(keys: RawArray) -> bool:

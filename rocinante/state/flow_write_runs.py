@@ -37,6 +37,8 @@ class FlowWriteRun(NamedTuple):
     origin: str
     batch: ParsedFlowBatch | None
     """The records that the commands write, if any."""
+    ordered: ParsedFlowBatch | None
+    """Those of them whose timestamps may have to be raised: none without links, and no renewals."""
     reassigned: bytes
 
     def can_write(self, tables: FlowTables) -> bool:
@@ -45,7 +47,7 @@ class FlowWriteRun(NamedTuple):
             return True
         if tables.count() + self.batch.info.count > limits.FLOW_RECORDS_MAX:
             return False
-        return order_local_batch(tables, self.origin, self.batch) is self.batch
+        return self.ordered is None or order_local_batch(tables, self.origin, self.ordered) is self.ordered
 
     def write(self, tables: FlowTables) -> tuple[int, list[FlowChangeEvent]]:
         """Writes the records. Returns (number of records, change events)."""
@@ -68,12 +70,21 @@ def evaluate_run(
             stores.append((origin, store.lookup_arrays, link is not _NOT_LINKED, link.source_ms, link.local_ms))  # noqa: PERF401
     tracks_changes = tables.entry.change_index is not None
     result = native.compiled.evaluate_flow_writes(
-        commands, first, stop, stores, now_ms, links.hold_ms, links.started_ms, bool(links.imports), tracks_changes
+        commands,
+        first,
+        stop,
+        stores,
+        now_ms,
+        links.hold_ms,
+        links.started_ms,
+        bool(links.imports),
+        tracks_changes,
+        links.neutral_renewals,
     )
     if result is None:
         return None
-    outcomes, origin, written, reassigned = result
-    return FlowWriteRun(outcomes, origin, _wrap_valid_batch(written), reassigned)
+    outcomes, origin, written, ordered, reassigned = result
+    return FlowWriteRun(outcomes, origin, _wrap_valid_batch(written), _wrap_valid_batch(ordered), reassigned)
 
 
 def _wrap_valid_batch(batch: bytes) -> ParsedFlowBatch | None:

@@ -22,7 +22,8 @@ from rocinante.flows.key import unmap_address
 from rocinante.flows.record import FlowFlag
 from rocinante.flows.value import NARROW_BYTES, STATE_OFFSET, unpack_variable_fields
 from rocinante.tables.flow_commands import RowRange
-from rocinante.tables.flow_rows import find_live_rows, find_matching_rows
+from rocinante.tables.flow_lookup import BulkFlowLookup
+from rocinante.tables.flow_rows import contains_keys, find_matching_rows
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import I64
 from rocinante.tables.rows import INLINE, OVERFLOW, RawArray, RowStore
@@ -92,14 +93,11 @@ def _find_matching_rows(
     )
     if flow_filter.origin or not (now_ms and tables.links.imports and tables.duplicates and tables.duplicates.count):
         return rows
-    for table in tables.select_tables(""):
-        if table.origin != row_range.origin and (other := table.stores.get(row_range.key_bytes)) is not None:
-            positions, other_rows = find_live_rows(other, store.keys[rows])
-            is_newer = np.greater_equal if table.origin < row_range.origin else np.greater
-            rows = np.delete(
-                rows, positions[is_newer(other.get_updated_ms(other_rows), store.get_updated_ms(rows[positions]))]
-            )
-    return rows
+    keys = store.keys[rows]
+    shared = np.flatnonzero(contains_keys((other for other in tables.get_stores() if other is not store), keys))
+    lookup = BulkFlowLookup(keys[shared], now_ms, tables.links)
+    lookup.lookup_chunk(tables.select_tables(""), 0, len(shared))
+    return np.delete(rows, shared[~lookup.mask_found_in(row_range.origin)])
 
 
 class RankedFlow(NamedTuple):

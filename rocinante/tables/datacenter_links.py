@@ -97,6 +97,8 @@ class LinkRegistry:
         """How far the fastest clock among the linked datacenters is ahead of this cluster's. Timestamps follow that
         clock."""
         self.imports: Mapping[str, LinkImportState] = {}
+        self.neutral_renewals = True
+        """Value of `ClusterVersion.neutral_renewals`, which also affects reads (`record_copies.py`)."""
         self.hold_ms = 0
         """How long a source's clock is held after the source stops responding. This is a per-node setting and is not
         replicated."""

@@ -153,6 +153,11 @@ def encode_delete_where(rows: RowRange, flow_filter: FlowFilter) -> bytes:
     return encode_row_range(rows) + encode_filter(flow_filter)
 
 
+def encode_end_where(now_ms: int, delete_where_body: bytes) -> bytes:
+    """Encodes the body of a FLOW_END_WHERE command."""
+    return _NOW.pack(now_ms) + delete_where_body
+
+
 def encode_origin(origin: str) -> bytes:
     name = origin.encode()
     if len(name) > limits.FLOW_ORIGIN_BYTES_MAX:

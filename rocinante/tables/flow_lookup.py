@@ -2,7 +2,7 @@
 
 `BulkFlowLookup` maps packed keys to packed records without running Python code per key (docs/internals/flow-format.md
 describes the response). If several origins have a record for a key, the newest wins, as in `FlowTables.get`. Ties go to
-the origin whose name sorts first."""
+the origin whose name sorts first, except among copies (`record_copies.py`)."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ from rocinante.tables import constants
 from rocinante.tables.datacenter_links import LinkRegistry
 from rocinante.tables.flow_rows import FlowTable, StoredFlow
 from rocinante.tables.mmap_array import I64
+from rocinante.tables.record_copies import mask_row_copies
 from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RawArray, RowStore, get_slot_deadlines
 
 VARIABLE_RECORD_FLAG: Final = 0x80
@@ -75,12 +76,32 @@ def parse_packed_keys(packed: bytes) -> RawArray:
     return keys
 
 
-class _NewestFlowTimestamps:
-    """The update time of the newest record found so far for each key."""
+class _NewestRecords:
+    """The update time and location of the newest record found so far for each key."""
 
     def __init__(self, count: int) -> None:
         self.seen = np.zeros(count, np.bool_)
         self.updated_ms: NDArray[np.uint64] = np.zeros(count, np.uint64)
+        self.sources: list[RowStore] = []
+        self.source_numbers = np.zeros(count, np.uint8)
+        """For each key, the position in `sources` of the store that has its newest record."""
+        self.rows: I64 = np.zeros(count, np.int64)
+
+    def replace(self, hits: I64, updated_ms: NDArray[np.uint64], store: RowStore, rows: I64) -> None:
+        """Records that `rows` of `store` are now the newest records of the keys at `hits`."""
+        self.seen[hits] = True
+        self.updated_ms[hits] = updated_ms
+        self.source_numbers[hits] = len(self.sources)
+        self.rows[hits] = rows
+        self.sources.append(store)
+
+    def mask_copies(self, hits: I64, store: RowStore, rows: I64) -> NDArray[np.bool_]:
+        """Returns a mask of the `rows` that are copies of the newest records of the keys at `hits`."""
+        is_copy = np.zeros(len(hits), np.bool_)
+        for number, source in enumerate(self.sources):
+            selected = self.source_numbers[hits] == number
+            is_copy[selected] = mask_row_copies(source, self.rows[hits[selected]], store, rows[selected])
+        return is_copy
 
 
 class BulkFlowLookup:
@@ -104,7 +125,7 @@ class BulkFlowLookup:
         if self._overflow:
             self._overflow = {position: value for position, value in self._overflow.items() if position < first}
         stores = [(table.origin, table.stores.get(keys.dtype.itemsize)) for table in tables]
-        newest = None if len(stores) < 2 else _NewestFlowTimestamps(len(keys))
+        newest = None if len(stores) < 2 else _NewestRecords(len(keys))
         for origin, store in stores:
             if store is not None:
                 origin_number = self._origins.setdefault(origin, len(self._origins) + 1)
@@ -168,7 +189,7 @@ class BulkFlowLookup:
         first: int,
         keys: RawArray,
         now_ms: np.uint64,
-        newest: _NewestFlowTimestamps | None,
+        newest: _NewestRecords | None,
     ) -> None:
         rows = store.find(keys)
         is_present = rows >= 0
@@ -194,10 +215,16 @@ class BulkFlowLookup:
         slots = store.slots[rows]
         positions = hits + first
         updated = view_value_fields(slots)["updated_ms"].astype(np.uint64)
-        newer = np.flatnonzero(~newest.seen[hits] | (updated > newest.updated_ms[hits]))
+        wins = ~newest.seen[hits] | (updated > newest.updated_ms[hits])
+        if self._links.neutral_renewals and (ties := np.flatnonzero(~wins & (updated == newest.updated_ms[hits]))).size:
+            has_expired = self._statuses[positions[ties]] == 0
+            lives_longer = has_expired | (deadlines[ties] > get_slot_deadlines(self._slots[positions[ties]]))
+            ties = ties[lives_longer & (deadlines[ties] > now_ms)]
+            wins[ties] = newest.mask_copies(hits[ties], store, rows[ties])
+        newer = np.flatnonzero(wins)
         hits, rows, slots, positions = hits[newer], rows[newer], slots[newer], positions[newer]
         is_live = deadlines[newer] > now_ms
-        newest.seen[hits], newest.updated_ms[hits] = True, updated[newer]
+        newest.replace(hits, updated[newer], store, rows)
         if self._overflow:
             self._discard_variable_records(positions)
         self._slots[positions] = slots
@@ -229,6 +256,11 @@ class BulkFlowLookup:
         """Returns one status byte (as in `PackedFlows.found`) and one fixed-width flow value per key. Only the values
         of keys that were found are valid."""
         return self._statuses, self._slots
+
+    def mask_found_in(self, origin: str) -> NDArray[np.bool_]:
+        """Returns a mask of the keys whose record is from `origin`, which must have been searched."""
+        is_found: NDArray[np.bool_] = self._statuses % VARIABLE_RECORD_FLAG == self._origins[origin]
+        return is_found
 
     def get_value(self, position: int) -> bytes:
         """Returns the value that was found for the key at `position`."""

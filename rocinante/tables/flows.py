@@ -42,12 +42,14 @@ from rocinante.tables.flow_rows import (
     contains_keys,
     filter_rows,
     find_candidate_rows,
+    find_live_rows,
     find_matching_rows,
     group_by_key_length,
     iter_batch_keys,
     parse_batch,
 )
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
+from rocinante.tables.record_copies import are_copies, mask_row_copies, read_deadline_ms
 from rocinante.tables.rows import SUPERSEDED, RawArray, RowStore
 from rocinante.tables.tombstones import Tombstones
 
@@ -194,12 +196,15 @@ class FlowTables:
         self.check_origin_writable(origin)
         changes: list[FlowChangeEvent] = []
         deleted = 0
+        may_have_copies = self.links.neutral_renewals and (self.links.imports or self.links.tracks_changes)
         for table in self.select_tables(origin):
             for key_bytes, key_group in keys.items() if table.origin not in self.links.imports else ():
                 store = table.stores.get(key_bytes)
                 if store is not None:
                     rows = store.find(np.frombuffer(b"".join(key_group), store.keys.dtype))
-                    deleted += self._end_flows(table.origin, store, rows[rows >= 0], FlowChangeKind.DELETE, changes)
+                    rows = rows[rows >= 0]
+                    ended_ms = self._date_deletions(table.origin, store, rows, 0) if may_have_copies else None
+                    deleted += self._end_flows(table.origin, store, rows, FlowChangeKind.DELETE, changes, ended_ms)
         return deleted, changes
 
     def expire(self, body: bytes) -> tuple[int, list[FlowChangeEvent]]:
@@ -217,12 +222,12 @@ class FlowTables:
                 self._add_tombstones(rows.origin, store, closed)
         return self._end_flows(rows.origin, store, expired, FlowChangeKind.EXPIRE, changes), changes
 
-    def delete_where(self, body: bytes) -> tuple[int, list[FlowChangeEvent]]:
+    def delete_where(self, body: bytes, now_ms: int = 0) -> tuple[int, list[FlowChangeEvent]]:
         """Applies a FLOW_DELETE_WHERE body: deletes the flows in its row range that match its filter. Returns (number
         of deleted records, change events).
 
         For a linked origin whose link is paused, only the local replica is deleted and the flows do not end. Otherwise
-        they end in all datacenters, which requires cluster version 5."""
+        they end in all datacenters, which requires cluster version 5. `now_ms` is the time of a FLOW_END_WHERE."""
         rows, flow_filter = decode_delete_where(body)
         import_state = self.links.imports.get(rows.origin)
         if import_state is not None and not import_state.paused and not self.causal_links:
@@ -232,12 +237,17 @@ class FlowTables:
             return 0, changes
         if import_state is not None and not import_state.paused:
             ended = find_matching_rows(store, rows.first, rows.stop, flow_filter, 0)
-            self.end_older_records("", store.keys[ended], add_saturating(store.get_updated_ms(ended), 1), changes)
+            times = add_saturating(store.get_updated_ms(ended), 1)
+            if now_ms:
+                times = np.maximum(times, self._date_deletions(rows.origin, store, ended, now_ms))
+            self.end_older_records("", store.keys[ended], times, changes)
             return len(ended), changes
         superseded = store.find_superseded(rows.first, rows.stop)  # only needed while the link exists
         target_rows = np.concatenate((find_matching_rows(store, rows.first, rows.stop, flow_filter, 0), superseded))
         remove = self._end_flows if import_state is None else self.delete_rows
-        deleted = remove(rows.origin, store, target_rows, FlowChangeKind.DELETE, changes)
+        is_dated = now_ms and import_state is None
+        ended_ms = self._date_deletions(rows.origin, store, target_rows, now_ms) if is_dated else None
+        deleted = remove(rows.origin, store, target_rows, FlowChangeKind.DELETE, changes, ended_ms)
         if import_state is not None and deleted:  # a resumed link must do a full sync
             self.links.set(rows.origin, import_state.without_replica())
         return deleted, changes
@@ -257,11 +267,33 @@ class FlowTables:
         table = self.tables.get(origin)
         return [] if table is None else [table]
 
+    def _date_deletions(self, origin: str, store: RowStore, rows: I64, now_ms: int) -> U64:
+        """Returns the timestamps for deleting rows: late enough to end their copies and all writes before `now_ms`.
+
+        A record that another origin has replaced keeps its own timestamp, because the deletion selected that record and
+        not its successor."""
+        updated_ms: U64 = store.get_updated_ms(rows).astype(np.uint64)
+        is_replaced = np.zeros(len(rows), np.bool_)
+        for table in self.tables.values():
+            if table.origin != origin and (other := table.stores.get(store.key_bytes)) is not None:
+                positions, other_rows = find_live_rows(other, store.keys[rows])
+                is_newer = np.greater_equal if table.origin < origin else np.greater
+                wins = is_newer(other.get_updated_ms(other_rows), updated_ms[positions])
+                is_replaced[positions] |= wins & ~mask_row_copies(store, rows[positions], other, other_rows)
+        # A concurrent takeover may rewrite the record one millisecond later.
+        return np.where(is_replaced, updated_ms, np.maximum(add_saturating(updated_ms, 2), np.uint64(now_ms)))
+
     def _end_flows(
-        self, origin: str, store: RowStore, rows: I64, kind: FlowChangeKind, changes: list[FlowChangeEvent]
+        self,
+        origin: str,
+        store: RowStore,
+        rows: I64,
+        kind: FlowChangeKind,
+        changes: list[FlowChangeEvent],
+        ended_ms: U64 | None = None,
     ) -> int:
         """Deletes ended flows and also ends their older records in the tables of other datacenters."""
-        count = self.delete_rows(origin, store, rows, kind, changes)
+        count = self.delete_rows(origin, store, rows, kind, changes, ended_ms)
         if count and self.links.imports:
             event = changes[-1]
             keys, updated = (
@@ -381,8 +413,9 @@ class FlowTables:
 
         Ties go to the origin whose name sorts first. `links` overrides this node's clocks for linked origins. If the
         newest record has expired, the flow has ended if datacenters are linked; otherwise an older record may be
-        returned."""
+        returned. Among copies of the newest record, the longest-lived is returned (`record_copies.py`)."""
         newest: StoredFlow | None = None
+        newest_value = b""
         newest_ms = -1
         for table in self.select_tables(origin):
             entry = table.get_flow(key)
@@ -390,9 +423,15 @@ class FlowTables:
                 continue
             deadline_ms, updated_ms = times_ms(entry.value)
             is_expired = 0 < deadline_ms <= (links or self.links).get_origin_time_ms(table.origin, now_ms)
-            if updated_ms <= newest_ms or (is_expired and not self.links.imports):
+            if is_expired and not self.links.imports:
                 continue
-            newest_ms, newest = updated_ms, None if is_expired else entry
+            if updated_ms > newest_ms:
+                newest_ms = updated_ms
+                newest_value = entry.value
+                newest = None if is_expired else entry
+            elif self.links.neutral_renewals and not is_expired and are_copies(entry.value, newest_value):
+                lives_longer = newest is None or read_deadline_ms(entry.value) > read_deadline_ms(newest.value)
+                newest = entry if lives_longer else newest
         return newest
 
     def list_chunk(

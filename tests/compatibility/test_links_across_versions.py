@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
 import pytest
 
 from rocinante import __version__
+from rocinante.flows import FlowRecord
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.compatibility.released import extract_release
 from tests.integration.links.sites import (
@@ -146,3 +148,29 @@ def test_upgraded_site_keeps_flows_and_resumes_links(sites: Datacenters) -> None
     wait_link(sites, NEW, OLD, version=__version__)
     wait_equal(lambda: sites.links(NEW)[OLD]["verificationsTotal"] > 0, True, "the upgraded site is verified")
     assert_replicating(sites, flows | {1: 2})
+
+
+@pytest.mark.parametrize("sites", ["0.5.0"], indirect=True)
+def test_renewals_cross_versions_and_new_ones_lose_to_moves(sites: Datacenters) -> None:
+    flows = {name: sites.clients(name).flows for name in sites}
+    tuples = make_tuples(range(2))
+
+    def read(field: str) -> list[list[object]]:
+        entries = [flows[name].get_many(tuples).entries() for name in sites]
+        return [[entry and attrgetter(field)(entry) for entry in found] for found in entries]
+
+    for flow, (owner, other) in zip(tuples, DIRECTIONS, strict=True):
+        flows[owner].put(FlowRecord(flow, backend="10.0.0.1:1"), ttl=5, until=f"applied:{other}")
+        assert flows[other].renew(flow, 600).applied
+    # 0.5.0 returns the original record until that expires, and then the renewed copy.
+    wait_equal(lambda: read("origin"), [[NEW, OLD]] * 2, "the renewed records")
+
+    sites.partition(OLD, NEW)
+    for flow in tuples:
+        assert flows[OLD].put(FlowRecord(flow, backend="10.0.0.2:2"), if_backend="10.0.0.1:1").applied
+        assert flows[NEW].renew(flow, 900).applied
+    sites.heal()
+    flows[NEW].put(make_flow(9))
+    wait_equal(lambda: flows[OLD].get(make_flow(9).original) is not None, True, "the renewals have arrived")
+    wait_equal(lambda: read("record.backend.port"), [[2, 2]] * 2, "the moves")
+    assert [sites.links(name)[other]["mismatchesTotal"] for name, other in DIRECTIONS] == [0, 0]

@@ -241,8 +241,13 @@ FAILOVER: Final = (
     _failover_bug(
         "flow writes are ordered by wall clock instead of causally",
         2,
-        ("state/flow_causal_order.py", "if tables.causal_links and tables.links.imports:", "if False:"),
-        ("flows/timeouts.py", "[missing_updated] = now_ms + ahead_ms", "[missing_updated] = now_ms"),
+        ("state/flow_causal_order.py", "if tables.causal_links and tables.links.imports else", "if False else"),
+        ("server/node/node.py", "ahead_ms=self._state.links.max_skew_ms", "ahead_ms=0"),
+    ),
+    _failover_bug(
+        "a renewal is ordered like any other write",
+        2,
+        ("state/cluster_versions.py", "neutral_renewals=True", "neutral_renewals=False"),
     ),
     _failover_bug(
         "a rewound log is not detected",

@@ -52,6 +52,7 @@ from rocinante.server.node.status import AgentRegistry
 from rocinante.state import command
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.command import CommandKind, CommandValue, serialize_kv_response
+from rocinante.state.flow_lifetimes import UpdateLifetimes
 from rocinante.state.machine import StateMachine
 from rocinante.state.time_correction import TimeCorrection
 from tests.support.local_links import LocalLinks
@@ -76,6 +77,7 @@ class _PendingRead(NamedTuple):
 def with_latest_cluster_version(machine: StateMachine) -> StateMachine:
     """Sets an empty state machine to the latest cluster version and returns it."""
     machine._state.cluster_version = machine._applier._writer.cluster_version = LATEST_CLUSTER_VERSION
+    machine.links.neutral_renewals = LATEST_CLUSTER_VERSION.neutral_renewals
     return machine
 
 
@@ -99,6 +101,7 @@ class LocalNode:
         self.cluster_id = identity.cluster_id(cluster, datacenter)
         self.state_machine = with_latest_cluster_version(StateMachine())
         self.ingress_max = ingress_max
+        self._timeouts = TimeoutTable(None)
         self.term = TERM
         self.leader = self.member.id
         self.request_timeout_s = limits.REQUEST_TIMEOUT_S
@@ -234,9 +237,12 @@ class LocalNode:
     def now_ms(self) -> int:
         return time.time_ns() // 1_000_000
 
+    def collect_flow_timeouts(self, batch: Buffer) -> UpdateLifetimes:
+        return UpdateLifetimes.for_batch(batch, self._timeouts)
+
     def prepare_flows(self, batch: Buffer) -> Buffer:
         """Prepares a flow batch as with `flows.timeouts: off`, so that tests read back the records that they wrote."""
-        return TimeoutTable(None).fill_times_any_encoding(batch, self.now_ms(), records_max=65_536, bytes_max=1 << 23)
+        return self._timeouts.fill_times_any_encoding(batch, self.now_ms(), records_max=65_536, bytes_max=1 << 23)
 
     def read(self, *, linearizable: bool = True, timeout_s: float | None = None) -> Future[ReadPoint]:
         future: Future[ReadPoint] = Future()

@@ -44,6 +44,7 @@ from rocinante.formats.flow_messages import filter_from_message
 from rocinante.limits import FLOW_LIST_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tables.aggregation import merge_groups
+from rocinante.tables.record_copies import are_copies, read_deadline_ms
 
 
 class FlowMirror(BaseMirror):
@@ -233,6 +234,10 @@ class LocalFlowMirror(StreamingFlowMirror, FlowMirror):
         if not candidates:
             return self._get_ipv4_mapped(key, origin_dicts)
         _, origin, value = max(candidates, key=itemgetter(0))  # on a tie, the first origin wins
+        for _, other_origin, other in candidates:
+            if other is not value and are_copies(other, value) and read_deadline_ms(other) > read_deadline_ms(value):
+                origin = other_origin
+                value = other
         return MirroredFlow(key, value, origin)
 
     def _get_ipv4_mapped(self, key: bytes, origin_dicts: OriginDicts) -> MirroredFlow | None:

@@ -56,6 +56,7 @@ from rocinante.server.node.status import (
     storage_metrics,
 )
 from rocinante.state.command import CommandKind
+from rocinante.state.flow_lifetimes import UpdateLifetimes
 from rocinante.state.machine import StateMachine
 from rocinante.state.time_correction import TimeCorrection
 
@@ -225,6 +226,9 @@ class Node:
 
     def time_correction(self) -> TimeCorrection:
         return self.clock.wall_clock_correction()
+
+    def collect_flow_timeouts(self, batch: Buffer) -> UpdateLifetimes:
+        return UpdateLifetimes.for_batch(batch, self._timeouts)
 
     def prepare_flows(self, batch: Buffer) -> Buffer:
         return self._timeouts.fill_times_any_encoding(

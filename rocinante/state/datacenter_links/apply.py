@@ -56,8 +56,9 @@ from rocinante.tables.flow_rows import (
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import I64, U64
 from rocinante.tables.reassignments import ReassignmentDetector, write_batch
+from rocinante.tables.record_copies import mask_outlived_rows
 from rocinante.tables.replication_history import EpochPosition
-from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RawArray, RowStore
+from rocinante.tables.rows import NEVER, OVERFLOW, SUPERSEDED, RawArray, RowStore
 
 _TAKEOVER_BATCH_RECORDS: Final = 32_768
 """Maximum number of flows per batch in a takeover. This many IPv6 flows just fit into one batch."""
@@ -220,6 +221,10 @@ def _without_older_records(tables: FlowTables, origin: str, batch: ParsedFlowBat
         if store is not None:
             key_indexes, rows = find_live_rows(store, keys)
             current[key_indexes] = updated_ms[key_indexes] >= store.get_updated_ms(rows)
+        if tables.links.neutral_renewals:
+            # The source may have renewed a flow whose deletion it has lost.
+            for _, key_indexes, ended_ms in tables.tombstones.find(keys, 0, lambda name: name == origin):
+                current[key_indexes] &= updated_ms[key_indexes] >= ended_ms
         return current
 
     return _filter_batch(batch, mask_current_records)
@@ -308,8 +313,15 @@ def apply_link_takeover(tables: FlowTables, body: bytes | memoryview) -> tuple[i
     if not live_rows.size:
         return 0, changes
     updated_ms: U64 = store.get_updated_ms(live_rows).astype(np.uint64)
-    rows_to_move = live_rows[~_has_current_local_record(tables, local_origin, store.keys[live_rows], updated_ms)]
-    batches = build_time_shifted_batches(store, rows_to_move, 1, deadline_shift_ms)
+    rows_to_move = live_rows[~_has_current_local_record(tables, local_origin, store, live_rows)]
+    if tables.links.neutral_renewals and rows.origin in tables.links.imports and not is_recovery_origin(rows.origin):
+        # The other datacenter may still be renewing these flows, and the expiry of a newer record would end them. A
+        # copy wins by its later deadline instead, if it has one.
+        expires = store.get_deadlines(rows_to_move) != NEVER
+        batches = build_time_shifted_batches(store, rows_to_move[expires], 0, max(1, deadline_shift_ms))
+        batches += build_time_shifted_batches(store, rows_to_move[~expires], 1, 0)
+    else:
+        batches = build_time_shifted_batches(store, rows_to_move, 1, deadline_shift_ms)
     tables.check_capacity(local_origin, batches)
     changes += [write_batch(tables, local_origin, batch) for batch in batches]
     # From cluster version 5 the replaced records are kept, as after any write. If they were ended, a third datacenter
@@ -417,15 +429,17 @@ def _write_imported_batch(
 # --- Takeover
 
 
-def _has_current_local_record(tables: FlowTables, local_origin: str, keys: RawArray, updated_ms: U64) -> RawArray:
-    """Returns a mask of the flow records for which the local datacenter has its own record that is at least as
-    recent."""
-    is_current = np.zeros(len(keys), np.bool_)
-    store = tables.get_store(local_origin, keys.dtype.itemsize)
+def _has_current_local_record(tables: FlowTables, local_origin: str, remote: RowStore, remote_rows: I64) -> RawArray:
+    """Returns a mask of the flow records for which the local datacenter has its own record that is at least as recent,
+    and that is not a copy with an earlier deadline."""
+    is_current = np.zeros(len(remote_rows), np.bool_)
+    store = tables.get_store(local_origin, remote.key_bytes)
     if store is not None:
-        rows = store.find(keys)
-        key_indexes = np.flatnonzero(rows >= 0)
-        is_current[key_indexes] = store.get_updated_ms(rows[key_indexes]) >= updated_ms[key_indexes]
+        rows = store.find(remote.keys[remote_rows])
+        shared = np.flatnonzero(rows >= 0)
+        is_current[shared] = store.get_updated_ms(rows[shared]) >= remote.get_updated_ms(remote_rows[shared])
+        if tables.links.neutral_renewals:
+            is_current[shared] &= ~mask_outlived_rows(store, rows[shared], remote, remote_rows[shared])
     return is_current
 
 

@@ -37,6 +37,7 @@ from rocinante.tables.flow_rows import contains_keys, find_live_rows
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import I64, changed_since
 from rocinante.tables.reassignments import write_batch
+from rocinante.tables.record_copies import mask_outlived_rows
 from rocinante.tables.replication_history import Epoch, EpochPosition, ReplicaInfo, decode_positions, encode_positions
 from rocinante.tables.rows import RawArray, RowStore
 
@@ -192,19 +193,12 @@ def _merge_replica_rows(
     rows = live_rows[~replica_store.are_stale(live_rows)]  # marked rows are left over from an earlier attempt
     if store is not None:
         key_indexes, matched_rows = find_live_rows(store, replica_store.keys[rows])
-        rows = np.delete(
-            rows,
-            key_indexes[
-                _local_record_wins(
-                    tables,
-                    local_origin,
-                    temp_origin,
-                    store,
-                    matched_rows,
-                    replica_store.get_updated_ms(rows[key_indexes]),
-                )
-            ],
-        )
+        replica_rows = rows[key_indexes]
+        replica_ms = replica_store.get_updated_ms(replica_rows)
+        is_kept = _local_record_wins(tables, local_origin, temp_origin, store, matched_rows, replica_ms)
+        if tables.links.neutral_renewals:
+            is_kept &= ~mask_outlived_rows(store, matched_rows, replica_store, replica_rows)
+        rows = np.delete(rows, key_indexes[is_kept])
     batches = build_time_shifted_batches(replica_store, rows, 0, deadline_shift_ms)
     tables.check_capacity(local_origin, batches)
     changes += [write_batch(tables, local_origin, batch) for batch in batches]

@@ -85,7 +85,7 @@ def call_flow_functions() -> None:
     record_call(index, "find_or_add", keys[:16], rows[:16], np.zeros(0, np.uint32), 8, states)
     commands = [LogCommand(CommandKind.FLOW_PUT, 0, 0, 0, memoryview(b"\x03dc1" + batch))]
     for stores in ([], [("dc1", (index, values, np.ones(ROWS, np.uint8)), False, 0, 0)]):
-        record_call(EXTENSION, "evaluate_flow_writes", commands, 0, 1, stores, 1, 0, 0, False, False)
+        record_call(EXTENSION, "evaluate_flow_writes", commands, 0, 1, stores, 1, 0, 0, False, False, True)
     record_call(index, "remove", rows[:4])
     index.counts = index.counts
     RESULT_DIGESTS["Index.counts"].update(repr(index.counts).encode())

@@ -9,6 +9,7 @@ from __future__ import annotations
 import struct
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
+from math import inf
 from typing import Any, Final
 
 from rocinante.flows.value import widen_value
@@ -74,7 +75,9 @@ class FlowModel:
             else:
                 has_backend = update.if_backend is not None and update.if_backend.port == backend_port(live[1])
                 applied.append(has_backend or ExistenceCondition.PRESENT in update.existence)
-                updated = max(updated, _TIMESTAMPS.unpack_from(live[1])[1] + 1)
+                _, live_updated = _TIMESTAMPS.unpack_from(live[1])
+                is_renewal = bool(update.fields)
+                updated = live_updated if is_renewal else max(updated, live_updated + 1)
             if applied[-1]:
                 rest = live[1] if live is not None and update.fields else requested
                 value = _TIMESTAMPS.pack(update.deadline_ms or deadline, updated) + rest[_TIMESTAMPS.size :]
@@ -113,6 +116,7 @@ class FlowModel:
         """Returns (origin, value) of the newest record at `index` whose deadline has not passed at `now_ms`, or
         None."""
         result, newest_ms = None, _NEVER
+        newest_deadline = 0.0
         for (origin, stored_key), history in sorted(self._history.items()):
             if stored_key != key:
                 continue
@@ -121,7 +125,10 @@ class FlowModel:
             if value is None:
                 continue
             deadline, updated = _TIMESTAMPS.unpack_from(value)
-            if not 0 < deadline <= now_ms and updated > newest_ms:
+            is_copy = result is not None and value[8:] == result[1][8:]
+            is_longer_copy = is_copy and (deadline or inf) > newest_deadline
+            if not 0 < deadline <= now_ms and (updated > newest_ms or is_longer_copy):
+                newest_deadline = deadline or inf
                 result, newest_ms = (origin, value), updated
         return result
 

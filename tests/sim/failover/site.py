@@ -19,10 +19,10 @@ from rocinante.config import (
     NodeConfig,
     TimerOptions,
 )
-from rocinante.flows import FlowRecord
+from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.formats.datacenter_links import LinkAction, LinkView
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.server.api.handlers import flows, stick_tables
+from rocinante.server.api.handlers import flow_updates, flows, stick_tables
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.server.interfaces import ProposalOutcome, ReadPoint
 from rocinante.server.monitoring.health_checks import check_datacenter_links
@@ -185,6 +185,13 @@ class Site:
 
     def put_flows(self, records: Sequence[FlowRecord]) -> int:
         return int(self._run_request(lambda ctx: flows.put(ctx, lambda: records, size_bytes=0, origin="")).index)
+
+    def renew_flows(self, tuples: Sequence[FlowTuple], ttl_ms: int) -> int:
+        options = flow_updates.UpdateFlowsRequestOptions(if_present=True, fields=("deadline_ms",), ttl_ms=ttl_ms)
+        records = [FlowRecord(flow) for flow in tuples]
+        return int(
+            self._run_request(lambda ctx: flow_updates.update(ctx, lambda: records, options, size_bytes=0)).index
+        )
 
     def delete_flows(self, keys: Sequence[bytes]) -> int:
         return int(self._run_request(lambda ctx: flows.delete(ctx, keys, origin="")).index)

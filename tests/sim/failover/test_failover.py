@@ -16,6 +16,7 @@ pytestmark = pytest.mark.slow
 SEEDS = range(1, 16)
 REGRESSION_SEEDS = (
     169,
+    176,
     213,
     238,
     413,
@@ -42,7 +43,7 @@ def test_failover_scenarios_keep_invariants() -> None:
     assert not total.failures, "\n\n".join(total.failures.values())
     expected = [f"disk: {disk}" for disk in Disk]
     expected += ["topology: hub", "takeovers", "writes confirmed", "health reports checked"]
-    expected += ["requests rejected by a full table", "flow: move", "key: delete", "stick: delete"]
+    expected += ["requests rejected by a full table", "flow: move", "flow: renew", "key: delete", "stick: delete"]
     assert [event for event in expected if not total.counts[event]] == []
 
 

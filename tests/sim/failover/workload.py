@@ -19,6 +19,10 @@ from tests.sim.scheduler import Scheduler
 KEY_COUNT: Final = 4
 """Number of replicated keys, and also of stick entries."""
 BATCH_FLOWS_MAX: Final = 3
+RENEW_PROBABILITY: Final = 0.3
+"""Fraction of requests that are preceded by a renewal."""
+RENEWAL_TTLS_MS: Final = (86_400_000, 864_000_000)
+"""One is shorter and one longer than the timeout of an established connection."""
 CONFIRM_PROBABILITY: Final = 0.3
 """Fraction of flow and stick writes for which the writer requests a confirmation from another site."""
 
@@ -30,6 +34,7 @@ class Workload:
         self, scheduler: Scheduler, random: Random, plan: Plan, sites: dict[str, Site], oracle: Oracle
     ) -> None:
         self._scheduler, self._random, self._sites, self._oracle = scheduler, random, sites, oracle
+        self._renewal_random = Random(repr(plan))
         self._target = FLOWS_MAX * plan.fill_percent // 100
         self._has_skew = len(set(plan.clock_offsets_s.values())) > 1
         self.serving = list(sites)
@@ -55,7 +60,9 @@ class Workload:
         site = self._sites[name or self._random.choice(self.serving)]
         if not site.is_ready:
             return
-        actions = (self._open_random_batch, self._renew, self._move, self._close, self._write_key, self._write_stick)
+        if self._renewal_random.random() < RENEW_PROBABILITY:
+            self._renew(site)
+        actions = (self._open_random_batch, self._refresh, self._move, self._close, self._write_key, self._write_stick)
         weights = (4 if len(self._connections) <= self._target else 0.5, 2, 3, 3, 1.5, 1.5)
         self._random.choices(actions, weights)[0](site)
 
@@ -80,7 +87,17 @@ class Workload:
         self._put(site, "open", items)
 
     def _renew(self, site: Site) -> None:
-        self._put(site, "renew", self._pick_connections(lambda owner: owner == site.name))
+        """Extends the lifetime of flows that the site shows, even if they have since moved or closed elsewhere. The
+        oracle records no write, because a renewal must not change what any site shows."""
+        view = self._oracle.check_site(site)
+        items = [item for item, version in view.items() if item in self._tuples and not item.writes[version].is_end]
+        if items := self._renewal_random.sample(items, min(len(items), BATCH_FLOWS_MAX)):
+            self._scheduler.record_trace(f"{site.name}: renew {' '.join(item.name for item in items)}")
+            site.renew_flows([self._tuples[item] for item in items], self._renewal_random.choice(RENEWAL_TTLS_MS))
+            self._scheduler.count("flow: renew", len(items))
+
+    def _refresh(self, site: Site) -> None:
+        self._put(site, "refresh", self._pick_connections(lambda owner: owner == site.name))
 
     def _move(self, site: Site) -> None:
         self._put(site, "move", self._pick_connections(lambda owner: owner != site.name))

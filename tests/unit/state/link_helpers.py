@@ -13,6 +13,7 @@ from rocinante.state.command import AppliedEntry, CommandKind
 from rocinante.state.datacenter_links.commands import (
     FlowExportChunk,
     LinkImportFlags,
+    LinkSourceState,
     encode_incarnation,
     encode_link_flow_changes,
     encode_link_import,
@@ -150,6 +151,7 @@ def import_changes(
     flags: LinkImportFlags = LinkImportFlags.NONE,
     source_ms: int = 0,
     local_ms: int = 0,
+    source_state: LinkSourceState | None = None,
 ) -> object:
     """Applies an import from the current link position to `next_position` (by default, the next index of the source).
 
@@ -166,6 +168,7 @@ def import_changes(
         local_ms=local_ms,
         flags=flags,
         changes=encoded,
+        source_state=source_state,
     )
     return target.do(CommandKind.LINK_IMPORT, body)
 

@@ -76,7 +76,7 @@ class EntryGenerator:
         kind = (
             rng.choice(
                 [kind] * 2
-                + [CommandKind.LINK_IMPORT, CommandKind.LEASE_GRANT]
+                + [CommandKind.LINK_IMPORT, CommandKind.LEASE_GRANT, CommandKind.UPTIME]
                 + [CommandKind.AUTH] * 2
                 + list(CommandKind)
             )
@@ -125,6 +125,8 @@ class EntryGenerator:
                 rows = RowRange(origin, rng.choice((16, 16, 40, 17)), first, first + rng.randrange(60))
                 flow_filter = FlowFilter.parse(backend=rng.choice(("", "web")), protocol=rng.choice(([], ["udp"])))
                 return encode_delete_where(rows, flow_filter)
+            case CommandKind.FLOW_END_WHERE:
+                return self._now_ms.to_bytes(8) + self._body(CommandKind.FLOW_DELETE_WHERE)
             case CommandKind.UPTIME:
                 proposal = UptimeProposal(rng.choice([1, 1, 1, 2]), rng.randint(0, self._index), self._now_ms)
                 return encode_uptime(proposal, [rng.randint(1, 5) for _ in range(rng.randrange(4))])

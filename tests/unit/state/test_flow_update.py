@@ -166,6 +166,8 @@ def model_update(table, options, backend, names, records):
             new = replace(
                 merge_fields(old, new, names) if names else new, updated_ms=max(new.updated_ms, old.updated_ms + 1)
             )
+            if names == ["deadline_ms"]:
+                new = replace(new, updated_ms=old.updated_ms)
         if passes:
             table[requested.key] = new
         applied.append(passes)

@@ -318,7 +318,7 @@ def test_full_sync_does_not_revive_superseded_record(pair: DatacenterPair) -> No
 
 def test_deleting_concurrent_older_record_keeps_flow(pair: DatacenterPair) -> None:
     put(pair.one, "dc1", flow(5, 10), flow(4, 10))
-    put(pair.two, "dc2", flow(5, 10), flow(4, 9))
+    put(pair.two, "dc2", flow(5, 10, backend="10.0.0.2:80"), flow(4, 9))
     pair.import_live_changes()
     delete(pair.two, "dc2", flow(5), flow(4))
     pair.import_live_changes()
@@ -377,8 +377,8 @@ def test_takeover_moves_flows_to_local_origin(pair: DatacenterPair) -> None:
     assert two.events is not None
     assert [change.origin for change in two.events.flows] == ["dc2", "dc2"]
     local_flows = {key: unpack_record(key, value) for key, value in dump_flows(two.machine, "dc2").items()}
-    assert local_flows[flow(1).key] == flow(1, 11, 9500)
-    assert local_flows[flow(2).key] == flow(2, 11, 9500, backend_name="web")
+    assert local_flows[flow(1).key] == flow(1, 10, 9500)
+    assert local_flows[flow(2).key] == flow(2, 10, 9500, backend_name="web")
     assert local_flows[flow(3).key] == flow(3, 11), "a newer local record is kept"
     assert two.machine.count_visible_flows() == len(dump_flows(two.machine, "dc2")), (
         "this is the count in the node status"

@@ -17,6 +17,7 @@ from rocinante.server.api.handlers.context import RequestContext, require_cluste
 from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX, is_cheap_to_validate, validate_write
 from rocinante.server.interfaces import NodeInterface, ProposalOutcome
 from rocinante.state.command import CommandKind
+from rocinante.state.flow_lifetimes import LIFETIME_FIELDS
 from rocinante.state.flow_update import UPDATE_TIMES, ExistenceCondition, FlowUpdateOptions, encode_update_rules
 from rocinante.tables.flow_commands import encode_origin
 from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG
@@ -54,15 +55,25 @@ class UpdateEncoder:
     def __init__(self, options: UpdateFlowsRequestOptions) -> None:
         """Raises InvalidArgument for invalid options."""
         self._ttl_ms = options.ttl_ms
-        self._rules = encode_update_rules(_parse_update_options(options))
+        self._update = _parse_update_options(options)
+        self._rules = encode_update_rules(self._update)
+        fields = self._update.fields
+        is_move = not fields and bool(options.if_backend)
+        self._derives_deadlines = not options.ttl_ms and (is_move or bool(fields & LIFETIME_FIELDS))
+        self._writes_deadlines = not fields or FieldMask.DEADLINE_MS in fields
 
     def encode(self, node: NodeInterface, encoded_origin: bytes, valid_batch: Buffer) -> bytes:
         """Returns the body of the command, at the node's current time."""
         batch = node.prepare_flows(valid_batch)
+        rules = self._rules
+        if self._derives_deadlines and node.state.cluster_version.neutral_renewals:
+            lifetimes = node.collect_flow_timeouts(valid_batch)
+            if not self._writes_deadlines or lifetimes.lacks_deadline.any():
+                rules = encode_update_rules(self._update._replace(lifetimes=lifetimes))
         now_ms = node.now_ms()
         links = node.state.links
         times = UPDATE_TIMES.pack(self._ttl_ms and now_ms + self._ttl_ms, now_ms, links.hold_ms, links.started_ms)
-        return b"".join((times, self._rules, encoded_origin, batch))
+        return b"".join((times, rules, encoded_origin, batch))
 
 
 _get_encoder: Final = lru_cache(maxsize=256)(UpdateEncoder)

@@ -27,7 +27,7 @@ from rocinante.server.interfaces import ProposalOutcome, ReadPoint
 from rocinante.state.command import CommandKind
 from rocinante.state.delete_by_filter import FilteredFlowDeletion
 from rocinante.tables.aggregation import FlowGroup
-from rocinante.tables.flow_commands import encode_delete, encode_flow_end, encode_origin, encode_put
+from rocinante.tables.flow_commands import encode_delete, encode_end_where, encode_flow_end, encode_origin, encode_put
 from rocinante.tables.flow_rows import StoredFlow
 
 T = TypeVar("T")
@@ -356,7 +356,7 @@ async def delete_where(
         body = await ctx.offload(deletion.next_command)  # takes up to 30 ms
         if body is not None:
             try:
-                outcome = await ctx.propose(CommandKind.FLOW_DELETE_WHERE, body, is_multi_command=True)
+                outcome = await ctx.propose(*_build_filtered_deletion(ctx, body), is_multi_command=True)
             except RocinanteError:
                 if not (deletion.deleted and deletion.cursor):
                     raise
@@ -368,6 +368,14 @@ async def delete_where(
     return FlowDeleteResult(
         max(point.index, deletion.index), deletion.deleted, deletion.cursor, deletion.rows_scanned, row_count
     )
+
+
+def _build_filtered_deletion(ctx: RequestContext, body: bytes) -> tuple[CommandKind, bytes]:
+    """Returns the command for a FLOW_DELETE_WHERE body. With links, the deletion is dated like a deletion by key."""
+    state = ctx.node.state
+    if state.cluster_version.neutral_renewals and (state.imports or state.links.tracks_changes):
+        return CommandKind.FLOW_END_WHERE, encode_end_where(ctx.node.now_ms() + state.links.max_skew_ms, body)
+    return CommandKind.FLOW_DELETE_WHERE, body
 
 
 # --- cutting connections on all gateways by replacing their records (flows/extensions.py)

@@ -261,6 +261,9 @@ _DESCRIBERS: Final[dict[CommandKind, Callable[[bytes], str]]] = {
     CommandKind.FLOW_DELETE_WHERE: lambda body: (
         f"flow delete by filter: {_format_row_range(decode_delete_where(body)[0])}"
     ),
+    CommandKind.FLOW_END_WHERE: lambda body: (
+        f"flow delete by filter: {_format_row_range(decode_delete_where(body[8:])[0])}"
+    ),
     CommandKind.CLOCK: lambda body: f"clock: {int.from_bytes(body)} ms",
     CommandKind.CLOCK_SET: lambda body: "clock set: from {1} ms to {2} ms".format(*TimeCorrection.decode(body)),
     CommandKind.CLOCK_FENCE: _describe_clock_fenced_command,
