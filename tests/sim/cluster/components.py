@@ -72,6 +72,15 @@ class CheckedStateMachine(StateMachine):
                     self._executed.append((session, number, kind, body, decoded_result))
             cache_outcomes(session, seq, ack, now_ms, outcomes)
 
+        cache_while_new = applier._state.sessions.cache_while_new
+
+        def record_flow_write_run(commands: Sequence[LogCommand], outcomes: Sequence[bytes], now_ms: int) -> Any:
+            cached = cache_while_new(commands, outcomes, now_ms)
+            for command, outcome in zip(commands, cached, strict=False):
+                self._executed.append((command.session, command.seq, command.kind, bytes(command.body), outcome.result))
+            return cached
+
+        applier._state.sessions.cache_while_new = record_flow_write_run
         applier._execute_in_session, applier._execute_command, applier._state.sessions.cache_outcomes = (
             track_request_id,
             execute_and_record,
