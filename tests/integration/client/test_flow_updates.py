@@ -194,3 +194,10 @@ def test_retried_put_if_absent_returns_original_result(http):
     first, retry = (http.post("/v1/flows?if_absent", json=[FLOW], headers=headers).json() for _ in range(2))
     assert first["results"][0]["applied"]
     assert retry["results"] == first["results"]
+
+
+@pytest.mark.slow
+def test_one_request_renews_the_documented_number_of_flows(flows):
+    records = [make_record(number, A) for number in range(FLOW_UPDATE_RECORDS_MAX)]
+    flows.put(records)
+    assert flows.renew([record.original for record in records], ttl="1h").records == len(records)

@@ -45,6 +45,7 @@ from rocinante.identity import format_endpoint
 from rocinante.net.codes import GrpcStatus
 from rocinante.pb.etcd import election_pb2, lock_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
+from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.context import RestContext, wait_for_result
 from rocinante.server.api.rest.http import JSON_TYPE, RestResponse, StreamingBody
 from rocinante.server.api.rest.routing import JSON, OpenApiSpec, ResponseSpecs, RouteGroup, path_param, response_spec
@@ -288,6 +289,7 @@ def health(ctx: RestContext) -> RestResponse:
     "POST /v3/auth/authenticate",
     PUBLIC,
     body=_MESSAGE_BODY,
+    body_bytes_max=constants.REST_GATEWAY_BODY_BYTES_MAX,
     responses=_openapi_response_specs(400, 404, 409, 429, 501, 503),
 )
 def authenticate(ctx: RestContext) -> RestResponse:
@@ -300,6 +302,7 @@ def authenticate(ctx: RestContext) -> RestResponse:
     PUBLIC,  # each method checks its own permission and returns the error text that etcd clients expect
     METHOD_PATH,
     body=_MESSAGE_BODY,
+    body_bytes_max=constants.REST_GATEWAY_BODY_BYTES_MAX,
     responses=_openapi_response_specs(400, 401, 403, 404, 409, 429, 501, 503),
     handler_authorizes=True,
 )

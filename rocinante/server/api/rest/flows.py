@@ -267,6 +267,7 @@ def get_flow(ctx: RestContext) -> RestResponse:
     UNTIL,
     SESSION,
     body=FLOWS_BODY,
+    body_bytes_max=constants.REST_BODY_BYTES_MAX,
     responses=WRITTEN_RESPONSE,
 )
 def put_flows(ctx: RestContext) -> RestResponse:
@@ -307,6 +308,7 @@ def put_flows(ctx: RestContext) -> RestResponse:
     UNTIL,
     SESSION,
     body=FLOWS_BODY,
+    body_bytes_max=constants.REST_BODY_BYTES_MAX,
     responses=UPDATED_RESPONSE,
 )
 def update_flows(ctx: RestContext) -> RestResponse:

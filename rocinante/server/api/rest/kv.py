@@ -177,6 +177,7 @@ def get_key(ctx: RestContext) -> RestResponse:
     CONDITION,
     SESSION,
     body=VALUE_BODY,
+    body_bytes_max=limits.VALUE_BYTES_MAX,
     responses=response_spec("The key was written", "KeyWritten"),
 )
 def put_key(ctx: RestContext) -> RestResponse:

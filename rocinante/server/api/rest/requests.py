@@ -14,7 +14,6 @@ from typing import IO, Final
 from urllib.parse import unquote
 from weakref import WeakKeyDictionary
 
-from rocinante import limits
 from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.net.http1 import (
     JSON_CONTENT_TYPE,
@@ -34,6 +33,7 @@ from rocinante.server.api.rest.etcd_gateway import (
     find_gateway_method,
     unary_error_json,
 )
+from rocinante.server.api.rest.routing import find_body_limit
 from rocinante.server.api.rest.security import error_body, security_headers
 
 URGENT_PATHS: Final = frozenset(
@@ -125,15 +125,7 @@ class IncomingRequest:
 
     @property
     def body_bytes_max(self) -> int:
-        if self.http.method == "POST" and self.path == "/v1/flows":
-            return constants.REST_BODY_BYTES_MAX
-        if self.path.startswith("/v1/kv/"):
-            return limits.VALUE_BYTES_MAX
-        return (
-            constants.REST_GATEWAY_BODY_BYTES_MAX
-            if self.path.startswith(GATEWAY_PREFIX)
-            else constants.REST_JSON_BYTES_MAX
-        )
+        return find_body_limit(self.http.method, self.path)
 
     def feed_body(self, data: bytes, limiter: BodyMemoryLimiter) -> tuple[bytes, bool]:
         """Appends the part of `data` that belongs to the request body. Returns the remaining bytes and whether the body

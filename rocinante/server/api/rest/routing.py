@@ -23,6 +23,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument
+from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.context import RestContext
 from rocinante.server.api.rest.http import Json, JsonObject, RestResponse, decode_cursor, json_response, parse_json
 from rocinante.server.api.rest.openapi.builders import schema_ref
@@ -262,6 +263,7 @@ class RestRoute:
     allows_unknown_params: bool = False
     """Whether unknown query parameters are ignored instead of rejected. Links to the web UI may carry extra
     parameters."""
+    body_bytes_max: int = constants.REST_JSON_BYTES_MAX
 
     def run_handler(self, ctx: RestContext) -> RestResponse:
         result = self.handler(ctx)
@@ -301,6 +303,7 @@ class RouteGroup:
         responses: ResponseSpecs,
         errors: tuple[int, ...] = (),
         body: JsonBody | OpenApiSpec | None = None,
+        body_bytes_max: int = constants.REST_JSON_BYTES_MAX,
         checks_host: bool = True,
         allows_unknown_params: bool = False,
         handler_authorizes: bool = False,
@@ -347,6 +350,7 @@ class RouteGroup:
                     spec,
                     checks_host,
                     allows_unknown_params,
+                    body_bytes_max,
                 )
             )
             return handler
@@ -373,3 +377,20 @@ _ROUTE_MODULES: Final = [
 def all_routes() -> Sequence[RestRoute]:
     names = [import_module(f"rocinante.server.api.rest.{module}").__name__ for module in _ROUTE_MODULES]
     return sorted(_ROUTES, key=lambda route: names.index(route.handler.__module__))
+
+
+def find_body_limit(method: str, path: str) -> int:
+    """Returns the body size that a request's route accepts. The listener needs it before Bottle sees the request."""
+    for route, pattern in _routes_with_own_body_limit():
+        if route.method == method and pattern.fullmatch(path):
+            return route.body_bytes_max
+    return constants.REST_JSON_BYTES_MAX
+
+
+@cache
+def _routes_with_own_body_limit() -> list[tuple[RestRoute, re.Pattern[str]]]:
+    return [
+        (route, re.compile(re.sub(r"\{\w+\}", ".*", route.path), re.DOTALL))
+        for route in all_routes()
+        if route.body_bytes_max != constants.REST_JSON_BYTES_MAX
+    ]
