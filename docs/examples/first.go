@@ -3,7 +3,7 @@
 //
 //	mkdir first && cp docs/examples/first.go first && cd first
 //	go mod init first && go get google.golang.org/grpc google.golang.org/protobuf
-//	protoc -I../proto --go_out=. --go_opt=Mrocinante/v1/flow.proto=./flowpb --go-grpc_out=. --go-grpc_opt=Mrocinante/v1/flow.proto=./flowpb rocinante/v1/flow.proto
+//	protoc -I../proto --go_out=. --go-grpc_out=. rocinante/v1/flow.proto rocinante/v1/cluster.proto rocinante/v1/monitoring.proto
 //	go run .
 package main
 
