@@ -135,6 +135,16 @@ def is_valid_fixed(batch: Buffer, /) -> bool:
     All records must be valid, and the first must not be between IPv4-mapped addresses. The Python fallback always
     returns False."""
 
+def parse_flow_objects(
+    request: bytes, now_ms: int, name_bytes_max: int, data_bytes_max: int, /
+) -> tuple[int, int, bytes, int] | None:
+    """Return the batch kind, the count, the encoded records and the number of expired ones for the `flows` of a request.
+
+    Returns None if any is invalid or unusually encoded, and always in the Python fallback."""
+
+def encode_flow_objects(kind: int, records: Buffer, origin: bytes, /) -> list[bytes] | None:
+    """Return the records of a batch as length-prefixed FlowRecord messages. Returns None in the Python fallback."""
+
 def fill_times(
     batch: bytes | memoryview, now_ms: int, updated_ms: int, timeouts: Buffer, zone_offsets: Buffer, /
 ) -> bytes | memoryview | None:

@@ -20,6 +20,14 @@ def flow_key(_flow: object) -> None:
     return None
 
 
+def parse_flow_objects(*_arguments: object) -> None:
+    return None
+
+
+def encode_flow_objects(*_arguments: object) -> None:
+    return None
+
+
 def fill_times(*_arguments: object) -> None:
     return None
 

@@ -54,6 +54,9 @@ def call_flow_functions() -> None:
     record_call(EXTENSION, "flow_key", FlowTuple.from_text("tcp", "[2001:db8::1]:1", "[2001:db8::2]:2"))
     (batch,) = encode_batch([FlowRecord(flow) for flow in flows])
     record_call(EXTENSION, "pack", batch)  # too uniform to be packed
+    messages = record_call(EXTENSION, "encode_flow_objects", 1, payload(batch), b"dc1")
+    for request in (b"\x12" + messages[0], b""):
+        record_call(EXTENSION, "parse_flow_objects", request, 1, 255, 1024)
     for candidate in (batch, b""):
         record_call(EXTENSION, "fill_times", candidate, 1, 2, np.ones(256, np.uint64), np.zeros(1, np.int64))
     (batch,) = encode_batch(

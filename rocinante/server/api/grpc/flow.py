@@ -3,9 +3,10 @@ watches of `watch/`."""
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from rocinante import limits
@@ -13,7 +14,7 @@ from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, check_key, unpack_record
 from rocinante.flows.key import KEY_V4_BYTES
 from rocinante.flows.matching import zones_in_key_array
-from rocinante.formats import flow_messages
+from rocinante.formats import flow_messages, flow_objects, protobuf_wire
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, GrpcSharedResources, RpcMethod
@@ -28,9 +29,11 @@ from rocinante.state.events import AppliedEvents
 from rocinante.tables.aggregation import FlowGroup, merge_groups
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flow_commands import decode_put
-from rocinante.tables.flow_lookup import parse_packed_keys
+from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, parse_packed_keys
 from rocinante.tables.flow_rows import StoredFlow
 
+_RESULT_TAG: Final = protobuf_wire.encode_tag(pb.UpdateFlowsResponse, "results")
+_RESULT_FLOW_TAG: Final = protobuf_wire.encode_tag(pb.UpdateFlowsResponse.Result, "flow")
 _INLINE_KEYS_BYTES_MAX: Final = 2_048 * KEY_V4_BYTES
 """Packed keys up to this total size are looked up directly on the event loop (about 0.5 ms)."""
 
@@ -79,29 +82,26 @@ class FlowService(GrpcService):
         publish = partial(self._publish_before_commit, request.reader) if request.early else None
         if batch and request.flows:
             raise InvalidArgument("flows", "specify either batch or flows, not both")
-        if batch:
-            result = await flows.put(
-                ctx, batch, size_bytes=len(ctx.raw_request), origin=request.origin, on_validated=publish
-            )
-        else:
-            result = await flows.put(
-                ctx,
-                lambda: flow_messages.records_from_messages(request.flows),
-                size_bytes=len(ctx.raw_request),
-                origin=request.origin,
-                field_name="flows",
-                on_validated=publish,
-            )
+        parsed = None if batch else flow_objects.parse_objects(ctx.raw_request, self._node.now_ms())
+        result = await flows.put(
+            ctx,
+            batch or _select_objects(parsed, request.flows),
+            size_bytes=len(ctx.raw_request),
+            origin=request.origin,
+            field_name="batch" if batch else "flows",
+            on_validated=publish,
+        )
+        ended = result.ended if parsed is None else parsed.expired_count
         return pb.PutFlowsResponse(
-            records=result.records, index=result.index, ended=result.ended, leader=self._status().leader
+            records=result.records, index=result.index, ended=ended, leader=self._status().leader
         )
 
-    async def update_flows(self, ctx: GrpcContext, request: pb.UpdateFlowsRequest) -> pb.UpdateFlowsResponse:
+    async def update_flows(self, ctx: GrpcContext, request: pb.UpdateFlowsRequest) -> pb.UpdateFlowsResponse | bytes:
         encoded_batch = request.batch or ctx.leading_bytes
         if encoded_batch and request.flows:
             raise InvalidArgument("flows", "specify either batch or flows, not both")
         options = flow_updates.UpdateFlowsRequestOptions.from_message(request)
-        batch = encoded_batch or partial(flow_messages.records_from_messages, request.flows)
+        batch = encoded_batch or _select_objects(flow_objects.parse_objects(ctx.raw_request, 0), request.flows)
         field_name = "batch" if encoded_batch else "flows"
         response = await flow_updates.update(
             ctx, batch, options, size_bytes=len(ctx.raw_request), origin=request.origin, field_name=field_name
@@ -266,14 +266,39 @@ def flow_entry_to_message(entry: StoredFlow) -> pb.FlowRecord:
     return flow_messages.record_to_message(unpack_record(entry.key, entry.value), entry.origin)
 
 
-def _expand_update_response(packed: pb.UpdateFlowsResponse) -> pb.UpdateFlowsResponse:
-    """Converts an UpdateFlows response from the compact binary batch format to a list with one result message per
-    flow."""
-    results = [
-        pb.UpdateFlowsResponse.Result(applied=bool(applied), flow=flow_entry_to_message(entry) if entry else None)
-        for applied, entry in zip(packed.applied, flow_updates.iter_live_entries(packed), strict=True)
-    ]
-    return pb.UpdateFlowsResponse(index=packed.index, records=packed.records, leader=packed.leader, results=results)
+def _select_objects(
+    parsed: flow_objects.ParsedObjects | None, messages: Iterable[pb.FlowRecord]
+) -> flow_updates.BatchSource:
+    return partial(flow_messages.records_from_messages, messages) if parsed is None else parsed.batch
+
+
+def _expand_update_response(response: pb.UpdateFlowsResponse) -> bytes:
+    """Serializes an UpdateFlows response with one result message per flow, in place of its batches."""
+    packed = response.packed
+    # A marker selects a batch and an origin. Nearly all responses have a single marker.
+    encoded = {
+        marker: flow_objects.encode_objects(
+            packed.variable if marker & VARIABLE_RECORD_FLAG else packed.batch,
+            packed.origins[(marker & ~VARIABLE_RECORD_FLAG) - 1],
+        )
+        for marker in set(packed.found) - {0}
+    }
+    positions = {0: itertools.count(), VARIABLE_RECORD_FLAG: itertools.count()}
+    header = pb.UpdateFlowsResponse(index=response.index, records=response.records, leader=response.leader)
+    parts = [header.SerializeToString()]
+    for applied, marker in zip(response.applied, packed.found, strict=True):
+        flow = encoded[marker][next(positions[marker & VARIABLE_RECORD_FLAG])] if marker else b""
+        parts += _encode_result_prefix(applied, len(flow)), flow
+    return b"".join(parts)
+
+
+@lru_cache(maxsize=1024)
+def _encode_result_prefix(applied: int, flow_bytes: int) -> bytes:
+    """Returns the part of an element of `results` that precedes its length-prefixed flow."""
+    fields = pb.UpdateFlowsResponse.Result(applied=bool(applied)).SerializeToString()
+    if flow_bytes:
+        fields += _RESULT_FLOW_TAG
+    return _RESULT_TAG + protobuf_wire.encode_varint(len(fields) + flow_bytes) + fields
 
 
 def _flow_count_to_message(group: FlowGroup, count: int) -> pb.FlowCount:

@@ -9,3 +9,5 @@ A watch (`stream.py`) is in one of three phases:
 
 A *view* (`view.py`) defines what a watch receives; `flows.py` and `stick_tables.py` implement it. `heartbeats.py` tells
 clients how fresh their copy is."""
+
+__all__: list[str] = []

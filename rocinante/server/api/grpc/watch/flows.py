@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import islice
 from typing import Final
 
 from rocinante import limits
-from rocinante.flows import FlowFilter, iter_pairs, unpack_record
-from rocinante.flows.batch import BatchInfo, BatchKind, peek_header
+from rocinante.flows import FlowFilter
+from rocinante.flows.batch import BatchInfo, BatchKind, build_variable_length_batch, peek_header
 from rocinante.flows.matching import filter_batch, filter_keys
-from rocinante.formats import flow_messages, protobuf_wire
+from rocinante.flows.value import NARROW_BYTES, widen_value
+from rocinante.formats import flow_messages, flow_objects, protobuf_wire
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.watch.view import EntryRun, ResponseBody
@@ -34,6 +34,7 @@ _UNSPLIT_ENTRY_BYTES_MAX: Final = 16 * limits.MIB
 """Maximum size of a log entry that is sent in a single response to clients that do not accept split entries. Clients
 accept messages of up to 20 MiB."""
 _BATCH_TAG: Final = protobuf_wire.encode_tag(pb.FlowEvent, "batch")
+_FLOWS_TAG: Final = protobuf_wire.encode_tag(pb.FlowEvent, "flows")
 _EVENTS_TAG: Final = protobuf_wire.encode_tag(pb.WatchFlowsResponse, "events")
 
 
@@ -85,10 +86,11 @@ class FlowView:
         """Encodes the flow table. Batches contain the records of all origins, like the writes that follow. Objects
         contain only the newest record of each flow."""
         cursor = b""
+        sends_all_records = self.batches or len(node.state.count_flows_by_origin()) <= 1
         while True:
-            if self.batches:
+            if sends_all_records:
                 origin, batches, cursor = node.state.export_flow_batches(self.flow_filter, cursor, node.now_ms())
-                events = [EncodedFlowEvent.from_batch(index, origin, batch) for batch in batches]
+                events = [event for batch in batches for event in self._encode_batch(index, origin, batch)]
             else:
                 page = node.state.list_flows(self.flow_filter, constants.FLOW_WATCH_RECORDS_MAX, cursor, node.now_ms())
                 events = self._encode_page(page.flows, index)
@@ -136,17 +138,20 @@ class FlowView:
         batch = change.batch
         if self._filters_records:
             batch = filter_batch(batch, _describe_batch(batch), self.flow_filter)
-        if not batch:
-            return
+        if batch:
+            yield from self._encode_batch(index, change.origin, batch, early=early)
+
+    def _encode_batch(
+        self, index: int, origin: str, batch: bytes, *, early: bool = False
+    ) -> Iterator[EncodedFlowEvent]:
         if self.batches:
-            yield EncodedFlowEvent.from_batch(index, change.origin, batch, early=early)
+            yield EncodedFlowEvent.from_batch(index, origin, batch, early=early)
             return
-        pairs = iter_pairs(batch, _describe_batch(batch))
-        while part := list(islice(pairs, constants.FLOW_WATCH_RECORDS_MAX)):
-            flows = [flow_messages.record_to_message(unpack_record(key, value), change.origin) for key, value in part]
-            yield EncodedFlowEvent.from_message(
-                pb.FlowEvent(index=index, origin=change.origin, flows=flows, early=early)
-            )
+        header = pb.FlowEvent(index=index, origin=origin, early=early).SerializeToString()
+        messages = flow_objects.encode_objects(batch, origin)
+        step = constants.FLOW_WATCH_RECORDS_MAX
+        for start in range(0, len(messages), step):
+            yield EncodedFlowEvent(header, _FLOWS_TAG, _FLOWS_TAG.join(messages[start : start + step]))
 
     def _encode_deletions(self, change: FlowChangeEvent, index: int) -> Iterator[EncodedFlowEvent]:
         """Yields the event for deleted or expired flows. Their values are no longer known, so the event lists every key
@@ -166,17 +171,14 @@ class FlowView:
 
     def _encode_page(self, entries: Sequence[StoredFlow], index: int) -> list[EncodedFlowEvent]:
         """Encodes a page of the flow table as watch events with one message per flow, in the same format as a write."""
-        by_origin: dict[str, list[StoredFlow]] = {}
-        for entry in entries:
-            by_origin.setdefault(entry.origin, []).append(entry)
-        events: list[EncodedFlowEvent] = []
-        for origin, origin_entries in by_origin.items():
-            flows = [
-                flow_messages.record_to_message(unpack_record(entry.key, entry.value), origin)
-                for entry in origin_entries
-            ]
-            events.append(EncodedFlowEvent.from_message(pb.FlowEvent(index=index, origin=origin, flows=flows)))
-        return events
+        by_origin: dict[str, list[tuple[bytes, bytes]]] = {}
+        for origin, key, value in entries:
+            by_origin.setdefault(origin, []).append((key, widen_value(value) if len(value) == NARROW_BYTES else value))
+        return [
+            event
+            for origin, pairs in by_origin.items()
+            for event in self._encode_batch(index, origin, build_variable_length_batch(pairs))
+        ]
 
 
 def _describe_batch(batch: bytes) -> BatchInfo:
