@@ -103,8 +103,9 @@ def test_rejected_command_leaves_state_unchanged(seed: int) -> None:
     generator = EntryGenerator(seed + 100)
     machine = StateMachine()
     machine.upgrade_cluster_version(1, 1, encode_cluster_version(LATEST_CLUSTER_VERSION.number))
+    machine.apply(2, 1, b"x")  # a term's first command, even a rejected one, starts an epoch of the log position
     rejected = 0
-    for index, data in enumerate(generator.entries(250), 2):
+    for index, data in enumerate(generator.entries(250), 3):
         before = copy_machine(machine)
         applied = machine.apply(index, 1, data)
         generator.observe(machine)

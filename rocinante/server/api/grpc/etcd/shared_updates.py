@@ -1,6 +1,6 @@
 """Encodes the key changes of a log entry once for all streams whose only watch selects the same events.
 
-Key watches do not join a broadcast (`watch/broadcast.py`), because each has its own ID and revision, and shares its
+Key watches do not join a broadcast (`server/api/grpc/watch/`), because each has its own ID and revision, and shares its
 stream with requests. But one entry wakes all its streams together, and they then ask for the same revisions."""
 
 from __future__ import annotations
