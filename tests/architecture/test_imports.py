@@ -27,7 +27,7 @@ SELF_CONTAINED = {"flows", "raft", "stick_tables"}
 
 ALLOWED = {
     **dict.fromkeys(COMMON, ""),
-    "formats": "flows stick_tables",
+    "formats": "flows native stick_tables",
     # Packages that only group other layers
     "": "",
     "server": "",
