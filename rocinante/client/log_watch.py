@@ -29,6 +29,10 @@ from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.pb.v1 import flow_pb2
 
 C = TypeVar("C")
+# Flow and stick table responses number their states alike. Looking one up through a response is slow.
+_EVENTS: Final = flow_pb2.WatchFlowsResponse.EVENTS
+_SNAPSHOT_DONE: Final = flow_pb2.WatchFlowsResponse.SNAPSHOT_DONE
+_FELL_BEHIND: Final = flow_pb2.WatchFlowsResponse.FELL_BEHIND
 LEADER_MOVE_INTERVAL_S: Final = 5.0
 """Minimum interval between two moves of a watch to a new leader."""
 
@@ -114,7 +118,8 @@ class LogWatch(ResumableWatch[C]):
     answers = iter_responses  # alias for compatibility with 0.4.0
 
     def _handle_response(self, response: Any) -> Iterator[C]:
-        if response.state == response.FELL_BEHIND:
+        state = response.state
+        if state == _FELL_BEHIND:
             reason = "the reader is too slow, or the index belongs to another cluster"
             if response.history_changed:
                 reason = "the cluster was wiped, restored or rolled back, or the index belongs to another cluster"
@@ -124,19 +129,19 @@ class LogWatch(ResumableWatch[C]):
             )
             self.stream.reject_node(OutOfRange(text))
             return
-        if response.state == response.EVENTS:  # during a snapshot, `_index` still belongs to the previous history
+        if state == _EVENTS:  # during a snapshot, `_index` still belongs to the previous history
             self._history = response.history
         # the snapshot of an empty table consists only of SNAPSHOT_DONE
-        if response.state != response.EVENTS and not self._in_snapshot:
+        if state != _EVENTS and not self._in_snapshot:
             self._in_snapshot = True
             yield self._create_snapshot_marker(EventKind.RESET, response.index)
         yield from self._extract_changes(response)
-        if response.state == response.SNAPSHOT_DONE:
+        if state == _SNAPSHOT_DONE:
             self._needs_snapshot = self._in_snapshot = False
             self._index = response.index
             self._history = response.history
             yield self._create_snapshot_marker(EventKind.SYNCED, response.index)
-        elif response.state == response.EVENTS and response.index > self._index:
+        elif state == _EVENTS and response.index > self._index:
             self._index = response.index
             if self._request.early:
                 self._connection.discover(self._connection.caller.deadline())
@@ -200,7 +205,7 @@ class FlowWatch(LogWatch[FlowChange]):
         return FlowChange(kind, index)
 
     def _extract_changes(self, response: flow_pb2.WatchFlowsResponse) -> Iterator[FlowChange]:
-        if response.state != response.EVENTS:
+        if response.state != _EVENTS:
             yield from map(_change_from_pb, response.events)
             return
         for event in response.events:
@@ -222,12 +227,14 @@ def _count_changes(event: flow_pb2.FlowEvent) -> int:
 
 
 def _change_from_pb(event: flow_pb2.FlowEvent) -> FlowChange:
+    if batch := event.batch:  # each read of a repeated field creates a container, even if it is empty
+        return FlowChange(EventKind.PUT, event.index, event.origin, (), batch, (), event.early)
     return FlowChange(
         EventKind(int(event.type)),
         event.index,
         event.origin,
         tuple(map(entry_from_pb, event.flows)),
-        event.batch,
+        b"",
         tuple(event.keys) or _split_concatenated_keys(event.packed_keys, event.key_bytes),
         event.early,
     )

@@ -34,7 +34,14 @@ from rocinante.flows import (
     unpacked,
     validate_batch,
 )
-from rocinante.flows.batch import HEADER_BYTES, build_batch, build_variable_length_batch, encode_record
+from rocinante.flows.batch import (
+    HEADER_BYTES,
+    build_batch,
+    build_variable_length_batch,
+    encode_record,
+    is_valid_fixed,
+    peek_header,
+)
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.limits import (
     FLOW_APPLICATION_DATA_BYTES_MAX,
@@ -48,6 +55,9 @@ _RECORD_BYTES: Final = {kind: PAIRS[kind].size for kind in (BatchKind.V4, BatchK
 RECORD_BYTES_MAX: Final = PAIRS[BatchKind.V6].size
 """Size of the largest fixed-width record."""
 _KEY_BYTES: Final = {BatchKind.V4: KEY_V4_BYTES, BatchKind.V6: KEY_V6_BYTES}
+_KINDS: Final = tuple(BatchKind)
+_SMALL_BATCH_BYTES_MAX: Final = 4096
+"""A batch up to this size is within all limits, so one call of the C extension validates it."""
 _LENGTH_FIELDS_BYTES: Final = 3
 """Bytes that a variable-length record uses for its two length fields."""
 FlowInput = FlowRecord | Iterable[FlowRecord] | FlowColumns | bytes
@@ -120,6 +130,11 @@ def _encode_record_objects(records: list[FlowRecord]) -> list[EncodedFlowRecords
 
 
 def _parse_batch(encoded: bytes, *, is_validated: bool = False) -> EncodedFlowRecords:
+    if len(encoded) <= _SMALL_BATCH_BYTES_MAX and is_valid_fixed(encoded):
+        kind, count = peek_header(encoded)
+        return EncodedFlowRecords(
+            BatchKind(kind), dict(PAIRS[kind].iter_unpack(encoded[HEADER_BYTES:])), count, encoded
+        )
     batch = bytes(unpacked(encoded, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX))
     info = validate_batch(batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX)
     if not is_validated:
@@ -224,15 +239,14 @@ class UnsentFlowBuffer:
     def take_batch(self, records_max: int, bytes_max: int) -> OutgoingBatch | None:
         """Removes the oldest records of one record format as the next batch, and marks their flows as in flight.
         Returns None if no record can be sent."""
-        kinds = list(BatchKind)
-        for step in range(len(kinds)):
-            kind = kinds[(self._next_kind + step) % len(kinds)]
+        for step in range(len(_KINDS)):
+            kind = _KINDS[(self._next_kind + step) % len(_KINDS)]
             if not self._records_by_kind[kind]:
                 continue
             width = _RECORD_BYTES.get(kind, _VARIABLE_BYTES_MAX)
             outgoing = self._take_batch_of_kind(kind, max(1, min(records_max, (bytes_max - HEADER_BYTES) // width)))
             if outgoing is not None:
-                self._next_kind = (self._next_kind + step + 1) % len(kinds)
+                self._next_kind = (self._next_kind + step + 1) % len(_KINDS)
                 return outgoing
         return None
 

@@ -163,26 +163,36 @@ class WatchBroadcast(Generic[U]):
         """Sends a change whose write is about to start to all members but its writer.
 
         The write then occupies the event loop for longer than the delivery takes, so the readers get the CPU first."""
-        if any(member.reader != reader or not reader for group in self._groups.values() for member in group.members):
-            self._send_round(uncommitted=change, writer=reader)
+        if self._pacer.is_requested and not self._send_round():
+            return  # it would overtake committed changes
+        was_sent = False
+        for key, group in self._groups.items():
+            readers = [member for member in group.members if not (reader and member.reader == reader)]
+            if readers and (parts := key.view.encode_uncommitted(change)):
+                response = ResponseBody(max(self._index, key.ahead_index), parts).serialize(self._shared.node)
+                for member in readers:
+                    if member.backlog_bytes <= constants.WATCH_BACKLOG_BYTES_MAX:
+                        member.send(response, is_urgent=True)
+                was_sent = True
+        if was_sent:
             yield_cpu()
 
-    def _send_round(self, *, heartbeat: bytes = b"", uncommitted: U | None = None, writer: str = "") -> None:
-        """Sends the pending changes to all members, followed by a heartbeat or an uncommitted change."""
+    def _send_round(self, heartbeat: bytes = b"") -> bool:
+        """Sends pending changes to all members, and a heartbeat if one is given. Returns False if more may be
+        pending."""
         if self._source is None:
-            return
+            return True
         try:
             run = EntryRun(self._source)
         except RocinanteError as error:
             self._release_all(error)
-            return
+            return True
         if run.is_full:
-            uncommitted = None  # it would overtake committed changes
             self._pacer.request_round()
         sends = 0
         overloaded: list[BroadcastMember] = []
         for group in self._groups.values():
-            if self._send_to_group(group, run, heartbeat, uncommitted, writer):
+            if self._send_to_group(group, run, heartbeat):
                 sends += len(group.members)
                 overloaded += [m for m in group.members if m.backlog_bytes > constants.WATCH_BACKLOG_BYTES_MAX]
         self._advance_to(run.last_index)
@@ -191,6 +201,7 @@ class WatchBroadcast(Generic[U]):
         # A heartbeat must not delay the next change on an idle cluster.
         if run.entries and not run.is_full:
             self._pacer.pause_after(sends)
+        return not run.is_full
 
     def _advance_to(self, index: int) -> None:
         self._index = index
@@ -199,9 +210,7 @@ class WatchBroadcast(Generic[U]):
             for member in group.members:
                 self._add_member(member, key._replace(ahead_index=0), group.reported_index)
 
-    def _send_to_group(
-        self, group: _ViewGroup, run: EntryRun, heartbeat: bytes, uncommitted: U | None, writer: str
-    ) -> bool:
+    def _send_to_group(self, group: _ViewGroup, run: EntryRun, heartbeat: bytes) -> bool:
         """Sends one round to a group. Returns whether there was anything to send."""
         view = group.key.view
         after_index = max(self._index, group.key.ahead_index)
@@ -219,18 +228,11 @@ class WatchBroadcast(Generic[U]):
             group.reported_index = bodies[-1].last_index
             group.reported_s = self._shared.now_s()
         self._schedule_progress(group, last_index)
-        responses = with_uncommitted = [body.serialize(self._shared.node) for body in bodies]
-        if uncommitted is not None and (parts := view.encode_uncommitted(uncommitted)):
-            # Concatenated protobuf messages merge, which saves the client a response.
-            with_uncommitted = [
-                *responses[:-1],
-                b"".join((*responses[-1:], ResponseBody(last_index, parts).serialize(self._shared.node))),
-            ]
-        for member in group.members if with_uncommitted else ():
-            is_urgent = with_uncommitted is not responses and not (writer and member.reader == writer)
-            for response in with_uncommitted if is_urgent else responses:
-                member.send(response, is_urgent=is_urgent)
-        return is_offloaded or bool(with_uncommitted)
+        for body in bodies:
+            response = body.serialize(self._shared.node)
+            for member in group.members:
+                member.send(response)
+        return is_offloaded or bool(bodies)
 
     def _encode_on_worker(self, group: _ViewGroup, run: EntryRun, after_index: int) -> None:
         responses = (body.serialize(self._shared.node) for body in group.key.view.encode_changes(run, after_index))

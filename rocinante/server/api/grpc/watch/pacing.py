@@ -16,18 +16,18 @@ from rocinante.server.api.grpc import constants
 class RoundPacer:
     """Runs `send_round` on the event loop when it is requested, but not during a pause."""
 
-    def __init__(self, send_round: Callable[[], None]) -> None:
+    def __init__(self, send_round: Callable[[], object]) -> None:
         self._send_round = send_round
         self._loop = asyncio.get_running_loop()
         self._thread_id = get_ident()
-        self._is_requested = False
+        self.is_requested = False
         self._paused_until_s = 0.0
 
     def request_round(self) -> None:
         """Schedules a round, unless one is scheduled. Safe to call from any thread."""
-        if self._is_requested:
+        if self.is_requested:
             return
-        self._is_requested = True
+        self.is_requested = True
         call_soon = self._loop.call_soon if get_ident() == self._thread_id else self._loop.call_soon_threadsafe
         try:
             call_soon(self._run_after_pause)
@@ -47,5 +47,5 @@ class RoundPacer:
             self._run_round()
 
     def _run_round(self) -> None:
-        self._is_requested = False  # cleared before the round reads its events, so that no request is lost
+        self.is_requested = False  # cleared before the round reads its events, so that no request is lost
         self._send_round()
