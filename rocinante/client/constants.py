@@ -100,7 +100,7 @@ MIRROR_OVERFLOW_RETRY_S: Final = 30.0
 delay is longer by as much."""
 MIRROR_OVERFLOW_CHECKS_MAX: Final = 15
 """Number of checks (an hour) after which a mirror reloads anyway, because its records may have become smaller."""
-MIRROR_HEARTBEAT_TIMEOUT_S: Final = 1.5
+MIRROR_HEARTBEAT_TIMEOUT_S: Final = 2.0
 """Time without a heartbeat from its node after which a flow mirror polls."""
 MIRROR_TAKEOVER_POLL_S: Final = 0.25
 """Interval at which a process that reads a shared mirror checks whether the process that updates it has exited."""

@@ -81,13 +81,15 @@ WATCH_SNAPSHOTS_MAX: Final = 16
 """Maximum number of watch snapshots in progress, including slow ones. Each holds about 4 MiB."""
 WATCH_SNAPSHOT_STALL_S: Final = 30.0
 """At `WATCH_SNAPSHOTS_MAX`, a snapshot is aborted for a waiting one if its client has taken no page for this long."""
+WATCH_HEARTBEAT_EXTRA_S_MAX: Final = 0.5
+"""Maximum time by which many watchers lengthen the interval between heartbeats, the main cost of an idle fleet."""
 WATCH_HEARTBEAT_TIMEOUT_S: Final = 1.0
 FLOW_LIST_RECORDS_DEFAULT: Final = 100
 STICK_LIST_ENTRIES_DEFAULT: Final = 1_000
 STICK_LIST_ENTRIES_MAX: Final = 10_000
 WATCH_IDLE_PROGRESS_S: Final = 0.5
 """A flow or stick table watch that has received no response for this long is sent just the log index, if the index has
-advanced. It is also the interval between heartbeats."""
+advanced. It is also the shortest interval between heartbeats."""
 LOG_LINES_DEFAULT: Final = 20
 ETCD_SNAPSHOTS_MAX: Final = 2
 """Maximum number of concurrent etcd snapshot downloads. Each one pins the key versions that existed when it started."""

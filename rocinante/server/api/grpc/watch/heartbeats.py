@@ -55,7 +55,8 @@ class HeartbeatSource:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(constants.WATCH_IDLE_PROGRESS_S)
+            extra_s = min(self._subscriber_count / constants.WATCH_SENDS_PER_S, constants.WATCH_HEARTBEAT_EXTRA_S_MAX)
+            await asyncio.sleep(constants.WATCH_IDLE_PROGRESS_S + extra_s)
             if heartbeat := await self.confirm():
                 self.latest = heartbeat
                 self._on_heartbeat(heartbeat)
