@@ -195,6 +195,9 @@ class CommandApplier:
         state = self._state
         if state.alarms or not state.cluster_version.causal_links:
             return []
+        is_lone_put = first + 1 == len(commands) and commands[first].kind == CommandKind.FLOW_PUT
+        if is_lone_put and not state.tables.tracks_reassignments:  # it needs no lookup
+            return []
         run = evaluate_run(state.tables, commands, first, len(commands), state.now_ms)
         if run is None:
             return []
