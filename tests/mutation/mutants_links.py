@@ -210,8 +210,8 @@ TIME: Final = (
 
 
 def _failover_bug(name: str, seed: int, *patches: tuple[str, str, str]) -> Mutant:
-    """Defines a mutant that reverts the fix for a bug in version 0.4.0. The failover oracle must detect it."""
-    return mutant(name, "found here: version 0.4.0", *patches, seed=seed)._replace(simulator="failover")
+    """Defines a mutant that reverts the fix for a bug in a release. The failover oracle must detect it."""
+    return mutant(name, "found here", *patches, seed=seed)._replace(simulator="failover")
 
 
 FAILOVER: Final = (
@@ -246,7 +246,7 @@ FAILOVER: Final = (
     ),
     _failover_bug(
         "a renewal is ordered like any other write",
-        2,
+        8,
         ("state/cluster_versions.py", "neutral_renewals=True", "neutral_renewals=False"),
     ),
     _failover_bug(
