@@ -126,7 +126,8 @@ class EndpointSelector:
             if self.first_contact in healthy:
                 return self.first_contact
             if healthy:
-                return self._rng.choice(healthy)
+                # A node whose cooldown has merely run out may still be down, which costs a connect timeout.
+                return self._rng.choice([endpoint for endpoint in healthy if endpoint not in self._health] or healthy)
             return min(candidates, key=lambda e: self._health[e].cooldown_until_s)
 
     def pick_follower(self, tried: Collection[str] = ()) -> str | None:

@@ -90,3 +90,13 @@ def test_parse_endpoints_rejects_invalid_input(text: str, message: str) -> None:
 
 def test_parse_endpoints_splits_and_deduplicates() -> None:
     assert parse_endpoints("a:1, b:2,a:1") == ("a:1", "b:2")
+
+
+def test_responding_node_is_preferred_to_failed_node_after_its_cooldown() -> None:
+    now_s = 0.0
+    selector = EndpointSelector(["a:1", "b:1"], discover=False, clock=lambda: now_s, rng=random.Random(1))
+    selector.record_failure("a:1")
+    selector.record_success("b:1")
+    now_s = 60.0
+    assert {selector.pick_endpoint() for _ in range(20)} == {"b:1"}
+    assert selector.pick_endpoint({"b:1"}) == "a:1"
