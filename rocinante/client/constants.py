@@ -70,6 +70,12 @@ AFFINITY_PROBLEM_HOLD_S: Final = 2.0
 AFFINITY_LINK_LAG_S_MAX: Final = 2.0
 """Delay above which another datacenter's change of a backend counts as a conflict instead of a move."""
 AFFINITY_NAME_BYTES_MAX: Final = 200
+AFFINITY_RELEASES_MAX: Final = 16_384
+"""Maximum number of recent releases that an affinity repeats if a loss of data undoes them."""
+AFFINITY_REPAIR_S: Final = 30.0
+"""Time after a loss of data in which the other load balancers are expected to write their flows back."""
+AFFINITY_RELEASE_CHECK_INTERVAL_S: Final = 2.0
+"""Interval at which an affinity reads its recently released flows during that time."""
 AFFINITY_MIRROR_WAIT_S: Final = 5.0
 """Time to wait for a stale mirror to show whether a flow that has disappeared was released."""
 AFFINITY_CLOSE_TIMEOUT_S: Final = 2.0

@@ -21,6 +21,7 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import suppress
 from typing import Final
 
+from rocinante import native
 from rocinante.client import atfork, constants
 from rocinante.client.affinity.arguments import (
     BackendLike,
@@ -44,7 +45,6 @@ from rocinante.client.key_types import Ttl, ttl_to_exact_seconds
 from rocinante.client.retry import CLIENT_CLOSED_MESSAGE, check_timeout
 from rocinante.errors import Closed, InvalidArgument, RocinanteError, Unavailable
 from rocinante.flows import Backend, FlowTuple
-from rocinante.flows.key import fast_ipv4_key
 from rocinante.limits import FLOW_TTL_MS_MAX
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 
@@ -179,7 +179,8 @@ class FlowAffinity(ClosingContext):
     def get(self, flow: FlowTuple | str) -> Backend | None:
         """Returns the flow's backend and marks the flow as in use. Never blocks. Returns None if this process does not
         know a backend for the flow yet."""
-        key = fast_ipv4_key(flow) or pack_flow_key(flow)
+        # `fast_ipv4_key` is inlined, because the call would cost a tenth of a lookup.
+        key = (native.compiled.flow_key(flow) if type(flow) is FlowTuple else None) or pack_flow_key(flow)
         assignment = self._get_assignment(key)
         now_s = self._now_s()
         if assignment is None or (backend := assignment.backend) is None or now_s >= assignment.check_s:

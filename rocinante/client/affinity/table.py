@@ -40,6 +40,7 @@ from rocinante.client.affinity.assignment import (
     FlowReleaseRequest,
 )
 from rocinante.client.affinity.clock import ClusterTimeEstimate
+from rocinante.client.affinity.recent_releases import RecentReleases
 from rocinante.client.affinity.stored import StoredAssignment
 from rocinante.client.affinity.write_queue import WriteQueue
 from rocinante.client.blocking_primitives import TaskAwareCondition
@@ -55,6 +56,10 @@ _URGENT_TTL_FRACTION: Final = 1 / 3
 _DEADLINE_TOLERANCE_S: Final = 0.01
 """Covers the rounding of deadlines, which would otherwise renew flows that were used only once."""
 _EVICTION_CANDIDATES: Final = 8
+_EXPIRED_RAISE_MS_MAX: Final = 10
+"""A write-back over its own expired record gets a timestamp that is up to 2 ms later each time, without any release."""
+_LONG_AGO_S: Final = -math.inf
+"""The time of a repeated release, which like any delayed one spares a record with another backend."""
 
 
 class StreamHistory(Enum):
@@ -102,6 +107,7 @@ class AssignmentTable:
         self._mirror_lookup: MirrorLookup | None = None
         self.assignments: OrderedDict[bytes, FlowAssignment] = OrderedDict()
         self._queue = WriteQueue()
+        self._recent_releases = RecentReleases()
         self._in_flight = 0
         self._awaited_assignments: dict[FlowAssignment, None] = {}
         self._ahead_of_mirror: OrderedDict[bytes, FlowAssignment] = OrderedDict()
@@ -172,7 +178,7 @@ class AssignmentTable:
             if assignment is None:
                 index = self.stream_index
                 stored = self._find_in_mirror(key)
-                if stored is None:
+                if stored is None or self._recent_releases.covers(stored, now_s):
                     return None
                 assignment = self._insert_stored(stored, now_s, index)
             elif assignment.choice is None:
@@ -219,7 +225,10 @@ class AssignmentTable:
         """Queues the deletion of a flow's record."""
         with self._lock:
             self._counters["releases"] += 1
-            return self._enqueue_release(key, self._now_s())
+            now_s = self._now_s()
+            if (known := self.assignments.get(key) or self._find_in_mirror(key)) and known.updated_ms:
+                self._recent_releases.add(key, known.updated_ms, now_s)
+            return self._enqueue_release(key, now_s)
 
     def get_write_future(self, assignment: FlowAssignment) -> Future[None] | None:
         """Returns the shared future for an assignment's pending write, or None if the caller should not wait."""
@@ -353,18 +362,22 @@ class AssignmentTable:
                 if not self._is_current_assignment(assignment):
                     if (successor := self.assignments.get(assignment.key)) is not None:
                         successor.index = max(successor.index, response.log_index)
+                    elif stored is not None and applied and assignment.is_write_back and assignment.is_deleted:
+                        self._repeat_release(stored, response.log_index)  # the write was already on its way
                 elif assignment.phase is not AssignmentPhase.PENDING:  # the mirror was faster
                     if stored is not None and response.log_index > assignment.index:
                         self._complete_write(assignment, stored, response.log_index, now_s)
                 elif stored is None:
                     assignment.awaits_space = True
                     self._wake_waiters(assignment)
-                elif not applied and assignment.replaces(stored) and stored.backend != assignment.expected_backend:
+                elif (
+                    not applied and self._replaces(assignment, stored) and stored.backend != assignment.expected_backend
+                ):
                     assignment.expected_backend = stored.backend
                     assignment.awaits_space = False
                 elif applied and _has_revived(assignment, stored):
                     assignment.index = response.log_index
-                    self._enqueue_release(assignment.key, -math.inf)
+                    self._enqueue_release(assignment.key, _LONG_AGO_S)
                 else:
                     self._complete_write(assignment, stored, response.log_index, now_s)
 
@@ -435,6 +448,7 @@ class AssignmentTable:
         this process will have to write back, so a lower index and an unreported earlier decision are ignored."""
         now_s = self._now_s()
         index = response.log_index
+        index_min = stream_index if is_read else stream_index + 1
         with self._lock:
             self._observe_time(response, now_s)
             for assignment, stored, applied in response.outcomes():
@@ -442,7 +456,7 @@ class AssignmentTable:
                 if assignment.phase is AssignmentPhase.PENDING or not self._is_current_assignment(assignment):
                     continue
                 changed_index = assignment.changed_index
-                if index < max(assignment.index, stream_index, changed_index or 0):
+                if index < max(assignment.index, index_min, changed_index or 0):
                     continue
                 if changed_index is None and stored and assignment.supersedes(stored) and now_s < assignment.expires_s:
                     continue
@@ -450,6 +464,23 @@ class AssignmentTable:
                     assignment.changed_index = None
                 assignment.confirmed_s = now_s
                 self._apply_record(assignment, stored, index, now_s)
+
+    def collect_release_checks(self) -> list[FlowAssignment]:
+        """Returns the released flows to read because other load balancers may have written them back."""
+        now_s = self._now_s()
+        with self._lock:
+            keys = self._recent_releases.collect_due_keys(now_s)
+        return [
+            FlowAssignment(key, is_reversed=False, phase=AssignmentPhase.RELEASED, choice=None, last_used_s=now_s)
+            for key in keys
+        ]
+
+    def on_releases_checked(self, response: BatchResponse) -> None:
+        now_s = self._now_s()
+        with self._lock:
+            for stored in filter(None, response.records):
+                if self._recent_releases.covers(stored, now_s) and stored.key not in self.assignments:
+                    self._repeat_release(stored, response.log_index)
 
     # --- called by the stream
 
@@ -472,7 +503,9 @@ class AssignmentTable:
 
     def on_progress(self, index: int) -> None:
         """Records that all changes up to this log index have been reported."""
-        self.stream_index = index
+        with self._lock:
+            self.stream_index = index
+            self._recent_releases.on_progress(self._now_s())
         while self._ahead_of_mirror:
             with self._lock:
                 reached = list(islice(self._ahead_of_mirror.values(), constants.AFFINITY_BATCH_RECORDS))
@@ -488,7 +521,10 @@ class AssignmentTable:
         for chunk in iter_batches(records):
             now_s = self._now_s()
             with self._lock:
+                self._recent_releases.on_data_lost(now_s)
                 for stored in chunk:
+                    if self._recent_releases.covers(stored, now_s):
+                        continue
                     if len(self.assignments) >= self._flows_max:
                         return
                     renewed_s = self._cluster_time.to_monotonic_s(stored.deadline_ms) - self._ttl_s
@@ -512,6 +548,8 @@ class AssignmentTable:
             previous_index = self.stream_index
             self.stream_index = index
             self._mirror_lookup = mirror
+            if history is StreamHistory.LOST:
+                self._recent_releases.on_data_lost(self._now_s())
             self._ahead_of_mirror.clear()
         chunks = list(iter_batches(self._list_assignments()))
         self._rng.shuffle(chunks)  # so that load balancers share the work of writing back the same flows
@@ -560,6 +598,9 @@ class AssignmentTable:
             and assignment.phase is AssignmentPhase.CONFIRMED
             and self._is_current_assignment(assignment)
         )
+
+    def _replaces(self, assignment: FlowAssignment, stored: StoredAssignment) -> bool:
+        return assignment.replaces(stored) or self._recent_releases.covers(stored, self._now_s())
 
     def _changes_record(self, assignment: FlowAssignment) -> bool:
         """Returns whether a move or release is pending for a record that other processes may keep alive."""
@@ -635,6 +676,11 @@ class AssignmentTable:
         )
         self._replace_assignment(previous, assignment)
         return assignment
+
+    def _repeat_release(self, stored: StoredAssignment, index: int) -> None:
+        """Deletes the revived record of a flow that this process no longer holds."""
+        self._insert_stored(stored, self._now_s(), index)
+        self._enqueue_release(stored.key, _LONG_AGO_S)
 
     def _enqueue_write_back(self, assignment: FlowAssignment, expected: Backend | None) -> None:
         assignment.phase = AssignmentPhase.PENDING
@@ -724,8 +770,11 @@ class AssignmentTable:
         if assignment.pending_release or assignment.index > index or not self._is_current_assignment(assignment):
             return
         stored = self._find_in_mirror(assignment.key)
-        if stored is not None and not assignment.replaces(stored):
-            self._confirm(assignment, stored, index, self._now_s())
+        if stored is None or self._replaces(assignment, stored) or _has_revived(assignment, stored):
+            return  # only the response shows whether this process revived the flow
+        if (assignment.changed_index or 0) <= index:
+            assignment.changed_index = None
+        self._confirm(assignment, stored, index, self._now_s())
 
     def _reconcile(self, assignment: FlowAssignment, *, is_reload: bool = False) -> None:
         """Processes a change that the stream has reported: from the mirror once that has caught up, or by a read."""
@@ -776,9 +825,10 @@ class AssignmentTable:
 
 def _has_revived(assignment: FlowAssignment, written: StoredAssignment) -> bool:
     """Returns whether a write-back has recreated a flow that was released while this process could not see it. A linked
-    datacenter preserves the tombstone, and the cluster raises the timestamp of a new record only to outrank one."""
+    datacenter preserves the tombstone, and the cluster raises the timestamp of a new record to outrank it."""
     is_recreated = assignment.may_be_lost and assignment.is_write_back and assignment.expected_backend is None
-    return is_recreated and written.updated_ms > assignment.updated_ms and not written.has_other_state
+    is_raised = written.updated_ms > assignment.updated_ms + _EXPIRED_RAISE_MS_MAX
+    return is_recreated and is_raised and written.backend == assignment.choice and not written.has_other_state
 
 
 def iter_batches(items: Iterable[T]) -> Iterator[list[T]]:

@@ -255,6 +255,9 @@ class AffinityWorkers:
                 requests = [partial(self._refresh_flows, group) for group in _group_by_family(batch)]
                 is_available = self._send_requests("renew", requests)
             self._report_conflicts()
+        if is_available and (released := table.collect_release_checks()):
+            groups = chain.from_iterable(map(_group_by_family, iter_batches(released)))
+            is_available = self._send_requests("renew", (partial(self._check_releases, group) for group in groups))
         if not is_available:
             self._next_sweep_s = min(self._next_sweep_s, self._now_s() + constants.CLIENT_BACKOFF_S_MAX)
             self._stopped.wait(tick_s)
@@ -270,6 +273,9 @@ class AffinityWorkers:
         now_s = self._now_s()
         if due := [assignment for assignment in group if table.is_renewal_due(assignment, now_s)]:
             self._renew_flows(due, constants.AFFINITY_REQUEST_TIMEOUT_S)
+
+    def _check_releases(self, group: list[FlowAssignment]) -> None:
+        self._table.on_releases_checked(self._requests.read(group))
 
     def _read_flows(self, group: list[FlowAssignment], timeout_s: float) -> None:
         stream_index = self._table.stream_index
