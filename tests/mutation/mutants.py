@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from tests.mutation.mutant import Mutant
+from tests.mutation.mutants_affinity import AFFINITY
 from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
 from tests.mutation.mutants_elections import ELECTIONS
 from tests.mutation.mutants_haproxy import BALANCERS
@@ -26,5 +27,6 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *TAKE_OVERS,
         *ENDS,
         *BALANCERS,
+        *AFFINITY,
     )
 }

@@ -1,0 +1,1 @@
+"""Simulates real flow affinities in front of the sites of the failover simulation (README.md)."""

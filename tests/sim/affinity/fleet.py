@@ -1,0 +1,174 @@
+"""Load balancers with real affinities, their sites, and the faults that can happen to them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+from rocinante.client import AffinityConflict, FlowAffinity, FlowSelection, constants
+from rocinante.client.affinity import affinity, workers
+from rocinante.client.connection import Connection
+from rocinante.client.flows import FlowTableClient
+from rocinante.client.mirror import base
+from rocinante.flows import FlowTuple
+from rocinante.runtime_env import RuntimeEnv
+from tests.sim.affinity.process import Process, simulated_threads
+from tests.sim.affinity.site import ServingSite
+from tests.sim.affinity.transport import ENDPOINTS, SimTransport
+from tests.sim.cluster.wan import Wan
+from tests.sim.failover.plan import Disk, Plan
+from tests.sim.scheduler import Scheduler
+
+READY_TIMEOUT_S: Final = 3.0
+BATCH_RECORDS: Final = 8
+"""Replaces the affinity's batch size, so that a few flows make a backlog."""
+START_S_MAX: Final = 60.0
+
+
+def client_flow(number: int) -> FlowTuple:
+    return FlowTuple(0, 6, (0x6440_0000 + number).to_bytes(4), 0, bytes((198, 51, 100, 7)), 443)
+
+
+class _SimConnection(Connection):
+    def __init__(self, network: SimTransport) -> None:
+        self._network = network
+        super().__init__(ENDPOINTS)
+
+    def _create_transport(self) -> Any:
+        self._network.router = self.router
+        return self._network
+
+
+class Balancer:
+    """A host that runs one load balancer process at a time."""
+
+    def __init__(self, scheduler: Scheduler, name: str, site: ServingSite, **options: Any) -> None:
+        self.name = name
+        self.site = site
+        self.network = SimTransport(scheduler, site)
+        self.process = Process(scheduler)
+        self.conflicts: list[AffinityConflict] = []
+        self.clock_error_ms = 0
+        self.affinity: FlowAffinity
+        self._options = {
+            "ttl": 600,
+            "timeout_s": constants.AFFINITY_TIMEOUT_S,
+            "flows_max": constants.AFFINITY_FLOWS_MAX,
+            "bytes_max": constants.MIRROR_BYTES_MAX,
+            "on_conflict": self.conflicts.append,
+            **options,
+        }
+
+    def start(self) -> bool:
+        """Starts the process as the guide says, and returns whether it became ready."""
+        scheduler = self.process.scheduler
+        env = RuntimeEnv(lambda: scheduler.now, lambda: scheduler.wall_ms() + self.clock_error_ms, scheduler.random)
+
+        def start_affinity() -> bool:
+            connection = _SimConnection(self.network)
+            flows = FlowTableClient(connection)
+            self.affinity = FlowAffinity(flows, connection, FlowSelection(port=443), env=env, **self._options)
+            return self.affinity.wait(READY_TIMEOUT_S)
+
+        return self.process.call(start_affinity)
+
+    def stop(self, *, is_graceful: bool = False) -> None:
+        if is_graceful:
+            self.process.call(self.affinity.close)
+        self.process.kill()
+        self.network.close()
+
+    def set_cut(self, is_cut: bool) -> None:
+        self.network.is_cut = is_cut
+        if is_cut:
+            self.network.close()
+
+    def assign(self, client: int, choice: str) -> str:
+        return str(self.process.call(lambda: self.affinity.get_or_assign(client_flow(client), lambda: choice)))
+
+    def reassign(self, client: int, failed: str, choice: str) -> str:
+        return str(self.process.call(lambda: self.affinity.reassign(client_flow(client), failed, lambda: choice)))
+
+    def release(self, client: int) -> None:
+        self.process.call(lambda: self.affinity.release(client_flow(client)))
+
+
+class Fleet:
+    """One site, or several that are linked in a mesh, with their load balancers."""
+
+    def __init__(self, scheduler: Scheduler, site_count: int) -> None:
+        self.scheduler = scheduler
+        names = tuple(f"dc{number + 1}" for number in range(site_count))
+        topology = Plan(
+            sites=names,
+            hub="",
+            clock_offsets_s=dict.fromkeys(names, 0),
+            lost="",
+            disk=Disk.UNCHANGED,
+            fill_percent=0,
+            cut_before_loss=(),
+            outage_s=0,
+            takeover="",
+            isolated_writes=False,
+            reconnects=(),
+        )
+        self.wan = Wan(scheduler)
+        self.wan.loss = 0.0  # the oracle assumes a bound on the lag of a healthy link
+        self.sites = [ServingSite(scheduler, self.wan, name, topology) for name in names]
+        self.balancers: list[Balancer] = []
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        scheduler = self.scheduler
+
+        def fail(*_: object) -> None:
+            raise  # noqa: PLE0704  # called while a thread handles an unexpected exception
+
+        with simulated_threads(scheduler) as patch:
+            patch.setattr(constants, "AFFINITY_BATCH_RECORDS", BATCH_RECORDS)
+            patch.setattr(affinity, "AffinityReporter", lambda *_, **_options: None)
+            for module in (workers, base):
+                patch.setattr(module.logger, "exception", fail)
+            for site in self.sites:
+                site.start()
+            scheduler.run_until(START_S_MAX, self.is_replicating)
+            assert self.is_replicating(), "the sites did not start"
+            try:
+                yield
+            finally:
+                for balancer in self.balancers:
+                    balancer.process.kill()
+
+    def add_balancer(self, site: int = 0, **options: Any) -> Balancer:
+        self.balancers.append(Balancer(self.scheduler, f"lb{len(self.balancers) + 1}", self.sites[site], **options))
+        return self.balancers[-1]
+
+    def run(self, seconds: float) -> None:
+        self.scheduler.run_until(self.scheduler.now + seconds)
+
+    def is_replicating(self) -> bool:
+        """Returns whether all sites run, and all their links are live."""
+        if self.wan.partitioned or not all(site.accepts_claims for site in self.sites):
+            return False
+        return len(self.sites) == 1 or all(site.is_ready and not site.link_alerts() for site in self.sites)
+
+    def set_partitioned(self, is_partitioned: bool) -> None:
+        names = [site.name for site in self.sites]
+        self.wan.partitioned = {(one, other) for one in names for other in names if is_partitioned and one != other}
+
+    def crash_site(self, site: ServingSite) -> None:
+        site.crash()
+        for balancer in self.balancers:
+            if balancer.site is site:
+                balancer.network.close()
+
+    def restart_site(self, site: ServingSite, disk: Disk, log_index: int = 0) -> None:
+        """Starts a site, which the load balancers reach once its log has passed `log_index`."""
+        site.replace_disk(disk)
+        site.is_reachable = False
+        site.start()
+        self.scheduler.run_until(self.scheduler.now + START_S_MAX, lambda: site.is_serving)
+        while site.log_index <= log_index:
+            site.put_key(b"other", 0)
+        site.is_reachable = True

@@ -1,0 +1,165 @@
+"""Replaces the client's gRPC connections. A site's one node has three addresses, which the client takes for members."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import Collection
+from concurrent.futures import Future
+from copy import copy
+from functools import partial
+from typing import Any, Final
+
+from greenlet import getcurrent
+
+from rocinante.client.constants import CLIENT_CONNECT_TIMEOUT_S
+from rocinante.client.endpoints import EndpointSelector
+from rocinante.client.methods import MEMBERS, ClientMethod
+from rocinante.client.retry import AttemptFailed, AttemptParams, RetryAction
+from rocinante.client.transport import classify_grpc_status
+from rocinante.errors import Unavailable
+from rocinante.net.codes import GrpcStatus
+from rocinante.pb.v1 import cluster_pb2
+from rocinante.server.api.grpc.local_transport import RecordingCall
+from tests.sim.affinity.process import sleep
+from tests.sim.affinity.site import ServingSite
+from tests.sim.scheduler import Scheduler
+
+_MEMBERS: Final = [cluster_pb2.Member(address=f"192.0.2.{201 + n}", port=35001, leader=not n) for n in range(3)]
+ENDPOINTS: Final = [f"{member.address}:{member.port}" for member in _MEMBERS]
+"""The first is the leader's."""
+
+
+class SimCall(RecordingCall):
+    """Both ends of a call: the node's `TransportCall` and the client's response stream."""
+
+    certificate_names = ()
+    address = "192.0.2.200:1"
+
+    def __init__(self, transport: SimTransport, method: ClientMethod[Any, Any], metadata: Any, delay_s: float) -> None:
+        super().__init__(method.path, metadata, None)
+        self.task: asyncio.Task[None]
+        self._transport = transport
+        self._method = method
+        self._delay_s = delay_s
+        self._received: deque[bytes | AttemptFailed] = deque()
+        self._arrival: Future[None] | None = None
+
+    async def write(self, message: bytes) -> None:
+        self._send(message)
+
+    def try_write(self, message: bytes, *, is_urgent: bool = False) -> bool:
+        self._send(message)
+        return True
+
+    def respond(self, message: bytes, metadata: Any = ()) -> None:
+        self._send(message)
+
+    def finish(self, status: GrpcStatus, text: str = "", metadata: Any = ()) -> None:
+        if status is GrpcStatus.INTERNAL:
+            self._transport.scheduler.fail(AssertionError(f"{self.path}: {text}"))
+        self._send(classify_grpc_status(status.name if status else "UNAVAILABLE", text, metadata, self._method.name))
+
+    def _send(self, item: bytes | AttemptFailed) -> None:
+        self._transport.scheduler.schedule(self._delay_s, None, "response", partial(self._deliver, item))
+
+    def _deliver(self, item: bytes | AttemptFailed) -> None:
+        self._received.append(item)
+        if self._arrival is not None:
+            self._arrival.set_result(None)
+            self._arrival = None
+
+    def __iter__(self) -> SimCall:
+        return self
+
+    def __next__(self, timeout_s: float | None = None) -> Any:
+        if not self._received:
+            self._arrival = Future()
+            if not getcurrent().wait_for(self._arrival, timeout_s):
+                raise classify_grpc_status("DEADLINE_EXCEEDED", "", (), self._method.name)
+        if isinstance(item := self._received.popleft(), AttemptFailed):
+            raise item
+        return self._method.response.FromString(item)
+
+    def cancel(self) -> None:
+        """Breaks the call. Responses that are on their way are lost."""
+        if self in self._transport.calls:
+            self._transport.calls.remove(self)
+            self.task.cancel()
+            self._deliver(classify_grpc_status("UNAVAILABLE", "connection lost", (), self._method.name))
+
+
+class SimTransport:
+    """The network between one load balancer and its site. Implements `GrpcClientTransport`."""
+
+    def __init__(self, scheduler: Scheduler, site: ServingSite) -> None:
+        self.scheduler = scheduler
+        self.router: EndpointSelector
+        self._site = site
+        self.calls: list[SimCall] = []
+        self.requests = Counter[str]()
+        """The number of calls by method name."""
+        self.is_cut = False
+        self.blocks_streams = False
+        self.ignored_watch_fields: tuple[str, ...] = ()
+        """Request fields that the node does not see, as if it were older."""
+        self.has_dead_node = False
+        """Whether the host of one follower is down."""
+        self.response_delay_s = scheduler.random.choice((0.0005, 0.02))
+        self._stream_delay_s = scheduler.random.choice((0.0005, 0.05))
+
+    def call(self, method: ClientMethod[Any, Any], request: Any, attempt: AttemptParams) -> Any:
+        self._connect(attempt.endpoint, attempt.timeout_s)
+        self.router.record_leader(ENDPOINTS[0])
+        if method is MEMBERS:
+            return cluster_pb2.MembersResponse(members=_MEMBERS)
+        call = self._start(method, request, attempt.ref.metadata() if attempt.ref else (), self.response_delay_s)
+        try:
+            return call.__next__(attempt.timeout_s)
+        finally:
+            call.cancel()
+
+    def open_stream(
+        self,
+        method: ClientMethod[Any, Any],
+        request: Any,
+        endpoint: str,
+        *,
+        metadata: Any,
+        connect_timeout_s: float | None,
+    ) -> SimCall:
+        self._connect(endpoint, connect_timeout_s or CLIENT_CONNECT_TIMEOUT_S)
+        if self.blocks_streams:
+            raise AttemptFailed(Unavailable("not ready"), RetryAction.TRY_OTHER_NODE)
+        request = copy(request)
+        for name in self.ignored_watch_fields:
+            request.ClearField(name)
+        return self._start(method, request, metadata, self._stream_delay_s)
+
+    def is_reachable(self, endpoint: str, timeout_s: float) -> bool:
+        try:
+            self._connect(endpoint, timeout_s)
+        except AttemptFailed:
+            return False
+        return True
+
+    def close_other_connections(self, endpoints: Collection[str]) -> None:
+        """Does nothing, because the members never change."""
+
+    def close(self) -> None:
+        for call in list(self.calls):
+            call.cancel()
+
+    def _connect(self, endpoint: str, timeout_s: float) -> None:
+        is_dead = self.has_dead_node and endpoint == ENDPOINTS[-1]
+        if is_dead or self.is_cut or not (self._site.is_serving and self._site.is_reachable):
+            if is_dead or self.is_cut:
+                sleep(min(timeout_s, CLIENT_CONNECT_TIMEOUT_S))
+            raise AttemptFailed(Unavailable("cannot connect"), RetryAction.TRY_OTHER_NODE, node_down=True)
+
+    def _start(self, method: ClientMethod[Any, Any], request: Any, metadata: Any, delay_s: float) -> SimCall:
+        self.requests[method.path.rpartition("/")[2]] += 1
+        call = SimCall(self, method, metadata, delay_s)
+        call.task = self._site.serve(call, request.SerializeToString())
+        self.calls.append(call)
+        return call
