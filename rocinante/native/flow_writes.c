@@ -459,8 +459,10 @@ static PyObject *evaluate_log_command(write_run *run, PyObject *log_command) {
 }
 
 static PyObject *evaluate_run(write_run *run, PyObject *commands, Py_ssize_t first, Py_ssize_t stop) {
+    uint32_t write_starts[RUN_RECORDS_MAX]; /* a command has at least one record */
     PyObject *outcomes = PyList_New(0);
-    for (Py_ssize_t i = first; outcomes && i < stop; i++) {
+    for (Py_ssize_t i = first; outcomes && i < stop && i - first < RUN_RECORDS_MAX; i++) {
+        write_starts[i - first] = (uint32_t)run->written.used;
         PyObject *log_command = PyList_GetItem(commands, i);
         PyObject *outcome = log_command ? evaluate_log_command(run, log_command) : NULL;
         int is_added = outcome && PyList_Append(outcomes, outcome) == 0;
@@ -473,9 +475,10 @@ static PyObject *evaluate_run(write_run *run, PyObject *commands, Py_ssize_t fir
         return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
     }
     const flow_store *target = &run->stores[run->target];
-    return Py_BuildValue("(NNNNN)", outcomes, PyUnicode_FromStringAndSize(target->origin, target->origin_bytes),
+    return Py_BuildValue("(NNNNNN)", outcomes, PyUnicode_FromStringAndSize(target->origin, target->origin_bytes),
                          build_batch(run, &run->written), build_batch(run, &run->ordered),
-                         build_batch(run, &run->reassigned));
+                         build_batch(run, &run->reassigned),
+                         bytes_or_none(write_starts, sizeof *write_starts * (size_t)PyList_Size(outcomes)));
 }
 
 static PyObject *evaluate_flow_writes(PyObject *module, PyObject *args) {

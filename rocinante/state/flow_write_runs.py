@@ -9,7 +9,7 @@ The outcomes, the row numbers and the tombstones are those of applying the comma
 - all commands write to one existing store, which allocates rows in the order of the records;
 - a run that could reach a table limit, or that has a timestamp to raise, is not applied as a run.
 
-Watchers get one event for the whole run. Without the extension there are no runs."""
+A run has one change event, which can be split into those of its commands. Without the extension there are no runs."""
 
 from __future__ import annotations
 
@@ -40,6 +40,7 @@ class FlowWriteRun(NamedTuple):
     ordered: ParsedFlowBatch | None
     """Those of them whose timestamps may have to be raised: none without links, and no renewals."""
     reassigned: bytes
+    write_starts: bytes
 
     def can_write(self, tables: FlowTables) -> bool:
         """Returns whether `write` has the same effect as applying the commands one by one."""
@@ -54,7 +55,13 @@ class FlowWriteRun(NamedTuple):
         if self.batch is None:
             return 0, []
         tables.write(self.origin, self.batch)
-        change = FlowChangeEvent(FlowChangeKind.PUT, self.origin, self.batch.raw_batch, reassigned=self.reassigned)
+        change = FlowChangeEvent(
+            FlowChangeKind.PUT,
+            self.origin,
+            self.batch.raw_batch,
+            reassigned=self.reassigned,
+            write_starts=self.write_starts,
+        )
         return self.batch.info.count, [change]
 
 
@@ -83,8 +90,10 @@ def evaluate_run(
     )
     if result is None:
         return None
-    outcomes, origin, written, ordered, reassigned = result
-    return FlowWriteRun(outcomes, origin, _wrap_valid_batch(written), _wrap_valid_batch(ordered), reassigned)
+    outcomes, origin, written, ordered, reassigned, write_starts = result
+    return FlowWriteRun(
+        outcomes, origin, _wrap_valid_batch(written), _wrap_valid_batch(ordered), reassigned, write_starts
+    )
 
 
 def _wrap_valid_batch(batch: bytes) -> ParsedFlowBatch | None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator, Sequence
 from enum import IntEnum
+from itertools import pairwise
 from typing import Final, NamedTuple, overload
 
 from rocinante.flows import unpacked
-from rocinante.flows.batch import Buffer
+from rocinante.flows.batch import PAIRS, Buffer, build_batch, payload, peek_header
 
 
 class FlowChangeKind(IntEnum):
@@ -77,6 +78,21 @@ class FlowChangeEvent(NamedTuple):
     reassigned: bytes | None = None
     """For a PUT, a batch with the record that reads now return for each live flow whose backend the write changed, or
     b"" if there is none. None means unknown (`StateMachine.track_reassignments`). Not replicated."""
+    write_starts: bytes = b""
+    """If the batch combines several commands (`state/flow_write_runs.py`): the offset of each one's records in its
+    payload, as a u32 in host byte order."""
+
+    def split_writes(self) -> list[FlowChangeEvent]:
+        """Returns one change per command that wrote records. Nodes combine commands differently, but a client that
+        resumes within a log entry counts the batches that it has received."""
+        starts = memoryview(self.write_starts).cast("I")
+        if len(starts) <= 1:
+            return [self]
+        kind = peek_header(self.raw_batch).kind
+        records = payload(self.raw_batch)
+        parts = [records[start:end] for start, end in pairwise([*starts, len(records)]) if end > start]
+        batches = [build_batch(kind, len(part) // PAIRS[kind].size, (part,)) for part in parts]
+        return [FlowChangeEvent(self.kind, self.origin, batch) for batch in batches]
 
     @property
     def batch(self) -> bytes:

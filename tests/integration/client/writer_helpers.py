@@ -25,7 +25,8 @@ def written_batches(cluster: InProcessCluster) -> list[list[FlowRecord]]:
     """Returns all written batches in log order."""
     decoded, watch, last = [], cluster.node.watch(1), cluster.node.status().applied
     while (events := watch.get(0.2)) is not None:
-        decoded += [decode_batch(change.batch) for change in events.flows if change.kind is FlowChangeKind.PUT]
+        writes = [write for change in events.flows for write in change.split_writes()]
+        decoded += [decode_batch(change.batch) for change in writes if change.kind is FlowChangeKind.PUT]
         if events.index >= last:
             break
     return decoded

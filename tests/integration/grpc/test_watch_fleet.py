@@ -7,12 +7,14 @@ from itertools import count
 import grpc
 import pytest
 
-from rocinante.flows import decode_batch
+from rocinante.flows import decode_batch, encode_batch
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.watch.flows import FlowView
 from rocinante.server.api.grpc.watch.view import ResponseBody
 from rocinante.server.node import constants as node_constants
+from rocinante.state.command import CommandKind
+from rocinante.tables.flow_commands import encode_put
 from tests.integration.grpc.flow_calls import DELETE, make_record, make_record_v6, put_batch
 from tests.integration.grpc.flow_watch_client import EVENTS, FELL_BEHIND, SNAPSHOT, SNAPSHOT_DONE, FlowWatchClient
 from tests.integration.grpc.transports import either_transport
@@ -176,3 +178,16 @@ def test_snapshot_ends_early_once_its_changes_exceed_the_memory_limit(grpc_clien
     for number in range(1, 11):
         put_batch(grpc_client, make_record(number))
     assert watch.next().state == FELL_BEHIND
+
+
+def test_writes_of_one_log_entry_arrive_as_written(grpc_client, node):
+    put_batch(grpc_client, make_record(9))
+    watch = FlowWatchClient(grpc_client, batches=True)
+    batches = [encode_batch(map(make_record, numbers))[0] for numbers in ([1], [2, 3], [4])]
+    node.be_slow()
+    for batch in batches:
+        node.propose(CommandKind.FLOW_PUT, encode_put("dc1", batch))
+    node.be_normal()
+    events = watch.next().events
+    assert [event.batch for event in events] == batches
+    assert len({event.index for event in events}) == 1

@@ -93,7 +93,7 @@ class Workload:
 
 
 def observe(applied):
-    """Returns the outcomes and the changes of an entry, regardless of how the changes are grouped into events."""
+    """Returns the outcomes and the changes of an entry, as watchers receive them."""
 
     def pairs(batch):
         return iter_pairs(batch, validate_batch(batch, records_max=4096, bytes_max=1 << 20)) if batch else ()
@@ -102,6 +102,7 @@ def observe(applied):
     return (
         [(outcome.session, outcome.seq, encode_outcome(outcome.result)) for outcome in applied.outcomes],
         [(change.origin, item) for change in changes for item in change.keys or pairs(unpacked(change.raw_batch))],
+        [write.batch for change in changes for write in change.split_writes()],
         [pair for change in changes for pair in pairs(change.reassigned)],
     )
 

@@ -106,7 +106,9 @@ class FlowView:
         elif self.merged:
             entries = [(run.last_index, run.merged_flows_after(after_index))]
         else:
-            entries = [(entry.index, entry.flows) for entry in run.entries_after(after_index) if entry.flows]
+            entries = [
+                (entry.index, _split_writes(entry.flows)) for entry in run.entries_after(after_index) if entry.flows
+            ]
         events = ((index, self._encode_entry(index, changes)) for index, changes in entries)
         yield from build_watch_responses(events, after_index, split_entries=self.pieces)
 
@@ -185,6 +187,10 @@ def _describe_batch(batch: bytes) -> BatchInfo:
     """Returns the kind and size of a batch that was validated when it was written."""
     header = peek_header(batch)
     return BatchInfo(BatchKind(header.kind), header.count)
+
+
+def _split_writes(changes: Iterable[FlowChangeEvent]) -> Iterator[FlowChangeEvent]:
+    return (write for change in changes for write in change.split_writes())
 
 
 def _select_reassignments(changes: Iterable[FlowChangeEvent]) -> Iterator[FlowChangeEvent]:
