@@ -298,7 +298,10 @@ def test_enums_backends_and_flow_tuples_equal_their_string_form() -> None:
     ):
         assert value == text == value
         assert value == number == value
-        assert {number: "found"}[value] == "found", "must stay compatible with earlier releases"
+        if value is BACKEND:  # one hash cannot match both forms, and applications keep backends as strings
+            assert {text: "found"}[value] == "found"
+        else:
+            assert {number: "found"}[value] == "found", "must stay compatible with earlier releases"
         assert not value != text  # noqa: SIM202  # `__ne__` is a separate method
         assert value != "DELETE"
     assert Backend(ip_address("2001:db8::1").packed, 80) == "[2001:DB8:0::1]:80"

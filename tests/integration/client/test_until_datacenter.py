@@ -124,7 +124,7 @@ def test_datacenter_wait_fails_on_older_node_version(
 ) -> None:
     """An older node ignores the unknown field and waits only for its own apply."""
     response_class = flow_pb2.WaitAppliedResponse
-    monkeypatch.setattr(flow_pb2, "WaitAppliedResponse", lambda index, datacenter: response_class(index=index))
+    monkeypatch.setattr(flow_pb2, "WaitAppliedResponse", lambda index, **_: response_class(index=index))
     with pytest.raises(NotApplied, match="older version"):
         client.flows.put(make_record(1), until="applied:dc2")
 

@@ -43,8 +43,8 @@ def list_flow_pages(machine: StateMachine) -> list[StoredFlowPage]:
 
 
 def test_restored_machine_returns_same_results() -> None:
-    machine = populated_machine(seed=4)
-    assert machine.sizes()["session_results"], "choose a seed that produces cached session results"
+    # Each new command kind changes the entries of a seed.
+    machine = next(machine for machine in map(populated_machine, range(4, 30)) if machine.sizes()["session_results"])
     restored = copy_machine(machine)
     assert restored.position == machine.position == AppliedPosition(300, 3)
     assert (restored.revision, restored.compacted_revision) == (machine.revision, machine.compacted_revision)
