@@ -1,4 +1,4 @@
-"""A small HTTP/1 server (RFC 9112) for the rate limit agent, and for a node's REST port until the REST server starts.
+"""A small HTTP/1 server (RFC 9112) for the agents, and for a node's REST port until the REST server starts.
 
 The REST listener also parses its requests with `split_request_head` and `HttpBodyReader`.
 
@@ -49,6 +49,7 @@ _REASON_PHRASES: Final = {
     400: "Bad Request",
     403: "Forbidden",
     404: "Not Found",
+    405: "Method Not Allowed",
     413: "Content Too Large",
     429: "Too Many Requests",
     431: "Request Header Fields Too Large",
@@ -100,12 +101,13 @@ class HttpReply(NamedTuple):
             f"HTTP/1.1 {self.status} {_REASON_PHRASES[self.status]}\r\nDate: {_format_http_date(int(time.time()))}\r\n"
         )
         head += f"Content-Length: {len(body)}\r\n"
-        head += "".join([f"{name}: {value}\r\n" for name, value in self.headers])
+        for name, value in self.headers:
+            head += f"{name}: {value}\r\n"
         if body:
             head += f"Content-Type: {self.content_type}\r\n"
         if closes:
             head += "Connection: close\r\n"
-        elif b"keep-alive" in request.headers.get(b"connection", b"").lower():
+        elif b"connection" in request.headers and b"keep-alive" in request.headers[b"connection"].lower():
             head += "Connection: keep-alive\r\n"  # without it, an HTTP/1.0 client waits for EOF
         head += "\r\n"
         return head.encode("latin-1") + (b"" if request.method == "HEAD" else body)
@@ -138,6 +140,8 @@ class HttpRequestParser:
     def next_request(self) -> HttpRequest | None:
         """Returns the next request, or None if it is incomplete. Raises `HttpRequestError`."""
         if self._current is None:
+            if not self._received:
+                return None
             request, self._received = split_request_head(self._received, HEAD_BYTES_MAX)
             if request is None:
                 return None
@@ -324,6 +328,7 @@ class HttpSession(asyncio.Protocol):
         self._is_closing = False
         """Whether the final response was sent. Further data from the client is ignored."""
         self._idle_timer: asyncio.TimerHandle | None = None
+        self._last_request_s = time.monotonic()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -341,7 +346,15 @@ class HttpSession(asyncio.Protocol):
     def _reset_idle_timer(self, idle_timeout_s: float) -> None:
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        self._idle_timer = asyncio.get_running_loop().call_later(idle_timeout_s, self.close)
+        self._idle_timer = asyncio.get_running_loop().call_later(idle_timeout_s, self._close_if_idle)
+
+    def _close_if_idle(self) -> None:
+        """Handles the timer. Requests only record their time, which is much cheaper than replacing the timer."""
+        remaining_s = self._last_request_s + self._server.idle_timeout_s - time.monotonic()
+        if remaining_s > 0 and not self._is_closing:
+            self._reset_idle_timer(remaining_s)
+        else:
+            self.close()
 
     def close(self) -> None:
         if self._transport is not None:
@@ -374,7 +387,7 @@ class HttpSession(asyncio.Protocol):
                         self._parser.expects_continue = False
                         self._transport.write(CONTINUE_RESPONSE)
                     return
-                self._reset_idle_timer(self._server.idle_timeout_s)
+                self._last_request_s = time.monotonic()
                 reply = self._server.handler(request)
                 if isinstance(reply, HttpReply):
                     self._send_reply(request, reply)
@@ -391,7 +404,8 @@ class HttpSession(asyncio.Protocol):
     def _send_reply(self, request: HttpRequest, reply: HttpReply) -> None:
         if (transport := self._transport) is None:
             return
-        self._is_closing = self._server.heads_only or b"close" in request.headers.get(b"connection", b"").lower()
+        connection = request.headers.get(b"connection")
+        self._is_closing = self._server.heads_only or (connection is not None and b"close" in connection.lower())
         transport.write(reply.serialize(request, closes=self._is_closing))
         if not self._is_closing:
             return
