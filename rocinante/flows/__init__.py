@@ -31,6 +31,7 @@ from rocinante.flows.key import (
     unpack_key,
 )
 from rocinante.flows.record import Backend, FlowFlag, FlowRecord, TcpState
+from rocinante.flows.session import service_address, session_flow
 from rocinante.flows.value import is_past, times_ms, unpack_record
 
 __all__ = [
@@ -61,6 +62,8 @@ __all__ = [
     "parse_endpoint",
     "parse_protocol",
     "payload",
+    "service_address",
+    "session_flow",
     "times_ms",
     "unpack_key",
     "unpack_record",

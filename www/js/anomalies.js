@@ -7,6 +7,7 @@ import { byId, h, setAttribute, setClass, setText } from "./dom.js";
 import { formatCount, formatPercent, isAddress } from "./format.js";
 import { KeyedList } from "./keyed-list.js";
 import { viewUrl } from "./router.js";
+import { parseAddressFilter } from "./session-flow.js";
 
 /** The nodes recompute the comparison once per minute. */
 const REFRESH_MS = 20_000;
@@ -68,7 +69,11 @@ function createRow({ kind, name }) {
   return { root, update };
 }
 
-const detailsUrl = (kind, name) => (kind === "client" ? viewUrl("client", { address: name }) : flowsUrl({ kind: `${kind}s`, name, address: kind === "service" ? name.split(" ").at(-1) : "" }));
+function detailsUrl(kind, name) {
+  if (kind === "client") return viewUrl("client", { address: name });
+  if (kind === "service" && name.startsWith("sessions of ")) return viewUrl("flows", { address: parseAddressFilter(name) });
+  return flowsUrl({ kind: `${kind}s`, name, address: kind === "service" ? name.split(" ").at(-1) : "" });
+}
 
 /** Formats the size and duration of a change, such as "×10 for 2 min". */
 function formatChange({ flows, usual: baseline, curve }) {

@@ -6,6 +6,7 @@ import { h, setText, toast } from "./dom.js";
 import { formatBytes, formatCount, formatDateTime, formatEndpoint, formatExpiry, isNever } from "./format.js";
 import { endpointUrl } from "./node-urls.js";
 import { setEnabled } from "./permissions.js";
+import { describeFlow, sessionLabels } from "./session-flow.js";
 
 const REFRESH_MS = 2500;
 /** TCP states of closed connections, which cannot be cut. */
@@ -17,6 +18,15 @@ function formatDeadline(ms) {
 }
 
 function flowProperties(flow) {
+  const properties = connectionProperties(flow);
+  const session = sessionLabels(flow);
+  if (!session) return properties;
+  const { Backend, Updated, Deadline, Origin, ID } = properties;
+  const Type = session.protocol === "session" ? "session" : "listing: an affinity agent has this backend in its file";
+  return { Type, Service: session.destination, "Hash of the key": session.source, Backend, Updated, Deadline, Origin, ID };
+}
+
+function connectionProperties(flow) {
   return {
     Protocol: flow.zone ? `${flow.protocol}, zone ${flow.zone}` : flow.protocol,
     Source: formatEndpoint(flow.source),
@@ -59,8 +69,9 @@ export async function showFlow(id, origin, store) {
       const isLinked = store.links.some((link) => link.datacenter === flow.origin);
       setEnabled(deleteButton, isLocal || isLinked, "write_flows");
       setEnabled(cutButton, isLocal && !CLOSED_STATES.includes(flow.tcp_state), "write_flows");
-      if (!isLocal && remoteNote.hidden) remoteNote.append(...remoteFlowNote(flow.origin, store));
-      remoteNote.hidden = isLocal;
+      cutButton.hidden = Boolean(sessionLabels(flow));
+      if (!isLocal && !remoteNote.hasChildNodes()) remoteNote.append(...remoteFlowNote(flow.origin, store));
+      remoteNote.hidden = isLocal || cutButton.hidden;
       setText(statusMessage, "");
       const properties = Object.entries(flowProperties(flow));
       if (!list.children.length) list.append(...properties.map(([name]) => h("div", {}, h("dt", {}, name), h("dd", { class: "mono" }))));
@@ -83,7 +94,7 @@ async function cutFlow(flow, store) {
   const confirmed = await confirmDialog({
     title: "Cut this connection?",
     text: await cutWarning(store),
-    fields: [h("p", { class: "key-title mono" }, `${flow.protocol} ${formatEndpoint(flow.source)} to ${formatEndpoint(flow.destination)}`)],
+    fields: [h("p", { class: "key-title mono" }, describeFlow(flow))],
     confirmLabel: "Cut connection",
     danger: true,
     onConfirm: async () => {
@@ -99,7 +110,7 @@ async function deleteFlow(path, flow) {
   const deleted = await confirmDialog({
     title: "Delete this record?",
     text: "The flow is deleted here and in all linked datacenters, so a load balancer that takes it over will not know its backend. An agent that still tracks the flow will write it again.",
-    fields: [h("p", { class: "key-title mono" }, `${flow.protocol} ${formatEndpoint(flow.source)} to ${formatEndpoint(flow.destination)}`)],
+    fields: [h("p", { class: "key-title mono" }, describeFlow(flow))],
     confirmLabel: "Delete",
     danger: true,
     onConfirm: () => requestJson("DELETE", path),

@@ -1,6 +1,7 @@
 // Table row for one flow.
 import { h, setClass, setText } from "./dom.js";
 import { formatBytes, formatCompact, formatEndpoint, formatExpiry, stateName } from "./format.js";
+import { flowLabels } from "./session-flow.js";
 
 const LONG_TEXT_LENGTH = 24;
 
@@ -16,13 +17,14 @@ export function createRow(initial, showDetails) {
   const backend = cell("Backend", "");
   const traffic = ["→", "←"].map((arrow) => ({ arrow, size: h("span"), packets: h("small", { class: "muted" }) }));
   const expiry = cell("Expires in", "num");
-  const name = `${formatEndpoint(flow.source)} to ${formatEndpoint(flow.destination)}`;
+  const labels = flowLabels(flow);
+  const name = `${labels.source} to ${labels.destination}`;
   const root = h(
     "tr",
     {},
-    cell("Protocol", "first", String(flow.protocol)),
-    addressCell("Source", formatEndpoint(flow.source)),
-    addressCell("Destination", formatEndpoint(flow.destination)),
+    cell("Protocol", "first", labels.protocol),
+    addressCell("Source", labels.source),
+    addressCell("Destination", labels.destination),
     cell("State", "first", state),
     backend,
     cell("Traffic", "traffic", ...traffic.map((direction) => h("span", {}, `${direction.arrow} `, direction.size, " ", direction.packets))),

@@ -2,6 +2,7 @@
 import { get, queryString } from "./api.js";
 import { copyButton } from "./clipboard.js";
 import { csvButton } from "./csv.js";
+import { confirmDialog } from "./dialog.js";
 import { byId, h, setAttribute, setText } from "./dom.js";
 import { showFlow } from "./flow-details.js";
 import { createRow, flowKey } from "./flow-row.js";
@@ -10,14 +11,15 @@ import { formatCount, formatEndpoint, stateName } from "./format.js";
 import { KeyedList } from "./keyed-list.js";
 import { PagedTable } from "./paged-table.js";
 import { parseRoute, viewUrl } from "./router.js";
+import { flowLabels, formatAddressFilter, parseAddressFilter, sessionUrl } from "./session-flow.js";
 
 const TCP_STATES = ["SYN_SENT", "SYN_SENT2", "SYN_RECV", "ESTABLISHED", "FIN_WAIT", "CLOSE_WAIT", "LAST_ACK", "TIME_WAIT", "CLOSE", "NONE"];
 const FILTER_FIELDS = ["address", "port", "protocol", "backend", "origin"];
 const EXPORT_PAGE_SIZE = 1000;
 const COLUMNS = {
-  protocol: (flow) => flow.protocol,
-  source: (flow) => formatEndpoint(flow.source),
-  destination: (flow) => formatEndpoint(flow.destination),
+  protocol: (flow) => flowLabels(flow).protocol,
+  source: (flow) => flowLabels(flow).source,
+  destination: (flow) => flowLabels(flow).destination,
   tcp_state: (flow) => flow.tcp_state,
   backend: (flow) => flow.backend && formatEndpoint(flow.backend),
   ...Object.fromEntries(["backend_name", "packets_original", "bytes_original", "packets_reply", "bytes_reply", "updated_ms", "deadline_ms", "origin", "id"].map((name) => [name, (flow) => flow[name]])),
@@ -46,9 +48,25 @@ export class FlowsView extends PagedTable {
       h("button", { type: "button", class: `chip state-${state.toLowerCase()}`, "aria-pressed": "false", onclick: () => this.toggleState(state) }, state === "NONE" ? "no TCP state" : stateName(state)),
     );
     byId("flows-states").append(...this.chips);
+    const findButton = h("button", { type: "button", id: "flows-find-session", onclick: () => this.findSession() }, "Find session…");
+    byId("flows-clear").after(findButton);
     byId("flows-copy").append(copyButton("Copy as command", () => this.cliCommand()), csvButton("flows", COLUMNS, (cursor) => this.fetchExportPage(cursor)));
     this.headers = [...byId("flows-table").querySelectorAll("[data-sort]")];
     for (const header of this.headers) header.firstElementChild.addEventListener("click", () => this.sort(header.dataset.sort));
+  }
+
+  async findSession() {
+    const service = h("input", { name: "service", required: true, autocomplete: "off", spellcheck: "false" });
+    const key = h("input", { name: "key", autocomplete: "off", spellcheck: "false" });
+    let url = "";
+    const confirmed = await confirmDialog({
+      title: "Find a session",
+      text: "The key is hashed in this browser and is not sent. Leave it empty to list all sessions of the service.",
+      fields: [h("label", { class: "field" }, "Service", service), h("label", { class: "field" }, "Key (cookie value, user or session ID)", key)],
+      confirmLabel: "Find",
+      onConfirm: () => (url = sessionUrl(service.value.trim(), key.value.trim())),
+    });
+    if (confirmed) this.go(url);
   }
 
   /** Returns the CLI command that lists the flows matching the current filter. */
@@ -71,7 +89,7 @@ export class FlowsView extends PagedTable {
 
   search(states) {
     const filter = Object.fromEntries(FILTER_FIELDS.map((name) => [name, this.form.elements[name].value.trim()]));
-    this.go(viewUrl("flows", { ...filter, state: states, sort: this.params.sort }));
+    this.go(viewUrl("flows", { ...filter, address: parseAddressFilter(filter.address), state: states, sort: this.params.sort }));
   }
 
   /** Sorts by a column. Returns to the first page, because the node may return the flows in a different order. */
@@ -95,6 +113,7 @@ export class FlowsView extends PagedTable {
     this.isOpen = true;
     if (!isUnchanged) {
       for (const name of FILTER_FIELDS) this.form.elements[name].value = filter[name];
+      this.form.elements.address.value = formatAddressFilter(filter.address);
       this.renderControls();
       this.load();
     }

@@ -30,6 +30,7 @@ from rocinante.cli.help import argument, option
 from rocinante.cli.output import OutputTable, print_json
 from rocinante.cli.param_types import duration_parser, integer_parser, resolve_service_port
 from rocinante.errors import NotFound
+from rocinante.flows.session import describe_flow
 
 if TYPE_CHECKING:
     from rocinante.client import FlowEntry
@@ -74,6 +75,7 @@ class FlowListOrder(StrEnum):
     "rocinante flow put --protocol tcp --source 192.0.2.1:41234 --destination 198.51.100.7:443 --state ESTABLISHED",
     "rocinante flow put tcp 192.0.2.1:41234 198.51.100.7:443 --backend 10.0.0.5:8443 --if-absent",
     "rocinante flow put tcp 192.0.2.1:41234 198.51.100.7:443 --backend 10.0.0.6:8443 --if-backend 10.0.0.5:8443",
+    "rocinante flow put session web ann --backend 10.0.0.5:8443 --ttl 1h",
     "rocinante flow put --backend 10.0.0.5:8443 --ttl 1h - < flows.jsonl",
     "rocinante flow put --until applied:node2 flows.jsonl",
     "rocinante flow put --until applied:dc2 flows.jsonl",
@@ -124,6 +126,9 @@ def put_flows(
     With --if-absent or --if-backend, the command prints the winning record, and the exit status is 4 if that is not the
     submitted one. If both are set, either condition is sufficient."""
     now_ms = int(time.time() * 1000)
+    if file != ["session"] and (session := options.parse_session_arguments(file or (), zone)):
+        file = [str(session._replace(zone=0))]
+        zone = session.zone
     file = [word for text in file or () for word in (text.split() if " > " in text else [text]) if word != ">"]
     if len(file) == 3:
         protocol, source, destination = file[0], resolve_service_port(file[1]), resolve_service_port(file[2])
@@ -167,7 +172,7 @@ def get_flows(
     zone: options.ZoneOption = None,
     stale: StaleOption = False,
 ) -> None:
-    """Show flows by ID, or one flow by its protocol and endpoints in either direction.
+    """Show flows by ID, one flow by its protocol and endpoints in either direction, or a session by its key.
 
     The exit status is 1 if any of the flows does not exist."""
     requested = options.parse_flow_arguments(ids, protocol, source, destination, zone)
@@ -176,9 +181,10 @@ def get_flows(
     existing = [entry for entry in entries if entry is not None]
     if existing:
         _print_flows(ctx, iter(existing))
-    missing = [str(name) for name, entry in zip(requested, entries, strict=True) if entry is None]
+    missing = [name for name, entry in zip(requested, entries, strict=True) if entry is None]
     if missing:
-        raise NotFound(f"flow not found: {', '.join(missing)}")
+        names = (name if isinstance(name, str) else describe_flow(name) for name in missing)
+        raise NotFound(f"flow not found: {', '.join(names)}")
 
 
 @subcommand(
@@ -346,7 +352,7 @@ def delete_flows(
     yes: YesOption = False,
 ) -> None:
     """Delete flows by ID, one flow by its protocol and endpoints, or all flows that match the filters (--address,
-    --port, --protocol, --state, --backend, --zone, --origin, --all).
+    --port, --protocol, --state, --backend, --service, --zone, --origin, --all).
 
     A flow specified by ID or endpoints is deleted in all linked datacenters, regardless of which one wrote it. Filters
     match only the local datacenter's flows, unless --origin names a linked datacenter.

@@ -12,7 +12,8 @@ from rocinante.client.key_types import EventKind
 from rocinante.client.types import FlowEntry
 from rocinante.flows import FlowError, TcpState, format_address, format_endpoint, unpack_key
 from rocinante.flows.extensions import is_cut
-from rocinante.flows.key import PROTOCOL_NAMES, unmap_key
+from rocinante.flows.key import unmap_key
+from rocinante.flows.session import describe_flow, label_flow, label_session
 from rocinante.flows.timeouts import NO_DEADLINE
 from rocinante.formats.flow_json import COUNTER_FIELDS, count_to_json
 
@@ -40,11 +41,9 @@ CSV_COLUMNS: Final = (
 
 
 def format_csv_row(entry: FlowEntry) -> list[Any]:
-    record, original = entry.record, entry.record.original
+    record = entry.record
     return [
-        PROTOCOL_NAMES.get(original.protocol, original.protocol),
-        format_endpoint(original.source, original.source_port),
-        format_endpoint(original.destination, original.destination_port),
+        *label_flow(record.original),
         record.tcp_state.name,
         record.backend and format_endpoint(*record.backend),
         record.backend_name,
@@ -55,11 +54,9 @@ def format_csv_row(entry: FlowEntry) -> list[Any]:
 
 
 def format_flow_row(entry: FlowEntry, now_ms: int, *, ids: bool = False) -> list[Any]:
-    record, original = entry.record, entry.record.original
+    record = entry.record
     cells = [
-        PROTOCOL_NAMES.get(original.protocol, str(original.protocol)),
-        format_endpoint(original.source, original.source_port),
-        format_endpoint(original.destination, original.destination_port),
+        *label_flow(record.original),
         "cut off" if is_cut(record) else record.tcp_state.name,
         _format_backend(entry.record),
         f"{record.packets_original}/{record.packets_reply}",
@@ -109,12 +106,12 @@ def format_watch_event_lines(change: FlowChange) -> list[str]:
 def _format_flow_line(entry: FlowEntry) -> str:
     backend = _format_backend(entry.record)
     state = "cut off" if is_cut(entry.record) else entry.record.tcp_state.name
-    return f"{entry.record.original} {state}" + (f" via {backend}" if backend != "-" else "")
+    return f"{describe_flow(entry.record.original)} {state}" + (f" via {backend}" if backend != "-" else "")
 
 
 def _format_key(key: bytes) -> str:
     try:
-        return str(unpack_key(key)).replace(" > ", " - ")
+        return describe_flow(unpack_key(key)).replace(" > ", " - ")
     except FlowError:
         return key.hex()
 
@@ -140,7 +137,9 @@ def count_by_endpoint(entries: Iterable[FlowEntry], side: str, limit: int) -> tu
     groups: defaultdict[str, Counter[TcpState]] = defaultdict(Counter)
     for entry in entries:
         flow = entry.record.original
-        if side == "source":
+        if (session := label_session(flow)) is not None:
+            name = f"sessions of {session.destination}"
+        elif side == "source":
             name = format_address(flow.source)
         else:
             name = format_endpoint(flow.destination, flow.destination_port)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Sequence
 from inspect import signature
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -28,7 +29,12 @@ _ADDRESS_LIKE_PATTERN: Final = re.compile(r"[0-9.:/]+")
 _FILTERS_META_KEY: Final = "rocinante.selected"
 """Key in `ctx.meta` under which a `FlowFilterCommand` stores the values of its filter options."""
 
-IdsArgument = Annotated[list[str] | None, argument("ID", "Flow IDs in hex.", show_default=False)]
+IdsArgument = Annotated[
+    list[str] | None,
+    argument(
+        "ID", "Flow IDs in hex, or `session SERVICE KEY` (- reads the key from standard input).", show_default=False
+    ),
+]
 ProtocolOption = Annotated[
     str | None, option("--protocol NAME|NUMBER", "Protocol name (tcp, udp, icmp, sctp, …) or number.")
 ]
@@ -88,6 +94,9 @@ DestinationFilterOption = Annotated[
     list[str] | None, option("--destination IP[:PORT]|NETWORK[,…]", "Like --address, but match only the destination.")
 ]
 AddressesArgument = Annotated[list[str] | None, argument("IP[:PORT]|NETWORK", "Same as --address.")]
+ServiceFilterOption = Annotated[
+    list[str] | None, option("--service NAME[,…]", "Match the sessions of this service (see `agent affinity`).")
+]
 PortsOption = Annotated[
     list[Any] | None,
     option(
@@ -232,6 +241,21 @@ def _join_flow_arguments(ids: list[str]) -> list[str]:
     return [" ".join(ids)]
 
 
+def parse_session_arguments(words: Sequence[str], zone: int | None) -> FlowTuple | None:
+    """Returns the flow for the arguments `session SERVICE KEY`, or None if they do not name a session. Raises
+    BadParameter or FlowError."""
+    from rocinante.flows import session_flow
+
+    if len(words) == 1 and words[0].startswith("session "):
+        words = words[0].split(maxsplit=2)
+    if not words or words[0] != "session":
+        return None
+    if len(words) != 3 or zone is not None:
+        raise typer.BadParameter("specify a session as `session SERVICE KEY`, without --zone")
+    _, service, key = words
+    return session_flow(service, sys.stdin.buffer.readline().rstrip(b"\r\n") if key == "-" else key)
+
+
 def parse_flow_arguments(
     ids: list[str] | None, protocol: str | None, source: str | None, destination: str | None, zone: int | None
 ) -> list[str | FlowTuple]:
@@ -239,7 +263,8 @@ def parse_flow_arguments(
     none."""
     from rocinante.flows import FlowError, FlowTuple
 
-    flows: list[str | FlowTuple] = [*_join_flow_arguments(ids or [])]
+    session = parse_session_arguments(ids or (), zone)
+    flows: list[str | FlowTuple] = [session] if session else [*_join_flow_arguments(ids or [])]
     tuple_parts = (protocol, source, destination)
     if all(part is not None for part in tuple_parts):
         try:
@@ -262,6 +287,7 @@ def _declare_filter_options(
     protocol: ProtocolFilterOption = None,
     state: StateFilterOption = None,
     backend: BackendFilterOption = None,
+    service: ServiceFilterOption = None,
     zone: ZoneOption = None,
     origin: OriginFilterOption = "",
 ) -> None: ...
@@ -277,6 +303,7 @@ def _declare_flow_selector_options(
     port: PortsOption = None,
     state: StateFilterOption = None,
     backend: BackendFilterOption = None,
+    service: ServiceFilterOption = None,
 ) -> None: ...
 
 
@@ -308,7 +335,7 @@ def get_flows_or_query(
     Raises BadParameter if the command line has both or neither. `standalone_option` is the value of an option that is
     not a filter but makes filters optional when set."""
     ids, protocol, source, destination, zone, *rest = ctx.meta[_FILTERS_META_KEY].values()
-    conditions = dict(zip(("address", "port", "tcp_state", "backend"), rest, strict=True), origin=origin)
+    conditions = dict(zip(("address", "port", "tcp_state", "backend", "service"), rest, strict=True), origin=origin)
     has_conditions = all_flows or any(conditions.values())
     if ids or source is not None or destination is not None:
         if has_conditions:
@@ -332,7 +359,7 @@ def build_flow_query(**conditions: Any) -> FlowQuery:
     with the name of the invalid option."""
     from rocinante.cli.flow.query import FlowQuery
     from rocinante.client import FlowSelection
-    from rocinante.flows import FlowError, FlowFilter
+    from rocinante.flows import FlowError, FlowFilter, service_address
 
     addresses, sources, destinations = (
         _parse_endpoint_filters(name, conditions.pop(name, None)) for name in ("address", "source", "destination")
@@ -340,6 +367,10 @@ def build_flow_query(**conditions: Any) -> FlowQuery:
     # The server-side filter has only one list of addresses and one of ports. Any one group of filters yields a superset
     # of the result.
     conditions["address"] = [endpoint_filter.address for endpoint_filter in addresses or sources or destinations]
+    if services := _split_commas(conditions.pop("service", None)):
+        if conditions["address"]:
+            raise InvalidArgument("--service", "cannot be combined with an address, because sessions have none")
+        conditions["address"] = [service_address(service) for service in services]
     conditions["port"] = [number for port_list in conditions.get("port") or () for number in port_list]
     for group in (addresses, sources, destinations):
         if not conditions["port"] and all(endpoint_filter.port is not None for endpoint_filter in group):

@@ -33,7 +33,7 @@ from rocinante.client.key_types import EventKind
 from rocinante.client.types import FlowEntry
 from rocinante.errors import OutOfRange, RocinanteError
 from rocinante.flows import FlowTuple, format_endpoint, iter_pairs, unpack_record, validate_batch
-from rocinante.flows.key import PROTOCOL_NAMES
+from rocinante.flows.session import label_flow
 from rocinante.flows.value import WIDE_BYTES
 
 if TYPE_CHECKING:
@@ -271,13 +271,11 @@ def show_top_flows_live(monitor: FlowRateMonitor, count: int | None, seconds: fl
 
 
 def _format_top_row(rate: FlowRate) -> list[str]:
-    record, original = rate.record, rate.record.original
+    record = rate.record
     return [
         format_scaled_number(rate.bytes_per_s),
         format_scaled_number(rate.packets_per_s),
-        PROTOCOL_NAMES.get(original.protocol, str(original.protocol)),
-        format_endpoint(original.source, original.source_port),
-        format_endpoint(original.destination, original.destination_port),
+        *label_flow(record.original),
         record.tcp_state.name,
         format_endpoint(*record.backend) if record.backend is not None else "-",
         rate.origin,

@@ -18,6 +18,7 @@ from rocinante.flows import FlowRecord, TcpState, format_endpoint, unpack_record
 from rocinante.flows.batch import KEY_DTYPES, VALUE_DTYPES
 from rocinante.flows.key import PROTOCOL_NAMES, format_address
 from rocinante.flows.record import FlowFlag
+from rocinante.flows.session import SESSION_PROTOCOL, label_session
 from rocinante.flows.value import WIDE_BYTES, unpack_variable_fields
 from rocinante.formats.health import ClientTraffic, TopTalker, TrafficSummary
 from rocinante.state.machine import StateMachine
@@ -69,17 +70,17 @@ class _ColumnarFlowSample:
             _extract_columns(chunk) | {"place": _compute_row_positions(chunk, table)}
             for chunk, table in zip(chunks, chunk_table_ids, strict=True)
         ]
-        names = ("place", "flow", "carried", "state", "backend", "service", "client")
+        names = ("place", "flow", "carried", "state", "backend", "service", "client", "has_client")
         columns = {name: np.concatenate([part[name] for part in parts] or [np.empty(0, np.uint64)]) for name in names}
         self.position, self.flow, self.total_bytes = (columns[name] for name in names[:3])
         self.state = columns["state"].astype(np.int64)
         self.columns = columns
-        self.is_client_candidate = np.ones(len(self.flow), bool)
-        """For each flow, whether its client may have enough sampled flows to be listed. Only filters samples of large
-        tables."""
+        self.is_client_candidate = columns["has_client"].astype(bool)
+        """For each flow, whether it has a client address, unlike a session, and in a large table, whether that client
+        may have enough sampled flows to be listed."""
         if stratum_rows > 1:
             bucket = (_combine_hashes(columns["client"], np.uint64(0)) >> np.uint64(64 - _BUCKET_BITS)).astype(np.int64)
-            self.is_client_candidate = np.bincount(bucket, minlength=1 << _BUCKET_BITS)[bucket] >= _CLIENT_SAMPLES_MIN
+            self.is_client_candidate &= np.bincount(bucket, minlength=1 << _BUCKET_BITS)[bucket] >= _CLIENT_SAMPLES_MIN
 
     def __len__(self) -> int:
         return len(self.flow)
@@ -120,6 +121,7 @@ def _extract_columns(chunk: FlowSample) -> dict[str, U64]:
             np.where(is_reversed, address_a, address_b), np.where(is_reversed, *ports) << np.uint64(8) | protocol
         ),
         "client": np.where(is_reversed, address_b, address_a),
+        "has_client": (protocol != SESSION_PROTOCOL).astype(np.uint64),
     }
 
 
@@ -176,6 +178,8 @@ def _describe_service(record: FlowRecord) -> dict[str, Any]:
     original = record.original
     protocol = PROTOCOL_NAMES.get(original.protocol, str(original.protocol))
     endpoint = format_endpoint(original.destination, original.destination_port)
+    if (session := label_session(original)) is not None:
+        return {"name": f"sessions of {session.destination}", "address": endpoint}
     return {"name": f"{protocol} {endpoint}", "address": endpoint}
 
 

@@ -1,0 +1,115 @@
+"""Maps a service and a session key, such as a cookie or a user name, to a flow.
+
+    protocol     253, which RFC 3692 reserves for experiments
+    source       the byte 0xff, then the first 15 bytes of SHA-256(service, a zero byte, key)
+    destination  the service's name in ASCII, padded with zero bytes to 16
+    ports        0
+    zone         64999
+
+No packet has a multicast source (ff00::/8), so a session never collides with a connection. The cluster never sees the
+key, which is often a credential. The mapping is a stored format: docs/sessions.md and www/js/session-flow.js repeat it.
+
+A *listing* records that some affinity agent has a backend in its file. Its key is the backend, and its source port is
+1, so that no session key can produce it."""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+from rocinante.flows.errors import FlowError
+from rocinante.flows.key import FAMILY_V6, KEY_V6, PROTOCOL_NAMES, FlowTuple, format_address, format_endpoint
+from rocinante.flows.record import Backend
+
+SESSION_PROTOCOL: Final = 253
+SESSION_ZONE: Final = 64_999
+"""One of `GROUP_ZONES`, so that gateways of every release ignore sessions instead of installing them as connections."""
+SESSION_KEY_BYTES_MAX: Final = 4096
+"""The size of the largest cookie that browsers must support."""
+_ADDRESS_BYTES: Final = 16
+_HASH_PREFIX: Final = b"\xff"
+_DISPLAYED_HASH_BYTES: Final = 6
+_LISTING_PORT: Final = 1
+_SERVICE_PATTERN: Final = re.compile(r"[A-Za-z][A-Za-z0-9._-]{0,15}")
+
+
+def session_flow(service: str, key: str | bytes) -> FlowTuple:
+    """Returns the flow that stores a session's backend. A string key is encoded as UTF-8. Raises FlowError, whose
+    message never contains the key."""
+    destination = _pack_service(service)
+    return FlowTuple(SESSION_ZONE, SESSION_PROTOCOL, _hash_key(service, key), 0, destination, 0)
+
+
+def pack_session_id(service: str, key: str | bytes) -> bytes:
+    """Returns `session_flow(service, key).key()`, faster. The name always sorts before the hash."""
+    return KEY_V6.pack(SESSION_ZONE, FAMILY_V6, SESSION_PROTOCOL, _pack_service(service), _hash_key(service, key), 0, 0)
+
+
+def _hash_key(service: str, key: str | bytes) -> bytes:
+    if isinstance(key, str):
+        try:
+            key = key.encode(errors="surrogateescape")
+        except UnicodeEncodeError:
+            raise FlowError("key", "is not valid Unicode") from None
+    elif not isinstance(key, bytes):
+        raise FlowError("key", f"must be a string or bytes, not {type(key).__name__}")
+    if not 0 < len(key) <= SESSION_KEY_BYTES_MAX:
+        raise FlowError("key", f"has {len(key)} bytes, must have 1 to {SESSION_KEY_BYTES_MAX}")
+    digest = sha256(service.encode() + b"\0" + key).digest()
+    return _HASH_PREFIX + digest[: _ADDRESS_BYTES - 1]
+
+
+def listing_flow(service: str, backend: Backend) -> FlowTuple:
+    """Returns the flow that exists while an affinity agent lists the backend for the service."""
+    return session_flow(service, str(backend))._replace(source_port=_LISTING_PORT)
+
+
+def service_address(service: str) -> str:
+    """Returns the `address` filter that selects the sessions of a service. Raises FlowError."""
+    return format_address(_pack_service(service))
+
+
+@lru_cache(maxsize=256)
+def _pack_service(service: str) -> bytes:
+    if not (isinstance(service, str) and _SERVICE_PATTERN.fullmatch(service)):
+        # The value is omitted, because it is the key if the arguments were swapped.
+        raise FlowError("service", "must be at most 16 letters, digits, '.', '_' and '-', starting with a letter")
+    return service.encode().ljust(_ADDRESS_BYTES, b"\0")
+
+
+class FlowLabels(NamedTuple):
+    """How a flow is displayed to people."""
+
+    protocol: str
+    source: str
+    destination: str
+
+
+def label_session(flow: FlowTuple) -> FlowLabels | None:
+    """Returns the labels of a session or listing in either direction, or None for any other flow."""
+    if flow.protocol != SESSION_PROTOCOL or len(flow.source) != _ADDRESS_BYTES:
+        return None
+    if not flow.source.startswith(_HASH_PREFIX):
+        flow = flow.turned()
+    service = flow.destination.rstrip(b"\0").decode("latin-1")
+    if not (flow.source.startswith(_HASH_PREFIX) and _SERVICE_PATTERN.fullmatch(service)):
+        return None
+    kind = "listing" if flow.source_port == _LISTING_PORT else "session"
+    return FlowLabels(kind, f"#{flow.source[1 : 1 + _DISPLAYED_HASH_BYTES].hex()}", service)
+
+
+def label_flow(flow: FlowTuple) -> FlowLabels:
+    """Returns the labels of any flow."""
+    return label_session(flow) or FlowLabels(
+        PROTOCOL_NAMES.get(flow.protocol, str(flow.protocol)),
+        format_endpoint(flow.source, flow.source_port),
+        format_endpoint(flow.destination, flow.destination_port),
+    )
+
+
+def describe_flow(flow: FlowTuple) -> str:
+    """Formats a flow for a message. Unlike `str(flow)`, the result for a session cannot be parsed."""
+    labels = label_session(flow)
+    return str(flow) if labels is None else f"{labels.protocol} {labels.source} of {labels.destination}"
