@@ -234,6 +234,11 @@ bench-fleet: setup-dev ## Compare a fleet of balancers with etcd and Redis (15 m
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.fleet $(ARGS)
 
+bench-sessions: setup-dev ## Compare nginx with its own hash, with Lua and Redis, and with the affinity agent
+	@$(BOOTSTRAP) apt-test
+	@$(BOOTSTRAP) apt libnginx-mod-http-lua lua-nginx-redis wrk
+	$(PY) -m tests.benchmarks.sessions $(ARGS)
+
 bench-keys: setup-dev ## Compare one node with etcd at 5,000,000 keys of 1 KiB (ARGS="--keys 500000")
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.large_keys $(ARGS)

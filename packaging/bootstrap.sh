@@ -172,8 +172,8 @@ apt_packages() {
     [ ${#missing[@]} = 0 ] || apt_install "${missing[@]}"
 }
 
-# Debian's etcd-server, redis-server and prometheus start a service when they are installed under systemd; the tests start
-# their own. A service that was already installed is left running.
+# Debian's etcd-server, redis-server, prometheus and caddy start a service when they are installed under systemd; the
+# tests start their own. A service that was already installed is left running.
 stop_services() {
     local package service
     [ -d /run/systemd/system ] || return 0
@@ -182,6 +182,7 @@ stop_services() {
         etcd-server) service=etcd ;;
         redis-server) service=redis-server ;;
         prometheus) service=prometheus ;;
+        caddy) service=caddy ;;
         *) continue ;;
         esac
         if systemctl --quiet is-active "$service"; then

@@ -62,29 +62,29 @@ class ControlServer:
         return handler()
 
 
-def listen_unix(path: Path) -> socket.socket:
+def listen_unix(path: Path, option: str = "--control") -> socket.socket:
     """Returns a listening Unix socket at `path`. Replaces a stale socket file, but not that of a running agent. Raises
     `AgentError`."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
     try:
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-        _remove_stale_socket(path)
+        _remove_stale_socket(path, option)
         sock.bind(str(path))
         sock.listen()
         sock.setblocking(False)
     except OSError as error:
         sock.close()
-        raise AgentError(f"--control {path}: {error.strerror or error}") from None
+        raise AgentError(f"{option} {path}: {error.strerror or error}") from None
     return sock
 
 
-def listen_tcp(endpoint: str) -> socket.socket:
+def listen_tcp(endpoint: str, option: str = "--metrics") -> socket.socket:
     """Returns a listening TCP socket for an IP:PORT string. Raises `AgentError`."""
-    host, port = parse_address_option(endpoint, "--metrics")
+    host, port = parse_address_option(endpoint, option)
     try:
         sock = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except OSError as error:  # the address or port may become available later
-        raise AgentError(f"--metrics {endpoint}: {error.strerror or error}") from None
+        raise AgentError(f"{option} {endpoint}: {error.strerror or error}") from None
     enable_keepalive(sock)
     sock.setblocking(False)
     return sock
@@ -99,10 +99,10 @@ def parse_address_option(endpoint: str, option: str) -> tuple[str, int]:
     return format_address(address), port
 
 
-def _remove_stale_socket(path: Path) -> None:
+def _remove_stale_socket(path: Path, option: str) -> None:
     try:
         if not stat.S_ISSOCK(path.stat().st_mode):
-            raise AgentError(f"--control {path}: the file exists and is not a socket")
+            raise AgentError(f"{option} {path}: the file exists and is not a socket")
     except FileNotFoundError:
         return
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
@@ -111,6 +111,5 @@ def _remove_stale_socket(path: Path) -> None:
         except ConnectionRefusedError:
             path.unlink()
             return
-    raise AgentError(
-        f"control socket {path} is in use by another agent: stop that agent or choose a different --control path"
-    )
+    kind = "control socket" if option == "--control" else "socket"
+    raise AgentError(f"{kind} {path} is in use by another agent: stop that agent or choose a different {option} path")

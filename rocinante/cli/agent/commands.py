@@ -1,7 +1,6 @@
 """The `rocinante agent` command group, for processes that run outside the cluster and write to it.
 
-This module defines `list` and `sniff`. The `conntrack`, `haproxy`, `ipvs` and `ratelimit` agents have their own
-modules."""
+This module defines `list` and `sniff`. The other agents have their own modules."""
 
 from __future__ import annotations
 
@@ -10,7 +9,7 @@ from typing import Annotated
 import typer
 
 from rocinante.cli import constants
-from rocinante.cli.agent import conntrack, haproxy, ipvs, ratelimit
+from rocinante.cli.agent import affinity, conntrack, haproxy, ipvs, ratelimit
 from rocinante.cli.agent.control import QuietOption
 from rocinante.cli.agent.listing import print_agents
 from rocinante.cli.common import get_settings, subcommand
@@ -22,6 +21,7 @@ app = typer.Typer(
     no_args_is_help=True,
 )
 
+app.add_typer(affinity.app, name="affinity")
 app.add_typer(conntrack.app, name="conntrack")
 app.add_typer(haproxy.app, name="haproxy")
 app.add_typer(ipvs.app, name="ipvs")

@@ -13,6 +13,7 @@ import socket
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import Protocol
 
 from rocinante.client import constants
@@ -59,6 +60,8 @@ class AffinityReporter:
         self._connection = connection
         self._affinity = affinity
         self._pid = os.getpid()
+        self._place = f"pid {self._pid}"
+        self._get_program_problem: Callable[[], str] = str
         self._instance = secrets.randbits(64) or 1
         self._started_s = time.monotonic()
         self._conflict_samples: deque[tuple[float, int]] = deque()
@@ -70,6 +73,11 @@ class AffinityReporter:
         self._thread = threading.Thread(target=self._run_report_loop, name="affinity-report", daemon=True)
         self._thread.start()
         register_exit_hook(self)
+
+    def describe_program(self, name: str, get_problem: Callable[[], str]) -> None:
+        """Names the program that owns the affinity. `get_problem` is called on the reporter's thread."""
+        self._place = f"{name}, pid {self._pid}"
+        self._get_program_problem = get_problem
 
     def finish(self) -> None:
         """Tells the cluster that this balancer has closed, and waits briefly for that. Idempotent."""
@@ -122,7 +130,7 @@ class AffinityReporter:
             kind=BALANCER_KIND,
             name=affinity.name or DEFAULT_NAME,
             host=socket.gethostname() or "?",
-            place=f"pid {self._pid}",
+            place=self._place,
             ready=not problem,
             problem=problem[: constants.AFFINITY_REPORT_PROBLEM_CHARS_MAX],
             about=f"flows in use: {stats.flows:,}",
@@ -144,7 +152,7 @@ class AffinityReporter:
             return "it is loading the flows"
         if age_s > constants.AFFINITY_REPORT_LAG_S_MAX:
             return f"its copy of the flows is {age_s:.0f} s old"
-        return ""
+        return self._get_program_problem()
 
     def _count_recent_conflicts(self, conflicts: int) -> int:
         now_s = time.monotonic()

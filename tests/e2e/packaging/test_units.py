@@ -19,6 +19,7 @@ EXPOSURE_MAX = {
     "rocinante-ipvs.service": 1.5,
     "rocinante-backup.service": 1.5,
     "rocinante-ratelimit.service": 1.5,
+    "rocinante-affinity.service": 1.5,
 }
 
 

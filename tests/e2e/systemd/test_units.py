@@ -361,10 +361,8 @@ def test_unit_waits_for_disk_and_takes_ownership(host: SystemdHost) -> None:
     assert host.sh("stat -c %U /srv/disk /srv/disk/lost+found").split() == ["rocinante", "root"]
 
 
-def test_uninstall_rejects_single_member_but_accepts_whole_datacenter(
-    host: SystemdHost, lab: Lab, tmp_path: Path
-) -> None:
-    variables = {
+def get_host_variables(host: SystemdHost, lab: Lab) -> dict[str, str]:
+    return {
         "ansible_host": host.machine.address,
         "ansible_user": "admin",
         "ansible_ssh_executable": str(lab.ssh),
@@ -372,6 +370,43 @@ def test_uninstall_rejects_single_member_but_accepts_whole_datacenter(
         "ansible_python_interpreter": "/usr/bin/python3",
         "rocinante_datacenter": "dc1",
     }
+
+
+def test_affinity_role_deploys_unprivileged_agent(host: SystemdHost, lab: Lab, tmp_path: Path) -> None:
+    unit = "rocinante-affinity"
+    services = tmp_path / "services.yaml"
+    variables = get_host_variables(host, lab)
+    variables |= {"affinity_services": str(services), "affinity_listen": f"/run/{unit}/http"}
+    (tmp_path / "hosts.json").write_text(json.dumps({"sticky_sessions": {"hosts": {"dc1a": variables}}}))
+    command = (str(BIN / "ansible-playbook"), "-i", str(tmp_path / "hosts.json"), "playbooks/sticky_sessions.yml")
+
+    def deploy(service: str) -> str:
+        services.write_text(f"services: {{{service}: {{backends: ['127.0.0.1:25001']}}}}")
+        result = run_ansible(tmp_path, *command)
+        return result.stdout + result.stderr
+
+    host.sh(f"systemctl start {UNIT}")
+    assert "failed=0" in (output := deploy("web")), output
+    pid = host.unit_property("MainPID", unit)
+    assert "CapEff:\t0000000000000000" in host.sh(f"cat /proc/{pid}/status")
+    assert host.sh("rocinante agent affinity ready --wait 30") == "ready"
+    script = (
+        f'import socket; s = socket.socket(socket.AF_UNIX); s.connect("/run/{unit}/http"); '
+        's.send(b"POST /assign/web HTTP/1.0\\r\\nX-Affinity-Key: ann\\r\\n\\r\\n"); print(s.makefile().read())'
+    )
+    assert host.sh(f"setpriv --reuid=nobody python3 -c '{script}'").endswith("127.0.0.1:25001")
+    assert "127.0.0.1:25001" in host.sh("rocinante -c 127.0.0.1:25001 flow get session web ann")
+    assert "changed=0" in deploy("web")
+    assert "starting with a letter" in deploy("1st")
+    assert "changed=1" in deploy("shop")
+    host.wait(lambda: "shop" in host.sh("rocinante agent affinity status"), "the new service is loaded")
+    assert host.unit_property("MainPID", unit) == pid
+
+
+def test_uninstall_rejects_single_member_but_accepts_whole_datacenter(
+    host: SystemdHost, lab: Lab, tmp_path: Path
+) -> None:
+    variables = get_host_variables(host, lab)
     (tmp_path / "hosts.json").write_text(json.dumps({"rocinante": {"hosts": {"dc1a": variables}}}))
     command = (str(BIN / "ansible-playbook"), "-i", str(tmp_path / "hosts.json"), "playbooks/uninstall.yml", "-e")
     host.sh("systemctl enable --now rocinante-haproxy")

@@ -3,7 +3,7 @@ argument_specs:
   main:
     short_description: Prepares a host for an agent, and installs the access token that its agents share
     description:
-      - The gateway, director, balancer and ratelimit roles run this role first.
+      - The gateway, director, balancer, ratelimit and affinity roles run this role first.
       - Requires the package and the cluster configuration file on the host, as on every node.
     options:
       agent_token:

@@ -23,6 +23,7 @@ scrape_agents:
   - {name: haproxy, group: load_balancers, options: balancer_options}
   - {name: ipvs, group: directors, options: director_options}
   - {name: ratelimit, group: rate_limits, options: ratelimit_options}
+  - {name: affinity, group: sticky_sessions, options: affinity_options}
 scrape_authorities: >-
   {{ scrape_trusted.results | selectattr('content', 'defined') | map(attribute='content') | map('b64decode') | join('\n')
      | regex_findall('-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----') | unique | list }}

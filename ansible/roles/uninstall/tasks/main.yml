@@ -52,7 +52,7 @@
       for unit in {{ uninstall_units | map('quote') | join(' ') }}; do
           find /etc/systemd/system -maxdepth 2 \( -name "$unit" -o -name "$unit.d" -o -name "$unit.wants" \) -prune -print
       done
-      for agent in conntrack haproxy ipvs ratelimit; do
+      for agent in affinity conntrack haproxy ipvs ratelimit; do
           ls -d /run/rocinante-$agent /run/private/rocinante-$agent 2>/dev/null || true
       done
       ls /var/lib/systemd/timers/stamp-rocinante-backup.timer 2>/dev/null || true

@@ -38,6 +38,7 @@ uninstall_units:
   - rocinante-haproxy.service
   - rocinante-ipvs.service
   - rocinante-ratelimit.service
+  - rocinante-affinity.service
   - rocinante-sniffer@*.service
   - rocinante@*.service
   - rocinante.target

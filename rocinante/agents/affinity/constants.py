@@ -1,0 +1,37 @@
+"""Limits, defaults and intervals of the affinity agent. Each name includes its unit."""
+
+from __future__ import annotations
+
+from typing import Final
+
+DEFAULT_LISTEN_ADDRESS: Final = "127.0.0.1:8082"
+DEFAULT_TTL_S: Final = 3600.0
+STARTUP_WAIT_S: Final = 5.0
+"""Time for which the agent waits for the stored sessions before it serves requests without them."""
+STARTUP_WAIT_S_MAX: Final = 60.0
+CLUSTER_WAIT_S: Final = 0.25
+"""Default for the longest wait for one read or write, after which the agent responds from local state."""
+TICK_S: Final = 0.25
+"""Interval at which the agent checks whether its file has changed."""
+REPORT_INTERVAL_S: Final = 10.0
+READ_PAUSE_S: Final = 2.0
+"""Time without reads after one has failed."""
+MIRROR_AGE_S_MAX: Final = 3.0
+"""Age of the mirror above which the cluster counts as unreachable."""
+HANDOVER_WAIT_S: Final = 10.0
+"""Time that an affinity gets to complete its pending writes once its successor is ready."""
+
+CHECK_INTERVAL_S: Final = 1.0
+CHECK_TIMEOUT_S: Final = 1.0
+DEAD_AFTER_CHECKS: Final = 2
+"""Number of consecutive failed checks after which a backend loses its sessions."""
+UNLISTED_AFTER_CHECKS: Final = 4
+"""Number of consecutive checks without a listing after which a backend loses its sessions. It covers the time that the
+other agents need to restore a listing that one of them has withdrawn."""
+
+SERVICES_MAX: Final = 64
+"""Each service has its own affinity, with a watch and four threads."""
+BACKENDS_MAX: Final = 256
+"""Maximum number of a service's backends in the file, and of those that only other hosts list."""
+WEIGHT_MAX: Final = 1000
+LISTEN_BACKLOG_CONNECTIONS: Final = 4096

@@ -1,0 +1,106 @@
+"""The `rocinante agent affinity` command, which provides sticky sessions to nginx, Envoy, Caddy and other programs. Its
+subcommands query the running agent or validate its file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from rocinante.agents.affinity import constants
+from rocinante.cli.agent.control import (
+    AgentCommandGroup,
+    ControlSocketOption,
+    MetricsOption,
+    QuietOption,
+    add_status_commands,
+    default_control_socket,
+)
+from rocinante.cli.common import OfflineCliCommand, format_examples, get_settings, print_result, subcommand
+from rocinante.cli.help import argument, option
+
+app = typer.Typer(
+    cls=AgentCommandGroup,
+    help="Keep each session on one backend across nginx, Envoy, Caddy and other proxies.",
+    epilog=format_examples(
+        "rocinante agent affinity --services services.yaml",
+        "rocinante -c 192.0.2.11:35001 agent affinity --listen /run/rocinante-affinity/http",
+        "rocinante agent affinity check services.yaml",
+    ),
+)
+
+DEFAULT_SERVICES_FILE: Final = Path("/etc/rocinante/services.yaml")
+
+ServicesOption = Annotated[Path, option("--services FILE", "YAML file with the services and their backends.")]
+ListenOption = Annotated[
+    list[str] | None,
+    option(
+        "--listen IP:PORT|PATH",
+        f"Loopback address or Unix socket to listen on. May be repeated (default {constants.DEFAULT_LISTEN_ADDRESS}).",
+    ),
+]
+WaitOption = Annotated[
+    float,
+    option(
+        "--wait SECONDS",
+        "Maximum time to wait at startup for the stored sessions before serving requests.",
+        min=0.0,
+        max=constants.STARTUP_WAIT_S_MAX,
+    ),
+]
+
+
+@app.callback(invoke_without_command=True)
+def affinity(
+    ctx: typer.Context,
+    services: ServicesOption = DEFAULT_SERVICES_FILE,
+    listen: ListenOption = None,
+    control: ControlSocketOption = None,
+    metrics: MetricsOption = "",
+    wait: WaitOption = constants.STARTUP_WAIT_S,
+    quiet: QuietOption = False,
+) -> None:
+    """Keep each session on one backend across nginx, Envoy, Caddy and other proxies.
+
+    The proxy asks the agent over HTTP for the backend of each request. If the cluster does not respond within --timeout
+    (here 0.25 s by default), the agent decides locally. It reloads a changed file immediately, and keeps the previous
+    services if the file is invalid. SIGHUP also reloads the access token and the cluster configuration."""
+    if ctx.invoked_subcommand is not None:
+        return
+    # Imported here because these modules are slow to load, and the subcommands only query a running agent.
+    from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
+    from rocinante.cli.agent.run import AgentRunner
+
+    settings = get_settings(ctx)
+    options = AffinityAgentOptions(
+        services=services,
+        listen=tuple(listen or [constants.DEFAULT_LISTEN_ADDRESS]),
+        startup_wait_s=wait,
+        cluster_wait_s=settings.timeout_s or constants.CLUSTER_WAIT_S,
+    )
+    with AgentRunner(
+        settings, lambda client, _: client, "affinity", report_interval_s=constants.REPORT_INTERVAL_S, quiet=quiet
+    ) as runner:
+        agent = AffinityAgent(runner.open_cluster_connection(), options, runner.report.print_line)
+        runner.reload_files = agent.request_reload
+        title = (
+            f"serving the sessions of {', '.join(agent.configs)} on {', '.join(options.listen)} with cluster "
+            f"{', '.join(settings.resolve_endpoints())}"
+        )
+        control = control or default_control_socket("affinity")
+        # Each service's affinity reports as a load balancer, so a report of the runner would list the agent twice.
+        runner.run(agent, title, control=control, metrics=metrics, reports_health=False)
+
+
+@subcommand(app, "check", "rocinante agent affinity check services.yaml", cls=OfflineCliCommand)
+def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "The services file.")]) -> None:
+    """Validate a services file. Exit with status 0 if it is valid, or print one line per error and exit with status
+    2."""
+    from rocinante.agents.affinity.config import load_services
+
+    names = list(load_services(file))
+    print_result(ctx, {"valid": True, "services": names}, f"valid; services: {', '.join(names)}")
+
+
+add_status_commands(app, "affinity")

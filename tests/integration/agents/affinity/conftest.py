@@ -1,0 +1,31 @@
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from rocinante.client import Client
+from tests.integration.agents.affinity.harness import Site
+from tests.support.cluster import Cluster
+
+
+@pytest.fixture
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    with Site(tmp_path_factory.mktemp("site")) as site:  # a short path, for the Unix sockets
+        yield site
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("cluster"), 1) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        yield cluster
+
+
+@pytest.fixture
+def client(cluster: Cluster) -> Iterator[Client]:
+    """A client of a cluster without flows."""
+    with Client(cluster.endpoints()) as client:
+        client.flows.delete_where(everything=True)
+        yield client
