@@ -138,7 +138,7 @@ def is_valid_fixed(batch: Buffer, /) -> bool:
 def parse_flow_objects(
     request: bytes, now_ms: int, name_bytes_max: int, data_bytes_max: int, /
 ) -> tuple[int, int, bytes, int] | None:
-    """Return the batch kind, the count, the encoded records and the number of expired ones for the `flows` of a request.
+    """Return (batch kind, count, encoded records, number of expired ones) for the `flows` of a request.
 
     Returns None if any is invalid or unusually encoded, and always in the Python fallback."""
 
