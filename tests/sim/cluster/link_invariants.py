@@ -107,6 +107,8 @@ class LinkInvariants:
         self._versions = [TablesVersion(0, 0.0, {})]
         self.written: dict[tuple[str, bytes, bytes], int] = {}
         """(origin, key, value) → the first index at which the record was present."""
+        self._put_indexes: dict[tuple[str, bytes, bytes], list[int]] = {}
+        """(origin, key, value) → every index that wrote it. A renewal to the same deadline repeats a record."""
         self._positions: dict[str, LinkPosition] = {}
         self._completeness: dict[str, list[tuple[int, bool]]] = {}
         """Origin → (index, whether the replica was complete from that index on), for each change of its position."""
@@ -215,6 +217,7 @@ class LinkInvariants:
             if change.kind is FlowChangeKind.PUT:
                 for key, value in _iter_records(change.raw_batch):
                     self.written.setdefault((change.origin, key, value), index)
+                    self._put_indexes.setdefault((change.origin, key, value), []).append(index)
 
     def _on_link_set(self, action: LinkSetAction, origin: str) -> None:
         if action in (LinkSetAction.RESYNC, LinkSetAction.DISCARD, LinkSetAction.FORGET):
@@ -300,7 +303,9 @@ class LinkInvariants:
         """Checks that each imported record was written after the previous position and no later than the new one. A
         record relayed by a hub may arrive again after the hub has repeated a full sync."""
         for key, value in _iter_puts(command.changes):
-            index = source.written.get((command.origin, key, value), 0)
+            record = (command.origin, key, value)
+            puts = [index for index in source._put_indexes.get(record, ()) if index <= command.next_position.index]
+            index = max(puts, default=source.written.get(record, 0))
             is_late = index <= command.expected_position.index and command.source == command.origin
             if not index or is_late or index > command.next_position.index:
                 self._fail(
