@@ -31,6 +31,10 @@ class RecentReleases:
         if len(self._releases) > constants.AFFINITY_RELEASES_MAX:
             self._releases.popitem(last=False)
 
+    def discard(self, key: bytes) -> None:
+        """Forgets the release of a flow that is in use again, even if it got its old record back."""
+        self._releases.pop(key, None)
+
     def on_progress(self, now_s: float) -> None:
         """Forgets the releases that the stream has had time to deliver to all connected load balancers."""
         if now_s >= self._enforced_until_s:

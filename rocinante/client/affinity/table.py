@@ -735,6 +735,7 @@ class AssignmentTable:
             self._request_maintenance()
         if assignment.phase is AssignmentPhase.PENDING:
             self._queue.discard(assignment.key)
+            self._recent_releases.discard(assignment.key)
         assignment.phase = AssignmentPhase.CONFIRMED
         assignment.index = index
         assignment.choice = stored.backend

@@ -127,6 +127,8 @@ class ClientOracle:
             if until_s < now_s + EXPIRY_MARGIN_S:
                 is_undisturbed = min(self.calm_s, now_s - self._crashed_s) > now_s - client.used_s
                 if is_undisturbed and client.used_s + HOP_S < until_s < client.used_s + self._ttl_s - HOP_S:
+                    if now_s < until_s:
+                        continue  # the renewal can still arrive in time
                     raise SimulationFailure(f"[expired early] client{client.number} at {site.name}")
                 self._dispute(client, "expired")
 
