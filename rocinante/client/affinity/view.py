@@ -20,6 +20,7 @@ from rocinante.flows import Backend, FlowFilter, iter_pairs, validate_batch
 from rocinante.flows.key import unmap_key
 from rocinante.limits import FLOW_BATCH_RECORDS_MAX, GRPC_MESSAGE_BYTES_MAX
 from rocinante.pb.v1 import flow_pb2
+from rocinante.tables.datacenter_links import is_recovery_origin
 
 logger = logging.getLogger(__name__)
 
@@ -104,7 +105,9 @@ class AffinityMirror(LocalFlowMirror):
                 for key, value in iter_pairs(change.batch, info)
                 if key in in_use
             )
-        self._assignments.on_changed(changes, change.index, is_deleted=change.kind is EventKind.DELETE)
+        # A datacenter that recovers its flows deletes their temporary copies, which releases nothing.
+        is_deleted = change.kind is EventKind.DELETE and not is_recovery_origin(change.origin)
+        self._assignments.on_changed(changes, change.index, is_deleted=is_deleted)
 
     def _apply_response(self, response: flow_pb2.WatchFlowsResponse) -> None:
         super()._apply_response(response)

@@ -112,6 +112,13 @@ class AffinityScenario(Simulation):
 
     def _step(self) -> None:
         self._fleet.run(STEP_S)
+        for site in self._fleet.sites:
+            # A deletion has no effect on flows that were still crossing a link, so these can fill the table again.
+            if not self._oracle.is_full and site.has_fillers():
+                self._oracle.is_full = True
+                self._oracle.observe()
+                site.free_table()
+                self._oracle.is_full = False
         self._oracle.observe()
 
     def _record(self, event: str, subject: str = "") -> None:

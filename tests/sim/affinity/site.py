@@ -69,6 +69,9 @@ class ServingSite(Site):
         if fillers := _FILLERS[records:]:
             self.put_flows(fillers)
 
+    def has_fillers(self) -> bool:
+        return self.is_serving and bool(self.get_flows([_FILLERS[-1].key]))
+
     def free_table(self) -> None:
         self.delete_flows([record.key for record in _FILLERS])
 

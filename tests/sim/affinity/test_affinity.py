@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 
 MUTANT_SEEDS = (1, 8, 26, 76, 11, 21, 31, 58, 88, 71, 104)
 """At least two of these find each mutant in tests/mutation/mutants_affinity.py."""
-REGRESSION_SEEDS = (95, 570, 1013, 2410)
+REGRESSION_SEEDS = (95, 570, 1013, 1368, 2410, 2996)
 SEEDS = (*MUTANT_SEEDS, *REGRESSION_SEEDS, *range(2, 8))
 EVENTS = (
     "backend drained",
