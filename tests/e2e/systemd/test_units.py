@@ -366,6 +366,7 @@ def get_host_variables(host: SystemdHost, lab: Lab) -> dict[str, str]:
         "ansible_host": host.machine.address,
         "ansible_user": "admin",
         "ansible_ssh_executable": str(lab.ssh),
+        "ansible_ssh_transfer_method": "piped",  # sftp and scp would run outside the lab's network namespace
         "ansible_ssh_args": "-o ControlMaster=no",
         "ansible_python_interpreter": "/usr/bin/python3",
         "rocinante_datacenter": "dc1",
