@@ -51,6 +51,7 @@ class RemoteFlows:
         """Record and commit deadline of each uncommitted flow, by key, oldest first."""
         self.local_datacenter = ""
         """This gateway's datacenter, learned from the origin of its own records, or "" if unknown."""
+        self._newest_own_ms = -1
         self.is_synced = False
         """Whether at least one full sync has completed."""
 
@@ -150,7 +151,10 @@ class RemoteFlows:
             if self._cut_records:
                 self._supersede_cut_record(key, value)
             if is_own_record(key, value):
-                self.local_datacenter = origin
+                # Another datacenter's takeover or renewal copies a record with its timestamp, after the original.
+                if updated_ms > self._newest_own_ms:
+                    self._newest_own_ms = updated_ms
+                    self.local_datacenter = origin
                 if remote_keys:  # a flow can occur twice in a batch
                     remote_keys.pop(key, None)
                 if (previous := records.pop(key, None)) is not None:

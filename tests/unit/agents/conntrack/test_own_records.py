@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from rocinante.agents.conntrack.flow import LocalFlow
+from rocinante.agents.conntrack.remote_flows import RemoteFlows
+from rocinante.flows import FlowRecord, encode_batch
 
 
 def make_value(updated_ms, content=b"a"):
@@ -16,3 +18,12 @@ def test_write_is_confirmed_by_own_record_with_later_timestamp():
     assert flow.is_in_flight
     assert flow.confirm_write(make_value(501))
     assert not flow.is_in_flight
+
+
+def test_other_datacenters_copy_of_an_own_record_does_not_change_the_local_datacenter() -> None:
+    remote_flows = RemoteFlows()
+    remote_flows.is_own_record = lambda _key, _value: True
+    (batch,) = encode_batch([FlowRecord("tcp 192.0.2.1:1 > 192.0.2.2:2", updated_ms=5, deadline_ms=9)])
+    for origin in ("dc1", "dc2"):
+        remote_flows.apply_batch(origin, batch, 0)
+    assert remote_flows.local_datacenter == "dc1"
