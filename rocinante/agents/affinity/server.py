@@ -11,7 +11,7 @@
 The client of a proxy controls the method, the rest of the path, the query and the other headers of a `/route` request,
 so all of those are ignored. Keys never appear in a URL, which proxies log, or in a response.
 
-A known session is answered in the event loop iteration in which its request arrives."""
+A known session is served in the event loop iteration in which its request arrives."""
 
 from __future__ import annotations
 

@@ -94,7 +94,7 @@ class SessionService:
         return self.pool.choose(flow.source)
 
     async def assign(self, flow: FlowTuple) -> Backend:
-        """Returns a session's backend. Chooses one if the session is new or its backend is gone."""
+        """Returns a session's backend. Chooses one if the session is new or its backend is unavailable."""
         return await self._ensure_usable(flow, await self._claim(flow, self.pool.choose(flow.source)))
 
     async def move(self, flow: FlowTuple, failed: Backend) -> Backend:
@@ -103,7 +103,7 @@ class SessionService:
             return current
         excluded = {failed}
         while (choice := self.pool.choose_replacement(flow.source, excluded)) is not None:
-            if await self._check_backend(choice):  # the caller's news is more recent than the last check
+            if await self._check_backend(choice):  # the caller's report is more recent than the last check
                 return await self._ensure_usable(flow, await self._replace(flow, failed, choice))
             excluded.add(choice)
         raise Unavailable(f"no other backend of {self.config.name} accepts connections, so the session was not moved")
