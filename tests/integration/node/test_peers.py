@@ -17,7 +17,7 @@ from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import MessageType
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.snapshot.format import VERSION, frame_sections
-from rocinante.version import PROTOCOL_VERSION
+from rocinante.version import PROTOCOL_VERSION, PROTOCOL_VERSION_NEWEST
 from tests.integration.node.helpers import get_metrics, other_nodes, repair_cluster
 from tests.support.cluster import Cluster
 
@@ -98,7 +98,12 @@ EXCHANGE_CASES: list[RejectionCase] = [
         "must differ from the receiving node's ID",
         lambda p: hello_stream(p, sender=p.to),
     ),
-    ("protocol too new", REJECTED, "protocol_version: 7", lambda p: hello_stream(p, protocol_version=7)),
+    (
+        "protocol too new",
+        REJECTED,
+        f"protocol_version: {PROTOCOL_VERSION_NEWEST + 1}",
+        lambda p: hello_stream(p, protocol_version=PROTOCOL_VERSION_NEWEST + 1),
+    ),
     ("protocol version zero", REJECTED, "protocol_version: 0", lambda p: hello_stream(p, protocol_version=0)),
     (
         "missing hello",
