@@ -63,6 +63,8 @@ class LogEpochs(NamedTuple):
     def after_entry(self, index: int, term: int, data: bytes, new_time_ms: int) -> LogEpochs:
         """Returns the epochs after a log entry. `new_time_ms` is the cluster time if the entry changed it, or 0."""
         last = self.epochs[-1] if self.epochs else LogEpoch(id=0, first_index=0, term=-1, trigger=0)
+        if term == last.term and last.trigger and not new_time_ms:  # nearly every entry
+            return self
         trigger = EpochTrigger.CLOCK if new_time_ms else EpochTrigger.COMMAND if data else EpochTrigger.EMPTY
         if term == last.term and trigger <= last.trigger:
             return self
