@@ -10,6 +10,7 @@ mutant."""
 from __future__ import annotations
 
 import argparse
+import re
 import sys
 
 from tests.mutation.jobs import MutationJob, run_jobs
@@ -34,9 +35,9 @@ def main() -> int:
         metavar="N",
         help="maximum number of seeds to try for each mutant (default: 100)",
     )
-    parser.add_argument("--only", default="", metavar="TEXT", help="run only the mutants whose name contains TEXT")
+    parser.add_argument("--only", default="", metavar="REGEX", help="run only the mutants whose name matches")
     options = parser.parse_args()
-    mutants = [candidate for candidate in MUTANTS.values() if options.only in candidate.name]
+    mutants = [candidate for candidate in MUTANTS.values() if re.search(options.only, candidate.name)]
     failures, baseline_jobs = (
         0,
         {MutationJob("", "", (candidate.seed,), candidate.simulator) for candidate in mutants if candidate.seed},

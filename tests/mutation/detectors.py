@@ -5,8 +5,10 @@ shows that the patch itself is broken, such as an undefined name, does not count
 
 from __future__ import annotations
 
+import inspect
+import re
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout
 from difflib import ndiff
 from importlib import import_module
@@ -15,7 +17,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 import pytest
-from hypothesis import Phase, settings
+from hypothesis import Phase, is_hypothesis_test, settings
 
 from tests.sim.scheduler import SimulationFailure
 from tests.unit.raft.datadriven import GOLDEN_FILES, run_golden_file
@@ -30,6 +32,7 @@ _PYTEST_OPTIONS: Final = (
     *("-p", "no:unraisableexception", "-p", "no:threadexception"),
 )
 """pytest options that disable the plugins a single test does not need. They would take half of the run time."""
+_PLAIN_TESTS_DIRECTORY: Final = "tests/unit/state/"
 _BROKEN_PATCH_ERRORS: Final = (NameError, AttributeError, ImportError, SyntaxError)
 
 
@@ -80,7 +83,32 @@ class _FailureCollector:
             self.errors.append(call.excinfo.value)
 
 
+def _find_plain_test(name: str) -> Callable[[], object] | None:
+    """Returns a test's function if it can run without pytest, whose startup takes far longer than such a test."""
+    path, _, function_name = name.partition("::")
+    if not path.startswith(_PLAIN_TESTS_DIRECTORY):
+        return None
+    module = import_module(path.removesuffix(".py").replace("/", "."))
+    test = getattr(module, function_name, None)
+    if not inspect.isfunction(test) or inspect.iscoroutinefunction(test) or is_hypothesis_test(test):
+        return None
+    needs_fixtures = inspect.signature(test).parameters or re.search("autouse|usefixtures", inspect.getsource(module))
+    return None if needs_fixtures else test
+
+
+def _detect_with_plain_test(test: Callable[[], object]) -> str:
+    try:
+        with _cpu_time_limit(TEST_S_MAX):
+            test()
+    except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001  # top level of a job: a mutant may raise anything
+        _raise_if_broken_patch(error)
+        return _first_line(error)
+    return ""
+
+
 def _detect_with_test(name: str) -> str:
+    if (test := _find_plain_test(name)) is not None:
+        return _detect_with_plain_test(test)
     failures, output = _FailureCollector(), StringIO()
     with redirect_stdout(output), _cpu_time_limit(TEST_S_MAX), TemporaryDirectory() as directory:
         status = pytest.main([*_PYTEST_OPTIONS, f"--basetemp={directory}/tests", name], plugins=[failures])

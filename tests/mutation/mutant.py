@@ -22,6 +22,8 @@ class Mutant(NamedTuple):
     """Name of the simulator package (`tests.sim.NAME`) that can reach the mutated code."""
     is_linked: bool = False
     """Whether only a simulation with several datacenters can reach the mutated code."""
+    rule: str = ""
+    """ID of the rule in docs/internals/links.md that the mutant removes."""
 
 
 def mutant(name: str, source: str, *patches: tuple[str, str, str], script: str = "", seed: int = 0) -> Mutant:
@@ -30,6 +32,11 @@ def mutant(name: str, source: str, *patches: tuple[str, str, str], script: str =
 
 def linked_mutant(name: str, source: str, *patches: tuple[str, str, str], script: str = "", seed: int = 0) -> Mutant:
     return mutant(name, source, *patches, script=script, seed=seed)._replace(is_linked=True)
+
+
+def rule_mutant(rule: str, name: str, *patches: tuple[str, str, str], test: str) -> Mutant:
+    """Defines a mutant that removes a rule of the link protocol. `test` (`FILE::NAME`) checks that rule directly."""
+    return linked_mutant(f"{rule}: {name}", "docs/internals/links.md", *patches, script=test)._replace(rule=rule)
 
 
 def agent_mutant(
