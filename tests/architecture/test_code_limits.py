@@ -33,8 +33,8 @@ BROAD_EXCEPTS: dict[str, str] = {
     "rocinante/cli/main.py: run": "command entry point: prints one line instead of a traceback",
     "rocinante/server/datacenter_links/manager.py: "
     "LinkManager._refresh_link_views": "periodic update: logged, and the next one may succeed",
-    "rocinante/server/datacenter_links/stream_consumer.py: "
-    "InboundReplicator._run_stream": "stream entry point: logged, and the stream reconnects",
+    "rocinante/server/datacenter_links/import_stream.py: "
+    "ImportStream._run_stream": "stream entry point: logged, and the stream reconnects",
     "rocinante/server/api/grpc/router.py: GrpcRouter.dispatch": "request entry point: logged, returns INTERNAL",
     "rocinante/server/monitoring/monitor.py: "
     "ClusterMonitor.run_checks": "periodic poll: logged, because its thread has other work",

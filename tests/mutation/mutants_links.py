@@ -12,13 +12,13 @@ PLACES: Final = (
         "a link resumes from its old position after the source was replaced or restored",
         "cilium #32005, nats-server #6206, patroni #1749, kafka #22248, etcd #13271",
         (
-            "server/api/grpc/replication_export.py",
+            "server/api/grpc/link_source.py",
             "            or position.incarnation != self._incarnation\n            or not "
             "self._log_contains_position(position.epoch, position.index)\n",
             "",
         ),
         (
-            "server/api/grpc/replication_export.py",
+            "server/api/grpc/link_source.py",
             "        if position.index > self._state.position.index:\n",
             "        if False:\n",
         ),
@@ -28,7 +28,7 @@ PLACES: Final = (
         "the reported link position is ahead of the changes sent",
         "consul-replicate #29",
         (
-            "server/api/grpc/replication_export.py",
+            "server/api/grpc/link_source.py",
             "        position = self._build_log_position(index)\n",
             "        position = self._build_log_position(index + 1)\n",
         ),
@@ -61,11 +61,11 @@ TABLES: Final = (
             "        if False:\n",
         ),
         (
-            "server/api/grpc/replication_export.py",
-            "is_recovering = self._is_local_origin and (is_ahead or not self._incarnation)",
-            "is_recovering = False",
+            "server/api/grpc/link_source.py",
+            "return is_ahead or not self._incarnation",
+            "return False",
         ),
-        ("server/api/grpc/replication_export.py", " or (self._prefixes and not self._incarnation)):", "):"),
+        ("server/api/grpc/link_source.py", " or (self._prefixes and not self._incarnation):", ":"),
         script="tests/integration/grpc/test_link.py::test_newly_bootstrapped_hub_refuses_to_relay_flows",
     ),
     linked_mutant(
@@ -162,9 +162,9 @@ LARGE: Final = (
         "the link position is sent before the last chunk of a bulk deletion",
         "found here: the remaining deletions are lost if the link disconnects",
         (
-            "server/api/grpc/replication_export.py",
+            "server/api/grpc/link_source.py",
             "Response(mode=Response.CHANGED, now_ms=now_ms, changes=changes, records=records)",
-            "Response(position=self._build_log_position(index), now_ms=now_ms, changes=changes, records=records)",
+            "Response(place=self._build_log_position(index), now_ms=now_ms, changes=changes, records=records)",
         ),
         script="tests/integration/grpc/test_link.py::test_large_delete_is_chunked_without_delaying_flows",
     ),
@@ -185,8 +185,8 @@ TIME: Final = (
         "consul #12295",
         (
             "server/datacenter_links/manager.py",
-            "        self._running_pullers.pop(name).task.cancel()\n",
-            "        self._running_pullers[name].task.cancel()\n",
+            "        self._running_subscribers.pop(name).task.cancel()\n",
+            "        self._running_subscribers[name].task.cancel()\n",
         ),
         script="tests/integration/links/test_leader_change.py::test_replication_client_runs_only_on_leader",
     ),
@@ -194,7 +194,7 @@ TIME: Final = (
         "a stalled link stream never times out",
         "etcd #9569",
         (
-            "server/datacenter_links/stream_consumer.py",
+            "server/datacenter_links/import_stream.py",
             "async with asyncio.timeout(_STALL_TIMEOUT_S):",
             "async with asyncio.timeout(None):",
         ),
@@ -219,7 +219,7 @@ FAILOVER: Final = (
         "a full flow table rejects deletions received over a link",
         11,
         (
-            "server/datacenter_links/stream_consumer.py",
+            "server/datacenter_links/import_stream.py",
             "not state.cluster_version.causal_links\n            and response.records",
             "response.records",
         ),

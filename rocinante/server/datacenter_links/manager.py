@@ -30,8 +30,8 @@ from rocinante.server.datacenter_links.admin import (
 from rocinante.server.datacenter_links.dialer import LinkDialer, ReplicationWaiter
 from rocinante.server.datacenter_links.progress import InboundLinkMetrics, stored_replica_age_ms
 from rocinante.server.datacenter_links.recovery import FlowRecovery
-from rocinante.server.datacenter_links.stream_consumer import LINK_CLUSTER_VERSION_MIN, InboundReplicator
-from rocinante.server.datacenter_links.subscribers import (
+from rocinante.server.datacenter_links.subscriber import LINK_CLUSTER_VERSION_MIN, LinkSubscriber
+from rocinante.server.datacenter_links.subscriber_registry import (
     InitialSyncTracker,
     LogIndexTimeline,
     RemoteSubscriber,
@@ -71,7 +71,7 @@ class LinkManager:
         self._dialer = dialer
         self._monotonic = dialer.env.monotonic
         self._peer_reports = peer_reports
-        self._subscribers = SubscriberRegistry(self._refresh_link_views, dialer.env)
+        self._remote_subscribers = SubscriberRegistry(self._refresh_link_views, dialer.env)
         self._index_times = LogIndexTimeline()
         self._replication_waiter = ReplicationWaiter(node, config, dialer)
         self._metrics: dict[str, InboundLinkMetrics] = {}
@@ -80,7 +80,7 @@ class LinkManager:
         self._views: tuple[LinkView, ...] = ()
         self._initial_sync = InitialSyncTracker(self._monotonic())
         self._task: asyncio.Task[None] | None = None
-        self._running_pullers: dict[str, _RunningReplicator] = {}
+        self._running_subscribers: dict[str, _RunningSubscriber] = {}
         self._leader_tasks: list[asyncio.Task[None]] = []
         self._is_leader = False
 
@@ -186,7 +186,7 @@ class LinkManager:
         if config.datacenters and self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._run_status_loop(), name="links")
         if self._is_leader:
-            self._reconcile_replicators()
+            self._reconcile_subscribers()
 
     def stop(self) -> None:
         """Stops all link tasks and closes their connections. Must be called on the event loop."""
@@ -196,7 +196,7 @@ class LinkManager:
             self._task.cancel()
 
     def register_subscriber(self, datacenter: str) -> RemoteSubscriber:
-        return self._subscribers.add(datacenter)
+        return self._remote_subscribers.add(datacenter)
 
     def update_leadership(self, *, is_leader: bool) -> None:
         """Starts or stops the leader-only tasks when leadership has changed. The driver calls this periodically."""
@@ -207,33 +207,33 @@ class LinkManager:
         self._is_leader = is_leader
         while self._leader_tasks:
             self._leader_tasks.pop().cancel()
-        for name in list(self._running_pullers):
-            self._stop_replicator(name)
+        for name in list(self._running_subscribers):
+            self._stop_subscriber(name)
         if is_leader:
             loop = asyncio.get_running_loop()
             self._leader_tasks.append(loop.create_task(self._run_maintenance(), name="link-maintenance"))
             self._leader_tasks.append(loop.create_task(self._run_recovery(), name="link-recovery"))
-            self._reconcile_replicators()
+            self._reconcile_subscribers()
 
-    def _reconcile_replicators(self) -> None:
+    def _reconcile_subscribers(self) -> None:
         """Ensures that one inbound replication task runs for each configured datacenter. A running task is kept if its
         source has not changed."""
         config = self._config
         sources = {remote.name: self._get_source_datacenter(remote) for remote in config.datacenters}
-        for name, running in list(self._running_pullers.items()):
-            if sources.get(name) != running.puller.source:
-                self._stop_replicator(name)
+        for name, running in list(self._running_subscribers.items()):
+            if sources.get(name) != running.subscriber.source:
+                self._stop_subscriber(name)
             else:
-                running.puller.config = config
+                running.subscriber.config = config
         for name, source in sources.items():
-            if name not in self._running_pullers:
+            if name not in self._running_subscribers:
                 metrics = self._metrics[name] = InboundLinkMetrics(self._refresh_link_views, self._dialer.env)
-                puller = InboundReplicator(self._node, config, name, source, self._dialer, metrics)
-                task = asyncio.get_running_loop().create_task(puller.run(), name=f"link-{name}")
-                self._running_pullers[name] = _RunningReplicator(puller, task)
+                subscriber = LinkSubscriber(self._node, config, name, source, self._dialer, metrics)
+                task = asyncio.get_running_loop().create_task(subscriber.run(), name=f"link-{name}")
+                self._running_subscribers[name] = _RunningSubscriber(subscriber, task)
 
-    def _stop_replicator(self, name: str) -> None:
-        self._running_pullers.pop(name).task.cancel()
+    def _stop_subscriber(self, name: str) -> None:
+        self._running_subscribers.pop(name).task.cancel()
         self._metrics.pop(name, None)
         self._rates.pop(name, None)
 
@@ -260,7 +260,7 @@ class LinkManager:
         state, now_ms = self._node.state, self._node.now_ms()
         last_index = state.position.index
         self._index_times.record_sample(last_index, now_ms)
-        if self._subscribers.disconnected_datacenters:
+        if self._remote_subscribers.disconnected_datacenters:
             self._forget_moved_subscribers()
         counts = state.count_flows_by_origin()
         views = []
@@ -271,7 +271,7 @@ class LinkManager:
                 view = self._add_inbound_metrics(view, metrics, now_ms)
             conflicts = state.key_conflict_counts.get(remote.name, 0)
             view = replace(view, flows=counts.get(remote.name, 0), conflicts_total=conflicts)
-            view = self._subscribers.add_outbound_status(view, self._index_times, last_index, now_ms)
+            view = self._remote_subscribers.add_outbound_status(view, self._index_times, last_index, now_ms)
             if metrics is not None and view.via == view.datacenter:
                 view = self._add_outbound_state(view, metrics)
             views.append(replace(view, arrived=view.datacenter in self._initial_sync.synced_datacenters))
@@ -296,7 +296,7 @@ class LinkManager:
     def _forget_moved_subscribers(self) -> None:
         for view in self._iter_peer_link_views(self._node.status()):
             if view.out_state is LinkState.LIVE:
-                self._subscribers.forget_subscriber(view.datacenter)
+                self._remote_subscribers.forget_subscriber(view.datacenter)
 
     def _update_initial_sync_status(self) -> None:
         status = self._node.status()
@@ -324,7 +324,7 @@ class LinkManager:
             and import_state is not None
             and (import_state.incomplete or import_state.sweeping)
         ):
-            link_state = LinkState.SYNCING  # the puller only notices skipped flows at the next message
+            link_state = LinkState.SYNCING  # the subscriber only notices skipped flows at the next message
         lag_ms = metrics.lag_ms(now) if metrics.last_message_s else 0
         if link_state is not LinkState.LIVE:  # only part of the data is arriving; the rest of the replica is older
             lag_ms = max(lag_ms, stored_replica_age_ms(import_state, now_ms))
@@ -402,9 +402,9 @@ class LinkManager:
             except RocinanteError as error:
                 logger.debug("recovery of local flows failed, will retry: %s", error)
                 continue
-            for running in self._running_pullers.values():
-                metrics = running.puller.metrics
-                metrics.remote_replica = replicas.get(running.puller.source.name, metrics.remote_replica)
+            for running in self._running_subscribers.values():
+                metrics = running.subscriber.metrics
+                metrics.remote_replica = replicas.get(running.subscriber.source.name, metrics.remote_replica)
             if replicas:
                 backoff_s = _POLL_INTERVAL_S
             elif not has_logged:
@@ -431,8 +431,8 @@ class LinkManager:
                 return
 
 
-class _RunningReplicator(NamedTuple):
-    puller: InboundReplicator
+class _RunningSubscriber(NamedTuple):
+    subscriber: LinkSubscriber
     task: asyncio.Task[None]
 
 

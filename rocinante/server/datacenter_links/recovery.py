@@ -21,13 +21,9 @@ from rocinante.net.client import CallFailed
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.datacenter_links.admin import origin_clock_offset_ms, propose_command, take_over_flows
 from rocinante.server.datacenter_links.dialer import LinkDialer
+from rocinante.server.datacenter_links.import_stream import LINK_PROTOCOL_VERSION, PULL_METHOD, REJECTION_STATUSES
 from rocinante.server.datacenter_links.progress import InboundLinkMetrics
-from rocinante.server.datacenter_links.stream_consumer import (
-    LINK_PROTOCOL_VERSION,
-    PULL_METHOD,
-    REJECTION_STATUSES,
-    InboundReplicator,
-)
+from rocinante.server.datacenter_links.replica_fetcher import ReplicaFetcher
 from rocinante.server.interfaces import NodeInterface
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import LinkSetAction, encode_link_action
@@ -56,7 +52,7 @@ class FlowRecovery:
 
     def __init__(self, node: NodeInterface, dialer: LinkDialer) -> None:
         self._node, self._dialer = node, dialer
-        self._pullers: dict[str, InboundReplicator] = {}
+        self._fetchers: dict[str, ReplicaFetcher] = {}
 
     async def attempt_recovery(
         self, config: ClusterConfig, sources: Iterable[DatacenterConfig]
@@ -75,7 +71,7 @@ class FlowRecovery:
         state, recovered = self._node.state, dict[str, ReplicaInfo]()
         for source, replica in responses:
             if replica is None:
-                is_done = bool(state.incarnation) or await self._pull_replica(config, source) is not None
+                is_done = bool(state.incarnation) or await self._fetch_replica(config, source) is not None
             else:
                 is_done = state.covers_replica(replica) or await self._recover_from_replica(config, source, replica)
             if is_done:
@@ -115,31 +111,24 @@ class FlowRecovery:
             )
         return None
 
-    async def _pull_replica(
+    async def _fetch_replica(
         self, config: ClusterConfig, source: DatacenterConfig, *, with_keys: bool = False
     ) -> InboundLinkMetrics | None:
         """Pulls a remote replica of the local flows into a temporary flow table, to be merged afterward. Returns the
         metrics of the transfer, or None if it failed."""
-        puller, temporary_origin = (
-            self._pullers.get(source.name),
-            format_recovery_origin(config.datacenter, source.name),
-        )
-        if puller is None or puller.source != source:
-            metrics = InboundLinkMetrics(env=self._dialer.env)
-            puller = InboundReplicator(
-                self._node, config, config.datacenter, source, self._dialer, metrics, temporary_origin=temporary_origin
-            )
-            self._pullers[source.name] = puller
-        if self._node.state.imports.get(
-            temporary_origin, LinkImportState()
-        ).paused:  # a previous leader was deleting it
+        temporary_origin = format_recovery_origin(config.datacenter, source.name)
+        fetcher = self._fetchers.get(source.name)
+        if fetcher is None or fetcher.source != source:
+            fetcher = self._fetchers[source.name] = ReplicaFetcher(self._node, config, source, self._dialer)
+        if self._node.state.imports.get(temporary_origin, LinkImportState()).paused:
+            # A previous leader was deleting it.
             await propose_command(
                 self._node, CommandKind.LINK_SET, encode_link_action(temporary_origin, LinkSetAction.RESUME)
             )
-        if not await puller.run_full_sync_once(with_keys=with_keys):
+        if not await fetcher.fetch(with_keys=with_keys):
             return None
-        del self._pullers[source.name]
-        return puller.metrics
+        del self._fetchers[source.name]
+        return fetcher.metrics
 
     async def _recover_from_replica(
         self, config: ClusterConfig, source: DatacenterConfig, replica: ReplicaInfo
@@ -148,7 +137,7 @@ class FlowRecovery:
         incarnation = self._dialer.env.rng.getrandbits(63) + 1
         if (await propose_command(node, CommandKind.LINK_REWIND, encode_link_rewind(incarnation, replica))).result:
             logger.warning("%s has changes that this cluster has lost because its disks were rolled back", source.name)
-        metrics = await self._pull_replica(
+        metrics = await self._fetch_replica(
             config, source, with_keys=node.state.links.history.find_fork_point(replica) is not None
         )
         if metrics is None or not metrics.full_syncs:

@@ -43,7 +43,7 @@ from rocinante.stick_tables.batch import StickEntry, decode_stick_columns, encod
 from rocinante.tables.datacenter_links import LinkPosition
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flow_commands import encode_put
-from tests.integration.grpc.fake_puller import pull_first_response, pull_responses
+from tests.integration.grpc.fake_subscriber import pull_first_response, pull_responses
 from tests.support.local_node import LocalNode
 
 FLOW_COUNT, CHUNK_ROWS = 40, 8

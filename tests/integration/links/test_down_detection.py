@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from rocinante.server.datacenter_links.stream_consumer import PullStreamResult, StreamFailureCounter
+from rocinante.server.datacenter_links.import_stream import PullStreamResult
+from rocinante.server.datacenter_links.subscriber import StreamFailureCounter
 
 DISCONNECTED = PullStreamResult("Stream removed", disconnected=True)
 

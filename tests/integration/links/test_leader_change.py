@@ -16,8 +16,8 @@ async def dial_unresponsive(_endpoint: str, **_options: object) -> Any:
     await asyncio.Event().wait()
 
 
-async def track_puller_across_leadership(node: LocalNode) -> list[bool]:
-    """Toggles leadership and returns whether a puller is running after each change."""
+async def track_subscriber_across_leadership(node: LocalNode) -> list[bool]:
+    """Toggles leadership and returns whether a subscriber is running after each change."""
     manager = LinkManager(node, replace(CONFIG, datacenters=(SOURCE,)), LinkDialer(dial=dial_unresponsive), dict)
     manager.start(asyncio.get_running_loop())
     is_running = []
@@ -31,4 +31,4 @@ async def track_puller_across_leadership(node: LocalNode) -> list[bool]:
 
 def test_replication_client_runs_only_on_leader() -> None:
     with LocalNode() as node:
-        assert asyncio.run(track_puller_across_leadership(node)) == [False, True, False, True]
+        assert asyncio.run(track_subscriber_across_leadership(node)) == [False, True, False, True]

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from rocinante.formats.datacenter_links import LinkState, LinkView
-from rocinante.server.datacenter_links.subscribers import InitialSyncTracker
+from rocinante.server.datacenter_links.subscriber_registry import InitialSyncTracker
 
 DC2 = LinkView("dc2", "dc2")
 HOLD_S = 120

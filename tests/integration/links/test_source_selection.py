@@ -1,4 +1,5 @@
-"""Tests of how the puller selects a source node: it skips unresponsive nodes and prefers followers to the leader."""
+"""Tests of how the subscriber selects a source node: it skips unresponsive nodes and prefers followers to the
+leader."""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.datacenter_links.dialer import LinkDialer
 from rocinante.server.datacenter_links.progress import InboundLinkMetrics
-from rocinante.server.datacenter_links.stream_consumer import InboundReplicator
+from rocinante.server.datacenter_links.subscriber import LinkSubscriber
 from rocinante.server.interfaces import ProposalOutcome, ReadPoint
 from tests.integration.links.sample_config import CONFIG, SOURCE
 from tests.support.local_node import LocalNode
@@ -78,13 +79,13 @@ class _UnresponsiveConnection:
         return
 
 
-def run_puller(dial: Any) -> InboundLinkMetrics:
-    """Runs a puller until the state of its link is known, and returns its metrics."""
+def run_subscriber(dial: Any) -> InboundLinkMetrics:
+    """Runs a subscriber until the state of its link is known, and returns its metrics."""
 
     async def pull(node: LocalNode) -> InboundLinkMetrics:
         is_known = asyncio.Event()
         metrics = InboundLinkMetrics(is_known.set)
-        task = asyncio.create_task(InboundReplicator(node, CONFIG, "dc2", SOURCE, LinkDialer(dial=dial), metrics).run())
+        task = asyncio.create_task(LinkSubscriber(node, CONFIG, "dc2", SOURCE, LinkDialer(dial=dial), metrics).run())
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 await is_known.wait()
@@ -103,7 +104,7 @@ def test_subscriber_switches_away_from_unresponsive_source_node() -> None:
         dialed.append(endpoint)
         return _UnresponsiveConnection()
 
-    metrics = run_puller(dial)
+    metrics = run_subscriber(dial)
     assert metrics.state is LinkState.DOWN
     assert "has sent no data for" in metrics.problem
     assert set(dialed) == set(SOURCE.endpoints)
@@ -129,7 +130,7 @@ class _SingleResponseConnection(_UnresponsiveConnection):
 
 @pytest.mark.parametrize("leaders", [1, 2])
 def test_subscriber_prefers_replicating_from_follower_over_leader(leaders: int) -> None:
-    """The puller switches only once, even if leadership moves to the next node, so it does not cycle through the
+    """The subscriber switches only once, even if leadership moves to the next node, so it does not cycle through the
     nodes."""
     dialed: list[str] = []
 
@@ -137,7 +138,7 @@ def test_subscriber_prefers_replicating_from_follower_over_leader(leaders: int) 
         dialed.append(endpoint)
         return _SingleResponseConnection(is_leader=len(dialed) <= leaders)
 
-    metrics = run_puller(dial)
+    metrics = run_subscriber(dial)
     assert metrics.state is LinkState.LIVE
     assert metrics.endpoint == dialed[1]
     assert sorted(dialed) == sorted(SOURCE.endpoints)

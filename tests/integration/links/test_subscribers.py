@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from rocinante.formats.datacenter_links import LinkState, LinkView
-from rocinante.server.datacenter_links.subscribers import LogIndexTimeline, SubscriberRegistry
+from rocinante.server.datacenter_links.subscriber_registry import LogIndexTimeline, SubscriberRegistry
 
 VIEW = LinkView("dc2", "dc2")
 

@@ -53,7 +53,7 @@ def test_regression_seed_passes(seed: int) -> None:
 
 
 def test_subscriber_logs_that_source_datacenter_is_recovering(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "rocinante.server.datacenter_links.stream_consumer")
+    caplog.set_level(logging.INFO, "rocinante.server.datacenter_links")
     run(1931, verbose=True)  # dc1 returns with an older disk
     assert "dc1 is recovering its flows" in caplog.text
     assert "starting incremental sync of dc1" not in caplog.text

@@ -13,8 +13,8 @@ from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod
 from rocinante.server.api.grpc.futures import WakeupEvent
-from rocinante.server.api.grpc.replication_export import ReplicationStreamSender
-from rocinante.server.api.grpc.replication_metadata import PullResponseAnnotator
+from rocinante.server.api.grpc.link_source import LinkSource
+from rocinante.server.api.grpc.link_source_metadata import PullResponseAnnotator
 from rocinante.server.auth.permissions import ADMIN, ANY_PERMISSION, LINK, READ_ALL_KEYS
 from rocinante.server.interfaces import RemoteLogPosition
 from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION
@@ -54,10 +54,10 @@ class DatacenterLinkService(GrpcService):
         await ctx.read(linearizable=True)
         self._check_source_flows_exist(first_request)
         subscriber = self._node.links.register_subscriber(first_request.datacenter)
-        exporter = ReplicationStreamSender(self._shared, ctx, first_request, subscriber, annotator)
-        receive_task = asyncio.create_task(self._receive_pull_requests(requests, exporter))
+        source = LinkSource(self._shared, ctx, first_request, subscriber, annotator)
+        receive_task = asyncio.create_task(self._receive_pull_requests(requests, source))
         try:
-            await exporter.run(first_request.place, first_request.step)
+            await source.run(first_request.place, first_request.step)
         finally:
             subscriber.close()
             receive_task.cancel()
@@ -90,12 +90,10 @@ class DatacenterLinkService(GrpcService):
             raise Unavailable("the source datacenter has just started and its data is still incomplete")
 
     @staticmethod
-    async def _receive_pull_requests(
-        requests: AsyncIterator[pb.PullRequest], exporter: ReplicationStreamSender
-    ) -> None:
+    async def _receive_pull_requests(requests: AsyncIterator[pb.PullRequest], source: LinkSource) -> None:
         try:
             async for request in requests:
-                exporter.handle_request(request)
+                source.handle_request(request)
         except RocinanteError:
             return  # an invalid message does not end the stream
 

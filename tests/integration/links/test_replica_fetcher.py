@@ -15,8 +15,9 @@ from rocinante.errors import RocinanteError, Unavailable
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.datacenter_links.dialer import LinkDialer
+from rocinante.server.datacenter_links.import_stream import PULL_METHOD
 from rocinante.server.datacenter_links.progress import InboundLinkMetrics
-from rocinante.server.datacenter_links.stream_consumer import PULL_METHOD, InboundReplicator
+from rocinante.server.datacenter_links.replica_fetcher import ReplicaFetcher
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import (
@@ -35,7 +36,7 @@ from rocinante.tables.datacenter_links import LinkPosition
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from tests.support.local_node import LocalNode
 
-CONFIG = ClusterConfig("test", (NodeConfig("node1", "127.0.0.1", 35001, 8001),))
+CONFIG = ClusterConfig("test", (NodeConfig("node1", "127.0.0.1", 35001, 8001),), datacenter="dc1")
 COMMAND_COUNT = 3
 """The number of import commands that a full sync from `serve_full_sync` produces."""
 
@@ -95,10 +96,9 @@ async def run_one_shot_sync(node: LocalNode, serve: Any = serve_full_sync) -> tu
     await server.start()
     try:
         source = DatacenterConfig("dc2", (f"127.0.0.1:{port}",))
-        metrics = InboundLinkMetrics()
-        puller = InboundReplicator(node, CONFIG, "dc1", source, LinkDialer(), metrics, temporary_origin="dc1@dc2")
+        fetcher = ReplicaFetcher(node, CONFIG, source, LinkDialer())
         async with asyncio.timeout(30):
-            return await puller.run_full_sync_once(), metrics
+            return await fetcher.fetch(), fetcher.metrics
     finally:
         await server.stop(None)
 

@@ -1,5 +1,5 @@
-"""Adds metadata about the sending datacenter to cross-datacenter replication messages: the history of its log, its
-clock, the timestamp echo for measuring the round-trip time, and the digests with which the receiver verifies its
+"""Adds metadata about the source to cross-datacenter replication messages: the history of its log, its
+clock, the timestamp echo for measuring the round-trip time, and the digests with which the subscriber verifies its
 replica."""
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _REPORTED_STATES: Final = (LinkState.PAUSED, LinkState.DOWN, LinkState.REFUSED)
 
 
 class PullResponseAnnotator:
-    """Adds the sending datacenter's version, log epoch, clock and replication status to the responses of one
+    """Adds the source's version, log epoch, clock and replication status to the responses of one
     cross-datacenter `Pull` stream."""
 
     def __init__(self, shared: GrpcSharedResources, request: pb.PullRequest) -> None:
@@ -63,7 +63,7 @@ class PullResponseAnnotator:
         response.clock_ms = max(0, self._node.now_ms() + (imported.skew_ms if imported else 0))
 
     async def _add_log_epoch(self, response: pb.PullResponse) -> None:
-        """Adds the current log epoch, which lets the receiver detect a rolled-back log, to a replication response.
+        """Adds the current log epoch, which lets the subscriber detect a rolled-back log, to a replication response.
         Waits for a new leader to start its epoch, which it does immediately if the cluster replicates with other
         datacenters."""
         state = self._state

@@ -1,4 +1,5 @@
-"""Streams the flows, stick tables and replicated keys that were written in one datacenter to another datacenter.
+"""The source of a link, which streams the flows, stick tables and replicated keys of one origin to a subscriber.
+docs/internals/links.md has the state table.
 
 A stream carries the changes after a position in this cluster's log. If the event history does not reach back to that
 position, the stream starts with an incremental sync, which sends each changed flow once. If the changed flows are not
@@ -17,7 +18,7 @@ meantime."""
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 from typing import Final
 
@@ -27,7 +28,8 @@ from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources
 from rocinante.server.api.grpc.futures import WakeupEvent
-from rocinante.server.api.grpc.replication_metadata import PullResponseAnnotator, ReplicaCheckpointProducer
+from rocinante.server.api.grpc.link_source_changes import BATCH_BYTES_MAX, ChangeBatch, ChangeCollector
+from rocinante.server.api.grpc.link_source_metadata import PullResponseAnnotator, ReplicaCheckpointProducer
 from rocinante.server.interfaces import NodeWatch, RemoteReplicaTracker
 from rocinante.state.datacenter_links.commands import encode_key_changes, encode_link_flow_changes
 from rocinante.state.datacenter_links.export import coalesce_flow_changes
@@ -38,14 +40,9 @@ from rocinante.state.replicated_keys.export import (
     build_write_frames,
     merge_writer_progress,
 )
-from rocinante.state.replicated_keys.writes import ReplicatedKeyWrites
-from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
-from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.replication_history import EpochPosition, ReplicaInfo
 
-BATCH_BYTES_MAX: Final = 4 << 20
-"""Approximate maximum size of the changes collected for one message. Only the last change of each flow is sent."""
 _INLINE_BYTES_MAX: Final = 128 * 1024
 """Changes up to this size are encoded on the event loop."""
 _BATCH_DELAY_S: Final = 0.01
@@ -69,23 +66,34 @@ Response = pb.PullResponse
 Step = pb.LinkStep
 
 
-@dataclass(slots=True)
-class _ReplicationBatch:
-    """The flow, key and stick table changes collected for one replication message to another datacenter."""
+class SourceRole(Enum):
+    """Whose flows a stream carries. The first request decides it."""
 
-    flows: list[FlowChangeEvent] = field(default_factory=list)
-    invalidated: list[FlowChangeEvent] = field(default_factory=list)
-    """Changes of any origin that invalidate the older records of their flows in all datacenters
-    (`FlowChangeEvent.superseded_times`)."""
-    keys: list[ReplicatedKeyWrites] = field(default_factory=list)
-    sticks: list[StickTableChange] = field(default_factory=list)
-    lost_sticks: list[StickTableChange] = field(default_factory=list)
-    """Stick table changes that the subscribing datacenter wrote in an earlier incarnation and has lost."""
-    size: int = 0
-    """The approximate size in bytes."""
+    OWNER = auto()
+    """This datacenter's own flows."""
+    HUB = auto()
+    """This datacenter's replica of a third one, which it relays."""
+    HOLDER = auto()
+    """This datacenter's replica of the subscriber, which recovers its flows from it."""
 
-    def __bool__(self) -> bool:
-        return bool(self.flows or self.invalidated or self.keys or self.sticks or self.lost_sticks)
+
+class SourceMode(Enum):
+    """What a stream is sending. Both syncs lead to `LIVE`, and `RECOVERING` ends with the stream."""
+
+    LIVE = auto()
+    """The changes in log order, with positions."""
+    INCREMENTAL_SYNC = auto()
+    """Each row that has changed since the subscriber's position."""
+    FULL_SYNC = auto()
+    """All rows."""
+    RECOVERING = auto()
+    """Only new writes, without positions, because the subscriber may have flows that this datacenter has lost."""
+
+
+def _get_source_role(local_datacenter: str, request: pb.PullRequest) -> SourceRole:
+    if request.origin == local_datacenter:
+        return SourceRole.OWNER
+    return SourceRole.HOLDER if request.origin == request.datacenter else SourceRole.HUB
 
 
 def _get_recovery_replica_info(shared: GrpcSharedResources, request: pb.PullRequest) -> ReplicaInfo:
@@ -98,9 +106,8 @@ def _get_recovery_replica_info(shared: GrpcSharedResources, request: pb.PullRequ
     return replica if is_linked and can_compare and request.origin != request.datacenter else ReplicaInfo()
 
 
-class ReplicationStreamSender:
-    """The sending side of one `Pull` stream, which replicates changes to another datacenter. `run` continues until that
-    datacenter disconnects."""
+class LinkSource:
+    """The source's end of one `Pull` stream. `run` continues until the subscriber disconnects."""
 
     def __init__(
         self,
@@ -117,31 +124,21 @@ class ReplicationStreamSender:
         self._origin = request.origin
         self._subscriber = subscriber
         self._incarnation = self._state.incarnation
-        self._is_restoring_origin = request.origin == request.datacenter
-        """Whether the subscriber is the origin itself, which has lost its flows and restores them from this replica."""
-        self._is_local_origin = shared.leader.status().datacenter == request.origin
-        self._subscriber_datacenter = (
-            request.datacenter if self._is_local_origin and request.HasField("incarnation") else ""
-        )
-        """The name of the subscribing datacenter, if this stream also returns the keys and stick table entries that it
-        wrote and then lost. It does not request them from any other source."""
-        self._subscriber_incarnation = request.incarnation
+        self._role = _get_source_role(shared.leader.status().datacenter, request)
+        self._mode = SourceMode.LIVE
+        self._collector = ChangeCollector(request, is_owner=self._role is SourceRole.OWNER)
         self._clock = asyncio.get_running_loop().time
         self._sent_s = 0.0
-        self._annotator, self._checkpoints = annotator, ReplicaCheckpointProducer(shared, request.origin)
-        self._last_change_index = 0
-        """The index of the last log entry read from the history."""
+        self._annotator = annotator
+        self._checkpoints = ReplicaCheckpointProducer(shared, request.origin)
         self._replica = _get_recovery_replica_info(shared, request)
         self._origin_ms = request.origin_ms
-        self._fork: int | None = None
-        """The last index that the subscriber's replica shares with this log. Set only during recovery, when only new
-        writes are sent."""
+        self._fork_index = 0
+        """While `RECOVERING`, the last index that the subscriber's replica shares with this log."""
         # Read first, so that a later change of the prefixes is detected.
         self._keys_since = self._state.prefixes_changed_index
         self._prefixes = [prefix for prefix in self._state.replicated_prefixes if prefix in request.prefixes]
-        self._mode = Response.TABLE
-        """The mode of the sync messages: full (TABLE) or incremental (CHANGED)."""
-        self._source: NodeWatch | None = None
+        self._watch: NodeWatch | None = None
         self._wake = WakeupEvent()
         self._seen: WriterProgress = {}
         """The progress per prefix and writer up to which the subscriber has all key writes, once it receives the next
@@ -151,41 +148,20 @@ class ReplicationStreamSender:
         sent."""
 
     def handle_request(self, request: pb.PullRequest) -> None:
-        """Handles a follow-up request from the receiving datacenter, which acknowledges a log position and may ask to
+        """Handles a follow-up request from the subscriber, which acknowledges a log position and may ask to
         verify its replica."""
         self._subscriber.record_applied(request.place.index)
         self._annotator.record_pull_request(request)
         self._checkpoints.is_requested |= request.verify
 
     async def run(self, position: pb.LinkPlace, step: pb.LinkStep) -> None:
-        """Streams changes from the log `position` until the receiving datacenter disconnects. `step` is the progress of
-        a table transfer that was interrupted at that position."""
-        if is_ahead := not self._state.covers_replica(self._replica):
-            self._subscriber.report_replica_ahead()
-        is_recovering = self._is_local_origin and (is_ahead or not self._incarnation)
-        if not is_recovering and (is_ahead or (self._prefixes and not self._incarnation)):
-            raise Unavailable("the source datacenter has just started and its data is still incomplete")
-        if self._is_restoring_origin and self._state.imports.get(self._origin, LinkImportState()).sweeping:
-            raise self._incomplete_replica_error()
-        if not (self._is_local_origin or self._is_restoring_origin or self._state.has_origin_time(self._origin)):
-            # The origin's time is unknown too, and the local clock might expire its flows.
-            raise self._incomplete_replica_error()
+        """Streams changes from the log `position` until the subscriber disconnects. `step` is the progress of
+        a sync that was interrupted at that position."""
         try:
-            if is_recovering:
-                return await self._stream_during_recovery()
-            if self._can_resume_sync(step):
-                index = await self._run_table_sync(step)
-            elif (source := await self._open_watch_at(position)) is not None:
-                index = position.index
-                self._replace_node_watch(source)
+            if self._must_recover():
+                await self._stream_during_recovery()
             else:
-                base = position.index if self._can_sync_incrementally(position) else 0
-                if not (base or self._is_local_origin or self._is_restoring_origin):
-                    self._check_relayed_replica()
-                self._mode = Response.CHANGED if base else Response.TABLE
-                await self._send_pull_response(Response(mode=self._mode, now_ms=self._source_datacenter_now_ms()))
-                index = await self._run_table_sync(Step(incarnation=self._incarnation, base=base, since=base))
-            await self._stream_live_changes(index)
+                await self._stream_live_changes(await self._catch_up(position, step))
         except OutOfRange:
             raise Unavailable(
                 "the subscriber fell behind the history that this node retains: resume from the last position"
@@ -194,9 +170,49 @@ class ReplicationStreamSender:
             self._replace_node_watch(None)
             self._checkpoints.close()
 
+    def _must_recover(self) -> bool:
+        """Returns whether the subscriber may have flows of this datacenter that it has lost. Raises Unavailable if a
+        hub or a holder cannot serve its replica yet."""
+        if is_ahead := not self._state.covers_replica(self._replica):
+            self._subscriber.report_replica_ahead()
+        if self._role is SourceRole.OWNER:
+            return is_ahead or not self._incarnation
+        if is_ahead or (self._prefixes and not self._incarnation):
+            raise Unavailable("the source datacenter has just started and its data is still incomplete")
+        if self._role is SourceRole.HOLDER and self._state.imports.get(self._origin, LinkImportState()).sweeping:
+            raise self._incomplete_replica_error()
+        if self._role is SourceRole.HUB and not self._state.has_origin_time(self._origin):
+            # The origin's time is unknown too, and the local clock might expire its flows.
+            raise self._incomplete_replica_error()
+        return False
+
+    async def _catch_up(self, position: pb.LinkPlace, step: pb.LinkStep) -> int:
+        """Runs the cheapest sync that the subscriber needs, if any. Returns the index after which live changes
+        follow."""
+        if self._can_resume_sync(step):
+            self._enter_sync(step)
+            return await self._run_table_sync(step)
+        if (watch := await self._open_watch_at(position)) is not None:
+            self._replace_node_watch(watch)
+            return position.index
+        base = position.index if self._can_sync_incrementally(position) else 0
+        if not base and self._role is SourceRole.HUB:
+            self._check_relayed_replica()
+        step = Step(incarnation=self._incarnation, base=base, since=base)
+        self._enter_sync(step)
+        await self._send_pull_response(Response(mode=self._sync_message_mode, now_ms=self._origin_now_ms()))
+        return await self._run_table_sync(step)
+
+    def _enter_sync(self, step: pb.LinkStep) -> None:
+        self._mode = SourceMode.INCREMENTAL_SYNC if step.base else SourceMode.FULL_SYNC
+
+    @property
+    def _sync_message_mode(self) -> pb.PullResponse.Mode:
+        return Response.TABLE if self._mode is SourceMode.FULL_SYNC else Response.CHANGED
+
     def _check_relayed_replica(self) -> None:
         """Raises Unavailable if the replica that this datacenter relays for another one is incomplete or older than the
-        receiver's, for example because it comes from an outdated disk."""
+        subscriber's, for example because it comes from an outdated disk."""
         imported = self._state.imports[self._origin]
         views = [view for view in self._node.links.link_statuses() if view.datacenter == self._origin]
         is_current = any(
@@ -205,13 +221,13 @@ class ReplicationStreamSender:
         if self._origin_ms and (imported.incomplete or (imported.source_ms < self._origin_ms and not is_current)):
             raise Unavailable(f"the hub's replica of {self._origin} is incomplete or older than the subscriber's")
 
-    def _replace_node_watch(self, source: NodeWatch | None) -> None:
-        """Closes the current subscription to applied log entries, if any, and reads further changes from `source`."""
-        if self._source is not None:
-            self._source.close()
-        self._source = source
-        if source is not None:
-            source.on_events(self._wake)
+    def _replace_node_watch(self, watch: NodeWatch | None) -> None:
+        """Closes the current subscription to applied log entries, if any, and reads further changes from `watch`."""
+        if self._watch is not None:
+            self._watch.close()
+        self._watch = watch
+        if watch is not None:
+            watch.on_events(self._wake)
 
     async def _open_watch_at(self, position: pb.LinkPlace) -> NodeWatch | None:
         """Subscribes to the applied log entries after `position`. Returns None if this node does not have them.
@@ -245,7 +261,7 @@ class ReplicationStreamSender:
         return self._is_valid_position(position) and self._state.has_changes_since(self._origin, position.index)
 
     def _can_resume_sync(self, step: pb.LinkStep) -> bool:
-        """Returns whether an interrupted table sync to another datacenter can be resumed at `step`."""
+        """Returns whether an interrupted sync can be resumed at `step`."""
         if (
             not step.index
             or step.incarnation != self._incarnation
@@ -258,10 +274,9 @@ class ReplicationStreamSender:
     # --- full and incremental sync
 
     async def _run_table_sync(self, step: pb.LinkStep) -> int:
-        """Sends the remainder of a full or incremental table transfer to another datacenter. Returns the log index at
-        which that datacenter's replica is complete."""
+        """Sends the remainder of a full or incremental sync. Returns the log index at
+        which the subscriber's replica is complete."""
         self._subscriber.record_sent(0)
-        self._mode = Response.CHANGED if step.base else Response.TABLE
         while True:
             await self._send_table_rows(step)
             if index := await self._finish_table_scan(step):
@@ -269,7 +284,7 @@ class ReplicationStreamSender:
             step = Step(incarnation=step.incarnation, base=step.base, since=step.index)
 
     async def _send_table_rows(self, step: pb.LinkStep) -> None:
-        """Sends the remaining rows of a table transfer to another datacenter: first the stick table entries, then the
+        """Sends the remaining rows of a sync: first the stick table entries, then the
         flows."""
         self._resume_watch(step)
         while step.stage == Step.STICKS:
@@ -283,11 +298,13 @@ class ReplicationStreamSender:
                 step.definition, step.source, step.row = sticks.position
             await self._send_table_chunk(step, sticks.changes)
         while step.stage == Step.FLOWS:
-            now_ms = self._source_datacenter_now_ms()
-            if self._fork is None:
+            now_ms = self._origin_now_ms()
+            if self._mode is not SourceMode.RECOVERING:
                 read = partial(self._state.export_flow_chunk, self._origin, step.cursor, 0, step.since)
             else:
-                read = partial(self._state.export_new_flows_chunk, self._origin, step.cursor, step.since or self._fork)
+                read = partial(
+                    self._state.export_new_flows_chunk, self._origin, step.cursor, step.since or self._fork_index
+                )
             flows = await self._shared.offload(read)
             await self._send_changes_up_to(step, flows.index)
             step.cursor = flows.cursor
@@ -296,51 +313,51 @@ class ReplicationStreamSender:
             await self._send_table_chunk(step, flows.changes, flows.records, now_ms)
 
     def _resume_watch(self, step: pb.LinkStep) -> None:
-        """Subscribes to the log entries after the last change sent to the other datacenter, or from the current index
+        """Subscribes to the log entries after the last change sent to the subscriber, or from the current index
         when a table scan starts. Sets `step.behind` if those entries are no longer retained."""
         if step.behind:
             return
         try:
-            self._replace_node_watch(source := self._node.watch(step.index))
+            self._replace_node_watch(watch := self._node.watch(step.index))
         except OutOfRange:
             step.behind = True
         else:
-            step.index = source.index
+            step.index = watch.index
 
     async def _send_changes_up_to(self, step: pb.LinkStep, index: int) -> bool:
-        """Sends the other datacenter the changes up to a log index that is already applied. Returns False if they are
+        """Sends the subscriber the changes up to a log index that is already applied. Returns False if they are
         no longer retained."""
-        while not step.behind and (source := self._source) is not None and source.index < index:
+        while not step.behind and (watch := self._watch) is not None and watch.index < index:
             try:
-                batch = self._collect_changes(source, index)
+                batch = self._collect_changes(watch, index)
             except OutOfRange:
                 step.behind = True
                 break
             encoded, records = await self._encode_async(batch)
-            step.index = source.index
+            step.index = watch.index
             await self._send_table_chunk(step, encoded, records)
-            if not batch and source.index < index:
+            if not batch and watch.index < index:
                 await self._wake.wait(_HEARTBEAT_INTERVAL_S)
         return not step.behind
 
     async def _send_table_chunk(self, step: pb.LinkStep, changes: bytes, records: int = 0, now_ms: int = 0) -> None:
-        """Sends one chunk of a table transfer to another datacenter. Skips an empty chunk, which results if flows have
+        """Sends one chunk of a sync. Skips an empty chunk, which results if flows have
         only ended, because an empty message would start a new transfer."""
         if changes:
-            now_ms, step.epoch = now_ms or self._source_datacenter_now_ms(), self._state.links.history.current
+            now_ms, step.epoch = now_ms or self._origin_now_ms(), self._state.links.history.current
             await self._send_pull_response(
-                Response(mode=self._mode, now_ms=now_ms, changes=changes, records=records, step=step)
+                Response(mode=self._sync_message_mode, now_ms=now_ms, changes=changes, records=records, step=step)
             )
 
     async def _finish_table_scan(self, step: pb.LinkStep) -> int:
-        """Finishes one scan of a table transfer by sending the replicated keys and the log index up to which the
-        receiver's replica is complete. Returns that index, or 0 if another scan is needed."""
+        """Finishes one scan of a sync by sending the replicated keys and the log index up to which the
+        subscriber's replica is complete. Returns that index, or 0 if another scan is needed."""
         if step.behind:
             return 0
         if not step.base or self._state.keys_changed_index > step.base:
             for prefix in self._prefixes:
                 await self._send_keys(step, prefix)
-        now_ms = self._source_datacenter_now_ms()
+        now_ms = self._origin_now_ms()
         index = self._sync_complete_index()
         if not await self._send_changes_up_to(step, index):
             return 0
@@ -348,7 +365,7 @@ class ReplicationStreamSender:
             await self._send_table_chunk(step, deletions)
         seen = self._state.encode_key_progress(self._seen)
         self._seen = {}
-        if step.base:
+        if self._mode is SourceMode.INCREMENTAL_SYNC:
             await self._send_with_position(index, now_ms, seen, 0)
         else:
             self._subscriber.record_sent(index)
@@ -358,7 +375,7 @@ class ReplicationStreamSender:
         return index
 
     async def _send_keys(self, step: pb.LinkStep, prefix: bytes) -> None:
-        """Sends all keys under a prefix to the other datacenter. Stops early if the concurrent changes are no longer
+        """Sends all keys under a prefix to the subscriber. Stops early if the concurrent changes are no longer
         retained in the event history."""
         table = await self._shared.read_keys(partial(self._state.start_key_export, prefix), is_cheap=False)
         read = partial(self._state.next_key_chunk, table)
@@ -373,7 +390,9 @@ class ReplicationStreamSender:
         No message carries a position, so the subscriber keeps its replica. Returns once this datacenter has everything
         that the subscriber has."""
         fork = self._state.links.history.find_fork_point(self._replica)
-        self._prefixes, self._mode, self._fork = [], Response.CHANGED, fork.last if fork else 0
+        self._mode = SourceMode.RECOVERING
+        self._fork_index = fork.last if fork else 0
+        self._prefixes = []
         self._subscriber.record_sent(0)
         step = Step()
         while not self._has_recovered_lost_flows():
@@ -381,7 +400,7 @@ class ReplicationStreamSender:
             while not (step.behind or self._has_recovered_lost_flows()):
                 if self._clock() - self._sent_s >= _RECOVERY_KEEPALIVE_S:
                     await self._send_pull_response(
-                        Response(mode=self._mode, now_ms=self._source_datacenter_now_ms(), step=Step())
+                        Response(mode=self._sync_message_mode, now_ms=self._origin_now_ms(), step=Step())
                     )
                 await self._wake.wait(_HEARTBEAT_INTERVAL_S)
                 await asyncio.sleep(_LARGE_BATCH_DELAY_S)
@@ -392,10 +411,10 @@ class ReplicationStreamSender:
         return bool(self._state.incarnation) and self._state.covers_replica(self._replica)
 
     def _sync_complete_index(self) -> int:
-        """Returns the applied log index at which a table transfer to another datacenter is complete. Raises Unavailable
+        """Returns the applied log index at which a sync is complete. Raises Unavailable
         if this cluster has only some of the requested datacenter's flows, or never received any."""
         index, position = self._state.link_position(self._origin)
-        if not (self._is_local_origin or self._is_restoring_origin) and (position.part or position == LinkPosition()):
+        if self._role is SourceRole.HUB and (position.part or position == LinkPosition()):
             raise self._incomplete_replica_error()
         return index
 
@@ -405,17 +424,18 @@ class ReplicationStreamSender:
     # --- live changes
 
     async def _stream_live_changes(self, sent_index: int) -> None:
-        """Streams changes to the other datacenter as they are applied. `sent_index` is the log index up to which it is
+        """Streams changes to the subscriber as they are applied. `sent_index` is the log index up to which it is
         up to date."""
-        assert self._source is not None
-        source = self._source
+        assert self._watch is not None
+        watch = self._watch
+        self._mode = SourceMode.LIVE
         while True:
             # Read the time before the changes, so that no flow expires based on a time whose changes are missing from
             # the message.
-            now_ms = self._source_datacenter_now_ms()
+            now_ms = self._origin_now_ms()
             checkpoint = self._checkpoints.pending_checkpoint_index(now_ms)
-            batch = self._collect_changes(source, checkpoint)
-            index = source.index
+            batch = self._collect_changes(watch, checkpoint)
+            index = watch.index
             if batch.lost_sticks:
                 await self._send_lost_stick_entries(batch)
             if (
@@ -438,7 +458,7 @@ class ReplicationStreamSender:
             if batch.size >= BATCH_BYTES_MAX:
                 continue  # more changes are already waiting
             await asyncio.sleep(_BATCH_DELAY_S if batch.size < _LARGE_BATCH_BYTES else _LARGE_BATCH_DELAY_S)
-            if source.index == sent_index or not batch:
+            if watch.index == sent_index or not batch:
                 await self._wake.wait(max(0.0, _HEARTBEAT_INTERVAL_S - (self._clock() - self._sent_s)))
 
     async def _take_pending_deletions(self) -> bytes:
@@ -446,17 +466,15 @@ class ReplicationStreamSender:
         frame = await self._shared.offload(self._pending_deletions.pop_frame) if self._pending_deletions else None
         return b"" if frame is None else encode_key_changes([frame])
 
-    async def _send_lost_stick_entries(self, batch: _ReplicationBatch) -> None:
-        """Sends back the stick table entries that the receiving datacenter wrote and then lost. They need a separate
-        message, because the receiver must forward them to the other datacenters."""
+    async def _send_lost_stick_entries(self, batch: ChangeBatch) -> None:
+        """Sends back the stick table entries that the subscriber wrote and then lost. They need a separate
+        message, because the subscriber must forward them to the other datacenters."""
         changes = self._state.encode_stick_updates(batch.lost_sticks, self._node.now_ms())
         batch.lost_sticks = []
-        await self._send_pull_response(
-            Response(mode=Response.CHANGED, now_ms=self._source_datacenter_now_ms(), changes=changes)
-        )
+        await self._send_pull_response(Response(mode=Response.CHANGED, now_ms=self._origin_now_ms(), changes=changes))
 
     async def _send_with_position(self, index: int, now_ms: int, changes: bytes, records: int) -> None:
-        """Sends changes to the other datacenter, together with the log position up to which they bring its replica up
+        """Sends changes to the subscriber, together with the log position up to which they bring its replica up
         to date."""
         self._subscriber.record_sent(index)
         head_index = self._state.position.index
@@ -465,10 +483,10 @@ class ReplicationStreamSender:
         response = Response(
             place=position, now_ms=now_ms, changes=changes, records=records, head=head_index, since_ms=since_ms
         )
-        self._checkpoints.annotate(response, self._last_change_index)
+        self._checkpoints.annotate(response, self._collector.last_change_index)
         await self._send_pull_response(response)
 
-    def _source_datacenter_now_ms(self) -> int:
+    def _origin_now_ms(self) -> int:
         """Returns this node's estimate of the current time in the datacenter that wrote the flows, against which they
         expire. Raises Unavailable without recent contact to the leader."""
         point = self._node.read(linearizable=False).result(0)
@@ -476,74 +494,18 @@ class ReplicationStreamSender:
             raise Unavailable("the source node has had no recent contact with its leader")
         return self._state.origin_now_ms(self._origin, self._node.now_ms() - point.age_ms)
 
-    def _collect_changes(self, source: NodeWatch, last_index: int = 0) -> _ReplicationBatch:
-        """Collects the next changes to replicate from the watch on applied log entries, in log order. `last_index` is
-        the last entry to read, or 0 for no limit."""
-        batch = _ReplicationBatch()
-        while batch.size < BATCH_BYTES_MAX and (not last_index or source.index < last_index):
-            events = source.get(0.0)
-            if events is None:
-                break
-            self._last_change_index = events.index
-            flows = [change for change in events.flows if change.origin == self._origin]
-            if self._fork is not None:
-                flows = [change for change in flows if not change.is_recovered]
-            invalidated = [change for change in events.flows if change.superseded_times]
-            keys = (
-                [selected for writes in events.keys if (selected := self._select_key_writes(writes))]
-                if self._prefixes
-                else []
-            )
-            sticks = [
-                change
-                for change in events.sticks
-                if change.export_origin == ("" if self._is_local_origin else self._origin)
-            ]
-            lost_sticks = [
-                change
-                for change in events.sticks
-                if self._is_write_lost_by_receiver(change.export_origin, change.incarnation)
-            ]
-            batch.flows += flows
-            batch.invalidated += invalidated
-            batch.keys += keys
-            batch.sticks += sticks
-            batch.lost_sticks += lost_sticks
-            batch.size += sum(len(change.raw_batch) + len(change.keys.packed) for change in (*flows, *invalidated))
-            batch.size += sum(writes.size_bytes for writes in keys)
-            batch.size += sum(change.size_bytes for change in (*sticks, *lost_sticks))
-        return batch
+    def _collect_changes(self, watch: NodeWatch, last_index: int) -> ChangeBatch:
+        is_recovering = self._mode is SourceMode.RECOVERING
+        return self._collector.collect(watch, last_index, with_keys=bool(self._prefixes), new_writes_only=is_recovering)
 
-    def _select_key_writes(self, writes: ReplicatedKeyWrites) -> ReplicatedKeyWrites | None:
-        if writes.origin == self._origin:
-            return writes
-        entries = [
-            entry for entry in writes.entries if self._is_write_lost_by_receiver(writes.origin, entry.stamp.writer)
-        ]
-        seen = {
-            writer: progress
-            for writer, progress in writes.seen.items()
-            if self._is_write_lost_by_receiver(writes.origin, writer)
-        }
-        return writes._replace(entries=entries, seen=seen) if entries or seen else None
-
-    def _is_write_lost_by_receiver(self, datacenter: str, incarnation: int) -> bool:
-        """Returns whether the receiving datacenter made this write itself before it was restored from a backup or
-        restarted without data."""
-        return (
-            bool(self._subscriber_datacenter)
-            and datacenter == self._subscriber_datacenter
-            and incarnation != self._subscriber_incarnation
-        )
-
-    async def _encode_async(self, batch: _ReplicationBatch) -> tuple[bytes, int]:
+    async def _encode_async(self, batch: ChangeBatch) -> tuple[bytes, int]:
         """Encodes the changes, on a worker thread if they are large. Returns the bytes and the number of flow records
         in them."""
         if batch.size <= _INLINE_BYTES_MAX:
             return self._encode_batch(batch)
         return await self._shared.offload(self._encode_batch, batch)
 
-    def _encode_batch(self, batch: _ReplicationBatch) -> tuple[bytes, int]:
+    def _encode_batch(self, batch: ChangeBatch) -> tuple[bytes, int]:
         changes = coalesce_flow_changes(batch.flows, self._state.count_flow_rows(self._origin))
         flows, records = encode_link_flow_changes(
             change._replace(raw_batch=change.raw_batch and packed(change.raw_batch)) for change in changes
@@ -563,7 +525,7 @@ class ReplicationStreamSender:
         if self._state.prefixes_changed_index != self._keys_since:
             raise Unavailable("the replicated key prefixes have changed: reconnect")
         await self._annotator.annotate(response)
-        if self._fork is None and self._incarnation not in (0, self._state.incarnation):
+        if self._mode is not SourceMode.RECOVERING and self._incarnation not in (0, self._state.incarnation):
             raise Unavailable("the source datacenter has detected that its disks were rolled back: reconnect")
         await self._ctx.write(response)
         self._sent_s = self._clock()

@@ -1,0 +1,338 @@
+"""The subscriber's end of a `Pull` stream, which converts the source's messages into import commands. Runs on the
+leader.
+
+`subscriber.py` uses it to follow another datacenter, and `replica_fetcher.py` to copy a replica of the local flows
+once. docs/internals/links.md has the state table."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator
+from contextlib import closing
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from rocinante.config import ClusterConfig, DatacenterConfig
+from rocinante.errors import ResourceExhausted, RocinanteError, Unavailable
+from rocinante.formats.datacenter_links import LinkState
+from rocinante.net.client import CallFailed, GrpcClientProtocol, OutgoingCall
+from rocinante.net.codes import GrpcStatus
+from rocinante.pb.v1 import link_pb2 as pb
+from rocinante.server.datacenter_links.dialer import LinkDialer
+from rocinante.server.datacenter_links.import_pipeline import (
+    ImportPipeline,
+    StreamRestartNeeded,
+)
+from rocinante.server.datacenter_links.progress import (
+    InboundLinkMetrics,
+    source_watermark_ms,
+)
+from rocinante.server.interfaces import NodeInterface
+from rocinante.state.datacenter_links.commands import (
+    SOURCE_TIME_LAG_MS_MAX,
+    LinkImportFlags,
+    LinkSourceState,
+    encode_link_import,
+    has_key_puts,
+    sanitize_changes,
+)
+from rocinante.state.datacenter_links.history_messages import (
+    replica_to_message,
+)
+from rocinante.tables.datacenter_links import FULL_SYNC_PART_MAX, LinkImportState, LinkPosition
+
+logger = logging.getLogger(__name__)
+
+PULL_METHOD: Final = "/rocinante.v1.Link/Pull"
+LINK_PROTOCOL_VERSION: Final = 1
+_STALL_TIMEOUT_S: Final = 60.0
+"""A source that keeps its connection alive but sends no data for this long is considered hung, and the subscriber
+switches to another node."""
+_IMPORT_CAPACITY_FRACTION: Final = 0.9
+"""Fraction of `flows.max` and `limits.keyBytes` that imported data may fill. The rest is reserved for local writers."""
+_CAPACITY_RETRY_DELAY_S: Final = 1.0
+REJECTION_STATUSES: Final = (
+    GrpcStatus.NOT_FOUND,
+    GrpcStatus.FAILED_PRECONDITION,
+    GrpcStatus.UNAUTHENTICATED,
+    GrpcStatus.PERMISSION_DENIED,
+    GrpcStatus.INVALID_ARGUMENT,
+    GrpcStatus.UNIMPLEMENTED,
+)
+
+
+class SubscriberMode(Enum):
+    """What a message from the source does to the subscriber's replica."""
+
+    LIVE = auto()
+    """Applies changes in log order, and advances the position."""
+    INCREMENTAL_SYNC = auto()
+    """Applies some of the changes after the position, which stays until the next live message."""
+    FULL_SYNC = auto()
+    """Replaces the replica. Flows that are not sent again are deleted at the end."""
+    SOURCE_RECOVERING = auto()
+    """Adds the new writes of a source that lacks some of the replica. The position and all other flows stay."""
+
+
+class PullStreamResult(NamedTuple):
+    """The reason why a pull stream ended."""
+
+    problem: str = ""
+    """Human-readable error, or "" if the stream ended normally."""
+    rejected: bool = False
+    """Whether the source rejected this cluster."""
+    disconnected: bool = False
+    """Whether the connection broke."""
+
+
+class ImportStream(ABC):
+    """Imports the flows of `requested_origin` from the datacenter `source`, and stores them under `origin`."""
+
+    def __init__(
+        self,
+        node: NodeInterface,
+        config: ClusterConfig,
+        source: DatacenterConfig,
+        dialer: LinkDialer,
+        metrics: InboundLinkMetrics,
+        *,
+        requested_origin: str,
+        origin: str,
+    ) -> None:
+        self._node = node
+        self.config = config
+        """The cluster configuration. The caller may replace it with one that has the same source."""
+        self.source = source
+        self.metrics = metrics
+        self._requested_origin = requested_origin
+        self._origin = origin
+        self._dialer = dialer
+        self._monotonic = dialer.env.monotonic
+        self._rng = dialer.env.rng
+        self._endpoints = self._rng.sample(source.endpoints, len(source.endpoints))
+        self._pipeline = ImportPipeline(node, metrics)
+        self._prefixes_changed_index = 0
+        """Local log index of the last change to the replicated key prefixes before the stream started."""
+        self._incarnation = 0
+        """The incarnation of this cluster when the stream started."""
+        self._is_new_origin = True
+        """Whether this cluster has never imported a flow of this origin."""
+        self._throttled_until_s = 0.0
+        """Time until which the bytes received so far use up the `bytesPerSecond` limit."""
+        self._is_causal = False
+        """Whether the source orders its writes causally, which version 0.4.0 does not."""
+
+    # --- what a subscriber and a fetcher do differently
+
+    @abstractmethod
+    def _start_stream(self, request: pb.PullRequest, import_state: LinkImportState, /) -> None:
+        """Prepares for a new stream, and adds the position and the key prefixes to its first request."""
+
+    @abstractmethod
+    async def _handle_response(self, response: pb.PullResponse) -> None:
+        """Imports one message."""
+
+    @abstractmethod
+    async def _acknowledge(self, call: OutgoingCall, response: pb.PullResponse, /) -> bool:
+        """Acknowledges a message once there is capacity for the next. Returns whether the stream continues."""
+
+    @abstractmethod
+    def _describe_source(self, response: pb.PullResponse) -> LinkSourceState:
+        """Returns the state of the source for the command that imports `response`."""
+
+    # --- the stream
+
+    def _is_paused(self) -> bool:
+        import_state = self._node.state.imports.get(self._origin)
+        return import_state is not None and import_state.paused
+
+    async def _run_stream(self, endpoint: str, failures: int = 0) -> PullStreamResult:
+        """Runs one pull stream until it ends and returns the reason. `failures` is the number of consecutive failures
+        so far."""
+        try:
+            with closing(await self._dialer.open(endpoint, failures)) as channel:
+                self.metrics.endpoint = endpoint
+                await self._receive_stream(channel)
+        except StreamRestartNeeded:
+            return PullStreamResult()
+        except CallFailed as failure:
+            if failure.status is GrpcStatus.UNIMPLEMENTED:
+                return PullStreamResult(
+                    "the remote node runs a version that does not support links: upgrade it", rejected=True
+                )
+            return PullStreamResult(
+                failure.text or failure.status.name, rejected=failure.status in REJECTION_STATUSES, disconnected=True
+            )
+        except ResourceExhausted as error:
+            await asyncio.sleep(_CAPACITY_RETRY_DELAY_S)
+            return PullStreamResult(f"out of capacity: {error.message}")
+        except RocinanteError as error:
+            return PullStreamResult(error.message)
+        except Exception as error:  # an unexpected message must not stop the link permanently
+            logger.exception("unexpected error on the link from %s", self._origin)
+            return PullStreamResult(f"unexpected error: {error!r:.200}")
+        finally:
+            self._pipeline.cancel()
+        return PullStreamResult()
+
+    async def _receive_stream(self, channel: GrpcClientProtocol) -> None:
+        await asyncio.wrap_future(self._node.read(linearizable=True))  # ensures that the stored position is current
+        state = self._node.state
+        import_state = state.imports.get(self._origin, LinkImportState())
+        self._pipeline.position = import_state.link_position
+        self._is_new_origin = not import_state.source_ms
+        if self._is_request_outdated():
+            self._pipeline.forget_sync_progress()
+            self._prefixes_changed_index = state.prefixes_changed_index
+            self._incarnation = state.incarnation
+        request = self._build_first_request(import_state)
+        self._start_stream(request, import_state)
+        call = channel.call(PULL_METHOD, self._dialer.auth_metadata() or ())
+        self.metrics.partial_bytes = lambda: call.partial_message_bytes
+        try:
+            await call.write(request.SerializeToString())
+            async for response in self._read_responses(call):
+                if self._is_request_outdated():
+                    raise StreamRestartNeeded
+                if response.version:
+                    self._is_causal = response.HasField("copy")
+                await self._handle_response(response)
+                if not await self._acknowledge(call, response) or self._is_paused():
+                    return
+        finally:
+            call.cancel()
+
+    def _is_request_outdated(self) -> bool:
+        """Returns whether the key prefixes or the incarnation have changed since the stream's first request."""
+        state = self._node.state
+        return state.prefixes_changed_index != self._prefixes_changed_index or state.incarnation != self._incarnation
+
+    def _now_ms(self) -> int:
+        return int(self._monotonic() * 1000) + 1
+
+    def _build_first_request(self, import_state: LinkImportState) -> pb.PullRequest:
+        state = self._node.state
+        request = pb.PullRequest(
+            cluster=self.config.name,
+            datacenter=self.config.datacenter,
+            origin=self._requested_origin,
+            link_version=LINK_PROTOCOL_VERSION,
+            place=pb.LinkPlace(),
+            origin_ms=import_state.source_ms if import_state.position.epoch else 0,
+            sent_ms=self._now_ms(),
+            incarnation=self._incarnation,
+            step=self._pipeline.sync_step,
+        )
+        if state.cluster_version.causal_links:
+            request.copy.CopyFrom(replica_to_message(state.describe_replica(self.source.name)))
+        return request
+
+    def _build_acknowledgement(self, *, verify: bool = False) -> bytes:
+        place = pb.LinkPlace(index=self.metrics.index)
+        return pb.PullRequest(place=place, sent_ms=self._now_ms(), verify=verify).SerializeToString()
+
+    async def _read_responses(self, call: OutgoingCall) -> AsyncIterator[pb.PullResponse]:
+        partial_bytes, initial_bytes = 0, self.metrics.bytes
+        while True:
+            try:
+                async with asyncio.timeout(_STALL_TIMEOUT_S):
+                    payload = await call.read()
+            except TimeoutError:
+                previous_bytes, partial_bytes = partial_bytes, call.partial_message_bytes
+                if partial_bytes != previous_bytes:
+                    continue  # a large message is still arriving over a slow network
+                raise Unavailable(f"the remote node has sent no data for {_STALL_TIMEOUT_S:g} s") from None
+            partial_bytes = 0
+            if payload is None and self.metrics.state is LinkState.SYNCING and self.metrics.bytes > initial_bytes:
+                raise StreamRestartNeeded  # the source has recovered its flows and will now send a full sync
+            if payload is None:
+                raise Unavailable("the remote node closed the stream")
+            await self._limit_rate(len(payload))
+            self.metrics.bytes += len(payload)
+            yield pb.PullResponse.FromString(payload)
+
+    async def _limit_rate(self, size: int) -> None:
+        """Sleeps as needed to keep the receive rate within the configured limit. The resulting backpressure slows down
+        the source."""
+        rate_limit = self.config.links.bytes_per_second
+        if rate_limit:
+            now = self._monotonic()
+            self._throttled_until_s = max(self._throttled_until_s, now) + size / rate_limit
+            await asyncio.sleep(self._throttled_until_s - now - size / rate_limit)
+
+    # --- import commands
+
+    def _get_mode(self, response: pb.PullResponse) -> SubscriberMode:
+        if response.mode == pb.PullResponse.LIVE:
+            return SubscriberMode.LIVE
+        if response.mode != pb.PullResponse.CHANGED:
+            return SubscriberMode.FULL_SYNC
+        if self._is_causal and response.HasField("step") and not response.step.incarnation:
+            return SubscriberMode.SOURCE_RECOVERING
+        return SubscriberMode.INCREMENTAL_SYNC
+
+    def _import_sync_message(self, response: pb.PullResponse) -> None:
+        """Imports a message of any mode but `LIVE`. An empty one starts a full sync, or is a keepalive."""
+        self.metrics.set_state(LinkState.SYNCING)
+        position = self._pipeline.position
+        if response.mode == pb.PullResponse.WHOLE:
+            next_position = LinkPosition(response.place.incarnation, response.place.index)
+            self._propose_import(next_position, response, LinkImportFlags.FULL_SYNC_DONE)
+        elif response.changes:
+            is_full_sync = response.mode == pb.PullResponse.TABLE or position.is_full_sync
+            part = self._rng.randint(1, FULL_SYNC_PART_MAX - 1) + (0 if is_full_sync else FULL_SYNC_PART_MAX)
+            self._propose_import(position._replace(part=part), response, LinkImportFlags.NONE)
+        elif response.mode == pb.PullResponse.TABLE:
+            logger.info("starting full sync of %s from %s", self._origin, self.metrics.endpoint)
+            next_position = LinkPosition(self._prefixes_changed_index, self._rng.getrandbits(63) + 1, 1)
+            self._propose_import(next_position, response, LinkImportFlags.FULL_SYNC_START)
+
+    @property
+    def _imported_flows_max(self) -> int:
+        return max(1, int(self.config.flows.max_records * _IMPORT_CAPACITY_FRACTION))
+
+    def _propose_import(self, next_position: LinkPosition, response: pb.PullResponse, flags: LinkImportFlags) -> None:
+        node = self._node
+        local_ms = node.now_ms()  # the lifetimes of stick table entries are relative to this time
+        source_ms = source_watermark_ms(response) if self.source.name == self._requested_origin else response.now_ms
+        if next_position.part and not self._is_new_origin:
+            # Do not advance the flows' expiry clock during a full sync, or the flows that are sent last would expire on
+            # their old deadlines. The exception is a source clock that was set back: the old time would then expire all
+            # flows.
+            stored_ms = node.state.imports[self._origin].source_ms
+            source_ms = source_ms if 0 < source_ms < stored_ms - SOURCE_TIME_LAG_MS_MAX else stored_ms
+        source_state = self._describe_source(response)
+        body = encode_link_import(
+            self._origin,
+            self.source.name,
+            self._pipeline.position,
+            next_position,
+            source_ms=source_ms,
+            local_ms=local_ms,
+            flags=flags,
+            changes=sanitize_changes(response.changes),
+            source_state=source_state if node.state.cluster_version.causal_links else None,
+        )
+        self._pipeline.propose(body, next_position, response)
+
+    def _check_capacity(self, response: pb.PullResponse) -> None:
+        """Raises ResourceExhausted if only the capacity reserved for local writers remains. From cluster version 5 on,
+        the state machine skips new flows instead."""
+        state = self._node.state
+        flow_limit = self.config.flows.max_records
+        key_bytes_limit = self.config.limits.key_bytes
+        if (
+            not state.cluster_version.causal_links
+            and response.records
+            and (count := state.get_flow_usage()[0]) >= self._imported_flows_max
+        ):
+            usage = f"the cluster holds {count} of {flow_limit} flows (flows.max)"
+        elif (size := state.key_bytes) >= int(key_bytes_limit * _IMPORT_CAPACITY_FRACTION) and has_key_puts(
+            response.changes
+        ):
+            usage = f"keys use {size} of {key_bytes_limit} bytes (limits.keyBytes)"
+        else:
+            return
+        raise ResourceExhausted(f"{usage}, and the last 10 % is reserved for local writers")
