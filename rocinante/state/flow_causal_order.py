@@ -2,7 +2,7 @@
 
 Flows, replicated keys and stick entries all use a hybrid logical clock: a write gets a later timestamp than every
 record or deletion that it replaces, and the highest timestamp wins everywhere. A flow's timestamp is its `updated_ms`.
-The physical component is the fastest clock among the linked datacenters (`Links.max_skew_ms`), so a write also wins
+The physical component is the fastest clock among the linked datacenters (`max_skew_ms`), so a write also wins
 over earlier writes that have not arrived yet. Renewals are exempt (`tables/record_copies.py`)."""
 
 from __future__ import annotations

@@ -133,8 +133,11 @@ def decode_flow_update(
     if allows_lifetimes and existence & _HAS_LIFETIMES:
         existence ^= _HAS_LIFETIMES
         lifetimes, end = UpdateLifetimes.decode(body, end)
-    rules = _decode_options(existence, condition, fields)
-    return FlowUpdateOptions(*rules, deadline_ms, now_ms, hold_ms, node_start_ms, lifetimes), memoryview(body)[end:]
+    existence_condition, if_backend, field_mask = _decode_options(existence, condition, fields)
+    update = FlowUpdateOptions(
+        existence_condition, if_backend, field_mask, deadline_ms, now_ms, hold_ms, node_start_ms, lifetimes
+    )
+    return update, memoryview(body)[end:]
 
 
 @lru_cache(maxsize=256)

@@ -1,11 +1,12 @@
 """Replicated state of the links to other datacenters, including how far each source's log has been imported.
 
 The flow tables use it to determine which origins are linked and when their flows expire. The commands that modify it
-are in `state/links/`. A client's mirror has no links."""
+are in `state/datacenter_links/`, and docs/internals/links.md specifies them. A client's mirror has no links."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from rocinante.tables.replication_history import EpochHistory, EpochPosition, ReplicaInfo
@@ -17,26 +18,68 @@ FULL_SYNC_PART_MAX: Final = 1 << 31
 """Highest `LinkPosition.part` of a full sync. Incremental transfers use higher numbers."""
 
 
+class LinkPhase(Enum):
+    """What a subscriber's `LinkPosition` says about its replica."""
+
+    UNSYNCED = auto()
+    """There is no position from which to resume, so a full sync is needed."""
+    FULL_SYNC = auto()
+    """A full sync is in progress. The position is not one in the source's log."""
+    INCREMENTAL_SYNC = auto()
+    """The replica has all changes up to `index`, and some later ones."""
+    SYNCED = auto()
+    """The replica has exactly the changes up to `index`."""
+
+
 class LinkPosition(NamedTuple):
-    """How far the changes of a remote datacenter have been replicated to this one. (0, 0, 0) means that nothing has
-    been imported."""
+    """How far a subscriber has imported the changes of a source. The fields are the encoding in commands and snapshots,
+    and their meaning depends on `phase`. The default is the UNSYNCED position."""
 
     incarnation: int = 0
-    """Incarnation of the source cluster. During a full sync, it is instead the local log index at which the puller read
-    the replicated key prefixes."""
+    """Incarnation of the source cluster. In a full sync, it stores `prefixes_index`."""
     index: int = 0  # type: ignore[assignment]  # shadows tuple.index, which is unused
-    """Index in the source's log. During a full sync, it is instead an ID of the transfer."""
+    """Index in the source's log. In a full sync, it stores a random ID of the transfer."""
     part: int = 0
-    """Last imported part of a full sync or, if above `FULL_SYNC_PART_MAX`, of an incremental transfer. 0 means that
-    everything up to `index` has been imported.
+    """Last imported part of a sync, or 0 outside of one. Part numbers are random, so delayed commands from a broken
+    stream never mix with those of the next stream, which resumes from the same position."""
 
-    Part numbers are random, so delayed commands from a broken stream never mix with those of the next stream, which
-    resumes from the same position."""
+    @classmethod
+    def synced(cls, incarnation: int, index: int) -> LinkPosition:
+        """Returns the position of a replica that has all changes up to an index of the source's log."""
+        return cls(incarnation, index)
+
+    @classmethod
+    def full_sync_start(cls, prefixes_index: int, transfer_id: int) -> LinkPosition:
+        """Returns the first position of a full sync."""
+        return cls(prefixes_index, transfer_id, part=1)
+
+    def with_full_sync_part(self, number: int) -> LinkPosition:
+        """Returns the position after a part of a full sync. `number` is from 1 to below `FULL_SYNC_PART_MAX`."""
+        return self._replace(part=number)
+
+    def with_incremental_part(self, number: int) -> LinkPosition:
+        """Returns the position after a part of an incremental sync. `number` is as in `with_full_sync_part`."""
+        return self._replace(part=FULL_SYNC_PART_MAX + number)
+
+    @property
+    def phase(self) -> LinkPhase:
+        if self.part:
+            return LinkPhase.FULL_SYNC if self.part <= FULL_SYNC_PART_MAX else LinkPhase.INCREMENTAL_SYNC
+        return LinkPhase.SYNCED if self.incarnation or self.index else LinkPhase.UNSYNCED
+
+    @property
+    def is_syncing(self) -> bool:
+        """Whether a full or incremental sync is in progress, so that the replica matches no state of the source."""
+        return self.part != 0
 
     @property
     def is_full_sync(self) -> bool:
-        """Whether a full sync is in progress, in which case this is not a position in the source's log."""
-        return 0 < self.part <= FULL_SYNC_PART_MAX
+        return self.phase is LinkPhase.FULL_SYNC
+
+    @property
+    def prefixes_index(self) -> int:
+        """In a full sync, the subscriber's log index of the replicated key prefixes that it requested."""
+        return self.incarnation
 
 
 class LinkImportState(NamedTuple):
@@ -55,24 +98,25 @@ class LinkImportState(NamedTuple):
     rejected: int = 0
     """Number of changes rejected as invalid."""
     epochs: tuple[EpochPosition, ...] = ()
-    """The source's epoch history before `position`. This and the following fields are set from cluster version 5
-    onward."""
-    position: EpochPosition = EpochPosition()
+    """The source's epoch history before `epoch_position`. This and the following fields are set from cluster version
+    5 onward."""
+    epoch_position: EpochPosition = EpochPosition()
     """Last epoch position that the replica has reached. Unlike `link_position`, it is preserved during a full sync."""
     skew_ms: int = 0
     """How far the origin's clock is ahead of this cluster's clock."""
     skipped: int = 0
     """Number of new flows skipped because the table was full, since the start of the last full sync."""
     incomplete: bool = False
-    """Whether flows before `position` were skipped and no full sync has completed since."""
+    """Whether flows before `epoch_position` were skipped and no full sync has completed since."""
 
     @property
     def replica_info(self) -> ReplicaInfo:
-        return ReplicaInfo((*self.epochs, self.position) if self.position.epoch else (), self.incomplete)
+        history = (*self.epochs, self.epoch_position) if self.epoch_position.epoch else ()
+        return ReplicaInfo(history, self.incomplete)
 
     def without_replica(self) -> LinkImportState:
         """Returns the import state with its positions reset, for use after the replica has been deleted."""
-        return self._replace(link_position=LinkPosition(), epochs=(), position=EpochPosition())
+        return self._replace(link_position=LinkPosition(), epochs=(), epoch_position=EpochPosition())
 
 
 def format_recovery_origin(own_origin: str, source: str = "") -> str:
@@ -131,7 +175,7 @@ class LinkRegistry:
         if (import_state := self.imports.get(origin)) is not None and import_state.source_ms:
             now_ms += import_state.local_ms - import_state.source_ms
         return not self.incarnation or any(
-            link.incomplete or link.link_position.part or now_ms - link.local_ms > _UNRESPONSIVE_MS
+            link.incomplete or link.link_position.is_syncing or now_ms - link.local_ms > _UNRESPONSIVE_MS
             for link in self.imports.values()
         )
 

@@ -65,7 +65,7 @@ class ImportPipeline:
     def propose(self, body: bytes, next_position: LinkPosition, response: pb.PullResponse) -> None:
         """Proposes the command `body`, which imports `response` and moves the link to `next_position`."""
         future = asyncio.wrap_future(self._node.propose(CommandKind.LINK_IMPORT, body))
-        index = 0 if next_position.part else next_position.index
+        index = 0 if next_position.is_syncing else next_position.index
         self._in_flight.append(_InFlightImport(future, index, response.records, response.mode == pb.PullResponse.WHOLE))
         self.position = next_position
         if response.HasField("step"):

@@ -220,7 +220,7 @@ class ImportStream(ABC):
             origin=self._requested_origin,
             link_version=LINK_PROTOCOL_VERSION,
             place=pb.LinkPlace(),
-            origin_ms=import_state.source_ms if import_state.position.epoch else 0,
+            origin_ms=import_state.source_ms if import_state.epoch_position.epoch else 0,
             sent_ms=self._now_ms(),
             incarnation=self._incarnation,
             step=self._pipeline.sync_step,
@@ -278,15 +278,16 @@ class ImportStream(ABC):
         self.metrics.set_state(LinkState.SYNCING)
         position = self._pipeline.position
         if response.mode == pb.PullResponse.WHOLE:
-            next_position = LinkPosition(response.place.incarnation, response.place.index)
+            next_position = LinkPosition.synced(response.place.incarnation, response.place.index)
             self._propose_import(next_position, response, LinkImportFlags.FULL_SYNC_DONE)
         elif response.changes:
             is_full_sync = response.mode == pb.PullResponse.TABLE or position.is_full_sync
-            part = self._rng.randint(1, FULL_SYNC_PART_MAX - 1) + (0 if is_full_sync else FULL_SYNC_PART_MAX)
-            self._propose_import(position._replace(part=part), response, LinkImportFlags.NONE)
+            part = self._rng.randint(1, FULL_SYNC_PART_MAX - 1)
+            next_position = position.with_full_sync_part(part) if is_full_sync else position.with_incremental_part(part)
+            self._propose_import(next_position, response, LinkImportFlags.NONE)
         elif response.mode == pb.PullResponse.TABLE:
             logger.info("starting full sync of %s from %s", self._origin, self.metrics.endpoint)
-            next_position = LinkPosition(self._prefixes_changed_index, self._rng.getrandbits(63) + 1, 1)
+            next_position = LinkPosition.full_sync_start(self._prefixes_changed_index, self._rng.getrandbits(63) + 1)
             self._propose_import(next_position, response, LinkImportFlags.FULL_SYNC_START)
 
     @property
@@ -297,7 +298,7 @@ class ImportStream(ABC):
         node = self._node
         local_ms = node.now_ms()  # the lifetimes of stick table entries are relative to this time
         source_ms = source_watermark_ms(response) if self.source.name == self._requested_origin else response.now_ms
-        if next_position.part and not self._is_new_origin:
+        if next_position.is_syncing and not self._is_new_origin:
             # Do not advance the flows' expiry clock during a full sync, or the flows that are sent last would expire on
             # their old deadlines. The exception is a source clock that was set back: the old time would then expire all
             # flows.

@@ -127,7 +127,7 @@ def stored_replica_age_ms(import_state: LinkImportState | None, now_ms: int) -> 
     # updated until the sync ends.
     since_ms = (
         min(import_state.local_ms, import_state.source_ms - import_state.skew_ms)
-        if import_state.link_position.part
+        if import_state.link_position.is_syncing
         else import_state.local_ms
     )
     return max(0, now_ms - since_ms)

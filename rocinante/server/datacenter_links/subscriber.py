@@ -153,8 +153,8 @@ class LinkSubscriber(ImportStream):
         if not position.is_full_sync:
             request.place.incarnation = position.incarnation
             request.place.index = position.index
-            request.place.partly = position.part > 0
-            request.place.epoch = import_state.position.epoch
+            request.place.partly = position.is_syncing
+            request.place.epoch = import_state.epoch_position.epoch
 
     async def _acknowledge(self, call: OutgoingCall, _response: pb.PullResponse) -> bool:
         await self._pipeline.drain(IN_FLIGHT_COMMANDS_MAX - 1)
@@ -233,11 +233,11 @@ class LinkSubscriber(ImportStream):
         metrics.source_head = response.head
         metrics.oldest_pending_ms = response.since_ms
         metrics.source_ms = response.now_ms
-        next_position = LinkPosition(response.place.incarnation, response.place.index)
+        next_position = LinkPosition.synced(response.place.incarnation, response.place.index)
         is_same_epoch = (
             previous_state is not None
             and previous_state.epoch == response.place.epoch
-            and not (response.history or self._pipeline.position.part)
+            and not (response.history or self._pipeline.position.is_syncing)
         )
         is_idle = is_same_epoch and not (response.changes or response.checkpoint_ms)
         has_skew = (

@@ -92,12 +92,14 @@ def apply_link_import(state: ReplicatedState, body: memoryview) -> LinkImportRes
     """Applies a LINK_IMPORT command, which carries changes replicated from another datacenter. Raises InvalidArgument
     or ResourceExhausted."""
     command = decode_link_import(body, causal_links=state.cluster_version.causal_links)
-    tables, links, origin = state.tables, state.tables.links, command.origin
+    tables = state.tables
+    links = tables.links
+    origin = command.origin
     old_link = links.imports.get(origin, LinkImportState())
     # A full sync that was requested before the replicated prefixes last changed would be missing keys.
-    starts_full_sync = command.flags & LinkImportFlags.FULL_SYNC_START and command.next_position.part
+    starts_full_sync = command.flags & LinkImportFlags.FULL_SYNC_START and command.next_position.is_syncing
     is_stale_sync = (
-        bool(starts_full_sync) and command.next_position.incarnation != state.replicated_keys.prefixes_changed_index
+        bool(starts_full_sync) and command.next_position.prefixes_index != state.replicated_keys.prefixes_changed_index
     )
     if old_link.paused or old_link.link_position != command.expected_position or is_stale_sync:
         return LinkImportResult()
@@ -106,7 +108,7 @@ def apply_link_import(state: ReplicatedState, body: memoryview) -> LinkImportRes
     batches = [change for change in valid_changes if isinstance(change, ParsedFlowBatch)]
     tables.check_capacity(origin, batches)
     sticks = [
-        change._replace(from_full_sync=command.next_position.part != 0, incarnation=command.next_position.incarnation)
+        change._replace(from_full_sync=command.next_position.is_syncing, incarnation=command.next_position.incarnation)
         for change in valid_changes
         if isinstance(change, StickTableChange)
     ]
@@ -120,23 +122,12 @@ def apply_link_import(state: ReplicatedState, body: memoryview) -> LinkImportRes
     rejected_keys, keys = _import_keys(
         state, command, [change for change in valid_changes if isinstance(change, ReplicatedKeyFrame)]
     )
-    source_ms, here_ms = command.source_ms, command.local_ms
-    is_clock_set_back = (
-        state.cluster_version.causal_links and 0 < source_ms < old_link.source_ms - SOURCE_TIME_LAG_MS_MAX
-    )
-    if (
-        old_link.link_position.incarnation == command.next_position.incarnation
-        and old_link.source_ms > source_ms
-        and not is_clock_set_back
-    ):
-        # Parts of a full sync can arrive out of order, and a restarted source can lag. Never move the source time
-        # backward, but still record the contact.
-        source_ms, here_ms = old_link.source_ms, max(here_ms, old_link.local_ms)
+    source_ms, local_ms = _compute_contact_times(state, old_link, command)
     new_link = old_link._replace(
         source=command.source,
         link_position=command.next_position,
         source_ms=source_ms,
-        local_ms=here_ms,
+        local_ms=local_ms,
         sweeping=bool(command.flags & LinkImportFlags.FULL_SYNC_DONE)
         or (old_link.sweeping and not command.flags & LinkImportFlags.FULL_SYNC_START),
         rejected=old_link.rejected + rejected + rejected_sticks + rejected_keys,
@@ -145,6 +136,21 @@ def apply_link_import(state: ReplicatedState, body: memoryview) -> LinkImportRes
         origin, _with_source_sync_state(new_link, command, skipped) if state.cluster_version.causal_links else new_link
     )
     return LinkImportResult(True, records, changes, keys, sticks)
+
+
+def _compute_contact_times(
+    state: ReplicatedState, link: LinkImportState, command: LinkImportCommand
+) -> tuple[int, int]:
+    """Returns the source's time and the subscriber's time to store for an import."""
+    is_clock_set_back = (
+        state.cluster_version.causal_links and 0 < command.source_ms < link.source_ms - SOURCE_TIME_LAG_MS_MAX
+    )
+    is_same_source = link.link_position.incarnation == command.next_position.incarnation
+    if is_same_source and link.source_ms > command.source_ms and not is_clock_set_back:
+        # Parts of a full sync can arrive out of order, and a restarted source can lag. Never move the source time
+        # backward, but still record the contact.
+        return link.source_ms, max(command.local_ms, link.local_ms)
+    return command.source_ms, command.local_ms
 
 
 def _import_flows(
@@ -185,19 +191,27 @@ def _import_keys(
 
 def _with_source_sync_state(imported: LinkImportState, command: LinkImportCommand, skipped: int) -> LinkImportState:
     """Returns the link state updated with the replica's position, the clock skew and the number of skipped flows."""
-    epoch, skew_ms, *_, copy = command.source_state
-    epochs, position = imported.epochs, imported.position
+    source = command.source_state
+    history = source.replica.history
+    position = command.next_position
     skipped += 0 if command.flags & LinkImportFlags.FULL_SYNC_START else imported.skipped
-    incomplete = imported.incomplete and not command.flags & LinkImportFlags.FULL_SYNC_DONE
-    # Only now does the position advance past the skipped flows.
-    incomplete |= skipped > 0 and not command.next_position.part
     if is_recovery_origin(command.origin):
-        *earlier, position = copy.history or (position,)
-        epochs, incomplete = (tuple(earlier), copy.incomplete) if copy.history else (epochs, imported.incomplete)
-    elif not command.next_position.part:
-        position = EpochPosition(epoch or command.next_position.incarnation, command.next_position.index)
-        epochs = copy.history if copy.history or command.flags & LinkImportFlags.FULL_SYNC_DONE else epochs
-    return imported._replace(epochs=epochs, position=position, skew_ms=skew_ms, skipped=skipped, incomplete=incomplete)
+        if history:  # the fetched replica keeps the history that it has at its holder
+            imported = imported._replace(
+                epochs=history[:-1], epoch_position=history[-1], incomplete=source.replica.incomplete
+            )
+        return imported._replace(skew_ms=source.skew_ms, skipped=skipped)
+    ends_full_sync = bool(command.flags & LinkImportFlags.FULL_SYNC_DONE)
+    incomplete = imported.incomplete and not ends_full_sync
+    if position.is_syncing:
+        return imported._replace(skew_ms=source.skew_ms, skipped=skipped, incomplete=incomplete)
+    return imported._replace(
+        epochs=history if history or ends_full_sync else imported.epochs,
+        epoch_position=EpochPosition(source.epoch or position.incarnation, position.index),
+        skew_ms=source.skew_ms,
+        skipped=skipped,
+        incomplete=incomplete or skipped > 0,  # only now does the position advance past the skipped flows
+    )
 
 
 def _without_new_flows(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> ParsedFlowBatch | None:

@@ -46,7 +46,8 @@ from rocinante.tables.flow_commands import (
 from rocinante.tables.replication_history import ReplicaInfo, decode_positions, encode_positions
 
 _CHANGE_HEADER: Final = struct.Struct(">BI")
-_IMPORT_LAYOUT: Final = struct.Struct(">QQIQQIQQB")
+_POSITION_LAYOUT: Final = struct.Struct(">QQI")
+_IMPORT_LAYOUT: Final = struct.Struct(f">{_POSITION_LAYOUT.size}s{_POSITION_LAYOUT.size}sQQB")
 _U64: Final = struct.Struct(">Q")
 _SOURCE_STATE_LAYOUT: Final = struct.Struct(">QqI???")
 _HAS_SOURCE_STATE: Final = 4
@@ -99,7 +100,7 @@ class LinkSetAction(IntEnum):
     PAUSE = 1
     RESUME = 2
     RESYNC = 3
-    """Resets the link's position to (0, 0, 0), which forces a full sync."""
+    """Makes the link's position UNSYNCED, which forces a full sync."""
     FORGET = 4
     """Removes the link. Its flows are kept and become writable by any client."""
     DISCARD = 5
@@ -239,13 +240,26 @@ def encode_link_import(
 ) -> bytes:
     """Encodes the body of a LINK_IMPORT command, which applies changes from another datacenter. The command returns 1,
     or 0 if the replication position was not the expected one."""
-    fixed = _IMPORT_LAYOUT.pack(
-        *expected_position, *next_position, source_ms, local_ms, flags | _HAS_SOURCE_STATE * bool(source_state)
-    )
+    section_flags = 0
+    sections = b""
     if source_state is not None:
-        *numbers, replica = source_state
-        fixed += _SOURCE_STATE_LAYOUT.pack(*numbers, replica.incomplete) + encode_positions(replica.history)
-    return b"".join((encode_origin(origin), encode_origin(source), fixed, changes))
+        section_flags |= _HAS_SOURCE_STATE
+        sections += _encode_source_state(source_state)
+    fixed = _IMPORT_LAYOUT.pack(
+        _encode_position(expected_position), _encode_position(next_position), source_ms, local_ms, flags | section_flags
+    )
+    return b"".join((encode_origin(origin), encode_origin(source), fixed, sections, changes))
+
+
+def _encode_position(position: LinkPosition) -> bytes:
+    return _POSITION_LAYOUT.pack(position.incarnation, position.index, position.part)
+
+
+def _encode_source_state(state: LinkSourceState) -> bytes:
+    fixed = _SOURCE_STATE_LAYOUT.pack(
+        state.epoch, state.skew_ms, state.flows_max, state.is_causal, state.is_recovering, state.replica.incomplete
+    )
+    return fixed + encode_positions(state.replica.history)
 
 
 def encode_incarnation(incarnation: int) -> bytes:
@@ -282,7 +296,7 @@ def encode_link_takeover(rows: RowRange, local_origin: str, deadline_shift_ms: i
     """Encodes the body of a LINK_TAKE command, which takes over another datacenter's flows: `row range | u8 length |
     local origin | u64 deadline shift (ms)`.
 
-    `deadline_shift_ms` is how far the cluster time is ahead of the origin's `Links.get_origin_time_ms`. Deadlines are
+    `deadline_shift_ms` is how far the cluster time is ahead of the origin's (`get_origin_time_ms`). Deadlines are
     advanced by it, so that no flow expires early."""
     return encode_row_range(rows) + encode_origin(local_origin) + _U64.pack(deadline_shift_ms)
 
@@ -297,18 +311,14 @@ def decode_link_import(body: memoryview, *, causal_links: bool = True) -> LinkIm
         raise InvalidArgument("origin", "the origin and the source datacenter must not be empty")
     if len(body) < offset + _IMPORT_LAYOUT.size:
         raise InvalidArgument("place", "is truncated")
-    numbers = _IMPORT_LAYOUT.unpack_from(body, offset)
-    expected_position, next_position, (source_ms, local_ms, flags) = (
-        LinkPosition(*numbers[:3]),
-        LinkPosition(*numbers[3:6]),
-        numbers[6:],
-    )
-    offset, source_state = offset + _IMPORT_LAYOUT.size, LinkSourceState()
+    raw_expected, raw_next, source_ms, local_ms, flags = _IMPORT_LAYOUT.unpack_from(body, offset)
+    expected_position = _decode_position(raw_expected)
+    next_position = _decode_position(raw_next)
+    offset += _IMPORT_LAYOUT.size
+    source_state = LinkSourceState()
     if causal_links and flags & _HAS_SOURCE_STATE:
-        history, end = decode_positions(body, offset + _SOURCE_STATE_LAYOUT.size)
-        *numbers_and_flags, incomplete = _SOURCE_STATE_LAYOUT.unpack_from(body, offset)
-        source_state = LinkSourceState._make((*numbers_and_flags, ReplicaInfo(history, incomplete)))
-        offset, flags = end, flags - _HAS_SOURCE_STATE
+        source_state, offset = _decode_source_state(body, offset)
+        flags -= _HAS_SOURCE_STATE
     if flags > LinkImportFlags.FULL_SYNC_START | LinkImportFlags.FULL_SYNC_DONE:
         raise InvalidArgument("flags", f"{flags} are not known")
     changes = body[offset:]
@@ -329,6 +339,25 @@ def decode_link_import(body: memoryview, *, causal_links: bool = True) -> LinkIm
         changes,
         source_state,
     )
+
+
+def _decode_position(encoded: bytes) -> LinkPosition:
+    incarnation, index, part = _POSITION_LAYOUT.unpack(encoded)
+    return LinkPosition(incarnation, index, part)
+
+
+def _decode_source_state(body: memoryview, offset: int) -> tuple[LinkSourceState, int]:
+    history, end = decode_positions(body, offset + _SOURCE_STATE_LAYOUT.size)  # also checks the length
+    epoch, skew_ms, flows_max, is_causal, is_recovering, incomplete = _SOURCE_STATE_LAYOUT.unpack_from(body, offset)
+    state = LinkSourceState(
+        epoch=epoch,
+        skew_ms=skew_ms,
+        flows_max=flows_max,
+        is_causal=is_causal,
+        is_recovering=is_recovering,
+        replica=ReplicaInfo(history, incomplete),
+    )
+    return state, end
 
 
 def iter_changes(changes: memoryview) -> Iterable[tuple[int, memoryview | None]]:

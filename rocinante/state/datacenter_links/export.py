@@ -176,7 +176,7 @@ class LinkExportReads:
             return table.get_chunk(self._state.index)
 
     def encode_key_progress(self, seen: WriterProgress) -> bytes:
-        """Encodes, for each writer, the last key write that the receiving datacenter has once it has applied all
+        """Encodes, for each writer, the last key write that the subscriber has once it has applied all
         preceding changes."""
         return encode_key_changes(build_progress_frames(seen, self._state.replicated_keys))
 

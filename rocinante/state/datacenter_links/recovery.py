@@ -82,8 +82,9 @@ def init_link_history(state: ReplicatedState, index: int) -> None:
     links.history = links.history._replace(current=links.incarnation)
     end_log_epoch(state, index)
     for origin, imported in links.imports.items():
-        if not imported.link_position.is_full_sync and not is_recovery_origin(origin):
-            links.set(origin, imported._replace(position=EpochPosition(*imported.link_position[:2])))
+        position = imported.link_position
+        if not position.is_full_sync and not is_recovery_origin(origin):
+            links.set(origin, imported._replace(epoch_position=EpochPosition(position.incarnation, position.index)))
 
 
 def start_log_epoch(state: ReplicatedState, body: memoryview) -> int:
@@ -143,7 +144,7 @@ def apply_link_recover(tables: FlowTables, body: bytes) -> tuple[int, list[FlowC
     tables.check_origin_writable(local_origin)
     links = tables.links
     imported = links.imports.get(temp_origin)
-    if imported is None or imported.link_position.part:
+    if imported is None or imported.link_position.is_syncing:
         raise FailedPrecondition(f"the copy {temp_origin} has not arrived completely")
     if body[0] == FlowRecoveryStep.FINISH:
         links.history = links.history.merge_replica(imported.replica_info._replace(datacenter=imported.source))
@@ -161,10 +162,8 @@ def apply_link_recover(tables: FlowTables, body: bytes) -> tuple[int, list[FlowC
 def _sweep_outdated_rows(
     tables: FlowTables, local_origin: str, temp_origin: str, row_range: RowRange, changes: list[FlowChangeEvent]
 ) -> int:
-    store, replica_store = (
-        tables.get_store(local_origin, row_range.key_bytes),
-        tables.get_store(temp_origin, row_range.key_bytes),
-    )
+    store = tables.get_store(local_origin, row_range.key_bytes)
+    replica_store = tables.get_store(temp_origin, row_range.key_bytes)
     if store is None:
         return 0
     rows = store.find_live(row_range.first, row_range.stop)
@@ -183,10 +182,8 @@ def _merge_replica_rows(
     deadline_shift_ms: int,
     changes: list[FlowChangeEvent],
 ) -> int:
-    replica_store, store = (
-        tables.get_store(temp_origin, row_range.key_bytes),
-        tables.get_store(local_origin, row_range.key_bytes),
-    )
+    replica_store = tables.get_store(temp_origin, row_range.key_bytes)
+    store = tables.get_store(local_origin, row_range.key_bytes)
     if replica_store is None:
         return 0
     live_rows = replica_store.find_live(row_range.first, row_range.stop)
@@ -220,7 +217,7 @@ def _local_record_wins(
     outdated = _mask_outdated_rows(tables, temp_origin, store, rows)
     is_kept: NDArray[np.bool_] = (local_ms >= replica_ms) & ~outdated
     # A write made during recovery can expire, be restored from one replica, and then appear outdated to the next. Its
-    # tombstone ends older records, as it would if the flow were not in the table (`flow_order.end_late_records`).
+    # tombstone ends older records, as it would if the flow were not in the table (`end_late_records`).
     if (newer := np.flatnonzero(outdated & (local_ms > replica_ms))).size:
         for _, key_indexes, tombstone_ms in tables.tombstones.find(
             store.keys[rows[newer]], 0, lambda origin: origin == local_origin

@@ -360,7 +360,7 @@ def _encode_datacenter_links(incarnation: int, imports: Mapping[str, LinkImportS
 
 def _encode_replica_sections(imports: Mapping[str, LinkImportState]) -> Iterator[_Section]:
     for origin, link in sorted(imports.items()):
-        fixed = REPLICA_LAYOUT.pack(*link.position, link.skew_ms, link.skipped, link.incomplete)
+        fixed = REPLICA_LAYOUT.pack(*link.epoch_position, link.skew_ms, link.skipped, link.incomplete)
         yield Tag.COPY, encode_origin(origin) + fixed + encode_positions(link.epochs)
 
 

@@ -226,7 +226,7 @@ class _StateBuilder:
             raise SnapshotError(
                 f"snapshot: the replica section for origin {origin!r} has no matching link or has an invalid length"
             )
-        imported = links.imports[origin]._replace(epochs=epochs, position=EpochPosition(epoch, last))
+        imported = links.imports[origin]._replace(epochs=epochs, epoch_position=EpochPosition(epoch, last))
         links.set(origin, imported._replace(skew_ms=skew_ms, skipped=skipped, incomplete=incomplete))
 
     def load_changes(self, payload: bytes) -> None:

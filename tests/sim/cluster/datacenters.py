@@ -310,7 +310,7 @@ class MultiDatacenterScenario:
         self, state: StateMachine, origin: str, local_tables: dict[str, FlowTable], origin_tables: dict[str, FlowTable]
     ) -> str:
         imported = state.imports.get(origin)
-        if imported is None or imported.link_position.part or imported.sweeping or imported.paused:
+        if imported is None or imported.link_position.is_syncing or imported.sweeping or imported.paused:
             return f"has not caught up with {origin}: {imported}"
         expiry_cutoff_ms = self.registry.expiry_time_ms(origin, origin) + EXPIRY_MARGIN_MS
         clocks_agree = len(set(self.shared_params.clock_offsets_ms.values())) == 1

@@ -193,7 +193,7 @@ class LinkInvariants:
         self._versions.append(TablesVersion(index, self._scheduler.now, tables))
         for origin, imported in state.imports.items():
             self._completeness.setdefault(origin, []).append(
-                (index, imported.link_position.index > 0 and not imported.link_position.part)
+                (index, imported.link_position.index > 0 and not imported.link_position.is_syncing)
             )
         self._record_writes(index, events)
         if state.incarnation != self._incarnation:
@@ -256,16 +256,16 @@ class LinkInvariants:
             return  # the datacenter is recovering its own flows under an origin that no other datacenter sees
         if command.flags & LinkImportFlags.FULL_SYNC_START:
             self._scheduler.count("full syncs started")
-            if expected.part:
+            if expected.is_syncing:
                 self._scheduler.count("full syncs restarted")
             self._sync_starts[origin] = self._versions[-1]._replace(time_s=self._scheduler.now)
-        elif next_position.part:
+        elif next_position.is_syncing:
             if expected.is_full_sync != next_position.is_full_sync or next_position[:2] != expected[:2]:
                 self._fail(f"a chunk of a sync of {origin} moved the position from {expected} to {next_position}")
-            if not expected.part:
+            if not expected.is_syncing:
                 self._scheduler.count("incremental syncs started")
                 self._sync_starts[origin] = self._versions[-1]._replace(time_s=self._scheduler.now)
-        if not next_position.part:
+        if not next_position.is_syncing:
             self._check_final_position(command)
 
     def _check_final_position(self, command: LinkImportCommand) -> None:
@@ -281,13 +281,15 @@ class LinkInvariants:
                 self._fail(
                     f"the replica of {origin} continued from {expected} in a different history: {command.next_position}"
                 )
-            if not expected.part:
+            if not expected.is_syncing:
                 self._check_order(command, source)
             else:
                 self._scheduler.count("incremental syncs completed")
         else:
             self._scheduler.count("full syncs completed")
-        if (command.flags & LinkImportFlags.FULL_SYNC_DONE or expected.part) and not source.was_complete(index, origin):
+        if (command.flags & LinkImportFlags.FULL_SYNC_DONE or expected.is_syncing) and not source.was_complete(
+            index, origin
+        ):
             self._fail(
                 f"the replica of {origin} is considered complete, but {command.source} did not have all its flows at "
                 f"index {index}"
@@ -330,7 +332,7 @@ class LinkInvariants:
         position = imported.link_position
         if position == LinkPosition():
             return
-        if position.part:
+        if position.is_syncing:
             self._check_replica_during_sync(origin, local, superseded, now_ms)
             return
         source = self.registry.histories[position.incarnation]

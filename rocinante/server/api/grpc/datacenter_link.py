@@ -150,13 +150,19 @@ class DatacenterLinkService(GrpcService):
         if imported is None or imported.paused or not point.own_index:
             return True
         position = imported.link_position
-        return not position.part and position.incarnation == point.incarnation and position.index >= point.own_index
+        return (
+            not position.is_syncing and position.incarnation == point.incarnation and position.index >= point.own_index
+        )
 
     def _has_replicated_position(self, origin: str, point: RemoteLogPosition) -> bool:
         imported = self._state.imports.get(origin)
-        if imported is None or imported.link_position.part or imported.link_position.incarnation != point.incarnation:
+        if (
+            imported is None
+            or imported.link_position.is_syncing
+            or imported.link_position.incarnation != point.incarnation
+        ):
             return False
-        has_epochs = point.epoch and imported.position.epoch not in (0, point.incarnation)
+        has_epochs = point.epoch and imported.epoch_position.epoch not in (0, point.incarnation)
         if has_epochs and not imported.replica_info.covers_position(EpochPosition(point.epoch, point.index)):
             return False  # a rolled-back log reuses its indexes
         return imported.link_position.index >= point.index and not (imported.incomplete or imported.sweeping)

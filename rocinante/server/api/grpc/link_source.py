@@ -40,7 +40,7 @@ from rocinante.state.replicated_keys.export import (
     build_write_frames,
     merge_writer_progress,
 )
-from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
+from rocinante.tables.datacenter_links import LinkImportState, LinkPhase
 from rocinante.tables.replication_history import EpochPosition, ReplicaInfo
 
 _INLINE_BYTES_MAX: Final = 128 * 1024
@@ -414,7 +414,7 @@ class LinkSource:
         """Returns the applied log index at which a sync is complete. Raises Unavailable
         if this cluster has only some of the requested datacenter's flows, or never received any."""
         index, position = self._state.link_position(self._origin)
-        if self._role is SourceRole.HUB and (position.part or position == LinkPosition()):
+        if self._role is SourceRole.HUB and position.phase is not LinkPhase.SYNCED:
             raise self._incomplete_replica_error()
         return index
 

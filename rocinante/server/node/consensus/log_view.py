@@ -34,6 +34,7 @@ from rocinante.state.stick_tables.commands import decode_stick_expire as read_ex
 from rocinante.state.stick_tables.commands import decode_stick_put as read_put_stick
 from rocinante.state.time_correction import TimeCorrection, decode_clock_fence
 from rocinante.stick_tables.batch import get_batch_entry_count
+from rocinante.tables.datacenter_links import LinkPhase
 from rocinante.tables.flow_commands import (
     RowRange,
     decode_delete,
@@ -153,14 +154,14 @@ def _format_row_range(rows: RowRange) -> str:
 def _describe_replication_import(body: bytes) -> str:
     request = decode_link_import(memoryview(body))
     via = "" if request.source == request.origin else f" via {_format_bytes(request.source.encode())}"
-    _, index, part = request.next_position
-    position_text = f"up to index {index}"
-    if part:
-        position_text = (
-            f"part {part} of a full sync"
-            if request.next_position.is_full_sync
-            else f"part of the changes since index {index}"
-        )
+    position = request.next_position
+    match position.phase:
+        case LinkPhase.FULL_SYNC:
+            position_text = f"part {position.part} of a full sync"
+        case LinkPhase.INCREMENTAL_SYNC:
+            position_text = f"part of the changes since index {position.index}"
+        case _:
+            position_text = f"up to index {position.index}"
     return (
         f"link import: {len(request.changes)} bytes from {_format_bytes(request.origin.encode())}{via}, {position_text}"
     )
