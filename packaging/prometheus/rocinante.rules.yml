@@ -289,3 +289,11 @@ groups:
         annotations:
           summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} found that its replica of the flows of {{ $labels.link }} differed from the source'
           runbook_url: docs/operations.md#rocinantelinkdiverged
+      - alert: RocinanteLinkDuplicated
+        expr: >-
+          max by (cluster, datacenter, link) (label_replace(rocinante_link_duplicated, "link", "$1", "datacenter", "(.*)") * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} is linked with two running clusters that claim to be {{ $labels.link }}'
+          runbook_url: docs/operations.md#rocinantelinkduplicated

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from shlex import quote
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -25,6 +26,7 @@ from rocinante.cli.output import (
     escape_unprintable,
     format_duration,
     format_value_cell,
+    print_error,
 )
 from rocinante.errors import InvalidArgument, NotFound
 from rocinante.formats.datacenter_links import LinkAction, LinkActionResult, LinkState, conflict_to_json, link_to_json
@@ -65,7 +67,8 @@ def list_links(ctx: typer.Context) -> None:
     appears if it exceeds 5 s. `-o wide` always shows SKEW, and adds how often the replica was compared with its source
     (VERIFIED) and how often it differed (MISMATCHES). Problems are listed below the table."""
     with get_settings(ctx).connect() as client:
-        links = client.links()
+        configured = {view.datacenter for view in client.links()}
+        links = client.links(include_removed=True)
         local_datacenter = client.cluster.status().datacenter
     notes = [
         f"{view.datacenter}: {problem}" for view in links for problem in _describe_link_problems(view, local_datacenter)
@@ -75,7 +78,12 @@ def list_links(ctx: typer.Context) -> None:
             f"{conflict_count} key {'conflict' if conflict_count == 1 else 'conflicts'}: see `rocinante link conflicts`"
         )
     empty = f"{local_datacenter} has no links: no other datacenters are configured"
-    document = {"datacenter": local_datacenter, "links": [link_to_json(view) for view in links]}
+    document = {
+        "datacenter": local_datacenter,
+        "links": [link_to_json(view) for view in links if view.datacenter in configured],
+    }
+    if removed := [link_to_json(view) for view in links if view.datacenter not in configured]:
+        document["removed"] = removed
     columns = dict(_COLUMNS)
     if get_settings(ctx).output is OutputFormat.WIDE:
         columns |= _WIDE_COLUMNS
@@ -98,6 +106,8 @@ def list_links(ctx: typer.Context) -> None:
 def _describe_link_problems(link: LinkView, local_datacenter: str) -> list[str]:
     """Returns one message for each problem of a link."""
     problems = [link.problem, link.keys_apart]
+    if link.duplicated:
+        problems.append("two running clusters claim this name; stop the copy, or give it another cluster name")
     if link.diverged:
         problems.append("the local replica differs from its source; the node is repairing it with a full sync")
     if _has_excess_clock_skew(link):
@@ -219,9 +229,14 @@ def take_over_flows(ctx: typer.Context, datacenter: DatacenterArgument, yes: Yes
 def forget_flows(ctx: typer.Context, datacenter: DatacenterArgument, yes: YesOption = False) -> None:
     """Delete this cluster's replica of a datacenter's flows.
 
+    If the datacenter is still configured, its link stays paused until `link resume`.
+
     On a terminal, the command prompts for confirmation. Otherwise --yes is required."""
     _confirm_takeover_or_forget(ctx, datacenter, "be deleted from", yes)
     _run_link_control_command(ctx, datacenter, LinkAction.FORGET, "{flows} deleted")
+    with get_settings(ctx).connect() as client:
+        if any(view.datacenter == datacenter and view.state is LinkState.PAUSED for view in client.links()):
+            print_error(f"the link stays paused until you run `rocinante link resume {quote(datacenter)}`")
 
 
 def _run_link_control_command(ctx: typer.Context, datacenter: str, action: LinkAction, result_template: str) -> None:

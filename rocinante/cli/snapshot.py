@@ -356,6 +356,17 @@ def restore_snapshot(
     lines += [f"restored to {_format_snapshot_summary(path, saved, counts)}" for path in directories.values()]
     lines.append(f"the new cluster has ID {cluster_id} and lineage {new_lineage}; it rejects nodes of other clusters")
     print_result(ctx, document, lines)
+    _warn_about_links(cluster_config)
+
+
+def _warn_about_links(config: ClusterConfig) -> None:
+    if config.datacenters:
+        names = ", ".join(datacenter.name for datacenter in config.datacenters)
+        print_error(
+            f"warning: this cluster is linked with {names}. Once it starts, it receives every change since the backup, "
+            "including deletions. To undo changes, stop and restore all datacenters. For a staging copy, change `name` "
+            "and remove `datacenters` before the restore (docs/links.md#backups)"
+        )
 
 
 def _select_nodes_to_restore(config: Path, name: str | None) -> tuple[ClusterConfig, tuple[NodeConfig, ...]]:

@@ -70,12 +70,12 @@ class CommonClient(ClosingContext):
         Calls in flight fail. Idempotent. If a writer could not be flushed, raises its error."""
         self._connection.close()
 
-    def links(self, *, timeout_s: float | None = None) -> tuple[LinkView, ...]:
+    def links(self, *, include_removed: bool = False, timeout_s: float | None = None) -> tuple[LinkView, ...]:
         """Returns the other configured datacenters and the status of the replication link to each. Any node can serve
-        this request."""
+        this request. `include_removed` adds those that are no longer configured but still have flows here."""
         from rocinante.client.cluster import list_datacenter_links
 
-        return list_datacenter_links(self._connection, timeout_s)
+        return list_datacenter_links(self._connection, timeout_s, include_removed=include_removed)
 
     def link_conflicts(self, *, timeout_s: float | None = None) -> KeyConflicts:
         """Returns the last 1,000 conflicts between concurrent writes of a key in different datacenters, newest first.

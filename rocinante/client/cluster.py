@@ -309,8 +309,10 @@ _NON_RETRIED_ACTIONS: Final = frozenset({LinkAction.TAKEOVER, LinkAction.FORGET}
 affected."""
 
 
-def list_datacenter_links(connection: Connection, timeout_s: float | None) -> tuple[LinkView, ...]:
-    response = connection.read(LIST_LINKS, link_pb2.ListLinksRequest(), timeout_s)
+def list_datacenter_links(
+    connection: Connection, timeout_s: float | None, *, include_removed: bool
+) -> tuple[LinkView, ...]:
+    response = connection.read(LIST_LINKS, link_pb2.ListLinksRequest(include_removed=include_removed), timeout_s)
     return tuple(message_to_dataclass(LinkView, message) for message in response.links)
 
 

@@ -88,6 +88,7 @@ class LinkView:
         bool,
         "Whether the remote replica of the local flows has changes that this datacenter has lost and not yet recovered",
     ] = False
+    duplicated: Annotated[bool, "Whether two running clusters claim to be the remote datacenter"] = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +139,11 @@ class LinkActionResult(NamedTuple):
 
 
 LinkDone = LinkActionResult  # alias for compatibility with 0.4.0
+
+
+def describe_wrong_datacenter(expected: str, actual: str) -> str:
+    """Returns the error for a link to `expected` whose address leads to the datacenter `actual`."""
+    return f"datacenters: the address listed for {expected!r:.80} belongs to {actual!r:.80}: correct it and reload"
 
 
 def link_to_json(view: LinkView) -> dict[str, Any]:

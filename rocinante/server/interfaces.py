@@ -273,7 +273,10 @@ class DatacenterLinksInterface(Protocol):
     """The interface to the links with other datacenters, available on every node. It has the same threading rules as
     `NodeInterface`."""
 
-    def register_subscriber(self, datacenter: str) -> RemoteReplicaTracker:
+    def removed_link_statuses(self) -> tuple[LinkView, ...]:
+        """Returns the status of each datacenter that is no longer configured, but whose flows are still served."""
+
+    def register_subscriber(self, datacenter: str, incarnation: int) -> RemoteReplicaTracker:
         """Registers a datacenter that replicates from this node. The registration lasts until `close` is called on the
         result."""
 

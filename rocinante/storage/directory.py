@@ -404,9 +404,13 @@ def check_data_format(path: Path, data_format: int) -> None:
 
 def check_identity(path: Path, stored: NodeIdentity, identity: NodeIdentity) -> None:
     """Raises DataDirectoryError if the data belongs to another node or cluster."""
+    if stored.datacenter != identity.datacenter:  # checked first, because the cluster ID depends on it
+        raise DataDirectoryError(
+            f"{path} belongs to datacenter {stored.datacenter}, but this is datacenter {identity.datacenter}: "
+            "revert the setting `datacenter`, or choose an empty directory"
+        )
     for field_name, actual, expected in (
         ("cluster", format_id(stored.cluster_id), format_id(identity.cluster_id)),
-        ("datacenter", stored.datacenter, identity.datacenter),
         ("node", format_id(stored.node_id), format_id(identity.node_id)),
     ):
         if actual != expected:

@@ -50,7 +50,7 @@ class LocalLinks:
         self.error: RocinanteError | None = None
         """The error that `control` and `wait_remote_applied` raise, or `None` if they succeed."""
 
-    def register_subscriber(self, datacenter: str) -> LocalSubscriber:
+    def register_subscriber(self, datacenter: str, incarnation: int) -> LocalSubscriber:
         self.subscribers[datacenter] = LocalSubscriber()
         return self.subscribers[datacenter]
 
@@ -64,6 +64,9 @@ class LocalLinks:
 
     def link_statuses(self) -> tuple[LinkView, ...]:
         return self.link_views
+
+    def removed_link_statuses(self) -> tuple[LinkView, ...]:
+        return ()
 
     def conflicts(self) -> KeyConflicts:
         return self.key_conflicts

@@ -22,6 +22,7 @@ function linkProblems(link, local) {
   return [
     link.problem,
     link.keysApart,
+    link.duplicated && `two running clusters claim to be ${link.datacenter}: stop the copy`,
     link.diverged && "the local replica differs from its source and is being resynced",
     link.outAhead && `${link.datacenter} has a newer replica of the local flows, which ${local} is recovering`,
     link.outState === "paused" && `outbound replication is paused: resume the link in ${link.datacenter}`,

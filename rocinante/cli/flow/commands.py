@@ -24,7 +24,12 @@ from rocinante.cli.common import (
 from rocinante.cli.constants import CLI_TOP_ROWS_MAX
 from rocinante.cli.flow import format as views
 from rocinante.cli.flow import options, update
-from rocinante.cli.flow.delete import delete_matching_flows, delete_specified_flows, report_cut_result
+from rocinante.cli.flow.delete import (
+    delete_matching_flows,
+    delete_specified_flows,
+    report_cut_result,
+    warn_about_unreached_datacenters,
+)
 from rocinante.cli.flow.input import build_record, write_flows_from_file, write_single_flow
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import OutputTable, print_json
@@ -407,6 +412,8 @@ def cut_connections(
             result = client.flows.cut(
                 query.iter_entries(client) if query.needs_client_filter else query.selection, everything=all_flows
             )
+        if result.cut:
+            warn_about_unreached_datacenters(client)
     report_cut_result(ctx, result)
 
 

@@ -14,7 +14,8 @@ import typer
 
 from rocinante.cli.common import get_settings, print_result
 from rocinante.cli.output import print_error
-from rocinante.errors import EXIT_FAILED, PermissionDenied
+from rocinante.errors import EXIT_FAILED, PermissionDenied, RocinanteError
+from rocinante.formats.datacenter_links import LinkState
 from rocinante.limits import FLOW_GET_KEYS_MAX
 
 if TYPE_CHECKING:
@@ -98,3 +99,16 @@ def report_cut_result(ctx: typer.Context, result: CutFlowsResult) -> None:
         raise typer.Exit(EXIT_FAILED)
     connected = f"; {result.gateways} {'gateway is' if result.gateways == 1 else 'gateways are'} connected"
     print_result(ctx, document, f"cut {result.cut}{connected if result.cut and result.gateways else ''}")
+
+
+def warn_about_unreached_datacenters(client: Client) -> None:
+    """Warns about each datacenter that does not receive a cut now, because a later write there would undo it."""
+    stopped_states = (LinkState.DOWN, LinkState.PAUSED, LinkState.REFUSED)
+    with suppress(RocinanteError):  # the cut itself has succeeded
+        for link in client.links():
+            is_unknown = link.out_state is LinkState.STARTING
+            if link.out_state in stopped_states or (is_unknown and link.state in (LinkState.DOWN, LinkState.REFUSED)):
+                print_error(
+                    f"the link to {link.datacenter} is not live, so its gateways can undo the cut: "
+                    "repeat the command there, or when the link is live"
+                )

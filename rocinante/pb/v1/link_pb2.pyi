@@ -76,7 +76,7 @@ class LinkStep(_message.Message):
     def __init__(self, incarnation: _Optional[int] = ..., base: _Optional[int] = ..., since: _Optional[int] = ..., index: _Optional[int] = ..., behind: _Optional[bool] = ..., stage: _Optional[_Union[LinkStep.Stage, str]] = ..., definition: _Optional[bytes] = ..., source: _Optional[str] = ..., row: _Optional[int] = ..., cursor: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class PullRequest(_message.Message):
-    __slots__ = ("cluster", "datacenter", "origin", "link_version", "place", "prefixes", "incarnation", "step", "copy", "origin_ms", "sent_ms", "verify")
+    __slots__ = ("cluster", "datacenter", "origin", "link_version", "place", "prefixes", "incarnation", "step", "copy", "origin_ms", "sent_ms", "verify", "source")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     DATACENTER_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
@@ -89,6 +89,7 @@ class PullRequest(_message.Message):
     ORIGIN_MS_FIELD_NUMBER: _ClassVar[int]
     SENT_MS_FIELD_NUMBER: _ClassVar[int]
     VERIFY_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     datacenter: str
     origin: str
@@ -101,10 +102,11 @@ class PullRequest(_message.Message):
     origin_ms: int
     sent_ms: int
     verify: bool
-    def __init__(self, cluster: _Optional[str] = ..., datacenter: _Optional[str] = ..., origin: _Optional[str] = ..., link_version: _Optional[int] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., incarnation: _Optional[int] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ..., copy: _Optional[_Union[LinkCopy, _Mapping]] = ..., origin_ms: _Optional[int] = ..., sent_ms: _Optional[int] = ..., verify: _Optional[bool] = ...) -> None: ...
+    source: str
+    def __init__(self, cluster: _Optional[str] = ..., datacenter: _Optional[str] = ..., origin: _Optional[str] = ..., link_version: _Optional[int] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., incarnation: _Optional[int] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ..., copy: _Optional[_Union[LinkCopy, _Mapping]] = ..., origin_ms: _Optional[int] = ..., sent_ms: _Optional[int] = ..., verify: _Optional[bool] = ..., source: _Optional[str] = ...) -> None: ...
 
 class PullResponse(_message.Message):
-    __slots__ = ("mode", "place", "now_ms", "changes", "records", "head", "since_ms", "version", "prefixes", "leads", "step", "copy", "history", "echo_ms", "clock_ms", "relay_lag_ms", "reverse_state", "checkpoint_ms", "digest", "relay_incomplete")
+    __slots__ = ("mode", "place", "now_ms", "changes", "records", "head", "since_ms", "version", "prefixes", "leads", "step", "copy", "history", "echo_ms", "clock_ms", "relay_lag_ms", "reverse_state", "checkpoint_ms", "digest", "relay_incomplete", "source", "unlisted")
     class Mode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         LIVE: _ClassVar[PullResponse.Mode]
@@ -135,6 +137,8 @@ class PullResponse(_message.Message):
     CHECKPOINT_MS_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     RELAY_INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    UNLISTED_FIELD_NUMBER: _ClassVar[int]
     mode: PullResponse.Mode
     place: LinkPlace
     now_ms: int
@@ -155,19 +159,23 @@ class PullResponse(_message.Message):
     checkpoint_ms: int
     digest: LinkDigest
     relay_incomplete: bool
-    def __init__(self, mode: _Optional[_Union[PullResponse.Mode, str]] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., now_ms: _Optional[int] = ..., changes: _Optional[bytes] = ..., records: _Optional[int] = ..., head: _Optional[int] = ..., since_ms: _Optional[int] = ..., version: _Optional[str] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., leads: _Optional[bool] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ..., copy: _Optional[_Union[LinkCopy, _Mapping]] = ..., history: _Optional[_Iterable[_Union[LinkEpoch, _Mapping]]] = ..., echo_ms: _Optional[int] = ..., clock_ms: _Optional[int] = ..., relay_lag_ms: _Optional[int] = ..., reverse_state: _Optional[str] = ..., checkpoint_ms: _Optional[int] = ..., digest: _Optional[_Union[LinkDigest, _Mapping]] = ..., relay_incomplete: _Optional[bool] = ...) -> None: ...
+    source: str
+    unlisted: bool
+    def __init__(self, mode: _Optional[_Union[PullResponse.Mode, str]] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., now_ms: _Optional[int] = ..., changes: _Optional[bytes] = ..., records: _Optional[int] = ..., head: _Optional[int] = ..., since_ms: _Optional[int] = ..., version: _Optional[str] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., leads: _Optional[bool] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ..., copy: _Optional[_Union[LinkCopy, _Mapping]] = ..., history: _Optional[_Iterable[_Union[LinkEpoch, _Mapping]]] = ..., echo_ms: _Optional[int] = ..., clock_ms: _Optional[int] = ..., relay_lag_ms: _Optional[int] = ..., reverse_state: _Optional[str] = ..., checkpoint_ms: _Optional[int] = ..., digest: _Optional[_Union[LinkDigest, _Mapping]] = ..., relay_incomplete: _Optional[bool] = ..., source: _Optional[str] = ..., unlisted: _Optional[bool] = ...) -> None: ...
 
 class ReachedRequest(_message.Message):
-    __slots__ = ("cluster", "datacenter", "place", "timeout_ms")
+    __slots__ = ("cluster", "datacenter", "place", "timeout_ms", "target")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     DATACENTER_FIELD_NUMBER: _ClassVar[int]
     PLACE_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    TARGET_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     datacenter: str
     place: LinkPlace
     timeout_ms: int
-    def __init__(self, cluster: _Optional[str] = ..., datacenter: _Optional[str] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+    target: str
+    def __init__(self, cluster: _Optional[str] = ..., datacenter: _Optional[str] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., timeout_ms: _Optional[int] = ..., target: _Optional[str] = ...) -> None: ...
 
 class ReachedResponse(_message.Message):
     __slots__ = ("index", "incarnation", "epoch", "own_index")
@@ -182,8 +190,10 @@ class ReachedResponse(_message.Message):
     def __init__(self, index: _Optional[int] = ..., incarnation: _Optional[int] = ..., epoch: _Optional[int] = ..., own_index: _Optional[int] = ...) -> None: ...
 
 class ListLinksRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("include_removed",)
+    INCLUDE_REMOVED_FIELD_NUMBER: _ClassVar[int]
+    include_removed: bool
+    def __init__(self, include_removed: _Optional[bool] = ...) -> None: ...
 
 class ListLinksResponse(_message.Message):
     __slots__ = ("links",)
@@ -192,7 +202,7 @@ class ListLinksResponse(_message.Message):
     def __init__(self, links: _Optional[_Iterable[_Union[LinkStatus, _Mapping]]] = ...) -> None: ...
 
 class LinkStatus(_message.Message):
-    __slots__ = ("datacenter", "via", "state", "problem", "endpoint", "lag_ms", "lag_records", "flows", "records_total", "bytes_total", "full_syncs_total", "refused_total", "records_per_second", "bytes_per_second", "since_ms", "out_state", "out_lag_ms", "out_lag_records", "version", "arrived", "keys_apart", "conflicts_total", "clock_skew_ms", "verifications_total", "mismatches_total", "diverged", "out_ahead")
+    __slots__ = ("datacenter", "via", "state", "problem", "endpoint", "lag_ms", "lag_records", "flows", "records_total", "bytes_total", "full_syncs_total", "refused_total", "records_per_second", "bytes_per_second", "since_ms", "out_state", "out_lag_ms", "out_lag_records", "version", "arrived", "keys_apart", "conflicts_total", "clock_skew_ms", "verifications_total", "mismatches_total", "diverged", "out_ahead", "duplicated")
     DATACENTER_FIELD_NUMBER: _ClassVar[int]
     VIA_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -220,6 +230,7 @@ class LinkStatus(_message.Message):
     MISMATCHES_TOTAL_FIELD_NUMBER: _ClassVar[int]
     DIVERGED_FIELD_NUMBER: _ClassVar[int]
     OUT_AHEAD_FIELD_NUMBER: _ClassVar[int]
+    DUPLICATED_FIELD_NUMBER: _ClassVar[int]
     datacenter: str
     via: str
     state: str
@@ -247,7 +258,8 @@ class LinkStatus(_message.Message):
     mismatches_total: int
     diverged: bool
     out_ahead: bool
-    def __init__(self, datacenter: _Optional[str] = ..., via: _Optional[str] = ..., state: _Optional[str] = ..., problem: _Optional[str] = ..., endpoint: _Optional[str] = ..., lag_ms: _Optional[int] = ..., lag_records: _Optional[int] = ..., flows: _Optional[int] = ..., records_total: _Optional[int] = ..., bytes_total: _Optional[int] = ..., full_syncs_total: _Optional[int] = ..., refused_total: _Optional[int] = ..., records_per_second: _Optional[float] = ..., bytes_per_second: _Optional[float] = ..., since_ms: _Optional[int] = ..., out_state: _Optional[str] = ..., out_lag_ms: _Optional[int] = ..., out_lag_records: _Optional[int] = ..., version: _Optional[str] = ..., arrived: _Optional[bool] = ..., keys_apart: _Optional[str] = ..., conflicts_total: _Optional[int] = ..., clock_skew_ms: _Optional[int] = ..., verifications_total: _Optional[int] = ..., mismatches_total: _Optional[int] = ..., diverged: _Optional[bool] = ..., out_ahead: _Optional[bool] = ...) -> None: ...
+    duplicated: bool
+    def __init__(self, datacenter: _Optional[str] = ..., via: _Optional[str] = ..., state: _Optional[str] = ..., problem: _Optional[str] = ..., endpoint: _Optional[str] = ..., lag_ms: _Optional[int] = ..., lag_records: _Optional[int] = ..., flows: _Optional[int] = ..., records_total: _Optional[int] = ..., bytes_total: _Optional[int] = ..., full_syncs_total: _Optional[int] = ..., refused_total: _Optional[int] = ..., records_per_second: _Optional[float] = ..., bytes_per_second: _Optional[float] = ..., since_ms: _Optional[int] = ..., out_state: _Optional[str] = ..., out_lag_ms: _Optional[int] = ..., out_lag_records: _Optional[int] = ..., version: _Optional[str] = ..., arrived: _Optional[bool] = ..., keys_apart: _Optional[str] = ..., conflicts_total: _Optional[int] = ..., clock_skew_ms: _Optional[int] = ..., verifications_total: _Optional[int] = ..., mismatches_total: _Optional[int] = ..., diverged: _Optional[bool] = ..., out_ahead: _Optional[bool] = ..., duplicated: _Optional[bool] = ...) -> None: ...
 
 class KeyConflictsRequest(_message.Message):
     __slots__ = ()

@@ -121,6 +121,7 @@ class ReplicationWaiter:
         request = pb.ReachedRequest(
             cluster=self._config.name,
             datacenter=origin,
+            target=datacenter,
             place=pb.LinkPlace(incarnation=point.incarnation, index=point.index, epoch=point.epoch),
             timeout_ms=int(timeout_s * 1000),
         )
@@ -189,7 +190,12 @@ class ReplicationWaiter:
             # Retrieve the exception of a connection attempt that outlives its requests. Otherwise asyncio logs it as
             # unhandled.
             connect_task.add_done_callback(_is_connection_usable)
-        return await asyncio.shield(connect_task)
+        if not connect_task.done():
+            # Unlike awaiting the task, this propagates a cancellation in neither direction.
+            await asyncio.wait([connect_task])
+        if connect_task.cancelled():
+            raise Unavailable(f"the connection to {endpoint} was closed by a reload or a shutdown")
+        return connect_task.result()
 
     def stop(self) -> None:
         """Closes all connections to remote nodes. Must be called on the event loop."""

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from rocinante.config import ClusterConfig, DatacenterConfig
 from rocinante.errors import ResourceExhausted, RocinanteError, Unavailable
-from rocinante.formats.datacenter_links import LinkState
+from rocinante.formats.datacenter_links import LinkState, describe_wrong_datacenter
 from rocinante.net.client import CallFailed, GrpcClientProtocol, OutgoingCall
 from rocinante.net.codes import GrpcStatus
 from rocinante.pb.v1 import link_pb2 as pb
@@ -197,12 +197,18 @@ class ImportStream(ABC):
                 if self._is_request_outdated():
                     raise StreamRestartNeeded
                 if response.version:
+                    self._check_source(response.source)
                     self._is_causal = response.HasField("copy")
                 await self._handle_response(response)
                 if not await self._acknowledge(call, response) or self._is_paused():
                     return
         finally:
             call.cancel()
+
+    def _check_source(self, name: str) -> None:
+        """Raises CallFailed if the wrong datacenter has responded. Versions before 0.6.0 send no name."""
+        if name and name != self.source.name:
+            raise CallFailed(GrpcStatus.FAILED_PRECONDITION, describe_wrong_datacenter(self.source.name, name))
 
     def _is_request_outdated(self) -> bool:
         """Returns whether the key prefixes or the incarnation have changed since the stream's first request."""
@@ -217,6 +223,7 @@ class ImportStream(ABC):
         request = pb.PullRequest(
             cluster=self.config.name,
             datacenter=self.config.datacenter,
+            source=self.source.name,
             origin=self._requested_origin,
             link_version=LINK_PROTOCOL_VERSION,
             place=pb.LinkPlace(),

@@ -40,6 +40,7 @@ from rocinante.server.datacenter_links.subscriber_registry import (
 from rocinante.server.interfaces import NodeInterface, NodeStatus, ReadPoint, RemoteLogPosition
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import encode_incarnation, encode_link_sweep
+from rocinante.tables.datacenter_links import is_recovery_origin
 
 logger = logging.getLogger(__name__)
 
@@ -106,6 +107,18 @@ class LinkManager:
         return tuple(
             self._apply_paused_state(replace(view, arrived=view.datacenter in self._initial_sync.synced_datacenters))
             for view in views
+        )
+
+    def removed_link_statuses(self) -> tuple[LinkView, ...]:
+        """Returns the status of each datacenter that is no longer configured, but whose flows are still served."""
+        state = self._node.state
+        removed = state.imports.keys() - {remote.name for remote in self._config.datacenters}
+        counts = state.count_flows_by_origin() if removed else {}
+        problem = "it is no longer in the configuration; its flows stay until they expire or `link forget` deletes them"
+        return tuple(
+            LinkView(name, name, LinkState.PAUSED, problem, flows=counts[name], arrived=True)
+            for name in sorted(removed)
+            if counts.get(name) and not is_recovery_origin(name)
         )
 
     def _apply_paused_state(self, view: LinkView) -> LinkView:
@@ -195,8 +208,8 @@ class LinkManager:
         if self._task is not None:
             self._task.cancel()
 
-    def register_subscriber(self, datacenter: str) -> RemoteSubscriber:
-        return self._remote_subscribers.add(datacenter)
+    def register_subscriber(self, datacenter: str, incarnation: int) -> RemoteSubscriber:
+        return self._remote_subscribers.add(datacenter, incarnation)
 
     def update_leadership(self, *, is_leader: bool) -> None:
         """Starts or stops the leader-only tasks when leadership has changed. The driver calls this periodically."""
@@ -245,6 +258,7 @@ class LinkManager:
         while True:
             for metrics in list(self._metrics.values()):
                 metrics.check_liveness()
+            self._remote_subscribers.detect_duplicates(self.link_statuses, self._node.state.imports)
             self._refresh_link_views()
             await asyncio.sleep(_POLL_INTERVAL_S)
 
@@ -474,6 +488,8 @@ def _merge_outbound_status(view: LinkView, other: LinkView | None) -> LinkView:
 
     The report of the node that serves the subscriber takes precedence. Until the subscriber has acknowledged a position
     to that node, the lag comes from the node that served it before."""
+    if other is not None and other.duplicated:
+        view = replace(view, duplicated=True)
     if other is None or not _OUTBOUND_STATE_PRIORITY[other.out_state]:
         return view
     view = replace(view, out_ahead=view.out_ahead or other.out_ahead)

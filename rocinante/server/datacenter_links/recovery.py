@@ -87,6 +87,7 @@ class FlowRecovery:
         request = pb.PullRequest(
             cluster=config.name,
             datacenter=local_datacenter,
+            source=source.name,
             origin=local_datacenter,
             link_version=LINK_PROTOCOL_VERSION,
         )

@@ -190,6 +190,12 @@ class LinkSubscriber(ImportStream):
         if metrics.state is not LinkState.SYNCING:
             self._log_start_of_sync(response)
         self._import_sync_message(response)
+        if response.unlisted and self._get_mode(response) is SubscriberMode.SOURCE_RECOVERING:
+            # A source without any links stays in this mode, and has not activated its key prefixes.
+            metrics.prefix_mismatch = ""
+            metrics.problem = (
+                f"{self.source.name} does not list {self.config.datacenter} under datacenters: add it there and reload"
+            )
 
     def _log_start_of_sync(self, response: pb.PullResponse) -> None:
         mode = self._get_mode(response)

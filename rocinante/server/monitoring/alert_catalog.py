@@ -101,8 +101,10 @@ ALERT_DEFINITIONS: Final = {
         "{subject} may become overloaded and respond slowly.", "{cluster} flow list --backend {subject}"),
 
     "link-down": AlertDefinition(
-        BAD, "check the network between the datacenters, and that the remote cluster is running", "rocinantelinkdown",
-        _IMPACT_INBOUND_LAG, _LINK_LIST_COMMAND, resolved_text="replication from {subject} has resumed"),
+        BAD, "check whether {subject} is running; if it is, repair the link", "rocinantelinkdown",
+        f"{_SERVICE_AVAILABLE} If {{subject}} is lost, its flows are served here and no action is needed. "
+        "If it is running, its new connections would not survive a failover.",
+        _LINK_LIST_COMMAND, resolved_text="replication from {subject} has resumed"),
     "link-behind": AlertDefinition(
         WARN, "wait if a full sync is running; otherwise one of the datacenters is overloaded", "rocinantelinkbehind",
         _IMPACT_INBOUND_LAG, _LINK_LIST_COMMAND),
@@ -135,6 +137,10 @@ ALERT_DEFINITIONS: Final = {
         WARN, "wait; the replica is repaired automatically by a full sync", "rocinantelinkdiverged",
         f"{_SERVICE_AVAILABLE} If {{subject}} fails now, some of its connections may be dropped.", _LINK_LIST_COMMAND,
         resolved_text="the local replica of {subject} has been repaired"),
+    "link-duplicated": AlertDefinition(
+        BAD, "stop the copy of {subject}, or give it another cluster name", "rocinantelinkduplicated",
+        f"{_SERVICE_AVAILABLE} If this datacenter replicates from the copy, its writes and deletions reach production.",
+        _LINK_LIST_COMMAND, resolved_text="only one cluster claims to be {subject} again"),
 
     "agent-silent": AlertDefinition(
         BAD, "check the agent's process and its host", "agents",

@@ -208,17 +208,18 @@ def check_datacenter_links(links: Iterable[LinkView], now_ms: int, local_datacen
         name, since_ms = link.datacenter, now_ms - link.since_ms if link.since_ms else 0
         if link.state in (LinkState.DOWN, LinkState.REFUSED):
             text = f"replication from {name} is down: {link.problem or 'no response'}"
-            alerts.append(create_alert("link-down", name, text, since_ms=since_ms))
+            alerts.append(create_alert("link-down", name, text, since_ms=since_ms, **_advise_on_down_link(link)))
         elif link.state is LinkState.PAUSED:
             alerts.append(create_alert("link-paused", name, f"replication from {name} is paused", since_ms=since_ms))
         elif link.state is LinkState.STARTING:
             alerts.append(create_alert("link-unknown", name, f"the state of replication from {name} is not known yet"))
         elif link.state is LinkState.SYNCING and not _is_lagging(link.state, link.lag_ms):
-            alerts.append(
-                create_alert("link-behind", name, f"the flows of {name} are being synchronized", since_ms=since_ms)
-            )
+            text = link.problem or f"the flows of {name} are being synchronized"
+            alerts.append(create_alert("link-behind", name, text, since_ms=since_ms))
         elif _is_lagging(link.state, link.lag_ms):
             alerts.append(create_alert("link-behind", name, f"replication from {name} is lagging"))
+        if link.duplicated:
+            alerts.append(create_alert("link-duplicated", name, f"two running clusters claim to be {name}"))
         if link.diverged:
             alerts.append(create_alert("link-diverged", name, f"the local replica of {name} differs from its source"))
         if abs(link.clock_skew_ms) > LINK_SKEW_MS_MAX:
@@ -226,6 +227,14 @@ def check_datacenter_links(links: Iterable[LinkView], now_ms: int, local_datacen
             alerts.append(create_alert("link-clock-skew", name, f"the clock of {name} is {skew} this cluster's"))
         alerts += _check_outbound_link(link, local_datacenter)
     return alerts
+
+
+def _advise_on_down_link(link: LinkView) -> dict[str, str]:
+    """Returns the advice and the effect if the other datacenter is known to be running, so that action is needed."""
+    if link.state is LinkState.DOWN and "out of capacity" not in link.problem:
+        return {}
+    effect = ALERT_DEFINITIONS["link-behind"].effect.format(subject=link.datacenter)
+    return {"advice": "correct the reported cause; the link then resumes by itself", "effect": effect}
 
 
 def _check_outbound_link(link: LinkView, local_datacenter: str) -> list[Alert]:
@@ -247,7 +256,10 @@ def _check_outbound_link(link: LinkView, local_datacenter: str) -> list[Alert]:
     elif _is_lagging(link.out_state, link.out_lag_ms):
         is_down = not {link.state, link.out_state}.isdisjoint((LinkState.DOWN, LinkState.REFUSED))
         remedy = (
-            {"advice": ALERT_DEFINITIONS["link-down"].advice, "runbook": ALERT_DEFINITIONS["link-down"].runbook}
+            {
+                "advice": ALERT_DEFINITIONS["link-down"].advice.format(subject=name),
+                "runbook": ALERT_DEFINITIONS["link-down"].runbook,
+            }
             if is_down
             else {}
         )

@@ -222,6 +222,7 @@ ALERT_CASES: Final[dict[str, tuple[list[tuple[str, str]], list[tuple[str, str]]]
         ],
     ),
     "RocinanteLinkClockSkew": alert_case("rocinante_link_clock_skew_seconds", "-6x90", "4x90", datacenter="dc2"),
+    "RocinanteLinkDuplicated": alert_case("rocinante_link_duplicated", "1x90", "0x90", datacenter="dc2"),
     "RocinanteLinkDiverged": alert_case(
         "rocinante_link_mismatches_total",
         "0x20 1x70",  # repaired between two scrapes

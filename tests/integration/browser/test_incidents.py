@@ -89,7 +89,8 @@ SCENARIOS = {
     ),
     "link down": IncidentScenario(
         cut_link,
-        "Service remains available. If dc2 fails now, its newest connections will be dropped.",
+        "Service remains available. If dc2 is lost, its flows are served here and no action is needed. "
+        "If it is running, its new connections would not survive a failover.",
         "replication from dc2 is down: connection refused for",
         "link list",
         "replication from dc2 is down",

@@ -11,6 +11,7 @@ from rocinante.client import Client, DeleteProgress, FlowSelection, RestClient
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.formats.agents import AGENT_SILENT_MS, AgentView, count_connected_gateways
+from rocinante.formats.datacenter_links import LinkState, LinkView
 from tests.integration.cli.runner import RunCli
 from tests.integration.client.servers import InProcessCluster, in_process_cluster
 
@@ -160,3 +161,18 @@ def test_delete_where_works_over_grpc_and_rest() -> None:
         with RestClient(cluster.urls[0]) as rest:
             assert rest.flows.delete_where(FlowSelection(address=["192.0.2.0/29"])).deleted == 4
             assert rest.flows.delete_where(everything=True).deleted == 16
+
+
+def test_flow_cut_warns_about_datacenters_that_do_not_receive_it(
+    cluster_cli: RunCli, cluster: InProcessCluster
+) -> None:
+    put_sample_flows(cluster)
+    cluster.node.agents.record_report(GATEWAY)
+    cluster.node.links.link_views = (
+        LinkView("dc2", "dc2", LinkState.LIVE, out_state=LinkState.DOWN),
+        LinkView("dc3", "dc3", LinkState.LIVE, out_state=LinkState.LIVE),
+    )
+    result = cluster_cli("flow", "cut", "--protocol", "udp", "--yes")
+    assert result.status == 0
+    assert "the link to dc2 is not live" in result.err
+    assert "dc3" not in result.err

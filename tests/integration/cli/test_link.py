@@ -145,3 +145,8 @@ def test_takeover_reports_progress_on_stderr(cluster_cli: RunCli, cluster: InPro
     result = cluster_cli("link", "takeover", "--yes", "dc2")
     assert (result.status, result.text) == (0, "dc2: 8 flows taken over\n")
     assert result.err == "dc2: 5 flows taken over, about 7 remaining\n"
+
+
+def test_forget_says_that_the_link_stays_paused(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
+    cluster.node.links.link_views = (replace(DC2_LINK, state=LinkState.PAUSED),)
+    assert "stays paused until you run `rocinante link resume dc2`" in cluster_cli("link", "forget", "dc2", "--yes").err

@@ -36,6 +36,7 @@ async def pull_responses(
     step: pb.LinkStep | None = None,
     subscriber: str = "dc2",
     catch_up: Callable[[], Awaitable[object]] | None = None,
+    **request_fields: Any,
 ) -> list[pb.PullResponse]:
     """Pulls from the node and returns the responses up to the first one that satisfies `is_last`. Raises the service's
     error if the pull is rejected.
@@ -53,6 +54,7 @@ async def pull_responses(
             incarnation=incarnation,
             prefixes=prefixes,
             step=step,
+            **request_fields,
         )
         await asyncio.Event().wait()
 

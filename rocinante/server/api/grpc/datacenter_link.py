@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, RocinanteError, Unavailable
-from rocinante.formats.datacenter_links import LinkAction, LinkState
+from rocinante.formats.datacenter_links import LinkAction, LinkState, describe_wrong_datacenter
 from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod
@@ -42,7 +42,7 @@ class DatacenterLinkService(GrpcService):
         if first_request is None:
             return
         ctx.principal.check_replication_access(first_request.datacenter)
-        self._check_remote_datacenter(first_request.cluster, first_request.datacenter)
+        self._check_remote_datacenter(first_request.cluster, first_request.datacenter, first_request.source)
         if first_request.link_version != LINK_PROTOCOL_VERSION:
             raise FailedPrecondition(
                 f"link_version: version {first_request.link_version} is not supported, "
@@ -53,7 +53,7 @@ class DatacenterLinkService(GrpcService):
         # This node may lag behind the leader and must not respond from stale state.
         await ctx.read(linearizable=True)
         self._check_source_flows_exist(first_request)
-        subscriber = self._node.links.register_subscriber(first_request.datacenter)
+        subscriber = self._node.links.register_subscriber(first_request.datacenter, first_request.incarnation)
         source = LinkSource(self._shared, ctx, first_request, subscriber, annotator)
         receive_task = asyncio.create_task(self._receive_pull_requests(requests, source))
         try:
@@ -63,9 +63,9 @@ class DatacenterLinkService(GrpcService):
             receive_task.cancel()
             await asyncio.gather(receive_task, return_exceptions=True)
 
-    def _check_remote_datacenter(self, cluster: str, datacenter: str) -> None:
-        """Checks that the calling datacenter may replicate with this one: the cluster names must match and the
-        datacenter names must differ. Raises FailedPrecondition with instructions otherwise."""
+    def _check_remote_datacenter(self, cluster: str, datacenter: str, intended: str) -> None:
+        """Checks that the caller belongs to another datacenter with the same cluster name, and `intended` to reach this
+        one. Versions before 0.6.0 do not state that. Raises FailedPrecondition with instructions otherwise."""
         status = self._shared.leader.status()
         if cluster != status.cluster:
             raise FailedPrecondition(
@@ -74,6 +74,8 @@ class DatacenterLinkService(GrpcService):
             )
         if datacenter == status.datacenter:
             raise FailedPrecondition(f"datacenter: both datacenters are named {datacenter!r}: give each a unique name")
+        if intended and intended != status.datacenter:
+            raise FailedPrecondition(describe_wrong_datacenter(intended, status.datacenter))
 
     def _check_source_flows_exist(self, first_request: pb.PullRequest) -> None:
         origin = first_request.origin
@@ -98,7 +100,7 @@ class DatacenterLinkService(GrpcService):
             return  # an invalid message does not end the stream
 
     async def wait_position_replicated(self, ctx: GrpcContext, request: pb.ReachedRequest) -> pb.ReachedResponse:
-        self._check_remote_datacenter(request.cluster, request.datacenter)
+        self._check_remote_datacenter(request.cluster, request.datacenter, request.target)
         timeout_s = ctx.timeout_s()
         if request.timeout_ms:
             timeout_s = min(timeout_s, request.timeout_ms / 1000)
@@ -178,10 +180,11 @@ class DatacenterLinkService(GrpcService):
                 f"the link from {datacenter} is {view.state}: {view.problem or 'no data is being received'}"
             )
 
-    async def list_links(self, _ctx: GrpcContext, _request: pb.ListLinksRequest) -> pb.ListLinksResponse:
-        return pb.ListLinksResponse(
-            links=[dataclass_to_message(pb.LinkStatus, view) for view in self._node.monitor.links()]
-        )
+    async def list_links(self, _ctx: GrpcContext, request: pb.ListLinksRequest) -> pb.ListLinksResponse:
+        views = self._node.monitor.links()
+        if request.include_removed:
+            views += self._node.links.removed_link_statuses()
+        return pb.ListLinksResponse(links=[dataclass_to_message(pb.LinkStatus, view) for view in views])
 
     async def control_link(self, ctx: GrpcContext, request: pb.ControlLinkRequest) -> pb.ControlLinkResponse:
         try:

@@ -38,6 +38,7 @@ class PullResponseAnnotator:
         self._echo = (request.sent_ms, self._clock())
         self._status_read_at_s = -math.inf
         self._reverse_state, self._relay_lag_ms = "", 0
+        self._is_unlisted = False
 
     def record_pull_request(self, request: pb.PullRequest) -> None:
         self._echo = (request.sent_ms, self._clock())
@@ -48,6 +49,7 @@ class PullResponseAnnotator:
             await self._add_log_epoch(response)
         if self._is_first_response:
             response.version, self._is_first_response = __version__, False
+            response.source = self._shared.leader.status().datacenter
             response.prefixes.extend(state.replicated_prefixes)
             response.leads = self._shared.leader.status().role == "leader"
             if state.cluster_version.causal_links:
@@ -58,6 +60,7 @@ class PullResponseAnnotator:
         self._refresh_link_status()
         response.echo_ms = sent_ms + int((self._clock() - received_s) * 1000)
         response.reverse_state, response.relay_lag_ms = self._reverse_state, self._relay_lag_ms
+        response.unlisted = self._is_unlisted
         imported = state.imports.get(self._origin) if self._is_relayed else None
         response.relay_incomplete = imported is not None and imported.incomplete
         response.clock_ms = max(0, self._node.now_ms() + (imported.skew_ms if imported else 0))
@@ -81,7 +84,9 @@ class PullResponseAnnotator:
         if self._clock() - self._status_read_at_s < _STATUS_REFRESH_S:
             return
         self._status_read_at_s = self._clock()
-        for view in self._node.links.link_statuses():
+        views = self._node.links.link_statuses()
+        self._is_unlisted = all(view.datacenter != self._subscriber_datacenter for view in views)
+        for view in views:
             if view.datacenter == self._subscriber_datacenter:
                 self._reverse_state = view.state.value if view.state in _REPORTED_STATES else ""
             elif view.datacenter == self._origin and self._is_relayed:

@@ -60,6 +60,7 @@ _LINK_METRICS: Final[dict[str, Callable[[LinkView], float]]] = {
     "link_verifications_total": lambda link: link.verifications_total,
     "link_mismatches_total": lambda link: link.mismatches_total,
     "link_diverged": lambda link: link.diverged,
+    "link_duplicated": lambda link: link.duplicated,
 }
 
 
@@ -385,6 +386,7 @@ METRIC_HELP: Final[dict[str, str]] = {
     "link_clock_skew_seconds": "Time by which a remote datacenter's clock is ahead; negative if it is behind.",
     "link_verifications": "Digest comparisons of a remote datacenter's flows with their local replica.",
     "link_mismatches": "Digest comparisons that found a difference between the replica and its source.",
+    "link_duplicated": "1 while two running clusters claim to be the same remote datacenter.",
     "link_diverged": "1 while the replica of a remote datacenter's flows differs from its source.",
     "raft_turns": "Iterations of the Raft driver loop.",
     "raft_elections": "Elections started by this node.",

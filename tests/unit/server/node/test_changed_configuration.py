@@ -26,6 +26,12 @@ def test_cluster_name_mismatch_is_not_logged_as_empty_data_directory(
     assert "has no data yet" not in caplog.text
 
 
+def test_changed_datacenter_is_rejected_with_the_name_of_the_setting(tmp_path: Path) -> None:
+    open_data_directory(make_cluster_config(tmp_path), "node1", tmp_path / "node1")
+    with pytest.raises(DataDirectoryError, match="revert the setting `datacenter`"):
+        open_data_directory(replace(make_cluster_config(tmp_path), datacenter="dc9"), "node1", tmp_path / "node1")
+
+
 @pytest.mark.parametrize(("configured", "warns"), [("elsewhere", True), ("unit", False), (None, False)])
 def test_overridden_data_dir_logs_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, configured: str | None, warns: bool
