@@ -81,7 +81,7 @@ ifeq ($(ARGS),)
 endif
 
 clean: ## Remove build output, caches and the data of `make run`
-	rm -rf .molecule build packaging/client/build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .rocinante .fuzz
+	rm -rf .release .molecule build packaging/client/build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .rocinante .fuzz
 	rm -f rocinante/native/*.so
 	find rocinante tests -name __pycache__ -type d -prune -exec rm -rf {} +
 

@@ -1,0 +1,33 @@
+"""Tests the runner behind .ci/release."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.tools.release import ROOT, SUITES, run_suites
+
+
+def test_second_run_repeats_only_what_has_not_passed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    seeds = tmp_path / "seeds"
+    suites = {"broken": f"test -e {tmp_path}/fixed", "sound": f"echo {{seed}} >> {seeds}"}
+    assert not run_suites(suites, tmp_path, "aaaaaaaa")
+    lines = [line.split()[:2] for line in capsys.readouterr().out.splitlines()]
+    assert lines == [["FAILED", "broken"], ["passed", "sound"]]
+    (tmp_path / "fixed").touch()
+    assert run_suites(suites, tmp_path, "aaaaaaaa")
+    assert run_suites(suites, tmp_path, "bbbbbbbb", resume=True)
+    assert len(seeds.read_text().split()) == 1
+    assert run_suites(suites, tmp_path, "bbbbbbbb")
+    assert len(set(seeds.read_text().split())) == 2, "another commit runs again, with other seeds"
+
+
+def test_every_extended_test_belongs_to_a_release_suite() -> None:
+    recipes = dict(re.findall(r"^([a-z-]+):.*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    commands = "".join(recipes[command.split()[1]] for command in SUITES.values())
+    covered = [ROOT / path for path in re.findall(r"tests/\S+", commands)]
+    extended = [path for path in (ROOT / "tests").rglob("test_*.py") if re.search(r"mark\.extended", path.read_text())]
+    assert extended
+    assert not [path for path in extended if not any(map(path.is_relative_to, covered))]
