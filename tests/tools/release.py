@@ -23,7 +23,7 @@ SUITES: Final = {
     "simulate": "make simulate SEEDS={seed}-{last_seed}",
     "fuzz": "make fuzz SECONDS=5 SEED={seed}",
     "chaos": "make chaos",
-    "faults": "make faults ARGS='--each --seed {seed}'",
+    "faults": "make faults ARGS='--seed {seed}'",
     "soak": "make soak",
     "gateways": "make gateways",
     "ipvs": "make ipvs",
