@@ -241,13 +241,25 @@ def _select_up_to_date_node(client: Client, cli_settings: CliSettings) -> tuple[
         if leaders := [(node, status) for node, status in responses.items() if status.role == "leader"]:
             break
         if time.monotonic() >= deadline:
-            raise Unavailable(f"{first_status.cluster}/{first_status.datacenter} has no leader, so no backup was taken")
+            raise Unavailable(f"{_describe_missing_leader(client, first_status)}, so no backup was taken")
         time.sleep(BACKUP_LEADER_POLL_S)
     node, leader = max(leaders, key=lambda candidate: candidate[1].term)
     for follower, status in _fetch_statuses(client, list(responses)):
         if status.role == "follower" and status.cluster_id == leader.cluster_id and status.applied >= leader.commit:
             return follower, status
     return node, leader
+
+
+def _describe_missing_leader(client: Client, status: Status) -> str:
+    """Returns why no leader responds: there is none, or this host cannot reach the one that `status` names."""
+    cluster = f"{status.cluster}/{status.datacenter}"
+    for peer in status.peers:
+        if peer.id == status.leader:
+            try:
+                client.cluster.status(peer.endpoint, timeout_s=CLIENT_ATTEMPT_TIMEOUT_S)
+            except Unavailable as error:
+                return f"{peer.name}, the leader of {cluster}, cannot be reached ({error.message})"
+    return f"{cluster} has no leader"
 
 
 def _fetch_statuses(client: Client, endpoints: Sequence[str]) -> Iterator[tuple[str, Status]]:

@@ -214,6 +214,14 @@ class TlsManager:
             messages.append(f"{Alarm.CERTIFICATE_UNTRUSTED}: {self._verification_error}")
         return (*messages, *expiry_alarms)
 
+    @property
+    def outage(self) -> str:
+        """The alarm about an expired certificate or CA if it locks out all new clients, or ""."""
+        if self.allow_plaintext:
+            return ""
+        expired = (Alarm.CERTIFICATE_EXPIRED, Alarm.AUTHORITY_EXPIRED)
+        return next((alarm for alarm in self.expiry_alarms(time.time()) if alarm.startswith(expired)), "")
+
     def expiry_alarms(self, now_s: float) -> tuple[str, ...]:
         """Returns an alarm message each for the certificate and its CA if it has expired or expires soon."""
         expiries = (

@@ -165,10 +165,12 @@ class Raft(NodeState):
         leader.start()
 
     def start_election(self, *, force: bool = False) -> None:
-        """Starts an election, unless this node is not promotable or has a committed membership change that is not yet
-        applied."""
+        """Starts an election, unless this node is not promotable, defers to a less impaired one, or has a committed
+        membership change that is not yet applied."""
         log = self.log
         if not self.promotable or log.has_config_entry_between(log.applied, log.commit):
+            return
+        if self.defers_campaign and not force:
             return
         if self.options.pre_vote and not force:
             self.leader = NONE

@@ -4,7 +4,7 @@ transfer.
 A new leader first appends an empty entry. It rejects reads and membership changes until that entry is committed (paper,
 section 8; dissertation, sections 4.1 and 6.4). It sends entries in parallel with its own disk write, and counts itself
 toward a quorum only for persisted entries (dissertation, section 10.2.1). It steps down when it sees a higher term,
-loses its quorum, is removed or stops, or when its disk stalls.
+loses its quorum, is removed or stops, or when it cannot serve (`handover.py`).
 
 The disk is considered stalled if it makes no progress for an election timeout on entries that the other nodes have
 already committed. Such a leader cannot apply entries, while the other nodes are known to be healthy. A leader therefore
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from .handover import SuccessorSelector
 from .leader_rotation import LeaderRotation, RotationAction
 from .membership import decode_config, encode_change, leave_joint, next_config
 from .node_state import NodeState, RoleState
@@ -50,6 +51,7 @@ class LeaderState(RoleState):
         "reads",
         "replication",
         "rotation",
+        "successors",
         "transferee",
     )
 
@@ -60,6 +62,7 @@ class LeaderState(RoleState):
         self.replication = ReplicationTracker(node)
         self.reads = ReadIndexQueue(node.id)
         self.rotation = LeaderRotation(node.options, node.random)
+        self.successors = SuccessorSelector(node)
         self.transferee = NONE
         self.heartbeat_elapsed = 0
         self.heartbeat_due = False
@@ -93,6 +96,7 @@ class LeaderState(RoleState):
             if not self._check_quorum():
                 return
             self._abort_transfer()
+            self.successors.on_election_timeout()
         if self.heartbeat_elapsed >= self._heartbeat_interval_ticks and not self.rotation.holding:
             self.heartbeat_elapsed = 0
             self.heartbeat_due = True
@@ -139,13 +143,23 @@ class LeaderState(RoleState):
         node.become_follower(node.term, NONE)
         return False
 
-    def _transfer_on_disk_stall(self, peer: int) -> None:
-        """Transfers leadership to a peer that has just responded, because the local disk has stalled.
+    def _hand_over(self, peer: int, *, is_disk_stalled: bool) -> None:
+        """Transfers leadership to a peer that has just responded, if it is a suitable successor.
 
         A response triggers the transfer, not a tick. After a pause of the whole process, ticks are counted before the
         disk can report progress."""
-        if self.transferee == NONE and not self.rotation.in_progress and peer in self._find_up_to_date_voters():
-            self.node.disk_stalled = True
+        if self.transferee != NONE or self.rotation.in_progress:
+            return
+        peers = self.replication.peers
+        # A healthy voter that is down must not rule out one that responds.
+        voters = [
+            voter
+            for voter in self._find_up_to_date_voters()
+            if peers[voter].recent_active or peers[voter].previously_active
+        ]
+        if peer in self.successors.select(voters, is_disk_stalled=is_disk_stalled):
+            self.node.disk_stalled |= is_disk_stalled
+            self.successors.record_attempt(peer)
             self.transfer_leadership(peer)
 
     def _tick_leader_rotation(self) -> None:
@@ -164,7 +178,10 @@ class LeaderState(RoleState):
             self.node.election_elapsed = self.heartbeat_elapsed = 0
             self._leave_joint_if_due()
         elif action is RotationAction.TRANSFER and self._may_rotate_leadership():
-            up_to_date = self._find_up_to_date_voters()
+            node = self.node
+            up_to_date = [
+                peer for peer in self._find_up_to_date_voters() if node.get_impairment(peer) <= node.impairment
+            ]
             if up_to_date:
                 self.transfer_leadership(self.node.random.choice(up_to_date))
 
@@ -314,8 +331,9 @@ class LeaderState(RoleState):
         if message.context:
             self.reads.record_ack(peer.id, message.context)
             self._release_confirmed_reads()
-        if self.disk_wait_ticks >= self.node.options.election_ticks:
-            self._transfer_on_disk_stall(peer.id)
+        is_disk_stalled = self.disk_wait_ticks >= self.node.options.election_ticks
+        if is_disk_stalled or self.node.impairment:
+            self._hand_over(peer.id, is_disk_stalled=is_disk_stalled)
 
     def on_vote_request(self, message: Message) -> None:
         handle_vote_request(self.node, message)

@@ -17,6 +17,7 @@ from .types import (
     NONE,
     FatalInconsistency,
     HardState,
+    Impairment,
     MembershipConfig,
     Message,
     MessageType,
@@ -35,6 +36,9 @@ SEND_AFTER_PERSIST: Final = frozenset(
     }
 )
 """Message types that may be sent only after the state that they report is durable (dissertation, section 3.8)."""
+
+CAMPAIGN_DEFERRAL_ELECTION_TIMEOUTS: Final = 3
+"""Election timeouts without a leader before an impaired node campaigns. Other nodes campaign within two."""
 
 
 class RoleState(ABC):
@@ -188,12 +192,15 @@ class NodeState(ABC):
         "failed_reads",
         "id",
         "ignored_messages",
+        "impairment",
         "leader",
         "log",
         "log_conflict",
+        "newer_log_term",
         "options",
         "outbox",
         "outbox_after_persist",
+        "peer_impairments",
         "random",
         "role_state",
         "term",
@@ -227,6 +234,12 @@ class NodeState(ABC):
         stays not ready."""
         self.disk_stalled = False
         """Whether this node gave up leadership because its disk stalled, and no write has completed since."""
+        self.impairment = Impairment.HEALTHY
+        """This node's impairment. The caller sets it."""
+        self.peer_impairments: dict[int, Impairment] = {}
+        """The impairment that each peer last reported. The caller sets them."""
+        self.newer_log_term: int | None = None
+        """The last term in which this node had a newer log than a node that asked for its vote."""
         self.durable_state = hard_state
         """The latest hard state that is known to be on disk."""
         self.election_elapsed = 0
@@ -303,3 +316,19 @@ class NodeState(ABC):
             return False
         config = self.config
         return (self.id in config.voters or self.id in config.voters_outgoing) and not self.log.pending_snapshot
+
+    def get_impairment(self, member: int) -> Impairment:
+        """Returns a member's impairment. A peer that has reported none counts as healthy."""
+        return self.impairment if member == self.id else self.peer_impairments.get(member, Impairment.HEALTHY)
+
+    @property
+    def defers_campaign(self) -> bool:
+        """Whether this node leaves the election to a less impaired voter for now.
+
+        The deferral must end, because this may be the only node that can win. It ends early if a candidate's log turns
+        out to be older."""
+        return (
+            any(self.get_impairment(voter) < self.impairment for voter in self.config.voters)
+            and self.ticks_since_leader < CAMPAIGN_DEFERRAL_ELECTION_TIMEOUTS * self.options.election_ticks
+            and self.newer_log_term != self.term
+        )

@@ -31,6 +31,17 @@ class RaftRole(StrEnum):
         return "candidate" if self is RaftRole.PRE_CANDIDATE else self.value
 
 
+class Impairment(IntEnum):
+    """What the cluster would lose with a given node as its leader, in increasing severity (see `handover.py`). The
+    values are part of the peer protocol."""
+
+    HEALTHY = 0
+    NO_CLIENTS = 1
+    """The node cannot serve its own clients, but writes through other nodes succeed."""
+    NO_WRITES = 2
+    """As the leader, the node would reject the writes of all nodes."""
+
+
 class EntryKind(IntEnum):
     NORMAL = 0
     """Opaque data for the state machine. An empty entry is the no-op that starts a term."""

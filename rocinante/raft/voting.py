@@ -33,6 +33,8 @@ def handle_vote_request(node: NodeState, message: Message) -> None:
         or (pre_vote and message.term > node.term)
     )
     granted = may_vote and node.log.is_up_to_date(message.log_index, message.log_term)
+    if may_vote and not granted:
+        node.newer_log_term = node.term
     if granted and not pre_vote:
         node.vote = message.sender
         node.election_elapsed = 0

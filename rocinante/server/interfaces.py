@@ -178,12 +178,16 @@ class NodeStatus:
     """A persistent stall in this process or on its host that a restart may resolve, or "" if there is none."""
     awaits_first_read: bool = False
     """Whether the node has yet to serve its first linearizable read since it started."""
+    tls_outage: str = ""
+    """The reason why no client that verifies certificates can connect, or "". It is also listed in `alarms`."""
 
     @property
     def unavailable_reason(self) -> str:
         """The reason why the node cannot serve requests, or "" if it can. All readiness probes report this value."""
         if self.not_ready_reason or self.role == "not_ready":
             return self.not_ready_reason or "not ready"
+        if self.tls_outage:
+            return self.tls_outage
         if self.stall or not self.leader_member():
             return self.stall or "no leader is known"
         return "starting: no linearizable read has completed yet" if self.awaits_first_read else ""

@@ -30,6 +30,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             select_version(cluster, number, old_release)
         cluster.start()
         cluster.wait_cluster_version(2)
+        cluster.wait_voting()  # 0.2.0 loses a leadership transfer to a node that is catching up
         yield cluster
 
 

@@ -30,6 +30,7 @@ import grpc
 import yaml
 from google.protobuf.message import Message
 
+from rocinante.error_fragments import Alarm
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import admin_pb2
 from tests.support import forkserver
@@ -363,6 +364,17 @@ class Cluster:
 
         self.wait_until(has_leader, "a leader that a majority agrees on", timeout_s)
         return leaders[-1]
+
+    def wait_voting(self) -> None:
+        """Waits until all nodes may vote and campaign. One that starts after the first election must catch up first."""
+
+        def are_voting() -> bool:
+            statuses = self.statuses()
+            return len(statuses) == len(self.nodes) and not any(
+                Alarm.CATCHING_UP in str(status["alarms"]) for status in statuses.values()
+            )
+
+        self.wait_until(are_voting, "all nodes have caught up and vote")
 
     def wait_cluster_version(self, version: int, timeout_s: float = WAIT_TIMEOUT_S) -> None:
         """Waits until all nodes have reached at least this cluster version."""

@@ -33,6 +33,7 @@ from rocinante.server.interfaces import (
 from rocinante.server.monitoring import ClusterMonitor
 from rocinante.server.node import constants
 from rocinante.server.node.bootstrap import DEFAULT_DEPENDENCIES, NodeDependencies, StartupState
+from rocinante.server.node.consensus.impairment import classify_alarms
 from rocinante.server.node.consensus.log_view import describe_last_entries
 from rocinante.server.node.consensus.recovery import BOOTSTRAP_INDEX
 from rocinante.server.node.health import HealthMonitor
@@ -139,6 +140,7 @@ class Node:
     def _run_periodic_checks(self) -> None:
         """Checks the quotas and updates the monitor. Runs on the `housekeeping` thread about once per second."""
         self._quotas.refresh_usage()
+        self.replica.impairment = classify_alarms(self._collect_alarms())
         self.monitor.run_checks_if_due(self._monitored_state_fingerprint())
 
     def _monitored_state_fingerprint(self) -> object:
@@ -343,6 +345,7 @@ class Node:
             stall=self.health.verdict.stall,
             local_stall=self.health.verdict.local_stall,
             awaits_first_read=self.health.awaits_first_read,
+            tls_outage=self.tls.outage if self.tls else "",
         )
 
     def _collect_alarms(self) -> Iterator[str]:

@@ -19,7 +19,7 @@ from rocinante.errors import OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.net.dial import DialFunction
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
-from rocinante.raft.types import RaftRole
+from rocinante.raft.types import NONE, Impairment, RaftRole
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.datacenter_links import LinkManager
 from rocinante.server.interfaces import ReadPoint
@@ -72,9 +72,12 @@ class Replica:
         env = deps.env
         core = create_raft_core(startup_state, self.id, deps.raft_options(admission.config), env.rng)
         self.admission = admission
+        quotas.is_follower = lambda: admission.leader not in (NONE, self.id)
         clock.peer_offsets = self._peer_clock_offsets
         self.on_time_initialized: Callable[[], None] = lambda: None
         """Callback invoked when this node, as the first leader after a start, has initialized the cluster time."""
+        self.impairment = Impairment.HEALTHY
+        """This node's impairment, which any thread may set. The core and the peers get it with the next node info."""
         self._log_conflict = LogConflictGuard(core, admission, startup_state.directory)
         self.ingress = IngressQueue()
         self.watch_hub = WatchDispatcher()
@@ -303,6 +306,7 @@ class Replica:
 
     def _send_node_info(self) -> None:
         core = self.driver.core
+        core.impairment = self.impairment
         info = pb.NodeInfo(
             role=core.role.public_name,
             term=core.term,
@@ -321,6 +325,7 @@ class Replica:
             clock_offset_ms=self._clock.offset_ms,
             report=self.monitor.report,
             balancers=self.balancers.take_relay(),
+            impairment=core.impairment,
         )
         frame = pb.PeerMessage(info=info)
         for peer in self.transport.list_peer_ids():

@@ -99,7 +99,7 @@ SCENARIOS = {
     ),
     "disk full": IncidentScenario(
         fill_disk,
-        "Writes through node3 fail",
+        "node3 exits when its disk is full",
         "except for deletes for 3",
         "df -h /srv/node3",
         "node3: the disk is nearly full",

@@ -5,13 +5,16 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from rocinante.cli.backup_directory import open_backup_directory
 from rocinante.client import Client
+from rocinante.errors import Unavailable
 from rocinante.formats.snapshot_file import SavedSnapshot, SnapshotWriter, read_header
 from rocinante.server.node.backup_metrics import collect_backup_metrics
 from tests.integration.cli.runner import CliResult, RunCli
@@ -148,3 +151,23 @@ def test_backup_metrics_report_schedule_and_last_successful_backup(run_backup: R
     assert get_metrics("dc2")[1] == 0
     history.write_text("damaged")
     assert get_metrics()[:2] == (1, 0)
+
+
+@pytest.mark.slow
+def test_backup_names_an_unreachable_leader(
+    run_backup: RunCli, monkeypatch: pytest.MonkeyPatch, running_cluster: Cluster, free_port: int
+) -> None:
+    with Client(running_cluster.endpoints()) as client:
+        api = type(client.cluster)
+    fetch_status = api.status
+    leader = SimpleNamespace(id=7, name="node7", endpoint=f"127.0.0.1:{free_port}")
+
+    def fetch_follower_status(self: Any, endpoint: str, **options: Any) -> Any:
+        if endpoint == leader.endpoint:
+            raise Unavailable("its certificate has expired")
+        return replace(fetch_status(self, endpoint, **options), role="follower", leader=leader.id, peers=(leader,))
+
+    monkeypatch.setattr(api, "status", fetch_follower_status)
+    result = run_backup("--timeout", "500ms")
+    assert result.status == 3
+    assert "node7, the leader of test/dc1, cannot be reached (its certificate has expired)" in result.err

@@ -23,6 +23,7 @@ from rocinante.errors import RocinanteError
 from rocinante.flows import FlowRecord, encode_batch
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
+from tests.support.ca import CertificateAuthority
 from tests.support.cluster import ADDRESS, WAIT_TIMEOUT_S, Cluster, ClusterFailure, Status
 
 FAST_TIMERS: Final = {"tickMs": 10, "heartbeatMs": 50, "electionMs": 1000}
@@ -354,3 +355,13 @@ def are_connected(cluster: Cluster) -> bool:
 
 def are_peers_connected(status: Status) -> bool:
     return all(peer["connected"] for peer in cast(list[dict[str, bool]], status["peers"]))
+
+
+def configure_tls(cluster: Cluster, number: int, authority: CertificateAuthority, *, plain: bool) -> None:
+    """Writes a configuration file for one node, with its own certificate."""
+    node = cluster.nodes[number]
+    files = authority.files(node.name)
+    tls = {"authority": str(files.authority), "certificate": str(files.certificate), "key": str(files.key)}
+    cluster.options["tls"] = {**tls, "plain": plain}
+    node.config = cluster.directory / f"{node.name}.yaml"
+    cluster.write_config(node.config)

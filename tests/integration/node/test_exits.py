@@ -20,10 +20,7 @@ from tests.integration.node.helpers import (
     get_json,
     log_since,
     log_size,
-    make_leader,
-    other_nodes,
     put_entries,
-    send_rest,
 )
 from tests.support.cluster import ADDRESS, Cluster
 
@@ -180,35 +177,3 @@ def test_disk_failure_exits_74_and_cluster_continues(cluster: Cluster) -> None:
     writers.check()
     cluster.start(leader)
     cluster.wait_equal_digests()
-
-
-@pytest.mark.slow
-def test_nearly_full_disk_rejects_writes_serves_reads(tmp_path: Path) -> None:
-    with Cluster(tmp_path, timers=FAST_TIMERS) as cluster:
-        cluster.start()
-        leader = cluster.wait_leader()
-        follower = other_nodes(cluster, leader)[0]
-        cluster.put(leader, "exits/room", "v")
-        # Only the leader gets a disk reserve so large that its disk counts as nearly full.
-        cluster.options["storage"] = {"diskReserveBytes": 1024**4}
-        cluster.nodes[leader].config = tmp_path / "full.yaml"
-        cluster.write_config(tmp_path / "full.yaml")
-        cluster.restart(leader)
-        make_leader(cluster, leader)
-        cluster.wait_until(lambda: "nearly full" in str(cluster.status(leader)["alarms"]), "the disk alarm is raised")
-        assert "ALARM: the disk is nearly full" in log_since(cluster, leader)
-        for node in (leader, follower):
-            cluster.wait_until(lambda n=node: _try_put(cluster, n)[0] != 503, "a leader is elected")  # type: ignore[misc]
-            response = _try_put(cluster, node)
-            assert response[0] == 429, f"through node{node}: {response}"
-            assert "nearly full" in response[1]
-            assert cluster.get(node, "exits/room") == "v"
-            assert send_rest(cluster, node, "DELETE", "/v1/kv/exits", timeout_ms=5_000).status == 200, (
-                f"through node{node}"
-            )
-        assert "nearly full" not in str(cluster.status(follower)["alarms"])
-
-
-def _try_put(cluster: Cluster, number: int) -> tuple[int, str]:
-    response = send_rest(cluster, number, "PUT", "/v1/kv/exits", b"v", timeout_ms=5_000)
-    return response.status, response.error[1] if response.status != 200 else ""

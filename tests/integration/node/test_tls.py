@@ -14,7 +14,7 @@ from rocinante.client import Client
 from rocinante.client.rest import RestClient
 from rocinante.errors import RocinanteError, Unauthenticated, Unavailable
 from rocinante.net.tls import create_client_context
-from tests.integration.node.helpers import FAST_TIMERS, are_connected, reload_config
+from tests.integration.node.helpers import FAST_TIMERS, are_connected, configure_tls, reload_config
 from tests.support.ca import CertificateAuthority
 from tests.support.cluster import Cluster
 
@@ -47,16 +47,6 @@ def background_writes(client: Client, name: str) -> Iterator[list[int]]:
         writer.join()
     assert not failed, failed[0]
     assert client.kv.range(name, prefix=True, count_only=True).count == len(acknowledged)
-
-
-def configure_tls(cluster: Cluster, number: int, authority: CertificateAuthority, *, plain: bool) -> None:
-    """Writes a configuration file for one node, with its own certificate."""
-    node = cluster.nodes[number]
-    files = authority.files(node.name)
-    tls = {"authority": str(files.authority), "certificate": str(files.certificate), "key": str(files.key)}
-    cluster.options["tls"] = {**tls, "plain": plain}
-    node.config = cluster.directory / f"{node.name}.yaml"
-    cluster.write_config(node.config)
 
 
 def test_rolling_tls_migration_fails_no_writes(tmp_path: Path) -> None:

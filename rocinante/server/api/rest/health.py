@@ -135,13 +135,14 @@ def _check_caught_up(ctx: RestContext) -> ReadinessCheck:
 
 
 def _run_node_checks(status: NodeStatus) -> list[ReadinessCheck]:
-    leader, alarms = status.leader_member(), [alarm for alarm in status.alarms if alarm != status.stall]
+    leader = status.leader_member()
+    alarms = [alarm for alarm in status.alarms if alarm not in (status.stall, status.tls_outage)]
     connected = 1 + sum(peer.connected for peer in status.peers)
     is_up = status.role != "not_ready" and not status.not_ready_reason
     return [
         ReadinessCheck(
             "node",
-            is_up and not status.stall and not (leader and status.awaits_first_read),
+            is_up and not (status.stall or status.tls_outage) and not (leader and status.awaits_first_read),
             status.unavailable_reason,
             f"{status.role} in term {status.term}",
         ),

@@ -21,6 +21,7 @@ from rocinante.raft.status import RaftStatus
 from rocinante.raft.types import NONE, EntryKind, Message, MessageType, RaftEntry, RaftRole, Ready, SnapshotMeta
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.node import constants
+from rocinante.server.node.consensus.impairment import describe_impairment, read_peer_impairment
 from rocinante.server.node.consensus.leadership import FastFailover
 from rocinante.server.node.consensus.log_view import LogTail
 from rocinante.server.node.consensus.membership import MembershipManager
@@ -254,6 +255,7 @@ class RaftDriver:
             self._transport.store_node_info(sender, frame.info, self.core.log.commit)
             self._recovery.on_node_info(sender, frame.info)
             self.core.check_leader_term_start(frame.info.term, frame.info.term_start)
+            self.core.peer_impairments[sender] = read_peer_impairment(frame.info)
             self.on_peer_time(frame.info.cluster_ms)
             self.core.set_commit_subscription(sender, frame.info.watched, frame.info.counts)
             if frame.info.recovering:
@@ -467,6 +469,8 @@ class RaftDriver:
             logger.warning(
                 "stepped down as leader: %s", reason if status.id in status.config.voters else "no longer a voter"
             )
+        elif role is RaftRole.LEADER and status.role is RaftRole.FOLLOWER and self.core.impairment:
+            logger.warning("stepped down as leader: this node %s", describe_impairment(self.core.impairment))
         logger.info(
             "%s in term %d, leader %s (was %s in term %d)",
             status.role.value,

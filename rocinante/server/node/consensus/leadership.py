@@ -15,6 +15,7 @@ from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
 from rocinante.raft.types import NONE, Message, MessageType, RaftError, RaftRole
 from rocinante.server.node import constants
+from rocinante.server.node.consensus.impairment import describe_impairment
 from rocinante.server.node.consensus.membership import MembershipManager
 from rocinante.server.node.requests.admission import AdmissionControl, IngressQueue, LightweightFuture, fail_future
 from rocinante.server.peers import PeerTransport
@@ -30,6 +31,7 @@ class _PendingTransfer(NamedTuple):
     """The leader at the time of the request."""
     to: int
     deadline: float
+    is_started: bool = False
 
 
 class LeadershipManager:
@@ -77,17 +79,33 @@ class LeadershipManager:
             if to != NONE and leader == to:
                 result.set_result(to)
                 return
-            try:
-                self._start_transfer(to)
-            except RocinanteError as error:
-                fail_future(result, error)
-                return
-            self._pending_transfers.append(
+            self._start_or_postpone(
                 _PendingTransfer(result, leader, to, self._monotonic() + constants.TRANSFER_TIMEOUT_S)
             )
 
         self._ingress.put_callback(start_transfer)
         return result
+
+    def _start_or_postpone(self, transfer: _PendingTransfer) -> None:
+        """Starts a requested transfer, unless its target is a voter that is still catching up.
+
+        Such a node ignores the instruction to campaign, which the leader sends only once. The transfer would block
+        writes for an election timeout and then fail, even if the target caught up a moment later."""
+        if not (transfer.to in self._core.config.voters and self._is_catching_up(transfer.to)):
+            try:
+                self._start_transfer(transfer.to)
+            except RocinanteError as error:
+                fail_future(transfer.future, error)
+                return
+            transfer = transfer._replace(is_started=True, previous_leader=self._core.leader)
+        self._pending_transfers.append(transfer)
+
+    def _is_catching_up(self, member: int) -> bool:
+        """Returns whether a member started without data and may not campaign yet (see `recovery.py`)."""
+        if member == self._core.id:
+            return self._core.campaign_disabled
+        info = self._transport.get_node_info(member)
+        return info is not None and info.recovering
 
     def transfer_for_peer(self, to: int) -> None:
         """Starts a leadership transfer that a follower forwarded for a client. The follower observes the result
@@ -98,21 +116,28 @@ class LeadershipManager:
             logger.warning("leadership transfer requested by a peer failed: %s", error)
 
     def check_pending_transfers(self, leader: int, now: float) -> None:
-        """Resolves the pending transfer requests that have completed or timed out."""
-        waiting = []
-        for transfer in self._pending_transfers:
-            if leader not in (NONE, transfer.previous_leader):
+        """Resolves the pending transfer requests that have completed or timed out, and starts postponed ones."""
+        pending = self._pending_transfers
+        self._pending_transfers = []
+        for transfer in pending:
+            has_new_leader = leader not in (NONE, transfer.previous_leader)
+            if has_new_leader and (transfer.is_started or leader == transfer.to):
                 if not transfer.future.done():
                     transfer.future.set_result(leader)
             elif now >= transfer.deadline:
-                target_name = self._membership.get_member_name(transfer.to) if transfer.to else "another node"
-                time_limit = f"within {constants.TRANSFER_TIMEOUT_S:g} s"
-                fail_future(
-                    transfer.future, OutcomeUnknown(f"leadership was not transferred to {target_name} {time_limit}")
-                )
+                fail_future(transfer.future, self._build_timeout_error(transfer))
+            elif transfer.is_started:
+                self._pending_transfers.append(transfer)
             else:
-                waiting.append(transfer)
-        self._pending_transfers = waiting
+                self._start_or_postpone(transfer)
+
+    def _build_timeout_error(self, transfer: _PendingTransfer) -> RocinanteError:
+        target_name = self._membership.get_member_name(transfer.to) if transfer.to else "another node"
+        if not transfer.is_started:
+            return FailedPrecondition(f"to: {target_name} started without data and has not caught up yet")
+        return OutcomeUnknown(
+            f"leadership was not transferred to {target_name} within {constants.TRANSFER_TIMEOUT_S:g} s"
+        )
 
     def transfer_and_wait(self, timeout_s: float) -> None:
         """Transfers leadership to another voter if this node is the leader, and blocks until that succeeds, fails or
@@ -153,6 +178,11 @@ class LeadershipManager:
         """Starts a leadership transfer locally, or forwards the request to the leader. Raises `RocinanteError` on
         failure."""
         core = self._core
+        if NONE not in (to, core.leader) and core.get_impairment(to) > core.get_impairment(core.leader):
+            problem = describe_impairment(core.get_impairment(to))
+            raise FailedPrecondition(
+                f"to: {self._membership.get_member_name(to)} {problem}, so it cannot be the leader"
+            )
         if core.role is RaftRole.LEADER:
             target = to or self._select_best_voter()
             try:
@@ -171,11 +201,17 @@ class LeadershipManager:
             raise Unavailable("the leader is unreachable from this node", leader=core.leader)
 
     def _select_best_voter(self) -> int:
-        """Returns the most up-to-date connected voter other than this node. Voters that already failed to take over are
-        chosen last."""
+        """Returns the least impaired connected voter other than this node, and among those the most up-to-date. Voters
+        that are catching up or already failed to take over are chosen last."""
         status = self._core.status()
         candidates = [
-            (peer_id not in self._failed_targets, peer.match, peer_id)
+            (
+                peer_id not in self._failed_targets,
+                not self._is_catching_up(peer_id),
+                -self._core.get_impairment(peer_id),
+                peer.match,
+                peer_id,
+            )
             for peer_id, peer in status.peers.items()
             if not peer.learner and peer_id != status.id and self._transport.is_connected(peer_id)
         ]

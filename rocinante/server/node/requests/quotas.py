@@ -79,6 +79,8 @@ class QuotaManager:
         self._rejections: dict[CommandKind, str] = {}
         self.request_snapshot: Callable[[], None] = lambda: None
         """Callback that takes a snapshot, after which the space of compacted keys is released. Set by the replica."""
+        self.is_follower: Callable[[], bool] = lambda: False
+        """Returns whether another node is the leader. Set by the replica."""
         self.alarms: tuple[str, ...] = ()
         self.rejected_count = 0
         self._flow_budget_bytes = 0
@@ -93,8 +95,10 @@ class QuotaManager:
         if kind is CommandKind.AS_OF:
             _, inner_kind, inner_body = command.unwrap_auth_revision(body)
             kind, body = CommandKind(inner_kind), bytes(inner_body)
-        rejection = self._disk_rejection or self._rejections.get(kind, "")
-        if rejection and not self._is_disk_full and self.is_exempt_from_quota(kind, body):
+        # Only the leader's disk decides. A follower stores every entry, whichever node has accepted it.
+        is_disk_limited = bool(self._disk_rejection) and not self.is_follower()
+        rejection = self._disk_rejection if is_disk_limited else self._rejections.get(kind, "")
+        if rejection and not (is_disk_limited and self._is_disk_full) and self.is_exempt_from_quota(kind, body):
             return
         if not rejection and kind in _FLOW_WRITE_KINDS:
             self._flow_budget_bytes -= len(body)
@@ -224,7 +228,7 @@ class QuotaManager:
                 return ""
             usage = f"{inodes} inodes free, {reserve} reserved"
         deletes_note = "including deletes" if self._is_disk_full else "except for deletes"
-        return f"{Alarm.DISK_FULL} ({usage}); writes are rejected, {deletes_note}"
+        return f"{Alarm.DISK_FULL} ({usage}); while this node is the leader, writes are rejected, {deletes_note}"
 
     def _update_alarms(self, alarms: tuple[str, ...]) -> None:
         """Stores the current alarms and logs each one when it first appears. Later changes to its numbers are not

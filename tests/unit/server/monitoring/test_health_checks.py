@@ -82,7 +82,7 @@ def test_summary_includes_peer_alarm_and_runbook() -> None:
     summary = summarize_health(peer_reports={2: report})
     assert summary.level is HealthLevel.BAD
     assert summary.text.startswith(
-        "Critical: node2: the disk is nearly full (3 MiB left); writes are rejected. Writes through node2 fail"
+        "Critical: node2: the disk is nearly full (3 MiB left); writes are rejected. node2 exits when its disk"
     )
     assert summary.concerns[0].runbook == "a-full-disk"
 
