@@ -123,7 +123,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} rejects writes: its disk is full (free bytes or inodes: {{ $value | humanize }})'
+          summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} is below its disk reserve (free bytes or inodes: {{ $value | humanize }})'
           runbook_url: docs/operations.md#rocinantediskfull
       - alert: RocinanteKeysNearlyFull
         expr: >-

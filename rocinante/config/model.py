@@ -106,8 +106,8 @@ class StorageOptions:
     """Cache size for keys that are stored on disk. While all keys fit into a third of it, they are all cached. Beyond
     that, half holds their locations, a sixth holds recent changes, and a third is a read cache."""
     disk_reserve_bytes: int = option("diskReserveBytes", 512 * limits.MIB, 0, 1024 * 1024 * limits.MIB, "bytes")
-    """Minimum free space on the data directory's file system. Below it, an alarm is raised and writes are rejected, but
-    reads continue."""
+    """Minimum free space on the data directory's file system. Below it, the node raises an alarm and gives up
+    leadership. If no other node can take over, writes are rejected, but reads continue."""
 
 
 @dataclass(frozen=True, slots=True)

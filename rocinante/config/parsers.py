@@ -25,6 +25,11 @@ T = TypeVar("T")
 _HOST_PATTERN: Final = re.compile(r"(?=.{1,253}$)[A-Za-z0-9_](?:[A-Za-z0-9._-]*[A-Za-z0-9])?")
 _INTEGER_PATTERN: Final = re.compile(r"[-+]?[0-9](?:_?[0-9]){0,17}")
 _QUOTED_CHARACTERS_MAX: Final = 60
+_SECRET_PATH_PATTERN: Final = re.compile(r"artifact\.cluster\.(auth|tls\.key)(\.|$)")
+"""The options where a token or a private key may be pasted in place of a path. Errors never quote their values."""
+_SECRET_CHARACTERS_MIN: Final = 16
+"""The length of the shortest token. A shorter unknown key is a misspelling, and can be quoted."""
+_UNIT_NAMES: Final = {"s": "seconds", "ms": "milliseconds"}
 
 
 class ConfigDiagnostics:
@@ -134,13 +139,22 @@ class ConfigSection:
     def report_error(self, key: str, text: str) -> None:
         self.problems.add_error(self.key_line(key), self.key_path(key), text)
 
+    def _describe_value(self, key: str) -> str:
+        """Describes the value of a key for an error message, without quoting what may be a secret."""
+        node = self._values[key]
+        if isinstance(node, yaml.ScalarNode) and _SECRET_PATH_PATTERN.match(self.key_path(key)):
+            return "another value (not shown, because it may be a secret)"
+        return describe_yaml_node(node)
+
     def reject_unknown_keys(self, known: Iterable[str]) -> None:
         """Reports every key that is not in `known` as an error."""
         known = tuple(known)
         for key in self._values:
             if key not in known:
                 hint = format_spelling_hint(key, known) or f", expected one of {', '.join(known)}"
-                self.problems.add_error(self.key_line(key), self.key_path(quote_value(key)[1:-1]), f"unknown key{hint}")
+                is_secret = len(key) >= _SECRET_CHARACTERS_MIN and _SECRET_PATH_PATTERN.match(self.path)
+                path = self.path if is_secret else self.key_path(quote_value(key)[1:-1])
+                self.problems.add_error(self.key_line(key), path, f"unknown key{hint}")
 
     def expect_mapping(self, expected: str) -> bool:
         if isinstance(self.node, yaml.MappingNode):
@@ -166,7 +180,7 @@ class ConfigSection:
                 self.report_error(key, "missing, expected a mapping")
             return None
         if not isinstance(node, yaml.MappingNode):
-            self.report_error(key, f"expected a mapping, got {describe_yaml_node(node)}")
+            self.report_error(key, f"expected a mapping, got {self._describe_value(key)}")
             return None
         return ConfigSection(node, self.key_path(key), self.problems)
 
@@ -284,7 +298,7 @@ class ConfigSection:
         if text is None:
             return None
         if not text.startswith("/") or "\0" in text:
-            self.report_error(key, f"expected {expected}, got {quote_value(text)}")
+            self.report_error(key, f"expected {expected}, got {self._describe_value(key)}")
             return None
         return Path(text)
 
@@ -293,7 +307,7 @@ class ConfigSection:
         if text in names:
             return choices(text)
         hint = format_spelling_hint(text, names)
-        self.report_error(key, f"expected one of {', '.join(names)}, got {quote_value(text)}{hint}")
+        self.report_error(key, f"expected one of {', '.join(names)}, got {self._describe_value(key)}{hint}")
         return None
 
     def get_values(
@@ -376,7 +390,8 @@ class ConfigSection:
             return self.get_values(key, expected, _parse_host, min_count=0, max_count=constants.CONFIG_MEMBERS_MAX)
         assert declared.minimum is not None
         assert declared.maximum is not None
-        return self.get_int(key, default, declared.minimum, declared.maximum, declared.unit)
+        expected = f"a number of {_UNIT_NAMES.get(declared.unit, declared.unit)}"
+        return self.get_int(key, default, declared.minimum, declared.maximum, expected)
 
 
 def _is_unusable_address(address: str) -> bool:

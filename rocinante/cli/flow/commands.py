@@ -125,8 +125,8 @@ def put_flows(
     Flows are written in batches as the file is read. An invalid flow aborts the command, but the flows before it are
     written. If a flow appears more than once, the last record wins.
 
-    Deadlines in the file are preserved. --ttl or --forever applies to flows whose deadline has passed. IDs and origins
-    in the file are ignored; use --origin instead.
+    Deadlines in the file are preserved, unless --ttl or --forever replaces them. IDs and origins in the file are
+    ignored; use --origin instead.
 
     With --if-absent or --if-backend, the command prints the winning record, and the exit status is 4 if that is not the
     submitted one. If both are set, either condition is sufficient."""

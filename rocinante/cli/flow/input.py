@@ -41,6 +41,7 @@ _VALUE_CHARS_MAX: Final = 64 * MIB
 is about 10 MB."""
 assert _VALUE_CHARS_MAX // FLOW_LIST_RECORDS_MAX > 4096
 _JSON_STRING_PATTERN: Final = re.compile(r'"(?:[^"\\]|\\.)*"')
+_CSV_HEADER_PATTERN: Final = re.compile(r'[\w ."]+(?:[,;][\w ."]+){2,}')
 _BOM_ENCODINGS: Final = {b"\xff\xfe": "utf-16", b"\xfe\xff": "utf-16"}
 _RECORD_SEPARATOR: Final = "\x1e"
 """The character that starts each value in a JSON text sequence (RFC 7464)."""
@@ -92,16 +93,14 @@ def read_records(source: IO[bytes], name: str, option_fields: dict[str, Any], no
     from rocinante.formats.flow_json import record_from_json
 
     for location, flow in parse_flows(source, name, now_ms):
-        yield record_from_json(_apply_defaults(flow, option_fields, now_ms), location, now_ms)
+        yield record_from_json(_apply_options(flow, option_fields), location, now_ms)
 
 
-def _apply_defaults(flow: dict[str, Any], option_fields: dict[str, Any], now_ms: int) -> dict[str, Any]:
-    """Returns a flow in which command-line option values replace missing fields and an expiry deadline that has already
-    passed."""
+def _apply_options(flow: dict[str, Any], option_fields: dict[str, Any]) -> dict[str, Any]:
+    """Returns a flow in which command-line option values replace the deadline and the missing fields."""
     flow_fields = {name: value for name, value in flow.items() if value is not None}
-    deadline_ms = flow_fields.get("deadline_ms")
-    if "deadline_ms" in option_fields and isinstance(deadline_ms, int) and deadline_ms <= now_ms:
-        del flow_fields["deadline_ms"]
+    if "deadline_ms" in option_fields:
+        flow_fields.pop("deadline_ms", None)
     return option_fields | flow_fields
 
 
@@ -196,6 +195,9 @@ def parse_flows(source: IO[bytes], name: str, now_ms: int) -> Iterator[tuple[str
         if line.startswith("<"):
             problem = "must be JSON or `conntrack -L` output without -o xml (XML lacks ICMP identifiers)"
             raise InvalidArgument(f"{name}:{line_number}", problem)
+        if line_number == 1 and _CSV_HEADER_PATTERN.fullmatch(line):
+            problem = "is CSV, which cannot be imported: export the flows with `flow list -o json`"
+            raise InvalidArgument(name, problem)
         if not parser.is_open and line.startswith("{") and (value := _try_parse_json(line)) is not None:
             yield from parser.extract_flows(value, f"{name}:{line_number}")
         elif parser.is_open or not is_conntrack_line(line):

@@ -118,7 +118,7 @@ class ConfigReloader:
 
     def _raise_file_alarm(self, file_kind: str, error: ConfigError) -> None:
         more_problems = f" (and {len(error.problems) - 1} more)" if len(error.problems) > 1 else ""
-        logger.error("%s was not reloaded:\n%s", _CONFIGURATION, error)
+        logger.error("%s %s not reloaded:\n%s", file_kind, "were" if file_kind == _ACCESS else "was", error)
         alarm = (
             f"{_ALARMS[file_kind]} cannot be used, so the node keeps its previous settings: "
             f"{error.problems[0]}{more_problems}"

@@ -205,12 +205,13 @@ def select_range_pairs(
 def is_plain_range_scan(request: rpc_pb2.RangeRequest) -> bool:
     """Returns whether a Range request returns consecutive keys in key order up to its limit, without sorting or
     filtering."""
-    return request.sort_target == rpc_pb2.RangeRequest.KEY and not _needs_full_range(request)
+    return request.sort_target == rpc_pb2.RangeRequest.KEY and not (request.sort_order or _needs_full_range(request))
 
 
 def _needs_full_range(request: rpc_pb2.RangeRequest) -> bool:
+    is_stored_order = request.sort_target == request.KEY and request.sort_order == request.ASCEND
     return bool(
-        request.sort_order
+        (request.sort_order and not is_stored_order)
         or request.min_mod_revision
         or request.max_mod_revision
         or request.min_create_revision

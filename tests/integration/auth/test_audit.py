@@ -16,9 +16,11 @@ import pytest
 from rocinante.errors import ConfigError
 from rocinante.flows import encode_batch
 from rocinante.formats.flow_json import record_to_json
+from rocinante.formats.flow_messages import record_to_message
 from rocinante.net.tokens import bearer_header, bearer_metadata
 from rocinante.pb.etcd import rpc_pb2 as etcd
 from rocinante.pb.v1 import admin_pb2, cluster_pb2, flow_pb2
+from rocinante.server.api.grpc.router import _describe_change
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
 from rocinante.server.auth.policy_store import PolicyStore
@@ -74,6 +76,12 @@ CALLS = [
         etcd.AlarmRequest(action="ACTIVATE", alarm="NOSPACE"),
         "ACTIVATE NOSPACE",
     ),
+    (
+        "operator",
+        "rocinante.v1.Flow/Update",
+        flow_pb2.UpdateFlowsRequest(flows=[record_to_message(make_flow(zone)) for zone in (1, 2)], if_absent=True),
+        "flows (if_absent: True)",
+    ),
 ]
 
 
@@ -89,7 +97,7 @@ def test_grpc_writes_are_audited(
     records = read_audit_records(policy_store, tmp_path / "audit")
     expected = [(caller, method, what) for caller, method, _, what in CALLS if what is not None]
     assert [(line["by"], line["did"], line["what"]) for line in records] == expected
-    assert [line["count"] for line in records] == [1, 1, 2, 1, 1, 1]
+    assert [line["count"] for line in records] == [1, 1, 2, 1, 1, 1, 2]
     assert {line["from"].partition(":")[0] for line in records} == {"127.0.0.1"}
     assert {line["outcome"] for line in records} == {"OK"}
     assert records[0]["right"] == "keys: write /a/"
@@ -172,3 +180,8 @@ def test_write_is_audited_after_client_cancels(
     wire.close()
     (line,) = read_audit_records(policy_store, tmp_path / "audit")
     assert (line["what"], line["outcome"]) == ("/a/k", "DEADLINE_EXCEEDED")
+
+
+def test_grpc_time_change_is_described_with_both_times() -> None:
+    response = cluster_pb2.SetTimeResponse(previous_ms=5, now_ms=9)
+    assert _describe_change(cluster_pb2.SetTimeRequest(expected_ms=8), response) == "from 5 ms to 9 ms"

@@ -102,11 +102,12 @@ def test_cross_site_writes_are_rejected(secured: RestHarness) -> None:
     )
 
 
-def test_cross_site_form_is_rejected_without_authentication(rest: RestHarness) -> None:
+@pytest.mark.parametrize("origin", ["example.com", "localhost:3000", "node1:3000", "rocinante.example:3000"])
+def test_cross_site_form_is_rejected_without_authentication(rest: RestHarness, origin: str) -> None:
     """Browsers submit forms without a preflight request, and over plaintext HTTP only `Origin` identifies the site."""
     body = '{"key": "aw==", "value": "dg=="}'
     for content_type in ("text/plain", "application/x-www-form-urlencoded", "multipart/form-data; boundary=x", ""):
-        headers = {"Origin": "http://example.com", "Content-Type": content_type}
+        headers = {"Origin": f"http://{origin}", "Content-Type": content_type}
         assert "cross-site write requests" in rest.error("POST", "/v3/kv/put", 403, content=body, headers=headers)
     same_origin = {"Origin": f"http://127.0.0.1:{rest.server.port}", "Content-Type": "text/plain"}
     assert rest.http.post("/v3/kv/put", content=body, headers=same_origin).status_code != 403

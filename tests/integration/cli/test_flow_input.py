@@ -198,3 +198,26 @@ def test_conntrack_offloaded_tcp_is_established(cluster_cli: RunCli, tmp_path: P
     assert cluster_cli("flow", "put", str(file)).status == 0
     (flow,) = json.loads(cluster_cli("flow", "list", "-o", "json").out)
     assert (flow["tcp_state"], flow["flags"]) == ("ESTABLISHED", ["SEEN_REPLY", "ASSURED"])
+
+
+@pytest.mark.parametrize("condition", [(), ("--if-absent",)])
+@pytest.mark.parametrize("lifetime", [(), ("--ttl", "1d"), ("--forever",)])
+def test_lifetime_option_replaces_deadline_of_live_flow(
+    cluster_cli: RunCli, tmp_path: Path, lifetime: tuple[str, ...], condition: tuple[str, ...]
+) -> None:
+    now_ms = int(time.time() * 1000)
+    file = tmp_path / "flows.json"
+    file.write_text(json.dumps([TCP_FLOW | {"deadline_ms": now_ms + 300_000}]))
+    assert cluster_cli("flow", "put", str(file), *lifetime, *condition).status == 0
+    (flow,) = json.loads(cluster_cli("flow", "list", "-o", "json").out)
+    if lifetime:
+        assert int(flow["deadline_ms"]) >= now_ms + 86_400_000
+    else:
+        assert flow["deadline_ms"] == now_ms + 300_000
+
+
+def test_put_explains_that_exported_csv_cannot_be_imported(cluster_cli: RunCli, tmp_path: Path) -> None:
+    cluster_cli("flow", "put", "tcp", "192.0.2.1:1", "192.0.2.2:443")
+    file = tmp_path / "flows.csv"
+    file.write_text(cluster_cli("flow", "list", "-o", "csv").text)
+    assert "is CSV, which cannot be imported" in cluster_cli("flow", "put", str(file)).err

@@ -201,3 +201,11 @@ def test_one_request_renews_the_documented_number_of_flows(flows):
     records = [make_record(number, A) for number in range(FLOW_UPDATE_RECORDS_MAX)]
     flows.put(records)
     assert flows.renew([record.original for record in records], ttl="1h").records == len(records)
+
+
+def test_grpc_update_counts_flows_before_converting_them(client):
+    request = flow_pb2.UpdateFlowsRequest(if_absent=True)
+    for _ in range(FLOW_UPDATE_RECORDS_MAX + 1):
+        request.flows.add()  # invalid, which only the conversion would notice
+    with pytest.raises(InvalidArgument, match="at most 4096"):
+        client._connection.write(FLOW_UPDATE, request)

@@ -93,9 +93,7 @@ def test_leader_hands_over_to_the_older_node_that_has_space(tmp_path: Path) -> N
         cluster.wait_voting()
         make_leader(cluster, 1)
         set_disk_full(cluster, 2)
-        cluster.wait_until(
-            lambda: "node2: the disk is nearly full" in str(cluster.nodes[1].get("/v1/health")), "node1 knows the alarm"
-        )
+        cluster.wait_until(lambda: "node2: the disk is nearly full" in str(cluster.status(1)), "node1 knows the alarm")
         assert "low on disk space" in send_rest(cluster, 1, "POST", "/v1/admin/transfer", {"to": "node2"}).error[1]
         set_disk_full(cluster, 1)
         assert cluster.wait_leader(other_than=1) == 3

@@ -337,7 +337,8 @@ def test_reload_with_invalid_file_keeps_settings(secured_cluster: tuple[Cluster,
     with Client(cluster.endpoints(), token=OLD_TOKEN) as client:
         client.kv.put("k", b"")
     log = cluster.nodes[1].log.read_text()
-    assert "the configuration was not reloaded" in log
+    assert "the access files were not reloaded" in log
+    assert "the configuration was not reloaded" not in log
     assert "short" not in log
     before = cluster.config.read_text()
     cluster.config.write_text("artifact: [")

@@ -210,3 +210,9 @@ def test_flow_table_scan_does_not_count_toward_request_concurrency_limit(
     monkeypatch.setattr(rest.node.state, "list_flows", recording_list_flows)
     rest.json("GET", "/v1/flows")
     assert seen == [0]
+
+
+def test_oversized_claim_is_not_parsed_beyond_the_limit(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rocinante.limits.FLOW_UPDATE_RECORDS_MAX", 2)
+    flows = [FULL_FLOW, FULL_FLOW, "not a flow"]
+    assert "has more than 2 flows" in rest.error("POST", "/v1/flows?if_absent", 400, json=flows)

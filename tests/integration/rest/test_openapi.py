@@ -258,3 +258,8 @@ def test_documented_defaults_are_accepted(rest: RestHarness) -> None:
                 defaults[parameter["in"]][parameter["name"]] = str(parameter["schema"]["default"]).lower()
         if request_status(method, path, params=defaults["query"], headers=defaults["header"]) == 400:
             assert request_status(method, path) == 400, (method, path, defaults)
+
+
+def test_document_declares_exactly_the_tags_in_use() -> None:
+    used = {tag for operation in documented_operations().values() for tag in operation["tags"]}
+    assert used == {tag["name"] for tag in DOCUMENT["tags"]}

@@ -213,7 +213,7 @@ INVALID_FILES: dict[str, tuple[str | bytes, list[str]]] = {
     ),
     "huge number": (
         yaml_with_options(f"timers: {{tickMs: {'9' * 30}}}"),
-        [f"5: artifact.cluster.timers.tickMs: expected ms from 1 to 1000, got '{'9' * 30}'"],
+        [f"5: artifact.cluster.timers.tickMs: expected a number of milliseconds from 1 to 1000, got '{'9' * 30}'"],
     ),
 }
 
@@ -426,3 +426,21 @@ def test_merge_keys_count_toward_size_limit(tmp_path: Path) -> None:
     (error,) = load_errors(tmp_path, f"a: &a {{{keys}}}\nb: [{'{<<: *a}, ' * 200}]")
     assert f"more than {constants.CONFIG_YAML_VALUES_MAX} values" in error
     assert load_errors(tmp_path, "artifact: &a {<<: *a}")
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "auth: %s",
+        "auth: {%s}",
+        "auth: {tokenFile: %s}",
+        "auth: {accessFile: %s}",
+        "auth: {audit: %s}",
+        "tls: {key: %s}",
+    ],
+)
+def test_error_does_not_quote_a_misplaced_secret(tmp_path: Path, setting: str) -> None:
+    secret = "an-example-token-0123456789"
+    errors = "".join(load_errors(tmp_path, yaml_with_options(setting % secret)))
+    assert f"artifact.cluster.{setting.partition(':')[0]}" in errors
+    assert secret not in errors

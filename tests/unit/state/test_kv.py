@@ -6,6 +6,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,6 +16,7 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.kv.overlay import ChangeLog
+from rocinante.state.kv.revision_reader import select_range_pairs
 from rocinante.state.kv.validation import check_put_request, check_range_request, check_txn_request, txn_is_readonly
 from rocinante.state.kv.versions import Version, VersionChange, add_key_values
 from tests.support.native_backends import compare_backends, require_c_extension
@@ -326,3 +328,14 @@ def test_recent_revisions_are_read_without_full_scan() -> None:
         (100, [0, 1, 2]),
         (101, [0, 1, 2]),
     ]
+
+
+@pytest.mark.parametrize(
+    ("target", "order", "fetch_limit"),
+    [("KEY", "NONE", 11), ("KEY", "ASCEND", 11), ("KEY", "DESCEND", 0), ("MOD", "ASCEND", 0)],
+)
+def test_range_in_stored_order_reads_only_up_to_its_limit(target: str, order: str, fetch_limit: int) -> None:
+    view = Mock(**{"read_pairs.return_value": []})
+    request = rpc_pb2.RangeRequest(key=b"a", range_end=b"b", limit=10, sort_target=target, sort_order=order)
+    select_range_pairs(view, request, rpc_pb2.RangeResponse())
+    assert view.read_pairs.call_args.args[-1] == fetch_limit

@@ -100,6 +100,7 @@ class FlowService(GrpcService):
         encoded_batch = request.batch or ctx.leading_bytes
         if encoded_batch and request.flows:
             raise InvalidArgument("flows", "specify either batch or flows, not both")
+        flow_updates.check_flow_count(len(request.flows), "flows")
         options = flow_updates.UpdateFlowsRequestOptions.from_message(request)
         batch = encoded_batch or _select_objects(flow_objects.parse_objects(ctx.raw_request, 0), request.flows)
         field_name = "batch" if encoded_batch else "flows"

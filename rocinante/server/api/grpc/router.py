@@ -22,6 +22,7 @@ from rocinante.errors import InvalidArgument, RocinanteError, Unauthenticated
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.server_call import IncomingCall, RequestStream
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.pb.v1 import cluster_pb2, flow_pb2
 from rocinante.server.api.grpc.call import (
     GrpcContext,
     GrpcService,
@@ -219,6 +220,9 @@ class GrpcRouter:
         response: HandlerResult = None
 
         def build_audit_entry() -> AuditRecord | None:
+            result = response
+            if isinstance(request, flow_pb2.UpdateFlowsRequest) and isinstance(response, bytes):
+                result = flow_pb2.UpdateFlowsResponse.FromString(response)  # for its count
             principal, permission = ctx.principal, route.method.permission
             if (subject := _describe_change(request, response)) is None:
                 return None
@@ -228,7 +232,7 @@ class GrpcRouter:
                 principal.format_granting_permissions(permission),
                 ctx.incoming.path[1:],
                 subject,
-                _count_changed_items(response),
+                _count_changed_items(result),
             )
 
         with self._shared.policy_store.audit.record_change(build_audit_entry):
@@ -284,6 +288,14 @@ def _describe_change(request: Message, response: HandlerResult) -> str | None:
         return ", ".join(_describe_txn_writes((*request.success, *request.failure))) or None
     if isinstance(request, rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest):
         return _format_key_range(request)
+    if isinstance(response, cluster_pb2.SetTimeResponse):
+        return f"from {response.previous_ms} ms to {response.now_ms} ms"
+    if isinstance(request, flow_pb2.UpdateFlowsRequest):
+        return f"flows ({_format_audit_fields(request)})"
+    return _format_audit_fields(request)
+
+
+def _format_audit_fields(request: Message) -> str:
     return ", ".join(
         f"{field.name}: {_format_audit_value(value)}"
         for field, value in request.ListFields()

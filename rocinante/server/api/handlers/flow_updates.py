@@ -123,13 +123,18 @@ def _iter_batch_records(batch: bytes) -> Iterator[tuple[bytes, bytes]]:
     return iter_pairs(batch, validate_batch(batch, records_max=limits.FLOW_UPDATE_RECORDS_MAX, bytes_max=len(batch)))
 
 
+def check_flow_count(count: int, field_name: str) -> None:
+    """Raises InvalidArgument if a conditional or partial write has too many flows."""
+    if count > limits.FLOW_UPDATE_RECORDS_MAX:
+        limit_text = f"a conditional or partial write allows at most {limits.FLOW_UPDATE_RECORDS_MAX}"
+        raise InvalidArgument(field_name, f"has {count} flows; {limit_text}")
+
+
 def _build_update_body(
     ctx: RequestContext, encoder: UpdateEncoder, batch: BatchSource, origin: str, field_name: str
 ) -> bytes:
     valid_batch, _ = validate_write(ctx, batch, origin, field_name)
-    if (count := peek_header(valid_batch).count) > limits.FLOW_UPDATE_RECORDS_MAX:
-        limit_text = f"a conditional or partial write allows at most {limits.FLOW_UPDATE_RECORDS_MAX}"
-        raise InvalidArgument(field_name, f"has {count} flows; {limit_text}")
+    check_flow_count(peek_header(valid_batch).count, field_name)
     return encoder.encode(ctx.node, encode_origin(origin), valid_batch)
 
 

@@ -47,6 +47,7 @@ from rocinante.pb.etcd import election_pb2, lock_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.context import RestContext, wait_for_result
+from rocinante.server.api.rest.health import read_probe_status
 from rocinante.server.api.rest.http import JSON_TYPE, RestResponse, StreamingBody
 from rocinante.server.api.rest.routing import JSON, OpenApiSpec, ResponseSpecs, RouteGroup, path_param, response_spec
 from rocinante.server.auth.permissions import PUBLIC
@@ -279,7 +280,7 @@ def version(_ctx: RestContext) -> RestResponse:
 )
 def health(ctx: RestContext) -> RestResponse:
     """Reports whether the node can serve requests, in the format that etcd's tools expect."""
-    reason = ctx.node.status().unavailable_reason
+    reason = read_probe_status(ctx).unavailable_reason
     if not reason and (alarms := ctx.node.state.etcd_alarms):
         reason = f"ALARM {pb.AlarmType.Name(max(alarm for _, alarm in alarms))}"
     return build_gateway_response({"health": "false" if reason else "true", "reason": reason}, 503 if reason else 200)

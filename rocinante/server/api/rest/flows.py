@@ -361,7 +361,9 @@ def _apply_flow_update(ctx: RestContext, body: bytes, options: flow_updates.Upda
         monotonic() + ctx.timeout_s(),
     )
     is_batch = ctx.content_type() == BYTES_TYPE
-    records, where = (body, "records") if is_batch else (partial(_parse_records, body), "body")
+    records, where = (
+        (body, "records") if is_batch else (partial(_parse_records, body, limits.FLOW_UPDATE_RECORDS_MAX), "body")
+    )
     result = ctx.run_synchronously(
         flow_updates.update(ctx, records, options, size_bytes=len(body), origin=origin, field_name=where)
     )
@@ -404,10 +406,10 @@ def _wait_applied(ctx: RestContext, index: int, datacenter: str, deadline_s: flo
         raise OutcomeUnknown(NotApplied(index, {datacenter: error.message}).message) from None
 
 
-def _parse_records(body: bytes) -> list[FlowRecord]:
+def _parse_records(body: bytes, records_max: int = limits.FLOW_BATCH_RECORDS_MAX) -> list[FlowRecord]:
     """Parses flow records from a JSON body that is either a list or a `list_flows` response. Raises InvalidArgument
     naming the invalid element and field."""
-    items = iter_json_array(_extract_flow_list(body), limits.FLOW_BATCH_RECORDS_MAX, "flows")
+    items = iter_json_array(_extract_flow_list(body), records_max, "flows")
     return [record_from_json(item, f"flows[{position}]", 0) for position, item in enumerate(items)]
 
 

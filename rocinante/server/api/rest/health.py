@@ -1,18 +1,24 @@
 """The `/livez` and `/readyz` health checks, for load balancers, supervisors other than systemd, and operators. The HTTP
 status is the result, and the body has human-readable details.
 
-By default, HAProxy sends its checks with the OPTIONS method and to the path `/`. Such checks get the same response."""
+By default, HAProxy sends its checks with the OPTIONS method and to the path `/`. Such checks get the same response.
+
+Probes need no token and skip the `Host` check. The text of a problem may quote paths and file contents, so a caller
+that may not read `/v1/status` learns only the kind of problem."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.context import RestContext
 from rocinante.server.api.rest.http import RestResponse, text_response
 from rocinante.server.api.rest.routing import STRING, OpenApiSpec, RouteGroup, flag_param, response_spec
-from rocinante.server.auth.permissions import PUBLIC
+from rocinante.server.api.rest.security import is_host_allowed
+from rocinante.server.auth.permissions import ANY_PERMISSION, PUBLIC
 from rocinante.server.interfaces import LinkState, LinkView, NodeStatus
+from rocinante.server.monitoring.alert_catalog import alert_from_alarm
 
 routes = RouteGroup("health")
 VERBOSE: Final = flag_param("verbose", "Include details for checks that pass")
@@ -51,7 +57,7 @@ def livez(ctx: RestContext) -> RestResponse:
     """Liveness check: reports whether the process is making progress.
 
     It fails only on a persistent local stall, such as of the disk or the event loop, and never on loss of quorum."""
-    status = ctx.node.status()
+    status = read_probe_status(ctx)
     if status.local_stall:
         return text_response(f"[-]process failed: {status.local_stall}\nnot live\n", 503)
     detail = f"[+]process ok: {status.name}, up {status.uptime_ms / 1000:.0f} s\n" if ctx[VERBOSE] else ""
@@ -66,9 +72,12 @@ def readyz(ctx: RestContext) -> RestResponse:
     flows of all other datacenters have been received since this datacenter started; a recovering datacenter waits for
     this before it announces its routes. An unreachable datacenter delays readiness only for a limited time. With
     `caught_up`, a rolling restart can wait for this node before it continues with the next one."""
-    verbose, checks = ctx[VERBOSE], _run_node_checks(ctx.node.status())
+    verbose = ctx[VERBOSE]
+    checks = _run_node_checks(read_probe_status(ctx))
     if ctx[LINKS]:
-        checks += map(_check_datacenter_link, ctx.node.links.link_statuses())
+        shows_text = _may_read_status(ctx)
+        for link in ctx.node.links.link_statuses():
+            checks.append(_check_datacenter_link(link if shows_text else replace(link, problem="")))
     if ctx[CAUGHT_UP]:
         checks.append(_check_caught_up(ctx))
     ready = all(check.ok for check in checks if check.critical)
@@ -92,6 +101,30 @@ def options_readyz(ctx: RestContext) -> RestResponse:
 def options_server(ctx: RestContext) -> RestResponse:
     """Runs the readiness check for HAProxy's default probe, `OPTIONS /`."""
     return _add_allow_header(readyz(ctx))
+
+
+def read_probe_status(ctx: RestContext) -> NodeStatus:
+    """Returns the node's status, with each alarm reduced to its kind unless the caller may read the status."""
+    status = ctx.node.status()
+    if not (status.alarms or status.stall or status.local_stall or status.tls_outage) or _may_read_status(ctx):
+        return status
+    reason = status.not_ready_reason
+    return replace(
+        status,
+        alarms=tuple(map(_get_alarm_kind, status.alarms)),
+        stall=_get_alarm_kind(status.stall),
+        local_stall=_get_alarm_kind(status.local_stall),
+        tls_outage=_get_alarm_kind(status.tls_outage),
+        not_ready_reason=_get_alarm_kind(reason) if reason in status.alarms else reason,
+    )
+
+
+def _may_read_status(ctx: RestContext) -> bool:
+    return ANY_PERMISSION in ctx.principal.satisfied and is_host_allowed(ctx.header("host"), ctx.server.allowed_hosts)
+
+
+def _get_alarm_kind(alarm: str) -> str:
+    return alert_from_alarm("", alarm).kind if alarm else ""
 
 
 def _add_allow_header(response: RestResponse) -> RestResponse:

@@ -61,7 +61,10 @@ def is_cross_site_write(environ: Mapping[str, Any], allowed_hosts: Container[str
     if "HTTP_ORIGIN" not in environ or not ("HTTP_COOKIE" in environ or is_cors_simple):
         return False
     origin_host = environ["HTTP_ORIGIN"].partition("//")[2]
-    return origin_host != environ.get("HTTP_HOST", "") and origin_host.partition(":")[0] not in allowed_hosts
+    if origin_host == environ.get("HTTP_HOST", ""):
+        return False
+    # An allowed name may be a proxy, but also any other server on the browser's or this node's host.
+    return is_cors_simple or origin_host.partition(":")[0] not in allowed_hosts
 
 
 def is_browser(environ: Mapping[str, Any]) -> bool:

@@ -27,7 +27,8 @@ from rocinante.state import etcd_alarms
 from rocinante.state.command import CommandKind
 from rocinante.version import ETCD_VERSION
 
-_NOSPACE_ALARMS: Final = (Alarm.KEYS_FULL, Alarm.FLOWS_FULL, Alarm.STICKS_FULL, Alarm.CONNECTIONS_FULL, Alarm.DISK_FULL)
+_NOSPACE_ALARMS: Final = (Alarm.KEYS_FULL, Alarm.DISK_FULL)
+"""The alarms that mean what NOSPACE means in etcd: the node has no space for keys."""
 
 
 class MaintenanceService(EtcdService):

@@ -122,6 +122,7 @@ def build_document() -> dict[str, Any]:
             {"name": "etcd", "description": "etcd's JSON API"},
             {"name": "flows", "description": "The flow table"},
             {"name": "sticks", "description": "HAProxy's stick tables"},
+            {"name": "limits", "description": "Rate limit counters"},
             {"name": "events", "description": "Live stream of changes"},
             {"name": "sessions", "description": "Client sessions for retrying writes safely"},
             {"name": "admin", "description": "Administration of this node and of leadership"},
