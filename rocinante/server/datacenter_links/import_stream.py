@@ -301,6 +301,10 @@ class ImportStream(ABC):
     def _imported_flows_max(self) -> int:
         return max(1, int(self.config.flows.max_records * _IMPORT_CAPACITY_FRACTION))
 
+    @property
+    def _imported_flow_bytes_max(self) -> int:
+        return int(self.config.flows.max_bytes * _IMPORT_CAPACITY_FRACTION)
+
     def _propose_import(self, next_position: LinkPosition, response: pb.PullResponse, flags: LinkImportFlags) -> None:
         node = self._node
         local_ms = node.now_ms()  # the lifetimes of stick table entries are relative to this time

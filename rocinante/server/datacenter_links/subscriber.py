@@ -172,6 +172,7 @@ class LinkSubscriber(ImportStream):
             self._is_causal,
             self._get_mode(response) is SubscriberMode.SOURCE_RECOVERING,
             ReplicaInfo(positions_from_messages(response.history)),
+            flow_bytes_max=self._imported_flow_bytes_max if self._node.state.cluster_version.exact_flow_imports else 0,
         )
         return self._source_state
 
@@ -266,14 +267,18 @@ class LinkSubscriber(ImportStream):
         requests them again once there is enough."""
         metrics, import_state = self.metrics, self._node.state.imports.get(self._origin, LinkImportState())
         if import_state.skipped:
-            count, flows_max = self._node.state.get_flow_usage()[0], self._imported_flows_max
+            count, size_bytes = self._node.state.get_flow_usage()
+            flows_max = self._imported_flows_max
+            if count and size_bytes:  # the skipped flows are assumed to have the average size
+                flows_max = min(flows_max, self._imported_flow_bytes_max * count // size_bytes)
+            setting = "flows.max" if flows_max == self._imported_flows_max else "flows.maxBytes"
             is_due = (
                 metrics.state is LinkState.DOWN and self._monotonic() - metrics.state_since_s >= _SKIPPED_RESYNC_DELAY_S
             )
             if flows_max - count >= max(1, 0 if is_due else min(import_state.skipped, flows_max // 10)):
                 await self._request_full_sync()
             problem = (
-                "out of capacity: new flows are skipped above 90 % of flows.max; "
+                f"out of capacity: new flows are skipped above 90 % of {setting}; "
                 "updates and deletions are still replicated"
             )
             self._report_failure(LinkState.DOWN, metrics.endpoint, problem)

@@ -3,20 +3,17 @@ effect completely, or raises an error and changes nothing."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from itertools import compress
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument, ResourceExhausted
-from rocinante.flows import FlowError, times_ms, unpacked
+from rocinante.flows import FlowError, times_ms
 from rocinante.flows.batch import (
     build_fixed_width_batch,
-    build_variable_length_batch,
     build_variable_length_batches,
-    split_batch,
     view_value_fields,
 )
 from rocinante.flows.record import U64_MAX
@@ -34,6 +31,7 @@ from rocinante.state.datacenter_links.commands import (
     decode_link_takeover,
     iter_changes,
 )
+from rocinante.state.datacenter_links.import_filters import without_excess_flows, without_older_records
 from rocinante.state.events import KvRevisionChanges
 from rocinante.state.flow_causal_order import end_late_records
 from rocinante.state.replicated_keys.writes import ReplicatedKeyFrame, decode_key_frame
@@ -48,8 +46,6 @@ from rocinante.tables.flow_rows import (
     ParsedFlowBatch,
     add_saturating,
     contains_keys,
-    find_live_rows,
-    group_by_key_length,
     iter_batch_keys,
     parse_batch,
 )
@@ -91,7 +87,7 @@ class LinkImportResult(NamedTuple):
 def apply_link_import(state: ReplicatedState, body: memoryview) -> LinkImportResult:
     """Applies a LINK_IMPORT command, which carries changes replicated from another datacenter. Raises InvalidArgument
     or ResourceExhausted."""
-    command = decode_link_import(body, causal_links=state.cluster_version.causal_links)
+    command = decode_link_import(body, state.cluster_version)
     tables = state.tables
     links = tables.links
     origin = command.origin
@@ -165,11 +161,10 @@ def _import_flows(
         if isinstance(change, _ImportedDeletions):
             _apply_deletions(tables, command.origin, change, changes, is_causal=command.source_state.is_causal)
         elif isinstance(change, ParsedFlowBatch):
-            is_full = 0 < command.source_state.flows_max <= tables.count_distinct()
-            batch = _without_new_flows(tables, command.origin, change) if is_full else change
+            batch = without_excess_flows(tables, command.origin, change, command.source_state)
             skipped += change.info.count - (0 if batch is None else batch.info.count)
             if batch is not None and command.source_state.is_recovering:
-                batch = _without_older_records(tables, command.origin, batch)
+                batch = without_older_records(tables, command.origin, batch)
             if batch is not None:
                 _write_imported_batch(tables, command.origin, batch, changes)
                 written += batch.info.count
@@ -212,49 +207,6 @@ def _with_source_sync_state(imported: LinkImportState, command: LinkImportComman
         skipped=skipped,
         incomplete=incomplete or skipped > 0,  # only now does the position advance past the skipped flows
     )
-
-
-def _without_new_flows(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> ParsedFlowBatch | None:
-    """Filters a batch down to the flows that already exist and need no extra capacity. Returns None if there are
-    none."""
-
-    def mask_known_flows(keys: RawArray, _updated_ms: RawArray) -> RawArray:
-        store = tables.get_store(origin, keys.dtype.itemsize)
-        known = contains_keys(tables.get_stores(), keys)
-        return known if store is None else known | (store.find(keys) >= 0)
-
-    return _filter_batch(batch, mask_known_flows)
-
-
-def _without_older_records(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> ParsedFlowBatch | None:
-    """Filters out the flow records that are older than those in the local replica. They come from a source datacenter
-    that is recovering lost data and has not seen the newer records yet."""
-
-    def mask_current_records(keys: RawArray, updated_ms: RawArray) -> RawArray:
-        store, current = tables.get_store(origin, keys.dtype.itemsize), np.ones(len(keys), np.bool_)
-        if store is not None:
-            key_indexes, rows = find_live_rows(store, keys)
-            current[key_indexes] = updated_ms[key_indexes] >= store.get_updated_ms(rows)
-        if tables.links.neutral_renewals:
-            # The source may have renewed a flow whose deletion it has lost.
-            for _, key_indexes, ended_ms in tables.tombstones.find(keys, 0, lambda name: name == origin):
-                current[key_indexes] &= updated_ms[key_indexes] >= ended_ms
-        return current
-
-    return _filter_batch(batch, mask_current_records)
-
-
-def _filter_batch(batch: ParsedFlowBatch, select: Callable[[RawArray, RawArray], RawArray]) -> ParsedFlowBatch | None:
-    """Returns a batch of the records that `select` chooses by key and timestamp, or None if it chooses none."""
-    if batch.pairs is not None:
-        pairs: list[tuple[bytes, bytes]] = []
-        for width, values in group_by_key_length(dict(batch.pairs)).items():
-            updated_ms = np.array([times_ms(value)[1] for value in values.values()], np.uint64)
-            pairs += compress(values.items(), select(np.frombuffer(b"".join(values), f"V{width}"), updated_ms))
-        return parse_batch(build_variable_length_batch(pairs)) if pairs else None
-    keys, slots = split_batch(unpacked(batch.raw_batch), batch.info.kind)
-    mask = select(keys, view_value_fields(slots)["updated_ms"])
-    return parse_batch(build_fixed_width_batch(keys[mask], slots[mask])) if mask.any() else None
 
 
 def apply_link_sweep(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChangeEvent]]:

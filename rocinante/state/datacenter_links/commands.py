@@ -13,6 +13,7 @@ endian.
         position: u64 incarnation | u64 index | u32 part
         source state (from cluster version 5, if flag 4 is set): u64 epoch | i64 skew_ms | u32 flows_max
                  | u8 is_causal | u8 is_recovering | u8 incomplete | history
+                 | u64 flow_bytes_max (from cluster version 6, if flag 8 is set)
 
 The command that carries the data also advances the link's position, and takes effect only if the link is at the
 expected position. A duplicate command, or one from a deposed leader, therefore changes nothing."""
@@ -30,6 +31,7 @@ from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, check_records, validate_batch
 from rocinante.flows.batch import HEADER
 from rocinante.flows.columnar import parse_columnar_batch
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, ClusterVersion
 from rocinante.state.replicated_keys.writes import STAMP_MS_MAX, ReplicatedKeyFrame, decode_key_frame, encode_key_frame
 from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.state.stick_tables.link_codec import encode_change
@@ -51,6 +53,7 @@ _IMPORT_LAYOUT: Final = struct.Struct(f">{_POSITION_LAYOUT.size}s{_POSITION_LAYO
 _U64: Final = struct.Struct(">Q")
 _SOURCE_STATE_LAYOUT: Final = struct.Struct(">QqI???")
 _HAS_SOURCE_STATE: Final = 4
+_HAS_FLOW_BYTES_MAX: Final = 8
 SOURCE_TIME_LAG_MS_MAX: Final = 60_000
 """Maximum amount by which a source's time can lag its previously reported time. A larger lag means that its cluster
 time was set back (`state/time_correction.py`)."""
@@ -82,6 +85,8 @@ class LinkSourceState(NamedTuple):
     """Whether the changes are new writes from a source that has not yet recovered its flows from this replica."""
     replica: ReplicaInfo = ReplicaInfo()
     """The source's earlier epochs, if they have changed. During a recovery, the replica that is being imported."""
+    flow_bytes_max: int = 0
+    """Size of the cluster's flows at which new imported flows are skipped, or 0 before cluster version 6."""
 
 
 class LinkImportFlags(IntFlag):
@@ -245,6 +250,9 @@ def encode_link_import(
     if source_state is not None:
         section_flags |= _HAS_SOURCE_STATE
         sections += _encode_source_state(source_state)
+        if source_state.flow_bytes_max:
+            section_flags |= _HAS_FLOW_BYTES_MAX
+            sections += _U64.pack(source_state.flow_bytes_max)
     fixed = _IMPORT_LAYOUT.pack(
         _encode_position(expected_position), _encode_position(next_position), source_ms, local_ms, flags | section_flags
     )
@@ -304,7 +312,7 @@ def encode_link_takeover(rows: RowRange, local_origin: str, deadline_shift_ms: i
 # --- Decoding. Each function raises InvalidArgument for a malformed body.
 
 
-def decode_link_import(body: memoryview, *, causal_links: bool = True) -> LinkImportCommand:
+def decode_link_import(body: memoryview, version: ClusterVersion = LATEST_CLUSTER_VERSION) -> LinkImportCommand:
     origin, offset = decode_origin(body, 0)
     source, offset = decode_origin(body, offset)
     if not origin or not source:
@@ -316,9 +324,15 @@ def decode_link_import(body: memoryview, *, causal_links: bool = True) -> LinkIm
     next_position = _decode_position(raw_next)
     offset += _IMPORT_LAYOUT.size
     source_state = LinkSourceState()
-    if causal_links and flags & _HAS_SOURCE_STATE:
+    if version.causal_links and flags & _HAS_SOURCE_STATE:
         source_state, offset = _decode_source_state(body, offset)
         flags -= _HAS_SOURCE_STATE
+        if version.exact_flow_imports and flags & _HAS_FLOW_BYTES_MAX:
+            if len(body) < offset + _U64.size:
+                raise InvalidArgument("flow_bytes_max", "is truncated")
+            source_state = source_state._replace(flow_bytes_max=_U64.unpack_from(body, offset)[0])
+            offset += _U64.size
+            flags -= _HAS_FLOW_BYTES_MAX
     if flags > LinkImportFlags.FULL_SYNC_START | LinkImportFlags.FULL_SYNC_DONE:
         raise InvalidArgument("flags", f"{flags} are not known")
     changes = body[offset:]
