@@ -102,9 +102,8 @@ class FlowUpdateOptions(NamedTuple):
     now_ms: int = 0
     hold_ms: int = 0
     node_start_ms: int = 0
-    """Cluster time at which the proposing node started. Together with `now_ms` and `hold_ms`, it determines which
-    records have expired (`Links.get_origin_time_ms`). The command carries all three because they differ between
-    nodes."""
+    """The proposing node's `LinkRegistry.started_ms`. Together with `now_ms` and `hold_ms`, it determines which records
+    have expired (`get_origin_time_ms`). The command carries all three because they differ between nodes."""
     lifetimes: UpdateLifetimes | None = None
 
 

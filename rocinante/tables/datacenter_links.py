@@ -147,8 +147,8 @@ class LinkRegistry:
         """How long a source's clock is held after the source stops responding. This is a per-node setting and is not
         replicated."""
         self.started_ms = 0
-        """Cluster time at which this node started; not replicated. No source counts as unresponsive before this time,
-        because the cluster received nothing while it was down and its clock may be wrong afterward."""
+        """Cluster time at which this node started, or 0 once `hold_ms` has passed since; not replicated. No source
+        counts as unresponsive before this time (`update_startup_hold`)."""
         self.last_change_indexes: dict[str, int] = {}
         """Per origin, the log index of the last write or deletion of its flows or replicated keys since this node
         loaded the state."""
@@ -167,6 +167,13 @@ class LinkRegistry:
             others[origin] = import_state
         self.imports = others
         self.max_skew_ms = max([0, *(other.skew_ms for other in others.values() if other.skew_ms <= SKEW_MS_MAX)])
+
+    def update_startup_hold(self, node_start_ms: int, now_ms: int) -> None:
+        """Holds the sources' clocks for the first `hold_ms` after this node's start, and then releases them.
+
+        The cluster received nothing while it was down, so each source gets time to send its renewals. If it sends
+        nothing, its whole absence counts, or every restart would give its flows their lifetimes again."""
+        self.started_ms = node_start_ms if now_ms <= node_start_ms + self.hold_ms else 0
 
     def may_receive_old_records(self, origin: str, now_ms: int) -> bool:
         """Returns whether old records may still arrive over a link. That is the case if a replica is incomplete or

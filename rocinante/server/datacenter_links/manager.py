@@ -68,6 +68,7 @@ class LinkManager:
         peer_reports: Callable[[], Mapping[int, bytes]],
     ) -> None:
         self._node = node
+        node.state.links.hold_ms = config.links.hold_seconds * 1000  # before the first flow can expire
         self._config = config
         self._dialer = dialer
         self._monotonic = dialer.env.monotonic

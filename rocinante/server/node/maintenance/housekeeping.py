@@ -147,7 +147,7 @@ class Housekeeping:
             self._clock.update_as_follower()
             if not self._state.cluster_version.expires_by_uptime:
                 self._lease_expiry.update_as_follower(self._clock.now_ms())
-            self._state.links.started_ms = self._clock.first_sync_ms
+            self._state.links.update_startup_hold(self._clock.first_sync_ms, self._clock.now_ms())
 
     def _release_memory(self) -> None:
         for released in self._state.release_memory():
@@ -163,7 +163,7 @@ class Housekeeping:
     def _run_leader_tasks(self) -> None:
         self._is_time_due = False
         now_ms = self._clock.advance_as_leader()
-        self._state.links.started_ms = self._clock.first_sync_ms
+        self._state.links.update_startup_hold(self._clock.first_sync_ms, self._clock.now_ms())
         if self._state.cluster_version.number >= time_correction.CORRECTION_CLUSTER_VERSION and (
             correction := self._clock.automatic_correction()
         ):
