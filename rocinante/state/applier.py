@@ -87,7 +87,7 @@ class CommandApplier:
             CommandKind.LINK_INCARNATION: (2, self._assign_cluster_incarnation),
             CommandKind.LINK_IMPORT: (2, self._import_datacenter_changes),
             CommandKind.LINK_SWEEP: (2, self._make_flow_handler(importing.apply_link_sweep)),
-            CommandKind.LINK_SET: (2, partial(importing.apply_link_set, state.tables)),
+            CommandKind.LINK_SET: (2, partial(importing.apply_link_set, state)),
             CommandKind.LINK_TAKE: (2, self._make_flow_handler(importing.apply_link_takeover)),
             CommandKind.LINK_KEYS: (2, self._apply_replicated_prefixes),
             CommandKind.LINK_TIME: (2, self._advance_key_write_clock),
@@ -108,6 +108,7 @@ class CommandApplier:
             CommandKind.LINK_EPOCH: (5, partial(recovery.start_log_epoch, state)),
             CommandKind.LINK_REWIND: (5, partial(recovery.apply_link_rewind, state)),
             CommandKind.LINK_RECOVER: (5, self._make_flow_handler(recovery.apply_link_recover)),
+            CommandKind.LINK_DROP: (6, self._make_flow_handler(importing.apply_link_drop)),
             CommandKind.FLOW_END_WHERE: (6, self._make_flow_handler(flow_causal_order.apply_flow_end_where)),
         }
         """Maps each command kind to the first cluster version that supports it and to its handler."""

@@ -46,6 +46,9 @@ class ClusterVersion(NamedTuple):
     deadline from the stored record (`flow_lifetimes.py`)."""
     exact_flow_imports: bool = False
     """Whether a link admits new flows one by one, up to both a number and a size (`import_filters.py`)."""
+    deferred_takeovers: bool = False
+    """Whether the takeover of a linked datacenter only flags its replica (`LinkImportState.taken_over`), and LINK_DROP
+    deletes the replica of a retired one."""
 
 
 FIRST_CLUSTER_VERSION: Final = ClusterVersion(1, value_bytes_max=512 * limits.KIB)
@@ -55,7 +58,9 @@ _VERSION_3: Final = _VERSION_2._replace(
 )
 _VERSION_4: Final = _VERSION_3._replace(number=4, backdates_lease_expiry=True)
 _VERSION_5: Final = _VERSION_4._replace(number=5, causal_links=True)
-_VERSION_6: Final = _VERSION_5._replace(number=6, neutral_renewals=True, log_epochs=True, exact_flow_imports=True)
+_VERSION_6: Final = _VERSION_5._replace(
+    number=6, neutral_renewals=True, log_epochs=True, deferred_takeovers=True, exact_flow_imports=True
+)
 _ALL_VERSIONS: Final = (
     FIRST_CLUSTER_VERSION,
     _VERSION_2,

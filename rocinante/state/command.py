@@ -114,6 +114,9 @@ class CommandKind(IntEnum):
     LINK_RECOVER = 57
     """Merges part of another datacenter's replica of this cluster's flows into the local table.
     `datacenter_links/recovery.py` defines the body."""
+    LINK_DROP = 63
+    """Deletes part of a retired datacenter's replica, and the records that it had replaced. Body: a row range. Requires
+    cluster version 6."""
     STICK_PUT = 64
     """Writes stick table entries. The STICK_* commands require cluster version 2, and `stick_tables/commands.py`
     defines their bodies."""

@@ -7,7 +7,7 @@ range gets its own command, so a flow whose backend changed after the scan is no
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -29,6 +29,8 @@ class FilteredFlowDeletion:
     state: StateMachine
     flow_filter: FlowFilter
     cursor: bytes = b""
+    extra_origins: Collection[str] = ()
+    """Further origins whose flows are deleted, because this datacenter has taken them over."""
     complete: bool = False
     """Whether the scan has reached the end of the table."""
     deleted: int = 0
@@ -47,7 +49,7 @@ class FilteredFlowDeletion:
         if self._pending_bodies:
             return self._pending_bodies.popleft()
         for _ in range(PAGES_PER_STEP_MAX):
-            page = self.state.scan_matching_flows(self.flow_filter, self.cursor)
+            page = self.state.scan_matching_flows(self.flow_filter, self.cursor, self.extra_origins)
             if page.rows is not None:
                 self.rows_scanned += page.rows.stop - page.rows.first
             self._next_cursor = page.cursor

@@ -108,6 +108,10 @@ class LinkImportState(NamedTuple):
     """Number of new flows skipped because the table was full, since the start of the last full sync."""
     incomplete: bool = False
     """Whether flows before `epoch_position` were skipped and no full sync has completed since."""
+    taken_over: bool = False
+    """Whether an operator has taken over the origin's flows, and it has written none since. Filtered deletions then
+    include them, and `link forget` keeps them. They stay in the replica, where the origin's deletions and full syncs
+    reach them: as local records they would return to an origin that has deleted them."""
 
     @property
     def replica_info(self) -> ReplicaInfo:
@@ -116,7 +120,7 @@ class LinkImportState(NamedTuple):
 
     def without_replica(self) -> LinkImportState:
         """Returns the import state with its positions reset, for use after the replica has been deleted."""
-        return self._replace(link_position=LinkPosition(), epochs=(), epoch_position=EpochPosition())
+        return self._replace(link_position=LinkPosition(), epochs=(), epoch_position=EpochPosition(), taken_over=False)
 
 
 def format_recovery_origin(own_origin: str, source: str = "") -> str:

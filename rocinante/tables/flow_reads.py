@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 
@@ -177,11 +177,15 @@ class FlowReadMixin:
             raise InvalidArgument("rows_max", f"{rows_max} is not in 1 to {constants.FLOW_EXPIRE_ROWS_MAX}")
         return RemovalScanPage(*self._call_locked(FlowTables.scan_expired_chunk, now_ms, cursor, origin, rows_max))
 
-    def scan_matching_flows(self, flow_filter: FlowFilter, cursor: bytes = b"") -> RemovalScanPage:
+    def scan_matching_flows(
+        self, flow_filter: FlowFilter, cursor: bytes = b"", extra_origins: Collection[str] = ()
+    ) -> RemovalScanPage:
         """Scans up to `FLOW_EXPIRE_ROWS_MAX` rows for flows that match a filter, to prepare a FLOW_DELETE_WHERE
         command. Raises InvalidArgument if the cursor is invalid."""
         return RemovalScanPage(
-            *self._call_locked(FlowTables.scan_matching_chunk, flow_filter, cursor, constants.FLOW_EXPIRE_ROWS_MAX)
+            *self._call_locked(
+                FlowTables.scan_matching_chunk, flow_filter, cursor, constants.FLOW_EXPIRE_ROWS_MAX, extra_origins
+            )
         )
 
     def count_flow_groups_in_range(

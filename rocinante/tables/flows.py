@@ -10,7 +10,7 @@ during the listing may or may not be returned."""
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Collection, Container, Sequence
 from typing import Final
 
 import numpy as np
@@ -204,7 +204,7 @@ class FlowTables:
                     rows = store.find(np.frombuffer(b"".join(key_group), store.keys.dtype))
                     rows = rows[rows >= 0]
                     ended_ms = self._date_deletions(table.origin, store, rows, 0) if may_have_copies else None
-                    deleted += self._end_flows(table.origin, store, rows, FlowChangeKind.DELETE, changes, ended_ms)
+                    deleted += self.end_flows(table.origin, store, rows, FlowChangeKind.DELETE, changes, ended_ms)
         return deleted, changes
 
     def expire(self, body: bytes) -> tuple[int, list[FlowChangeEvent]]:
@@ -220,14 +220,15 @@ class FlowTables:
             states = view_value_fields(store.slots[expired])["tcp_state"]
             if (closed := expired[(states >= TcpState.FIN_WAIT) & (states <= TcpState.CLOSE)]).size:
                 self._add_tombstones(rows.origin, store, closed)
-        return self._end_flows(rows.origin, store, expired, FlowChangeKind.EXPIRE, changes), changes
+        return self.end_flows(rows.origin, store, expired, FlowChangeKind.EXPIRE, changes), changes
 
     def delete_where(self, body: bytes, now_ms: int = 0) -> tuple[int, list[FlowChangeEvent]]:
         """Applies a FLOW_DELETE_WHERE body: deletes the flows in its row range that match its filter. Returns (number
         of deleted records, change events).
 
-        For a linked origin whose link is paused, only the local replica is deleted and the flows do not end. Otherwise
-        they end in all datacenters, which requires cluster version 5. `now_ms` is the time of a FLOW_END_WHERE."""
+        For a linked origin that is paused and not taken over, only the local replica is deleted and the flows do not
+        end. Otherwise they end in all datacenters, which requires cluster version 5. `now_ms` is the time of a
+        FLOW_END_WHERE."""
         rows, flow_filter = decode_delete_where(body)
         import_state = self.links.imports.get(rows.origin)
         if import_state is not None and not import_state.paused and not self.causal_links:
@@ -235,8 +236,10 @@ class FlowTables:
         store, changes = self.get_store(rows.origin, rows.key_bytes), list[FlowChangeEvent]()
         if store is None:
             return 0, changes
-        if import_state is not None and not import_state.paused:
+        if import_state is not None and (import_state.taken_over or not import_state.paused):
             ended = find_matching_rows(store, rows.first, rows.stop, flow_filter, 0)
+            if import_state.taken_over:  # a flow that was written again must not match, or count, by its old record
+                ended = ended[~self._mask_replaced_rows(rows.origin, store, ended)]
             times = add_saturating(store.get_updated_ms(ended), 1)
             if now_ms:
                 times = np.maximum(times, self._date_deletions(rows.origin, store, ended, now_ms))
@@ -244,7 +247,7 @@ class FlowTables:
             return len(ended), changes
         superseded = store.find_superseded(rows.first, rows.stop)  # only needed while the link exists
         target_rows = np.concatenate((find_matching_rows(store, rows.first, rows.stop, flow_filter, 0), superseded))
-        remove = self._end_flows if import_state is None else self.delete_rows
+        remove = self.end_flows if import_state is None else self.delete_rows
         is_dated = now_ms and import_state is None
         ended_ms = self._date_deletions(rows.origin, store, target_rows, now_ms) if is_dated else None
         deleted = remove(rows.origin, store, target_rows, FlowChangeKind.DELETE, changes, ended_ms)
@@ -273,6 +276,13 @@ class FlowTables:
         A record that another origin has replaced keeps its own timestamp, because the deletion selected that record and
         not its successor."""
         updated_ms: U64 = store.get_updated_ms(rows).astype(np.uint64)
+        # A concurrent takeover may rewrite the record one millisecond later.
+        ended_ms = np.maximum(add_saturating(updated_ms, 2), np.uint64(now_ms))
+        return np.where(self._mask_replaced_rows(origin, store, rows), updated_ms, ended_ms)
+
+    def _mask_replaced_rows(self, origin: str, store: RowStore, rows: I64) -> RawArray:
+        """Returns a mask of the rows that lose to another origin's record that is not their copy."""
+        updated_ms = store.get_updated_ms(rows)
         is_replaced = np.zeros(len(rows), np.bool_)
         for table in self.tables.values():
             if table.origin != origin and (other := table.stores.get(store.key_bytes)) is not None:
@@ -280,10 +290,9 @@ class FlowTables:
                 is_newer = np.greater_equal if table.origin < origin else np.greater
                 wins = is_newer(other.get_updated_ms(other_rows), updated_ms[positions])
                 is_replaced[positions] |= wins & ~mask_row_copies(store, rows[positions], other, other_rows)
-        # A concurrent takeover may rewrite the record one millisecond later.
-        return np.where(is_replaced, updated_ms, np.maximum(add_saturating(updated_ms, 2), np.uint64(now_ms)))
+        return is_replaced
 
-    def _end_flows(
+    def end_flows(
         self,
         origin: str,
         store: RowStore,
@@ -496,20 +505,22 @@ class FlowTables:
         return None, 0, b""
 
     def scan_matching_chunk(
-        self, flow_filter: FlowFilter, cursor: bytes, rows_max: int
+        self, flow_filter: FlowFilter, cursor: bytes, rows_max: int, extra_origins: Collection[str] = ()
     ) -> tuple[RowRange | None, int, bytes]:
         """Scans at most `rows_max` rows of one store for matching flows, including expired ones. Returns (row range,
         number of matches, next cursor).
 
-        The range is None if no rows remain. Linked origins are skipped unless the filter specifies one."""
-        excluded_origins = () if flow_filter.origin else self.links.imports
-        row_range = self.get_next_range(cursor, flow_filter.origin, rows_max, excluded_origins)
+        The range is None if no rows remain. Linked origins are skipped unless the filter or `extra_origins` names
+        them."""
+        origins = {flow_filter.origin} if flow_filter.origin else self.tables.keys() - self.links.imports.keys()
+        excluded_origins = self.tables.keys() - origins.union(extra_origins)
+        row_range = self.get_next_range(cursor, "", rows_max, excluded_origins)
         if row_range is None:
             return None, 0, b""
         store = self.tables[row_range.origin].stores[row_range.key_bytes]
         match_count = len(find_matching_rows(store, row_range.first, row_range.stop, flow_filter, 0))
         match_count += len(store.find_superseded(row_range.first, row_range.stop)) if store.superseded_count else 0
-        return row_range, match_count, self.get_next_cursor(row_range, flow_filter.origin, excluded_origins)
+        return row_range, match_count, self.get_next_cursor(row_range, "", excluded_origins)
 
     def export_chunk(
         self, flow_filter: FlowFilter, cursor: bytes, now_ms: int, rows_max: int

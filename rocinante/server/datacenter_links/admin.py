@@ -24,7 +24,8 @@ from rocinante.state.datacenter_links.commands import (
     encode_replicated_prefixes,
 )
 from rocinante.state.replicated_keys.keys import DELETED_SIZE, ConflictingWrite
-from rocinante.tables.flow_commands import RowRange, encode_delete_where
+from rocinante.tables.datacenter_links import LinkImportState
+from rocinante.tables.flow_commands import RowRange, encode_delete_where, encode_row_range
 
 logger = logging.getLogger(__name__)
 
@@ -45,39 +46,69 @@ async def execute_link_action(
     Raises RocinanteError. Some flows may already have been taken over or deleted by then, and the action can be
     retried."""
     if action in _LINK_SET_ACTIONS:
-        outcome = await propose_command(
-            node, CommandKind.LINK_SET, encode_link_action(datacenter, _LINK_SET_ACTIONS[action])
-        )
+        outcome = await _set_link(node, datacenter, _LINK_SET_ACTIONS[action])
         return LinkActionResult(outcome.index, 0)
     deadline_s = asyncio.get_running_loop().time() + ACTION_STEP_S
-    if action is LinkAction.TAKEOVER:
-        # Do not pause the link, so that replication resumes automatically when the datacenter comes back.
-        flow_count, is_finished = await take_over_flows(
-            node, datacenter, local_datacenter, origin_clock_offset_ms(node, datacenter), deadline_s
-        )
-    else:
-        await propose_command(node, CommandKind.LINK_SET, encode_link_action(datacenter, LinkSetAction.PAUSE))
-        # Reset the link before deleting flows, so that a later `resume` does a full sync even if this action is
-        # interrupted.
-        reset_action = LinkSetAction.DISCARD if node.state.cluster_version.causal_links else LinkSetAction.RESYNC
-        await propose_command(node, CommandKind.LINK_SET, encode_link_action(datacenter, reset_action))
-        flow_count, is_finished = await _propose_per_row_range(
-            node,
-            datacenter,
-            lambda rows: (CommandKind.FLOW_DELETE_WHERE, encode_delete_where(rows, FlowFilter())),
-            deadline_s,
-        )
-    if not is_finished:
-        duplicate_count = node.state.count_duplicate_flows() if action is LinkAction.TAKEOVER else 0
-        return LinkActionResult(
-            node.state.position.index,
-            flow_count,
-            max(1, node.state.count_flows_by_origin().get(datacenter, 0) - duplicate_count),
-        )
-    if action is LinkAction.FORGET and datacenter not in {view.datacenter for view in node.links.link_statuses()}:
-        # The datacenter is no longer in the configuration, so delete its link state too.
-        await propose_command(node, CommandKind.LINK_SET, encode_link_action(datacenter, LinkSetAction.FORGET))
-    return LinkActionResult(node.state.position.index, flow_count)
+    if action is LinkAction.FORGET:
+        return await _forget_replica(node, local_datacenter, datacenter, deadline_s)
+    if _is_retired(node, datacenter) or not node.state.cluster_version.deferred_takeovers:
+        return await _copy_replica(node, local_datacenter, datacenter, deadline_s)
+    # The datacenter may be alive, and would get back the flows that it has deleted if they were written here. The link
+    # is not paused, so replication resumes when it is reachable again.
+    outcome = await _set_link(node, datacenter, LinkSetAction.TAKEOVER)
+    return LinkActionResult(outcome.index, _count_flows(node, datacenter) if outcome.result else 0)
+
+
+async def _copy_replica(
+    node: NodeInterface, local_datacenter: str, datacenter: str, deadline_s: float
+) -> LinkActionResult:
+    """Writes the flows of a datacenter under the local origin, so that they outlast its replica."""
+    clock_offset_ms = origin_clock_offset_ms(node, datacenter)
+    flow_count, is_finished = await take_over_flows(node, datacenter, local_datacenter, clock_offset_ms, deadline_s)
+    remaining = 0 if is_finished else max(1, _count_flows(node, datacenter) - node.state.count_duplicate_flows())
+    return LinkActionResult(node.state.position.index, flow_count, remaining)
+
+
+async def _forget_replica(
+    node: NodeInterface, local_datacenter: str, datacenter: str, deadline_s: float
+) -> LinkActionResult:
+    """Pauses a link and deletes its replica. Removes the link too if the datacenter is retired."""
+    await _set_link(node, datacenter, LinkSetAction.PAUSE)
+    await asyncio.wrap_future(node.read(linearizable=True))  # this node may not have applied the takeover yet
+    if node.state.imports.get(datacenter, LinkImportState()).taken_over:
+        copied = await _copy_replica(node, local_datacenter, datacenter, deadline_s)
+        if copied.left:
+            return LinkActionResult(copied.index, 0, max(1, _count_flows(node, datacenter)))
+    version = node.state.cluster_version
+    is_retired = _is_retired(node, datacenter)
+    # Reset the link before deleting flows, so that a later `resume` does a full sync even if this action is
+    # interrupted.
+    await _set_link(node, datacenter, LinkSetAction.DISCARD if version.causal_links else LinkSetAction.RESYNC)
+
+    def build_deletion(rows: RowRange) -> tuple[CommandKind, bytes]:
+        if is_retired and version.deferred_takeovers:
+            return CommandKind.LINK_DROP, encode_row_range(rows)
+        # The replica of a linked datacenter is discarded because it is wrong, so it must not end other records.
+        return CommandKind.FLOW_DELETE_WHERE, encode_delete_where(rows, FlowFilter())
+
+    flow_count, is_finished = await _propose_per_row_range(node, datacenter, build_deletion, deadline_s)
+    if is_finished and is_retired:
+        await _set_link(node, datacenter, LinkSetAction.FORGET)
+    remaining = 0 if is_finished else max(1, _count_flows(node, datacenter))
+    return LinkActionResult(node.state.position.index, flow_count, remaining)
+
+
+def _is_retired(node: NodeInterface, datacenter: str) -> bool:
+    """Returns whether a datacenter has been removed from the configuration."""
+    return datacenter not in {view.datacenter for view in node.links.link_statuses()}
+
+
+def _count_flows(node: NodeInterface, datacenter: str) -> int:
+    return node.state.count_flows_by_origin().get(datacenter, 0)
+
+
+async def _set_link(node: NodeInterface, datacenter: str, action: LinkSetAction) -> ProposalOutcome:
+    return await propose_command(node, CommandKind.LINK_SET, encode_link_action(datacenter, action))
 
 
 async def take_over_flows(

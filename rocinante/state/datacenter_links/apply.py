@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from rocinante import limits
-from rocinante.errors import InvalidArgument, ResourceExhausted
+from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowError, times_ms
 from rocinante.flows.batch import (
     build_fixed_width_batch,
@@ -126,6 +126,8 @@ def apply_link_import(state: ReplicatedState, body: memoryview) -> LinkImportRes
         local_ms=local_ms,
         sweeping=bool(command.flags & LinkImportFlags.FULL_SYNC_DONE)
         or (old_link.sweeping and not command.flags & LinkImportFlags.FULL_SYNC_START),
+        # A hub repeats old records in a full sync, so only other records show that the origin is back.
+        taken_over=old_link.taken_over and (not records or command.next_position.is_full_sync),
         rejected=old_link.rejected + rejected + rejected_sticks + rejected_keys,
     )
     links.set(
@@ -234,10 +236,11 @@ def finish_completed_sweeps(tables: FlowTables) -> None:
             links.set(origin, imported._replace(sweeping=False))
 
 
-def apply_link_set(tables: FlowTables, body: memoryview) -> int:
+def apply_link_set(state: ReplicatedState, body: memoryview) -> int:
     """Applies a LINK_SET command, which pauses, resumes, resyncs or removes a link. Returns 1 if the link state
     changed, otherwise 0."""
-    action, origin = decode_link_action(body)
+    action, origin = decode_link_action(body, state.cluster_version)
+    tables = state.tables
     links = tables.links
     old_link = links.imports.get(origin)
     new_link = old_link
@@ -253,6 +256,8 @@ def apply_link_set(tables: FlowTables, body: memoryview) -> int:
             raise InvalidArgument("action", "is none")
         case LinkSetAction.DISCARD if old_link is not None:
             new_link = old_link.without_replica()
+        case LinkSetAction.TAKEOVER if old_link is not None:
+            new_link = old_link._replace(taken_over=True)
         case LinkSetAction.FORGET:
             tables.clear_stale_flags(origin)
             new_link = None
@@ -260,6 +265,24 @@ def apply_link_set(tables: FlowTables, body: memoryview) -> int:
         return 0
     links.set(origin, new_link)
     return 1
+
+
+def apply_link_drop(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChangeEvent]]:
+    """Applies a LINK_DROP command, which deletes a row range of a retired datacenter's replica. Like an expiry, it ends
+    the older records of those flows, and keeps their copies. Returns (number of deleted records, change events)."""
+    row_range = decode_final_row_range(body)
+    origin = row_range.origin
+    link = tables.links.imports.get(origin)
+    if link is None or not link.paused:
+        raise FailedPrecondition(f"origin: the link from {origin} is not paused")
+    changes: list[FlowChangeEvent] = []
+    store = tables.get_store(origin, row_range.key_bytes)
+    if store is None:
+        return 0, changes
+    live_rows = store.find_live(row_range.first, row_range.stop)
+    rows = np.concatenate((live_rows, store.find_superseded(row_range.first, row_range.stop)))
+    tables.links.set(origin, link.without_replica())
+    return tables.end_flows(origin, store, rows, FlowChangeKind.DELETE, changes), changes
 
 
 def apply_link_takeover(tables: FlowTables, body: bytes | memoryview) -> tuple[int, list[FlowChangeEvent]]:

@@ -111,6 +111,8 @@ class LinkSetAction(IntEnum):
     DISCARD = 5
     """Like RESYNC, for a replica that is being dropped, so that its origin does not recover from it. Requires cluster
     version 5."""
+    TAKEOVER = 6
+    """Sets `LinkImportState.taken_over`. Requires cluster version 6."""
 
 
 class FlowExportChunk(NamedTuple):
@@ -393,8 +395,9 @@ def decode_incarnation(body: memoryview) -> int:
     return incarnation
 
 
-def decode_link_action(body: memoryview) -> tuple[LinkSetAction, str]:
-    if not body or body[0] not in LinkSetAction.__members__.values():
+def decode_link_action(body: memoryview, version: ClusterVersion = LATEST_CLUSTER_VERSION) -> tuple[LinkSetAction, str]:
+    is_known = bool(body) and body[0] in LinkSetAction.__members__.values()
+    if not is_known or (body[0] == LinkSetAction.TAKEOVER and not version.deferred_takeovers):
         raise InvalidArgument("action", "is missing or invalid")
     origin, end = decode_origin(body, 1)
     if not origin or end != len(body):

@@ -352,7 +352,7 @@ def _pack_versions(versions: Iterable[VersionPair]) -> Iterator[tuple[_Section, 
 def _encode_datacenter_links(incarnation: int, imports: Mapping[str, LinkImportState]) -> bytes:
     parts = [NUMBER_LAYOUT.pack(incarnation)]
     for origin, link in sorted(imports.items()):
-        flags = link.paused | link.sweeping << 1
+        flags = link.paused | link.sweeping << 1 | link.taken_over << 2
         fixed = LINK_LAYOUT.pack(*link.link_position, link.source_ms, link.local_ms, flags, link.rejected)
         parts += (encode_origin(origin), encode_origin(link.source), fixed)
     return b"".join(parts)

@@ -204,15 +204,23 @@ class _StateBuilder:
         while offset < len(payload):
             origin, offset = decode_origin(payload, offset)
             source, offset = decode_origin(payload, offset)
-            *position, source_ms, local_ms, flags, rejected = encode.LINK_LAYOUT.unpack_from(payload, offset)
-            offset += encode.LINK_LAYOUT.size
-            if not origin or origin <= max(links.imports, default="") or flags > 3:
-                raise SnapshotError(f"snapshot: the link for origin {origin!r} is invalid or out of order")
-            paused, sweeping = bool(flags & 1), bool(flags & 2)
-            links.set(
-                origin,
-                LinkImportState(source, LinkPosition(*position), source_ms, local_ms, paused, sweeping, rejected),
+            incarnation, index, part, source_ms, local_ms, flags, rejected = encode.LINK_LAYOUT.unpack_from(
+                payload, offset
             )
+            offset += encode.LINK_LAYOUT.size
+            if not origin or origin <= max(links.imports, default="") or flags > 7:
+                raise SnapshotError(f"snapshot: the link for origin {origin!r} is invalid or out of order")
+            imported = LinkImportState(
+                source=source,
+                link_position=LinkPosition(incarnation, index, part),
+                source_ms=source_ms,
+                local_ms=local_ms,
+                paused=bool(flags & 1),
+                sweeping=bool(flags & 2),
+                taken_over=bool(flags & 4),
+                rejected=rejected,
+            )
+            links.set(origin, imported)
 
     def load_history(self, payload: bytes) -> None:
         self._state.tables.links.history = decode_history(payload)

@@ -44,12 +44,30 @@ def node() -> Iterator[LocalNode]:
         yield node
 
 
-def test_takeover_adopts_flows_without_pausing_link(node: LocalNode) -> None:
+def test_takeover_of_linked_datacenter_writes_no_flows(node: LocalNode) -> None:
     assert asyncio.run(execute_link_action(node, "dc1", "dc2", LinkAction.TAKEOVER)).flows == FLOW_COUNT
-    assert node.state.count_flows_by_origin() == {"dc1": FLOW_COUNT, "dc2": FLOW_COUNT, "dc3": FLOW_COUNT}
+    assert node.state.count_flows_by_origin() == {"dc2": FLOW_COUNT, "dc3": FLOW_COUNT}
     assert node.state.get_flow_usage()[0] == node.state.count_matching_flows(FlowFilter(), node.now_ms()) == FLOW_COUNT
     assert not node.state.imports["dc2"].paused
     assert asyncio.run(execute_link_action(node, "dc1", "dc2", LinkAction.TAKEOVER)).flows == 0
+
+
+@pytest.mark.parametrize("origin", ["dc2", "dc3"], ids=["linked", "retired"])
+def test_forget_keeps_flows_that_were_taken_over(node: LocalNode, origin: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert asyncio.run(execute_link_action(node, "dc1", origin, LinkAction.TAKEOVER)).flows == FLOW_COUNT
+    monkeypatch.setattr(admin, "ACTION_STEP_S", 0.0)
+    monkeypatch.setattr(constants, "FLOW_EXPIRE_ROWS_MAX", 100)
+    while asyncio.run(execute_link_action(node, "dc1", origin, LinkAction.FORGET)).left:
+        pass
+    assert node.state.count_flows_by_origin() == dict.fromkeys({"dc1", "dc2", "dc3"} - {origin}, FLOW_COUNT)
+
+
+@pytest.mark.parametrize(("is_retired", "remaining"), [(False, FLOW_COUNT), (True, 0)], ids=["linked", "retired"])
+def test_forget_ends_replaced_records_only_if_retired(node: LocalNode, is_retired: bool, remaining: int) -> None:
+    asyncio.run(execute_link_action(node, "dc4", "dc3", LinkAction.TAKEOVER))  # gives dc4 newer records of all flows
+    node.links.link_views = () if is_retired else (LinkView("dc4", "dc4", LinkState.DOWN),)
+    assert asyncio.run(execute_link_action(node, "dc1", "dc4", LinkAction.FORGET)).flows == FLOW_COUNT
+    assert node.state.count_matching_flows(FlowFilter(), node.now_ms()) == remaining
 
 
 def test_forgetting_datacenter_deletes_its_flows_and_pauses_link(node: LocalNode) -> None:
@@ -66,6 +84,8 @@ def test_link_action_on_large_table_reports_remaining_flows_per_step(
     node: LocalNode, action: LinkAction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asyncio.run(execute_link_action(node, "dc1", "dc3", LinkAction.FORGET))
+    if action is LinkAction.TAKEOVER:
+        node.links.link_views = ()  # only the flows of a retired datacenter are copied
     monkeypatch.setattr(admin, "ACTION_STEP_S", 0.0)
     monkeypatch.setattr(constants, "FLOW_EXPIRE_ROWS_MAX", 100)
     steps = [asyncio.run(execute_link_action(node, "dc1", "dc2", action))]

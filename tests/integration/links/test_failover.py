@@ -6,12 +6,15 @@ import math
 import random
 import time
 from dataclasses import replace
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
 import pytest
 
+from rocinante.client import FlowSelection
 from rocinante.flows import FlowColumns
+from rocinante.tables.constants import TOMBSTONES_MIN
 from tests.integration.links.sites import (
     THREE_SITES,
     TIMERS,
@@ -76,8 +79,8 @@ def make_updates(count: int, rng: random.Random) -> FlowColumns:
 def test_full_subscriber_applies_updates_and_later_syncs_skipped_flows(tmp_path: Path) -> None:
     with linked_sites(tmp_path, own={"dc2": {"flows": CAPACITY}}) as sites:
         dc1, dc2 = sites.clients("dc1"), sites.clients("dc2")
-        dc1.flows.put(make_records(flow_versions(range(920))))
-        wait_converged(sites, flow_versions(range(920)))
+        dc1.flows.put(make_records(flow_versions(range(900))))
+        wait_converged(sites, flow_versions(range(900)))
 
         dc1.flows.put(make_records(flow_versions(range(1_000, 1_200))))
         wait_link(sites, "dc2", "dc1", state="down")
@@ -85,13 +88,43 @@ def test_full_subscriber_applies_updates_and_later_syncs_skipped_flows(tmp_path:
         dc1.flows.put(make_records(flow_versions(range(10), 2) | flow_versions([1_200])))
         dc1.flows.delete(make_tuples(range(10, 15)))
         wait_equal(
-            lambda: visible_flows(dc2), flow_versions(range(10), 2) | flow_versions(range(15, 920)), "flows in dc2"
+            lambda: visible_flows(dc2), flow_versions(range(10), 2) | flow_versions(range(15, 900)), "flows in dc2"
         )
         assert not get_health_summary(sites["dc2"]).startswith("Healthy")
 
-        dc1.flows.delete(make_tuples(range(15, 920)))
+        dc1.flows.delete(make_tuples(range(15, 900)))
         wait_converged(sites, flow_versions(range(10), 2) | flow_versions(range(1_000, 1_201)))
         wait_in_sync(sites)
+
+
+def test_link_leaves_bytes_for_local_writers_and_catches_up(tmp_path: Path) -> None:
+    with linked_sites(tmp_path, own={"dc2": {"flows": {"maxBytes": 1 << 20}}}) as sites:
+        dc1 = sites.clients("dc1")
+        dc1.flows.put(make_records(flow_versions(range(100, 12_000))))
+        assert "flows.maxBytes" in wait_link(sites, "dc2", "dc1", state="down")["problem"]
+        sites.clients("dc2").flows.put(make_records(flow_versions(range(100))))
+        dc1.flows.delete(make_tuples(range(100, 11_900)))
+        wait_converged(sites, flow_versions([*range(100), *range(11_900, 12_000)]))
+        wait_in_sync(sites)
+
+
+def test_takeover_during_partition_revives_no_flow(tmp_path: Path) -> None:
+    with linked_sites(tmp_path) as sites:
+        dc1 = sites.clients("dc1")
+        dc2 = sites.clients("dc2")
+        dc1.flows.put(make_records(flow_versions(range(30))), until="applied:dc2")
+        sites.partition("dc1", "dc2")
+        assert dc2.control_link("dc1", "takeover").flows == 30
+        assert dc2.flows.delete_where(FlowSelection(source=str(ip_address(make_flow(29).original.source)))).deleted == 1
+        dc1.flows.delete(make_tuples(range(20)))
+        others = make_updates(TOMBSTONES_MIN + 5_000, random.Random(1))
+        dc1.flows.put(others)
+        index = dc1.flows.delete_where(FlowSelection(backend="10.0.0.5:8443")).index  # evicts the first tombstones
+        sites.heal()
+        wait_in_sync(sites)
+        dc2.flows.put(make_flow(LAST_FLOW), until="applied:dc1")
+        wait_converged(sites, flow_versions([*range(20, 29), LAST_FLOW]))
+        assert_no_spurious_events(dc1, index, live=range(20, 29), ended=range(20), last=LAST_FLOW)
 
 
 @pytest.mark.parametrize("takeover", [True, False], ids=["takeover", "no-takeover"])

@@ -45,12 +45,11 @@ def test_datacenter_is_ready_after_sync_and_takes_over_failed_peer(
         dc1.wait_until(lambda: client.links()[0].state == "down", "dc2 is reported as down")
         assert get_readiness(datacenters, "dc1")[0] == 200, "dc1 must stay ready"
         assert client.control_link("dc2", "takeover").flows == 500
-        assert client.flows.count(FlowSelection(origin="dc1")).flows == 500
+        assert client.flows.count(FlowSelection(origin="dc2")).flows == 500
         dc2.start(1)
         assert client.links()[0].state != "paused", "the link must resume automatically"
         datacenters.wait_links()
         assert client.flows.get(make_flow(7).original) is not None
         dc2_client = datacenters.clients("dc2")
-        dc2.wait_until(lambda: len(list_origin_flows(dc2_client, "dc1")) == 500, "dc2 has its former flows from dc1")
-        assert {entry.origin for entry in dc2_client.flows.list()} == {"dc1"}
+        assert {entry.origin for entry in dc2_client.flows.list()} == {"dc2"}
         assert dc2_client.flows.count().flows == client.flows.count().flows == 500

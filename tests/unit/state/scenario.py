@@ -137,7 +137,7 @@ class EntryGenerator:
                 return encode_incarnation(rng.randint(1, 9))
             case CommandKind.LINK_IMPORT:
                 return self._import_body(rng.choice(["dc3", "dc3", "dc4"]))
-            case CommandKind.LINK_SWEEP:
+            case CommandKind.LINK_SWEEP | CommandKind.LINK_DROP:
                 return encode_link_sweep(
                     RowRange(rng.choice(["dc3", "dc4"]), rng.choice((16, 40)), 0, 1 + rng.randrange(300))
                 )

@@ -348,10 +348,10 @@ async def delete_where(
         raise InvalidArgument("all", "must be true to delete all flows without a filter")
     flow_filter = replace(flow_filter, origin=_resolve_delete_datacenter(ctx, origin))
     state, point = ctx.node.state, await ctx.read(linearizable=True)
-    deletion, deadline_s = (
-        FilteredFlowDeletion(state, flow_filter, cursor),
-        monotonic() + min(limits.FLOW_DELETE_CALL_S, ctx.timeout_s() / 2),
-    )
+    is_local = flow_filter.origin in ("", ctx.datacenter)
+    taken_over = [name for name, link in state.imports.items() if is_local and link.taken_over]
+    deletion = FilteredFlowDeletion(state, flow_filter, cursor, taken_over)
+    deadline_s = monotonic() + min(limits.FLOW_DELETE_CALL_S, ctx.timeout_s() / 2)
     while not deletion.complete:
         body = await ctx.offload(deletion.next_command)  # takes up to 30 ms
         if body is not None:
@@ -365,6 +365,8 @@ async def delete_where(
         if monotonic() > deadline_s:
             break
     row_count = state.count_flow_rows(flow_filter.origin)
+    if flow_filter.origin:
+        row_count += sum(map(state.count_flow_rows, taken_over))
     return FlowDeleteResult(
         max(point.index, deletion.index), deletion.deleted, deletion.cursor, deletion.rows_scanned, row_count
     )

@@ -271,6 +271,7 @@ _DESCRIBERS: Final[dict[CommandKind, Callable[[bytes], str]]] = {
     CommandKind.LINK_IMPORT: _describe_replication_import,
     CommandKind.LINK_SWEEP: lambda body: f"link sweep: {_format_row_range(decode_final_row_range(body))}",
     CommandKind.LINK_SET: _describe_link_admin_command,
+    CommandKind.LINK_DROP: lambda body: f"link drop: {_format_row_range(decode_final_row_range(body))}",
     CommandKind.LINK_TAKE: _describe_flow_takeover,
     CommandKind.LINK_KEYS: lambda body: (
         f"link keys: {', '.join(map(_format_bytes, decode_replicated_prefixes(memoryview(body))[1])) or 'none'}"

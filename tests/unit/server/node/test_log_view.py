@@ -82,6 +82,7 @@ def make_import(source: str, next_position: LinkPosition) -> bytes:
             "link import: 9 bytes from dc1 via hub, part 3 of a full sync",
         ),
         (CommandKind.LINK_IMPORT, b"\x03dc1", "link import (malformed)"),
+        (CommandKind.LINK_DROP, encode_link_sweep(RowRange("dc1", 16, 3, 9)), "link drop: rows 3 to 8, origin dc1"),
         (CommandKind.LINK_SWEEP, encode_link_sweep(RowRange("dc1", 16, 3, 9)), "link sweep: rows 3 to 8, origin dc1"),
         (CommandKind.LINK_SET, encode_link_action("dc1", LinkSetAction.PAUSE), "link pause dc1"),
         (
