@@ -10,6 +10,7 @@ from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
 from tests.mutation.mutants_elections import ELECTIONS
 from tests.mutation.mutants_haproxy import BALANCERS
 from tests.mutation.mutants_leader import MEMBERSHIP, READS_AND_TRANSFER
+from tests.mutation.mutants_link_flows import LINK_FLOWS
 from tests.mutation.mutants_link_streams import LINK_STREAMS
 from tests.mutation.mutants_links import LINKS
 from tests.mutation.mutants_log import REPLICATION, SNAPSHOTS
@@ -26,6 +27,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *NODE,
         *LINKS,
         *LINK_STREAMS,
+        *LINK_FLOWS,
         *TAKE_OVERS,
         *ENDS,
         *BALANCERS,

@@ -225,11 +225,6 @@ FAILOVER: Final = (
         ),
     ),
     _failover_bug(
-        "a flow is counted twice after a takeover",
-        14,
-        ("tables/flows.py", " - (self.duplicates.count if self.duplicates else 0)", ""),
-    ),
-    _failover_bug(
         "recovery uses only the first datacenter that responds",
         14,
         (

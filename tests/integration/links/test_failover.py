@@ -6,7 +6,6 @@ import math
 import random
 import time
 from dataclasses import replace
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
@@ -112,10 +111,11 @@ def test_takeover_during_partition_revives_no_flow(tmp_path: Path) -> None:
     with linked_sites(tmp_path) as sites:
         dc1 = sites.clients("dc1")
         dc2 = sites.clients("dc2")
-        dc1.flows.put(make_records(flow_versions(range(30))), until="applied:dc2")
+        dc1.flows.put(make_records(flow_versions(range(29))))
+        dc1.flows.put(replace(make_flow(29), backend="10.0.0.9:80"), until="applied:dc2")
         sites.partition("dc1", "dc2")
         assert dc2.control_link("dc1", "takeover").flows == 30
-        assert dc2.flows.delete_where(FlowSelection(source=str(ip_address(make_flow(29).original.source)))).deleted == 1
+        assert dc2.flows.delete_where(FlowSelection(backend="10.0.0.9:80")).deleted == 1
         dc1.flows.delete(make_tuples(range(20)))
         others = make_updates(TOMBSTONES_MIN + 5_000, random.Random(1))
         dc1.flows.put(others)

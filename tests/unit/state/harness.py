@@ -22,12 +22,13 @@ class Driver:
         self.machine = machine if machine is not None else StateMachine()
         self._indexes = count(self.machine.position.index + 1)
         self.events: AppliedEvents | None = None
+        self.term = 1
         self.log: list[bytes] = []
 
     def apply_entry(self, *commands: bytes) -> AppliedEntry:
         data = command.pack_commands(commands)
         self.log.append(data)
-        applied = self.machine.apply(next(self._indexes), 1, data)
+        applied = self.machine.apply(next(self._indexes), self.term, data)
         self.events = applied.events
         return applied
 

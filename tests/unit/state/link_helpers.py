@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Iterator
 
-from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch, unpack_record
+from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch, times_ms, unpack_record
 from rocinante.flows.batch import encode_single_batch
 from rocinante.server.api.handlers.flow_updates import iter_live_entries
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, encode_cluster_version
@@ -26,7 +26,7 @@ from rocinante.state.flow_update import encode_flow_update
 from rocinante.state.machine import StateMachine
 from rocinante.tables.datacenter_links import FULL_SYNC_PART_MAX, LinkImportState, LinkPosition
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
-from rocinante.tables.flow_commands import encode_delete, encode_put
+from rocinante.tables.flow_commands import RowRange, encode_delete, encode_expire, encode_flow_end, encode_put
 from tests.unit.state.harness import Driver
 
 
@@ -239,3 +239,29 @@ class FlowLink:
             assert page.flow_count > 0
             self.replica.do(CommandKind.LINK_SWEEP, encode_link_sweep(page.rows))
         assert self.replica.machine.next_stale_rows(self.origin).rows is None
+
+
+def all_rows(origin: str) -> RowRange:
+    """Returns the row range of all IPv4 flows in a small table."""
+    return RowRange(origin, 16, 0, 100)
+
+
+def visible_timestamps(cluster: Driver, now_ms: int = 0) -> dict[int, int]:
+    """Looks up the flows 0 to 9, and returns the timestamp of each one that exists."""
+    entries = [cluster.machine.get_flows([flow(number).key], now_ms)[0] for number in range(10)]
+    return {number: times_ms(entry.value)[1] for number, entry in enumerate(entries) if entry}
+
+
+def end_flows(cluster: Driver, now_ms: int, *numbers: int) -> None:
+    """Deletes flows in all origins, as a client's deletion by key does."""
+    cluster.do(CommandKind.FLOW_END, encode_flow_end(now_ms, "", [flow(number).key for number in numbers]))
+
+
+def expire_flows(cluster: Driver, origin: str, now_ms: int) -> None:
+    cluster.do(CommandKind.FLOW_EXPIRE, encode_expire(now_ms, all_rows(origin)))
+
+
+def run_full_sync(source: Cluster, subscriber: Cluster, origin: str) -> None:
+    link = FlowLink(source, subscriber, origin)
+    list(link.full_sync())
+    link.sweep()

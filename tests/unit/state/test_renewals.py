@@ -17,7 +17,6 @@ from rocinante.state.datacenter_links.commands import LinkSourceState, encode_li
 from rocinante.state.datacenter_links.recovery import FlowRecoveryStep, encode_link_recover
 from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions
 from rocinante.tables.flow_commands import (
-    RowRange,
     encode_delete_where,
     encode_end_where,
     encode_expire,
@@ -29,6 +28,7 @@ from tests.unit.state.harness import copy_machine, upgrade_driver
 from tests.unit.state.link_helpers import (
     Cluster,
     FlowLink,
+    all_rows,
     apply_update,
     delete,
     delete_changes,
@@ -49,10 +49,6 @@ NEW = "10.0.0.2:80"
 CLAIMED_MS = 100
 DEADLINE_MS = 1000
 RENEWAL = FlowUpdateOptions(ExistenceCondition.PRESENT, fields=FieldMask.DEADLINE_MS)
-
-
-def all_rows(origin):
-    return RowRange(origin, 16, 0, 100)
 
 
 class Sites:
