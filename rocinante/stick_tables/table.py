@@ -163,7 +163,9 @@ def table_bytes(table: StickTable) -> bytes:
     return b"".join(parts)
 
 
-def read_table(data: bytes | memoryview, at: int = 0) -> tuple[StickTable, tuple[int, ...]]:
+def read_table(
+    data: bytes | memoryview, at: int = 0, *, key_bytes_max: int = constants.KEY_BYTES_MAX
+) -> tuple[StickTable, tuple[int, ...]]:
     """Decodes a table definition produced by `table_bytes` or HAProxy, and returns it with the numbers of any unknown
     data types. Raises StickError.
 
@@ -179,7 +181,7 @@ def read_table(data: bytes | memoryview, at: int = 0) -> tuple[StickTable, tuple
         raise StickError("name", f"{bytes(data[at : at + length])!r} is not UTF-8") from None
     type_code, at = read_varint(data, at + length)
     key_bytes, at = read_varint(data, at)
-    key_type = _parse_key_type(type_code, key_bytes)
+    key_type = _parse_key_type(type_code, key_bytes, key_bytes_max)
     type_mask, at = read_varint(data, at)
     expire_ms, at = read_varint(data, at)
     numbers = [number for number in range(64) if type_mask >> number & 1]
@@ -194,13 +196,13 @@ def read_table(data: bytes | memoryview, at: int = 0) -> tuple[StickTable, tuple
     return StickTable(name, key_type, key_bytes, expire_ms, columns), tuple(numbers[len(known_types) :])
 
 
-def _parse_key_type(type_code: int, key_bytes: int) -> KeyType:
+def _parse_key_type(type_code: int, key_bytes: int, key_bytes_max: int) -> KeyType:
     try:
         key_type = KeyType(type_code)
     except ValueError:
         raise StickError("key type", f"{type_code} is not known") from None
     key_bytes_min = FIXED_KEY_BYTES.get(key_type, 1)
-    if not key_bytes_min <= key_bytes <= FIXED_KEY_BYTES.get(key_type, constants.KEY_BYTES_MAX):
+    if not key_bytes_min <= key_bytes <= FIXED_KEY_BYTES.get(key_type, key_bytes_max):
         raise StickError("key", f"a key of the type {key_type.name.lower()} cannot have {key_bytes} bytes")
     return key_type
 

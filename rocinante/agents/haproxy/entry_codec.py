@@ -3,7 +3,7 @@
 The agent forwards entry data without decoding it. It only validates the data against the table definition, because
 HAProxy closes the connection on invalid data.
 
-On a peer connection, a server name is sent once and then referred to by a connection-local ID: `varint length | varint
+On a peer connection, HAProxy sends a server name once and then refers to it by an ID: `varint length | varint
 ID [| varint length | name]`. The cluster stores the name itself: `varint length | name`. `native.compiled` translates
 this field with `ServerNameDecoder` in data received from HAProxy, and with `ServerNameEncoder` in data sent to it."""
 
@@ -109,7 +109,10 @@ class ServerNameDecoder(dict[bytes, bytes]):
 
 
 class ServerNameEncoder(dict[bytes, bytes]):
-    """Maps the server names that one HAProxy connection knows to their length-prefixed IDs."""
+    """Maps server names to their encoded fields, for one HAProxy connection.
+
+    Every field has the name as well as the ID. HAProxy skips an update for a table that it lacks, or that is full,
+    before it reads the name, so the agent cannot know which IDs it has learned."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -117,18 +120,13 @@ class ServerNameEncoder(dict[bytes, bytes]):
         """Maps a server name to its ID, starting with the oldest."""
 
     def __missing__(self, name: bytes) -> bytes:
-        """Assigns an ID to a server name and returns the encoded ID and name. Reuses the oldest ID if all are taken.
-
-        The empty name, which clears the server that HAProxy has stored, is always sent with its ID."""
-        if name not in self._ids:
-            if len(self._ids) < constants.CACHED_SERVER_NAMES_MAX:
-                self._ids[name] = len(self._ids) + 1
-            else:
-                oldest = next(iter(self._ids))
-                self.pop(oldest, None)
-                self._ids[name] = self._ids.pop(oldest)
-        server_id = varint(self._ids[name])
-        if name:
-            self[name] = varint(len(server_id)) + server_id
-        encoded = server_id + varint(len(name)) + name
-        return varint(len(encoded)) + encoded
+        """Assigns an ID to a server name and returns the encoded ID and name. Reuses the oldest ID if all are taken."""
+        if len(self._ids) < constants.CACHED_SERVER_NAMES_MAX:
+            self._ids[name] = len(self._ids) + 1
+        else:
+            oldest = next(iter(self._ids))
+            del self[oldest]
+            self._ids[name] = self._ids.pop(oldest)
+        encoded = varint(self._ids[name]) + varint(len(name)) + name
+        self[name] = varint(len(encoded)) + encoded
+        return self[name]

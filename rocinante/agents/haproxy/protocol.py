@@ -16,7 +16,8 @@ from rocinante import native
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.entry_codec import EntryLayout, ServerNameDecoder, get_entry_layout
 from rocinante.agents.haproxy.packed_entries import collect_entries
-from rocinante.stick_tables import StickError, StickTable, read_table
+from rocinante.stick_tables import KeyType, StickError, StickTable, read_table
+from rocinante.stick_tables.constants import KEY_BYTES_MAX, NAME_BYTES_MAX
 from rocinante.stick_tables.packed_bytes import PackedBytes
 from rocinante.stick_tables.varint import SINGLE_BYTE_LIMIT, read_varint, varint
 
@@ -166,6 +167,9 @@ class PeersProtocolDecoder:
         self._rejected_tables: dict[int, str] = {}
         """Maps the ID of a rejected table to the reason: the definition is invalid, or there are too many tables."""
         self._current_table: AnnouncedTable | None = None
+        self._ignored_table: AnnouncedTable | None = None
+        """The latest table that exceeds a limit. Its updates are decoded and then dropped, because they define server
+        names to which the updates of other tables refer."""
         self._name_decoder = ServerNameDecoder()
         self._unknown_types: set[tuple[int, int]] = set()
         """Unknown (class, type) pairs of frames that have already been logged."""
@@ -192,7 +196,7 @@ class PeersProtocolDecoder:
             if self._current_table is not None and data[offset] == CLASS_STICK_TABLE and frame_type in _UPDATE_TYPES:
                 pushed = PushedUpdates(self._current_table)
                 stop = self._decode_updates(data, offset, pushed)
-                if pushed.entries:
+                if pushed.entries and pushed.table is not self._ignored_table:
                     yield pushed
                 if stop == offset:
                     locate_frame_body(data, offset)  # raises an error if the frame is too large rather than incomplete
@@ -251,15 +255,16 @@ class PeersProtocolDecoder:
             self._current_table = previous
             return None
         try:
-            table, unknown_types = read_table(body, offset)
-            if previous is None and len(self.tables) >= constants.ANNOUNCED_TABLES_MAX:
-                raise StickError(
-                    table.name, f"exceeds the limit of {constants.ANNOUNCED_TABLES_MAX} tables per connection"
-                )
+            table, unknown_types = read_table(body, offset, key_bytes_max=_DECODED_KEY_BYTES_MAX)
         except StickError as error:
-            if self._rejected_tables.get(table_id) != str(error):
-                self._rejected_tables[table_id] = str(error)
-                self._add_warning(f"ignoring a table: {error}")
+            length, start = read_varint(body, offset)
+            name = body[start : start + min(length, NAME_BYTES_MAX)].decode(errors="replace")
+            self._reject_table(table_id, f"{name!r}: {error}")
+            return None
+        if problem := self._find_exceeded_limit(table, is_new=previous is None):
+            self._reject_table(table_id, f"{table.name}: {problem}")
+            self._ignored_table = AnnouncedTable(table_id, table, EntryLayout(table), definition_bytes=body)
+            self._current_table = self._ignored_table
             return None
         if previous is not None and previous.table == table:
             self._current_table, previous.definition_bytes = previous, body
@@ -272,6 +277,19 @@ class PeersProtocolDecoder:
             )
         return TableAnnouncement(announced)
 
+    def _find_exceeded_limit(self, table: StickTable, *, is_new: bool) -> str:
+        if table.key_bytes > KEY_BYTES_MAX:
+            length_max = KEY_BYTES_MAX - (table.key_type is KeyType.STRING)  # HAProxy adds a byte to a string
+            return f"its keys are too long: set `len {length_max}` or less"
+        if is_new and len(self.tables) >= constants.ANNOUNCED_TABLES_MAX:
+            return f"exceeds the limit of {constants.ANNOUNCED_TABLES_MAX} tables per connection"
+        return ""
+
+    def _reject_table(self, table_id: int, reason: str) -> None:
+        if self._rejected_tables.get(table_id) != reason:
+            self._rejected_tables[table_id] = reason
+            self._add_warning(f"ignoring a table: {reason}")
+
     def _skip_frame(self, cls: int, frame_type: int) -> None:
         if (cls, frame_type) not in self._unknown_types:
             self._unknown_types.add((cls, frame_type))
@@ -282,6 +300,8 @@ class PeersProtocolDecoder:
             self.warnings.append(message)
 
 
+_DECODED_KEY_BYTES_MAX: Final = 0xFFFF
+"""The longest key that `native.compiled` can decode."""
 _UPDATE_TYPES: Final = frozenset(
     (
         StickFrameType.UPDATE,

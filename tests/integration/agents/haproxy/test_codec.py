@@ -186,6 +186,20 @@ def test_server_name_ids_wrap_around() -> None:
         assert pushed.entries == dict(zip(keys, data, strict=True))
 
 
+def test_server_name_from_ignored_table_is_known_in_other_tables() -> None:
+    """`type string len 1024` has keys of 1,025 bytes."""
+    sent = b""
+    for table_id, name, key_bytes, server_field in ((1, "urls", 1025, b"\x04\x01\x02s1"), (2, "app", 33, b"\x01\x01")):
+        table = StickTable(name, KeyType.STRING, key_bytes, 1000, (Column(TYPES[19]),))
+        sent += encode_table_definition(table_id, table_bytes(table))
+        sent += encode_frame(StickFrameType.UPDATE, table_id.to_bytes(4) + b"\x01k" + server_field)
+    decoder = PeersProtocolDecoder()
+    _, pushed = decoder.feed(sent)
+    assert isinstance(pushed, PushedUpdates)
+    assert (pushed.table.table.name, pushed.entries) == ("app", {b"k": b"\x02s1"})
+    assert decoder.warnings == ["ignoring a table: urls: its keys are too long: set `len 1023` or less"]
+
+
 def test_unknown_data_types_are_ignored_and_reported_once() -> None:
     known = table_bytes(StickTable("t", KeyType.IPV4, 4, 1000, (Column(TYPES[1]),)))
     bits = known.index(varint(1 << 1), 4)

@@ -17,9 +17,11 @@ from rocinante.agents.haproxy import constants
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
 from tests.integration.agents.haproxy.processes import (
     RATE_LIMIT_CONFIG,
+    STICKY_CONFIG,
     AgentRunner,
     HaproxyProcess,
     LoadBalancer,
+    create_backend_servers,
     wait_until,
 )
 from tests.support.ports import free_ports
@@ -253,3 +255,21 @@ def test_peers_sections_share_table_with_same_name(stack: ExitStack, tmp_path: P
     assert not lb1.run_command("set table one/bans key 192.0.2.1 data.gpc0 5").strip()
     wait_until(lambda: "192.0.2.1" in lb2.table("two/bans"), "the entry reaches the other section")
     assert {table.name for table, _ in cluster.tables} == {"/bans"}
+
+
+@pytest.mark.slow
+def test_clients_keep_server_whose_name_is_also_in_foreign_table(stack: ExitStack, tmp_path: Path) -> None:
+    """The second load balancer lists the servers in another order, so only their names identify them."""
+    agent = stack.enter_context(AgentRunner(MemoryCluster()))
+    servers, ports = create_backend_servers(tmp_path, 2)
+    foreign = [LoadBalancer(tmp_path, name, agent.port, STICKY_CONFIG.replace("app", "admin"), ports) for name in "ab"]
+    first = LoadBalancer(tmp_path, "lb1", agent.port, STICKY_CONFIG, ports)
+    second = LoadBalancer(tmp_path, "lb2", agent.port, STICKY_CONFIG, dict(reversed(ports.items())))
+    start_processes(stack, servers, *foreign, first, second)
+    wait_until(lambda: agent.metrics.load_balancers == 4, "all load balancers are connected")
+    clients = [f"127.0.3.{number}" for number in range(1, 11)]
+    assert {foreign[0].get(client)[1] for client in clients} == set(ports)
+    wait_until(lambda: len(foreign[1].table("admin")) == len(clients), "the agent has sent the foreign table")
+    responses = [first.get(client) for client in clients]
+    wait_until(lambda: len(second.table("app")) == len(clients), "the second load balancer has the entries")
+    assert [second.get(client) for client in clients] == responses
