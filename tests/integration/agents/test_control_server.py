@@ -10,7 +10,7 @@ import pytest
 import uvloop
 from typer.testing import CliRunner
 
-from rocinante.agents.control_client import send_control_request
+from rocinante.agents.control_client import default_socket_path, send_control_request
 from rocinante.agents.control_server import ControlServer, listen_unix, parse_address_option
 from rocinante.agents.errors import AgentError
 from rocinante.cli.agent.commands import app
@@ -63,14 +63,19 @@ def test_invalid_listen_address_is_rejected(text: str, message: str) -> None:
     assert error.value.status == EXIT_USAGE
 
 
-@pytest.mark.parametrize("agent", ["conntrack", "haproxy", "ratelimit"])
+@pytest.mark.parametrize("agent", ["conntrack", "haproxy", "ipvs", "ratelimit"])
 @pytest.mark.parametrize("subcommand", ["ready", "status"])
-def test_control_option_may_precede_subcommand(agent: str, subcommand: str) -> None:
+def test_control_option_may_precede_subcommand(
+    agent: str, subcommand: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def run_cli(*args: str) -> str:
         return CliRunner().invoke(app, [agent, *args]).output
 
-    assert "cannot reach an agent at /no/agent" in run_cli("--control", "/no/agent", subcommand)
-    assert "cannot reach an agent at /this/one" in run_cli(
-        "--control", "/no/agent", subcommand, "--control", "/this/one"
-    )
-    assert f"cannot reach an agent at /run/rocinante-{agent}/control" in run_cli(subcommand)
+    assert default_socket_path(agent) == Path(f"/run/rocinante-{agent}/control")
+    # A real agent may be listening on the default socket.
+    monkeypatch.setattr("rocinante.cli.agent.control.default_socket_path", lambda kind: tmp_path / kind)
+    first = str(tmp_path / "first")
+    second = str(tmp_path / "second")
+    assert f"cannot reach an agent at {first}" in run_cli("--control", first, subcommand)
+    assert f"cannot reach an agent at {second}" in run_cli("--control", first, subcommand, "--control", second)
+    assert f"cannot reach an agent at {tmp_path / agent}" in run_cli(subcommand)
