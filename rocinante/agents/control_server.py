@@ -62,6 +62,13 @@ class ControlServer:
         return handler()
 
 
+def build_replicated_response(*, is_replicated: bool) -> HttpReply:
+    """Returns the response to `GET /replicated`, with which keepalived checks whether the address may leave a host."""
+    if is_replicated:
+        return HttpReply(200, "replicated\n")
+    return HttpReply(503, "this host may have connections that the cluster lacks\n")
+
+
 def listen_unix(path: Path, option: str = "--control") -> socket.socket:
     """Returns a listening Unix socket at `path`. Replaces a stale socket file, but not that of a running agent. Raises
     `AgentError`."""

@@ -109,6 +109,9 @@ class KernelTable:
     def add(self, entry: KernelEntry, origin: str = "LOCAL") -> None:
         self._entries[entry.key] = entry, self._clock() + entry.timeout_s, origin
 
+    def clear(self) -> None:
+        self._entries.clear()
+
     def receive(self, datagram: bytes) -> None:
         for entry in parse_datagram(datagram):
             self.received.append(entry)
@@ -189,6 +192,12 @@ class FakeKernel:
         lines.append(f"TCP  {_format_address(virtual)}:0050 rr ")
         lines += [f"  -> {_format_address(server)}:1F90      Masq    1      0          0" for server in servers]
         self._write("net/ip_vs", "\n".join(lines) + "\n")
+
+    def remove_services(self) -> None:
+        """Removes the services and their entries, as stopping keepalived does with `expire_nodest_conn=1`."""
+        self._write("net/ip_vs", "")
+        self.table.clear()
+        self.write_dump()
 
     def write_dump(self) -> None:
         self._write("net/ip_vs_conn_sync", self.table.format_dump())

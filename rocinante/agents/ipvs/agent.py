@@ -10,27 +10,30 @@ import os
 import pwd
 import socket
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
+from itertools import islice
 from typing import Any, Final
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.constants import TASK_POLL_S
+from rocinante.agents.control_server import ControlResponse, build_replicated_response
 from rocinante.agents.errors import AgentError
 from rocinante.agents.flow_watcher import ClusterFlowWatcher
 from rocinante.agents.ipvs import constants
 from rocinante.agents.ipvs.connection_table import ConnectionTable
-from rocinante.agents.ipvs.kernel_state import IpvsKernel, Services, is_standby
+from rocinante.agents.ipvs.kernel_state import BACKUP_ONLY_PROBLEM, IpvsKernel, is_local_address
 from rocinante.agents.ipvs.metrics import IpvsMetrics
-from rocinante.agents.ipvs.record_conversion import entries_to_records
+from rocinante.agents.ipvs.record_conversion import entries_to_records, read_destination
+from rocinante.agents.ipvs.server_changes import ServerChangeTracker
 from rocinante.agents.ipvs.sync_protocol import MalformedDatagram, SyncEntry, decode_datagram
 from rocinante.agents.ipvs.sync_sockets import EntryInjector, open_receiver
 from rocinante.agents.probe import ClusterProbe
 from rocinante.agents.runner import Agent
 from rocinante.agents.writer import ClientFlowCluster, ClusterWriter, FlowChangeStream
 from rocinante.client import Client, EventKind, FlowLookupResult, FlowSelection
-from rocinante.flows import BatchKind
+from rocinante.flows import BatchKind, format_address
 from rocinante.flows.batch import build_batch
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
 
@@ -69,9 +72,16 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
         self._resources.callback(self._watcher.close)
         self._wakeup = asyncio.Event()
         self._wait_s = 0.0
-        self._services: Services = {}
+        self._server_changes = ServerChangeTracker(self._table)
         self._refresh_s = 0
-        self._is_standby = False
+        self._is_active = False
+        """Whether this host holds an address of its services."""
+        self._is_backup_only = False
+        self._has_own_entries = False
+        """Whether the kernel had entries before the agent installed any, so that it has been carrying traffic."""
+        self._has_unscanned_entries = False
+        """Whether the kernel may have entries that the agent does not know."""
+        self._has_logged_unknown_service = False
         self._setting_problems: list[str] = []
         self._scan: Iterator[tuple[list[SyncEntry], list[SyncEntry]]] | None = None
         self._needs_scan = True
@@ -79,7 +89,7 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
         self._has_snapshot = False
         """Whether a snapshot has been loaded. Until then, the kernel's reports are left to the first scan."""
         self._is_restored = self._was_ready = False
-        """Whether the kernel has all records of the latest snapshot, and whether it has ever been ready."""
+        """Whether the kernel has all records, and whether it has had them at any time since it got its services."""
         self._check_due_s = self._flush_due_s = self._scan_due_s = self._sweep_due_s = self._all_written_s = 0.0
         self._startup_deadline_s = time.monotonic() + constants.STARTUP_WAIT_S
         self._received = self._skipped = self._malformed = self._overruns = 0
@@ -87,6 +97,10 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
     @property
     def is_started(self) -> bool:
         return self._is_restored or time.monotonic() >= self._startup_deadline_s
+
+    @property
+    def commands(self) -> Mapping[str, Callable[[], ControlResponse]]:
+        return {"GET /replicated": lambda: build_replicated_response(is_replicated=self._is_replicated)}
 
     async def start(self) -> None:
         if not self._kernel.is_loaded:
@@ -125,7 +139,7 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
         self._injector.poll(self._clock.cluster_ms(), is_scanning=is_scanning)
         if self._is_synced and not (self._is_restored or is_scanning or table.has_backlog or self._injector.is_busy):
             self._is_restored = True
-        if not self._was_ready and not self._find_readiness_problem():
+        if not self._was_ready and not self._find_takeover_problem():
             self._was_ready = True
             self._log_line(f"ready: the kernel has {len(table.local):,} local and {len(table.remote):,} remote entries")
         if not (is_writing := bool(table.dirty or self._writer.unacked_flow_count)):
@@ -178,7 +192,7 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
         if self._scan is None:
             if not (self._needs_scan and self._is_synced and self._probe.has_responded and now_s >= self._scan_due_s):
                 return
-            self._needs_scan, self._scan = False, self._kernel.scan_connections(self._services)
+            self._needs_scan, self._scan = False, self._kernel.scan_connections(self._table.services)
         if (page := next(self._scan, None)) is None:
             self._scan, self._has_scanned, self._scan_due_s = None, True, now_s + constants.RESCAN_DELAY_S
             return
@@ -198,18 +212,44 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
             if keys := [key for key in dirty_keys if len(key) == key_bytes]:
                 self._writer.write_encoded(keys, build_batch(kind, len(keys), [key + table.local[key] for key in keys]))
 
+    def _check_services(self) -> None:
+        """Reacts to changes of the services, their real servers and their addresses."""
+        kernel = self._kernel
+        services = kernel.read_services()
+        self._is_active = any(map(is_local_address, services.addresses))
+        if self._server_changes.update(
+            services,
+            self._clock.cluster_ms(),
+            refresh_s=self._refresh_s,
+            is_active=self._is_active,
+            drops_entries=kernel.is_enabled("expire_nodest_conn"),
+        ):
+            self._is_restored = False
+        if not services.methods:  # keepalived has stopped, and the director returns as if it had rebooted
+            self._was_ready = False
+            self._has_own_entries = False
+        elif not self._has_snapshot:
+            self._has_own_entries = kernel.has_entries()
+        elif self._is_restored and not self._has_logged_unknown_service:
+            self._log_unknown_service()
+
+    def _log_unknown_service(self) -> None:
+        for key, value in islice(reversed(self._table.remote.items()), constants.SERVICE_SAMPLE_RECORDS):
+            if self._table.services.find_server(key, value) is None:
+                destination = read_destination(key, value)
+                self._has_logged_unknown_service = True
+                self._log_line(
+                    "installing connections of a service that this director lacks "
+                    f"({format_address(destination.virtual_address)} port {destination.virtual_port}): "
+                    "give unrelated directors their own --group"
+                )
+                return
+
     def _check_kernel(self) -> None:
-        """Reacts to new real servers and lost datagrams, and checks the kernel's settings."""
-        kernel, previous = self._kernel, self._services
-        self._services, self._refresh_s = kernel.read_services(), max(kernel.read_refresh_period_s(), 0)
-        self._is_standby = is_standby(self._services)
-        if added := {
-            address
-            for service, servers in self._services.items()
-            for address, _ in servers.keys() - previous.get(service, {}).keys()
-        }:
-            self._table.resend_to_servers(added)
-            self._is_restored &= self._was_ready  # at boot, keepalived adds the servers after the first installation
+        """Reacts to changed services and lost datagrams, and checks the kernel's settings."""
+        kernel = self._kernel
+        self._refresh_s = max(kernel.read_refresh_period_s(), 0)
+        self._check_services()
         if (receiver := kernel.read_socket(kernel.master_port)) is not None and receiver.drops > self._overruns:
             if not self._overruns:
                 self._log_line(
@@ -228,6 +268,11 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
             self._has_missed_reports = True
         elif self._has_missed_reports:
             self._has_missed_reports, self._needs_scan = False, True
+        is_scan_pending = self._needs_scan or self._has_missed_reports or self._scan is not None
+        self._has_unscanned_entries = is_scan_pending and kernel.has_entries()
+        self._is_backup_only = kernel.is_enabled("backup_only")
+        if self._is_backup_only:
+            problems.append(BACKUP_ONLY_PROBLEM)
         if self._injector.problem:
             problems.append(f"{self._injector.problem}: {_format_setup_hint()}")
         elif not self._injector.is_port_protected():
@@ -246,24 +291,43 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
             return "the cluster's flow table is full: raise flows.max"
         return ""
 
+    @property
+    def _is_replicated(self) -> bool:
+        """Whether the cluster has this director's connections, apart from the batch that is being written."""
+        waiting = len(self._table.dirty) + self._writer.unacked_flow_count
+        is_blocked = self._writer.is_failing or self._find_cluster_problem()
+        return not self._has_unscanned_entries and waiting <= (0 if is_blocked else constants.BATCH_RECORDS_MAX)
+
     def _find_readiness_problem(self) -> str:
         """Returns the reason why this director should not get the traffic, or "" if it is ready.
 
-        A director that has the traffic stays ready in an outage, because no other one has a better table."""
-        if self._was_ready and not self._is_standby:
+        A director that has the traffic stays ready, because no other one has a better table. The address alone does not
+        show that: with ECMP, a director holds it from its boot."""
+        if self._is_backup_only:
+            return BACKUP_ONLY_PROBLEM
+        if self._is_active and (self._was_ready or self._has_own_entries):
             return ""
+        if self._was_ready and not self._table.services.addresses:  # with only fwmark services, it may be active
+            return ""
+        return self._find_takeover_problem()
+
+    def _find_takeover_problem(self) -> str:
+        """Returns the reason why the kernel may lack connections of the cluster, or "" if it has them all."""
         if self._injector.problem:
             return f"{self._injector.problem}: {_format_setup_hint()}"
         if not self._is_synced or self._probe.is_unresponsive(time.monotonic()):
             return self._find_cluster_problem()
         if not self._is_restored:
             return "scanning the kernel's table" if self._scan else "installing the cluster's connections"
-        return "" if any(self._services.values()) else "the kernel has no virtual service with a real server"
+        has_servers = any(self._table.services.methods.values())
+        return "" if has_servers else "the kernel has no virtual service with a real server"
 
     def collect_metrics(self) -> IpvsMetrics:
         table, writer, injector = self._table, self._writer, self._injector
         not_ready = self._find_readiness_problem()
         problem = not_ready or self._find_cluster_problem() or next(iter(self._setting_problems), "")
+        if not self._was_ready:
+            problem = problem or self._find_takeover_problem()
         waiting = len(table.dirty) + writer.unacked_flow_count
         is_behind = time.monotonic() - self._all_written_s > constants.COVERAGE_GRACE_S
         return IpvsMetrics(
@@ -286,6 +350,8 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
             resent=injector.resent_count,
             stale=table.stale_count,
             cut=table.cut_count,
+            active=self._is_active,
+            replicated=self._is_replicated,
         )
 
     def replace_cluster(self, cluster: DirectorGroupCluster) -> None:

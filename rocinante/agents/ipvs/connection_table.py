@@ -2,7 +2,7 @@
 to the kernel. Performs no I/O.
 
 A record is *local* if this director's kernel reported it, and *remote* if another director wrote it. The newer record
-wins. Only remote records are sent to the kernel, and only local ones are written.
+wins. Only local records are written. They are sent to the kernel only if it has dropped them (`server_changes.py`).
 
 The backup daemon overwrites a live connection with whatever it receives, so three rules protect local connections:
 
@@ -13,13 +13,14 @@ The backup daemon overwrites a live connection with whatever it receives, so thr
 
 from __future__ import annotations
 
+import heapq
 import struct
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from enum import Enum, auto
 from typing import Final
 
-from rocinante.agents.ipvs.constants import KERNEL_REPORT_DELAY_MS, TEMPLATE_EXPIRY_MS
+from rocinante.agents.ipvs.constants import ENDED_LIFETIME_MS, KERNEL_REPORT_DELAY_MS, TEMPLATE_EXPIRY_MS
 from rocinante.agents.ipvs.record_conversion import (
     FlowPair,
     has_same_server,
@@ -28,8 +29,10 @@ from rocinante.agents.ipvs.record_conversion import (
     record_to_cut_entry,
     record_to_entry,
     server_address,
+    to_ended_value,
     to_fixed_value,
 )
+from rocinante.agents.ipvs.services import RealServer, Services
 from rocinante.flows import BatchKind, TcpState, iter_pairs, validate_batch
 from rocinante.flows.extensions import read_cut_time_ms
 from rocinante.flows.value import STATE_OFFSET, times_ms
@@ -67,6 +70,10 @@ class ConnectionTable:
         self.remote: dict[bytes, bytes] = {}
         self.dirty: set[bytes] = set()
         """Keys of the local records that must be written to the cluster."""
+        self.services = Services()
+        self._restoring: set[bytes] = set()
+        """Keys of the local records that may be sent to the kernel. A report proves that the kernel has the entry, and
+        removes its key."""
         self._cuts: dict[bytes, bytes] = {}
         """The latest record of each connection that an operator has cut."""
         self._unconfirmed: set[bytes] = set()
@@ -78,6 +85,8 @@ class ConnectionTable:
         """Keys to activate, with the time at which they are due."""
         self._expiring_templates: dict[bytes, int] = {}
         """The time at which the kernel's old template has expired, by key and in that order."""
+        self._template_renewals: list[tuple[int, bytes, bytes]] = []
+        """A heap of the times at which templates are sent again, with their keys and values."""
         self._keys_to_sweep: list[bytes] = []
         self.is_in_snapshot = False
         self.cut_count = self.stale_count = 0
@@ -96,6 +105,7 @@ class ConnectionTable:
     def apply_reports(self, records: Iterable[FlowPair]) -> None:
         """Applies the records that the master daemon has reported."""
         local, remote, cuts, mark_dirty = self.local, self.remote, self._cuts, self.dirty.add
+        restoring = self._restoring
         for key, value in records:
             previous = local.get(key) or remote.pop(key, None)
             if previous is None and cuts and (previous := cuts.get(key)) is not None:
@@ -104,6 +114,8 @@ class ConnectionTable:
                     continue  # the report was in the kernel's buffer when the connection was cut
             local[key] = value if previous is None else _stamp_after(value, previous)
             mark_dirty(key)
+            if restoring:
+                restoring.discard(key)
 
     def apply_scan(self, records: Iterable[FlowPair], *, began_here: bool) -> None:
         """Reconciles records from a scan of the kernel's table with the known ones.
@@ -131,6 +143,43 @@ class ConnectionTable:
         for key, value in self.remote.items():
             if server_address(value) in addresses:
                 self._backlog.setdefault(key, _INSTALL)
+
+    def restore_local_records(self, servers: Collection[RealServer]) -> None:
+        """Queues the local records of real servers whose entries the kernel has dropped."""
+        for key, _ in self._select_by_server(self.local, servers):
+            self._restoring.add(key)
+            self._backlog.setdefault(key, _INSTALL)
+
+    def end_local_connections(self, servers: Collection[RealServer], now_ms: int) -> None:
+        """Ends the records of the local connections to real servers that have failed."""
+        self.apply_reports(
+            [
+                (key, to_ended_value(value, now_ms, ENDED_LIFETIME_MS))
+                for key, value in self._select_open_connections(self.local, servers, now_ms)
+            ]
+        )
+
+    def count_open_connections(self, servers: Collection[RealServer], until_ms: int) -> int:
+        """Returns the number of open connections to `servers` whose records last beyond `until_ms`."""
+        return sum(
+            1
+            for records in (self.local, self.remote)
+            for _ in self._select_open_connections(records, servers, until_ms)
+        )
+
+    def _select_open_connections(
+        self, records: dict[bytes, bytes], servers: Collection[RealServer], until_ms: int
+    ) -> Iterator[FlowPair]:
+        until = until_ms.to_bytes(8)
+        for key, value in self._select_by_server(records, servers):
+            if value[_DEADLINE] > until and is_open(value) and not is_template(key, value):
+                yield key, value
+
+    def _select_by_server(self, records: dict[bytes, bytes], servers: Collection[RealServer]) -> Iterator[FlowPair]:
+        addresses = {server.address for server in servers}  # rules out most records without decoding them
+        for key, value in records.items():
+            if server_address(value) in addresses and self.services.uses_server(servers, key, value):
+                yield key, value
 
     # --- from the cluster
 
@@ -241,27 +290,45 @@ class ConnectionTable:
         inactive_keys: list[bytes] = []
         recent = max(now_ms - KERNEL_REPORT_DELAY_MS, 0).to_bytes(8)
         for key, action in actions.items():
-            if (value := self.remote.get(key)) is None:
+            value = self.remote.get(key)
+            if value is None and key in self._restoring:
+                value = self.local.get(key)
+            if value is None:
                 if action is _CUT and key not in self.local and (cut := self._cuts.get(key)) is not None:
                     entries.append(record_to_cut_entry(key, cut, now_ms))
                     self.cut_count += 1
             elif value[STATE_OFFSET] == _ESTABLISHED:
-                displace = action is _ACTIVATE or value[_UPDATED] >= recent
+                displace = action is _ACTIVATE or (value[_UPDATED] >= recent and key in self.remote)
                 entries.append(record_to_entry(key, value, now_ms, displace=displace))
                 if not displace:
                     inactive_keys.append(key)
-            elif action is _REPLACE and is_template(key, value):
-                # The kernel never changes the server of a template, so the old one must expire first.
-                entries.append(record_to_entry(key, value, now_ms, displace=False, expire=True))
-                self._expiring_templates.pop(key, None)
-                self._expiring_templates[key] = now_ms + TEMPLATE_EXPIRY_MS
-            elif key not in self._expiring_templates:
+            elif is_template(key, value):
+                entries.append(self._encode_template(key, value, action, now_ms))
+            else:
                 if action is _REPLACE and is_open(value):  # UDP, which is inactive again after the second entry
                     entries.append(record_to_entry(key, value, now_ms, displace=True))
                 entries.append(record_to_entry(key, value, now_ms, displace=False))
         if inactive_keys:
             self._activations.append((now_ms + KERNEL_REPORT_DELAY_MS, inactive_keys))
         return actions, list(filter(None, entries))
+
+    def _encode_template(self, key: bytes, value: bytes, action: KernelAction, now_ms: int) -> bytes:
+        """Returns the entry for a template, or b"" if none must be sent now, and schedules the next one."""
+        if action is _REPLACE:
+            # The kernel never changes the server of a template, so the old one must expire first.
+            self._expiring_templates.pop(key, None)
+            self._expiring_templates[key] = now_ms + TEMPLATE_EXPIRY_MS
+            return record_to_entry(key, value, now_ms, displace=False, timeout_s=1)
+        if key in self._expiring_templates:
+            return b""
+        # The kernel renews a template with the timeout that it was installed with, which must therefore be that of its
+        # service. A record that lasts longer is sent again, so that both end together.
+        timeout_s = self.services.find_persistence_s(key, value)
+        remaining_ms = times_ms(value)[0] - now_ms
+        if 0 < 1000 * timeout_s < remaining_ms:
+            delay_ms = min(remaining_ms - 1000 * timeout_s, 1000 * timeout_s)
+            heapq.heappush(self._template_renewals, (now_ms + delay_ms, key, value))
+        return record_to_entry(key, value, now_ms, displace=False, timeout_s=timeout_s)
 
     def _take_actions(self, limit: int, now_ms: int, *, is_scanning: bool) -> dict[bytes, KernelAction]:
         expired_keys = []
@@ -272,6 +339,13 @@ class ConnectionTable:
         for key in expired_keys:
             del self._expiring_templates[key]
             self._changes.setdefault(key, _INSTALL)
+            if key in self.local:  # its connections kept it from expiring, and the kernel has set its timeout to 60 s
+                self._restoring.add(key)
+        while self._template_renewals and self._template_renewals[0][0] <= now_ms:
+            _, key, value = heapq.heappop(self._template_renewals)
+            # A newer record has its own renewal.
+            if value == (self.remote.get(key) or self.local.get(key)) and key not in self._backlog:
+                self._changes.setdefault(key, _INSTALL)
         actions: dict[bytes, KernelAction] = {}
         for queue in (self._changes,) if is_scanning else (self._changes, self._backlog):
             for _ in range(min(limit - len(actions), len(queue))):
@@ -295,6 +369,7 @@ class ConnectionTable:
     # --- expiry
 
     def start_sweep(self) -> None:
+        self._restoring = {key for key in self._restoring if key in self.local}
         self._keys_to_sweep = self._keys_to_sweep or [*self.local, *self.remote, *self._cuts]
 
     def sweep(self, limit: int, now_ms: int) -> bool:

@@ -19,6 +19,12 @@ KERNEL_REPORT_DELAY_MS: Final = 4_000
 """Upper bound of the delay with which the kernel reports a connection. It buffers an entry for up to 3 s."""
 TEMPLATE_EXPIRY_MS: Final = 2_000
 """Time after which a template that was given a timeout of one second has expired."""
+SERVER_RETURN_WAIT_MS: Final = 10_000
+"""Time after which the dropped connections of a real server that the active director lacks count as ended."""
+ENDED_LIFETIME_MS: Final = 10_000
+"""Lifetime of the record that ends a dropped connection, within which it must reach the other directors."""
+SERVICE_SAMPLE_RECORDS: Final = 16
+"""Number of the latest remote records that each check of the kernel compares with its services."""
 RECEIVE_BUFFER_BYTES: Final = 16 * MIB
 """Requested size of the buffer for the master daemon's datagrams. `net.core.rmem_max` limits it."""
 READ_DATAGRAMS_MAX: Final = 256

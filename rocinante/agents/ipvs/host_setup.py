@@ -12,7 +12,7 @@ from typing import Final
 
 from rocinante.agents.errors import AgentError
 from rocinante.agents.ipvs.constants import SYNC_ADDRESS
-from rocinante.agents.ipvs.kernel_state import SYSCTL_DIRECTORY, IpvsKernel
+from rocinante.agents.ipvs.kernel_state import BACKUP_ONLY_PROBLEM, SYSCTL_DIRECTORY, IpvsKernel
 from rocinante.errors import EXIT_USAGE
 
 _PACKAGES: Final = {"ipvsadm": "ipvsadm", "nft": "nftables"}
@@ -40,6 +40,8 @@ def set_up_director(kernel: IpvsKernel, user: str) -> Iterator[str]:
     except KeyError:
         raise AgentError(f"--user {user}: no such user; name the user that runs the agent", EXIT_USAGE) from None
     daemons = _run("ipvsadm", "--list", "--daemon").splitlines()  # also loads the module
+    if kernel.is_enabled("backup_only"):  # not reset, because it may be what keeps packets from looping
+        raise AgentError(BACKUP_ONLY_PROBLEM)
     missing_daemons = {}
     for role, port in (("master", kernel.master_port), ("backup", kernel.backup_port)):
         if (line := next((line for line in daemons if line.startswith(role)), None)) is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ from typing import Final, NamedTuple
 
 from rocinante.agents.ipvs.constants import BACKUP_PORT, MASTER_PORT, REFRESH_PERIOD_S, SCAN_BYTES, SYNC_ADDRESS
 from rocinante.agents.ipvs.record_conversion import IPVS_STATES, PROTOCOL_FWMARK
+from rocinante.agents.ipvs.services import Services, VirtualService
 from rocinante.agents.ipvs.sync_protocol import ENTRY_LAYOUTS, METHOD_DIRECT, METHOD_NAT, TEMPLATE, SyncEntry
 from rocinante.flows import format_address
 from rocinante.flows.key import PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP
@@ -29,11 +31,12 @@ _REQUIRED_SYSCTLS: Final = {
 """The value that each sysctl must have, and the effect of any other value."""
 _ROUNDING_S: Final = 2
 """Amount by which an installed entry can outlive its record, because its timeout is rounded up and applied later."""
-
-VirtualService = tuple[int, bytes, int]
-"""The protocol, address and port of a service. A fwmark service has its mark as the address."""
-Services = dict[VirtualService, dict[tuple[bytes, int], int]]
-"""The forwarding method of each real server, by service and by the server's address and port."""
+_CLOCK_MONOTONIC_COARSE: Final = 6
+"""A clock whose resolution is one jiffy, the unit of the persistence timeouts in /proc."""
+BACKUP_ONLY_PROBLEM: Final = (
+    "with net.ipv4.vs.backup_only=1, IPVS forwards nothing while the agent's backup sync daemon runs: set it to 0, and "
+    "use fwmark services if the directors are also real servers"
+)
 
 
 class WrongSysctl(NamedTuple):
@@ -73,6 +76,9 @@ class IpvsKernel:
     def read_refresh_period_s(self) -> int:
         return int(self._read_text(f"{SYSCTL_DIRECTORY}/sync_refresh_period") or 0)
 
+    def is_enabled(self, sysctl: str) -> bool:
+        return bool(int(self._read_text(f"{SYSCTL_DIRECTORY}/{sysctl}") or 0))
+
     def find_wrong_sysctls(self) -> list[WrongSysctl]:
         wrong = [
             WrongSysctl(name, value, effect)
@@ -98,23 +104,36 @@ class IpvsKernel:
         The daemon binds to an arbitrary address of the host, and cannot send once that address is removed."""
         endpoint = f"{_format_proc_address(SYNC_ADDRESS)}:{self.master_port:04X}"
         sources = (fields[1][:8] for fields in self._find_udp_sockets(endpoint) if fields[2] == endpoint)
-        return any(_is_local_address(int(source, 16).to_bytes(4, sys.byteorder)) for source in sources)
+        return any(is_local_address(int(source, 16).to_bytes(4, sys.byteorder)) for source in sources)
 
     def _find_udp_sockets(self, endpoint: str) -> list[list[str]]:
         return [line.split() for line in self._read_text("net/udp").splitlines() if endpoint in line]
 
     def read_services(self) -> Services:
-        services: Services = {}
+        services = Services()
         servers: dict[tuple[bytes, int], int] = {}
         for line in self._read_text("net/ip_vs").splitlines()[3:]:
-            kind, endpoint, method, *_ = line.split()
+            kind, endpoint, *fields = line.split()
             if kind == "->":
+                method, _, active, inactive = fields
                 servers[_parse_endpoint(endpoint)] = METHOD_NAT if method == "Masq" else METHOD_DIRECT
-            elif kind == "FWM":
-                servers = services.setdefault((PROTOCOL_FWMARK, bytes.fromhex(endpoint), 0), {})
+                services.connection_count += int(active) + int(inactive)
+                continue
+            if kind == "FWM":
+                service = PROTOCOL_FWMARK, bytes.fromhex(endpoint), 0
             else:
-                servers = services.setdefault((_PROTOCOLS.get(kind, -1), *_parse_endpoint(endpoint)), {})
+                service = _PROTOCOLS.get(kind, -1), *_parse_endpoint(endpoint)
+            servers = services.methods.setdefault(service, {})
+            if "persistent" in fields:
+                jiffies = int(fields[fields.index("persistent") + 1]) % 2**32  # printed as a signed number
+                services.persistence_s[service] = jiffies // read_jiffies_per_s()
         return services
+
+    def has_entries(self) -> bool:
+        """Returns whether the kernel's table has any connection or template. Reads only its first page."""
+        with suppress(FileNotFoundError), (self.proc / "net/ip_vs_conn_sync").open("rb", buffering=0) as file:
+            return file.read(SCAN_BYTES).count(b"\n") > 1
+        return False
 
     def scan_connections(self, services: Services) -> Iterator[tuple[list[SyncEntry], list[SyncEntry]]]:
         """Yields the kernel's table page by page: the entries that began here, and those that were installed.
@@ -132,17 +151,21 @@ class IpvsKernel:
                 yield entries
 
 
-def is_standby(services: Services) -> bool:
-    """Returns whether the services have addresses and this host holds none of them, so that it gets no traffic."""
-    addresses = {address for protocol, address, _ in services if protocol != PROTOCOL_FWMARK}
-    return bool(addresses) and not any(map(_is_local_address, addresses))
+def read_jiffies_per_s() -> int:
+    return round(1 / time.clock_getres(_CLOCK_MONOTONIC_COARSE))
 
 
-def _is_local_address(address: bytes) -> bool:
+def is_local_address(address: bytes) -> bool:
+    """Returns whether this host has an address. Sends nothing.
+
+    With `ip_nonlocal_bind=1`, a socket can bind to any address, so the route lookup of `connect` decides. IPv4 finds no
+    route from a foreign address, and IPv6 selects the destination as the source only if it is local."""
     family = socket.AF_INET if len(address) == 4 else socket.AF_INET6
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.bind((format_address(address), 0))
-        return True
+        if family == socket.AF_INET:
+            probe.bind((format_address(address), 0))
+        probe.connect((format_address(address), MASTER_PORT))
+        return bool(probe.getsockname()[0] == probe.getpeername()[0])
     return False
 
 
@@ -185,12 +208,12 @@ def _find_forwarding(services: Services, service: VirtualService, server: bytes,
     protocol, virtual, vport = service
     if protocol == PROTOCOL_FWMARK:
         candidates = [(protocol, virtual[:4], 0)]
-    elif service in services:
+    elif service in services.methods:
         candidates = [service]
     else:
-        candidates = [(protocol, virtual, 0), *(other for other in services if other[0] == PROTOCOL_FWMARK)]
+        candidates = [(protocol, virtual, 0), *(other for other in services.methods if other[0] == PROTOCOL_FWMARK)]
     for candidate in candidates:
-        for (address, _), method in services.get(candidate, {}).items():
+        for (address, _), method in services.methods.get(candidate, {}).items():
             if address == server:
                 return method, int.from_bytes(candidate[1]) if candidate[0] == PROTOCOL_FWMARK else 0
     mark = int.from_bytes(virtual[:4]) if protocol == PROTOCOL_FWMARK else 0

@@ -37,6 +37,8 @@ class IpvsMetrics(AgentMetrics):
     resent: Annotated[int, Counter("Entries sent again because the backup sync daemon may have dropped them")]
     stale: Annotated[int, Counter("Records with another server that were ignored because the local one is newer")]
     cut: Annotated[int, Counter("Connections and templates that were ended because an operator cut them")]
+    active: Annotated[bool, Gauge("1 if the director holds an address of its services")] = False
+    replicated: Annotated[bool, Gauge("1 unless the director may have connections that the cluster lacks")] = False
 
     @property
     def rate_counters(self) -> tuple[int, ...]:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from rocinante.agents.ipvs.sync_protocol import (
     ENTRY_LAYOUTS,
@@ -70,6 +70,17 @@ _UNREPORTED_S_MIN: Final = 10
 _TIMEOUT_S_MAX: Final = 0x7FFF_FFFF
 
 
+class Destination(NamedTuple):
+    """The fields of a record that identify its virtual service and its real server."""
+
+    protocol: int
+    virtual_address: bytes
+    virtual_port: int
+    mark: int
+    server_address: bytes
+    server_port: int
+
+
 def entries_to_records(entries: Iterable[SyncEntry], zone: int, now_ms: int, refresh_s: int) -> list[FlowPair]:
     """Converts the kernel's entries to flow records. `refresh_s` is the kernel's `sync_refresh_period`.
 
@@ -101,11 +112,11 @@ def entries_to_records(entries: Iterable[SyncEntry], zone: int, now_ms: int, ref
     return records
 
 
-def record_to_entry(key: bytes, value: bytes, now_ms: int, *, displace: bool, expire: bool = False) -> bytes:
+def record_to_entry(key: bytes, value: bytes, now_ms: int, *, displace: bool, timeout_s: int = 0) -> bytes:
     """Encodes a flow record as an entry for the backup daemon. Returns b"" if it has expired or is not an IPVS record.
 
-    Only an entry with `displace` replaces a connection that has another server, or counts as active. With `expire`, the
-    kernel's entry expires in one second unless a packet renews it."""
+    Only an entry with `displace` replaces a connection that has another server, or counts as active. `timeout_s`
+    defaults to the record's remaining lifetime."""
     is_v6 = len(key) != KEY_V4_BYTES
     _, _, protocol, client, virtual, port, vport = _KEYS[is_v6].unpack(key)
     deadline_ms, _, mark, bits, state, server, dport = _VALUES[is_v6].unpack(value)
@@ -121,7 +132,7 @@ def record_to_entry(key: bytes, value: bytes, now_ms: int, *, displace: bool, ex
         return b""
     elif not displace:
         flags |= INACTIVE
-    timeout_s = 1 if expire else min((deadline_ms - now_ms + 999) // 1000, _TIMEOUT_S_MAX)
+    timeout_s = timeout_s or min((deadline_ms - now_ms + 999) // 1000, _TIMEOUT_S_MAX)
     layout = ENTRY_LAYOUTS[is_v6]
     return layout.pack(
         is_v6, protocol, layout.size, flags, number, port, vport, dport, mark, timeout_s, client, virtual, server
@@ -135,14 +146,30 @@ def record_to_cut_entry(key: bytes, value: bytes, now_ms: int) -> bytes:
     closed one without a server, whose packets go to the director's own stack and are answered with a reset."""
     protocol = key[3]
     if protocol == PROTOCOL_UDP or is_template(key, value):
-        return record_to_entry(key, value, now_ms, displace=False, expire=True)
+        return record_to_entry(key, value, now_ms, displace=False, timeout_s=1)
     closed = value[:STATE_OFFSET] + bytes((TcpState.CLOSE,)) + value[STATE_OFFSET + 1 :]
-    if not (entry := record_to_entry(key, closed, now_ms, displace=True, expire=True)):
+    if not (entry := record_to_entry(key, closed, now_ms, displace=True, timeout_s=1)):
         return b""
     is_v6 = entry[0]
     fields = list(ENTRY_LAYOUTS[is_v6].unpack(entry))
     fields[3], fields[-1] = METHOD_LOCAL, _NO_SERVER[is_v6]
     return ENTRY_LAYOUTS[is_v6].pack(*fields)
+
+
+def to_ended_value(value: bytes, now_ms: int, lifetime_ms: int) -> bytes:
+    """Returns the last record of an open connection. UDP has no closed state, so its record only expires early."""
+    layout = _VALUES[len(value) != NARROW_BYTES]
+    _, _, mark, bits, state, server, dport = layout.unpack(value)
+    return layout.pack(now_ms + lifetime_ms, now_ms, mark, bits, TcpState.CLOSE if state else 0, server, dport)
+
+
+def read_destination(key: bytes, value: bytes) -> Destination:
+    is_v6 = len(key) != KEY_V4_BYTES
+    _, _, protocol, low_address, high_address, low_port, high_port = _KEYS[is_v6].unpack(key)
+    _, _, mark, bits, _, server, dport = _VALUES[is_v6].unpack(value)
+    if bits & REVERSED:
+        return Destination(protocol, low_address, low_port, mark, server, dport)
+    return Destination(protocol, high_address, high_port, mark, server, dport)
 
 
 def is_template(key: bytes, value: bytes) -> bool:

@@ -6,6 +6,7 @@ import io
 import json
 import re
 import socket
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
@@ -22,6 +23,7 @@ from rocinante.agents.progress import ProgressPrinter
 from rocinante.agents.runner import AgentDriver
 from rocinante.client import Client
 from rocinante.flows.key import zone_for_group
+from rocinante.tools.netns.network import NamespaceNetwork
 from tests.integration.agents.sniffer_process import FlowServer
 from tests.integration.cli.runner import RunCli, cli
 from tests.support.cluster import Cluster
@@ -30,6 +32,7 @@ from tests.support.ipvs_agent import read_status, run_agent_process
 from tests.support.ipvs_kernel import (
     SERVER_A,
     SERVER_B,
+    VIP,
     FakeKernel,
     KernelEntry,
     build_datagram,
@@ -38,6 +41,8 @@ from tests.support.ipvs_kernel import (
     udp_flow,
 )
 from tests.support.polling import wait_until
+from tests.support.ports import free_ports
+from tests.support.tools import requires
 
 __all__ = ["cli"]
 ENTRIES = (
@@ -144,6 +149,78 @@ def test_entries_are_sent_again_when_server_is_added(flow_server: FlowServer, ne
     wait_until(lambda: [entry.key for entry in second.kernel.table.received[2:]] == [template().key])
 
 
+@pytest.mark.parametrize("virtual", [VIP, "127.0.0.1"], ids=["standby", "permanent address"])
+def test_director_is_ready_after_keepalived_restart_only_with_own_entries(
+    flow_server: FlowServer, new_director: NewDirector, virtual: str
+) -> None:
+    director = new_director()
+    director.kernel.set_sysctl("expire_nodest_conn", "1")
+    director.kernel.set_servers(SERVER_A, virtual=virtual)
+    entries = [connection(number, virtual=virtual) for number in range(2_000)]
+    director.kernel.open_connections(*entries)
+    director.start(flow_server.endpoint).wait(healthy=True, records=len(entries))
+    director.kernel.is_reading.clear()
+    director.kernel.remove_services()
+    director.wait(ready=False).kernel.set_servers(SERVER_A, virtual=virtual)
+    director.wait(ready=False, problem="installing the cluster's connections")
+    director.kernel.is_reading.set()
+    director.wait(ready=True, installed=len(entries))
+    wait_until(lambda: director.has(*entries))
+    director.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_traffic", [False, True])
+def test_agent_that_starts_in_outage_keeps_address_only_with_connections(
+    new_director: NewDirector, has_traffic: bool
+) -> None:
+    director = new_director()
+    director.kernel.set_servers(SERVER_A, virtual="127.0.0.1")
+    if has_traffic:
+        director.kernel.open_connections(connection())
+    director.start(f"127.0.0.1:{free_ports(1)[0]}").wait(active=True, ready=has_traffic, healthy=False)
+    assert director.get("/replicated")[0] == (503 if has_traffic else 200)
+    director.stop()
+
+
+def test_active_director_with_backup_only_is_not_ready(flow_server: FlowServer, new_director: NewDirector) -> None:
+    director = new_director()
+    director.kernel.set_servers(SERVER_A, virtual="127.0.0.1")
+    director.start(flow_server.endpoint).wait(healthy=True).kernel.set_sysctl("backup_only", "1")
+    assert "backup_only=1" in director.wait(ready=False, replicated=True).get("/ready")[1]
+    director.stop()
+
+
+def test_connections_of_unknown_service_are_logged_once(flow_server: FlowServer, new_director: NewDirector) -> None:
+    first, second, stranger = (new_director() for _ in range(3))
+    stranger.kernel.set_servers(SERVER_A, virtual="198.51.100.2")
+    first.kernel.open_connections(connection(), template())
+    first.start(flow_server.endpoint).wait(records=2)
+    for director in (second, stranger):
+        director.start(flow_server.endpoint).wait(healthy=True)
+        for version in "01":  # makes sure that the agent has checked the kernel twice
+            director.kernel.set_sysctl("sync_version", version)
+            director.wait(healthy=version == "1")
+    for director in (first, second, stranger):
+        director.stop()
+        assert sum(f"lacks ({VIP} port 80)" in line for line in director.log) == (director is stranger)
+
+
+@pytest.mark.root
+@requires("ip", "nft")
+def test_foreign_address_is_not_local_with_nonlocal_bind() -> None:
+    local = ["192.0.2.11", "192.0.2.12", "2001:db8::11", "2001:db8::12"]
+    script = (
+        "import ipaddress, sys; from rocinante.agents.ipvs.kernel_state import is_local_address; "
+        "print(*(text for text in sys.argv[1:] if is_local_address(ipaddress.ip_address(text).packed)))"
+    )
+    with NamespaceNetwork() as network:
+        network.add_bridges("lan")
+        host = network.add_host("director", eth0=("lan", *(f"{address}/24" for address in local)))
+        host.run("sysctl", "-qw", "net.ipv4.ip_nonlocal_bind=1", "net.ipv6.ip_nonlocal_bind=1")
+        assert host.run(sys.executable, "-c", script, "192.0.2.1", "2001:db8::1", VIP, *local).split() == local
+
+
 def test_malformed_datagrams_are_counted_and_logged_once(flow_server: FlowServer, new_director: NewDirector) -> None:
     director = new_director().start(flow_server.endpoint).wait(healthy=True)
     for datagram in (b"", b"\xff" * 100, build_datagram([connection(1)])[:-1], build_datagram([connection(state=3)])):
@@ -211,13 +288,13 @@ def test_directors_catch_up_after_outage(
         standby.kernel.open_connections(udp_flow(server=SERVER_B))
         standby.wait(ready=False, problem="the cluster does not respond", local=1)
         active.kernel.open_connections(connection(2), udp_flow())
-        active.wait(ready=True, healthy=False, local=3)
+        active.wait(ready=True, healthy=False, replicated=False, local=3)
         wait_until(lambda: read_status(active.kernel.ipvs)["coverage"] < 0.5)
         cluster.start()
         wait_until(lambda: standby.has(connection(1), connection(2), udp_flow()))
         with Client(cluster.endpoint(1)) as client:
             wait_until(lambda: [entry.record.backend.address[3] for entry in client.flows.list()] == [21] * 3)
-        assert active.wait(healthy=True).kernel.table.received == []
+        assert active.wait(healthy=True, replicated=True).kernel.table.received == []
         for director in (active, standby):
             director.stop()
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.agents.ipvs.kernel_state import IpvsKernel, is_standby
+from rocinante.agents.ipvs.kernel_state import IpvsKernel, read_jiffies_per_s
 from rocinante.agents.ipvs.record_conversion import entries_to_records
 from rocinante.flows import FlowFlag
 from rocinante.flows.value import unpack_record
@@ -62,13 +62,14 @@ def test_scan_infers_method_and_mark_from_services(kernel: IpvsKernel) -> None:
 
 def test_scan_joins_lines_across_pages(kernel: IpvsKernel) -> None:
     (kernel.proc / "net/ip_vs_conn_sync").write_text(CONNECTIONS * 100)
-    assert sum(len(local) for local, _ in kernel.scan_connections({})) == 500
+    assert sum(len(local) for local, _ in kernel.scan_connections(kernel.read_services())) == 500
 
 
-def test_director_is_standby_only_if_it_holds_no_service_address(kernel: IpvsKernel) -> None:
-    assert is_standby(kernel.read_services())
-    assert not is_standby({**kernel.read_services(), (6, bytes([127, 0, 0, 1]), 80): {}})
-    assert not is_standby({(0, bytes([0, 0, 0, 7]), 0): {}})
+def test_services_have_addresses_timeouts_and_connection_count(kernel: IpvsKernel) -> None:
+    services = kernel.read_services()
+    assert sorted(map(len, services.addresses)) == [4, 16]
+    assert list(services.persistence_s.values()) == [150_000 // read_jiffies_per_s()] * 2
+    assert services.connection_count == 1
 
 
 @pytest.mark.parametrize(("source", "can_send"), [("0100007F", True), ("010200C0", False)])
