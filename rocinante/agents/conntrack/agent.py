@@ -23,7 +23,7 @@ from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.saved_state import SavedStateStore, get_table_id
 from rocinante.agents.conntrack.sysctl import read_default_timeouts, read_free_entry_count
-from rocinante.agents.control_server import ControlResponse
+from rocinante.agents.control_server import ControlResponse, build_replicated_response
 from rocinante.agents.flow_watcher import ClusterFlowWatcher
 from rocinante.agents.runner import Agent
 from rocinante.agents.state_file import JsonStateFile
@@ -75,7 +75,11 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
     @property
     def commands(self) -> Mapping[str, Callable[[], ControlResponse]]:
         """The handlers of the agent's HTTP control commands, by method and path."""
-        return {"POST /takeover": self._handle_takeover_command, "POST /release": self._handle_release_command}
+        return {
+            "POST /takeover": self._handle_takeover_command,
+            "POST /release": self._handle_release_command,
+            "GET /replicated": lambda: build_replicated_response(is_replicated=self.gateway.is_replicated),
+        }
 
     def collect_metrics(self) -> ConntrackMetrics:
         return self.gateway.collect_metrics()

@@ -122,6 +122,7 @@ class Gateway:
         """Role to assume while other gateways hold the virtual addresses."""
         self._has_scanned = False
         """Whether the first scan of the conntrack table has finished."""
+        self._was_active_at_start = False
         self._has_event_backlog = False
         """Whether more conntrack events are waiting to be read."""
         self._last_iteration_at = monotonic()
@@ -170,6 +171,7 @@ class Gateway:
             self.take_over("this gateway holds the virtual address")
         elif self._scope.virtual:
             self._saved_state = None
+        self._was_active_at_start = self._is_active
 
     def run_due_work(self) -> None:
         """Performs the work that is due: role changes, writes to the cluster, table scans and flow installation."""
@@ -338,6 +340,17 @@ class Gateway:
             return f"{TABLE_FULL_MESSAGE}, so {missing:,} flows from other gateways are not installed: {RAISE_MAX_HINT}"
         if self._is_active:
             return ""
+        if problem := self._find_sync_problem():
+            return problem
+        if self._flow_installer.is_installing:
+            return "flows from other gateways are still being installed"
+        # Prevent failback to a full table.
+        if self._free_entries < max(len(self._remote_flows) - len(self._local_flows), 1):
+            return f"the conntrack table has too few free entries for a takeover: {RAISE_MAX_HINT}"
+        return ""
+
+    def _find_sync_problem(self) -> str:
+        """Returns the reason why this gateway does not exchange flows with the cluster, or "" if it does."""
         if not self._remote_flows.is_synced:
             return f"the initial sync of remote flows is incomplete: {self._watcher.problem or 'still receiving'}"
         if not self._watcher.is_live:
@@ -346,12 +359,18 @@ class Gateway:
             return "the cluster is not responding"
         if not self._has_scanned:  # nothing is written or installed before the first scan
             return "the first scan of the conntrack table has not finished"
-        if self._flow_installer.is_installing:
-            return "flows from other gateways are still being installed"
-        # Prevent failback to a full table.
-        if self._free_entries < max(len(self._remote_flows) - len(self._local_flows), 1):
-            return f"the conntrack table has too few free entries for a takeover: {RAISE_MAX_HINT}"
         return ""
+
+    @property
+    def is_replicated(self) -> bool:
+        """Whether the cluster has this gateway's connections, apart from the batch that is being written."""
+        if self._was_active_at_start and not self._has_scanned:  # only a scan finds the older connections
+            return False
+        waiting = self._local_flows.pending_count + self._writer.unacked_flow_count
+        is_blocked = (
+            self._writer.is_failing or self._monotonic() < self._cluster_full_until or self._find_sync_problem()
+        )
+        return waiting <= (0 if is_blocked else constants.BATCH_RECORDS_MAX)
 
     def collect_metrics(self) -> ConntrackMetrics:
         """Returns a snapshot of the agent's state and counters."""
@@ -368,6 +387,10 @@ class Gateway:
         )
         missing = self._flow_installer.missing_count
         covered = audit_result.coverage * max(flows - waiting, 0)
+        table_full = self._free_entries <= 0
+        problem = reason or (
+            f"{TABLE_FULL_MESSAGE}: {RAISE_MAX_HINT}" if table_full or missing else self._find_sync_problem()
+        )
         return ConntrackMetrics(
             active=self._is_active,
             ready=not reason,
@@ -391,7 +414,10 @@ class Gateway:
             held_in_vain=reply_holder.released_early if reply_holder is not None else 0,
             cut=counters.cut,
             missing=missing,
-            table_full=self._free_entries <= 0,
+            table_full=table_full,
+            healthy=not problem,
+            problem=problem,
+            replicated=self.is_replicated,
         )
 
     def _update_clock(self) -> float:
@@ -449,9 +475,9 @@ class Gateway:
         on_update = (
             self._local_flows.on_stale_event if self._local_flows.has_stale_events else self._local_flows.on_entry
         )
-        self._has_event_backlog = (
-            self._events.read(on_update, self._local_flows.on_destroy) == constants.READ_EVENTS_MAX
-        )
+        event_count = self._events.read(on_update, self._local_flows.on_destroy)
+        self._local_flows.counters.events += event_count
+        self._has_event_backlog = event_count == constants.READ_EVENTS_MAX
         if not self._has_event_backlog:
             self._local_flows.mark_events_drained()
         self._local_flows.has_stale_events = self._local_flows.has_stale_events and self._has_event_backlog

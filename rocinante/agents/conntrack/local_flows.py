@@ -124,7 +124,6 @@ class LocalFlows(DirtyFlows):
         """Updates the flow for a conntrack entry from an event or scan, and marks it dirty if it must be written.
 
         This is a hot path, so it avoids calls that would have no effect."""
-        self.counters.events += 1
         if not self._half_open and entry.tcp_state in HALF_OPEN_STATES:
             return
         if not is_replicable(entry):

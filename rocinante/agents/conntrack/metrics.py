@@ -52,6 +52,10 @@ class ConntrackMetrics(AgentMetrics):
         int, Gauge("Flows of other gateways that are not installed because the conntrack table is full")
     ] = 0
     table_full: Annotated[bool, Gauge("1 if the conntrack table has no free entries")] = False
+    healthy: Annotated[bool, Gauge("1 if the gateway is ready, reaches the cluster and has free entries")] = False
+    problem: str = ""
+    """The reason why the gateway is not healthy, or "" if it is."""
+    replicated: Annotated[bool, Gauge("1 unless the gateway may have connections that the cluster lacks")] = False
 
     @property
     def rate_counters(self) -> tuple[int, ...]:
@@ -73,7 +77,4 @@ class ConntrackMetrics(AgentMetrics):
         return AgentHealth(self.ready, self.why, summary, self.waiting, self.lag_s, self.coverage)
 
     def reported_health(self) -> AgentHealth:
-        health = self.health()
-        if health.ready and (self.table_full or self.missing):
-            return health._replace(ready=False, problem=f"{TABLE_FULL_MESSAGE}: {RAISE_MAX_HINT}")
-        return health
+        return self.health()._replace(ready=self.healthy, problem=self.problem)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rocinante.agents.conntrack.metrics import ConntrackMetrics
 from rocinante.agents.conntrack.roles import InstallMode
 from tests.sim.scheduler import Scheduler
 
@@ -31,3 +32,8 @@ def start_gateway_pair(
         host.agent.start()
     injector.move_addresses(hosts[0])
     return scheduler, injector, traffic
+
+
+def get_metrics(host: GatewayHost) -> ConntrackMetrics:
+    assert host.agent.gateway is not None
+    return host.agent.gateway.collect_metrics()

@@ -7,17 +7,11 @@ from dataclasses import replace
 import pytest
 
 from rocinante.agents.conntrack import installer
-from rocinante.agents.conntrack.metrics import ConntrackMetrics
 from rocinante.agents.conntrack.roles import InstallMode
 
 from .gateway import GatewayHost
-from .gateway_pair import FAST_OPTIONS, start_gateway_pair
+from .gateway_pair import FAST_OPTIONS, get_metrics, start_gateway_pair
 from .kernel.table import KernelSettings
-
-
-def get_metrics(host: GatewayHost) -> ConntrackMetrics:
-    assert host.agent.gateway is not None
-    return host.agent.gateway.collect_metrics()
 
 
 def set_conntrack_max(host: GatewayHost, entries: int) -> None:
@@ -47,6 +41,7 @@ def test_gateway_with_missing_flows_reports_not_ready(
     full = get_metrics(second)
     assert (full.active, full.ready, full.flows, full.missing) == (True, False, 4, flows - 4)
     assert f"so {flows - 4} flows from other gateways are not installed" in full.health().problem
+    assert full.replicated, "keepalived must be free to move the address"
     assert full.coverage == pytest.approx(4 / flows, abs=0.001)
     assert "rocinante_conntrack_table_full 1.0\n" in full.format_prometheus()
 
