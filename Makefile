@@ -149,7 +149,8 @@ soak: setup-dev ## Check that memory and disk usage stay flat under sustained wr
 
 gateways: setup-dev ## Test failover between up to five active gateways (root; 2 minutes)
 	@$(BOOTSTRAP) apt-test
-	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/agents/conntrack/test_active_gateways.py $(ARGS)
+	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/agents/conntrack/test_active_gateways.py \
+		tests/integration/agents/conntrack/test_readiness.py $(ARGS)
 
 ipvs: setup-dev ## Test IPVS failover and flowtables on Debian's kernel in QEMU (root; 6 minutes; ARGS="-k reboot")
 	@$(BOOTSTRAP) apt qemu-system-x86 busybox-static kmod ipvsadm keepalived curl nftables iproute2

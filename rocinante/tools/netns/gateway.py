@@ -87,6 +87,14 @@ vrrp_script has_the_flows {{
  weight 100
  init_fail
 }}
+vrrp_script must_keep_address {{
+ script "/bin/sh -c 'ip -o address show to {address} | grep -q . && \
+! /usr/bin/curl -fs -m 0.5 --unix-socket {control} http://agent/replicated'"
+ interval 1
+ fall 3
+ weight 253
+ init_fail
+}}
 """
 
 
@@ -144,10 +152,12 @@ class LabGateway:
 
     def start_keepalived(self, *, track_agent: bool = False) -> None:
         """Starts keepalived. With `track_agent`, VRRP prefers a gateway whose conntrack agent has replicated the other
-        gateways' connections."""
+        gateways' connections, and the active gateway keeps the addresses until its own are replicated."""
         config, priority = self.directory / "keepalived.conf", 150 - 20 * self.number
-        check = _AGENT_CHECK_CONFIG.format(control=self.control_socket) if track_agent else ""
-        track = " track_script {\n  has_the_flows\n }" if track_agent else ""
+        check = (
+            _AGENT_CHECK_CONFIG.format(control=self.control_socket, address=VIRTUAL_ADDRESSES[0]) if track_agent else ""
+        )
+        track = " track_script {\n  has_the_flows\n  must_keep_address\n }" if track_agent else ""
         text = _KEEPALIVED_CONFIG.format(
             name=self.name, priority=priority, advert_s=VRRP_ADVERT_INTERVAL_S, check=check, track=track
         )

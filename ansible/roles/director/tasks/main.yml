@@ -17,7 +17,7 @@
 
 - name: Install the programs that the agent and keepalived need
   ansible.builtin.apt:
-    name: "{{ ['ipvsadm', 'nftables', 'kmod'] + (['keepalived', 'curl'] if director_addresses | length > 0 else []) }}"
+    name: "{{ ['ipvsadm', 'nftables', 'kmod'] + (['keepalived', 'curl', 'iproute2'] if director_addresses | length > 0 else []) }}"
     install_recommends: false
 
 - name: Write the sysctl settings

@@ -9,7 +9,7 @@
 
 - name: Install keepalived and its dependencies
   ansible.builtin.apt:
-    name: [keepalived, curl, kmod]
+    name: [keepalived, curl, iproute2, kmod]
     install_recommends: false
 
 - name: Load nf_conntrack at boot, before the sysctl settings are applied
