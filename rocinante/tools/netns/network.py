@@ -20,7 +20,8 @@ from rocinante.errors import EXIT_USAGE
 NAMESPACE_PREFIX: Final = "roci-"
 NETNS_DIR: Final = Path("/run/netns")
 _REQUIRED_PROGRAMS: Final = {"ip": "iproute2", "nft": "nftables", "nsenter": "util-linux", "setpriv": "util-linux"}
-_COMMAND_TIMEOUT_S: Final = 20.0
+COMMAND_TIMEOUT_S = 20.0
+"""Time limit of a command. A lab on an emulated machine raises it."""
 
 
 class NetnsError(Exception):
@@ -34,9 +35,7 @@ class NetnsError(Exception):
 
 def run_command(*command: str, text: str = "") -> str:
     """Runs a command and returns its output. Raises `NetnsError` with the command's error output if it fails."""
-    result = subprocess.run(
-        command, input=text, capture_output=True, text=True, timeout=_COMMAND_TIMEOUT_S, check=False
-    )
+    result = subprocess.run(command, input=text, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False)
     if result.returncode:
         raise NetnsError(f"{' '.join(command)}: {result.stderr.strip() or result.returncode}")
     return result.stdout
@@ -88,7 +87,7 @@ class NamespaceHost:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         for process in self._processes:
-            process.wait(_COMMAND_TIMEOUT_S)
+            process.wait(COMMAND_TIMEOUT_S)
             for stream in (process.stdin, process.stdout):
                 if stream is not None:
                     stream.close()

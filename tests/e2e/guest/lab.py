@@ -27,14 +27,20 @@ from typing import Any, Final, NamedTuple
 from rocinante.agents.control_client import send_control_request
 from rocinante.agents.errors import AgentError
 from rocinante.tools.netns import gateway
+from rocinante.tools.netns import network as netns
 from rocinante.tools.netns.network import NETNS_DIR, NamespaceHost, NamespaceNetwork, run_command
 from tests.e2e.guest import traffic
 
 VIP, VIP6, CLIENT, CLIENT6 = "192.0.2.1", "2001:db8:f::1", "192.0.2.2", "2001:db8:f::2"
 AGENT_USER: Final = "nobody"
+PERSISTENCE_S: Final = 600
 _ROOT: Final = Path(__file__).resolve().parents[3]
+_PROGRAM_DIRECTORIES: Final = (_ROOT, Path(sys.prefix).resolve(), Path(sys.base_prefix).resolve())
+"""What the agent's user must be able to read. Any of them can be in a home directory."""
+_COMMAND_TIMEOUT_S: Final = 300.0
 _HOST_ADDRESS: Final = "10.0.2.100"
 _STATE: Final = Path("/run/lab")
+_START_MARK: Final = "--- keepalived starts\n"
 _PRELOADED: Final = [
     "__main__",
     "rocinante.cli.main",
@@ -75,11 +81,21 @@ _FWMARK_RULES: Final = """table ip lab {
 }"""
 _DROP_IN: Final = """[Service]
 ProtectHome=tmpfs
-BindReadOnlyPaths={root}
+BindReadOnlyPaths={programs}
 StandardOutput=append:{directory}/agent.log
 TimeoutStartSec=300
 """
 """Lets the unit run this checkout instead of the package, and slowly."""
+_HTTP_CHECK_PATH: Final = Path("/usr/bin/lab-http-check")
+_HTTP_CHECK: Final = r"""#!/usr/bin/perl
+my ($socket_path, $url) = @ARGV[-2, -1];
+$url =~ s{http://agent}{};
+alarm 30;
+socket(AGENT, 1, 1, 0) && connect(AGENT, pack("S Z108", 1, $socket_path)) or exit 7;  # AF_UNIX, SOCK_STREAM
+syswrite(AGENT, "GET $url HTTP/1.1\r\nHost: agent\r\nConnection: close\r\n\r\n");
+exit(<AGENT> =~ / 200 / ? 0 : 22);
+"""
+"""Replaces curl in the track scripts. Loading curl's libraries for each check would take most of the guest's CPU."""
 _FLOWTABLE_RULES: Final = """
 add flowtable inet gateway fast { hook ingress priority 0; devices = { lan0, wan0 }; }
 insert rule inet gateway forward ct state established flow add @fast
@@ -94,7 +110,7 @@ def _render_service(service: Service) -> str:
         [
             f"virtual_server {name} {{",
             f"protocol {service.protocol}\nlvs_sched rr\nlvs_method {service.method}",
-            "persistence_timeout 600" * service.is_persistent,
+            f"persistence_timeout {PERSISTENCE_S}" * service.is_persistent,
             *(f"real_server {prefix}{number} {service.server_port} {{\n}}" for number in (21, 22)),
             "}\n",
         ]
@@ -109,7 +125,9 @@ def _render_keepalived_config(number: int, control: Path, *, swap_servers: bool)
     for old, new in {
         "priority 110": f"priority {120 - 10 * number}",
         "/run/rocinante-ipvs/control": str(control),
-        "interval 1": "interval 3\ntimeout 20",  # starting curl takes the guest a large part of a second
+        "/usr/bin/curl": str(_HTTP_CHECK_PATH),
+        "interval 1": "interval 4\ntimeout 60",  # processes start slowly in the guest
+        "fall 3": "fall 2",
         "track_script": f"virtual_ipaddress_excluded {{\n{addresses6}\n}}\ntrack_script",
     }.items():
         assert old in text, old
@@ -141,6 +159,7 @@ class Lab:
         self._forks.set_forkserver_preload(_PRELOADED)
         self._hosts: dict[str, NamespaceHost] = {}
         self._agents: dict[str, Any] = {}
+        self._keepalived: dict[str, subprocess.Popen[bytes]] = {}
         self._relays: dict[str, socket.socket] = {}
         self._connections: dict[str, traffic.ClientConnection] = {}
         self._discard_sockets: list[socket.socket] = []
@@ -199,12 +218,23 @@ class Lab:
         host, number, directory = self._hosts[name], int(name[-1]), _STATE / name
         config = _STATE / f"{name}.conf"
         config.write_text(_render_keepalived_config(number, directory / "control", swap_servers=swap_servers))
+        with (directory / "keepalived.log").open("a") as log:
+            log.write(_START_MARK)
         pid_options = []
         for option in ("pid", "vrrp_pid", "checkers_pid"):
             (directory / option).unlink(missing_ok=True)
             pid_options.append(f"--{option}={directory / option}")
         command = ["keepalived", "--dont-fork", "--log-console", "--use-file", str(config), *pid_options]
-        host.start(*command, log=directory / "keepalived.log")
+        self._keepalived[name] = host.start(*command, log=directory / "keepalived.log")
+
+    def stop_keepalived(self, name: str) -> None:
+        process = self._keepalived.pop(name)
+        process.terminate()
+        process.wait()
+
+    def read_keepalived_log(self, name: str) -> str:
+        """Returns what keepalived has logged since its latest start."""
+        return (_STATE / name / "keepalived.log").read_text().rpartition(_START_MARK)[2]
 
     def power_off(self, name: str) -> None:
         self._network.remove_host(self._hosts.pop(name))
@@ -280,7 +310,10 @@ class Lab:
         units, directory = _STATE / "units", _STATE / name
         (units / "rocinante-ipvs.service.d").mkdir(parents=True, exist_ok=True)
         shutil.copy(_ROOT / "systemd/rocinante-ipvs.service", units)
-        (units / "rocinante-ipvs.service.d/lab.conf").write_text(_DROP_IN.format(root=_ROOT, directory=directory))
+        programs = " ".join(map(str, _PROGRAM_DIRECTORIES))
+        (units / "rocinante-ipvs.service.d/lab.conf").write_text(
+            _DROP_IN.format(programs=programs, directory=directory)
+        )
         for target in ("sysinit", "basic"):
             (units / f"{target}.target").write_text("[Unit]\nDefaultDependencies=no\n")
         run_command("systemd-sysusers", str(_ROOT / "systemd/rocinante.sysusers"))
@@ -368,19 +401,23 @@ class Lab:
 
 
 def main(port: int) -> None:
-    for directory in (_ROOT, *_ROOT.parents):  # for the agent's user; changes only the guest's overlay
-        directory.chmod(directory.stat().st_mode | 0o005)
+    for program_directory in _PROGRAM_DIRECTORIES:  # changes only the guest's overlay
+        for directory in (program_directory, *program_directory.parents):
+            directory.chmod(directory.stat().st_mode | 0o005)
+    _HTTP_CHECK_PATH.write_text(_HTTP_CHECK)
+    _HTTP_CHECK_PATH.chmod(0o755)
+    netns.COMMAND_TIMEOUT_S = _COMMAND_TIMEOUT_S
     subprocess.run(["sysctl", "-qw", "net.core.rmem_max=16777216"], check=True)
     with NamespaceNetwork() as network:
         lab = Lab(network)
-        with socket.create_connection((_HOST_ADDRESS, port)).makefile("rw") as file:
-            while line := file.readline():
-                method, arguments, options = json.loads(line)
+        with socket.create_connection((_HOST_ADDRESS, port)) as connection:
+            for line in connection.makefile():
+                call_id, method, arguments, options = json.loads(line)
                 try:
-                    response = getattr(lab, method)(*arguments, **options), ""
+                    response = call_id, getattr(lab, method)(*arguments, **options), ""
                 except Exception:  # noqa: BLE001  # raised again on the host
-                    response = None, traceback.format_exc()
-                print(json.dumps(response), file=file, flush=True)
+                    response = call_id, None, traceback.format_exc()
+                connection.sendall(json.dumps(response).encode() + b"\n")
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, TextIO
+from typing import Any, Final
 
 from tests.support.tools import ROOT
 
@@ -25,7 +25,10 @@ HOST_ADDRESS: Final = "10.0.2.100"
 """The address at which the guest reaches the forwarded ports."""
 _IMAGE: Final = ROOT / ".deps/guest"
 _BOOT_MODULES: Final = ("virtio_pci", "9pnet_virtio", "9p", "overlay", "virtio_net")
-_CALL_TIMEOUT_S: Final = 300.0
+_CALL_TIMEOUT_S: Final = 600.0
+WAIT_TIMEOUT_S: Final = 300.0
+TEST_TIMEOUT_S: Final = 1_800.0
+"""The limits only end a run that hangs. On a busy host, the guest gets a fraction of a core."""
 _KERNEL_ARGUMENTS: Final = (
     "console=ttyS0 loglevel=4 panic=-1 mitigations=off cryptomgr.notests no_timer_check tsc=reliable nowatchdog "
     "init_on_alloc=0"
@@ -58,15 +61,28 @@ class GuestError(AssertionError):
 class GuestLab:
     """A proxy for the `Lab` in the guest. Arguments and results are JSON values."""
 
-    def __init__(self, file: TextIO) -> None:
-        self._file = file
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self._received = bytearray()
+        self._call_id = 0
+
+    def _read_response(self, method: str) -> tuple[Any, str]:
+        """Returns the result and the error of the latest call. Skips the responses to calls that were interrupted."""
+        while True:
+            while b"\n" not in self._received:
+                if not (data := self._connection.recv(1 << 20)):
+                    raise GuestError(f"the guest stopped during {method}")
+                self._received += data
+            line, _, self._received = self._received.partition(b"\n")
+            call_id, result, error = json.loads(line)
+            if call_id == self._call_id:
+                return result, error
 
     def __getattr__(self, method: str) -> Any:
         def call(*arguments: object, **options: object) -> Any:
-            print(json.dumps([method, arguments, options]), file=self._file, flush=True)
-            if not (line := self._file.readline()):
-                raise GuestError(f"the guest stopped during {method}")
-            result, error = json.loads(line)
+            self._call_id += 1
+            self._connection.sendall(json.dumps([self._call_id, method, arguments, options]).encode() + b"\n")
+            result, error = self._read_response(method)
             if error:
                 raise GuestError(error)
             return result
@@ -96,8 +112,8 @@ def boot_guest(directory: Path, ports: Sequence[int]) -> Iterator[GuestLab]:
         ]  # fmt: skip
         with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=console, stderr=console) as qemu:
             try:
-                with _accept_guest(listener, qemu, directory) as connection, connection.makefile("rw") as file:
-                    yield GuestLab(file)
+                with _accept_guest(listener, qemu, directory) as connection:
+                    yield GuestLab(connection)
             finally:
                 qemu.kill()
 

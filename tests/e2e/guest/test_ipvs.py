@@ -13,13 +13,14 @@ from rocinante.agents.ipvs.constants import BACKUP_PORT, DEFAULT_GROUP, MASTER_P
 from rocinante.client import FlowSelection
 from rocinante.flows import Backend, FlowRecord
 from rocinante.flows.key import zone_for_group
-from tests.e2e.guest.lab import AGENT_USER, SERVICES, VIP, VIP6
-from tests.e2e.guest.machine import GuestLab
+from tests.e2e.guest.lab import AGENT_USER, PERSISTENCE_S, SERVICES, VIP, VIP6
+from tests.e2e.guest.machine import TEST_TIMEOUT_S, WAIT_TIMEOUT_S, GuestLab
 from tests.support.datacenters import Datacenters
 from tests.support.ipvs_kernel import build_datagram, connection
+from tests.support.keepalived import PRIORITY_MAX, count_takeovers, has_script_failed, read_priority
 from tests.support.polling import wait_until
 
-pytestmark = [pytest.mark.extended, pytest.mark.root]
+pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(TEST_TIMEOUT_S)]
 
 PERSISTENT: Final = [name for name, service in SERVICES.items() if service.is_persistent]
 ENTRIES: Final = len(SERVICES) + len(PERSISTENT)
@@ -27,7 +28,7 @@ OTHER_SERVER: Final = {"server1": "server2", "server2": "server1"}
 
 
 def wait(condition: Callable[[], object], description: str | Callable[[], str]) -> None:
-    wait_until(condition, description, timeout_s=120.0, poll_s=0.5)
+    wait_until(condition, description, timeout_s=WAIT_TIMEOUT_S, poll_s=0.5)
 
 
 class Directors:
@@ -63,6 +64,14 @@ class Directors:
     def wait_active(self, name: str) -> None:
         wait(lambda: all(self.lab.has_address(name, address) for address in (VIP, VIP6)), f"{name} has the addresses")
 
+    def wait_priority(self, name: str, priority: int) -> None:
+        wait(lambda: read_priority(self.lab.read_keepalived_log(name)) == priority, f"{name} has priority {priority}")
+
+    def stop_agent(self, name: str) -> None:
+        """Stops an agent, and waits until keepalived no longer considers the director ready."""
+        assert self.lab.stop_agent(name) == 0
+        wait(lambda: has_script_failed(self.lab.read_keepalived_log(name), "has_connections"), f"{name} is not ready")
+
     def table(self, name: str) -> set[tuple[str, ...]]:
         """Returns the protocol and the three endpoints of each entry in a director's kernel."""
         lines = self.lab.read_file(name, "/proc/thread-self/net/ip_vs_conn").splitlines()[1:]
@@ -97,8 +106,8 @@ def directors(lab: GuestLab, datacenters: Datacenters, request: pytest.FixtureRe
 
 def test_connections_break_without_agent(directors: Directors, lab: GuestLab) -> None:
     directors.boot("director1", agent=False)
-    directors.boot("director2", agent=False)
     directors.wait_active("director1")
+    directors.boot("director2", agent=False)
     lab.connect(*SERVICES)
     directors.assert_all_survive()
     lab.power_off("director1")
@@ -121,6 +130,65 @@ def test_connections_survive_killed_director_and_failback(directors: Directors, 
         time.sleep(0.5)
     directors.set_up("director1")
     directors.start_agent("director1")
+    directors.wait_active("director1")
+    wait(lambda: not lab.has_address("director2", VIP), "director2 has released the address")
+    directors.assert_all_survive()
+
+
+def test_connections_survive_restart_of_keepalived(directors: Directors, lab: GuestLab) -> None:
+    """The connections stay idle, so that director1 must install the entries that it reported itself."""
+    directors.start_with_connections()
+    table = directors.table("director1")
+    for name, other in (("director2", "director1"), ("director1", "director2")):
+        lab.run(name, "sysctl", "-qw", "net.ipv4.vs.expire_nodest_conn=1")
+        lab.stop_keepalived(name)
+        wait(lambda name=name: len(directors.table(name)) <= len(PERSISTENT), "the kernel has dropped the connections")
+        directors.wait_status(name, ready=False)
+        directors.wait_active(other)
+        lab.start_keepalived(name, swap_servers=True)
+        directors.wait_active("director1")
+        directors.wait_status(name, healthy=True)
+        directors.wait_same_table(name, other)
+    assert directors.table("director1") == table
+    wait(lambda: not lab.has_address("director2", VIP), "director2 has released the address")
+    directors.assert_all_survive()
+
+    lab.stop_keepalived("director1")
+    directors.wait_active("director2")
+    directors.assert_all_survive()
+    entries = [line.split() for line in lab.read_file("director2", "/proc/thread-self/net/ip_vs_conn").splitlines()]
+    template_timeouts_s = [int(entry[8]) for entry in entries if entry[2] == "0000"]
+    assert len(template_timeouts_s) == len(PERSISTENT)
+    assert all(PERSISTENCE_S / 2 < timeout_s <= PERSISTENCE_S for timeout_s in template_timeouts_s)
+
+
+def test_connections_survive_restart_of_agent(directors: Directors, lab: GuestLab) -> None:
+    """Each director opens connections while it is active and its agent is stopped."""
+    first_services = list(SERVICES)[::2]
+    second_services = list(SERVICES)[1::2]
+    directors.boot("director1")
+    directors.wait_active("director1")
+    directors.boot("director2")
+    directors.wait_priority("director2", 200)
+    directors.stop_agent("director1")
+    directors.wait_priority("director1", PRIORITY_MAX)
+    lab.connect(*first_services)
+    directors.stop_agent("director2")
+    for name in ("director2", "director1"):
+        directors.start_agent(name)
+        directors.wait_status(name, healthy=True, replicated=True)
+    directors.wait_same_table("director1", "director2")
+    assert count_takeovers(lab.read_keepalived_log("director2")) == 0
+
+    lab.stop_keepalived("director1")
+    directors.wait_active("director2")
+    directors.stop_agent("director2")
+    lab.connect(*second_services)
+    lab.start_keepalived("director1", swap_servers=False)
+    directors.wait_priority("director1", 210)
+    directors.wait_priority("director2", PRIORITY_MAX)
+    assert not lab.has_address("director1", VIP), "director1 is ready and preferred, but lacks the new connections"
+    directors.start_agent("director2")
     directors.wait_active("director1")
     wait(lambda: not lab.has_address("director2", VIP), "director2 has released the address")
     directors.assert_all_survive()
@@ -275,6 +343,15 @@ def test_setup_restricts_ports_and_agent_names_fixes(directors: Directors, lab: 
     assert status == 1
     assert "remove lvs_sync_daemon" in output
     lab.run("director1", "ipvsadm", "--stop-daemon", "master")
+
+    lab.run("director1", "sysctl", "-qw", "net.ipv4.vs.backup_only=1")
+    wait_problem("backup_only=1")
+    lab.run("director1", "ipvsadm", "--stop-daemon", "backup")
+    status, output = lab.rocinante("director1", "agent", "ipvs", "setup", "--user", AGENT_USER)
+    assert (status, "backup_only=1" in output) == (1, True)
+    directors.wait_active("director1")
+    assert lab.connect("nat"), "the refused setup has not stopped the traffic"
+    lab.run("director1", "sysctl", "-qw", "net.ipv4.vs.backup_only=0")
     directors.set_up("director1")
     directors.wait_status("director1", healthy=True)
     assert lab.stop_agent("director1") == 0
