@@ -14,6 +14,7 @@ from rocinante.raft.options import LeaderRotationPolicy, RaftOptions
 from rocinante.raft.types import (
     ConfigChange,
     ConfigChangeKind,
+    ConfigTransition,
     EntryKind,
     FatalInconsistency,
     HardState,
@@ -414,3 +415,96 @@ def test_leader_may_defer_ack_processing_once_all_entries_are_committed() -> Non
     assert not follower.role_state.all_caught_up
     leader.transfer_leadership(2)
     assert leader.role_state.deferrable_ack_index == 0
+
+
+# --- queries and hints for the caller
+
+
+def create_deferring_cluster() -> InMemoryCluster:
+    """Returns a cluster whose leader, node 1, sends new entries only to a quorum at first."""
+    options = RaftOptions(
+        election_ticks=10, heartbeat_ticks=1, lazy_commit=True, max_late_bytes=1000, frugal_reads=True
+    )
+    cluster = InMemoryCluster((1, 2, 3), options=options)
+    cluster.elect(1)
+    cluster.tick(2)
+    return cluster
+
+
+def test_only_leader_reports_start_of_its_term() -> None:
+    assert [node.raft.term_start_index for node in create_deferring_cluster().nodes.values()] == [1, 0, 0]
+
+
+def test_pre_candidate_is_publicly_a_candidate_and_persists_nothing() -> None:
+    raft = make_raft(ready=True)
+    raft.campaign()
+    assert (raft.role, raft.role.public_name) == (RaftRole.PRE_CANDIDATE, "candidate")
+    assert not raft.ready().must_persist
+    assert not raft.commit_waits_for_disk
+
+
+def test_replication_hints_are_ignored_on_follower_and_for_unknown_peer() -> None:
+    cluster = create_deferring_cluster()
+    follower = cluster.nodes[2].raft
+    follower.replicate_to_all(suspend_deferral=True)
+    follower.set_commit_subscription(3, True)
+    follower.report_disk_progress()
+    cluster.nodes[1].raft.set_commit_subscription(9, True)
+    assert not follower.role_state.has_deferred_peers
+    assert not any(node.raft.has_ready() for node in cluster.nodes.values())
+
+
+def test_follower_commit_waits_for_disk_once_leader_has_persisted() -> None:
+    follower = create_deferring_cluster().nodes[2].raft
+    entry = RaftEntry(2, 1, EntryKind.NORMAL, b"x")
+    follower.step(Message(MessageType.APPEND, 2, 1, 1, log_index=1, log_term=1, entries=(entry,)))
+    assert not follower.commit_waits_for_disk
+    follower.step(Message(MessageType.APPEND_RESPONSE, 2, 1, 1, log_index=2))
+    assert follower.commit_waits_for_disk
+
+
+@pytest.mark.parametrize("suspend", [False, True])
+def test_replicate_to_all_affects_later_entries_only_on_request(suspend: bool) -> None:
+    leader = create_deferring_cluster().nodes[1].raft
+    leader.propose(b"first")
+    leader.replicate_to_all(suspend_deferral=suspend)
+    assert len(leader.ready().messages) == 2
+    leader.propose(b"second")
+    assert len(leader.ready().messages) == (2 if suspend else 1)
+
+
+def test_joint_configuration_defers_no_peer() -> None:
+    cluster = create_deferring_cluster()
+    leader = cluster.nodes[1].raft
+    removal = SingleConfigChange(ConfigChangeKind.REMOVE, 3)
+    leader.propose_config_change(ConfigChange((removal,), ConfigTransition.JOINT_EXPLICIT))
+    cluster.tick(2)
+    leader.propose(b"x")
+    assert {message.to for message in leader.ready().messages if message.entries} == {2, 3}
+
+
+def test_read_quorum_includes_lagging_peer_if_too_few_are_current() -> None:
+    cluster = InMemoryCluster(range(1, 6), options=RaftOptions(frugal_reads=True))
+    leader = cluster.elect(1).raft
+    leader.propose(b"x")
+    leader.ready()
+    for peer in (3, 4, 5):
+        leader.report_unreachable(peer)
+    leader.read_index(7)
+    assert len([message for message in leader.ready().messages if message.type is MessageType.HEARTBEAT]) == 2
+
+
+def test_applying_an_unreleased_entry_is_fatal() -> None:
+    with pytest.raises(FatalInconsistency, match="only released up to index 0"):
+        make_raft().applied_to(1)
+
+
+def test_reading_evicted_entries_without_a_reader_is_fatal() -> None:
+    cluster = create_deferring_cluster()
+    leader = cluster.nodes[1].raft
+    for _ in range(3):
+        leader.propose(bytes(100))
+    cluster.stabilize()
+    leader.log.evict_data(0)
+    with pytest.raises(FatalInconsistency, match="no disk reader is configured"):
+        leader.log.slice(2, 4, 1000)
