@@ -215,10 +215,11 @@ def resync_link(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
 
 @subcommand(app, "takeover", "rocinante link takeover dc2", "rocinante link takeover dc2 --yes")
 def take_over_flows(ctx: typer.Context, datacenter: DatacenterArgument, yes: YesOption = False) -> None:
-    """Take over the flows of a lost datacenter, making this cluster their owner.
+    """Take over the flows of a lost datacenter, so that filtered deletions include them and `forget` keeps them.
 
-    A temporary outage does not require a takeover, because this cluster can already update and delete those flows. The
-    link is not paused, so replication resumes automatically when the datacenter recovers.
+    A temporary outage does not require a takeover, because this cluster can already update and delete those flows.
+    They are copied to the local origin only if the datacenter is no longer configured. Otherwise the takeover ends when
+    it writes flows again.
 
     On a terminal, the command prompts for confirmation. Otherwise --yes is required."""
     _confirm_takeover_or_forget(ctx, datacenter, "be taken over by", yes)

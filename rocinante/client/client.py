@@ -96,7 +96,8 @@ class CommonClient(ClosingContext):
 
         - `pause`, `resume`: pauses or resumes the link.
         - `resync`: repeats the full sync of the datacenter's table.
-        - `takeover`: makes this datacenter the owner of the other's flows. It does not pause the link.
+        - `takeover`: makes filtered deletions include the other's flows, and `forget` keep them. If it is no longer
+          configured, they are copied to the local origin. It does not pause the link.
         - `forget`: deletes the other datacenter's flows.
 
         Without `timeout_s`, `takeover` and `forget` run until they are complete. They report their progress to

@@ -357,7 +357,7 @@ def control_link(ctx: RestContext) -> RestResponse:
     """Pauses or resumes replication from a remote datacenter, or resyncs, takes over or deletes the local replica of
     its flows.
 
-    `resync` starts a full sync, `takeover` transfers ownership of the flows to this datacenter, and `forget` deletes
+    `resync` starts a full sync, `takeover` adopts the flows of a lost datacenter, and `forget` deletes
     the replica. `takeover` does not pause the link."""
     action = ctx[ACTION]
     if action not in set(LinkAction):
