@@ -32,7 +32,7 @@ _PYTEST_OPTIONS: Final = (
     *("-p", "no:unraisableexception", "-p", "no:threadexception"),
 )
 """pytest options that disable the plugins a single test does not need. They would take half of the run time."""
-_PLAIN_TESTS_DIRECTORY: Final = "tests/unit/state/"
+_PLAIN_TESTS_DIRECTORIES: Final = ("tests/unit/state/", "tests/integration/links/")
 _BROKEN_PATCH_ERRORS: Final = (NameError, AttributeError, ImportError, SyntaxError)
 
 
@@ -83,10 +83,10 @@ class _FailureCollector:
             self.errors.append(call.excinfo.value)
 
 
-def _find_plain_test(name: str) -> Callable[[], object] | None:
+def find_plain_test(name: str) -> Callable[[], object] | None:
     """Returns a test's function if it can run without pytest, whose startup takes far longer than such a test."""
     path, _, function_name = name.partition("::")
-    if not path.startswith(_PLAIN_TESTS_DIRECTORY):
+    if not path.startswith(_PLAIN_TESTS_DIRECTORIES):
         return None
     module = import_module(path.removesuffix(".py").replace("/", "."))
     test = getattr(module, function_name, None)
@@ -107,7 +107,7 @@ def _detect_with_plain_test(test: Callable[[], object]) -> str:
 
 
 def _detect_with_test(name: str) -> str:
-    if (test := _find_plain_test(name)) is not None:
+    if (test := find_plain_test(name)) is not None:
         return _detect_with_plain_test(test)
     failures, output = _FailureCollector(), StringIO()
     with redirect_stdout(output), _cpu_time_limit(TEST_S_MAX), TemporaryDirectory() as directory:

@@ -15,6 +15,7 @@ _FLOWS: Final = "tables/flows.py"
 _LINKS: Final = "tables/datacenter_links.py"
 _HISTORY: Final = "tables/replication_history.py"
 _ADMIN: Final = "server/datacenter_links/admin.py"
+_REPLICA_TESTS: Final = "tests/integration/links/test_replica_rules.py"
 _RULE_TESTS: Final = "tests/unit/state/test_link_rules.py"
 _RECOVERY_TESTS: Final = "tests/unit/state/test_link_recovery.py"
 
@@ -84,6 +85,24 @@ POSITION_RULES: Final = (
         "a wait omits the deletion of an imported flow",
         (_EXPORT, "links.last_superseded_index", "0"),
         test="tests/unit/state/test_flow_order.py::test_deleting_imported_flow_advances_index_that_replicas_must_reach",
+    ),
+    rule_mutant(
+        "P5",
+        "a reused index is confirmed",
+        ("server/api/grpc/datacenter_link.py", "if has_epochs and", "if False and"),
+        test=f"{_REPLICA_TESTS}::test_write_is_confirmed_only_by_complete_replica_of_its_epoch",
+    ),
+    rule_mutant(
+        "P5",
+        "an incomplete replica confirms writes",
+        ("server/api/grpc/datacenter_link.py", "imported.incomplete or ", ""),
+        test=f"{_REPLICA_TESTS}::test_write_is_confirmed_only_by_complete_replica_of_its_epoch",
+    ),
+    rule_mutant(
+        "P5",
+        "a wait omits the hub's flows",
+        ("server/api/grpc/datacenter_link.py", "position.index >= point.own_index", "True"),
+        test=f"{_REPLICA_TESTS}::test_write_behind_hub_is_confirmed_only_with_flows_of_hub",
     ),
 )
 CONFLICT_RULES: Final = (
@@ -361,6 +380,18 @@ CAPACITY_RULES: Final = (
         (_APPLY, "imported.incomplete and not ends_full_sync", "imported.incomplete"),
         test=f"{_RULE_TESTS}::test_replica_is_incomplete_from_passing_skipped_flow_until_full_sync",
     ),
+    rule_mutant(
+        "C2",
+        "skipped flows are never requested",
+        ("server/datacenter_links/subscriber.py", "if import_state.skipped:", "if False:"),
+        test=f"{_REPLICA_TESTS}::test_subscriber_with_free_capacity_requests_skipped_flows",
+    ),
+    rule_mutant(
+        "C2",
+        "a link behind a full hub is live",
+        ("server/datacenter_links/subscriber.py", "if response.relay_incomplete:", "if False:"),
+        test=f"{_REPLICA_TESTS}::test_link_behind_full_hub_is_down",
+    ),
 )
 RECOVERY_RULES: Final = (
     rule_mutant(
@@ -470,6 +501,12 @@ RECOVERY_RULES: Final = (
         "incomplete replicas count as the same",
         (_HISTORY, "crc32(self.datacenter.encode())", "0"),
         test=f"{_RECOVERY_TESTS}::test_incomplete_replicas_delete_nothing_and_are_all_merged",
+    ),
+    rule_mutant(
+        "R5",
+        "a replica without a history counts as empty",
+        ("server/datacenter_links/recovery.py", "bool(first_response.copy.history)", "True"),
+        test=f"{_REPLICA_TESTS}::test_wiped_cluster_recovers_replica_without_history",
     ),
     rule_mutant(
         "R6",

@@ -5,6 +5,7 @@ The last line of its output is the job's `Detection` as JSON."""
 from __future__ import annotations
 
 import json
+import os
 import sys
 from dataclasses import asdict
 from importlib import import_module
@@ -33,8 +34,11 @@ def run_job(job: MutationJob) -> Detection:
 
 
 def main() -> None:
+    job = MutationJob(**json.loads(sys.argv[1]))
     try:
-        detection = run_job(MutationJob(**json.loads(sys.argv[1])))
+        detection = run_job(job)
     except (PatchError, detectors.BrokenPatch) as error:
         detection = Detection(error=str(error))
     print(json.dumps(asdict(detection)), flush=True)
+    if not detection.error and detectors.find_plain_test(job.script):
+        os._exit(0)  # unloading all imported modules would take longer than the test

@@ -15,27 +15,18 @@ pytestmark = pytest.mark.slow
 
 SEEDS = range(1, 16)
 REGRESSION_SEEDS = (
-    169,
-    176,
-    213,
-    238,
-    413,
-    517,
-    523,
-    527,
-    540,
-    836,
-    1027,
-    1042,
-    1069,
-    1931,
-    1964,
-    2868,
-    3180,
-    3495,
-    4633,
-    4777,
+    # The first faults that the oracle found: P3, P5, F4, F7, E3, C2, R5, R6 and R7.
+    *(169, 213, 238, 413, 523, 527, 540, 836, 1027, 1042, 1069),
+    176,  # renewals across a failover: F6, R7
+    517,  # a second replica reopened a closed flow: R4
+    *(1931, 1964),  # an expiry left no tombstone (E3), and a rewound datacenter recovered only its own key writes
+    *(2868, 3180),  # a deletion was confirmed before it had arrived: P5
+    3495,  # a skipped record revived a closed flow: E3
+    4633,  # a write lost to a recovered record: F2
+    4777,  # a flow that ended during a fetch left no tombstone: R6
 )
+"""Seeds that once failed. Their timing drifts, so the direct tests of the named rules (docs/internals/links.md) guard
+the fixes."""
 
 
 def test_failover_scenarios_keep_invariants() -> None:

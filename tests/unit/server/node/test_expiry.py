@@ -20,6 +20,7 @@ from rocinante.state import command
 from rocinante.state.command import CommandKind
 from rocinante.state.leases import UptimeProposal, decode_uptime
 from rocinante.state.machine import StateMachine
+from rocinante.tables.datacenter_links import LinkImportState
 from rocinante.tables.flow_commands import encode_put
 from tests.unit.state.harness import copy_machine
 from tests.unit.state.lease_driver import TERM, LeaseDriver
@@ -166,3 +167,27 @@ def test_flow_expiry_pauses_between_sequential_commands() -> None:
     pauses = [after - before for before, after in zip(committed_at, proposed_at[1:], strict=False)]
     assert len(pauses) == COMMANDS - 1
     assert min(pauses) >= 0.9 * COMMIT_LATENCY_S
+
+
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_restarted_node_counts_whole_absence_of_source_after_hold_time(is_leader: bool) -> None:
+    now_ms = start_ms = 1_800_000_000_000
+    state = StateMachine()
+    state.links.hold_ms = 2_000
+    state.links.set("dc2", LinkImportState(source_ms=100, local_ms=start_ms - 24_000))
+    clock = ClusterClock(monotonic_ms=lambda: now_ms, wall_ms=lambda: now_ms, replicated_ms=0)
+    clock.observe_replicated_time(start_ms, from_leader=True)
+    housekeeping = Housekeeping(
+        state,
+        clock,
+        propose=lambda _kind, _body: Future(),
+        is_leader=lambda: is_leader,
+        broadcast_info=lambda: None,
+        check_quotas=lambda: None,
+        keep_revisions=lambda: 0,
+    )
+    housekeeping.run_round()
+    assert state.origin_now_ms("dc2", now_ms) == 100
+    now_ms += 3_000
+    housekeeping.run_round()
+    assert state.origin_now_ms("dc2", now_ms) == 25_100

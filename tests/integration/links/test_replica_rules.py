@@ -1,0 +1,76 @@
+"""Direct tests of the rules in docs/internals/links.md by which a node confirms, completes and recovers a replica."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+from rocinante.formats.datacenter_links import LinkState
+from rocinante.pb.v1 import link_pb2 as pb
+from rocinante.server.api.grpc.datacenter_link import DatacenterLinkService
+from rocinante.server.datacenter_links.dialer import LinkDialer
+from rocinante.server.datacenter_links.recovery import FlowRecovery
+from rocinante.server.interfaces import RemoteLogPosition
+from rocinante.state.datacenter_links.commands import LinkSourceState, encode_link_flow_changes
+from rocinante.tables.datacenter_links import LinkImportState, LinkPhase, LinkPosition
+from tests.integration.links.fake_source import ScriptedConnection, SynchronousNode, run_subscriber
+from tests.integration.links.sample_config import CONFIG, SOURCE
+from tests.unit.state.link_helpers import flow, import_changes, linked_cluster, put_changes
+
+Response = pb.PullResponse
+POSITION = pb.LinkPlace(incarnation=7, index=9)
+
+
+def scripted_dial(*responses: Response) -> Any:
+    async def dial(_endpoint: str, **_options: object) -> ScriptedConnection:
+        return ScriptedConnection(*responses)
+
+    return dial
+
+
+def test_write_is_confirmed_only_by_complete_replica_of_its_epoch() -> None:
+    local = linked_cluster()
+    service = DatacenterLinkService(SimpleNamespace(node=SimpleNamespace(state=local.machine)))
+    source_state = LinkSourceState(epoch=70, flows_max=1)
+    import_changes(local, put_changes(flow(1)), source_state=source_state)
+    written = RemoteLogPosition(7, 1, 70)
+    assert service._has_replicated_position("dc1", written)
+    assert not service._has_replicated_position("dc1", RemoteLogPosition(7, 1, 71))
+    import_changes(local, put_changes(flow(2)), source_state=source_state)
+    assert not service._has_replicated_position("dc1", written)
+
+
+def test_write_behind_hub_is_confirmed_only_with_flows_of_hub() -> None:
+    local = linked_cluster()
+    service = DatacenterLinkService(SimpleNamespace(node=SimpleNamespace(state=local.machine)))
+    relayed = RemoteLogPosition(7, 1, 70, own_index=2)
+    import_changes(local)
+    assert not service._has_relay_datacenter_flows("dc1", relayed)
+    import_changes(local)
+    assert service._has_relay_datacenter_flows("dc1", relayed)
+
+
+def test_subscriber_with_free_capacity_requests_skipped_flows() -> None:
+    with SynchronousNode() as node:
+        node.state.links.set("dc2", LinkImportState("dc2", LinkPosition.synced(7, 8), skipped=1, incomplete=True))
+        run_subscriber(node, scripted_dial(Response(version="1", now_ms=1, place=POSITION)))
+        assert node.state.imports["dc2"].link_position.phase is LinkPhase.UNSYNCED
+
+
+def test_link_behind_full_hub_is_down() -> None:
+    with SynchronousNode() as node:
+        response = Response(version="1", now_ms=1, place=POSITION, relay_incomplete=True)
+        assert run_subscriber(node, scripted_dial(response)).state is LinkState.DOWN
+
+
+def test_wiped_cluster_recovers_replica_without_history() -> None:
+    changes, records = encode_link_flow_changes(put_changes(flow(1)))
+    dial = scripted_dial(
+        Response(version="1", mode=Response.TABLE, copy=pb.LinkCopy()),
+        Response(mode=Response.TABLE, changes=changes, records=records),
+        Response(mode=Response.WHOLE, place=POSITION),
+    )
+    with SynchronousNode() as node:
+        asyncio.run(FlowRecovery(node, LinkDialer(dial=dial)).attempt_recovery(CONFIG, [SOURCE]))
+        assert node.state.count_flows_by_origin() == {"dc1": 1}

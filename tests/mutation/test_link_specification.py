@@ -1,0 +1,24 @@
+"""Checks that the link specification and its mutants name the same rules."""
+
+from __future__ import annotations
+
+import re
+
+from tests.mutation.mutants import MUTANTS
+from tests.support.tools import ROOT
+
+SPECIFICATION = ROOT / "docs/internals/links.md"
+WORDS_MAX = 2_500
+
+
+def test_every_link_rule_has_mutant_with_direct_test() -> None:
+    rules = re.findall(r"\*\*([A-Z]\d+)\*\*", SPECIFICATION.read_text())
+    mutants = [mutant for mutant in MUTANTS.values() if mutant.rule]
+    assert sorted(rules) == sorted({mutant.rule for mutant in mutants})
+    assert [mutant.name for mutant in mutants if not re.match(r"tests/(unit|integration)/.+::", mutant.script)] == []
+
+
+def test_link_specification_is_short_and_defines_rules_that_it_cites() -> None:
+    text = SPECIFICATION.read_text()
+    assert len(text.split()) <= WORDS_MAX
+    assert [rule for rule in re.findall(r"\b[A-Z]\d+\b", text) if f"**{rule}**" not in text] == []
