@@ -19,7 +19,7 @@ FULL_SYNC_PART_MAX: Final = 1 << 31
 
 
 class LinkPhase(Enum):
-    """What a subscriber's `LinkPosition` says about its replica."""
+    """The state of a subscriber's replica, as encoded in its `LinkPosition`."""
 
     UNSYNCED = auto()
     """There is no position from which to resume, so a full sync is needed."""

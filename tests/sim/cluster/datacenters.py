@@ -326,7 +326,7 @@ class MultiDatacenterScenario:
             if key in superseded and _is_replaced_by_third_origin(
                 key, value, local_tables, origin_tables, third_origins
             ):
-                continue  # the origin is told when the successor ends (F4 in docs/internals/links.md)
+                continue  # the origin is notified when the successor ends (F4 in docs/internals/links.md)
             if (
                 replica.get(key) != original.get(key)
                 and key not in moved
