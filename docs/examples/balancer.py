@@ -31,6 +31,7 @@ class Balancer:
         self.service = str(service)
         self.backends = backends
         self.choose = itertools.cycle(backends).__next__
+        self.tcp_tasks = set()  # asyncio would garbage-collect the task of a half-closed connection
         self.udp_sessions = {}  # client → (queue, task), least recently used first
 
     def replacement(self, failed):
@@ -61,6 +62,8 @@ class Balancer:
         raise ConnectionRefusedError
 
     async def proxy_tcp(self, client_in, client_out):
+        self.tcp_tasks.add(task := asyncio.current_task())
+        task.add_done_callback(self.tcp_tasks.discard)
         with closing(client_out), suppress(OSError):  # a reset on either side closes both
             address = client_out.get_extra_info("socket").getpeername()[0]
             flow = FlowTuple.from_text("tcp", (address, 0), self.service)  # port 0: any client port
