@@ -13,15 +13,17 @@
 from __future__ import annotations
 
 import faulthandler
+import gc
 import os
 import signal
 import sys
 from collections.abc import Callable, Generator, Iterator
+from pathlib import Path
 
 import pytest
 
 from tests.support import forkserver, hypothesis_profiles, leaks, ports, tools
-from tests.tools import rerun_failed
+from tests.tools import groups, rerun_failed
 
 _RUN_ID = leaks.mark_this_run()
 _TEARDOWN_TIMEOUT_S = 180
@@ -31,6 +33,31 @@ _STDERR = pytest.StashKey[int]()
 # Container images often disable the bytecode cache. `make clean` removes the cached files, and git ignores them.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--group", choices=[group.value for group in groups.Group], help="run one group (tests/tools/groups.py)"
+    )
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    group = config.getoption("--group")
+    if group and collection_path.match("test_*.py") and groups.classify_test_file(collection_path) != group:
+        return True
+    return None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    rerun_failed.label_flaky_tests(items)
+    if config.getoption("--group") == groups.Group.COMPUTE:
+        for item in items:
+            item.add_marker(pytest.mark.timeout(groups.COMPUTE_TIMEOUT_S), append=False)
+
+
+def pytest_collection_finish() -> None:
+    """Excludes the imported modules and collected tests from garbage collection, which would pause in-process nodes."""
+    gc.freeze()
 
 
 def pytest_collectstart(collector: pytest.Collector) -> None:
