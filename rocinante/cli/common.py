@@ -6,12 +6,13 @@ or `cls=OfflineCliCommand` (output only) and reads them with `get_settings(ctx)`
 
 from __future__ import annotations
 
+import copy
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
@@ -310,6 +311,12 @@ def _declare_output_option(output: OutputOption = None) -> None: ...
 
 def extract_parameters(function: Callable[..., None]) -> list[Any]:
     """Returns the Typer parameter objects for the options that a function declares."""
+    return [copy.copy(parameter) for parameter in _build_parameters(function)]
+
+
+@cache
+def _build_parameters(function: Callable[..., None]) -> list[Any]:
+    """Converts a signature only once, because every command of a group needs the same global options."""
     temporary_app = typer.Typer(add_completion=False)
     temporary_app.command(cls=CliCommand)(function)
     return [parameter for parameter in typer.main.get_command(temporary_app).params if parameter.name != "help"]
