@@ -29,7 +29,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all verify types checks format lock proto wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-test molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-test molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -89,6 +89,13 @@ clean: ## Remove build output, caches and the data of `make run`
 
 types: setup-dev ## Run the type checker
 	PYTHONHASHSEED=0 $(PY) -m mypy --strict rocinante packaging ansible/roles
+
+# Checks imports, attributes and call signatures, but not the types of values.
+harness-types: setup-dev ## Find stale names in the test harnesses that CI does not execute
+	PYTHONHASHSEED=0 $(PY) -m mypy --cache-dir .mypy_cache/harnesses --follow-imports=silent --implicit-reexport \
+		--disable-error-code={arg-type,assignment,import-untyped,misc,no-any-return,no-untyped-call,no-untyped-def} \
+		--disable-error-code={operator,union-attr,unreachable,unused-ignore,var-annotated} \
+		tests/{benchmarks,differential,e2e,faults}
 
 lock: setup ## Regenerate the lock files (ARGS=--upgrade for the newest versions)
 	packaging/lock.sh $(ARGS)
