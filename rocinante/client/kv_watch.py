@@ -11,18 +11,19 @@ try to resume from a revision that has since been compacted."""
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Protocol
+from typing import Protocol
 
 from rocinante.client.connection import Connection
 from rocinante.client.key_types import KV_WATCH, KvEvent, RangeResult
 from rocinante.client.streams import RESUMABLE_METADATA, ReplayCursor, ResumableWatch
+from rocinante.client.transport import ClientResponseStream
 from rocinante.errors import FailedPrecondition, InvalidArgument, OutOfRange
 from rocinante.pb.etcd import rpc_pb2
 
 _PROGRESS_REQUEST = rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest())
 
 
-class KvWatch(ResumableWatch[KvEvent]):
+class KvWatch(ResumableWatch[KvEvent, rpc_pb2.WatchResponse]):
     """An iterator over the events of a key range, in revision order. No event is lost or repeated, even if nodes fail.
 
     Iteration raises:
@@ -66,7 +67,7 @@ class KvWatch(ResumableWatch[KvEvent]):
         watch started without a revision, it is 0 until the first response."""
         return self._next_revision
 
-    def _open_stream(self, endpoint: str) -> Any:
+    def _open_stream(self, endpoint: str) -> ClientResponseStream[rpc_pb2.WatchResponse]:
         self._create_request.start_revision = self._next_revision
         self._cursor.reset_stream()
         request = rpc_pb2.WatchRequest(create_request=self._create_request)

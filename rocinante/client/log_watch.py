@@ -16,19 +16,24 @@ import time
 from abc import abstractmethod
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any, ClassVar, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from rocinante.client.connection import Connection
 from rocinante.client.flow_messages import FLOW_WATCH, entry_from_pb
 from rocinante.client.key_types import EventKind
 from rocinante.client.methods import ClientMethod
 from rocinante.client.streams import RESUMABLE_METADATA, ReplayCursor, ResumableWatch
+from rocinante.client.transport import ClientResponseStream
 from rocinante.client.types import FlowChange
 from rocinante.errors import Internal, InvalidArgument, OutOfRange
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.pb.v1 import flow_pb2
 
+if TYPE_CHECKING:
+    from rocinante.pb.v1 import stick_pb2
+
 C = TypeVar("C")
+R = TypeVar("R", bound="flow_pb2.WatchFlowsResponse | stick_pb2.WatchSticksResponse")
 # Flow and stick table responses number their states alike. Looking one up through a response is slow.
 _EVENTS: Final = flow_pb2.WatchFlowsResponse.EVENTS
 _SNAPSHOT_DONE: Final = flow_pb2.WatchFlowsResponse.SNAPSHOT_DONE
@@ -37,13 +42,13 @@ LEADER_MOVE_INTERVAL_S: Final = 5.0
 """Minimum interval between two moves of a watch to a new leader."""
 
 
-class LogWatch(ResumableWatch[C]):
+class LogWatch(ResumableWatch[C, R]):
     """Base class for watches that deliver table changes in the order of the Raft log.
 
     Iteration raises OutOfRange if `snapshot` is off and no node retains the next entries, because the reader was too
     slow or disconnected for too long. It raises Unavailable if no node is reachable within `timeout_s`."""
 
-    _method: ClassVar[ClientMethod[Any, Any]]
+    _method: ClientMethod[Any, R]
     _tried_leader = ""
     """The leader that the watch last tried to move to. It is reset once the watch reads from that node."""
     _last_move_s = float("-inf")
@@ -51,7 +56,7 @@ class LogWatch(ResumableWatch[C]):
     def __init__(
         self,
         connection: Connection,
-        request: Any,
+        request: flow_pb2.WatchFlowsRequest | stick_pb2.WatchSticksRequest,
         *,
         from_index: int,
         snapshot: bool,
@@ -96,7 +101,7 @@ class LogWatch(ResumableWatch[C]):
         """The node that the watch is reading from, or last read from."""
         return self.stream.endpoint
 
-    def _open_stream(self, endpoint: str) -> Any:
+    def _open_stream(self, endpoint: str) -> ClientResponseStream[R]:
         self._in_snapshot = False
         self._request.snapshot = self._needs_snapshot
         self._request.from_index = 0 if self._needs_snapshot else self._index
@@ -117,7 +122,7 @@ class LogWatch(ResumableWatch[C]):
 
     answers = iter_responses  # alias for compatibility with 0.4.0
 
-    def _handle_response(self, response: Any) -> Iterator[C]:
+    def _handle_response(self, response: R) -> Iterator[C]:
         state = response.state
         if state == _FELL_BEHIND:
             reason = "the reader is too slow, or the index belongs to another cluster"
@@ -166,11 +171,11 @@ class LogWatch(ResumableWatch[C]):
         """Returns a marker event that reports the start (RESET) or the end (SYNCED) of a snapshot of the table."""
 
     @abstractmethod
-    def _extract_changes(self, response: Any) -> Iterator[C]:
+    def _extract_changes(self, response: R) -> Iterator[C]:
         """Yields the changes in a response that have not been delivered yet."""
 
 
-class FlowWatch(LogWatch[FlowChange]):
+class FlowWatch(LogWatch[FlowChange, flow_pb2.WatchFlowsResponse]):
     """An iterator over the changes of the flow table, in log order.
 
     All nodes send the changes of a log entry in the same order, but may split them into events differently. The resume
@@ -196,7 +201,7 @@ class FlowWatch(LogWatch[FlowChange]):
             connection, request, from_index=from_index, snapshot=snapshot, timeout_s=timeout_s, history=history
         )
 
-    def _open_stream(self, endpoint: str) -> Any:
+    def _open_stream(self, endpoint: str) -> ClientResponseStream[flow_pb2.WatchFlowsResponse]:
         self._cursor.reset_stream()
         return super()._open_stream(endpoint)
 

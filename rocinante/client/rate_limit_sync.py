@@ -81,7 +81,7 @@ class CountPublishUrgency(IntEnum):
     NOW = 2
 
 
-class RateLimitCountWatcher(StreamingMirror):
+class RateLimitCountWatcher(StreamingMirror[None]):
     """Watches the rate limit counts that all processes publish, including this process's own entries."""
 
     def __init__(

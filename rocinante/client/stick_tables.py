@@ -215,7 +215,7 @@ def decode_stick_changes(message: stick_pb2.StickBatch, index: int, *, batches: 
         yield change._replace(kind=EventKind.PUT, entries=entries)
 
 
-class StickWatch(LogWatch[StickChange]):
+class StickWatch(LogWatch[StickChange, stick_pb2.WatchSticksResponse]):
     """An iterator over the changes of stick tables, in log order. A log entry is never split across responses."""
 
     _method = STICK_WATCH

@@ -16,7 +16,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Final, Generic, Self, TypeVar
 
 from google.protobuf.message import Message
 
@@ -256,7 +256,7 @@ class ReplayCursor:
         return duplicates
 
 
-class ResumableWatch(ABC, Generic[C]):
+class ResumableWatch(ABC, Generic[C, R]):
     """Base class for iterators over changes that survive node failures.
 
     Only one thread may iterate, but any thread may call `close`. The stream starts on the first iteration and ends when
@@ -264,15 +264,15 @@ class ResumableWatch(ABC, Generic[C]):
 
     def __init__(self, connection: Connection, timeout_s: float | None = None) -> None:
         self._connection = connection
-        self.stream: ResumableStream[Any] = ResumableStream(connection, self._open_stream, timeout_s)
+        self.stream: ResumableStream[R] = ResumableStream(connection, self._open_stream, timeout_s)
         self._changes = self._iter_changes()
 
     @abstractmethod
-    def _open_stream(self, endpoint: str) -> ClientResponseStream[Any]:
+    def _open_stream(self, endpoint: str) -> ClientResponseStream[R]:
         """Opens a stream on a node for the changes that have not been delivered yet."""
 
     @abstractmethod
-    def _handle_response(self, response: Any) -> Iterator[C]:
+    def _handle_response(self, response: R) -> Iterator[C]:
         """Yields the changes in a response that have not been delivered yet, and advances the position of the watch."""
 
     def iter_responses(self) -> Iterator[Iterator[C]]:

@@ -12,7 +12,6 @@ from rocinante.client.connection import Connection
 from rocinante.client.flow_messages import FlowSelection
 from rocinante.client.key_types import EventKind
 from rocinante.client.mirror.flow_mirror import LocalFlowMirror
-from rocinante.client.mirror.flow_stream import WritableFlowTable
 from rocinante.client.mirror.table import MirrorTable
 from rocinante.client.types import FlowChange
 from rocinante.errors import OutOfRange, ResourceExhausted, RocinanteError
@@ -77,7 +76,7 @@ class AffinityMirror(LocalFlowMirror):
 
     # --- `mirror` thread
 
-    def _create_table(self) -> WritableFlowTable:
+    def _create_table(self) -> MirrorTable:
         if self.is_mirroring:
             return super()._create_table()
         return _PositionOnlyTable(FlowFilter(), columns_only=True)
@@ -115,7 +114,7 @@ class AffinityMirror(LocalFlowMirror):
             self._had_history = bool(self._history)
             self._assignments.on_progress(self._position)
 
-    def _publish_table(self, table: Any) -> None:
+    def _publish_table(self, table: MirrorTable) -> None:
         is_identified = self._had_history and bool(self._history)
         self._history_of_load = StreamHistory.SAME if is_identified else StreamHistory.UNKNOWN
         if self.history_changes != self._reported_history_changes or table.index < self._position:

@@ -20,7 +20,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator
 from types import NoneType
-from typing import Any, Final, Never, Self, TypeVar
+from typing import Any, Final, Generic, Never, Self, TypeVar, cast
 
 from rocinante.client import atfork, constants
 from rocinante.client.blocking_primitives import TaskAwareCondition, run_blocking
@@ -39,6 +39,7 @@ from rocinante.errors import (
 )
 
 M = TypeVar("M")
+T = TypeVar("T")
 TRANSIENT_ERRORS: Final = (Unavailable, OutcomeUnknown, OutOfRange, NoneType)
 """Types of transient errors (including no error), for which callers should keep waiting."""
 _PROGRESS_POLL_INTERVAL_S: Final = 0.02
@@ -65,15 +66,15 @@ class UnavailableTable:
         raise self._get_error()
 
 
-class ForkedTableProxy:
+class ForkedTableProxy(Generic[T]):
     """Proxy for a mirror's table in a forked child process, which resumes replication on the first read.
     `inherited_table` is the table at the time of the fork."""
 
-    def __init__(self, resume_callback: Callable[[], Any], inherited_table: Any = None) -> None:
+    def __init__(self, resume_callback: Callable[[], T], inherited_table: T | None = None) -> None:
         self._resume_callback, self.inherited_table = resume_callback, inherited_table
-        self._resumed_table: Any = None
+        self._resumed_table: T | None = None
 
-    def resume(self) -> Any:
+    def resume(self) -> T:
         """Resumes mirroring and returns the table. The result is cached, because one read may access several
         attributes."""
         if self._resumed_table is None:
@@ -161,9 +162,9 @@ def make_timeout_error(
     return Unavailable(f"the mirror {state} after {round(timeout_s, 2):g} s{cause}")
 
 
-class StreamingMirror(BaseMirror):
+class StreamingMirror(BaseMirror, Generic[T]):
     """A mirror that keeps itself up to date by consuming a change stream on its own threads. Its position is a log
-    index or a key-value revision."""
+    index or a key-value revision, and `T` is the type of its table."""
 
     def __init__(
         self,
@@ -172,8 +173,9 @@ class StreamingMirror(BaseMirror):
         on_change: Callable[[Any], object] | None = None,
     ) -> None:
         self._connection, self._bytes_max, self._on_change = connection, validate_bytes_max(bytes_max), on_change
-        self._table: Any = UnavailableTable(self._get_read_error)
-        """The mirrored table that readers use."""
+        self._table = cast("T", UnavailableTable(self._get_read_error))
+        """The mirrored table that readers use. The placeholders have all of its attributes, so that reads need no
+        check."""
         self._is_applying = False
         self._position = 0
         self._fresh_as_of_s = -math.inf
@@ -259,16 +261,16 @@ class StreamingMirror(BaseMirror):
             run_blocking(lambda: thread.join(constants.MIRROR_CLOSE_TIMEOUT_S))
 
     @property
-    def _underlying_table(self) -> Any:
+    def _underlying_table(self) -> T:
         """The table that the `mirror` thread updates. In a forked child, readers may not see it yet."""
-        return self._table.inherited_table if isinstance(self._table, ForkedTableProxy) else self._table
+        return cast("T", self._table.inherited_table) if isinstance(self._table, ForkedTableProxy) else self._table
 
     def _suspend_until_first_read(self) -> None:
         """Defers mirroring in a forked child until the first read."""
         if not self._closed_event.is_set():
-            self._table = ForkedTableProxy(self._resume_after_fork, self._underlying_table)
+            self._table = cast("T", ForkedTableProxy(self._resume_after_fork, self._underlying_table))
 
-    def _resume_after_fork(self) -> Any:
+    def _resume_after_fork(self) -> T:
         """Resumes mirroring in a forked child, and returns the table once it contains every earlier write. Returns the
         stale table if the cluster is unavailable."""
         self._start_threads()
@@ -378,7 +380,8 @@ class StreamingMirror(BaseMirror):
 
     def _drop_table(self) -> None:
         """Drops the mirrored table and frees its memory."""
-        self._table, self._needs_full_load = UnavailableTable(self._get_read_error), True
+        self._table = cast("T", UnavailableTable(self._get_read_error))
+        self._needs_full_load = True
 
     def _check_memory_limit(self, size_bytes: int, item_name: str, advice: str) -> None:
         if size_bytes > self._bytes_max:

@@ -17,7 +17,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import itemgetter
-from typing import Any, Final, Unpack
+from typing import Final, Unpack
 
 from numpy import intp
 from numpy.typing import NDArray
@@ -35,8 +35,15 @@ from rocinante.client.flow_messages import (
 )
 from rocinante.client.key_types import EventKind
 from rocinante.client.mirror.base import BaseMirror, get_write_position
-from rocinante.client.mirror.flow_stream import StreamingFlowMirror, WritableFlowTable
-from rocinante.client.mirror.table import LazyBatchChange, MirroredFlow, MirrorTable, OriginDicts, check_columns
+from rocinante.client.mirror.flow_stream import StreamingFlowMirror
+from rocinante.client.mirror.table import (
+    LazyBatchChange,
+    MirroredFlow,
+    MirrorReadMixin,
+    MirrorTable,
+    OriginDicts,
+    check_columns,
+)
 from rocinante.client.types import DeleteFlowsResult, FlowChange, FlowCount, FlowCounts, FlowEntry, PutFlowsResult
 from rocinante.flows import Backend, FlowColumns, FlowFilter, TcpState
 from rocinante.flows.key import alternate_key, fast_ipv4_key
@@ -50,8 +57,8 @@ from rocinante.tables.record_copies import are_copies, read_deadline_ms
 class FlowMirror(BaseMirror):
     """A live local copy of the flow table, created by `client.flows.mirror`."""
 
-    _table: Any
-    """The current `MirrorReadMixin` table, or a placeholder while none is available."""
+    _table: MirrorReadMixin
+    """The current table, or a placeholder while none is available."""
 
     @abstractmethod
     def get(self, flow: Flow) -> MirroredFlow | None:
@@ -71,8 +78,7 @@ class FlowMirror(BaseMirror):
     @property
     def index(self) -> int:
         """The log index at which the mirror equals the cluster's flow table."""
-        index: int = self._table.index
-        return index
+        return self._table.index
 
     def get_many(self, flows: bytes | FlowColumns | Flow | Iterable[Flow]) -> FlowLookupResult:
         """Looks up many flows in the mirror, like `client.flows.get_many`."""
@@ -97,7 +103,7 @@ class FlowMirror(BaseMirror):
         packed_keys = pack_keys(flows)
         check_columns(only)
         if only:
-            result: tuple[NDArray[intp], FlowColumns] | None = self._table.find_columns(packed_keys, only)
+            result = self._table.find_columns(packed_keys, only)
             if result is not None:
                 return result
         lookup_result = self.get_many(packed_keys)
@@ -108,8 +114,7 @@ class FlowMirror(BaseMirror):
 
     def __len__(self) -> int:
         """Returns the number of flows. A flow that exists in several datacenters is counted once per datacenter."""
-        count: int = self._table.count_flow_records()
-        return count
+        return self._table.count_flow_records()
 
     def __iter__(self) -> Iterator[FlowEntry]:
         return self.list()
@@ -170,8 +175,10 @@ def _build_filter(selection: FlowSelection | None) -> FlowFilter:
 _MATCH_ALL: Final = FlowFilter()
 
 
-class LocalFlowMirror(StreamingFlowMirror, FlowMirror):
+class LocalFlowMirror(StreamingFlowMirror[MirrorTable], FlowMirror):
     """A flow mirror that is private to one process and updated by its own threads."""
+
+    _table: MirrorTable
 
     def __init__(
         self,
@@ -197,7 +204,7 @@ class LocalFlowMirror(StreamingFlowMirror, FlowMirror):
         self._start_threads()
         self._wait_for_initial_load(timeout_s)
 
-    def _create_table(self) -> WritableFlowTable:
+    def _create_table(self) -> MirrorTable:
         return MirrorTable(self._flow_filter, columns_only=self._columns_only)
 
     def end(self) -> None:
@@ -227,7 +234,7 @@ class LocalFlowMirror(StreamingFlowMirror, FlowMirror):
                 return MirroredFlow(key, value, origin)
         origin_dicts = self._table.origin_dicts
         if origin_dicts is None:
-            return self._table.find_newest_record(key)  # type: ignore[no-any-return]
+            return self._table.find_newest_record(key)
         candidates = [
             (value[8:16], origin, value) for origin, values in origin_dicts if (value := values.get(key)) is not None
         ]
@@ -253,7 +260,7 @@ class LocalFlowMirror(StreamingFlowMirror, FlowMirror):
 
     # --- `mirror` thread
 
-    def _report_full_load(self, table: Any) -> None:
+    def _report_full_load(self, table: MirrorTable) -> None:
         self._notify_change(FlowChange(EventKind.RESET, table.index))
         cursor = b""
         while True:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
-from typing import Any, Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 from rocinante.client import atfork
 from rocinante.client.connection import Connection
@@ -26,6 +26,7 @@ from rocinante.client.mirror.newest_records import NewestRecordFilter
 from rocinante.client.mirror.node_clock import NodeClock
 from rocinante.client.mirror.table import LazyBatchChange
 from rocinante.client.streams import RESUMABLE_METADATA, ResumableStream
+from rocinante.client.transport import ClientResponseStream
 from rocinante.client.types import FlowChange
 from rocinante.errors import OutOfRange, RocinanteError
 from rocinante.flows import PAIRS, FlowTuple, payload
@@ -78,7 +79,10 @@ class WritableFlowTable(Protocol):
         """Records that all changes up to this log index have been applied. The caller holds the lock."""
 
 
-class StreamingFlowMirror(StreamingMirror):
+T = TypeVar("T", bound=WritableFlowTable)
+
+
+class StreamingFlowMirror(StreamingMirror[T]):
     """Base class for flow mirrors that consume the cluster's flow change stream and apply it to a
     `WritableFlowTable`."""
 
@@ -121,7 +125,7 @@ class StreamingFlowMirror(StreamingMirror):
         """With conditions on values and several origins: the filter in front of the table that the stream feeds."""
         self.history_changes = 0
         """How often the mirror has found that the cluster was wiped, restored or rolled back."""
-        self._loading_table: WritableFlowTable | None = None
+        self._loading_table: T | None = None
         """The replacement table that is still loading or has not reached `_load_target` yet."""
         self._load_target: tuple[int, float] | None = None
         """The cluster's index after the last snapshot chunk was received, and the time at which it was requested."""
@@ -131,11 +135,11 @@ class StreamingFlowMirror(StreamingMirror):
 
     # --- table management
 
-    def _create_table(self) -> WritableFlowTable:
+    def _create_table(self) -> T:
         """Creates an empty table for a full load."""
         raise NotImplementedError
 
-    def _publish_table(self, table: WritableFlowTable) -> None:
+    def _publish_table(self, table: T) -> None:
         """Makes a fully loaded table visible to readers."""
         self._table = table
 
@@ -148,11 +152,11 @@ class StreamingFlowMirror(StreamingMirror):
         if self._newest_records is not None:
             self._newest_records.all_records.after_fork()
 
-    def _check_table_size(self, table: WritableFlowTable) -> None:
+    def _check_table_size(self, table: T) -> None:
         hidden_bytes = 0 if self._newest_records is None else self._newest_records.all_records.size_bytes
         self._check_memory_limit(table.size_bytes + hidden_bytes, "flows", "narrow the selection")
 
-    def _report_full_load(self, table: Any) -> None:
+    def _report_full_load(self, table: T) -> None:
         """Reports the contents of a newly loaded table to `on_change`. Runs after `_publish_table`."""
 
     def _record_overflow(self) -> None:
@@ -178,7 +182,7 @@ class StreamingFlowMirror(StreamingMirror):
     def _fetch_cluster_position(self, timeout_s: float | None = None, *, is_once: bool = False) -> int:
         return self._connection.read(FLOW_GET, _INDEX_PROBE_REQUEST, timeout_s, is_once=is_once).index
 
-    def _open_stream(self, endpoint: str) -> Any:
+    def _open_stream(self, endpoint: str) -> ClientResponseStream[flow_pb2.WatchFlowsResponse]:
         self._partial_events = []
         table = self._loading_table or self._underlying_table
         if self._needs_full_load or isinstance(table, UnavailableTable) or not table.index:
@@ -282,7 +286,7 @@ class StreamingFlowMirror(StreamingMirror):
     def _apply_response(self, response: flow_pb2.WatchFlowsResponse) -> None:
         """Applies the events of a watch response. Events of a partially received log entry are buffered until the rest
         arrives."""
-        table: WritableFlowTable = self._loading_table or self._underlying_table
+        table = self._loading_table or self._underlying_table
         events = [*self._partial_events, *response.events]
         complete_count = sum(event.index <= response.index for event in events)
         events, self._partial_events = events[:complete_count], events[complete_count:]
@@ -304,7 +308,7 @@ class StreamingFlowMirror(StreamingMirror):
         for change in changes:
             self._notify_change(change)
 
-    def _apply_event_group(self, table: WritableFlowTable, events: FlowEventList, changes: FlowChangeList) -> None:
+    def _apply_event_group(self, table: T, events: FlowEventList, changes: FlowChangeList) -> None:
         """Applies a group of related events to the table, and appends the resulting changes for `on_change` to
         `changes`."""
         first_event = events[0]

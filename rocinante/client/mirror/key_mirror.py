@@ -64,7 +64,7 @@ class _KeyTable:
             self.size_bytes += _estimate_item_bytes(event.item)
 
 
-class KeyMirror(StreamingMirror):
+class KeyMirror(StreamingMirror[_KeyTable]):
     """A live local copy of the keys under a prefix, created by `client.kv.mirror`."""
 
     def __init__(
@@ -106,7 +106,7 @@ class KeyMirror(StreamingMirror):
         """Returns the key-value pair for a key, or None if it does not exist. Raises Unavailable if the mirror is not
         loaded yet, and InvalidArgument if the key is outside the mirrored prefix."""
         key_bytes = to_bytes(key, "key")
-        item: KeyValue | None = self._table.items.get(key_bytes)
+        item = self._table.items.get(key_bytes)
         if item is None and not key_bytes.startswith(self._prefix):
             raise self._make_prefix_error("key", key_bytes)
         return item
@@ -138,8 +138,7 @@ class KeyMirror(StreamingMirror):
     @property
     def revision(self) -> int:
         """The revision at which the mirror equals the key-value store."""
-        revision: int = self._table.revision
-        return revision
+        return self._table.revision
 
     def wait(self, written: int | PutResult | DeleteResult | TxnResult = 0, *, timeout_s: float | None = None) -> int:
         """Waits until the mirror has applied a write, given as a revision or as the write's result, and returns the

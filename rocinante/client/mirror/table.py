@@ -151,6 +151,11 @@ def check_columns(only: Sequence[str]) -> None:
 class MirrorReadMixin(FlowReadMixin):
     """Read methods common to process-local and shared mirror tables."""
 
+    @property
+    def index(self) -> int:
+        """The log index up to which all changes have been applied."""
+        raise NotImplementedError
+
     def find_newest_record(self, key: bytes) -> MirroredFlow | None:
         """Returns the newest record for a flow key across all datacenters. It reads the table's row storage directly,
         bypassing the per-datacenter lookup dicts."""

@@ -26,7 +26,7 @@ import time
 from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Final, cast
 
 from rocinante.client import atfork, shutdown
 from rocinante.client.blocking_primitives import run_blocking
@@ -41,7 +41,7 @@ from rocinante.client.mirror.base import (
     validate_bytes_max,
 )
 from rocinante.client.mirror.flow_mirror import FlowMirror
-from rocinante.client.mirror.flow_stream import StreamingFlowMirror, WritableFlowTable
+from rocinante.client.mirror.flow_stream import StreamingFlowMirror
 from rocinante.client.mirror.shared.double_buffer import SharedTableReader, SharedTableWriter
 from rocinante.client.mirror.shared.header import GENERATION_BITS, SharedHeader
 from rocinante.client.mirror.shared.layout import SharedMemoryFull, SharedTableFile
@@ -171,7 +171,7 @@ def _remove_mirror_files(directory: Path, name: str) -> None:
             path.unlink(missing_ok=True)
 
 
-class SharedMirrorUpdater(StreamingFlowMirror):
+class SharedMirrorUpdater(StreamingFlowMirror[SharedTableWriter]):
     """Applies the cluster's changes to a shared mirror on behalf of all processes.
 
     Runs in the process that holds the updater lock, until it or its client is closed. `on_end` is called before another
@@ -208,7 +208,7 @@ class SharedMirrorUpdater(StreamingFlowMirror):
         self._needs_full_load = table.has_value_filter  # the records that do not match were private to that process
         self._position, self._fresh_as_of_s, self._is_loaded = table.index, header.fresh_as_of_s, True
 
-    def _create_table(self) -> WritableFlowTable:
+    def _create_table(self) -> SharedTableWriter:
         # Reuse the number of a table that never finished loading.
         if isinstance(self._loading_table, SharedTableWriter):
             self._table_number = self._loading_table.number - 1
@@ -216,7 +216,7 @@ class SharedMirrorUpdater(StreamingFlowMirror):
         file = self._files.create(self._table_number, self._bytes_max)
         return SharedTableWriter(file, self._table_number, self._files.head, self._flow_filter)
 
-    def _publish_table(self, table: Any) -> None:
+    def _publish_table(self, table: SharedTableWriter) -> None:
         previous_table = self._table
         table.publish()
         self._files.head.history = self._history
@@ -262,7 +262,8 @@ class SharedMirrorUpdater(StreamingFlowMirror):
         super().after_fork()
         self._closed_event.set()
         atfork.prevent_finalization(self._table)
-        self._table, self._loading_table = UnavailableTable(self._get_read_error), None
+        self._table = cast("SharedTableWriter", UnavailableTable(self._get_read_error))
+        self._loading_table = None
 
 
 _LAYOUT_VERSION: Final = 3
@@ -314,7 +315,7 @@ class SharedFlowMirror(FlowMirror):
         self._updater: SharedMirrorUpdater | None = None
         self._files = SharedMirrorFiles(self._directory, self._name)
         self._header = self._files.head
-        self._table: Any = SharedTableReader(self._header, self._files.open, self._get_read_error)
+        self._table: SharedTableReader = SharedTableReader(self._header, self._files.open, self._get_read_error)
         self._try_become_updater()
         threading.Thread(target=self._run_standby_loop, name="mirror-standby", daemon=True).start()
 
@@ -328,7 +329,7 @@ class SharedFlowMirror(FlowMirror):
 
     def _detach_table(self) -> None:
         """Makes further reads fail, because the next updater process may replace the table."""
-        self._table = UnavailableTable(self._get_read_error)
+        self._table = cast("SharedTableReader", UnavailableTable(self._get_read_error))
 
     def _run_standby_loop(self) -> None:
         """Periodically tries to become the process that updates the shared table, and frees replaced tables. Runs on
@@ -350,9 +351,9 @@ class SharedFlowMirror(FlowMirror):
         self._lock, self._updater = threading.RLock(), None
         if not self.closed:
             self._files.after_fork()
-            self._table = ForkedTableProxy(self._resume_after_fork)
+            self._table = cast("SharedTableReader", ForkedTableProxy(self._resume_after_fork))
 
-    def _resume_after_fork(self) -> Any:
+    def _resume_after_fork(self) -> SharedTableReader:
         with self._lock:
             if isinstance(self._table, ForkedTableProxy):
                 self._attach_to_shared_mirror()
@@ -382,8 +383,7 @@ class SharedFlowMirror(FlowMirror):
 
     def get(self, flow: Flow) -> MirroredFlow | None:
         key = fast_ipv4_key(flow) or pack_flow_key(flow)
-        entry: MirroredFlow | None = self._table.find(key)
-        return entry
+        return self._table.find(key)
 
     @property
     def age_s(self) -> float:
