@@ -16,7 +16,7 @@ from rocinante.agents.control_server import parse_address_option
 from rocinante.agents.errors import AgentError
 from rocinante.agents.ratelimit import constants
 from rocinante.agents.ratelimit.config import load_rules, stat_limit_files
-from rocinante.agents.ratelimit.config_reload import load_rules_in_subprocess, run_in_time_slices
+from rocinante.agents.ratelimit.config_reload import load_rules_in_background, run_in_time_slices
 from rocinante.agents.ratelimit.metrics import RatelimitCounters, RatelimitMetrics, format_limit_count
 from rocinante.agents.ratelimit.server import RatelimitHttpHandler, RatelimitServer
 from rocinante.agents.ratelimit.service import RatelimitDecider
@@ -211,7 +211,7 @@ class RatelimitAgent(Agent[Client]):
     async def _reload_rules(self) -> None:
         """Reloads the limit files and activates their rules. Keeps the previous rules if a file is invalid."""
         try:
-            rules = await load_rules_in_subprocess(self._options.limits)
+            rules = await load_rules_in_background(self._options.limits)
         except ConfigError as error:
             self._counters.mistakes += 1
             self._config_error = error.problems[0]

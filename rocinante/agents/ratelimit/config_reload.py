@@ -2,7 +2,9 @@
 
 Parsing a few thousand limits takes a second, so it runs in a separate process. A thread in the agent's process would
 delay the other threads while it holds the GIL, and on a busy host it could be preempted during that time. The rules are
-transferred in chunks, and the event loop serves requests between them."""
+transferred in chunks, and the event loop serves requests between them.
+
+After a package upgrade that process would run another release, so the agent uses a thread until it is restarted."""
 
 from __future__ import annotations
 
@@ -34,6 +36,25 @@ from {__name__} import send_rules
 send_rules()
 """
 _LENGTH_PREFIX_BYTES: Final = 4
+
+
+def _stat_own_code() -> tuple[int, int] | None:
+    """Returns a value that changes when an installer replaces or removes this module."""
+    try:
+        status = Path(__file__).stat()
+    except OSError:
+        return None
+    return status.st_ino, status.st_ctime_ns
+
+
+_LOADED_CODE: Final = _stat_own_code()
+
+
+async def load_rules_in_background(paths: Sequence[Path]) -> LimitRules:
+    """Loads the rules with the code of the running release. Raises ConfigError or AgentError."""
+    if _stat_own_code() == _LOADED_CODE:
+        return await load_rules_in_subprocess(paths)
+    return await asyncio.get_running_loop().run_in_executor(None, load_rules, paths)
 
 
 async def run_in_time_slices(work: Iterable[object]) -> None:
@@ -68,6 +89,9 @@ async def load_rules_in_subprocess(paths: Sequence[Path]) -> LimitRules:
         return rules
     except asyncio.IncompleteReadError:
         raise AgentError("the subprocess that loads the limits exited prematurely") from None
+    except (pickle.UnpicklingError, ImportError, AttributeError, TypeError, ValueError) as error:
+        # The package was replaced while the subprocess started. The caller retries.
+        raise AgentError(f"cannot decode the output of the subprocess that loads the limits: {error}") from None
     finally:
         pipe.close()
         process.kill()

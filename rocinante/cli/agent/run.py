@@ -21,6 +21,7 @@ from rocinante.agents.health import AgentHealth, HealthReporter
 from rocinante.agents.progress import ProgressPrinter
 from rocinante.agents.runner import Agent, AgentDriver
 from rocinante.cli.agent.control import report_agent_error
+from rocinante.cli.agent.preload import preload_modules
 from rocinante.cli.common import CliSettings
 from rocinante.cli.constants import SNIFF_WRITE_TIMEOUT_S
 from rocinante.cli.output import print_json
@@ -70,6 +71,7 @@ class AgentRunner(Generic[Cluster]):
 
     def __enter__(self) -> Self:
         self._previous_handler = signal.signal(signal.SIGHUP, self._handle_sighup)
+        preload_modules()
         self._output.enter_context(queued_output("stderr"))
         self.report.console.file = sys.stderr
         return self
