@@ -202,6 +202,7 @@ class PackageBuilder:
         self._add_file("usr/lib/tmpfiles.d/rocinante.conf", systemd / "rocinante.tmpfiles")
         for defaults in systemd.glob("*.default"):
             self._add_file(f"etc/default/{defaults.stem}", defaults)
+        self._add_file("etc/needrestart/conf.d/rocinante.conf", HERE / "needrestart.conf")
         docs = self.source / "docs"
         for path in sorted(path for path in docs.rglob("*") if path.is_file()):
             self._add_file(f"{share}/{path.relative_to(docs)}", path)
