@@ -86,3 +86,8 @@
     - role: configure
       vars:
         configure_stage: true
+
+- name: Update the agents
+  ansible.builtin.import_playbook: agents.yml
+  vars:
+    agent_update_token: false

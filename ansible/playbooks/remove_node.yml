@@ -44,3 +44,11 @@
         name: "rocinante@{{ facts_node.name }}"
         state: stopped
         enabled: false
+      register: remove_node_stopped
+
+- name: Update the agents
+  ansible.builtin.import_playbook: agents.yml
+  vars:
+    agent_removed_host: "{{ membership_host }}"
+    agent_scope: "{{ '!' ~ membership_host if hostvars[membership_host | default('')].remove_node_stopped.unreachable | default(false) else '&all' }}"
+    agent_update_token: false

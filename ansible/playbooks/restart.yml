@@ -32,3 +32,8 @@
         roll_role: configure
         roll_tasks: restart
         roll_what: restart
+
+- name: Verify the agents
+  ansible.builtin.import_playbook: agents.yml
+  vars:
+    agent_update_token: false

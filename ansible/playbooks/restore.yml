@@ -50,3 +50,18 @@
       ansible.builtin.import_role:
         name: backup
         tasks_from: wait
+
+- name: Exclude the agents of the other datacenters, which may be down
+  hosts: ~(rocinante|gateways|directors|load_balancers|rate_limits|sticky_sessions|sniffers)$
+  gather_facts: false
+  tasks:
+    - name: Select the hosts of the confirmed datacenter
+      ansible.builtin.group_by:
+        key: "agent_restored_{{ rocinante_datacenter | default(backup_confirm) == backup_confirm }}"
+      changed_when: false
+
+- name: Update the agents
+  ansible.builtin.import_playbook: agents.yml
+  vars:
+    agent_scope: "&agent_restored_True"
+    agent_update_token: false

@@ -31,6 +31,8 @@
       ansible.builtin.import_role:
         name: roll
         tasks_from: order
+      vars:
+        roll_hand_over: false
 
     - name: Prepare the next CA on the control machine
       ansible.builtin.include_role:
@@ -40,6 +42,13 @@
           delegate_to: localhost
           become: false
           run_once: true
+
+# The first step may have been interrupted before it reached them.
+- name: Make sure that the agents trust the next CA
+  ansible.builtin.import_playbook: agents.yml
+  vars:
+    agent_scope: "{{ '&all' if configure_clients_know | default(false) | bool else '!all' }}"
+    agent_update_token: false
 
 - name: Install certificates from the next CA once all clients trust it
   hosts: rocinante_roll
@@ -93,6 +102,12 @@
       ansible.builtin.debug:
         msg: >-
           Distribute authority.crt from rocinante_tls_directory (by default .certificates next to the inventory) to all
-          clients. It now contains both CAs. Then run this playbook again with -e configure_clients_know=true
+          clients other than the agents of the inventory. It now contains both CAs.
+          Then run this playbook again with -e configure_clients_know=true
       run_once: true
       when: not configure_clients_know | default(false) | bool
+
+- name: Update the CA file of the agents
+  ansible.builtin.import_playbook: agents.yml
+  vars:
+    agent_update_token: false

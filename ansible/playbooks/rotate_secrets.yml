@@ -26,6 +26,26 @@
       ansible.builtin.import_role:
         name: roll
         tasks_from: order
+      vars:
+        roll_hand_over: false
+
+- name: Verify that the agents keep their access
+  hosts: ~(rocinante|gateways|directors|load_balancers|rate_limits|sticky_sessions|sniffers)$
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  max_fail_percentage: 0
+  tasks:
+    - name: Inspect the host
+      ansible.builtin.import_role:
+        name: agent
+        tasks_from: inspect
+
+    - name: Check the token
+      ansible.builtin.include_role:
+        name: agent
+        tasks_from: check_token
+      when: agent_state.units | length > 0
 
 - name: Accept both the old and the new tokens, one node at a time
   hosts: rocinante_roll
@@ -57,6 +77,9 @@
         roll_what: token rotation
         roll_hand_over: false
 
+- name: Update the agents while the nodes accept both tokens
+  ansible.builtin.import_playbook: agents.yml
+
 - name: Revoke the old tokens, one node at a time
   hosts: rocinante_roll
   become: true
@@ -71,3 +94,8 @@
         roll_tasks: drop
         roll_what: token rotation
         roll_hand_over: false
+
+- name: Verify the agents
+  ansible.builtin.import_playbook: agents.yml
+  vars:
+    agent_update_token: false

@@ -21,6 +21,12 @@
         name: configure
         tasks_from: check
 
+    - name: Verify that a small datacenter needs no restart, or accepts the downtime
+      ansible.builtin.include_role:
+        name: configure
+        tasks_from: check_restart
+      when: facts_peers | length < 3
+
     - name: Validate the backup schedule settings
       ansible.builtin.import_role:
         name: backup
@@ -92,7 +98,49 @@
         name: configure
         tasks_from: clean
 
-- name: Disable plaintext once all nodes use TLS
+- name: Switch the clients to TLS once all nodes use it
+  hosts: rocinante
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  max_fail_percentage: 0
+  tasks:
+    - name: Decide whether to finish the migration to TLS
+      ansible.builtin.set_fact:
+        site_tls_only: "{{ site_tls_mode == 'true' and site_without_tls | length == 0 and configure_tls_plain and not ansible_check_mode }}"
+
+    - name: Install or remove the clients' CA file
+      ansible.builtin.include_role:
+        name: configure
+        tasks_from: "{{ 'tls_clients' if site_tls_only else 'plaintext_clients' }}"
+      when: site_tls_only or site_tls_mode == 'both' and site_outside | length == 0
+
+    - name: Report why plaintext is still accepted
+      ansible.builtin.debug:
+        msg: >-
+          Nodes that accepted plaintext still accept it, because {{ site_without_tls | join(', ') }} may not use TLS
+          yet. To finish the migration to TLS, run site.yml without --limit and with rocinante_tls set for all nodes.
+      when:
+        - site_tls_mode == 'true'
+        - site_without_tls | length > 0
+        - configure_tls_plain | default(false) | bool
+  vars:
+    site_tls_mode: "{{ rocinante_tls | default(false) | string | lower }}"
+    site_outside: "{{ facts_peers | map(attribute='host') | difference(ansible_play_hosts_all) }}"
+    # Nodes and agents outside this run, and nodes for which TLS is disabled.
+    site_without_tls: >-
+      {{ groups['rocinante'] | difference(ansible_play_hosts_all) | sort + facts_agents_left_out
+         + ansible_play_hosts_all | map('extract', hostvars) | rejectattr('rocinante_tls', 'defined') | map(attribute='inventory_hostname') | list
+         + ansible_play_hosts_all | map('extract', hostvars) | selectattr('rocinante_tls', 'defined')
+           | selectattr('rocinante_tls', 'in', [false, 'false', 'False']) | map(attribute='inventory_hostname') | list }}
+
+- name: Move the agents to TLS while plaintext still works
+  ansible.builtin.import_playbook: agents.yml
+  vars:
+    agent_scope: >-
+      {{ '&all' if hostvars is defined and hostvars.values() | map(attribute='site_tls_only', default=false) is any else '!all' }}
+
+- name: Disable plaintext once all nodes and agents use TLS
   hosts: rocinante
   become: true
   gather_facts: false
@@ -103,27 +151,7 @@
       ansible.builtin.include_role:
         name: configure
         tasks_from: tls_only
-      when:
-        - rocinante_tls | default(false) | string | lower == 'true'
-        - site_without_tls | length == 0
-        - not ansible_check_mode
-
-    - name: Report why plaintext is still accepted
-      ansible.builtin.debug:
-        msg: >-
-          Nodes that accepted plaintext still accept it, because {{ site_without_tls | join(', ') }} may not use TLS
-          yet. To finish the migration to TLS, run site.yml without --limit and with rocinante_tls set for all nodes.
-      when:
-        - rocinante_tls | default(false) | string | lower == 'true'
-        - site_without_tls | length > 0
-        - configure_tls_plain | default(false) | bool
-  vars:
-    # Nodes outside this run, and nodes for which TLS is disabled.
-    site_without_tls: >-
-      {{ groups['rocinante'] | difference(ansible_play_hosts_all) | sort
-         + ansible_play_hosts_all | map('extract', hostvars) | rejectattr('rocinante_tls', 'defined') | map(attribute='inventory_hostname') | list
-         + ansible_play_hosts_all | map('extract', hostvars) | selectattr('rocinante_tls', 'defined')
-           | selectattr('rocinante_tls', 'in', [false, 'false', 'False']) | map(attribute='inventory_hostname') | list }}
+      when: site_tls_only
 
 - name: Apply the backup schedule
   hosts: rocinante
@@ -134,3 +162,20 @@
       ansible.builtin.import_role:
         name: backup
         tasks_from: schedule
+
+- name: Check the package of the hosts that run only agents
+  hosts:
+    - ~(rocinante|gateways|directors|load_balancers|rate_limits|sticky_sessions|sniffers)$
+    - "!rocinante"
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  max_fail_percentage: 0
+  tasks:
+    - name: Compare the package with the installed version
+      ansible.builtin.import_role:
+        name: agent
+        tasks_from: plan
+
+- name: Update the agents
+  ansible.builtin.import_playbook: agents.yml

@@ -19,6 +19,13 @@
         name: install
         tasks_from: plan
 
+    - name: Queue the nodes for the rolling update
+      ansible.builtin.import_role:
+        name: roll
+        tasks_from: order
+      vars:
+        roll_wanted: "{{ install_due }}"
+
     # On all hosts before any node stops, so that an unreachable host or a full disk aborts the upgrade here.
     - name: Copy the package to the host
       ansible.builtin.import_role:
@@ -26,12 +33,21 @@
         tasks_from: stage
       when: install_due
 
-    - name: Queue the nodes for the rolling update
+- name: Copy the package to the hosts that run only agents
+  hosts:
+    - ~(rocinante|gateways|directors|load_balancers|rate_limits|sticky_sessions|sniffers)$
+    - "!rocinante"
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  max_fail_percentage: 0
+  tasks:
+    - name: Compare the package with the installed version
       ansible.builtin.import_role:
-        name: roll
-        tasks_from: order
+        name: agent
+        tasks_from: plan
       vars:
-        roll_wanted: "{{ install_due }}"
+        agent_upgrade: true
 
 - name: Upgrade the nodes one at a time
   hosts: rocinante_roll
@@ -48,3 +64,9 @@
         roll_revert: revert
         roll_what: upgrade
         roll_note: "{{ install_revert_note | default('') }}"
+
+# After the nodes, because the agents have their own order, and a node's package may still be rolled back until here.
+- name: Upgrade the agents
+  ansible.builtin.import_playbook: agents.yml
+  vars:
+    agent_update_token: false

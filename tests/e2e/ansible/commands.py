@@ -50,6 +50,8 @@ def run_ansible(directory: Path, *command: str) -> subprocess.CompletedProcess[s
         "ANSIBLE_LOCAL_TEMP": str(directory / "tmp"),
         "ANSIBLE_LOCALHOST_WARNING": "False",
         "XDG_CACHE_HOME": str(directory / "cache"),
+        "ANSIBLE_CALLBACK_PLUGINS": str(ROOT / "tests/e2e/hosts/plugins"),
+        "PYTHONUNBUFFERED": "",  # unbuffered, Python reads a pipelined module one byte at a time
         "NO_COLOR": "1",
         "ANSIBLE_FORCE_COLOR": "0",
         "LC_ALL": "C.UTF-8",

@@ -114,6 +114,7 @@ class OverlayHost:
             "nsenter", f"--target={pid}", "--mount", "--net", "--root", "--wd", "env", "-i", "LC_ALL=C.UTF-8",
             "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/run/test", "ANSIBLE_PIPELINING=1",
             f"ANSIBLE_CONFIG={ROOT}/ansible/ansible.cfg", "ANSIBLE_NOCOLOR=1",
+            f"ANSIBLE_CALLBACK_PLUGINS={ROOT}/tests/e2e/hosts/plugins",
         ]  # fmt: skip
 
     def sh(self, script: str) -> str:

@@ -1,8 +1,7 @@
 """Tests of the Ansible collection that need no host: its declarations are consistent, and the configurations that it
 renders are valid.
 
-`make collection-test` runs the slow tests in `test_lint_and_playbooks.py`: the linter and plays on the example
-inventory."""
+`make collection-test` runs the slow tests in `test_playbooks.py`: plays on the example inventory."""
 
 from __future__ import annotations
 
@@ -133,13 +132,44 @@ def test_check_mode_runs_same_validation_commands() -> None:
         assert all("ansible_check_mode" in task["when"] for task in check_mode_tasks)
 
 
+def test_local_tasks_override_inventory_become() -> None:
+    """The keyword alone would run sudo on the control machine if the inventory sets ansible_become."""
+    for path in COLLECTION.glob("roles/*/tasks/*.yml"):
+        text = path.read_text()
+        for task in iter_tasks(yaml.safe_load(text) if "localhost" in text else []):
+            if task.get("delegate_to") == "localhost" and "ansible.builtin.set_fact" not in task:
+                assert task.get("vars", {}).get("ansible_become") is False, f"{path}: {task['name']}"
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "add_node",
+        "lost_majority",
+        "remove_node",
+        "restart",
+        "restore",
+        "rotate_authority",
+        "rotate_secrets",
+        "site",
+        "upgrade",
+    ],
+)
+def test_node_playbook_ends_with_agents(name: str) -> None:
+    assert load_yaml("playbooks", f"{name}.yml")[-1]["ansible.builtin.import_playbook"] == "agents.yml"
+
+
 def test_known_variable_list_is_complete() -> None:
     """The facts role rejects near misses of these names, so the list must include every variable that is read."""
     known = set(load_yaml("roles", "facts", "vars", "main.yml")["facts_known"])
     files = [path for subdir in ("roles", "playbooks") for path in COLLECTION.glob(f"{subdir}/**/*") if path.is_file()]
     used = {name for path in files for name in re.findall(r"\brocinante_[a-z_]+", path.read_text())}
     groups_and_files = {"rocinante_roll", "rocinante_restore_", "rocinante_restore_True", "rocinante_"}
-    assert used - groups_and_files == known
+    prefixed = set(load_yaml("roles", "facts", "vars", "main.yml")["facts_prefixed"])
+    assert used - groups_and_files - prefixed == known
+    for role in ("agent", "affinity", "balancer", "director", "gateway", "ratelimit"):
+        options = load_yaml("roles", role, "meta", "argument_specs.yml")["argument_specs"]["main"]["options"]
+        assert {f"rocinante_{name}" for name in options} <= prefixed
     assert known - set(re.findall(r"`(rocinante_[a-z_]+)`", (COLLECTION / "README.md").read_text())) == set()
 
 
@@ -197,7 +227,7 @@ AGENT_PLAYBOOK: Final = """\
   connection: local
   gather_facts: false
   tasks:
-    - ansible.builtin.import_role: {name: agent}
+    - ansible.builtin.import_role: {name: agent, tasks_from: token}
 """
 TOKEN: Final = "agents-0123456789abcdef"
 
@@ -207,7 +237,6 @@ def test_agent_token_appears_only_in_private_file(tmp_path: Path) -> None:
     """If the variable is unset, the role removes only a token that it wrote, never one set by the operator. The file
     remains, because its mtime signals the token change to all agents on the host."""
     (tmp_path / "agent.yml").write_text(AGENT_PLAYBOOK)
-    (tmp_path / "rocinante.yaml").touch()
     file = tmp_path / "agents.env"
 
     def run_agent_role(token: str) -> str:

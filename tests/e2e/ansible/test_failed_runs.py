@@ -125,7 +125,7 @@ def test_rolling_restart_recovers_node_after_failure(
     (tmp_path / "rocinante.yaml.next").write_text(new)
     (tmp_path / "state").write_text("active")
     roll_play = next(
-        candidate for candidate in load_yaml("playbooks", "site.yml") if candidate["hosts"] == "rocinante_roll"
+        candidate for candidate in load_yaml("playbooks", "site.yml") if candidate.get("hosts") == "rocinante_roll"
     )
     variables = {"configure_staged": True, "configure_staged_files": [str(file)]}
     status, output = run_plays(tmp_path, [{"hosts": "a", "roles": ["facts"]}, roll_play | {"hosts": "a"}], variables)

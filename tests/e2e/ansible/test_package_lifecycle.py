@@ -132,9 +132,38 @@ def test_agent_role_installs_package_only_if_missing(host: OverlayHost) -> None:
     host.write_file("/etc/rocinante/rocinante.yaml", "")
     for version in (OLD_VERSION, NEW_VERSION):
         package = str(build_package(host.directory, version))
-        status, output = host.run_playbook([{"hosts": "agent", "roles": ["agent"]}], rocinante_package=package)
-        assert (status, host.package_status()) == (0, f"installed {OLD_VERSION}"), output
-        assert (f"WARNING: agent keeps {OLD_VERSION}" in output) == (version == NEW_VERSION)
+        play = {
+            "hosts": "agent",
+            "roles": ["agent"],
+            "tasks": [{"import_role": {"name": "agent", "tasks_from": "verify"}}],
+        }
+        status, output = host.run_playbook([play], rocinante_package=package)
+        assert (status != 0, host.package_status()) == (version == NEW_VERSION, f"installed {OLD_VERSION}"), output
+        assert ("playbooks/upgrade.yml replaces it" in output) == (version == NEW_VERSION)
+
+
+@pytest.mark.parametrize("entry_point", ["programs", "main"])
+def test_install_fetches_missing_package_lists(host: OverlayHost, entry_point: str) -> None:
+    """`main` needs the lists for a dependency of the package."""
+    host.sh(f"""
+        cd {host.directory}
+        for name in lab-tool rocinante; do
+            mkdir -p $name/DEBIAN
+            printf 'Package: %s\\nVersion: 1\\nArchitecture: all\\n' $name >$name/DEBIAN/control
+        done
+        echo 'Depends: lab-tool' >>rocinante/DEBIAN/control
+        dpkg-deb --build lab-tool; dpkg-deb --build rocinante
+        (cat lab-tool/DEBIAN/control; echo Filename: ./lab-tool.deb; stat -c 'Size: %s' lab-tool.deb) >Packages
+        echo "SHA256: $(sha256sum <lab-tool.deb | cut -c -64)" >>Packages
+        rm -f /etc/apt/sources.list.d/*; echo "deb [trusted=yes] file:$PWD ./" >/etc/apt/sources.list
+    """)
+    play = {"hosts": "agent", "tasks": [{"import_role": {"name": "install", "tasks_from": entry_point}}]}
+    for is_repeat in (False, True):
+        status, output = host.run_playbook(
+            [play], install_apt_names=["lab-tool"], rocinante_package=f"{host.directory}/rocinante.deb"
+        )
+        assert (status, "changed=0" in output) == (0, is_repeat), output
+    assert "install ok installed" in host.sh("dpkg --status lab-tool")
 
 
 # ---- Upgrades

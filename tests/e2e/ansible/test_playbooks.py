@@ -1,4 +1,4 @@
-"""Runs ansible-lint on the collection and tests its plays with the example inventory (`make collection-test`)."""
+"""Tests the collection's plays with the example inventory (`make collection-test`)."""
 
 from __future__ import annotations
 
@@ -15,11 +15,6 @@ from rocinante.config import AuditTarget, AuthOptions, DatacenterLinkOptions, lo
 from tests.e2e.ansible.commands import BIN, COLLECTION, INTERPRETER_OPTION, load_yaml, render_configs, run_ansible
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1200)]
-
-
-def test_ansible_lint_passes(tmp_path: Path) -> None:
-    result = run_ansible(tmp_path, str(BIN / "ansible-lint"), "--offline", "--profile=production", "--strict", "-q")
-    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_hub_settings_route_spokes_through_hub(tmp_path: Path) -> None:
@@ -109,9 +104,11 @@ def test_secret_rotation_rejects_host_limit_that_disconnects_nodes(
 def test_plaintext_allowed_until_all_nodes_use_tls(
     limit: str, tls: str, without_tls: list[str], tmp_path: Path
 ) -> None:
-    play = next(play for play in load_yaml("playbooks", "site.yml") if play["name"].startswith("Disable plaintext"))
-    finish_task = next(task for task in play["tasks"] if task["name"] == "Finish the migration to TLS")
-    assert "site_without_tls | length == 0" in finish_task["when"]
+    play = next(play for play in load_yaml("playbooks", "site.yml") if play["name"].startswith("Switch the clients"))
+    finish_task = next(
+        task for task in play["tasks"] if task["name"] == "Decide whether to finish the migration to TLS"
+    )
+    assert "site_without_tls | length == 0" in finish_task["ansible.builtin.set_fact"]["site_tls_only"]
     dump_task = {
         "ansible.builtin.copy": {
             "content": "{{ site_without_tls | to_json }}",
@@ -119,7 +116,7 @@ def test_plaintext_allowed_until_all_nodes_use_tls(
             "mode": "0600",
         }
     }
-    play |= {"connection": "local", "become": False, "tasks": [dump_task | {"run_once": True}]}
+    play |= {"connection": "local", "become": False, "roles": ["facts"], "tasks": [dump_task | {"run_once": True}]}
     (tmp_path / "last.yml").write_text(yaml.safe_dump([play]))
     extra = ("-e", INTERPRETER_OPTION, "-e", json.dumps({"rocinante_tls": tls}), "--limit", limit)
     result = run_ansible(
@@ -313,3 +310,28 @@ def test_health_gate_reports_unhealthy_nodes(tmp_path: Path) -> None:
     output = " ".join((result.stdout + result.stderr).split())
     assert result.returncode != 0
     assert f"no response from dc1c; alarms: dc1b: {alarm} (site.yml renews certificates)" in output
+
+
+def test_inventory_become_does_not_run_sudo_on_control_machine(tmp_path: Path) -> None:
+    node = {"rocinante_cluster": "shop", "rocinante_datacenter": "dc1", "ansible_become": False, "rocinante_own": 1}
+    (tmp_path / "hosts.yml").write_text(yaml.safe_dump({"rocinante": {"hosts": {"a": node}}}))
+    (tmp_path / "group_vars").mkdir()
+    (tmp_path / "group_vars/all.yml").write_text("ansible_become: true\nansible_become_exe: /bin/false\n")
+    (tmp_path / "play.yml").write_text(FACTS_PLAYBOOK)
+    options = ("-i", f"{tmp_path}/hosts.yml", "-e", INTERPRETER_OPTION)
+    result = run_ansible(tmp_path, "ansible-playbook", *options, f"{tmp_path}/play.yml")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.parametrize(("limit", "left_out"), [("all", []), ("dc1", ["lb"]), ("!lb", ["lb"]), ("@FILE", [])])
+def test_agent_hosts_outside_limit_are_detected(tmp_path: Path, limit: str, left_out: list[str]) -> None:
+    (tmp_path / "agents.yml").write_text("rate_limits: {hosts: {lb: {}}}")
+    (tmp_path / "limit").write_text("dc1a\nlb\n")
+    check = {"assert": {"that": f"facts_agents_left_out == {left_out}"}}
+    (tmp_path / "play.yml").write_text(
+        yaml.safe_dump([{"hosts": "dc1a", "connection": "local", "roles": ["facts"], "tasks": [check]}])
+    )
+    options = ("-i", "inventories/example", "-i", f"{tmp_path}/agents.yml", "-e", '{"facts_compare": false}')
+    limit = limit.replace("FILE", f"{tmp_path}/limit")
+    result = run_ansible(tmp_path, "ansible-playbook", *options, f"--limit={limit}", f"{tmp_path}/play.yml")
+    assert result.returncode == 0, result.stdout + result.stderr

@@ -4,7 +4,7 @@ argument_specs:
     short_description: Deploys the affinity agent for nginx, Envoy or Caddy
     description:
       - Does not manage the proxy or its configuration. See docs/sessions.md for the required lines.
-      - Requires the package and the cluster configuration file on the host, as on every node.
+      - Fails unless the host's agents are connected and ready afterwards.
     options:
       affinity_services:
         type: str

@@ -35,3 +35,8 @@
     tasks_from: start
   vars:
     agent_unit: rocinante-affinity
+
+- name: Verify the agents
+  ansible.builtin.import_role:
+    name: agent
+    tasks_from: verify

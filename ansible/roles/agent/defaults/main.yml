@@ -1,2 +1,5 @@
 ---
 agent_token: ""
+agent_timeout_s: 120
+agent_update_token: true
+agent_removed_host: ""

@@ -4,7 +4,7 @@ argument_specs:
     short_description: Prepares a host for an agent, and installs the access token that its agents share
     description:
       - The gateway, director, balancer, ratelimit and affinity roles run this role first.
-      - Requires the package and the cluster configuration file on the host, as on every node.
+      - A host without a node gets the package, the cluster configuration file and the CA of its datacenter.
     options:
       agent_token:
         type: str
@@ -15,9 +15,27 @@ argument_specs:
           /etc/rocinante/agents.env. If empty, the role removes a token that it wrote earlier, but keeps one that was
           written manually.
   start:
-    short_description: Starts an agent, or restarts it if its options or its token changed
+    short_description: Starts an agent, or restarts it if its package, its options or its token changed
     options:
       agent_unit:
         type: str
         required: true
         description: The agent's systemd unit.
+  verify:
+    short_description: Waits until the host's agents are connected, ready and on the expected version
+    options:
+      agent_timeout_s:
+        type: int
+        default: 120
+        description: How long to wait for the agents of a host, in seconds.
+  refresh:
+    short_description: Updates the files of deployed agents, without restarting them
+    options:
+      agent_update_token:
+        type: bool
+        default: true
+        description: Whether agent_token is written too.
+      agent_removed_host:
+        type: str
+        default: ""
+        description: A host of the inventory whose node was just removed.

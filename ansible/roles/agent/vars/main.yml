@@ -1,3 +1,28 @@
 ---
 agent_directory: /etc/rocinante
 agent_written_by: "# Written by Ansible from agent_token: it will be replaced."
+agent_script: "{{ lookup('ansible.builtin.file', 'host_agents.py') }}"
+agent_has_node: "{{ 'rocinante' in group_names }}"
+agent_nodes: "{{ groups['rocinante'] | default([]) | reject('equalto', agent_removed_host) | list }}"
+agent_node_datacenters: "{{ agent_nodes | map('extract', hostvars, 'rocinante_datacenter') | map('string') | list }}"
+agent_installed_cluster: "{{ (agent_state.config | default('{}', true) | from_yaml).artifact.cluster | default({}) }}"
+# Includes a file that was copied from a node.
+agent_owns_config: "{{ not agent_state.config or agent_state.config is match('# Written by Ansible') }}"
+# Empty if the host uses a cluster that is not in the inventory, or if the inventory is ambiguous.
+agent_datacenter: >-
+  {%- if rocinante_datacenter is defined -%}{{ rocinante_datacenter }}
+  {%- elif agent_nodes and agent_installed_cluster -%}
+  {%- set node = hostvars[agent_nodes[0]] -%}
+  {%- set cluster = node.rocinante_settings.name | default(node.rocinante_cluster) -%}
+  {{ agent_installed_cluster.datacenter | default('dc1') if agent_installed_cluster.name | default('') == cluster else '' }}
+  {%- else -%}{{ agent_node_datacenters[0] if agent_node_datacenters | unique | length == 1 else '' }}
+  {%- endif -%}
+agent_peers: "{{ agent_nodes | zip(agent_node_datacenters) | selectattr(1, 'equalto', agent_datacenter | string) | map('first') | list }}"
+# The nodes of the host's datacenter that this play has inspected. A removed node has outdated files.
+agent_peer_states: >-
+  {{ agent_peers | select('in', ansible_play_batch) | map('extract', hostvars) | selectattr('agent_state', 'defined')
+     | map(attribute='agent_state') | selectattr('has_node') | list }}
+agent_inventory_tokens: "{{ hostvars[(agent_peers + [inventory_hostname])[0]].rocinante_tokens | default(['anonymous']) }}"
+# A new node token is in the inventory before rotate_secrets.yml makes the nodes accept it.
+agent_token_is_early: >-
+  {{ agent_source | length > 0 and agent_token in agent_inventory_tokens and agent_token | hash('sha256') not in agent_source.accepted_tokens }}

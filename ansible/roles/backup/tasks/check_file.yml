@@ -9,6 +9,8 @@
   check_mode: false
   delegate_to: localhost
   become: false
+  vars:
+    ansible_become: false # an inventory's variable would override the keyword
 
 - name: Verify that the file is a backup
   ansible.builtin.fail:

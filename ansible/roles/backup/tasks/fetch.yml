@@ -48,6 +48,8 @@
       changed_when: true
       delegate_to: localhost
       become: false
+      vars:
+        ansible_become: false # an inventory's variable would override the keyword
 
     - name: Download the backup
       ansible.builtin.fetch:
@@ -65,6 +67,8 @@
       changed_when: true
       delegate_to: localhost
       become: false
+      vars:
+        ansible_become: false # an inventory's variable would override the keyword
   always:
     - name: Remove a partial file
       ansible.builtin.file:
@@ -72,6 +76,8 @@
         state: absent
       delegate_to: localhost
       become: false
+      vars:
+        ansible_become: false # an inventory's variable would override the keyword
 
     - name: Remove the login user's copy
       ansible.builtin.file:

@@ -1,4 +1,7 @@
 ---
+- name: Select the local directory
+  ansible.builtin.import_tasks: directory.yml
+
 - name: Find the leader from every host that responds
   ansible.builtin.command:
     argv: "{{ backup_status_command }}"

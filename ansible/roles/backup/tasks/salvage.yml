@@ -1,4 +1,7 @@
 ---
+- name: Select the local directory
+  ansible.builtin.import_tasks: directory.yml
+
 - name: Set the backup file name
   ansible.builtin.set_fact:
     backup_salvage_file: >-

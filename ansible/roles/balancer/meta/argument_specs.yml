@@ -4,7 +4,7 @@ argument_specs:
     short_description: Deploys the agent that shares HAProxy's stick tables
     description:
       - Does not manage HAProxy or its configuration. See docs/haproxy.md for the required line.
-      - Requires the package and the cluster configuration file on the host, as on every node.
+      - Fails unless the host's agents are connected and ready afterwards.
     options:
       balancer_listen:
         type: str

@@ -17,3 +17,8 @@
     tasks_from: start
   vars:
     agent_unit: rocinante-haproxy
+
+- name: Verify the agents
+  ansible.builtin.import_role:
+    name: agent
+    tasks_from: verify

@@ -88,12 +88,10 @@
       cat "/etc/rocinante/$1.settings"
       ls /etc/rocinante
 
-# A smaller datacenter cannot be restarted without downtime. Its operator restarts the nodes, so the new settings must
-# already be in place.
 - name: Decide whether the configuration is staged until the node's restart
   ansible.builtin.set_fact:
     configure_staged: >-
-      {{ facts_peers | length >= 3 and configure_before.stat.exists
+      {{ configure_before.stat.exists
          and configure_running.stdout_lines | default([]) | first | default('') in ['active', 'reloading']
          and lookup('ansible.builtin.template', 'node.settings.j2').splitlines() | last not in configure_running.stdout_lines }}
 

@@ -3,11 +3,10 @@
 - name: Validate the TLS settings
   ansible.builtin.import_tasks: tls_check.yml
 
-- name: Configure the command-line client for plaintext while all nodes accept it
-  ansible.builtin.file:
-    path: /etc/rocinante/authority.crt
-    state: absent
-  when: configure_tls_mode != 'true'
+# With `both`, site.yml does this once the nodes accept plaintext again. A new host may have an outdated CA.
+- name: Configure the clients for plaintext
+  ansible.builtin.import_tasks: plaintext_clients.yml
+  when: configure_tls_mode == 'false' or configure_tls_mode == 'both' and configure_is_new
 
 - name: Report the TLS files that would be replaced
   ansible.builtin.debug:

@@ -1,12 +1,6 @@
 ---
-- name: Configure the command-line client for TLS
-  ansible.builtin.copy:
-    src: /etc/rocinante/tls/authority.crt
-    dest: /etc/rocinante/authority.crt
-    remote_src: true
-    owner: root
-    group: root
-    mode: "0644"
+- name: Configure the clients for TLS
+  ansible.builtin.import_tasks: tls_clients.yml
 
 # Set a fact, because a task variable has lower precedence than the fact that the role has set.
 - name: Turn off the plaintext option

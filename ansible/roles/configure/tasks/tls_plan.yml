@@ -7,6 +7,8 @@
   register: configure_tls_planned
   delegate_to: localhost
   become: false
+  vars:
+    ansible_become: false # an inventory's variable would override the keyword
   check_mode: false
   no_log: true
   changed_when: (configure_tls_planned.stdout | default('{}', true) | from_json).changed | default(false)

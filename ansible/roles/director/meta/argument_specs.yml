@@ -4,7 +4,7 @@ argument_specs:
     short_description: Configures a host as an IPVS director with connection failover
     description:
       - Configures the kernel and the IPVS agent, and keepalived if director_addresses is set. See docs/ipvs.md.
-      - Requires the package and the cluster configuration file on the host, as on every node.
+      - Fails unless the host's agents are connected and ready afterwards.
     options:
       director_addresses:
         type: list

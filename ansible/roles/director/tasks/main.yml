@@ -16,9 +16,11 @@
     name: agent
 
 - name: Install the programs that the agent and keepalived need
-  ansible.builtin.apt:
-    name: "{{ ['ipvsadm', 'nftables', 'kmod'] + (['keepalived', 'curl', 'iproute2'] if director_addresses | length > 0 else []) }}"
-    install_recommends: false
+  ansible.builtin.import_role:
+    name: install
+    tasks_from: programs
+  vars:
+    install_apt_names: "{{ ['ipvsadm', 'iproute2', 'nftables', 'kmod'] + (['keepalived', 'curl'] if director_addresses | length > 0 else []) }}"
 
 - name: Write the sysctl settings
   ansible.builtin.template:
@@ -53,3 +55,8 @@
 - name: Configure keepalived
   ansible.builtin.import_tasks: keepalived.yml
   when: director_addresses | length > 0
+
+- name: Verify the agents
+  ansible.builtin.import_role:
+    name: agent
+    tasks_from: verify

@@ -35,6 +35,8 @@
   run_once: true
   delegate_to: localhost
   become: false
+  vars:
+    ansible_become: false # an inventory's variable would override the keyword
 
 - name: Verify that the inventory matches the stored identity
   ansible.builtin.assert:

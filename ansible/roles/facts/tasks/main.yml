@@ -6,6 +6,7 @@
       - hostvars[item].rocinante_datacenter is defined
     fail_msg: "{{ item }} is in {{ facts_group }}, but has no group or host variable rocinante_datacenter"
     quiet: true
+  run_once: true
   loop: "{{ groups[facts_group] }}"
 
 - name: Check for misspelled variables
@@ -46,6 +47,7 @@
       address: "{{ facts_address }}"
       endpoint: "{{ '[' ~ facts_address ~ ']' if ':' in facts_address else facts_address }}:{{ facts_port }}"
     facts_listen: "{{ {'listen': hostvars[item].rocinante_listen} if hostvars[item].rocinante_listen is defined else {} }}"
+  run_once: true
   loop: "{{ groups[facts_group] }}"
 
 - name: Select this node and its peers
@@ -59,6 +61,7 @@
     # The same values that the configure role writes.
     facts_cluster: "{{ facts_settings.name | default(configure_cluster) | default(rocinante_cluster) | default('') }}"
     facts_datacenter: "{{ facts_settings.datacenter | default(rocinante_datacenter) }}"
+    facts_agents_left_out: "{{ facts_agent_hosts | reject('in', facts_limit_hosts) | list }}"
     facts_has_name: "{{ facts_node.address is not regex('^[0-9.]+$|:') }}"
     facts_endpoints: "{{ facts_peers | map(attribute='endpoint') | join(',') }}"
   vars:

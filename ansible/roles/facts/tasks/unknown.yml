@@ -8,13 +8,15 @@
         import difflib, json, sys
         known, unknown = map(json.loads, sys.argv[1:])
         print(json.dumps({name: close[0] for name in unknown if (close := difflib.get_close_matches(name, known, 1, 0.92))}))
-      - "{{ facts_known | to_json }}"
+      - "{{ (facts_known + facts_prefixed) | to_json }}"
       - "{{ facts_unknown | to_json }}"
   register: facts_similar
   changed_when: false
   check_mode: false
   delegate_to: localhost
   become: false
+  vars:
+    ansible_become: false # an inventory's variable would override the keyword
 
 - name: Fail on misspelled variables
   ansible.builtin.assert:

@@ -3,6 +3,7 @@
 facts_known:
   - rocinante_access
   - rocinante_address
+  - rocinante_allow_downtime
   - rocinante_apt_key
   - rocinante_apt_source
   - rocinante_backup_directory
@@ -28,11 +29,43 @@ facts_known:
   - rocinante_tls_key
   - rocinante_tls_names
   - rocinante_tokens
+# The options of the agents' roles, as an inventory sets them.
+facts_prefixed:
+  - rocinante_affinity_listen
+  - rocinante_affinity_options
+  - rocinante_affinity_services
+  - rocinante_agent_timeout_s
+  - rocinante_agent_token
+  - rocinante_balancer_listen
+  - rocinante_balancer_options
+  - rocinante_balancer_sums
+  - rocinante_director_addresses
+  - rocinante_director_group
+  - rocinante_director_interface
+  - rocinante_director_options
+  - rocinante_director_priority
+  - rocinante_director_router_id
+  - rocinante_director_virtual_servers
+  - rocinante_gateway_addresses
+  - rocinante_gateway_advert_seconds
+  - rocinante_gateway_group
+  - rocinante_gateway_install
+  - rocinante_gateway_interface
+  - rocinante_gateway_options
+  - rocinante_gateway_priority
+  - rocinante_gateway_router_id
+  - rocinante_ratelimit_limits
+  - rocinante_ratelimit_listen
+  - rocinante_ratelimit_options
+# The hosts that may run agents and have no node.
+facts_agent_hosts: >-
+  {{ ['gateways', 'directors', 'load_balancers', 'rate_limits', 'sticky_sessions', 'sniffers'] | select('in', groups) | map('extract', groups)
+     | flatten | difference(groups[facts_group]) | sort }}
 facts_unknown: >-
   {{ groups[facts_group] | map('extract', hostvars) | map('list') | flatten | unique
-     | select('match', 'rocinante_') | difference(facts_known) | sort }}
+     | select('match', 'rocinante_') | difference(facts_known + facts_prefixed) | sort }}
 # Nodes outside this run that connect to nodes within it: those in the same datacenters, and those with the same value
-# of facts_common.
+# of facts_common. Also the hosts with agents of those datacenters.
 facts_left_out: >-
   {%- set found = [] -%}
   {%- set here = ansible_play_hosts_all | map('extract', hostvars) | list -%}
@@ -42,6 +75,10 @@ facts_left_out: >-
          or common in here | map(attribute=facts_common, default='') -%}
   {%- set _ = found.append(host) -%}
   {%- endif -%}
+  {%- endfor -%}
+  {%- for host in facts_agents_left_out if hostvars[host].rocinante_datacenter is undefined
+        or hostvars[host].rocinante_datacenter in here | map(attribute='rocinante_datacenter') -%}
+  {%- set _ = found.append(host) -%}
   {%- endfor -%}
   {{ found }}
 facts_read_command: [python3, -I, "-", /etc/rocinante, /var/lib/rocinante]
@@ -61,3 +98,11 @@ facts_reports: >-
         'limited_out': node.host not in ansible_play_hosts_all})) -%}
   {%- endfor -%}
   {{ found }}
+# The hosts that --limit selects. An entry @FILE names a file with one pattern per line.
+facts_limit_hosts: >-
+  {%- set patterns = [] -%}
+  {%- for entry in (ansible_limit | default('all', true)).split(',') -%}
+  {%- set path = [lookup('ansible.builtin.env', 'PWD'), entry[1:]] | path_join -%}
+  {%- set _ = patterns.extend(lookup('ansible.builtin.file', path).split() if entry.startswith('@') else [entry]) -%}
+  {%- endfor -%}
+  {{ query('ansible.builtin.inventory_hostnames', patterns | join(',')) }}

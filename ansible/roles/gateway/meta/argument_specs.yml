@@ -5,7 +5,7 @@ argument_specs:
     description:
       - Configures the kernel, the conntrack agent and keepalived. Does not manage the firewall rules; see
         docs/conntrack.md for the requirements.
-      - Requires the package and the cluster configuration file on the host, as on every node.
+      - Fails unless the host's agents are connected and ready afterwards.
     options:
       gateway_addresses:
         type: list

@@ -8,9 +8,11 @@
     gather_subset: ["!all", "!min", network]
 
 - name: Install keepalived and its dependencies
-  ansible.builtin.apt:
-    name: [keepalived, curl, iproute2, kmod]
-    install_recommends: false
+  ansible.builtin.import_role:
+    name: install
+    tasks_from: programs
+  vars:
+    install_apt_names: [keepalived, curl, iproute2, kmod]
 
 - name: Load nf_conntrack at boot, before the sysctl settings are applied
   ansible.builtin.copy:
@@ -99,3 +101,8 @@
     enabled: true
     state: "{{ 'reloaded' if gateway_keepalived is changed else 'started' }}"
   when: not ansible_check_mode
+
+- name: Verify the agents
+  ansible.builtin.import_role:
+    name: agent
+    tasks_from: verify

@@ -41,7 +41,7 @@ argument_specs:
         description: How long to wait for another process to release dpkg's lock, in seconds.
   missing:
     short_description: Installs the package on a host that runs only agents
-    description: If the host has another version, it keeps it and gets a warning.
+    description: If the host has another version, it keeps it, and C(install_mismatch) describes the difference.
     options: *options
   plan:
     short_description: Decides whether to upgrade the node, and rejects a package that cannot read the cluster's data or skips a release

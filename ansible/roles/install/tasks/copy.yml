@@ -14,3 +14,8 @@
     owner: root
     group: root
     mode: "0644"
+
+- name: Update the package lists for its dependencies
+  ansible.builtin.import_tasks: apt_lists.yml
+  vars:
+    install_apt_names: ["{{ install_file }}"]

@@ -3,6 +3,8 @@
 - name: Download the package to the control machine
   delegate_to: localhost
   become: false
+  vars:
+    ansible_become: false # an inventory's variable would override the keyword
   check_mode: false
   # The first host fills the cache for the others.
   throttle: 1

@@ -2,12 +2,12 @@
 - name: Compare the package with the installed version
   ansible.builtin.import_tasks: versions.yml
 
-- name: Warn about another version
-  ansible.builtin.debug:
-    msg: >-
-      WARNING: {{ inventory_hostname }} keeps {{ install_version }}, although {{ install_label }} is {{ install_new_version }}. Replacing it
-      interrupts the agents: install it on one host at a time, and restart them.
-  when: install_is_present and install_version != install_new_version
+# The agents' final check fails with this text.
+- name: Record whether the host has another version
+  ansible.builtin.set_fact:
+    install_mismatch: >-
+      {{ 'the host has %s, but %s is %s (playbooks/upgrade.yml replaces it)' | format(install_version, install_label, install_new_version)
+         if install_is_present and install_version != install_new_version else '' }}
 
 - name: Install the package unless another version is installed
   when: not install_is_present or install_version == install_new_version and not install_is_complete

@@ -14,6 +14,8 @@
   check_mode: false
   delegate_to: localhost
   become: false
+  vars:
+    ansible_become: false # an inventory's variable would override the keyword
   when: install_is_older
 
 # Cluster version N corresponds to data format N + 2.
@@ -43,6 +45,8 @@
   check_mode: false
   delegate_to: localhost
   become: false
+  vars:
+    ansible_become: false # an inventory's variable would override the keyword
   when: install_changes_major
 
 - name: Verify that the upgrade does not skip a release

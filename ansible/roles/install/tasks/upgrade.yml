@@ -6,7 +6,7 @@
   ansible.builtin.include_role:
     name: gate
   vars:
-    gate_spare: true
+    gate_spare: "{{ not rocinante_allow_downtime | default(false) | bool }}"
   when: install_lock.stdout | default('') == 'waited'
 
 - name: Record the cluster version before the upgrade

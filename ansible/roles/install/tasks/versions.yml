@@ -20,6 +20,8 @@
   check_mode: false
   delegate_to: localhost
   become: false
+  vars:
+    ansible_become: false # an inventory's variable would override the keyword
 
 - name: Verify that the package is rocinante
   ansible.builtin.fail:

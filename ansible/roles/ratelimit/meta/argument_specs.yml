@@ -4,7 +4,7 @@ argument_specs:
     short_description: Deploys the global rate limit agent for Envoy or nginx
     description:
       - Does not manage the proxy or its configuration. See docs/limits.md for the required lines.
-      - Requires the package and the cluster configuration file on the host, as on every node.
+      - Fails unless the host's agents are connected and ready afterwards.
     options:
       ratelimit_limits:
         type: str

@@ -5,13 +5,13 @@
       ansible.builtin.include_role:
         name: gate
       vars:
-        gate_spare: true
+        gate_spare: "{{ roll_hand_over and not rocinante_allow_downtime | default(false) | bool }}"
 
     - name: Transfer leadership
       ansible.builtin.command:
         argv: [rocinante, leader, transfer, --cluster, "{{ facts_endpoints }}"]
       changed_when: true
-      when: roll_hand_over and gate_leader == facts_node.name
+      when: roll_hand_over and gate_leader == facts_node.name and facts_peers | length > 1
 
     # Ansible runs no rescue after a lost connection or Ctrl-C, so this is then the last message.
     - name: Print the recovery command

@@ -1,4 +1,8 @@
 ---
+- name: Verify that the node may be restarted
+  ansible.builtin.import_tasks: check_size.yml
+  when: roll_hand_over and roll_wanted
+
 - name: Decide whether to update this node
   ansible.builtin.set_fact:
     roll_selected: "{{ roll_wanted }}"

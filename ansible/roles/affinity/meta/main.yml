@@ -1,0 +1,5 @@
+---
+galaxy_info:
+  description: Deploys the affinity agent for nginx, Envoy or Caddy
+  standalone: false
+dependencies: []

@@ -1,0 +1,243 @@
+"""Inspects, updates and verifies the agents of a host. Runs there as root, with the standard library only.
+
+    inspect [VIRTUAL_ADDRESS ...]    prints the state of the host as JSON
+    apply                            restarts or reloads the outdated agents, and prints what it did
+    verify SINCE_S TIMEOUT_S         waits until the cluster has a healthy report of each agent from after SINCE_S
+
+What an agent needs is derived from the host, never from what the current run changed, so the next run completes an
+interrupted one. All times are seconds of the monotonic clock, which systemd uses too.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+ROOT = Path("/")
+CONFIG: Final = "etc/rocinante/rocinante.yaml"
+AUTHORITY: Final = "etc/rocinante/authority.crt"
+TOKEN: Final = "etc/rocinante/agents.env"
+PACKAGE: Final = "var/lib/dpkg/info/rocinante.list"
+MARKERS: Final = "run/rocinante-ansible"
+"""Holds UNIT.reloaded, UNIT.unverified, and `restart`, which outdates all agents that started before it was touched."""
+POLL_INTERVAL_S: Final = 2.0
+RELOAD_DELAY_S: Final = 1.0
+"""Time after SIGHUP in which an agent may still report through its previous connection."""
+_BOOT_TIME_S: Final = -time.monotonic() + time.time()
+_AGENT_UNIT: Final = re.compile(r"rocinante-(affinity|conntrack|haproxy|ipvs|ratelimit|sniffer@.+)")
+_CREDENTIAL_OPTION: Final = re.compile(r"\0(--(?:config|token-file|cacert|cert|key))[=\0]([^\0]+)")
+
+
+class AgentProblem(Exception):
+    """An agent cannot be updated, or does not work."""
+
+
+class Unit(NamedTuple):
+    name: str
+    pid: int
+    """0 unless the agent is running."""
+    started_s: float
+
+    @property
+    def kind(self) -> str:
+        """The agent's kind in `rocinante agent list`."""
+        return "sniff" if "@" in self.name else self.name.removeprefix("rocinante-")
+
+    def marker(self, suffix: str) -> Path:
+        return ROOT / MARKERS / f"{self.name}.{suffix}"
+
+
+def run(*command: str, environment: dict[str, str] | None = None) -> str:
+    """Returns the output of a command. Raises AgentProblem if it fails."""
+    try:
+        result = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
+    except OSError as error:
+        raise AgentProblem(str(error)) from None
+    if result.returncode:
+        raise AgentProblem(f"`{' '.join(command[:3])}` failed: {result.stderr.strip()}")
+    return result.stdout
+
+
+def read_text(path: str) -> str:
+    try:
+        return (ROOT / path).read_text(errors="replace")
+    except OSError:
+        return ""
+
+
+def changed_at_s(*paths: str | Path) -> float:
+    """Returns the time of the last change to any of the files. Uses ctime, because a copy may preserve its mtime."""
+    times = [(ROOT / path).stat().st_ctime for path in paths if (ROOT / path).exists()]
+    return max(times, default=0.0) - _BOOT_TIME_S
+
+
+def list_services() -> list[str]:
+    """Returns the names of Rocinante's services that are enabled or running."""
+    links = [
+        *(ROOT / "etc/systemd/system/multi-user.target.wants").glob("rocinante*.service"),
+        *(ROOT / "run/systemd/units").glob("invocation:rocinante*.service"),
+    ]
+    return sorted({link.stem.removeprefix("invocation:") for link in links})
+
+
+def list_units() -> list[Unit]:
+    units = []
+    for name in filter(_AGENT_UNIT.fullmatch, list_services()):
+        output = run("systemctl", "show", "--property=MainPID,ExecMainStartTimestampMonotonic", name)
+        values = dict(line.split("=", 1) for line in output.splitlines())
+        units.append(Unit(name, int(values["MainPID"]), int(values["ExecMainStartTimestampMonotonic"]) / 1e6))
+    return units
+
+
+def required_action(unit: Unit) -> str:
+    """Returns the systemctl command that brings an agent up to date, or "" if it is."""
+    options = f"etc/default/{unit.name.partition('@')[0]}"
+    if not unit.pid or changed_at_s(PACKAGE, TOKEN, options, f"{MARKERS}/restart") > unit.started_s:
+        return "restart"
+    loaded_s = max(unit.started_s, changed_at_s(unit.marker("reloaded")))
+    return "reload" if changed_at_s(CONFIG, AUTHORITY) > loaded_s else ""
+
+
+def read_credentials(unit: Unit) -> tuple[dict[str, str], dict[str, str]]:
+    """Returns the options and the environment variables with which a running agent connects."""
+    options = dict(_CREDENTIAL_OPTION.findall(read_text(f"proc/{unit.pid}/cmdline")))
+    entries = read_text(f"proc/{unit.pid}/environ").split("\0")
+    return options, dict(entry.split("=", 1) for entry in entries if entry.startswith("ROCINANTE_"))
+
+
+def read_tokens(path: str) -> list[str]:
+    return re.findall(r"(?m)^\s*([^#\s]\S*)", read_text(path))
+
+
+def presented_tokens(unit: Unit) -> list[str]:
+    """Returns the token that an agent presents once it is up to date; none if a certificate identifies it."""
+    options, variables = read_credentials(unit)
+    if "--token-file" in options:
+        return read_tokens(options["--token-file"])[:1]
+    if tokens := re.findall(r"(?m)^ROCINANTE_TOKEN=[\"']?([^\"'\s]+)", read_text(TOKEN)):
+        return tokens[-1:]
+    if "--cert" in options or "ROCINANTE_CERT" in variables:
+        return []
+    return [variables.get("ROCINANTE_TOKEN") or "anonymous"]
+
+
+def holds_virtual_address(configured: list[str]) -> bool:
+    """Returns whether this host is an active gateway or director. Works while its agent is down."""
+    names = configured + re.findall(
+        r"(?m)^#.*|--virtual-address[= ]+([0-9a-fA-F.:]+)", read_text("etc/default/rocinante-conntrack")
+    )
+    virtual = {ipaddress.ip_interface(name).ip for name in names if name}
+    for ipv4, ipv6 in re.findall(r"(?m)^(?:TCP|UDP|SCTP) +(?:(\w{8})|\[(.+)\]):", read_text("proc/net/ip_vs")):
+        virtual.add(ipaddress.ip_address(ipv6 or bytes.fromhex(ipv4)))
+    # With direct routing, a standby director that is also a real server has the address on its loopback interface.
+    return bool(virtual) and any(
+        ipaddress.ip_address(address["local"]) in virtual
+        for link in json.loads(run("ip", "-json", "address"))
+        for address in link["addr_info"]
+        if link["ifname"] != "lo"
+    )
+
+
+def inspect(virtual_addresses: list[str]) -> dict[str, object]:
+    def digests(tokens: list[str]) -> list[str]:
+        return [hashlib.sha256(token.encode()).hexdigest() for token in tokens]
+
+    units = list_units()
+    return {
+        "time_s": time.monotonic(),
+        "units": [unit.name for unit in units],
+        # An agent that failed after its update must stop the next run too, before that reaches the active host.
+        "outdated": any(required_action(unit) or unit.marker("unverified").exists() for unit in units),
+        "unverified": any(unit.marker("unverified").exists() for unit in units),
+        "active": bool(units) and holds_virtual_address(virtual_addresses),
+        "has_node": any(name.startswith("rocinante@") for name in list_services()),
+        "config": read_text(CONFIG),
+        "authority": read_text(AUTHORITY),
+        "accepted_tokens": digests(read_tokens("etc/rocinante/tokens")),
+        "presented_tokens": digests([token for unit in units for token in presented_tokens(unit)]),
+    }
+
+
+def apply() -> None:
+    for unit in list_units():
+        if action := required_action(unit):
+            (ROOT / MARKERS).mkdir(exist_ok=True)
+            unit.marker("unverified").touch()
+            run("systemctl", action, unit.name)
+            if action == "reload":
+                unit.marker("reloaded").touch()
+            print(action, unit.name)
+
+
+def check_agent(unit: Unit, since_s: float, package_version: str) -> None:
+    """Raises AgentProblem unless the cluster has a healthy report that this process sent after `since_s`.
+
+    The agent's own /ready is no proof, because an agent keeps serving without the cluster. The query uses the agent's
+    credentials, so it also shows that the agent can open a new connection."""
+    if not unit.pid:
+        raise AgentProblem("it is not running")
+    options, variables = read_credentials(unit)
+    command = ["rocinante", "agent", "list", "--output=json", *map("=".join, options.items())]
+    asked_s = time.monotonic()
+    output = run(*command, environment={"PATH": os.environ["PATH"], "ROCINANTE_TOKEN": "", **variables})
+    since_s = max(since_s, unit.started_s, changed_at_s(unit.marker("reloaded")) + RELOAD_DELAY_S)
+    interface = unit.name.partition("@")[2]
+    reports: list[dict[str, Any]] = [
+        report
+        for report in json.loads(output)["agents"]
+        if (report["kind"], report["host"]) == (unit.kind, socket.gethostname())
+        and (not interface or interface in report["place"].split(", "))
+        and asked_s - report["heard_ms"] / 1000 >= since_s
+    ]
+    if not reports:
+        raise AgentProblem("the cluster has no recent report from it")
+    # The host may run other agents of this kind, outside these units.
+    uptime_ms = 1000 * (asked_s - unit.started_s)
+    report = min(reports, key=lambda report: abs(report["up_ms"] + report["heard_ms"] - uptime_ms))
+    if not report["ready"]:
+        raise AgentProblem(f"it is not ready: {report['problem']}")
+    if not re.match(re.escape(report["version"].replace(".dev", "dev")) + r"\b", package_version.replace("~", "")):
+        raise AgentProblem(f"it runs {report['version']}, but {package_version} is installed")
+
+
+def verify(since_s: float, timeout_s: float) -> None:
+    deadline_s = time.monotonic() + timeout_s
+    verified: set[str] = set()
+    while True:
+        problems = []
+        for unit in list_units():
+            if unit.name in verified:
+                continue
+            try:
+                check_agent(unit, since_s, run("dpkg-query", "--show", "--showformat=${Version}", "rocinante"))
+            except AgentProblem as problem:
+                problems.append(f"{unit.name}: {problem} (journalctl -u {unit.name})")
+            else:
+                verified.add(unit.name)
+                unit.marker("unverified").unlink(missing_ok=True)
+        if not problems:
+            return
+        if time.monotonic() >= deadline_s:
+            raise AgentProblem("; ".join(problems))
+        time.sleep(POLL_INTERVAL_S)
+
+
+if __name__ == "__main__":
+    try:
+        if sys.argv[1] == "inspect":
+            print(json.dumps(inspect(sys.argv[2:])))
+        elif sys.argv[1] == "apply":
+            apply()
+        else:
+            verify(float(sys.argv[2]), float(sys.argv[3]))
+    except AgentProblem as error:
+        sys.exit(str(error))

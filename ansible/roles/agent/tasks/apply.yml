@@ -1,0 +1,7 @@
+---
+- name: Restart or reload the outdated agents
+  ansible.builtin.command:
+    argv: [python3, -I, "-", apply]
+    stdin: "{{ agent_script }}"
+  register: agent_applied
+  changed_when: agent_applied.stdout | length > 0

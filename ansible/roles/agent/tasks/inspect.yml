@@ -1,0 +1,22 @@
+---
+- name: Apply the prefixed inventory variables
+  ansible.builtin.import_role:
+    name: facts
+    tasks_from: prefixed
+
+- name: Inspect the agents
+  ansible.builtin.command:
+    argv: "{{ ['python3', '-I', '-', 'inspect'] + agent_addresses | selectattr('address', 'defined') | map(attribute='address') | list }}"
+    stdin: "{{ agent_script }}"
+  register: agent_inspection
+  changed_when: false
+  check_mode: false
+  vars:
+    agent_addresses: >-
+      {{ (gateway_addresses | default([]) if 'gateways' in group_names else [])
+         + (director_addresses | default([]) if 'directors' in group_names else []) }}
+
+- name: Record the state of the agents
+  ansible.builtin.set_fact:
+    agent_state: "{{ agent_inspection.stdout | from_json }}"
+    agent_due: false

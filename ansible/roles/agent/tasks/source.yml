@@ -1,0 +1,23 @@
+---
+# Only the nodes show how far a migration or a rotation has progressed. The inventory has its goal.
+- name: Inspect the nodes outside this play
+  ansible.builtin.command:
+    argv: [python3, -I, "-", inspect]
+    stdin: "{{ agent_script }}"
+  loop: "{{ [] if agent_peer_states else agent_peers }}"
+  delegate_to: "{{ item }}"
+  register: agent_outside
+  changed_when: false
+  failed_when: false
+  ignore_unreachable: true
+  # Otherwise any_errors_fatal still aborts the play on an unreachable host.
+  ignore_errors: true
+  check_mode: false
+  vars:
+    ansible_ssh_timeout: 10
+
+- name: Select the node whose files the agents follow
+  ansible.builtin.set_fact:
+    agent_source: >-
+      {{ (agent_peer_states + agent_outside.results | default([]) | map(attribute='stdout', default='') | select
+          | map('from_json') | selectattr('has_node') | list + [{}]) | first }}

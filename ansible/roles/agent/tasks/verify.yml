@@ -1,0 +1,18 @@
+---
+- name: Wait until the agents are connected and ready
+  ansible.builtin.command:
+    argv: [python3, -I, "-", verify, "{{ agent_state.time_s }}", "{{ agent_timeout_s }}"]
+    stdin: "{{ agent_script }}"
+  register: agent_verified
+  changed_when: false
+  failed_when: false
+
+- name: Fail unless the agents work and have the expected version
+  ansible.builtin.fail:
+    msg: >-
+      The agents of {{ inventory_hostname }} failed their check: {{ agent_problem }}. No further agent was restarted. Fix the cause,
+      then run this again.
+  when: not ansible_check_mode and agent_problem | length > 0
+  vars:
+    agent_problem: >-
+      {{ agent_verified.stderr | default(agent_verified.msg, true) if agent_verified.rc | default(1) != 0 else install_mismatch | default('') }}

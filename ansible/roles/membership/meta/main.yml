@@ -1,0 +1,5 @@
+---
+galaxy_info:
+  description: Adds this host to the running cluster of its datacenter
+  standalone: false
+dependencies: []

@@ -1,0 +1,5 @@
+---
+galaxy_info:
+  description: Deploys the global rate limit agent for Envoy or nginx
+  standalone: false
+dependencies: []

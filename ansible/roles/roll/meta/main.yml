@@ -1,0 +1,5 @@
+---
+galaxy_info:
+  description: Applies an action to one node while the cluster keeps serving
+  standalone: false
+dependencies: []

@@ -1,0 +1,119 @@
+"""Tests the decisions of the agent role's host script, with a directory as the host and recorded command output."""
+
+from __future__ import annotations
+
+import json
+import socket
+import time
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from tests.e2e.ansible.commands import COLLECTION
+
+
+class FakeHost:
+    """A host whose IPVS agent started a minute ago, and is healthy."""
+
+    def __init__(self, root: Path) -> None:
+        self.script: Any = ModuleType("host_agents")
+        # An import would leave bytecode in the collection.
+        exec((COLLECTION / "roles/agent/files/host_agents.py").read_text(), vars(self.script))
+        self.script.ROOT = root
+        self.script.run = self._run
+        self.pid = 7
+        self.started_s = time.monotonic() - 60
+        self.actions: list[str] = []
+        self.report = {"kind": "ipvs", "host": socket.gethostname(), "ready": True, "version": "0.6.0.dev0"}
+        self.report |= {"heard_ms": 0, "up_ms": 60_000}
+        self.write("run/systemd/units/invocation:rocinante-ipvs.service")
+        self.write("run/systemd/units/invocation:rocinante-backup.service")
+
+    def write(self, path: str, text: str = "") -> None:
+        (self.script.ROOT / path).parent.mkdir(parents=True, exist_ok=True)
+        (self.script.ROOT / path).write_text(text)
+
+    def _run(self, program: str, action: str, *_: str, **__: object) -> str:
+        if program == "systemctl" and action != "show":
+            self.actions.append(action)
+        if action == "restart":
+            self.started_s = time.monotonic()
+        addresses = [("lo", "192.0.2.2"), ("eth0", "192.0.2.1"), ("eth0", "2001:db8::1")]
+        return {
+            "systemctl": f"MainPID={self.pid}\nExecMainStartTimestampMonotonic={int(self.started_s * 1e6)}",
+            "dpkg-query": "0.6.0~dev0.202601010000",
+            "rocinante": json.dumps({"agents": [self.report]}),
+            "ip": json.dumps([{"ifname": name, "addr_info": [{"local": address}]} for name, address in addresses]),
+        }[program]
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> FakeHost:
+    return FakeHost(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("path", "actions"),
+    [
+        ("var/lib/dpkg/info/rocinante.list", ["restart"]),
+        ("etc/rocinante/agents.env", ["restart"]),
+        ("etc/default/rocinante-ipvs", ["restart"]),
+        ("run/rocinante-ansible/restart", ["restart"]),
+        ("etc/rocinante/rocinante.yaml", ["reload"]),
+        ("etc/rocinante/authority.crt", ["reload"]),
+        ("etc/default/rocinante-haproxy", []),
+    ],
+)
+def test_changed_file_updates_agent_once(host: FakeHost, path: str, actions: list[str]) -> None:
+    host.write(path)
+    host.script.apply()
+    host.script.apply()
+    assert host.actions == actions
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"heard_ms": 5000}, "no recent report"),
+        ({"host": "another-host"}, "no recent report"),
+        ({"kind": "conntrack"}, "no recent report"),
+        ({"ready": False, "problem": "no sync daemon"}, "not ready: no sync daemon"),
+        ({"version": "0.5.0"}, "it runs 0.5.0"),
+        ({"version": "0.6.0"}, "it runs 0.6.0"),
+    ],
+)
+def test_updated_agent_stays_queued_until_verified(host: FakeHost, change: dict[str, object], message: str) -> None:
+    host.write("etc/rocinante/agents.env")
+    host.script.apply()
+    healthy = host.report
+    host.report = healthy | change
+    with pytest.raises(host.script.AgentProblem, match=message):
+        host.script.verify(0, 0)
+    assert host.script.inspect([])["outdated"]
+    host.report = healthy
+    host.script.verify(0, 0)
+    assert not host.script.inspect([])["outdated"]
+
+
+def test_stopped_agent_fails_verification(host: FakeHost) -> None:
+    host.pid = 0
+    with pytest.raises(host.script.AgentProblem, match="not running"):
+        host.script.verify(0, 0)
+
+
+@pytest.mark.parametrize(
+    ("path", "text", "is_active"),
+    [
+        ("proc/net/ip_vs", "TCP  C0000201:0050 rr", True),
+        ("proc/net/ip_vs", "UDP  [2001:0db8:0000:0000:0000:0000:0000:0001]:0035 rr", True),
+        ("proc/net/ip_vs", "TCP  C0000202:0050 rr\n  -> C0000201:0050 Route 1 0 0", False),
+        ("etc/default/rocinante-conntrack", "CONNTRACK_OPTIONS=--virtual-address 192.0.2.1", True),
+        ("etc/default/rocinante-conntrack", "#   --virtual-address 192.0.2.1", False),
+    ],
+)
+def test_host_with_virtual_address_is_active(host: FakeHost, path: str, text: str, is_active: bool) -> None:
+    host.write(path, text)
+    assert host.script.inspect(["192.0.2.9/24"])["active"] == is_active
+    assert host.script.inspect(["192.0.2.1/24"])["active"]
