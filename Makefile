@@ -29,7 +29,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-test molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -192,16 +192,19 @@ systemd-test: setup-dev ## Test the Debian package and the units on a systemd ho
 	@$(BOOTSTRAP) apt lintian
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/packaging/test_deb_lifecycle.py tests/e2e/systemd/test_units.py tests/e2e/systemd/test_scheduled_backups.py $(ARGS)
 
-collection-test: setup-dev ## Lint the Ansible collection and test its playbooks without hosts
+collection-lint: setup-dev ## Run ansible-lint
+	cd ansible && PATH="$(CURDIR)/.venv/bin:$$PATH" ansible-lint -q $(ARGS) </dev/null
+
+collection-test: setup-dev ## Test the Ansible playbooks without hosts
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/ansible $(ARGS)
 
 molecule: setup-dev ## Run the molecule scenarios (root; SCENARIO="default upgrade" ARGS="--jobs 2")
 	@$(BOOTSTRAP) apt-test
 	@$(BOOTSTRAP) add requirements-molecule.lock
-	@$(MAKE) --no-print-directory package ARGS=
+	@$(MAKE) --no-print-directory --jobs 2 lab-tree lab-packages ARGS=
 	$(PY) -m tests.e2e.hosts.scenarios $(SCENARIO) --package $$(ls -t dist/rocinante_*.deb | head -n 1) $(ARGS)
 
-failure-test: setup-dev ## Fail each state-changing Ansible task once and check the cluster (root; ARGS="upgrade --resume")
+failure-test: setup-dev ## Fail each state-changing Ansible task once and check the cluster (root; ARGS="--sample 2")
 	@$(BOOTSTRAP) apt-test
 	@$(MAKE) --no-print-directory package ARGS=
 	$(PY) -m tests.e2e.hosts.failures --package $$(ls -t dist/rocinante_*.deb | head -n 1) $(ARGS)
@@ -267,6 +270,13 @@ checks: setup-dev
 	$(PY) -m tests.tools.generate_proto --check
 	$(PY) -m tests.tools.check_lock
 	$(PY) -m pytest -q -p no:cacheprovider tests/architecture
+
+lab-tree: setup
+	@$(PY) -m tests.e2e.hosts tree
+
+# Without the git history, only the scenarios that need the previous release fail.
+lab-packages: package
+	-@$(PY) -m tests.e2e.hosts packages --previous
 
 .deps/python-%/bin/python:
 	@$(call conda,.deps/python-$*,$(if $(filter %t,$*),python-freethreading=$(*:t=),python=$* python-gil))

@@ -7,9 +7,6 @@ prerun: false
 ansible:
   executor:
     backend: ansible-playbook
-    args:
-      ansible_playbook:
-        - --inventory=${MOLECULE_PROJECT_DIRECTORY}/extensions/molecule/inventory/one.yml
   env:
     ANSIBLE_ROLES_PATH: ${MOLECULE_PROJECT_DIRECTORY}/roles
     ANSIBLE_CALLBACK_PLUGINS: ${MOLECULE_PROJECT_DIRECTORY}/../tests/e2e/hosts/plugins
@@ -28,11 +25,10 @@ ansible:
       callback_result_format: yaml
     ssh_connection:
       pipelining: true
+      # Without the default compression, which costs seconds for each copy of the package.
+      ssh_args: -o ControlMaster=auto -o ControlPersist=300s -o ServerAliveInterval=5
   playbooks:
     create: ../create.yml
     destroy: ../destroy.yml
-    prepare: ../prepare.yml
     converge: converge.yml
     verify: verify.yml
-scenario:
-  test_sequence: [destroy, create, prepare, converge, verify, destroy]

@@ -4,9 +4,15 @@
   gather_facts: false
   vars_files: [inventory/group_vars/all.yml]
   tasks:
+    - name: Remove the lab of an interrupted run
+      ansible.builtin.command:
+        argv: ["{{ lab_tool_python }}", -m, tests.e2e.hosts, down, "{{ lab_name }}"]
+        chdir: "{{ lab_source }}"
+      changed_when: true
+
     - name: Build the test packages
       ansible.builtin.command:
-        argv: "{{ [lab_tool_python, '-m', 'tests.e2e.hosts', 'packages'] + (['--previous'] if lab_previous else []) }}"
+        argv: "{{ [lab_tool_python, '-m', 'tests.e2e.hosts', 'packages'] + lab_package_options }}"
         chdir: "{{ lab_source }}"
       changed_when: true
 
@@ -16,6 +22,10 @@
         chdir: "{{ lab_source }}"
       changed_when: true
       vars:
+        # A host's name is its datacenter and a letter.
         lab_layout: >-
-          {{ dict(lab_datacenters | zip(lab_datacenters | map('extract', groups))) }}
-        lab_datacenters: "{{ groups | dict2items | map(attribute='key') | select('match', 'dc[0-9]+$') | sort }}"
+          {%- set layout = {} -%}
+          {%- for host in groups['all'] | select('match', 'dc') | sort -%}
+          {%- set _ = layout.setdefault(host[:-1], []).append(host) -%}
+          {%- endfor -%}
+          {{ layout }}

@@ -46,6 +46,8 @@ def _build_packages(arguments: argparse.Namespace) -> None:
     if arguments.previous:
         packages.build_previous()
     print(packages.build_from_newest(arguments.dist))
+    if arguments.bad:
+        packages.build_bad()
 
 
 def _run_on_host(arguments: argparse.Namespace) -> None:
@@ -79,6 +81,7 @@ def main() -> int:
     packages_parser.add_argument(
         "--previous", action="store_true", help="also build the previous release from the git history"
     )
+    packages_parser.add_argument("--bad", action="store_true", help="also build a package whose node cannot start")
     packages_parser.set_defaults(do=_build_packages)
     up_parser = subparsers.add_parser("up", help="create a lab and wait until all hosts have booted")
     up_parser.add_argument(

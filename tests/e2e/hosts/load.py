@@ -40,10 +40,11 @@ import httpx
 from rocinante.client import Client
 from rocinante.errors import RocinanteError
 from rocinante.net.tls import CA_CERT_ENV_VAR
+from rocinante.net.tokens import TOKEN_ENV_VAR
 
 WRITER_COUNT: Final = 8
 VALUE: Final = "x" * 100
-PAUSE_S: Final = 0.01
+PAUSE_S: Final = 0.05
 POLL_INTERVAL_S: Final = 0.1
 POLL_TIMEOUT_S: Final = 2.0
 EXAMPLES_MAX: Final = 20
@@ -93,12 +94,14 @@ class NodeMonitor:
     """The time of the first failed request since the node was last ready."""
 
     def watch(self, stop: threading.Event) -> None:
+        token = os.environ.get(TOKEN_ENV_VAR)
+        headers = {"Authorization": f"Bearer {token}"} if token else {}
         ca_file = os.environ.get(CA_CERT_ENV_VAR)
         while not stop.is_set():
             verify = ssl.create_default_context(cafile=ca_file) if ca_file else False
             scheme = "https" if ca_file else "http"
             with httpx.Client(
-                base_url=f"{scheme}://{self.rest_endpoint}", timeout=POLL_TIMEOUT_S, verify=verify
+                base_url=f"{scheme}://{self.rest_endpoint}", timeout=POLL_TIMEOUT_S, verify=verify, headers=headers
             ) as http:
                 self._poll_until_failure(http, stop)
 

@@ -1,12 +1,13 @@
-"""Builds the packages that scenarios install: the current one, a next version, and a bad one whose node fails to start.
+"""Builds the packages that scenarios install: the current one, the previous release, and one whose node fails to start.
 
-The next and bad packages are the current one repacked with another version number. The bad one also has an extra line
+The bad package is the current one, repacked with a higher version and with an extra line
 that aborts node startup. Everything else in it works, as with a real bug. The package of the previous release is built
 from the git history with that release's build script."""
 
 from __future__ import annotations
 
 import fcntl
+import re
 import shutil
 import sys
 import tempfile
@@ -19,11 +20,8 @@ ROOT: Final = Path(__file__).resolve().parents[3]
 PACKAGE_DIR: Final = STATE_DIR.parent / "rocinante-lab-packages"
 """The directory where scenarios look for the packages (see
 ansible/extensions/molecule/inventory/group_vars/all.yml)."""
-NEXT_VERSION: Final = "99.0.0"
-BAD_VERSION: Final = "99.0.1"
 BUILD_TIMEOUT_S: Final = 600.0
 _PYTHON_PACKAGE_DIR: Final = Path("opt/rocinante/lib/python3/rocinante")
-_VERSION_LINE: Final = "__version__: Final = "
 
 
 def build_from_newest(dist: Path) -> Path:
@@ -32,19 +30,20 @@ def build_from_newest(dist: Path) -> Path:
     If `dist` has no package, the last ones built are reused. Raises LabError if there are none."""
     source_package = max(dist.glob("rocinante_*.deb"), key=lambda path: path.stat().st_mtime, default=None)
     if source_package is not None:
-        build_variants(source_package)
+        use_package(source_package)
     elif not (PACKAGE_DIR / "rocinante_now.deb").exists():
         raise LabError(f"no package found in {dist}: run `make package` first")
     return PACKAGE_DIR
 
 
-def build_variants(source_package: Path) -> None:
-    """Builds rocinante_now.deb, rocinante_next.deb and rocinante_bad.deb, unless they are newer than
-    `source_package`."""
+def use_package(source_package: Path) -> None:
+    """Copies a package to rocinante_now.deb, unless that is newer."""
     PACKAGE_DIR.mkdir(parents=True, exist_ok=True)
+    current = PACKAGE_DIR / "rocinante_now.deb"
     with (PACKAGE_DIR / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # scenarios may run concurrently
-        _build_variants(source_package)
+        if _is_outdated(current, source_package):
+            shutil.copy(source_package, current)
 
 
 def build_previous() -> None:
@@ -81,41 +80,30 @@ def _build_release(version: str, commit: str, path: Path) -> None:
         next(Path(scratch).glob("*.deb")).rename(path)
 
 
-def _build_variants(source_package: Path) -> None:
-    outputs = {name: PACKAGE_DIR / f"rocinante_{name}.deb" for name in ("now", "next", "bad")}
-    if all(path.exists() and path.stat().st_mtime >= source_package.stat().st_mtime for path in outputs.values()):
+def build_bad() -> None:
+    """Builds rocinante_bad.deb from rocinante_now.deb, unless it is newer."""
+    current = PACKAGE_DIR / "rocinante_now.deb"
+    bad = PACKAGE_DIR / "rocinante_bad.deb"
+    if not _is_outdated(bad, current):
         return
     with tempfile.TemporaryDirectory(prefix="rocinante-packages-") as scratch:
         tree = Path(scratch, "tree")
-        run_command("dpkg-deb", "--raw-extract", source_package, tree, timeout_s=BUILD_TIMEOUT_S)
-        _set_version(tree, NEXT_VERSION)
-        _build_deb(tree, outputs["next"])
-        _set_version(tree, BAD_VERSION)
+        run_command("dpkg-deb", "--raw-extract", current, tree, timeout_s=BUILD_TIMEOUT_S)
+        control = tree / "DEBIAN" / "control"
+        control.write_text(re.sub(r"(?m)^Version: .*", r"\g<0>+bad", control.read_text()))
+        (tree / "DEBIAN" / "md5sums").unlink()
         command = tree / _PYTHON_PACKAGE_DIR / "cli" / "node.py"
         text = command.read_text()
         offset = text.index("    raise SystemExit(run(config")
         command.write_text(text[:offset] + '    raise SystemExit("this package cannot start")\n' + text[offset:])
-        _build_deb(tree, outputs["bad"])
-    shutil.copy(source_package, outputs["now"])
+        _build_deb(tree, bad)
 
 
-def _set_version(tree: Path, version: str) -> None:
-    control = tree / "DEBIAN" / "control"
-    lines = [
-        f"Version: {version}" if line.startswith("Version:") else line for line in control.read_text().splitlines()
-    ]
-    control.write_text("\n".join(lines) + "\n")
-    module = tree / _PYTHON_PACKAGE_DIR / "version.py"
-    lines = module.read_text().splitlines()
-    matches = [number for number, line in enumerate(lines) if line.startswith(_VERSION_LINE)]
-    if len(matches) != 1:
-        raise LabError(f"{module}: expected exactly one __version__ line")
-    lines[matches[0]] = f'{_VERSION_LINE}"{version}"'
-    module.write_text("\n".join(lines) + "\n")
-    (tree / "DEBIAN" / "md5sums").unlink(missing_ok=True)
+def _is_outdated(path: Path, source: Path) -> bool:
+    return not path.exists() or path.stat().st_mtime < source.stat().st_mtime
 
 
 def _build_deb(tree: Path, path: Path) -> None:
     scratch = path.with_suffix(".part")
-    run_command("dpkg-deb", "--root-owner-group", "-Zgzip", "-z1", "--build", tree, scratch, timeout_s=BUILD_TIMEOUT_S)
+    run_command("dpkg-deb", "--root-owner-group", "-Zzstd", "-z1", "--build", tree, scratch, timeout_s=BUILD_TIMEOUT_S)
     scratch.rename(path)

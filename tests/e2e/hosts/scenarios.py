@@ -2,10 +2,7 @@
 
 The scenarios are in ansible/extensions/molecule. Each has its own hosts and a timeout, so several can run concurrently
 (`--jobs`). Molecule only warns about a missing playbook, so its recap is also parsed, and a missing playbook fails the
-scenario. The hosts are always removed at the end, and leftover resources count as a failure.
-
-`together` combines default and upgrade in one lab, for when there is no time to run all scenarios. It runs only if it
-is named explicitly."""
+scenario. The hosts are always removed at the end, and leftover resources count as a failure."""
 
 from __future__ import annotations
 
@@ -30,8 +27,7 @@ ROOT: Final = Path(__file__).resolve().parents[3]
 COLLECTION: Final = ROOT / "ansible"
 SCENARIO_DIR: Final = COLLECTION / "extensions" / "molecule"
 LOG_DIR: Final = ROOT / ".molecule"
-TIMEOUT_S: Final = 1500.0
-TOGETHER: Final = "together"
+TIMEOUT_S: Final = 2400.0
 FAILURE_LINES_MAX: Final = 60
 FAILURE_COLUMNS_MAX: Final = 400
 _MISSING_PATTERN: Final = re.compile(r"missing[=: ]+(\d+)", re.IGNORECASE)
@@ -87,6 +83,7 @@ def run_scenario(name: str, molecule: Path, timeout_s: float) -> ScenarioResult:
     start = time.monotonic()
     log, report = LOG_DIR / f"{name}.log", LOG_DIR / f"{name}.json"
     report.unlink(missing_ok=True)
+    (LOG_DIR / f"{name}-playbooks.log").unlink(missing_ok=True)
     environment = {
         **os.environ,
         "PATH": f"{molecule.parent}:{os.environ.get('PATH', '')}:/usr/sbin:/sbin",
@@ -128,23 +125,21 @@ def run_scenario(name: str, molecule: Path, timeout_s: float) -> ScenarioResult:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.hosts.scenarios", description=__doc__.partition("\n")[0])
-    parser.add_argument(
-        "scenario", nargs="*", help=f"one or more of {', '.join(list_scenarios())}; default: all except {TOGETHER}"
-    )
+    parser.add_argument("scenario", nargs="*", help=f"one or more of {', '.join(list_scenarios())}; default: all")
     parser.add_argument("--package", type=Path, required=True, help="the .deb to install")
     parser.add_argument("--molecule", type=Path, default=ROOT / ".venv/bin/molecule", help="path of molecule")
     parser.add_argument("--on", choices=list(SYSTEMS), default=next(iter(SYSTEMS)), help="system image of the hosts")
     parser.add_argument("--jobs", type=int, default=1, help="number of concurrent scenarios (default: 1)")
     parser.add_argument("--timeout", type=float, default=TIMEOUT_S, help="timeout per scenario in seconds")
     arguments = parser.parse_args()
-    selected = arguments.scenario or [name for name in list_scenarios() if name != TOGETHER]
+    selected = arguments.scenario or list_scenarios()
     if unknown := set(selected) - set(list_scenarios()):
         parser.error(f"no such scenario: {', '.join(sorted(unknown))}")
     LOG_DIR.mkdir(exist_ok=True)
     os.environ[SYSTEM_ENV_VAR] = arguments.on  # read by all code that creates hosts, including molecule's playbooks
     try:
         ensure_tree()
-        packages.build_variants(arguments.package)
+        packages.use_package(arguments.package)
     except LabError as error:
         print(f"error: {error}", file=sys.stderr)
         return 1

@@ -1,97 +1,100 @@
 ---
-- name: Verify that a downgrade works while some nodes run the previous release
-  hosts: localhost
-  gather_facts: false
-  vars_files: [../inventory/group_vars/all.yml]
-  tasks:
-    - name: Upgrade one node and downgrade it again
-      ansible.builtin.command:
-        argv:
-          - ansible-playbook
-          - --inventory=../inventory/{{ lab_inventory }}
-          - --limit=dc1a
-          - --extra-vars=rocinante_package={{ lab_packages }}/rocinante_{{ item }}.deb
-          - ../../../playbooks/upgrade.yml
-        chdir: "{{ playbook_dir }}"
-      loop: [now, previous]
-      register: upgrade_one
-      changed_when: true
-      failed_when: upgrade_one.rc != 0 or ' will be replaced with ' not in upgrade_one.stdout
-
-- name: Verify that all nodes run the previous release again
-  hosts: dc1
-  gather_facts: false
-  tasks:
-    - name: Compare the node's version with the package's
-      ansible.builtin.import_tasks: ../tasks/runs_package.yml
-      vars:
-        runs_package: previous
-
-- name: Simulate a package from an earlier upgrade
-  hosts: dc1
+- name: Configure the firewall
+  hosts: gateways
   become: true
   gather_facts: false
   tasks:
-    - name: Create an old package file
-      ansible.builtin.file:
-        path: /var/cache/rocinante/rocinante_0.0.1.deb
-        state: touch
-        owner: root
-        group: root
+    - name: Write rules that apply SNAT to client traffic and forward only tracked connections
+      ansible.builtin.copy:
+        content: |
+          flush ruleset
+          table inet gateway {
+            chain input {
+              type filter hook input priority 0; policy accept;
+              ct state invalid drop
+            }
+            chain forward {
+              type filter hook forward priority 0; policy drop;
+              ct state established accept
+              ip saddr 10.81.1.13 ip daddr 10.81.0.3 ct state new tcp flags & (syn | ack) == syn accept
+            }
+            chain sources {
+              type nat hook postrouting priority 100;
+              ip saddr 10.81.1.13 ip daddr 10.81.0.3 snat ip to 10.81.1.5
+            }
+          }
+        dest: /etc/nftables.conf
         mode: "0644"
-        modification_time: "200101010000.00"
 
-- name: Upgrade under load
+    - name: Enable and restart nftables
+      ansible.builtin.systemd_service:
+        name: nftables
+        enabled: true
+        state: restarted
+
+- name: Deploy the previous release
+  hosts: localhost
+  gather_facts: false
+  tasks:
+    - name: Deploy the nodes
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: site.yml
+
+    - name: Deploy the gateways
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: gateways.yml
+
+- name: Start a server in the operator's network
   hosts: localhost
   gather_facts: false
   vars_files: [../inventory/group_vars/all.yml]
-  vars:
-    upgrade_load: >-
-      {{ groups['dc1'] | map('extract', hostvars, 'ansible_host') | map('regex_replace', '$', ':PORT') | join(',') }}
   tasks:
-    - name: Start eight writers in the operator's network
+    - name: Add a separate server address, so that the route to the operator is unchanged
+      ansible.builtin.command:
+        cmd: ip -netns rocl-{{ lab_name }}-operator address replace 10.81.0.3/24 dev eth0
+      changed_when: true
+
+    - name: Start the server
       ansible.builtin.command:
         argv:
           - nsenter
           - --net=/run/netns/rocl-{{ lab_name }}-operator
           - "{{ lab_tool_python }}"
-          - -m
-          - tests.e2e.hosts.load
-          - "{{ upgrade_load | replace('PORT', '7400') }}"
-          - --rest
-          - "{{ upgrade_load | replace('PORT', '7401') }}"
-          - --stop-file
-          - "{{ lab_directory }}/stop"
-          - --report
-          - "{{ lab_report }}"
-        chdir: "{{ lab_source }}"
-      async: 1500
+          - "{{ lab_source }}/tests/e2e/demo/transfer.py"
+          - serve
+          - 10.81.0.3
+          - "8080"
+      async: 3000
       poll: 0
-      register: upgrade_writers
       changed_when: true
 
-    - name: Upgrade from the previous release
+- name: Prepare the client
+  hosts: dc1c
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Route the client's packets through the gateways instead of directly to the router
       ansible.builtin.command:
-        argv:
-          - ansible-playbook
-          - --inventory=../inventory/{{ lab_inventory }}
-          - --limit=dc1
-          - --extra-vars=rocinante_package={{ lab_packages }}/rocinante_now.deb
-          - ../../../playbooks/upgrade.yml
-        chdir: "{{ playbook_dir }}"
+        cmd: "{{ item }}"
+      loop:
+        - sysctl -w net.ipv4.conf.all.accept_redirects=0 net.ipv4.conf.eth0.accept_redirects=0
+        - ip route replace 10.81.0.3/32 via 10.81.1.5
       changed_when: true
 
-    - name: Stop the writers
+    - name: Copy the download client
       ansible.builtin.copy:
-        content: ""
-        dest: "{{ lab_directory }}/stop"
+        src: ../../../../tests/e2e/demo/transfer.py
+        dest: /var/tmp/transfer.py
         mode: "0644"
 
-    - name: Wait for the writers' report
-      ansible.builtin.async_status:
-        jid: "{{ upgrade_writers.ansible_job_id }}"
-      register: upgrade_done
-      until: upgrade_done.finished
+    - name: Wait until the first gateway has the address
+      ansible.builtin.command:
+        cmd: ip -4 address show dev eth0
+      register: verify_address
+      until: "'10.81.1.5/' in verify_address.stdout"
       retries: 60
-      delay: 2
-      failed_when: false
+      delay: 1
+      changed_when: false
+      delegate_to: dc1a

@@ -1,32 +1,37 @@
 ---
-- name: Verify the load generator's results
-  hosts: localhost
+- name: Verify the gateways
+  hosts: dc1c
+  become: true
   gather_facts: false
-  vars_files: [../inventory/group_vars/all.yml]
   tasks:
-    - name: Read the report
-      ansible.builtin.slurp:
-        src: "{{ lab_report }}"
-      register: verify_file
-
-    - name: Print the report
-      ansible.builtin.debug:
-        var: verify_report
+    - name: List the agents
+      ansible.builtin.include_tasks: ../tasks/agents.yml
       vars:
-        verify_report: "{{ verify_file.content | b64decode | from_json }}"
+        agents_count: 2
 
-    - name: Verify that no write was lost, duplicated or failed, no stall was too long, and the leader was last
+    - name: Verify that the download still makes progress
+      ansible.builtin.command:
+        argv:
+          - sh
+          - -exc
+          - |
+            size=$(tail -n 1 /var/tmp/long)
+            timeout 60 sh -c "while [ \$(tail -n 1 /var/tmp/long) = $size ]; do sleep 0.2; done"
+            systemctl is-active download
+            systemctl stop download
+      changed_when: true
+
+    - name: Read the start times of the agents # noqa: command-instead-of-module  (read-only)
+      ansible.builtin.command:
+        cmd: systemctl show --property=ExecMainStartTimestampMonotonic --value rocinante-conntrack
+      register: upgrade_started
+      changed_when: false
+      delegate_to: "{{ item }}"
+      loop: [dc1d, dc1a]
+
+    - name: Verify that the standby was restarted first # the hosts share the monotonic clock
       ansible.builtin.assert:
-        that:
-          - verify_report.acknowledged > 0
-          - verify_report.lost == 0
-          - verify_report.twice == 0
-          - verify_report.errors == 0
-          - verify_report.nodes | length == 3
-          - verify_report.nodes | map(attribute='led') | list == [false, false, true]
-          - verify_report.too_late | length == 0
-      vars:
-        verify_report: "{{ verify_file.content | b64decode | from_json }}"
+        that: upgrade_started.results[0].stdout | int < upgrade_started.results[1].stdout | int
 
 - name: Verify the package cache
   hosts: dc1
@@ -43,28 +48,26 @@
 - name: Verify that a downgrade is rejected once the data has the new format
   hosts: localhost
   gather_facts: false
-  vars_files: [../inventory/group_vars/all.yml]
   tasks:
     - name: Verify that the previous release is rejected before any node stops
-      ansible.builtin.command:
-        argv:
-          - ansible-playbook
-          - --inventory=../inventory/{{ lab_inventory }}
-          - --limit=dc1a
-          - --extra-vars=rocinante_package={{ lab_packages }}/rocinante_previous.deb
-          - ../../../playbooks/upgrade.yml
-        chdir: "{{ playbook_dir }}"
-      register: verify_back
-      changed_when: false
-      failed_when: >-
-        verify_back.rc == 0 or 'Queue the nodes' in verify_back.stdout
-        or 'cannot read the data' not in (verify_back.stdout + verify_back.stderr) | split | join(' ')
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: upgrade.yml
+        run_options: [--limit=dc1a]
+        run_fails: true
+        run_prints: [cannot read the data]
+        run_omits: [Queue the nodes]
 
-- name: Verify that all nodes run the current package
-  hosts: dc1
+- name: Verify the versions and the links
+  hosts: rocinante
+  become: true
   gather_facts: false
   tasks:
-    - name: Compare the node's version with the package's
+    - name: Verify that only the upgraded datacenter runs the current package
       ansible.builtin.import_tasks: ../tasks/runs_package.yml
       vars:
-        runs_package: now
+        runs_package: "{{ 'now' if rocinante_datacenter == 'dc1' else 'previous' }}"
+
+    - name: Verify that the node has the flows of the other datacenter
+      ansible.builtin.uri:
+        url: "http://{{ ansible_host }}:7401/readyz?links"

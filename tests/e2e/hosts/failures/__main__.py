@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import argparse
 import json
+import random
 import re
 import shutil
 import signal
 import sys
 import time
+from collections import Counter
+from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -46,7 +49,15 @@ class PlaybookResults:
         temp_path.replace(self._file)
 
 
-def run_playbook_cases(cluster: LabCluster, playbook: str, arguments: argparse.Namespace) -> list[tuple[bool, str]]:
+def distribute_sample(playbooks: list[str], size: int, seed: int) -> dict[str, int]:
+    """Returns how many of `size` cases each playbook gets. One without a case is omitted, and costs no run."""
+    shuffled = random.Random(seed).sample(playbooks, len(playbooks))
+    return Counter(islice(cycle(shuffled), size))
+
+
+def run_playbook_cases(
+    cluster: LabCluster, playbook: str, arguments: argparse.Namespace, cases_max: int | None
+) -> list[tuple[bool, str]]:
     """Runs the selected cases that have not passed yet, and returns (passed, table row) for each selected case."""
     results = PlaybookResults(playbook, arguments.resume)
     trial = CaseRunner(cluster, OPERATIONS[playbook], results.logs)
@@ -60,10 +71,11 @@ def run_playbook_cases(cluster: LabCluster, playbook: str, arguments: argparse.N
         print(f"{playbook}: {len(results.rows)} state-changing tasks", flush=True)
     timing = "after" if arguments.after else "before"
     table = []
-    for number, row in enumerate(results.rows, 1):
+    numbers = [n for n, row in enumerate(results.rows, 1) if arguments.task.search(str(TaskId(*row["task"])))]
+    random.Random(f"{arguments.seed} {playbook}").shuffle(numbers)
+    for number in sorted(numbers[:cases_max]):
+        row = results.rows[number - 1]
         case = FailureCase(TaskId(*row["task"]), row["host"], arguments.after)
-        if not arguments.task.search(str(case.task)):
-            continue
         is_pending = not row.get(timing, {}).get("passed")
         if is_pending:
             start = time.monotonic()
@@ -92,19 +104,30 @@ def main() -> int:
     parser.add_argument("--task", type=re.compile, default="", help="only tasks that match this regular expression")
     parser.add_argument("--after", action="store_true", help="let each task take effect before it fails")
     parser.add_argument("--resume", action="store_true", help="reuse the last run's cases and skip those that passed")
+    parser.add_argument("--sample", type=int, metavar="N", help="run only N random cases, spread over the playbooks")
+    parser.add_argument("--seed", type=int, default=int(time.time()), help="selects the sample; default: the time")
     arguments = parser.parse_args()
+    if arguments.sample is not None and arguments.sample < 1:
+        parser.error("--sample must be at least 1")
     if unknown := set(arguments.playbook) - set(OPERATIONS):
         parser.error(f"no such playbook: {', '.join(sorted(unknown))}")
-    playbooks = arguments.playbook or list(OPERATIONS)
+    playbooks: dict[str, int | None] = dict.fromkeys(arguments.playbook or OPERATIONS)
+    if arguments.sample:
+        print(f"sample: --sample {arguments.sample} --seed {arguments.seed}", flush=True)
+        playbooks = {**distribute_sample(list(playbooks), arguments.sample, arguments.seed)}
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # exit through the cleanup that removes the lab
     try:
-        packages.build_variants(arguments.package)
+        packages.use_package(arguments.package)
         if "upgrade" in playbooks:
             packages.build_previous()
         with lab.Lab(LAB_NAME, {DATACENTER: [*NODES, SPARE_HOST]}, data_disks=True) as hosts:
             cluster = LabCluster(hosts)
             cluster.save(BLANK_CHECKPOINT)
-            table = [row for playbook in playbooks for row in run_playbook_cases(cluster, playbook, arguments)]
+            table = [
+                row
+                for playbook, cases_max in playbooks.items()
+                for row in run_playbook_cases(cluster, playbook, arguments, cases_max)
+            ]
     except LabError as error:
         print(f"error: {error}", file=sys.stderr)
         return 1

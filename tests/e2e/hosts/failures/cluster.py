@@ -63,6 +63,8 @@ class LabCluster:
             "rocinante_tls_directory": str(self.certificates),
             "rocinante_backups": str(self.backups),
             "ansible_user": USER,
+            "ansible_ssh_args": "-o ControlMaster=auto -o ControlPersist=300s",  # without compression
+            "ansible_ssh_transfer_method": "piped",
             "ansible_control_path_dir": str(self.lab.directory / "control"),
             "ansible_python_interpreter": "/usr/bin/python3",
             **{f"ansible_{name}_executable": str(self.lab.directory / name) for name in ("ssh", "scp", "sftp")},

@@ -6,7 +6,13 @@ lab_directory: /var/lib/rocinante-lab/{{ lab_name }}
 lab_source: "{{ lookup('ansible.builtin.env', 'MOLECULE_PROJECT_DIRECTORY') | dirname }}"
 lab_tool_python: "{{ lab_source }}/.venv/bin/python"
 lab_packages: /var/lib/rocinante-lab-packages
-# The datacenters that start on the previous release.
-lab_previous: "{{ {'upgrade': ['dc1'], 'together': ['dc1'], 'datacenters': ['dc1', 'dc2']}.get(lab_scenario, []) }}"
-lab_inventory: one.yml
+# A scenario that needs the previous release starts on it.
+lab_package_options: "{{ {'smoke': ['--previous'], 'upgrade': ['--previous', '--bad']}.get(lab_scenario, []) }}"
+lab_inventories: "{{ ['one', 'recovery'] if lab_scenario == 'recovery' else [lab_scenario] }}"
 lab_report: "{{ lab_source }}/.molecule/{{ lab_scenario }}.json"
+ansible_user: admin
+ansible_python_interpreter: /usr/bin/python3
+ansible_ssh_transfer_method: piped
+rocinante_backups: "{{ lab_directory }}/backups"
+rocinante_tls_directory: "{{ lab_directory }}/certificates"
+rocinante_ratelimit_limits: "{{ lab_source }}/ansible/extensions/molecule/files/limits.yaml"

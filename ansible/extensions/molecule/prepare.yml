@@ -1,3 +1,0 @@
----
-- name: Deploy the datacenter
-  ansible.builtin.import_playbook: ../../site.yml

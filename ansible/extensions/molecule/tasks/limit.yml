@@ -1,0 +1,17 @@
+---
+# Checks a rate limit agent from end to end, independently of the playbooks' own check. limit_user must be new.
+- name: Verify that the agent allows one request and rejects the next
+  ansible.builtin.uri:
+    url: "http://{{ ratelimit_listen | default('127.0.0.1:8081') }}/limit/shop?user={{ limit_user }}-{{ inventory_hostname }}"
+    status_code: "{{ item }}"
+  loop: [200, 429]
+
+- name: Wait until the cluster has the counter
+  ansible.builtin.command:
+    argv: [rocinante, limit, list, --output, json]
+  register: limit_counters
+  until: limit_user ~ '-' ~ inventory_hostname in limit_counters.stdout
+  retries: 30
+  delay: 1
+  changed_when: false
+  delegate_to: dc1a
