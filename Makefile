@@ -193,7 +193,7 @@ systemd-test: setup-dev ## Test the Debian package and the units on a systemd ho
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/packaging/test_deb_lifecycle.py tests/e2e/systemd/test_units.py tests/e2e/systemd/test_scheduled_backups.py $(ARGS)
 
 collection-lint: setup-dev ## Run ansible-lint
-	cd ansible && PATH="$(CURDIR)/.venv/bin:$$PATH" ansible-lint -q $(ARGS) </dev/null
+	cd ansible && PATH="$(CURDIR)/.venv/bin:$$PATH" python -P ../tests/tools/lint_collection.py -q $(ARGS) </dev/null
 
 collection-test: setup-dev ## Test the Ansible playbooks without hosts
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/ansible $(ARGS)

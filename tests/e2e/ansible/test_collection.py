@@ -47,6 +47,8 @@ def test_role_list_includes_core_roles() -> None:
 @pytest.mark.slow
 def test_playbooks_pass_syntax_check(tmp_path: Path) -> None:
     files = ["site.yml", *(f"playbooks/{name}" for name in PLAYBOOKS)]
+    scenario_files = COLLECTION.glob("extensions/molecule/*/molecule.yml")
+    files += [str(path) for file in scenario_files for path in file.parent.glob("*.yml") if path != file]
     extra = ["-e", "membership_host=dc1a"]
     result = run_ansible(tmp_path, str(BIN / "ansible-playbook"), "--syntax-check", *extra, *files)
     assert result.returncode == 0, result.stdout + result.stderr

@@ -145,8 +145,8 @@ def test_agent_role_installs_package_only_if_missing(host: OverlayHost) -> None:
 @pytest.mark.parametrize("entry_point", ["programs", "main"])
 def test_install_fetches_missing_package_lists(host: OverlayHost, entry_point: str) -> None:
     """`main` needs the lists for a dependency of the package."""
-    host.sh(f"""
-        cd {host.directory}
+    host.sh("""
+        mkdir /srv/repository; cd /srv/repository
         for name in lab-tool rocinante; do
             mkdir -p $name/DEBIAN
             printf 'Package: %s\\nVersion: 1\\nArchitecture: all\\n' $name >$name/DEBIAN/control
@@ -160,7 +160,7 @@ def test_install_fetches_missing_package_lists(host: OverlayHost, entry_point: s
     play = {"hosts": "agent", "tasks": [{"import_role": {"name": "install", "tasks_from": entry_point}}]}
     for is_repeat in (False, True):
         status, output = host.run_playbook(
-            [play], install_apt_names=["lab-tool"], rocinante_package=f"{host.directory}/rocinante.deb"
+            [play], install_apt_names=["lab-tool"], rocinante_package="/srv/repository/rocinante.deb"
         )
         assert (status, "changed=0" in output) == (0, is_repeat), output
     assert "install ok installed" in host.sh("dpkg --status lab-tool")

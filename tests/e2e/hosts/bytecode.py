@@ -50,4 +50,7 @@ def install_cache(directory: str) -> None:
 if __name__ == "sitecustomize" and (
     len(sys.orig_argv) == 1 or any(arg == "compileall" or "/AnsiballZ_" in arg for arg in sys.orig_argv)
 ):
+    import gc
+
+    gc.disable()  # these processes are short, and spend most of their time on imports
     install_cache(MOUNT_POINT)

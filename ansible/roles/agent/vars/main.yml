@@ -12,7 +12,7 @@ agent_owns_config: "{{ not agent_state.config or agent_state.config is match('# 
 agent_datacenter: >-
   {%- if rocinante_datacenter is defined -%}{{ rocinante_datacenter }}
   {%- elif agent_nodes and agent_installed_cluster -%}
-  {%- set node = hostvars[agent_nodes[0]] -%}
+  {%- set node = hostvars[agent_nodes | first] -%}
   {%- set cluster = node.rocinante_settings.name | default(node.rocinante_cluster) -%}
   {{ agent_installed_cluster.datacenter | default('dc1') if agent_installed_cluster.name | default('') == cluster else '' }}
   {%- else -%}{{ agent_node_datacenters[0] if agent_node_datacenters | unique | length == 1 else '' }}
