@@ -9,14 +9,11 @@ agent_installed_cluster: "{{ (agent_state.config | default('{}', true) | from_ya
 # Includes a file that was copied from a node.
 agent_owns_config: "{{ not agent_state.config or agent_state.config is match('# Written by Ansible') }}"
 # Empty if the host uses a cluster that is not in the inventory, or if the inventory is ambiguous.
-agent_datacenter: >-
-  {%- if rocinante_datacenter is defined -%}{{ rocinante_datacenter }}
-  {%- elif agent_nodes and agent_installed_cluster -%}
-  {%- set node = hostvars[agent_nodes | first] -%}
-  {%- set cluster = node.rocinante_settings.name | default(node.rocinante_cluster) -%}
-  {{ agent_installed_cluster.datacenter | default('dc1') if agent_installed_cluster.name | default('') == cluster else '' }}
-  {%- else -%}{{ agent_node_datacenters[0] if agent_node_datacenters | unique | length == 1 else '' }}
-  {%- endif -%}
+agent_datacenter: "{{ rocinante_datacenter | default(agent_installed_datacenter if agent_nodes and agent_installed_cluster else agent_only_datacenter) }}"
+agent_only_datacenter: "{{ agent_node_datacenters[0] if agent_node_datacenters | unique | length == 1 else '' }}"
+agent_installed_datacenter: >-
+  {{ agent_installed_cluster.datacenter | default('dc1') if agent_installed_cluster.name | default('') == agent_cluster_name else '' }}
+agent_cluster_name: "{{ hostvars[agent_nodes[0]].rocinante_settings.name | default(hostvars[agent_nodes[0]].rocinante_cluster) }}"
 agent_peers: "{{ agent_nodes | zip(agent_node_datacenters) | selectattr(1, 'equalto', agent_datacenter | string) | map('first') | list }}"
 # The nodes of the host's datacenter that this play has inspected. A removed node has outdated files.
 agent_peer_states: >-
