@@ -9,8 +9,8 @@
   changed_when: install_lists.stdout | length > 0
   vars:
     install_lists_script: |
-      case $1 in /*) keep= ;; *) keep=--no-upgrade ;; esac
-      if plan=$(apt-get --simulate $keep --no-install-recommends install "$@"); then
-          echo "$plan" | grep '^Inst ' | grep -qv '^Inst rocinante ' || exit 0
-      fi
+      case $1 in
+      /*) plan=$(apt-get --simulate install "$1") && ! echo "$plan" | grep '^Inst ' | grep -qv '^Inst rocinante ' ;;
+      *) states=$(dpkg-query --show --showformat='${db:Status-Status}\n' "$@") && ! echo "$states" | grep -qvx installed ;;
+      esac && exit 0
       apt-get --quiet update || true
