@@ -2,7 +2,7 @@
 
 The scenarios are in ansible/extensions/molecule. Each has its own hosts and a timeout, so several can run concurrently
 (`--jobs`). Molecule only warns about a missing playbook, so its recap is also parsed, and a missing playbook fails the
-scenario. The hosts are always removed at the end, and leftover resources count as a failure."""
+scenario. The hosts are removed at the end, and leftover resources count as a failure."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def last_failed_task(output: str) -> str:
     return "\n".join(line[:FAILURE_COLUMNS_MAX] for line in lines)
 
 
-def run_scenario(name: str, molecule: Path, timeout_s: float) -> ScenarioResult:
+def run_scenario(name: str, molecule: Path, timeout_s: float, *, keep: bool) -> ScenarioResult:
     """Runs one scenario from the creation of its hosts to their removal."""
     start = time.monotonic()
     log, report = LOG_DIR / f"{name}.log", LOG_DIR / f"{name}.json"
@@ -94,7 +94,7 @@ def run_scenario(name: str, molecule: Path, timeout_s: float) -> ScenarioResult:
     error = ""
     with log.open("w") as file:
         process = subprocess.Popen(
-            [molecule, "test", "--scenario-name", name],
+            [molecule, "test", "--scenario-name", name, "--destroy", "never" if keep else "always"],
             cwd=COLLECTION, env=environment, stdin=subprocess.DEVNULL, stdout=file, stderr=file, start_new_session=True,
         )  # fmt: skip
         try:
@@ -111,9 +111,9 @@ def run_scenario(name: str, molecule: Path, timeout_s: float) -> ScenarioResult:
     output = log.read_text()
     error = error or find_run_error(status, output)
     leftovers = lab.list_resources(lab_name(name))
-    if leftovers and not error:
+    if leftovers and not error and not keep:
         error = f"the destroy step left resources behind: {', '.join(leftovers)}"
-    if leftovers:
+    if leftovers and not (keep and error):
         lab.remove(lab_name(name))
     load_report = load.format_report(json.loads(report.read_text())) if report.exists() else ""
     if not error:
@@ -131,6 +131,7 @@ def main() -> int:
     parser.add_argument("--on", choices=list(SYSTEMS), default=next(iter(SYSTEMS)), help="system image of the hosts")
     parser.add_argument("--jobs", type=int, default=1, help="number of concurrent scenarios (default: 1)")
     parser.add_argument("--timeout", type=float, default=TIMEOUT_S, help="timeout per scenario in seconds")
+    parser.add_argument("--keep", action="store_true", help="keep the hosts of a failed scenario for debugging")
     arguments = parser.parse_args()
     selected = arguments.scenario or list_scenarios()
     if unknown := set(selected) - set(list_scenarios()):
@@ -145,7 +146,12 @@ def main() -> int:
         return 1
     with ThreadPoolExecutor(arguments.jobs) as pool:
         outcomes = list(
-            pool.map(lambda name: _print_result(run_scenario(name, arguments.molecule, arguments.timeout)), selected)
+            pool.map(
+                lambda name: _print_result(
+                    run_scenario(name, arguments.molecule, arguments.timeout, keep=arguments.keep)
+                ),
+                selected,
+            )
         )
     failed = sum(bool(outcome.error) for outcome in outcomes)
     print(f"{len(outcomes) - failed} passed, {failed} failed")
