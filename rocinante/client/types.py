@@ -265,8 +265,8 @@ class Status:
     headline: HealthSummary | None = None
     """The health summary of the whole cluster with all alerts, or None if the node's version does not report it."""
     figures: Mapping[int, Mapping[str, float | None]] = field(default_factory=dict)
-    """Metrics of this node and its peers, by node ID and metric name (see `FIGURES` in formats/health.py). A value that
-    is None or missing is unknown."""
+    """Metrics of this node and its peers, by node ID and metric name (see `NODE_METRICS` in formats/health.py). A value
+    that is None or missing is unknown."""
     now_ms: int = 0
     """The cluster time as Unix time in ms, or 0 if the node's version does not report it."""
 

@@ -1,6 +1,6 @@
 """LevelDB implementation of the on-disk key store. `state/kv/disk_layout.py` describes the record layout.
 
-Writes are atomic but not synced. `settle` makes them durable, and the WAL is compacted only after that. A power failure
+Writes are atomic but not synced. `sync` makes them durable, and the WAL is compacted only after that. A power failure
 may lose any later write, but never part of one, and the WAL still contains all of them.
 
 Each store has its own directory under `keys/`, so a new store can be populated while the current one serves reads.
@@ -173,7 +173,7 @@ class LevelDbKeyStore:
     def _delete_leveldb_logs(self) -> None:
         """Deletes LevelDB's own log files. Raises OSError.
 
-        Everything that `settle` flushed is in SSTables, and the node's WAL contains the rest. After a power failure,
+        Everything that `sync` flushed is in SSTables, and the node's WAL contains the rest. After a power failure,
         LevelDB's log may have holes that prevent the database from opening. It may also be owned by root, if root saved
         a snapshot from the stopped node."""
         for path in self._path.rglob("*.log"):

@@ -3,9 +3,11 @@ exist."""
 
 from __future__ import annotations
 
+import builtins
 import fnmatch
 import re
 import subprocess
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +24,14 @@ DOC_REFERENCE_PATTERN: Final = re.compile(
 PYTHON_PATH_PATTERN: Final = re.compile(r"(?<![\w/.])(?:\w+/)+\w+\.py\b")
 PYTHON_FILE_NAME_PATTERN: Final = re.compile(r"(?<![\w/.])\w+\.py\b")
 CODE_SPAN_PATTERN: Final = re.compile(r"^(```|~~~).*?^\1|`[^`\n]*`", re.M | re.S)
+COMMENT_PATTERN: Final = re.compile(r'"""(?s:.*?)"""|(?:^| )# .*', re.M)
+FOREIGN_NAMES: Final = {
+    "HTTPStatusFromCode", "SSLSocket.getpeercert", "V16", "V74", "WRITER", "_created", "api_key",
+    "apply_on_stream_done", "auth_request", "bypass", "execve", "kvHasher", "masquerade", "maybe_commit_by_vote",
+    "message_type_marketing.to_number", "out_", "pandas.NA", "recvfrom", "repair_db", "tune.bufsize", "u64", "vlan",
+    "wget", "dist/", "import/", "keys/", "log/", "orders/", "snapshots/",
+}  # fmt: skip
+"""Quoted names that are examples, exist only at run time, or belong to other software."""
 
 
 def list_tracked_files(*patterns: str) -> list[Path]:
@@ -143,6 +153,37 @@ def test_bare_file_names_in_comments_exist() -> None:
     references = [(path, name) for path in sources for name in PYTHON_FILE_NAME_PATTERN.findall(path.read_text())]
     assert references
     assert not [f"{path.relative_to(ROOT)}: {name}" for path, name in references if name not in existing]
+
+
+def list_quoted_names(pattern: str, *pages: str) -> list[tuple[Path, str]]:
+    """Returns the code spans that match `pattern` in the package's comments and docstrings, and in `pages`."""
+    texts = {path: path.read_text() for path in list_tracked_files(*pages)}
+    for path in list_tracked_files("rocinante/*.py", "rocinante/*.pyi"):
+        texts[path] = "\n".join(COMMENT_PATTERN.findall(path.read_text()))
+    spans = [(path, name) for path, text in texts.items() for name in re.findall(rf"(?<!\w)`({pattern})`", text)]
+    assert spans
+    return [(path.relative_to(ROOT), name) for path, name in spans if name not in FOREIGN_NAMES]
+
+
+@pytest.mark.slow
+def test_quoted_identifiers_exist() -> None:
+    """Each part of a name must occur in the package outside comments, so that a rename cannot leave it behind."""
+    words = {*dir(builtins), *sys.stdlib_module_names}
+    for path in list_tracked_files("rocinante/*.py", "rocinante/*.pyi", "rocinante/*.[ch]"):
+        words.update(re.findall(r"\w+", f"{path.relative_to(ROOT)} {COMMENT_PATTERN.sub('', path.read_text())}"))
+    pages = ("ARCHITECTURE.md", *(f"docs/internals/{name}.md" for name in ("decisions", "links", "threads")))
+    quoted = list_quoted_names(r"[A-Za-z_][\w.]*(?:\(\))?", *pages)
+    assert not [f"{path}: {name}" for path, name in quoted if not words.issuperset(re.findall(r"\w+", name))]
+
+
+@pytest.mark.slow
+def test_quoted_directories_and_paths_exist() -> None:
+    """A path may omit its leading directories."""
+    paths = "\n".join(f"/{path.relative_to(ROOT)}" for path in list_tracked_files())
+    quoted = list_quoted_names(
+        r"(?:\w+/)+(?:[\w-]+\.(?:py|js|proto))?", "ARCHITECTURE.md", "CONTRIBUTING.md", "docs/internals/*.md"
+    )
+    assert not [f"{path}: {name}" for path, name in quoted if f"/{name}" not in paths]
 
 
 def test_troubleshooting_messages_exist_in_source() -> None:

@@ -130,8 +130,8 @@ class AgentRunner(Generic[Cluster]):
     ) -> None:
         """Runs the agent until a signal stops it or it runs out of work.
 
-        `title` and `notes` are printed at startup. `control` and `metrics` are passed to `Frame`. If `reports_health`
-        is true, the agent reports its health to the cluster."""
+        `title` and `notes` are printed at startup. `control` and `metrics` are passed to `AgentDriver`. If
+        `reports_health` is true, the agent reports its health to the cluster."""
         report, report_health = self.report, self._health_reporter.report if reports_health else _discard_health
         frame = AgentDriver(agent, report, control, metrics, self.reload_cluster, report_health)
         self._stop = frame.stop

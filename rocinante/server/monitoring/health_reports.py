@@ -25,7 +25,7 @@ class HealthReport:
 
     alerts: tuple[Alert, ...] = ()
     metrics: tuple[float, ...] = ()
-    """Metric values in the order of `FIGURES` in `formats/health.py`. An unknown value is NaN."""
+    """Metric values in the order of `NODE_METRICS` in `formats/health.py`. An unknown value is NaN."""
     event_batch: EventBatch = EMPTY_BATCH
     latest_event_ms: Mapping[int, int] = field(default_factory=dict)
     """For each node, the timestamp of the latest event that the sender has from it."""

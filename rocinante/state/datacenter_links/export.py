@@ -59,8 +59,8 @@ class StickTableExportChunk(NamedTuple):
 
 
 _OVER_CURSOR: Final = b"\xff"
-"""First byte of an export cursor that reads the `OVER` rows, which are sent last. A cursor within a table starts with
-its format version instead."""
+"""First byte of an export cursor that reads the `SUPERSEDED` rows, which are sent last. A cursor within a table starts
+with its format version instead."""
 _TOMBSTONE_CURSOR: Final = b"\xfe"
 """First byte of an export cursor that has finished the origin's table and reads the tombstones of removed flows."""
 _TOMBSTONE_CURSOR_LAYOUT: Final = struct.Struct(">BQ")
@@ -238,7 +238,8 @@ class LinkExportReads:
             now_ms = tables.links.get_origin_time_ms(origin, now_ms or self._state.now_ms)
             if since and not tables.tombstones.is_complete_since(origin, since, index):
                 raise OutOfRange(f"since: the deletions of origin {origin} since index {since} are no longer available")
-            # Send deletions before `OVER` rows. Otherwise, ending a newer record would expose an older, deleted one.
+            # Send deletions before `SUPERSEDED` rows. Otherwise, ending a newer record would expose an older, deleted
+            # one.
             final_cursor = _OVER_CURSOR if tables.count_superseded() else b""
             if cursor.startswith(_TOMBSTONE_CURSOR):
                 changes, records, cursor = _export_tombstone_chunk(tables, origin, since, index, cursor)

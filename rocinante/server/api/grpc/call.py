@@ -120,7 +120,7 @@ class TransportCall(Protocol):
         possible. An urgent message leaves before the event loop runs anything else."""
 
     supports_chunks: bool
-    """Whether the transport can send a response in chunks, with `announce` and `write_part`."""
+    """Whether the transport can send a response in chunks, with `start_message` and `write_part`."""
 
     def start_message(self, size: int) -> None:
         """Starts a unary response of `size` bytes, whose content is then sent with `write_part`."""

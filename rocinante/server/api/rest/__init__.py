@@ -3,7 +3,8 @@
 
     app, routing, context  code shared by all routes
     openapi                the OpenAPI document
-    flows, kv, sticks      data routes; `sticks` also serves `/v1/limits`, whose counters are in stick tables
+    flows, kv              data routes
+    stick_tables           data routes, and `/v1/limits`, whose counters are in stick tables
     cluster, events        members, status, links and admin operations; the event stream
     etcd_gateway           etcd's JSON API
     health, metrics        endpoints for load balancers and Prometheus

@@ -71,8 +71,8 @@ class BodyMemoryLimiter:
         self._sizes: WeakKeyDictionary[IO[bytes], int] = WeakKeyDictionary()
 
     def track_body(self, body: IO[bytes]) -> None:
-        """Records the current size of a body, which counts against the limit until it is closed. Raises `Refused` if
-        the limit is exceeded."""
+        """Records the current size of a body, which counts against the limit until it is closed. Raises
+        `HttpRequestError` if the limit is exceeded."""
         if (size := body.tell()) <= constants.REST_BODY_MEMORY_BYTES_MAX:
             return
         self._sizes[body] = size
@@ -87,7 +87,7 @@ class IncomingRequest:
     """An HTTP request as the listener receives it, with the rewritten head to send to waitress."""
 
     def __init__(self, http: HttpRequest) -> None:
-        """Validates and classifies a parsed request head. Raises `Refused` if it is malformed."""
+        """Validates and classifies a parsed request head. Raises `HttpRequestError` if it is malformed."""
         self.http = http
         target = (http.path.encode("latin-1") + (http.query and b"?" + http.query)).partition(b"#")[0]
         if _INVALID_TARGET_BYTE.search(target):
@@ -129,7 +129,7 @@ class IncomingRequest:
 
     def feed_body(self, data: bytes, limiter: BodyMemoryLimiter) -> tuple[bytes, bool]:
         """Appends the part of `data` that belongs to the request body. Returns the remaining bytes and whether the body
-        is complete. Raises `Refused` if the body is rejected."""
+        is complete. Raises `HttpRequestError` if the body is rejected."""
         if self.body is None:
             if b"content-length" not in self.headers and b"transfer-encoding" not in self.headers:
                 return data, True
@@ -141,7 +141,7 @@ class IncomingRequest:
 
 def parse_request_head(data: bytes) -> tuple[IncomingRequest | None, bytes]:
     """Parses a request head from the start of `data`. Returns the request, or None if the head is incomplete, and the
-    remaining bytes. Raises `Refused` if the head is rejected."""
+    remaining bytes. Raises `HttpRequestError` if the head is rejected."""
     http, rest = split_request_head(data, constants.REST_HEADER_BYTES_MAX)
     return None if http is None else IncomingRequest(http), rest
 

@@ -222,8 +222,8 @@ class RestWorkers:
         self._thread_limit_hit_at_s = -inf
 
     def get_connection(self, request_class: RequestSchedulingClass) -> PoolConnection:
-        """Returns an idle pool connection for a request of the given class. Raises `Refused` if the request is not
-        admitted, and OSError if file descriptors are scarce."""
+        """Returns an idle pool connection for a request of the given class. Raises `HttpRequestError` if the request is
+        not admitted, and OSError if file descriptors are scarce."""
         if request_class is RequestSchedulingClass.GENERAL or request_class is RequestSchedulingClass.URGENT:
             pool = self.general if request_class is RequestSchedulingClass.GENERAL else self._urgent
         elif request_class is RequestSchedulingClass.RENEWAL:
@@ -238,8 +238,8 @@ class RestWorkers:
         return pool.idle[-1]
 
     def _admit_stream(self) -> WaitressPool:
-        """Returns a pool for a new stream or lock request. Raises `Refused` if there is no capacity, and OSError if
-        file descriptors are scarce."""
+        """Returns a pool for a new stream or lock request. Raises `HttpRequestError` if there is no capacity, and
+        OSError if file descriptors are scarce."""
         streams = sum(
             connection.request_class is RequestSchedulingClass.LONG_LIVED
             for pool in self._on_demand_pools

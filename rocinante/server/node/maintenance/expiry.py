@@ -30,7 +30,7 @@ ProposeCallback = Callable[[CommandKind, bytes], Future[ProposalOutcome]]
 
 
 def build_flow_timeouts(options: FlowOptions) -> TimeoutTable:
-    """Builds the `Timeouts` that assign timestamps and deadlines to flows, from the cluster configuration."""
+    """Builds the rules that assign timestamps and deadlines to flows, from the cluster configuration."""
     if options.timeouts is None:
         return TimeoutTable(None)
     return TimeoutTable(asdict(options.timeouts), {zone: asdict(timeouts) for zone, timeouts in options.zones})
