@@ -159,7 +159,7 @@ gateways: setup-dev ## Test failover between up to five active gateways (root; 2
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/agents/conntrack/test_active_gateways.py \
 		tests/integration/agents/conntrack/test_readiness.py $(ARGS)
 
-ipvs: setup-dev ## Test IPVS failover and flowtables on Debian's kernel in QEMU (root; 6 minutes; ARGS="-k reboot")
+ipvs: setup-dev ## Test IPVS failover and flowtables on Debian's kernel in QEMU (root; 10 minutes; ARGS="-k reboot")
 	@$(BOOTSTRAP) apt qemu-system-x86 busybox-static kmod ipvsadm keepalived curl nftables iproute2
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/guest $(ARGS)
 

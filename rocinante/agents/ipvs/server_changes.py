@@ -5,7 +5,7 @@ things, and only the second ends the connections:
 
 | Observation | Cause | Action |
 | --- | --- | --- |
-| the server returns, or its service or the address is gone too | keepalived restarts | install the entries again |
+| the server returns, or its service or the address is removed too | keepalived restarts | install the entries again |
 | the director keeps the address and the service, but not the server | the server has failed | end the records |"""
 
 from __future__ import annotations

@@ -127,6 +127,8 @@ def _render_keepalived_config(number: int, control: Path, *, swap_servers: bool)
         "/run/rocinante-ipvs/control": str(control),
         "/usr/bin/curl": str(_HTTP_CHECK_PATH),
         "interval 1": "interval 4\ntimeout 60",  # processes start slowly in the guest
+        # In a busy guest, late advertisements would make a director without the table take over.
+        "vrrp_version 3": "vrrp_version 3\nvrrp_rt_priority 1\nvrrp_rlimit_rttime 600000000",
         "fall 3": "fall 2",
         "track_script": f"virtual_ipaddress_excluded {{\n{addresses6}\n}}\ntrack_script",
     }.items():
