@@ -30,10 +30,11 @@ CHROMIUM_OPTIONS = (
     "--disable-dev-shm-usage",
     "--disable-software-rasterizer",
     "--in-process-gpu",
-    "--disable-features=BackForwardCache,Translate,OptimizationHints,MediaRouter,PaintHolding",
+    "--disable-features=BackForwardCache,Translate,OptimizationHints,MediaRouter,PaintHolding,"
+    "WebUIOmniboxPopup,WebUIOmniboxAimPopup",
 )
 """With the back-forward cache disabled, Chromium does not start a new process per page, which would take longer than
-loading the page."""
+loading the page. The popups of the address bar would need a renderer of their own."""
 WAIT_TIMEOUT_S = 30
 POLL_S_MAX = 0.3
 
