@@ -29,7 +29,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto reference wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -102,6 +102,9 @@ lock: setup ## Regenerate the lock files (ARGS=--upgrade for the newest versions
 
 proto: setup-dev ## Generate rocinante/pb from proto/
 	$(PY) -m tests.tools.generate_proto
+
+reference: setup-dev ## Generate docs/reference from the sources
+	$(PY) -m tests.tools.reference
 
 image: wheel ## Build a container image (ARGS="--base debootstrap" needs no registry)
 	@$(PY) packaging/container/image.py $(ARGS)
@@ -268,6 +271,7 @@ checks: setup-dev
 	$(PY) -m ruff format --check $(PYTHON_FILES)
 	$(PY) -m ruff check $(PYTHON_FILES)
 	$(PY) -m tests.tools.generate_proto --check
+	$(PY) -m tests.tools.reference --check
 	$(PY) -m tests.tools.check_lock
 	$(PY) -m pytest -q -p no:cacheprovider tests/architecture
 

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Resolves pyproject.toml into requirements.lock (runtime), requirements-dev.lock (tests), requirements-fuzz.lock
-# (`make fuzz`) and requirements-molecule.lock (`make molecule`), with versions and hashes for Python 3.11 and later on
-# Linux. Extra arguments are passed to `uv pip compile`, such as `--upgrade` or `--upgrade-package grpcio`.
+# (`make fuzz`), requirements-molecule.lock (`make molecule`) and requirements-docs.lock (`make docs`), with versions
+# and hashes for Python 3.11 and later on Linux. Extra arguments are passed to `uv pip compile`, such as `--upgrade` or
+# `--upgrade-package grpcio`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 uv=$(packaging/uv.sh)
@@ -10,7 +11,8 @@ compile=("$uv" pip compile --quiet --universal --python-version 3.11 --generate-
 "${compile[@]}" --output-file requirements.lock "$@"
 "${compile[@]}" --group dev --constraint requirements.lock --output-file requirements-dev.lock "$@"
 "${compile[@]}" --group molecule --constraint requirements-dev.lock --output-file requirements-molecule.lock "$@"
+"${compile[@]}" --group docs --constraint requirements-dev.lock --output-file requirements-docs.lock "$@"
 "${compile[@]}" --group fuzz --constraint requirements.lock --output-file requirements-fuzz.lock "$@"
 # Linux is the only platform, so its marker is redundant.
-sed -i "s/ ; sys_platform == 'linux'//; s/ and sys_platform == 'linux'//" requirements.lock requirements-dev.lock requirements-fuzz.lock requirements-molecule.lock
+sed -i "s/ ; sys_platform == 'linux'//; s/ and sys_platform == 'linux'//" requirements*.lock
 .venv/bin/python -m tests.tools.check_lock

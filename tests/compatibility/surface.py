@@ -7,6 +7,7 @@ This module imports nothing from the tests, so that it can also describe older v
 
 from __future__ import annotations
 
+import dataclasses
 import enum
 import importlib
 import inspect
@@ -149,6 +150,24 @@ def _collect_routes() -> dict[str, dict[str, list[str]]]:
         }
         for path, item in build_document()["paths"].items()
     }
+
+
+def export_agent_metrics() -> dict[str, str]:
+    """Returns the `/metrics` response of each agent by its name, with all values 0 and one rate limit rule."""
+    from rocinante import agents
+    from rocinante.agents.metrics import AgentMetrics
+    from rocinante.agents.ratelimit.metrics import RatelimitCounters
+
+    responses = {}
+    for path in sorted(Path(agents.__file__).parent.glob("*/metrics.py")):
+        module = importlib.import_module(f"rocinante.agents.{path.parent.name}.metrics")
+        (cls,) = (value for value in vars(module).values() if AgentMetrics in getattr(value, "__bases__", ()))
+        values: dict[str, Any] = {field.name: 0 for field in dataclasses.fields(cls)}
+        if "tally" in values:
+            values["tally"] = RatelimitCounters()
+            values["tally"].get_rule_counters("domain", "rule")
+        responses[cls.agent] = cls(**values).format_prometheus()
+    return responses
 
 
 def _collect_settings(root: Path) -> Iterator[str]:

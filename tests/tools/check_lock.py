@@ -23,6 +23,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 LOCK_FILES: Final[dict[str, tuple[str, ...]]] = {
     "requirements.lock": ("build",),
     "requirements-dev.lock": ("build", "dev"),
+    "requirements-docs.lock": ("build", "docs"),
     "requirements-fuzz.lock": ("build", "fuzz"),
     "requirements-molecule.lock": ("build", "molecule"),
 }

@@ -12,7 +12,6 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families
 
 from rocinante.client import Client
-from rocinante.server.api.rest.metrics import METRIC_HELP
 from tests.integration.rest.event_stream import parse_events
 from tests.integration.rest.flow_helpers import make_flow_json
 from tests.integration.rest.harness import NO_TLS
@@ -20,13 +19,13 @@ from tests.support.cluster import Cluster
 from tests.support.etcd import EtcdProcess
 from tests.support.ports import free_ports
 from tests.support.tools import requires
+from tests.tools.reference.metrics import describe_family, read_documented_metrics
 
 pytestmark = pytest.mark.slow
 
 ABSENT_METRICS = {
-    "storage_free_bytes",
-    "tls_certificate_ends_timestamp_seconds",
-    "tls_authority_ends_timestamp_seconds",
+    "rocinante_tls_certificate_ends_timestamp_seconds",
+    "rocinante_tls_authority_ends_timestamp_seconds",
 }
 """Metrics that these nodes do not export."""
 
@@ -45,7 +44,7 @@ def make_http_client(cluster: Cluster, number: int) -> httpx.Client:
     return httpx.Client(base_url=cluster.url(number), timeout=30, verify=NO_TLS)
 
 
-def test_every_node_metric_has_help_text(cluster: Cluster) -> None:
+def test_node_metrics_match_reference_and_have_help_texts(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     with Client(cluster.endpoint(leader), discover=False) as caller, make_http_client(cluster, leader) as http:
         caller.kv.put("k", "1")
@@ -56,8 +55,9 @@ def test_every_node_metric_has_help_text(cluster: Cluster) -> None:
         family.name for family in families if family.documentation.lower().replace(" ", "_").strip(".") in family.name
     ]
     assert undocumented == []
-    present = {family.name.removeprefix("rocinante_") for family in families}
-    assert present >= set(METRIC_HELP) - ABSENT_METRICS, f"missing metrics: {sorted(set(METRIC_HELP) - present)}"
+    exported = {spec.name: (spec.type, spec.labels) for spec in map(describe_family, families)}
+    documented = {name: row for name, row in read_documented_metrics("Nodes").items() if name not in ABSENT_METRICS}
+    assert exported == documented, "update rocinante/server/api/rest/metric_catalog.py, and run `make reference`"
 
 
 def test_openmetrics_output_parses_strictly_under_load(cluster: Cluster) -> None:

@@ -35,6 +35,7 @@ from rocinante.identity import format_id
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.api.rest.context import RestContext, RestServerState
 from rocinante.server.api.rest.http import RestResponse
+from rocinante.server.api.rest.metric_catalog import NODE_METRICS
 from rocinante.server.api.rest.routing import STRING, RouteGroup, response_spec
 from rocinante.server.auth.permissions import METRICS
 from rocinante.server.interfaces import BalancerRegistryInterface, LinkState, LinkView, NodeStatus
@@ -99,7 +100,7 @@ class NodeCollector(Collector):
         node, status = self._server.node, self._server.node.status()
         node_info = {"version": __version__, "cluster_id": format_id(status.cluster_id)}
         node_info |= {name: getattr(status, name) for name in ("name", "cluster", "datacenter", "lineage", "storage")}
-        yield InfoMetricFamily(f"{METRIC_PREFIX}node", "Identity and version of this node.", node_info)
+        yield InfoMetricFamily(f"{METRIC_PREFIX}node", help_text("node_info"), node_info)
         queue_depth = _make_sample("rest_queue_depth", self._server.queue_depth())
         growth = _make_sample("backend_growth", node.monitor.max_backend_growth())
         status_samples = [
@@ -239,7 +240,7 @@ def _collect_written_bytes() -> Iterable[Metric]:
 
 # --- etcd-compatible metrics
 
-_ETCD_METRIC_SOURCES: Final[dict[str, str]] = {
+ETCD_METRIC_SOURCES: Final[dict[str, str]] = {
     "etcd_server_has_leader": "raft_has_leader",
     "etcd_server_is_leader": "raft_is_leader",
     "etcd_server_leader_changes_seen_total": "raft_leader_changes_total",
@@ -266,7 +267,7 @@ _GO_CODES: Final = {"OK": "OK", "CANCELLED": "Canceled"}
 
 _ETCD_HELP: Final = {
     name.removesuffix("_total"): f"Alias of {METRIC_PREFIX}{source} under its etcd name."
-    for name, source in _ETCD_METRIC_SOURCES.items()
+    for name, source in ETCD_METRIC_SOURCES.items()
 }
 
 
@@ -280,7 +281,7 @@ def to_etcd_samples(samples: Iterable[MetricSample], peers: Mapping[str, int]) -
     started = by_name.get("grpc_requests_started_total", ())
     called_methods = {None, *(dict(sample.labels)["method"] for sample in started if sample.value)}
     sums: dict[tuple[str, tuple[tuple[str, str], ...]], float] = {}
-    for name, source in _ETCD_METRIC_SOURCES.items():
+    for name, source in ETCD_METRIC_SOURCES.items():
         for suffix in _HISTOGRAM_SUFFIXES:
             for sample in by_name.get(source + suffix, ()):
                 source_labels = dict(sample.labels)
@@ -328,140 +329,7 @@ def _grpc_method_type(service: str, method: str) -> str:
 # --- help texts
 
 METRIC_HELP: Final[dict[str, str]] = {
-    "raft_role": "1 for the current Raft role of this node, 0 for the other roles.",
-    "raft_term": "Current Raft term.",
-    "raft_has_leader": "1 if this node knows a leader.",
-    "raft_is_leader": "1 if this node is the leader.",
-    "raft_commit_index": "Last log index known to be committed.",
-    "raft_applied_index": "Last log index applied to the state machine.",
-    "raft_last_index": "Last index of this node's log.",
-    "raft_first_index": "First index still retained in this node's log.",
-    "raft_snapshot_index": "Log index of the latest snapshot.",
-    "raft_leader_changes": "Leader changes seen by this node.",
-    "storage_log_bytes": "Size of the log, on disk or in memory.",
-    "storage_alarms": "Number of active alarms, such as a nearly full disk.",
-    "balancers": "Load balancers with a flow affinity in the whole cluster, by name and state.",
-    "balancer_lag_seconds": "Age of the oldest copy of the flows among the balancers that are reporting.",
-    "balancer_recent_conflicts": "Conflicts that the balancers had in the last five minutes.",
-    "balancer_claims": "Claims of all balancers.",
-    "balancer_fallbacks": "Local choices that balancers used before the cluster confirmed them.",
-    "balancer_conflicts": "Flows for which a balancer used another backend than the others.",
-    "backend_growth": "Largest growth factor of a backend's flows over the previous hour; 0 if below 10.",
-    "backup_scheduled": "1 while rocinante-backup.timer is enabled on this host.",
-    "backup_last_success_timestamp_seconds": "Unix time of this host's last verified backup; 0 if there is none.",
-    "backup_max_age_seconds": "Age at which this host's last backup is overdue.",
-    "kv_revision": "Revision of the key-value store.",
-    "kv_keys": "Current number of keys.",
-    "flow_records": "Flow records in the table, across all origins.",
-    "state_flow_bytes": "Size of the flow records, as counted against flows.maxBytes.",
-    "flow_records_max": "Configured limit flows.max.",
-    "flow_bytes_max": "Configured limit flows.maxBytes.",
-    "flow_expire_commands": "Flow expiry commands that this node proposed as the leader.",
-    "flow_released_bytes": "Memory of emptied flow tables that was released to the kernel.",
-    "flow_records_written": "Flow records in applied batches; reset by a snapshot from the leader.",
-    "kv_bytes_max": "Configured limit limits.keyBytes, which applies to state_kv_bytes.",
-    "storage_reserve_bytes": "Free disk space below which writes are rejected (storage.diskReserveBytes).",
-    "cluster_voters": "Number of voting members of the cluster.",
-    "cluster_voters_connected": "Voters that this node is connected to, including itself if it is a voter.",
-    "connections_refused": "Client connections closed because the process ran out of file descriptors.",
-    "room_refused": "Writes rejected because a state size limit or the disk space limit was reached.",
-    "cluster_clock_offset_seconds": "Time by which this host's wall clock is ahead of the cluster time.",
-    "cluster_clock_jumps": "Jumps of this host's wall clock relative to the cluster time.",
-    "grpc_enabled": "1 if the gRPC interface is enabled.",
-    "process_written_bytes": "Bytes that the process has written to disk.",
-    "node_uptime_seconds": "Time since the node started.",
-    "peer_connected": "1 if this node is connected to the peer.",
-    "peer_lag_entries": "Number of log entries by which the peer lags.",
-    "peer_heard_seconds": "Time since the last message from the peer; NaN if none was received.",
-    "link_mode": "1 for the current state of the link from a remote datacenter, 0 for the other states.",
-    "link_lag_seconds": "Replication lag of a remote datacenter's flows, including buffering and network time.",
-    "link_lag_records": "Approximate number of a remote datacenter's writes not yet received.",
-    "link_flows": "Flow records of a remote datacenter that are stored locally.",
-    "link_records": "Flow records received from a remote datacenter; reset on leader change.",
-    "link_bytes": "Bytes of changes received from a remote datacenter; reset on leader change.",
-    "link_full_syncs": "Full syncs received from a remote datacenter; reset on leader change.",
-    "link_refused": "Invalid changes from a remote datacenter that were skipped.",
-    "link_conflicts": "Key writes from a remote datacenter that were concurrent with a local write.",
-    "link_out_lag_seconds": "Time by which a remote datacenter lags behind this datacenter's flows.",
-    "link_clock_skew_seconds": "Time by which a remote datacenter's clock is ahead; negative if it is behind.",
-    "link_verifications": "Digest comparisons of a remote datacenter's flows with their local replica.",
-    "link_mismatches": "Digest comparisons that found a difference between the replica and its source.",
-    "link_duplicated": "1 while two running clusters claim to be the same remote datacenter.",
-    "link_diverged": "1 while the replica of a remote datacenter's flows differs from its source.",
-    "raft_turns": "Iterations of the Raft driver loop.",
-    "raft_elections": "Elections started by this node.",
-    "raft_ticks_skipped": "Raft ticks skipped because the driver loop was late.",
-    "raft_messages_ignored": "Raft messages ignored because they were stale or did not apply to this node's state.",
-    "raft_uncommitted_bytes": "Size of the leader's uncommitted log entries.",
-    "raft_persisted_index": "Last log index that is synced to this node's disk.",
-    "raft_leader_silent_seconds": "Time since the last message from the leader.",
-    "raft_votes_withheld": "Votes withheld because this node started without data and has not caught up.",
-    "raft_read_rounds": "Heartbeat rounds that confirmed linearizable reads; one round serves many reads.",
-    "apply_entries": "Log entries applied to the state machine.",
-    "apply_commands": "Commands applied to the state machine.",
-    "apply_queue": "Batches of log entries waiting to be applied.",
-    "ingress_proposals": "Client proposals waiting in the ingress buffer.",
-    "ingress_bytes": "Size of the client proposals waiting in the ingress buffer.",
-    "ingress_reads": "Linearizable reads waiting for their read index.",
-    "ingress_refused": "Proposals and reads rejected because a buffer was full.",
-    "tls_certificate_ends_timestamp_seconds": "Unix time at which this node's TLS certificate expires.",
-    "tls_authority_ends_timestamp_seconds": "Unix time at which the CA of this node's certificate expires; "
-    "0 if unknown.",
-    "ingress_messages_dropped": "Peer messages dropped because the ingress buffer was full; Raft resends them.",
-    "proposals_waiting": "Proposals whose outcome is not known yet.",
-    "proposals_forwarded": "Proposals forwarded to the leader.",
-    "proposals_retried": "Proposals retried, for example after a leader change.",
-    "proposals_resolved": "Proposals whose outcome was returned to the client.",
-    "proposals_unknown": "Proposals that timed out before their outcome was known.",
-    "proposal_entries": "Log entries into which this node batched proposals.",
-    "forwards_refused": "Proposals forwarded by other nodes that this node could not append.",
-    "storage_writes": "Synced writes to the write-ahead log.",
-    "storage_entries": "Log entries written.",
-    "storage_entry_bytes": "Bytes of log entries written.",
-    "storage_queue": "Writes waiting for the disk.",
-    "storage_snapshot_bytes": "Size of the snapshots on disk.",
-    "storage_snapshots_taken": "Snapshots taken by this node.",
-    "storage_snapshot_last_seconds": "Duration of the last snapshot.",
-    "storage_free_inodes": "Free inodes on the data directory's file system; each file needs one.",
-    "storage_free_bytes": "Free space on the data directory's file system, including space the node holds "
-    "for later use.",
-    "storage_sync_pending_seconds": "Age of the oldest pending log sync; 0 if there is none.",
-    "storage_sync_seconds": "Duration of a synced write to the write-ahead log.",
-    "storage_key_write_seconds": "Duration of a write of changed keys to the on-disk key store.",
-    "peer_messages_unsent": "Messages to peers that were not sent because no channel could accept them.",
-    "peer_refused": "Peer streams and messages rejected because of a cluster, ID or protocol mismatch.",
-    "peer_malformed": "Messages from peers that could not be parsed.",
-    "peer_queue": "Messages queued for a channel to a peer.",
-    "peer_batches": "Batches of messages sent to a peer.",
-    "peer_sent_bytes": "Bytes sent to a peer.",
-    "peer_connects": "Connections established to a peer.",
-    "peer_dropped": "Messages to a peer dropped because its queue was full.",
-    "state_keys": "Keys in the state machine.",
-    "state_kv_history": "Key versions retained for past revisions.",
-    "state_kv_bytes": "Size of all keys and values, including past versions.",
-    "state_leases": "Number of key leases.",
-    "state_sessions": "Number of client sessions.",
-    "state_session_results": "Results cached for client retries.",
-    "state_session_result_bytes": "Size of the results cached for client retries.",
-    "state_flows": "Flow records in the state machine.",
-    "state_flow_origins": "Datacenters that own flow records.",
-    "requests_denied": "gRPC and REST requests from authenticated callers that lacked the permission.",
-    "state_stick_entries": "Number of stick table entries.",
-    "state_stick_bytes": "Approximate size of the stick tables.",
-    "state_stick_tables": "Number of stick tables, counted once per source.",
-    "stick_entries_written": "Stick table entries applied; reset by a snapshot from the leader.",
-    "stick_expire_commands": "Stick table expiry commands that this node proposed as the leader.",
-    "requests_unauthenticated": "gRPC and REST requests without a valid access token.",
-    "watch_watchers": "Watches currently open.",
-    "watch_fell_behind": "Watches closed because the client was too slow.",
-    "grpc_requests_started": "gRPC requests started, by method.",
-    "grpc_requests_handled": "gRPC requests completed, by method and status code.",
-    "grpc_requests_in_flight": "gRPC requests currently being processed, by method.",
-    "grpc_requests_refused_not_ready": "gRPC requests rejected because the node was not ready.",
-    "grpc_request_duration_seconds": "Duration of a gRPC request, or lifetime of a stream, by method.",
-    "stalled": "1 while requests make no progress on this node, which makes it not ready.",
-    "log_lines_dropped": "Log lines dropped because standard error or the journal did not accept them.",
-    "rest_queue_depth": "REST requests waiting for a worker thread.",
+    **{spec.name.removesuffix("_total"): spec.help for specs in NODE_METRICS.values() for spec in specs},
     **_ETCD_HELP,
 }
 

@@ -1,0 +1,84 @@
+"""Generates the command line reference from the texts of `--help` and the man pages."""
+
+from __future__ import annotations
+
+import inspect
+import runpy
+from collections.abc import Iterator
+from typing import Any
+
+import typer
+
+from rocinante.cli.help import _COMMAND_ALIASES, collect_help_sections
+from rocinante.cli.main import PROGRAM, SUBCOMMANDS, app
+from tests.tools.reference.markdown import ROOT, code_block, code_list, escape, link, prose, table
+
+
+def render() -> Iterator[str]:
+    # The directory cannot be imported, because `packaging` is also the name of a library.
+    manual = runpy.run_path(str(ROOT / "packaging" / "deb" / "manual.py"))
+    root = typer.main.get_command(app)
+    root_context = root.make_context(PROGRAM, [], resilient_parsing=True)
+    contexts = [context for context, _ in manual["walk_subcommands"](root, root_context)]
+
+    yield "# Command line"
+    yield f"`{PROGRAM} COMMAND --help` and `man {PROGRAM}-COMMAND` show the same texts."
+    yield table(
+        ("Command", "Purpose"), ((link(f"`{PROGRAM} {name}`"), escape(item.help)) for name, item in SUBCOMMANDS.items())
+    )
+    yield "## Global options"
+    rows = [row for section in collect_help_sections(root, root_context).values() for row in section]
+    yield _render_parameters("Option", rows)
+    yield "## Exit status"
+    yield table(("Status", "Meaning"), manual["EXIT_STATUS"])
+    for context in contexts:
+        if not context.command.hidden:
+            yield f"{'##' if context.parent is root_context else '###'} `{context.command_path}`"
+            yield from _render_command(context, [child for child in contexts if child.parent is context])
+    yield "## Aliases"
+    yield "These names also work. Use the preferred ones in new scripts."
+    yield table(
+        ("Command", "Alias", "Preferred name"),
+        (row for context in (root_context, *contexts) for row in _list_aliases(context)),
+    )
+
+
+def _render_command(context: Any, children: list[Any]) -> Iterator[str]:
+    command = context.command
+    yield code_block("text", " ".join([context.command_path, *command.collect_usage_pieces(context)]))
+    yield prose(inspect.cleandoc(command.help or ""))
+    for title, rows in collect_help_sections(command, context).items():
+        yield _render_parameters(title, [(names, text) for names, text in rows if not names.endswith("--help")])
+    if links := [link(f"`{child.info_name}`", child.command_path) for child in children if not child.command.hidden]:
+        yield f"Subcommands: {', '.join(links)}."
+    if command.epilog:
+        title, *examples = command.epilog.splitlines()
+        yield title
+        yield code_block("sh", "\n".join(line.strip() for line in examples))
+
+
+def _render_parameters(title: str, rows: list[tuple[str, str]]) -> str:
+    return table((title, "Description"), ((f"`{names.strip()}`", escape(text)) for names, text in rows))
+
+
+def _list_aliases(context: Any) -> Iterator[tuple[str, str, str]]:
+    """Yields the command, the aliases and the preferred name of each option or subcommand that has several names."""
+    command = context.command
+    if command.hidden:
+        return
+    path = f"`{context.command_path}`"
+    global_names = {name for option in context.find_root().command.params for name in option.opts if context.parent}
+    for parameter in command.params:
+        names = [name for name in parameter.opts if name.startswith("--")]
+        if len(names) > 1 and not global_names.issuperset(names):
+            yield path, code_list(names[1:]), f"`{names[0]}`"
+    if context.parent is None:
+        return
+    visible = [name for name, child in getattr(command, "commands", {}).items() if not child.hidden]
+    aliases: dict[str, list[str]] = {}
+    for alias, candidates in _COMMAND_ALIASES.items():
+        preferred = next((name for name in candidates if name in visible), None)
+        if preferred and alias not in visible:
+            aliases.setdefault(preferred, []).append(alias)
+    for preferred, names in aliases.items():
+        yield path, code_list(names), f"`{preferred}`"
