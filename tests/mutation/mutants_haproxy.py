@@ -136,10 +136,8 @@ BALANCERS: Final = (
         "found here: with more than 1,000 tables all of them are late",
         (
             "agents/haproxy/protocol.py",
-            "            if self._rejected_tables.get(table_id) != str(error):\n",
-            "            if len(self._tables) >= constants.ANNOUNCED_TABLES_MAX:\n"
-            "                raise\n"
-            "            if self._rejected_tables.get(table_id) != str(error):\n",
+            '            self._reject_table(table_id, f"{table.name}: {problem}")\n',
+            "            raise StickError(table.name, problem)\n",
         ),
         script=f"{_TESTS}test_bad_input.py::test_tables_over_limit_are_ignored_and_logged",
     ),
