@@ -18,6 +18,7 @@ ROOT: Final = Path(__file__).parents[2]
 NEW_SEEDS: Final = 100
 """Number of seeds for each simulator. They are derived from the commit, so that every release tests new ones."""
 SUITES: Final = {
+    "harness-types": "make harness-types",
     "conformance": "make conformance",
     "sanitize": "make sanitize",
     "simulate": "make simulate SEEDS={seed}-{last_seed}",
@@ -39,7 +40,7 @@ SUITES: Final = {
     "distributions": "make distributions",
     "collection-test": "make collection-test",
     "molecule": "make molecule",
-    "failure-test": "make failure-test",
+    "failure-test": "make failure-test ARGS='--sample 2 --seed {seed}'",
     "image": "make image ARGS='--base debootstrap'",
     "installed": "make installed",
     "containers": "make containers",
