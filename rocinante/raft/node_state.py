@@ -239,7 +239,7 @@ class NodeState(ABC):
         self.peer_impairments: dict[int, Impairment] = {}
         """The impairment that each peer last reported. The caller sets them."""
         self.newer_log_term: int | None = None
-        """The last term in which this node had a newer log than a node that asked for its vote."""
+        """The last term in which this node had a newer log than a node that requested its vote."""
         self.durable_state = hard_state
         """The latest hard state that is known to be on disk."""
         self.election_elapsed = 0
