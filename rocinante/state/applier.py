@@ -35,7 +35,12 @@ from rocinante.state.command import (
 )
 from rocinante.state.datacenter_links import apply as importing
 from rocinante.state.datacenter_links import recovery
-from rocinante.state.datacenter_links.commands import decode_incarnation, decode_link_time, decode_replicated_prefixes
+from rocinante.state.datacenter_links.commands import (
+    decode_incarnation,
+    decode_key_expiry,
+    decode_link_time,
+    decode_replicated_prefixes,
+)
 from rocinante.state.events import AppliedEvents, KvRevisionChanges, KvRevisionRange
 from rocinante.state.flow_write_runs import RUN_KINDS, evaluate_run
 from rocinante.state.kv.single_key import SingleKeyBatch
@@ -64,6 +69,7 @@ class CommandApplier:
         preparation without modifying the state, so that readers can run concurrently."""
         self._state, self._unlocked = state, unlocked
         state.tables.links.neutral_renewals = state.cluster_version.neutral_renewals
+        state.replicated_keys.replicates_leases = state.cluster_version.replicates_leases
         self._writer = KvWriter(state.store, state.cluster_version, unlocked, state.leases.check_exists)
         self._single_writes = SingleKeyBatch(state.store, state.leases.check_exists)
         self._kv_runs: list[KvRevisionRange] = []
@@ -108,6 +114,7 @@ class CommandApplier:
             CommandKind.LINK_EPOCH: (5, partial(recovery.start_log_epoch, state)),
             CommandKind.LINK_REWIND: (5, partial(recovery.apply_link_rewind, state)),
             CommandKind.LINK_RECOVER: (5, self._make_flow_handler(recovery.apply_link_recover)),
+            CommandKind.LINK_EXPIRE_KEYS: (6, self._expire_retired_keys),
             CommandKind.LINK_DROP: (6, self._make_flow_handler(importing.apply_link_drop)),
             CommandKind.FLOW_END_WHERE: (6, self._make_flow_handler(flow_causal_order.apply_flow_end_where)),
         }
@@ -228,6 +235,7 @@ class CommandApplier:
             current, previous = get_cluster_version(version), self._state.cluster_version
             self._state.cluster_version = self._writer.cluster_version = current
             self._state.tables.links.neutral_renewals = current.neutral_renewals
+            self._state.replicated_keys.replicates_leases = current.replicates_leases
             if current.expires_by_uptime and not previous.expires_by_uptime:
                 self._state.uptime_ms = self._state.now_ms  # preserves the idle time of sessions
                 self._state.leases.switch_to_uptime(index)
@@ -459,12 +467,21 @@ class CommandApplier:
         self._stick_changes += imported_changes.sticks
         return int(imported_changes.is_applied)
 
+    def _expire_retired_keys(self, body: memoryview) -> CommandValue:
+        changes = self._state.replicated_keys.expire_retired_keys(*decode_key_expiry(body))
+        if changes is None:
+            return 0
+        self._kv_runs.append(KvRevisionRange.from_revisions([changes]))
+        self._event_bytes += self._state.store.committed_bytes
+        return changes.count
+
     def _apply_replicated_prefixes(self, body: memoryview) -> CommandValue:
         local_datacenter, prefixes = decode_replicated_prefixes(body)
         links = self._state.tables.links
         self._state.store.finish_deletions()
         if not self._state.replicated_keys.set_prefixes(local_datacenter, prefixes, self._index):
             return 0
+        self._record_kv_changes(self._state.store.commit())
         for origin, imported in links.imports.items():
             links.set(origin, imported._replace(link_position=LinkPosition()))
         return 1

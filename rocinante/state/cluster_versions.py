@@ -49,6 +49,12 @@ class ClusterVersion(NamedTuple):
     deferred_takeovers: bool = False
     """Whether the takeover of a linked datacenter only flags its replica (`LinkImportState.taken_over`), and LINK_DROP
     deletes the replica of a retired one."""
+    replicates_leases: bool = False
+    """Whether the stamp of a replicated key names its lease, so that the key expires even if its writer is lost."""
+    spares_new_stick_entries: bool = False
+    """Whether stick entries survive an earlier clear in another datacenter (`stick_tables/new_entries.py`)."""
+    bounded_shared_imports: bool = False
+    """Whether a link skips the keys and stick entries that do not fit, and can repair keys after a digest mismatch."""
 
 
 FIRST_CLUSTER_VERSION: Final = ClusterVersion(1, value_bytes_max=512 * limits.KIB)
@@ -59,7 +65,14 @@ _VERSION_3: Final = _VERSION_2._replace(
 _VERSION_4: Final = _VERSION_3._replace(number=4, backdates_lease_expiry=True)
 _VERSION_5: Final = _VERSION_4._replace(number=5, causal_links=True)
 _VERSION_6: Final = _VERSION_5._replace(
-    number=6, neutral_renewals=True, log_epochs=True, deferred_takeovers=True, exact_flow_imports=True
+    number=6,
+    neutral_renewals=True,
+    log_epochs=True,
+    deferred_takeovers=True,
+    exact_flow_imports=True,
+    replicates_leases=True,
+    spares_new_stick_entries=True,
+    bounded_shared_imports=True,
 )
 _ALL_VERSIONS: Final = (
     FIRST_CLUSTER_VERSION,

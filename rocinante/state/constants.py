@@ -84,6 +84,7 @@ KV_DEFERRED_DELETIONS_MAX: Final = 8
 Each one makes reads slightly slower."""
 KV_EVENTS_PAGE_CHANGES_MAX: Final = 1024
 LINK_TOMBSTONES_MAX: Final = 100_000  # tombstones of replicated keys, about 200 bytes each
+LINK_CAPACITY_PERCENT: Final = 90  # of each limit that imports may fill; the rest is reserved for local writers
 LINK_BULK_KEYS: Final = 4096
 """Number of changes in one revision above which replicated keys are stamped incrementally (cluster version 3 and
 later).

@@ -123,6 +123,12 @@ class LeaseTable:
         else:
             self._store_lease(lease_id, Lease(ttl_s, now_ms + ttl_s * 1000))
 
+    def restore(self, lease_id: int, ttl_s: int, index: int) -> None:
+        """Recreates a lease that this datacenter has lost, unless it exists. `LEASES_MAX` does not apply, because the
+        lease's keys would otherwise never expire."""
+        if lease_id not in self.all:
+            self._mark_renewed(lease_id, ttl_s, index)
+
     def _mark_renewed(self, lease_id: int, ttl_s: int, index: int) -> None:
         self.all[lease_id] = Lease(ttl_s, EXPIRY_PENDING_MS)
         self.pending_renewals.pop(lease_id, None)

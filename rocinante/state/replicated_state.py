@@ -48,10 +48,12 @@ class ReplicatedState:
 
     def __post_init__(self) -> None:
         self.leases = LeaseTable(self.store)
-        self.replicated_keys = ReplicatedKeys(self.store)
+        self.replicated_keys = ReplicatedKeys(self.store, self.leases, self.entry)
         self.tables = FlowTables(partial(FlowRowStore, entry=self.entry), self.entry)
         self.tables.duplicates, links = DuplicateFlowCounter(), self.tables.links
-        self.sticks = StickTables(self.entry, lambda: self.cluster_version, lambda: links.max_skew_ms)
+        self.sticks = StickTables(
+            self.entry, lambda: self.cluster_version, lambda: links.max_skew_ms, lambda: bool(links.imports)
+        )
 
     @property
     def session_clock_ms(self) -> int:

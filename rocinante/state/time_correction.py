@@ -155,6 +155,7 @@ def _correct_stick_timestamps(state: ReplicatedState, correction: TimeCorrection
         if links.incarnation or links.imports
         else min(0, correction.offset_ms * US_PER_MS // CLEAR_STAMP_STEP_US * CLEAR_STAMP_STEP_US)
     )
+    state.sticks.new_entries.clear()  # their times can no longer be compared with those of clears
     for store in state.sticks.stores.values():
         # Nodes set all stick entry deadlines, so none of them comes from a client's clock.
         _rewrite_timestamps(

@@ -112,6 +112,19 @@ class LinkImportState(NamedTuple):
     """Whether an operator has taken over the origin's flows, and it has written none since. Filtered deletions then
     include them, and `link forget` keeps them. They stay in the replica, where the origin's deletions and full syncs
     reach them: as local records they would return to an origin that has deleted them."""
+    skipped_key_bytes: int = 0
+    """Size of the key writes skipped for lack of capacity since the start of the last full sync."""
+    skipped_sticks: int = 0
+    """Number of stick entries skipped likewise. Neither makes the replica of the flows `incomplete`."""
+
+    @property
+    def has_skipped_shared_data(self) -> bool:
+        return bool(self.skipped_key_bytes or self.skipped_sticks)
+
+    @property
+    def lacks_data(self) -> bool:
+        """Whether the link's position has passed skipped data of any kind."""
+        return self.incomplete or self.has_skipped_shared_data
 
     @property
     def replica_info(self) -> ReplicaInfo:

@@ -174,3 +174,22 @@ def test_renewals_cross_versions_and_new_ones_lose_to_moves(sites: Datacenters) 
     wait_equal(lambda: flows[OLD].get(make_flow(9).original) is not None, True, "the renewals have arrived")
     wait_equal(lambda: read("record.backend.port"), [[2, 2]] * 2, "the moves")
     assert [sites.links(name)[other]["mismatchesTotal"] for name, other in DIRECTIONS] == [0, 0]
+
+
+def test_leased_keys_and_stick_clears_cross_versions(sites: Datacenters) -> None:
+    clients = {name: sites.clients(name) for name in sites}
+
+    def count_stick_entries() -> list[int]:
+        return [len(read_stick_table(client)) for client in clients.values()]
+
+    for source, subscriber in DIRECTIONS:
+        clients[source].kv.put(f"shared/{source}", "1", ttl=600)
+        clients[source].sticks.put(WEB_TABLE, [make_stick_entry(1, "s1")])
+        wait_equal(count_stick_entries, [1, 1], "the stick entry")
+        assert clients[subscriber].kv.get(f"shared/{source}") is not None
+        clients[subscriber].sticks.clear(WEB_TABLE.name)
+        wait_equal(count_stick_entries, [0, 0], "the clear")
+    for name, client in clients.items():
+        client.kv.put(f"shared/{name}", "2", ttl=2)
+    wait_equal(lambda: [read_shared_keys(client) for client in clients.values()], [{}, {}], "the expiries")
+    assert [sites.links(name)[other]["refusedTotal"] for name, other in DIRECTIONS] == [0, 0]

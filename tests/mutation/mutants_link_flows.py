@@ -95,7 +95,7 @@ POSITION_RULES: Final = (
     rule_mutant(
         "P5",
         "an incomplete replica confirms writes",
-        ("server/api/grpc/datacenter_link.py", "imported.incomplete or ", ""),
+        ("server/api/grpc/datacenter_link.py", "imported.lacks_data or ", ""),
         test=f"{_REPLICA_TESTS}::test_write_is_confirmed_only_by_complete_replica_of_its_epoch",
     ),
     rule_mutant(

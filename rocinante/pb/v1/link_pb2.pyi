@@ -36,10 +36,38 @@ class LinkCopy(_message.Message):
     def __init__(self, history: _Optional[_Iterable[_Union[LinkEpoch, _Mapping]]] = ..., incomplete: _Optional[bool] = ...) -> None: ...
 
 class LinkDigest(_message.Message):
-    __slots__ = ("buckets",)
+    __slots__ = ("buckets", "shared")
     BUCKETS_FIELD_NUMBER: _ClassVar[int]
+    SHARED_FIELD_NUMBER: _ClassVar[int]
     buckets: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, buckets: _Optional[_Iterable[int]] = ...) -> None: ...
+    shared: LinkSharedDigest
+    def __init__(self, buckets: _Optional[_Iterable[int]] = ..., shared: _Optional[_Union[LinkSharedDigest, _Mapping]] = ...) -> None: ...
+
+class LinkSlice(_message.Message):
+    __slots__ = ("first_key", "stop_key", "stick_parts", "number")
+    FIRST_KEY_FIELD_NUMBER: _ClassVar[int]
+    STOP_KEY_FIELD_NUMBER: _ClassVar[int]
+    STICK_PARTS_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    first_key: bytes
+    stop_key: bytes
+    stick_parts: int
+    number: int
+    def __init__(self, first_key: _Optional[bytes] = ..., stop_key: _Optional[bytes] = ..., stick_parts: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
+
+class LinkSharedDigest(_message.Message):
+    __slots__ = ("slice", "contents", "versions", "expiring", "scope")
+    SLICE_FIELD_NUMBER: _ClassVar[int]
+    CONTENTS_FIELD_NUMBER: _ClassVar[int]
+    VERSIONS_FIELD_NUMBER: _ClassVar[int]
+    EXPIRING_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    slice: LinkSlice
+    contents: _containers.RepeatedScalarFieldContainer[int]
+    versions: _containers.RepeatedScalarFieldContainer[int]
+    expiring: _containers.RepeatedScalarFieldContainer[int]
+    scope: int
+    def __init__(self, slice: _Optional[_Union[LinkSlice, _Mapping]] = ..., contents: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., expiring: _Optional[_Iterable[int]] = ..., scope: _Optional[int] = ...) -> None: ...
 
 class LinkStep(_message.Message):
     __slots__ = ("incarnation", "base", "since", "index", "behind", "stage", "definition", "source", "row", "cursor", "epoch")
@@ -76,7 +104,7 @@ class LinkStep(_message.Message):
     def __init__(self, incarnation: _Optional[int] = ..., base: _Optional[int] = ..., since: _Optional[int] = ..., index: _Optional[int] = ..., behind: _Optional[bool] = ..., stage: _Optional[_Union[LinkStep.Stage, str]] = ..., definition: _Optional[bytes] = ..., source: _Optional[str] = ..., row: _Optional[int] = ..., cursor: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class PullRequest(_message.Message):
-    __slots__ = ("cluster", "datacenter", "origin", "link_version", "place", "prefixes", "incarnation", "step", "copy", "origin_ms", "sent_ms", "verify", "source")
+    __slots__ = ("cluster", "datacenter", "origin", "link_version", "place", "prefixes", "incarnation", "step", "copy", "origin_ms", "sent_ms", "verify", "verify_slice", "key_leases", "source")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     DATACENTER_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
@@ -89,6 +117,8 @@ class PullRequest(_message.Message):
     ORIGIN_MS_FIELD_NUMBER: _ClassVar[int]
     SENT_MS_FIELD_NUMBER: _ClassVar[int]
     VERIFY_FIELD_NUMBER: _ClassVar[int]
+    VERIFY_SLICE_FIELD_NUMBER: _ClassVar[int]
+    KEY_LEASES_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     datacenter: str
@@ -102,8 +132,10 @@ class PullRequest(_message.Message):
     origin_ms: int
     sent_ms: int
     verify: bool
+    verify_slice: LinkSlice
+    key_leases: bool
     source: str
-    def __init__(self, cluster: _Optional[str] = ..., datacenter: _Optional[str] = ..., origin: _Optional[str] = ..., link_version: _Optional[int] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., incarnation: _Optional[int] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ..., copy: _Optional[_Union[LinkCopy, _Mapping]] = ..., origin_ms: _Optional[int] = ..., sent_ms: _Optional[int] = ..., verify: _Optional[bool] = ..., source: _Optional[str] = ...) -> None: ...
+    def __init__(self, cluster: _Optional[str] = ..., datacenter: _Optional[str] = ..., origin: _Optional[str] = ..., link_version: _Optional[int] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., incarnation: _Optional[int] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ..., copy: _Optional[_Union[LinkCopy, _Mapping]] = ..., origin_ms: _Optional[int] = ..., sent_ms: _Optional[int] = ..., verify: _Optional[bool] = ..., verify_slice: _Optional[_Union[LinkSlice, _Mapping]] = ..., key_leases: _Optional[bool] = ..., source: _Optional[str] = ...) -> None: ...
 
 class PullResponse(_message.Message):
     __slots__ = ("mode", "place", "now_ms", "changes", "records", "head", "since_ms", "version", "prefixes", "leads", "step", "copy", "history", "echo_ms", "clock_ms", "relay_lag_ms", "reverse_state", "checkpoint_ms", "digest", "relay_incomplete", "source", "unlisted")

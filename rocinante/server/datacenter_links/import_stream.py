@@ -30,6 +30,7 @@ from rocinante.server.datacenter_links.progress import (
     source_watermark_ms,
 )
 from rocinante.server.interfaces import NodeInterface
+from rocinante.state.constants import LINK_CAPACITY_PERCENT
 from rocinante.state.datacenter_links.commands import (
     SOURCE_TIME_LAG_MS_MAX,
     LinkImportFlags,
@@ -50,7 +51,7 @@ LINK_PROTOCOL_VERSION: Final = 1
 _STALL_TIMEOUT_S: Final = 60.0
 """A source that keeps its connection alive but sends no data for this long is considered hung, and the subscriber
 switches to another node."""
-_IMPORT_CAPACITY_FRACTION: Final = 0.9
+_IMPORT_CAPACITY_FRACTION: Final = LINK_CAPACITY_PERCENT / 100
 """Fraction of `flows.max` and `limits.keyBytes` that imported data may fill. The rest is reserved for local writers."""
 _CAPACITY_RETRY_DELAY_S: Final = 1.0
 REJECTION_STATUSES: Final = (
@@ -117,6 +118,8 @@ class ImportStream(ABC):
         """Local log index of the last change to the replicated key prefixes before the stream started."""
         self._incarnation = 0
         """The incarnation of this cluster when the stream started."""
+        self._with_leases = False
+        """Whether this cluster could import the leases of keys when the stream started."""
         self._is_new_origin = True
         """Whether this cluster has never imported a flow of this origin."""
         self._throttled_until_s = 0.0
@@ -187,6 +190,7 @@ class ImportStream(ABC):
             self._pipeline.forget_sync_progress()
             self._prefixes_changed_index = state.prefixes_changed_index
             self._incarnation = state.incarnation
+            self._with_leases = state.cluster_version.replicates_leases
         request = self._build_first_request(import_state)
         self._start_stream(request, import_state)
         call = channel.call(PULL_METHOD, self._dialer.auth_metadata() or ())
@@ -211,9 +215,13 @@ class ImportStream(ABC):
             raise CallFailed(GrpcStatus.FAILED_PRECONDITION, describe_wrong_datacenter(self.source.name, name))
 
     def _is_request_outdated(self) -> bool:
-        """Returns whether the key prefixes or the incarnation have changed since the stream's first request."""
+        """Returns whether the key prefixes, incarnation or cluster version have changed since the first request."""
         state = self._node.state
-        return state.prefixes_changed_index != self._prefixes_changed_index or state.incarnation != self._incarnation
+        return (
+            state.prefixes_changed_index != self._prefixes_changed_index
+            or state.incarnation != self._incarnation
+            or state.cluster_version.replicates_leases != self._with_leases
+        )
 
     def _now_ms(self) -> int:
         return int(self._monotonic() * 1000) + 1
@@ -231,14 +239,17 @@ class ImportStream(ABC):
             sent_ms=self._now_ms(),
             incarnation=self._incarnation,
             step=self._pipeline.sync_step,
+            key_leases=self._with_leases,
         )
         if state.cluster_version.causal_links:
             request.copy.CopyFrom(replica_to_message(state.describe_replica(self.source.name)))
         return request
 
-    def _build_acknowledgement(self, *, verify: bool = False) -> bytes:
+    def _build_acknowledgement(self, *, verify: bool = False, verify_slice: pb.LinkSlice | None = None) -> bytes:
         place = pb.LinkPlace(index=self.metrics.index)
-        return pb.PullRequest(place=place, sent_ms=self._now_ms(), verify=verify).SerializeToString()
+        return pb.PullRequest(
+            place=place, sent_ms=self._now_ms(), verify=verify, verify_slice=verify_slice
+        ).SerializeToString()
 
     async def _read_responses(self, call: OutgoingCall) -> AsyncIterator[pb.PullResponse]:
         partial_bytes, initial_bytes = 0, self.metrics.bytes
@@ -331,7 +342,7 @@ class ImportStream(ABC):
 
     def _check_capacity(self, response: pb.PullResponse) -> None:
         """Raises ResourceExhausted if only the capacity reserved for local writers remains. From cluster version 5 on,
-        the state machine skips new flows instead."""
+        the state machine skips new flows instead, and from version 6 on also keys."""
         state = self._node.state
         flow_limit = self.config.flows.max_records
         key_bytes_limit = self.config.limits.key_bytes
@@ -341,8 +352,10 @@ class ImportStream(ABC):
             and (count := state.get_flow_usage()[0]) >= self._imported_flows_max
         ):
             usage = f"the cluster holds {count} of {flow_limit} flows (flows.max)"
-        elif (size := state.key_bytes) >= int(key_bytes_limit * _IMPORT_CAPACITY_FRACTION) and has_key_puts(
-            response.changes
+        elif (
+            not state.cluster_version.bounded_shared_imports
+            and (size := state.key_bytes) >= int(key_bytes_limit * _IMPORT_CAPACITY_FRACTION)
+            and has_key_puts(response.changes)
         ):
             usage = f"keys use {size} of {key_bytes_limit} bytes (limits.keyBytes)"
         else:

@@ -30,6 +30,7 @@ from rocinante.server.datacenter_links.admin import (
 from rocinante.server.datacenter_links.dialer import LinkDialer, ReplicationWaiter
 from rocinante.server.datacenter_links.progress import InboundLinkMetrics, stored_replica_age_ms
 from rocinante.server.datacenter_links.recovery import FlowRecovery
+from rocinante.server.datacenter_links.retired_keys import RetiredKeyExpiry
 from rocinante.server.datacenter_links.subscriber import LINK_CLUSTER_VERSION_MIN, LinkSubscriber
 from rocinante.server.datacenter_links.subscriber_registry import (
     InitialSyncTracker,
@@ -197,10 +198,14 @@ class LinkManager:
         config = self._config
         self._node.state.links.hold_ms = config.links.hold_seconds * 1000
         self._replication_waiter.apply_config(config)
-        if config.datacenters and self._task is None:
-            self._task = asyncio.get_running_loop().create_task(self._run_status_loop(), name="links")
+        if config.datacenters:
+            self._start_status_loop()
         if self._is_leader:
             self._reconcile_subscribers()
+
+    def _start_status_loop(self) -> None:
+        if self._task is None:
+            self._task = asyncio.get_running_loop().create_task(self._run_status_loop(), name="links")
 
     def stop(self) -> None:
         """Stops all link tasks and closes their connections. Must be called on the event loop."""
@@ -214,6 +219,8 @@ class LinkManager:
 
     def update_leadership(self, *, is_leader: bool) -> None:
         """Starts or stops the leader-only tasks when leadership has changed. The driver calls this periodically."""
+        if is_leader and len(self._node.state.key_writers) > 1:
+            self._start_status_loop()  # the keys of the last retired datacenter must expire after a restart too
         if self._task is not None and is_leader != self._is_leader:
             self._set_leader(is_leader=is_leader)
 
@@ -337,13 +344,13 @@ class LinkManager:
         if (
             link_state is LinkState.LIVE
             and import_state is not None
-            and (import_state.incomplete or import_state.sweeping)
+            and (import_state.lacks_data or import_state.sweeping)
         ):
             link_state = LinkState.SYNCING  # the subscriber only notices skipped flows at the next message
         lag_ms = metrics.lag_ms(now) if metrics.last_message_s else 0
         if link_state is not LinkState.LIVE:  # only part of the data is arriving; the rest of the replica is older
             lag_ms = max(lag_ms, stored_replica_age_ms(import_state, now_ms))
-        if import_state is not None and import_state.incomplete:
+        if import_state is not None and import_state.lacks_data:
             lag_ms = max(lag_ms, int((now - metrics.complete_until_s) * 1000))
         else:
             metrics.complete_until_s = now - lag_ms / 1000
@@ -375,8 +382,9 @@ class LinkManager:
 
     async def _run_maintenance(self) -> None:
         """Runs the leader's link maintenance loop: starts the epoch of this term, updates the replicated key prefixes,
-        and deletes flows that were absent from the last full sync."""
+        deletes flows that were absent from the last full sync, and expires the keys of retired datacenters."""
         config, start_s, state = self._config, self._monotonic(), self._node.state
+        retired_keys = RetiredKeyExpiry(self._node, self._monotonic)
         needs_epoch = True  # the state keeps the previous epoch until an entry of this term is applied
         while True:
             try:
@@ -388,6 +396,8 @@ class LinkManager:
                 for origin, import_state in state.imports.items():
                     if import_state.sweeping:
                         await self._sweep_stale_flows(origin)
+                if state.cluster_version.replicates_leases:
+                    await retired_keys.expire_keys(self._config)
             except RocinanteError as error:
                 logger.debug("link maintenance failed, will retry: %s", error)
             await asyncio.sleep(_POLL_INTERVAL_S)

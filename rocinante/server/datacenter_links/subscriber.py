@@ -12,6 +12,7 @@ from rocinante.config import ClusterConfig, DatacenterConfig
 from rocinante.formats.datacenter_links import LinkState
 from rocinante.net.client import OutgoingCall
 from rocinante.pb.v1 import link_pb2 as pb
+from rocinante.server.datacenter_links.capacity import SkippedDataRecovery, describe_skipped_data, get_free_key_bytes
 from rocinante.server.datacenter_links.dialer import LinkDialer
 from rocinante.server.datacenter_links.import_pipeline import (
     IN_FLIGHT_COMMANDS_MAX,
@@ -98,7 +99,8 @@ class LinkSubscriber(ImportStream):
         self._logged_errors: set[str] = set()
         self._last_persist_s = 0.0
         self._skew_estimator = ClockSkewEstimator(metrics, 0)
-        self._verifier = ReplicaVerifier(node, self._origin, metrics, self._monotonic)
+        self._verifier = ReplicaVerifier(node, self._origin, metrics, self._monotonic, is_direct=source.name == origin)
+        self._skipped_data: SkippedDataRecovery | None = None
         self._source_state: LinkSourceState | None = None
         """The source state sent with the last command proposed on this stream."""
 
@@ -160,7 +162,9 @@ class LinkSubscriber(ImportStream):
         await self._pipeline.drain(IN_FLIGHT_COMMANDS_MAX - 1)
         is_live = self.metrics.state is LinkState.LIVE
         verify = is_live and self._verifier.should_request_checkpoint(self.config.links.verify_seconds)
-        await call.write(self._build_acknowledgement(verify=verify))
+        await call.write(
+            self._build_acknowledgement(verify=verify, verify_slice=self._verifier.shared_slice if verify else None)
+        )
         return True
 
     def _describe_source(self, response: pb.PullResponse) -> LinkSourceState:
@@ -173,8 +177,17 @@ class LinkSubscriber(ImportStream):
             self._get_mode(response) is SubscriberMode.SOURCE_RECOVERING,
             ReplicaInfo(positions_from_messages(response.history)),
             flow_bytes_max=self._imported_flow_bytes_max if self._node.state.cluster_version.exact_flow_imports else 0,
+            key_ceiling_bytes=self._compute_key_ceiling(),
+            is_repair=self._verifier.is_repairing_shared_data and response.mode == pb.PullResponse.TABLE,
         )
         return self._source_state
+
+    def _compute_key_ceiling(self) -> int | None:
+        state = self._node.state
+        if not (state.replicated_prefixes and state.cluster_version.bounded_shared_imports):
+            return None
+        # The counter is read first, so a concurrent import can only lower the result.
+        return state.imported_key_bytes + get_free_key_bytes(self._node, self.config)
 
     async def _handle_response(self, response: pb.PullResponse) -> None:
         metrics = self.metrics
@@ -259,13 +272,20 @@ class LinkSubscriber(ImportStream):
         await self._update_live_state(response)
         if response.checkpoint_ms:
             self._verifier.start_digest(response.checkpoint_ms)
-        if self._verifier.detect_mismatch(response.digest.buckets):
+        if self._verifier.detect_mismatch(response.digest):
             await self._request_full_sync()
 
     async def _update_live_state(self, response: pb.PullResponse) -> None:
-        """Updates the state of a link that is receiving live changes. If flows were skipped for lack of capacity,
+        """Updates the state of a link that is receiving live changes. If items were skipped for lack of capacity,
         requests them again once there is enough."""
         metrics, import_state = self.metrics, self._node.state.imports.get(self._origin, LinkImportState())
+        if import_state.has_skipped_shared_data:
+            self._skipped_data = self._skipped_data or SkippedDataRecovery(self._node, self._monotonic)
+            await self._skipped_data.compact_keys(import_state, self.config)
+            if self._skipped_data.should_resync(import_state, self.config):
+                await self._request_full_sync()
+        else:
+            self._skipped_data = None
         if import_state.skipped:
             count, size_bytes = self._node.state.get_flow_usage()
             flows_max = self._imported_flows_max
@@ -283,11 +303,14 @@ class LinkSubscriber(ImportStream):
             )
             self._report_failure(LinkState.DOWN, metrics.endpoint, problem)
             return
+        if import_state.has_skipped_shared_data:
+            self._report_failure(LinkState.DOWN, metrics.endpoint, describe_skipped_data(import_state))
+            return
         if response.relay_incomplete:
             self._report_failure(
                 LinkState.DOWN,
                 metrics.endpoint,
-                f"the hub {self.source.name} is out of capacity and is skipping new flows",
+                f"the hub {self.source.name} is out of capacity and is skipping new flows, keys or stick entries",
             )
             return
         if self._logged_errors:

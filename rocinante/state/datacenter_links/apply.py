@@ -34,12 +34,14 @@ from rocinante.state.datacenter_links.commands import (
 from rocinante.state.datacenter_links.import_filters import without_excess_flows, without_older_records
 from rocinante.state.events import KvRevisionChanges
 from rocinante.state.flow_causal_order import end_late_records
+from rocinante.state.replicated_keys.keys import KeyImport
 from rocinante.state.replicated_keys.writes import ReplicatedKeyFrame, decode_key_frame
 from rocinante.state.replicated_state import ReplicatedState
 from rocinante.state.stick_tables import link_codec
 from rocinante.state.stick_tables.commands import StickTableChange
+from rocinante.state.stick_tables.store import StickImport
 from rocinante.tables import constants
-from rocinante.tables.datacenter_links import LinkImportState, LinkPosition, is_recovery_origin
+from rocinante.tables.datacenter_links import SKEW_MS_MAX, LinkImportState, LinkPosition, is_recovery_origin
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flow_commands import KEY_LENGTHS, decode_final_row_range
 from rocinante.tables.flow_rows import (
@@ -100,23 +102,20 @@ def apply_link_import(state: ReplicatedState, body: memoryview) -> LinkImportRes
     if old_link.paused or old_link.link_position != command.expected_position or is_stale_sync:
         return LinkImportResult()
     _check_link_limit(tables, origin)
-    valid_changes, rejected = _decode_changes(command.changes, origin)
+    valid_changes, rejected = _decode_changes(
+        command.changes, origin, with_leases=state.cluster_version.replicates_leases
+    )
     batches = [change for change in valid_changes if isinstance(change, ParsedFlowBatch)]
     tables.check_capacity(origin, batches)
-    sticks = [
-        change._replace(from_full_sync=command.next_position.is_syncing, incarnation=command.next_position.incarnation)
-        for change in valid_changes
-        if isinstance(change, StickTableChange)
-    ]
-    if sticks:
-        link_codec.check_capacity(state.sticks, sticks)  # must come first, because it can raise
-    rejected_sticks, sticks = link_codec.merge_changes(state.sticks, sticks, command.local_ms)
+    sticks = _import_sticks(state, command, valid_changes)  # must come first, because it can raise
     if command.flags & LinkImportFlags.FULL_SYNC_START:
         tables.mark_origin_for_sweep(origin)
+        old_link = old_link._replace(skipped_key_bytes=0, skipped_sticks=0)
     changes: list[FlowChangeEvent] = []
     records, skipped = _import_flows(tables, command, valid_changes, changes)
+    key_import = KeyImport(command.source_state.key_ceiling_bytes, old_link.skipped_key_bytes)
     rejected_keys, keys = _import_keys(
-        state, command, [change for change in valid_changes if isinstance(change, ReplicatedKeyFrame)]
+        state, command, key_import, [change for change in valid_changes if isinstance(change, ReplicatedKeyFrame)]
     )
     source_ms, local_ms = _compute_contact_times(state, old_link, command)
     new_link = old_link._replace(
@@ -128,12 +127,14 @@ def apply_link_import(state: ReplicatedState, body: memoryview) -> LinkImportRes
         or (old_link.sweeping and not command.flags & LinkImportFlags.FULL_SYNC_START),
         # A hub repeats old records in a full sync, so only other records show that the origin is back.
         taken_over=old_link.taken_over and (not records or command.next_position.is_full_sync),
-        rejected=old_link.rejected + rejected + rejected_sticks + rejected_keys,
+        rejected=old_link.rejected + rejected + sticks.rejected + rejected_keys,
+        skipped_key_bytes=key_import.skipped_bytes,
+        skipped_sticks=old_link.skipped_sticks + sticks.skipped,
     )
     links.set(
         origin, _with_source_sync_state(new_link, command, skipped) if state.cluster_version.causal_links else new_link
     )
-    return LinkImportResult(True, records, changes, keys, sticks)
+    return LinkImportResult(True, records, changes, keys, sticks.changes)
 
 
 def _compute_contact_times(
@@ -173,12 +174,34 @@ def _import_flows(
     return written, skipped
 
 
+def _import_sticks(
+    state: ReplicatedState, command: LinkImportCommand, valid_changes: Sequence[_ImportedChange]
+) -> StickImport:
+    sticks = [
+        change._replace(from_full_sync=command.next_position.is_syncing, incarnation=command.next_position.incarnation)
+        for change in valid_changes
+        if isinstance(change, StickTableChange)
+    ]
+    if sticks and not state.cluster_version.bounded_shared_imports:
+        link_codec.check_capacity(state.sticks, sticks)
+    source = command.source_state
+    has_common_clock = source.is_causal and abs(source.skew_ms) <= SKEW_MS_MAX
+    return state.sticks.merge(sticks, command.local_ms, has_common_clock=has_common_clock)
+
+
 def _import_keys(
-    state: ReplicatedState, command: LinkImportCommand, frames: Sequence[ReplicatedKeyFrame]
+    state: ReplicatedState, command: LinkImportCommand, conditions: KeyImport, frames: Sequence[ReplicatedKeyFrame]
 ) -> tuple[int, list[KvRevisionChanges]]:
+    if not frames:
+        return 0, []
+    if command.source_state.is_repair:
+        conditions.is_repair = True
+        conditions.trusts_source = {
+            name: link.source == command.source for name, link in state.tables.links.imports.items()
+        }
     now_ms = max(state.now_ms, state.replicated_keys.now_ms)
     if not (state.cluster_version.causal_links and is_recovery_origin(command.origin)):
-        return state.replicated_keys.import_frames(frames, state.store, state.cluster_version, now_ms)
+        return state.replicated_keys.import_frames(frames, state.cluster_version, now_ms, conditions)
     links = state.tables.links
     fork = links.history.find_fork_point(links.imports.get(command.origin, LinkImportState()).replica_info)
     return 0, [] if fork is None else state.replicated_keys.recover_lost_writes(
@@ -331,12 +354,18 @@ def _check_link_limit(tables: FlowTables, origin: str) -> None:
 # --- Imported changes
 
 
-def _decode_changes(changes: memoryview, origin: str) -> tuple[list[_ImportedChange], int]:
+def _decode_changes(changes: memoryview, origin: str, *, with_leases: bool) -> tuple[list[_ImportedChange], int]:
     """Decodes imported changes. Returns the valid ones in order, and the number of invalid ones."""
     valid_changes: list[_ImportedChange] = []
     rejected = 0
     for kind, content in iter_changes(changes):
         change = None if content is None else _decode_change(kind, content, origin)
+        if (
+            not with_leases
+            and isinstance(change, ReplicatedKeyFrame)
+            and any(entry.stamp.lease for entry in change.entries)
+        ):
+            change = None  # the nodes of older releases cannot decode it
         if change is None:
             rejected += 1
         else:

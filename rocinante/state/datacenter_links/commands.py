@@ -14,6 +14,7 @@ endian.
         source state (from cluster version 5, if flag 4 is set): u64 epoch | i64 skew_ms | u32 flows_max
                  | u8 is_causal | u8 is_recovering | u8 incomplete | history
                  | u64 flow_bytes_max (from cluster version 6, if flag 8 is set)
+                 | u64 key_ceiling_bytes | u8 is_repair (from cluster version 6, if flag 16 is set)
 
 The command that carries the data also advances the link's position, and takes effect only if the link is at the
 expected position. A duplicate command, or one from a deposed leader, therefore changes nothing."""
@@ -40,6 +41,7 @@ from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flow_commands import (
     RowRange,
     decode_origin,
+    decode_prefixed_bytes,
     decode_row_range,
     encode_origin,
     encode_prefixed_bytes,
@@ -54,6 +56,8 @@ _U64: Final = struct.Struct(">Q")
 _SOURCE_STATE_LAYOUT: Final = struct.Struct(">QqI???")
 _HAS_SOURCE_STATE: Final = 4
 _HAS_FLOW_BYTES_MAX: Final = 8
+_HAS_KEY_CONDITIONS: Final = 16
+_KEY_CONDITIONS_LAYOUT: Final = struct.Struct(">Q?")
 SOURCE_TIME_LAG_MS_MAX: Final = 60_000
 """Maximum amount by which a source's time can lag its previously reported time. A larger lag means that its cluster
 time was set back (`state/time_correction.py`)."""
@@ -87,6 +91,10 @@ class LinkSourceState(NamedTuple):
     """The source's earlier epochs, if they have changed. During a recovery, the replica that is being imported."""
     flow_bytes_max: int = 0
     """Size of the cluster's flows at which new imported flows are skipped, or 0 before cluster version 6."""
+    key_ceiling_bytes: int | None = None
+    """See `KeyImport.ceiling_bytes`. None before cluster version 6, and in a recovery."""
+    is_repair: bool = False
+    """See `KeyImport.is_repair`. Requires `key_ceiling_bytes`."""
 
 
 class LinkImportFlags(IntFlag):
@@ -216,9 +224,9 @@ def encode_ended_flows_change(key_bytes: int, keys: bytes, updated_ms: bytes) ->
     return _encode_deletions(OVER_KIND, key_bytes, keys, updated_ms)
 
 
-def encode_key_changes(frames: Iterable[ReplicatedKeyFrame]) -> bytes:
+def encode_key_changes(frames: Iterable[ReplicatedKeyFrame], *, with_leases: bool = True) -> bytes:
     """Encodes writes to replicated keys for the replication stream between datacenters."""
-    contents = map(encode_key_frame, frames)
+    contents = (encode_key_frame(frame, with_leases=with_leases) for frame in frames)
     return b"".join([_CHANGE_HEADER.pack(KEYS_KIND, len(content)) + content for content in contents])
 
 
@@ -255,6 +263,9 @@ def encode_link_import(
         if source_state.flow_bytes_max:
             section_flags |= _HAS_FLOW_BYTES_MAX
             sections += _U64.pack(source_state.flow_bytes_max)
+        if source_state.key_ceiling_bytes is not None:
+            section_flags |= _HAS_KEY_CONDITIONS
+            sections += _KEY_CONDITIONS_LAYOUT.pack(source_state.key_ceiling_bytes, source_state.is_repair)
     fixed = _IMPORT_LAYOUT.pack(
         _encode_position(expected_position), _encode_position(next_position), source_ms, local_ms, flags | section_flags
     )
@@ -288,6 +299,11 @@ def encode_replicated_prefixes(local_datacenter: str, prefixes: Iterable[bytes])
     """Encodes the body of a LINK_KEYS command, which sets the key prefixes replicated between datacenters: `u8 length |
     local datacenter | (u16 length | prefix)…`. The prefixes must be sorted, and none may start with another."""
     return encode_origin(local_datacenter) + b"".join(map(encode_prefixed_bytes, prefixes))
+
+
+def encode_key_expiry(datacenter: str, keys: Iterable[bytes]) -> bytes:
+    """Encodes the body of a LINK_EXPIRE_KEYS command: `u8 length | retired datacenter | (u16 length | key)…`."""
+    return encode_origin(datacenter) + b"".join(map(encode_prefixed_bytes, keys))
 
 
 def encode_link_time(now_ms: int) -> bytes:
@@ -335,6 +351,13 @@ def decode_link_import(body: memoryview, version: ClusterVersion = LATEST_CLUSTE
             source_state = source_state._replace(flow_bytes_max=_U64.unpack_from(body, offset)[0])
             offset += _U64.size
             flags -= _HAS_FLOW_BYTES_MAX
+        if version.bounded_shared_imports and flags & _HAS_KEY_CONDITIONS:
+            if len(body) < offset + _KEY_CONDITIONS_LAYOUT.size:
+                raise InvalidArgument("key_ceiling_bytes", "is truncated")
+            ceiling_bytes, is_repair = _KEY_CONDITIONS_LAYOUT.unpack_from(body, offset)
+            source_state = source_state._replace(key_ceiling_bytes=ceiling_bytes, is_repair=is_repair)
+            offset += _KEY_CONDITIONS_LAYOUT.size
+            flags -= _HAS_KEY_CONDITIONS
     if flags > LinkImportFlags.FULL_SYNC_START | LinkImportFlags.FULL_SYNC_DONE:
         raise InvalidArgument("flags", f"{flags} are not known")
     changes = body[offset:]
@@ -419,6 +442,15 @@ def decode_replicated_prefixes(body: memoryview) -> tuple[str, tuple[bytes, ...]
     if any(next_prefix.startswith(prefix) or next_prefix < prefix for prefix, next_prefix in pairwise(prefixes)):
         raise InvalidArgument("prefixes", "must be sorted and must not overlap")
     return local_datacenter, tuple(prefixes)
+
+
+def decode_key_expiry(body: memoryview) -> tuple[str, list[bytes]]:
+    datacenter, offset = decode_origin(body, 0)
+    keys: list[bytes] = []
+    while offset < len(body):
+        key, offset = decode_prefixed_bytes(body, offset)
+        keys.append(key)
+    return datacenter, keys
 
 
 def decode_link_time(body: memoryview) -> int:

@@ -19,7 +19,7 @@ from rocinante.tables.rows import FREE, SUPERSEDED, FrozenRowView, RawArray, Row
 BUCKETS: Final = 1024
 STEP_ROWS: Final = 4096
 """Number of rows hashed per step (about 1 ms)."""
-_STEP_PAUSE_S: Final = 0.005
+STEP_PAUSE_S: Final = 0.005
 _WORD_BYTES: Final = 8
 _HALF_WORD_BITS: Final = np.uint64(32)
 _HASH_MULTIPLIERS: Final[U64] = np.arange(1, 64, 2, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
@@ -48,7 +48,7 @@ class FlowDigest:
     async def compute(self, sleep: Callable[[float], Awaitable[None]]) -> None:
         """Hashes all rows, sleeping after each step so that requests can be served."""
         while self.hash_next_chunk():
-            await sleep(_STEP_PAUSE_S)
+            await sleep(STEP_PAUSE_S)
 
     def hash_next_chunk(self) -> bool:
         """Hashes the next chunk of rows, and returns whether any remain."""
@@ -82,9 +82,9 @@ class FlowDigest:
         rows = np.flatnonzero(chunk.states != FREE)
         if not rows.size:
             return
-        key_hashes = _hash_items(chunk.keys, 0)
+        key_hashes = hash_items(chunk.keys, 0)
         buckets = ((key_hashes >> _HALF_WORD_BITS) % np.uint64(BUCKETS)).astype(np.intp)
-        hashes = key_hashes + _hash_items(chunk.slots, chunk.keys.dtype.itemsize // _WORD_BYTES)
+        hashes = key_hashes + hash_items(chunk.slots, chunk.keys.dtype.itemsize // _WORD_BYTES)
         if chunk.overflow:
             indexes = np.searchsorted(rows, np.fromiter(chunk.overflow, np.int64) - chunk.first)
             hashes[indexes] += np.fromiter(map(crc32, chunk.overflow.values()), np.uint64)
@@ -95,7 +95,7 @@ class FlowDigest:
         self._sums += np.bincount(buckets, hashes, BUCKETS).astype(np.uint64)  # exact, because the sums are below 2^53
 
 
-def _hash_items(items: RawArray, first_word: int) -> U64:
+def hash_items(items: RawArray, first_word: int) -> U64:
     size = items.dtype.itemsize
     padded = np.zeros((len(items), -(-size // _WORD_BYTES) * _WORD_BYTES), np.uint8)
     padded[:, :size] = np.ascontiguousarray(items).view(np.uint8).reshape(len(items), size)

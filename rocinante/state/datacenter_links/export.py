@@ -11,6 +11,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
+from itertools import islice
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -21,6 +22,8 @@ from rocinante.flows import packed, payload
 from rocinante.flows.batch import HEADER, SLOT_BYTES, BatchKind, build_fixed_width_batch, split_payload
 from rocinante.flows.columnar import is_columnar
 from rocinante.native.fallback.batch_dtypes import FIXED_KINDS, PACKED_KINDS
+from rocinante.pb.v1 import link_pb2 as pb
+from rocinante.state.constants import KV_CHUNK_KEYS
 from rocinante.state.datacenter_links.commands import (
     UPDATED_BYTES,
     FlowExportChunk,
@@ -29,8 +32,10 @@ from rocinante.state.datacenter_links.commands import (
     encode_link_flow_changes,
     encode_stick_changes,
 )
+from rocinante.state.datacenter_links.shared_digest import SharedDataDigest
 from rocinante.state.replicated_keys.export import KeySyncChunk, PrefixSyncReader, WriterProgress, build_progress_frames
 from rocinante.state.replicated_keys.keys import WriteConflict
+from rocinante.state.replicated_keys.writes import decode_version_stamp, has_lease
 from rocinante.state.replicated_state import ReplicatedState
 from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.state.stick_tables.link_codec import (
@@ -131,6 +136,11 @@ class LinkExportReads:
         return self._state.store.keys.size_bytes
 
     @property
+    def imported_key_bytes(self) -> int:
+        """See `ReplicatedKeys.imported_bytes`."""
+        return self._state.replicated_keys.imported_bytes
+
+    @property
     def prefixes_changed_index(self) -> int:
         """The log index at which the replicated prefixes last changed."""
         return self._state.replicated_keys.prefixes_changed_index
@@ -156,6 +166,25 @@ class LinkExportReads:
         """Returns the most recent write conflicts on replicated keys (at most `LINK_CONFLICTS_MAX`), newest first."""
         with self.lock:
             return tuple(reversed(self._state.replicated_keys.conflicts))
+
+    def scan_leased_keys(self, datacenter: str) -> Iterator[dict[bytes, int]]:
+        """Yields the replicated keys whose leases belong to `datacenter`, with their TTLs in seconds. Each step scans a
+        bounded number of keys, and may find none."""
+        keys = self._state.replicated_keys
+        with self.lock:
+            frozen = [prefix_state.live_stamps.freeze() for prefix_state in keys.prefix_states.values()]
+        items = (item for live_stamps in frozen for item in live_stamps.items())
+        while chunk := list(islice(items, KV_CHUNK_KEYS)):
+            stamps = [(key, decode_version_stamp(encoded)) for key, encoded in chunk if has_lease(encoded)]
+            yield {
+                key: stamp.lease.ttl_s
+                for key, stamp in stamps
+                if stamp.lease and keys.get_lease_owner(stamp) == datacenter
+            }
+
+    def shared_digest(self, data_slice: pb.LinkSlice, now_ms: int) -> SharedDataDigest:
+        """Returns an object that computes the digest of a slice of the replicated keys and stick entries."""
+        return SharedDataDigest(self._state, self.lock, data_slice, now_ms)
 
     def start_key_export(self, prefix: bytes) -> PrefixSyncReader:
         """Starts exporting all keys under a replicated prefix, to be read with `next_key_chunk`. Raises NotFound if the

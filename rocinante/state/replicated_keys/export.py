@@ -99,8 +99,12 @@ def _split_entries(entries: Sequence[ReplicatedKeyEntry]) -> Iterator[Sequence[R
 def _frame_with_entries(frame: ReplicatedKeyFrame, entries: Sequence[ReplicatedKeyEntry]) -> ReplicatedKeyFrame:
     """Returns a copy of a replication message with the given key writes, and only the datacenter names of the clusters
     that wrote them."""
-    names = {entry.stamp.writer: frame.names[entry.stamp.writer] for entry in entries}
+    names = {writer: frame.names[writer] for writer in _iter_named_writers(entries)}
     return frame._replace(entries=entries, names=names)
+
+
+def _iter_named_writers(entries: Iterable[ReplicatedKeyEntry]) -> Iterator[int]:
+    return (writer for entry in entries for writer in entry.stamp.named_writers)
 
 
 def merge_writer_progress(seen: WriterProgress, update: Mapping[bytes, Mapping[int, int]]) -> None:
@@ -162,7 +166,7 @@ class PrefixSyncReader:
                 self._tombstones[constants.KV_CHUNK_KEYS :],
             )
             deletions = [ReplicatedKeyEntry(key, decode_version_stamp(packed), None) for key, packed in batch]
-            names = self._keys.get_datacenters(entry.stamp.writer for entry in deletions)
+            names = self._keys.get_datacenters(_iter_named_writers(deletions))
             return KeySyncChunk(
                 index,
                 ReplicatedKeyFrame(
@@ -192,7 +196,7 @@ class PrefixSyncReader:
             stop = rest.start + b"\0"
         self._next_key = None if stop == prefix_state.stop else stop
         seen = self._get_progress()
-        names = self._keys.get_datacenters((*seen, *(entry.stamp.writer for entry in entries)))
+        names = self._keys.get_datacenters((*seen, *_iter_named_writers(entries)))
         frame = ReplicatedKeyFrame(
             ReplicatedKeyFrameKind.LISTING,
             prefix_state.prefix,

@@ -12,6 +12,7 @@ import gc
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from copy import copy
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from rocinante import limits
@@ -20,24 +21,31 @@ from rocinante.state.cluster_versions import ClusterVersion
 from rocinante.state.events import KvRevisionChanges
 from rocinante.state.kv.lazy_delete import DeferredDeletion
 from rocinante.state.kv.mvcc import KvStore
-from rocinante.state.kv.versions import KeySpan, VersionChange, read_all_versions
+from rocinante.state.kv.versions import VERSION_OVERHEAD_BYTES, KeySpan, Version, VersionChange, read_all_versions
+from rocinante.state.leases import LeaseTable
 from rocinante.state.replicated_keys.prefix_versions import BulkDeletion, BulkDeletionPart, ReplicatedPrefixState
 from rocinante.state.replicated_keys.writes import (
     ENTRY_OVERHEAD_BYTES,
+    LEASE_TTL_S_MAX,
     DeferredTombstones,
+    KeyLease,
     ReplicatedKeyEntry,
     ReplicatedKeyFrame,
     ReplicatedKeyFrameKind,
     ReplicatedKeyWrites,
     VersionStamp,
+    decode_version_stamp,
+    has_lease,
     last_writer_wins_key,
     next_version_stamp,
     reissued_version_stamp,
 )
+from rocinante.tables.mmap_array import CurrentLogEntry
 
 _GC_FREEZE_ENTRIES: Final = 4096
 """`gc.freeze` is called after this many writes from other datacenters. Their objects are long-lived, and rescanning
 them would pause the process for up to 150 ms during a large import."""
+_LEASE_ID_MAX: Final = (1 << 63) - 1
 DELETED_SIZE: Final = -1
 """Value of `ConflictingWrite.size` for a write that deleted the key."""
 
@@ -63,12 +71,34 @@ class WriteConflict(NamedTuple):
     lost: ConflictingWrite
 
 
+@dataclass(slots=True)
+class KeyImport:
+    """The conditions under which one command imports keys, and what it has skipped."""
+
+    ceiling_bytes: int | None = None
+    """The value that `ReplicatedKeys.imported_bytes` must not exceed, or None for no limit."""
+    skipped_bytes: int = 0
+    """Size of the writes that the link has skipped since its last full sync started."""
+    is_repair: bool = False
+    """Whether the frames belong to a full sync after a digest mismatch. The progress of writers is then not trusted to
+    prove that a key was deleted."""
+    trusts_source: Mapping[str, bool] | None = None
+    """In a repair, whether the source is on the path from each linked datacenter, and so knows its values better."""
+
+
 class ReplicatedKeys:
     """Replication state of the keys shared between datacenters. Assigns version stamps (a timestamp and a version
     vector) to local writes and merges remote ones."""
 
-    def __init__(self, store: KvStore) -> None:
+    def __init__(self, store: KvStore, leases: LeaseTable, entry: CurrentLogEntry) -> None:
         self._store = store
+        self._leases = leases
+        self._entry = entry
+        self.replicates_leases = False
+        """Value of `ClusterVersion.replicates_leases`."""
+        self.imported_bytes = 0
+        """Total size of the puts imported under a limit. The size of the store differs between nodes, so the leader
+        expresses its free capacity as a ceiling for this counter, which holds across all links and pending commands."""
         store.on_deleted = self._on_deletion_step
         self._bulk_deletions: dict[int, BulkDeletion] = {}
         """Large deletions whose stamps are still being generated, by revision."""
@@ -129,7 +159,8 @@ class ReplicatedKeys:
     # --- prefixes (callers must complete the store's deferred deletions first)
 
     def set_prefixes(self, local_datacenter: str, prefixes: tuple[bytes, ...], index: int) -> bool:
-        """Sets the local datacenter name and the prefixes to replicate. Returns whether either changed."""
+        """Sets the local datacenter name and the prefixes to replicate. Returns whether either changed. The caller
+        must then commit the store's pending changes."""
         if (local_datacenter, prefixes) == (self.local_datacenter, self.prefixes):
             return False
         self.write_sequence += 1
@@ -147,6 +178,17 @@ class ReplicatedKeys:
         for key, packed in old_state.live_stamps.items():
             if key.startswith(self.prefixes):
                 self._find_prefix_state(key).live_stamps.set(key, packed)
+            elif has_lease(packed):
+                self._adopt_leased_key(key, decode_version_stamp(packed))
+
+    def _adopt_leased_key(self, key: bytes, stamp: VersionStamp) -> None:
+        """Gives a local lease to a key that is no longer replicated, because its writer's expiry cannot arrive."""
+        (current,) = self._store.keys.get_latest_many([key])
+        if stamp.lease is not None and current is not None and not current.lease:
+            # Clients may choose lease IDs, so the same one can be in use here.
+            lease_id = (stamp.lease.id ^ stamp.original_id[0]) % _LEASE_ID_MAX + 1
+            self._leases.restore(lease_id, stamp.lease.ttl_s, self._entry.index)
+            self._store.put(key, current.value or b"", lease_id)
 
     def _find_prefix_state(self, key: bytes) -> ReplicatedPrefixState:
         return next(prefix_state for prefix_state in self.prefix_states.values() if key.startswith(prefix_state.prefix))
@@ -188,7 +230,10 @@ class ReplicatedKeys:
 
         def reassign_writer_id(stamp: VersionStamp) -> VersionStamp:
             is_ambiguous = stamp.writer == old_writer and stamp.sequence > shared_writes
-            return next_version_stamp(stamp, 0, writer, self.write_sequence) if is_ambiguous else stamp
+            if not is_ambiguous:
+                return stamp
+            reassigned = next_version_stamp(stamp, 0, writer, self.write_sequence)
+            return reassigned._replace(lease=stamp.lease, reissue_of=stamp.reissue_of) if stamp.lease else reassigned
 
         for prefix_state in self.prefix_states.values():
             prefix_state.transform_version_stamps(reassign_writer_id)
@@ -217,7 +262,7 @@ class ReplicatedKeys:
                     continue
                 if entry.stamp.writer == writer and entry.stamp.sequence > shared_writes:
                     self._reissue_lost_write(prefix_state, entry)
-                elif self._merge_entry(prefix_state, entry, store, now_ms):
+                elif self._merge_entry(prefix_state, entry, now_ms, KeyImport()):
                     accepted.append(entry)
                 self._flush_deletes(store)
             if (changes := store.commit()) is not None:
@@ -233,6 +278,45 @@ class ReplicatedKeys:
         ):
             self._apply_entry(prefix_state, entry, self._store)
             self._reissue_write(prefix_state, entry, local_stamp, entry.stamp.ms)
+
+    # --- leases
+
+    def get_lease_owner(self, stamp: VersionStamp) -> str | None:
+        """Returns the datacenter that expires the key of this write, or None if the key has no lease."""
+        return None if stamp.lease is None else self.writer_datacenters.get(stamp.original_id[0])
+
+    def _restore_own_lease(self, stamp: VersionStamp) -> int:
+        """Returns the local lease of an imported write, or 0. Only a write that this datacenter issued and lost has
+        one. If the lease is lost too, it restarts with its old ID, so that its holder can keep it alive."""
+        if stamp.lease is None or self.get_lease_owner(stamp) != self.local_datacenter:
+            return 0
+        self._leases.restore(stamp.lease.id, stamp.lease.ttl_s, self._entry.index)
+        return stamp.lease.id
+
+    def _changes_lease(self, stamp: VersionStamp, local_stamp: VersionStamp, current: Version | None) -> bool:
+        """Returns whether an imported write attaches its key to another local lease, or detaches it."""
+        if not self.replicates_leases or current is None:
+            return False
+        if stamp.lease is not None and self.get_lease_owner(stamp) == self.local_datacenter:
+            return stamp.lease.id != current.lease
+        return bool(current.lease) and stamp.original_id != local_stamp.original_id
+
+    def expire_retired_keys(self, datacenter: str, keys: Iterable[bytes]) -> KvRevisionChanges | None:
+        """Deletes those of `keys` whose leases still belong to `datacenter`. Like any expiry, each deletion is as old
+        as the write that it deletes. Returns the events."""
+        for key in dict.fromkeys(key for key in keys if key and key.startswith(self.prefixes)):
+            prefix_state = self._find_prefix_state(key)
+            (current,) = self._store.keys.get_latest_many([key], skip_values=True)
+            stamp = prefix_state.get_live_version_stamp(key)
+            if current is None or current.lease or self.get_lease_owner(stamp) != datacenter:
+                continue
+            self.write_sequence += 1
+            tombstone = next_version_stamp(stamp, 0, self.writer, self.write_sequence)._replace(lease=stamp.lease)
+            entry = ReplicatedKeyEntry(key, tombstone, None)
+            self._apply_entry(prefix_state, entry, self._store)
+            self._export_own_write(prefix_state, entry)
+        self._flush_deletes(self._store)
+        return self._store.commit()
 
     # --- local writes
 
@@ -322,6 +406,8 @@ class ReplicatedKeys:
                 stamp = VersionStamp(max(now_ms, prefix_state.floor + 1), self.writer, self.write_sequence)
             else:
                 stamp = next_version_stamp(previous_stamp, now_ms, self.writer, self.write_sequence)
+            if self.replicates_leases and version.lease and (lease := self._leases.all.get(version.lease)):
+                stamp = stamp._replace(lease=KeyLease(version.lease, min(lease.ttl_s, LEASE_TTL_S_MAX)))
             if version.value is None and prefix_state.prefix in parts:
                 prefix_state.add_bulk_tombstone(parts[prefix_state.prefix].bulk, key, stamp)
             else:
@@ -351,20 +437,23 @@ class ReplicatedKeys:
         self.write_sequence += 1
         stamp = reissued_version_stamp(entry.stamp, superseded, ms + 1, self.writer, self.write_sequence)
         self._record_version_stamp(prefix_state, entry.key, stamp, is_live=entry.value is not None)
-        reissued = entry._replace(stamp=stamp)
+        self._export_own_write(prefix_state, entry._replace(stamp=stamp))
+
+    def _export_own_write(self, prefix_state: ReplicatedPrefixState, entry: ReplicatedKeyEntry) -> None:
         self._outbox.append(
             ReplicatedKeyWrites(
-                self.local_datacenter, prefix_state.prefix, (reissued,), {self.writer: self.write_sequence}
+                self.local_datacenter, prefix_state.prefix, (entry,), {self.writer: self.write_sequence}
             )
         )
 
     # --- remote writes
 
     def import_frames(
-        self, frames: Sequence[ReplicatedKeyFrame], store: KvStore, cluster_version: ClusterVersion, now_ms: int
+        self, frames: Sequence[ReplicatedKeyFrame], cluster_version: ClusterVersion, now_ms: int, conditions: KeyImport
     ) -> tuple[int, list[KvRevisionChanges]]:
         """Merges writes from other datacenters according to the conflict resolution rules. Returns the number of
         rejected (invalid or oversized) writes, and the events of each frame that changed something."""
+        store = self._store
         rejected = 0
         events: list[KvRevisionChanges] = []
         for frame in frames:
@@ -379,14 +468,17 @@ class ReplicatedKeys:
                 continue
             prefix_state.floor = max(prefix_state.floor, frame.floor)
             accepted: list[ReplicatedKeyEntry] = []
+            # The puts of a transaction are skipped together.
+            revision_bytes = 0 if is_listing else sum(map(_get_stored_bytes, frame.entries))
+            is_full = not self._has_capacity(revision_bytes, conditions)
             for entry in frame.entries:
                 if not _is_valid_entry(entry, prefix_state, cluster_version):
                     rejected += 1
-                elif self._merge_entry(prefix_state, entry, store, now_ms):
+                elif self._merge_entry(prefix_state, entry, now_ms, conditions, is_full=is_full):
                     accepted.append(entry)
             self._flush_deletes(store)
             if is_listing:
-                self._delete_keys_missing_in_sync(prefix_state, frame, store)
+                self._delete_keys_missing_in_sync(prefix_state, frame, store, is_repair=conditions.is_repair)
                 self._flush_deletes(store)
             changes = store.commit()
             if changes is not None:
@@ -396,6 +488,8 @@ class ReplicatedKeys:
         if self._imports_since_freeze >= _GC_FREEZE_ENTRIES:
             self._imports_since_freeze = 0
             gc.freeze()
+        if conditions.skipped_bytes:
+            return rejected, events  # progress past a skipped write would declare its key deleted, in all datacenters
         for frame in frames:
             if frame.kind is ReplicatedKeyFrameKind.SEEN and frame.prefix in self.prefix_states:
                 self._merge_writer_progress(self.prefix_states[frame.prefix], frame)
@@ -410,11 +504,32 @@ class ReplicatedKeys:
         self.writer_datacenters |= new
         return True
 
+    def _has_capacity(self, size: int, conditions: KeyImport) -> bool:
+        return conditions.ceiling_bytes is None or self.imported_bytes + size <= conditions.ceiling_bytes
+
+    def _reserve_capacity(self, entry: ReplicatedKeyEntry, conditions: KeyImport, *, is_full: bool) -> bool:
+        """Counts a write against the capacity, or as skipped. Returns whether it fits, as a deletion always does."""
+        if entry.value is None or conditions.ceiling_bytes is None:
+            return True
+        size = _get_stored_bytes(entry)
+        if is_full or not self._has_capacity(size, conditions):
+            conditions.skipped_bytes += size
+            return False
+        self.imported_bytes += size
+        return True
+
     def _merge_entry(
-        self, prefix_state: ReplicatedPrefixState, entry: ReplicatedKeyEntry, store: KvStore, now_ms: int
+        self,
+        prefix_state: ReplicatedPrefixState,
+        entry: ReplicatedKeyEntry,
+        now_ms: int,
+        conditions: KeyImport,
+        *,
+        is_full: bool = False,
     ) -> bool:
         """Resolves a remote write against the key's current write. Returns whether the remote write won and was
         applied."""
+        store = self._store
         key, stamp, value = entry
         if key in self._pending_deletes:
             self._flush_deletes(store)
@@ -422,49 +537,80 @@ class ReplicatedKeys:
         local_value = None if current is None else current.value
         local_stamp = self._get_version_stamp(prefix_state, key, is_live=current is not None)
         if local_stamp is not None and local_stamp.write_id == stamp.write_id:
-            if value is not None or current is None:
-                return False
-            self._apply_entry(prefix_state, entry, store)  # same write, but the source knows that it was deleted
-            return True
+            local = ReplicatedKeyEntry(key, local_stamp, local_value)
+            return self._merge_same_write(prefix_state, entry, local, conditions)
         if stamp.writer == self.writer or prefix_state.seen.get(stamp.writer, 0) >= stamp.sequence:
+            is_missing = (
+                _would_have_tombstone(stamp, prefix_state.floor)
+                if local_stamp is None
+                else stamp.ms > local_stamp.ms and not local_stamp.has_seen(stamp)
+            )
+            if not (conditions.is_repair and is_missing):
+                return False
+        wins = local_stamp is None or self._wins_over(stamp, local_stamp)
+        if wins and not self._reserve_capacity(entry, conditions, is_full=is_full):
             return False
         superseded = None
+        only_stamp = False
         if local_stamp is not None:
-            remote_saw_local, local_saw_remote = stamp.has_seen(local_stamp), local_stamp.has_seen(stamp)
-            is_later = last_writer_wins_key(stamp, self.writer_datacenters) > last_writer_wins_key(
-                local_stamp, self.writer_datacenters
-            )
-            wins = remote_saw_local if remote_saw_local != local_saw_remote else is_later
-            if not remote_saw_local and not local_saw_remote:
+            local = ReplicatedKeyEntry(key, local_stamp, local_value)
+            if wins and value is None and stamp.lease and current is not None and current.lease == stamp.lease.id:
+                # Another datacenter regards this one as retired, but the lease is alive.
+                self._reissue_write(prefix_state, local, stamp, max(stamp.ms, local_stamp.ms))
+                return False
+            is_later = self._is_later(stamp, local_stamp)
+            if not stamp.has_seen(local_stamp) and not local_stamp.has_seen(stamp):
                 if local_value != value:
-                    sides = (
-                        self._describe_conflicting_write(stamp, value),
-                        self._describe_conflicting_write(local_stamp, local_value),
-                    )
-                    self._record_conflict(
-                        WriteConflict(key, now_ms, *(sides if wins else sides[::-1])), sides[0].datacenter
-                    )
-                stamp, local_stamp = stamp.with_concurrent_write(local_stamp), local_stamp.with_concurrent_write(stamp)
+                    self._record_conflict(entry, local, now_ms, remote_wins=wins)
+                stamp = stamp.with_concurrent_write(local.stamp)
+                local_stamp = local_stamp.with_concurrent_write(entry.stamp)
             if not wins:
                 prefix_state.update_version_stamp(key, local_stamp, is_live=current is not None)
                 if is_later:
-                    self._reissue_write(
-                        prefix_state, ReplicatedKeyEntry(key, local_stamp, local_value), stamp, stamp.ms
-                    )
+                    self._reissue_write(prefix_state, local._replace(stamp=local_stamp), stamp, stamp.ms)
                 return False
             superseded = None if is_later else local_stamp
+            only_stamp = is_later and value == local_value and not self._changes_lease(stamp, local_stamp, current)
         entry = ReplicatedKeyEntry(key, stamp, value)
-        self._apply_entry(
-            prefix_state,
-            entry,
-            store,
-            only_stamp=value == local_value and superseded is None and local_stamp is not None,
-        )
+        self._apply_entry(prefix_state, entry, store, only_stamp=only_stamp)
         if superseded is not None:
             self._reissue_write(prefix_state, entry, superseded, superseded.ms)
         elif value is not None and current is None and stamp.ms <= prefix_state.floor:
             # The tombstone of a later deletion may have been discarded. Reissuing the write makes it win everywhere.
             self._reissue_write(prefix_state, entry, None, prefix_state.floor)
+        return True
+
+    def _is_later(self, stamp: VersionStamp, other: VersionStamp) -> bool:
+        names = self.writer_datacenters
+        return last_writer_wins_key(stamp, names) > last_writer_wins_key(other, names)
+
+    def _wins_over(self, stamp: VersionStamp, other: VersionStamp) -> bool:
+        has_seen_other = stamp.has_seen(other)
+        return has_seen_other if has_seen_other != other.has_seen(stamp) else self._is_later(stamp, other)
+
+    def _merge_same_write(
+        self,
+        prefix_state: ReplicatedPrefixState,
+        entry: ReplicatedKeyEntry,
+        local: ReplicatedKeyEntry,
+        conditions: KeyImport,
+    ) -> bool:
+        """Applies another copy of a key's current write if the source knows more: that the key was deleted, its lease
+        (which older releases drop), or its correct value. Returns whether it did."""
+        if local.value is None:
+            return False
+        if entry.value is None:
+            is_better = True
+        elif entry.value == local.value:
+            is_better = entry.stamp.lease is not None and local.stamp.lease is None
+        else:
+            writer = self.writer_datacenters[entry.stamp.writer]
+            # No source is authoritative for a retired writer, so the greater one wins, as for stick entries.
+            is_trusted = (conditions.trusts_source or {}).get(writer, entry.value > local.value)
+            is_better = conditions.is_repair and writer != self.local_datacenter and is_trusted
+        if not (is_better and self._reserve_capacity(entry, conditions, is_full=False)):
+            return False
+        self._apply_entry(prefix_state, entry, self._store)
         return True
 
     def _apply_entry(
@@ -480,7 +626,7 @@ class ReplicatedKeys:
             self._pending_deletes[key] = None
         elif not only_stamp:
             self._flush_deletes(store)
-            store.put(key, value, 0)
+            store.put(key, value, self._restore_own_lease(stamp))
         self._record_version_stamp(prefix_state, key, stamp, is_live=value is not None)
 
     def _flush_deletes(self, store: KvStore) -> None:
@@ -488,9 +634,13 @@ class ReplicatedKeys:
             keys, self._pending_deletes = self._pending_deletes, {}
             store.delete_if_present(list(keys))
 
-    def _record_conflict(self, conflict: WriteConflict, source_datacenter: str) -> None:
-        self.conflicts.append(conflict)
-        self.conflict_counts[source_datacenter] = self.conflict_counts.get(source_datacenter, 0) + 1
+    def _record_conflict(
+        self, remote: ReplicatedKeyEntry, local: ReplicatedKeyEntry, now_ms: int, *, remote_wins: bool
+    ) -> None:
+        theirs = self._describe_conflicting_write(remote.stamp, remote.value)
+        ours = self._describe_conflicting_write(local.stamp, local.value)
+        self.conflicts.append(WriteConflict(remote.key, now_ms, *((theirs, ours) if remote_wins else (ours, theirs))))
+        self.conflict_counts[theirs.datacenter] = self.conflict_counts.get(theirs.datacenter, 0) + 1
 
     def _describe_conflicting_write(self, stamp: VersionStamp, value: bytes | None) -> ConflictingWrite:
         size = DELETED_SIZE if value is None else len(value)
@@ -502,7 +652,7 @@ class ReplicatedKeys:
         )
 
     def _delete_keys_missing_in_sync(
-        self, prefix_state: ReplicatedPrefixState, frame: ReplicatedKeyFrame, store: KvStore
+        self, prefix_state: ReplicatedPrefixState, frame: ReplicatedKeyFrame, store: KvStore, *, is_repair: bool
     ) -> None:
         """Deletes the keys that are missing from a full key listing even though the sending datacenter had seen them.
 
@@ -512,7 +662,7 @@ class ReplicatedKeys:
         deleted: list[ReplicatedKeyEntry] = []
         for key in read_all_versions(store.keys, KeySpan(frame.first, frame.stop), store.read_revision)[0]:
             local_stamp = None if key in listed else prefix_state.get_version_stamp(key, is_live=True)
-            if local_stamp is None:
+            if local_stamp is None or (is_repair and _would_have_tombstone(local_stamp, frame.floor)):
                 continue
             if frame.seen.get(local_stamp.writer, 0) >= local_stamp.sequence:
                 deleted.append(ReplicatedKeyEntry(key, local_stamp.as_inferred_deletion(frame.seen), None))
@@ -553,6 +703,15 @@ class ReplicatedKeys:
             ReplicatedKeyWrites(datacenter, prefix_state.prefix, entries, floor=floor)
             for datacenter, entries in by_datacenter.items()
         ]
+
+
+def _get_stored_bytes(entry: ReplicatedKeyEntry) -> int:
+    return 0 if entry.value is None else VERSION_OVERHEAD_BYTES + len(entry.key) + len(entry.value)
+
+
+def _would_have_tombstone(stamp: VersionStamp, floor: int) -> bool:
+    """Returns whether the tombstone of this write would still be retained if the key had been deleted."""
+    return not floor or stamp.ms > floor
 
 
 def _is_valid_entry(

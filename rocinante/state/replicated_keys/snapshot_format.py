@@ -30,6 +30,8 @@ def encode_key_sections(frozen: ReplicatedKeys, cluster_version: ClusterVersion)
     yield Tag.LINKED_KEYS, b"".join((encode_origin(frozen.local_datacenter), header, *names))
     if cluster_version.incremental_stamps:
         yield Tag.LATEST, _U64.pack(frozen.latest_ms)
+    if frozen.imported_bytes:
+        yield Tag.IMPORTED_BYTES, _U64.pack(frozen.imported_bytes)
     for prefix_state in frozen.prefix_states.values():
         seen = [_U64_PAIR.pack(*pair) for pair in sorted(prefix_state.seen.items())]
         yield (
@@ -110,6 +112,9 @@ class ReplicatedKeysLoader:
 
     def load_latest(self, payload: bytes) -> None:
         (self._keys.latest_ms,) = _U64.unpack(payload)
+
+    def load_imported_bytes(self, payload: bytes) -> None:
+        (self._keys.imported_bytes,) = _U64.unpack(payload)
 
     def load_bulk(self, payload: bytes) -> None:
         self._require_prefix_state().bulk_tombstones.append(BulkTombstones(*_U64_PAIR.unpack(payload)))

@@ -9,8 +9,10 @@ The payload of a change of kind KEYS (`state/datacenter_links/commands.py`) is o
     u8 kind | u16 length | prefix | u16 length | first | u16 length | stop | u64 floor | u16 writers
     | (u64 writer | u64 seen | u8 length | datacenter)… | entries
     entry: u8 deleted | u16 key length | u8 stamp length | u32 value length | stamp | key | value
+    stamp: u64 ms | u64 writer | u64 sequence | u8 is_reissue | (u64 writer | u64 sequence)… | [i64 lease | u32 TTL (s)]
 
-`seen` is 0 if the frame has no progress information for that writer."""
+`seen` is 0 if the frame has no progress information for that writer. The lease is sent only to subscribers that ask
+for it (cluster version 6)."""
 
 from __future__ import annotations
 
@@ -24,6 +26,9 @@ from rocinante.tables.flow_commands import decode_origin, decode_prefixed_bytes,
 
 _STAMP: Final = struct.Struct(">QQQ?")
 _WRITE_ID: Final = struct.Struct(">QQ")
+_LEASE: Final = struct.Struct(">qI")
+LEASE_TTL_S_MAX: Final = 0xFFFF_FFFF
+"""A longer TTL (136 years) is replicated as this one."""
 SEEN_WRITES_MAX: Final = 8
 """Maximum number of other writers that a stamp tracks. If more writers take turns writing one key, a false conflict may
 be reported."""
@@ -39,6 +44,13 @@ ENTRY_OVERHEAD_BYTES: Final = 64
 _NO_PROGRESS: Final[Mapping[int, int]] = {}
 
 
+class KeyLease(NamedTuple):
+    """The lease to which a replicated key is attached in the datacenter that wrote it."""
+
+    id: int
+    ttl_s: int
+
+
 class VersionStamp(NamedTuple):
     """Timestamp, ID and version vector of one write to a replicated key."""
 
@@ -52,6 +64,17 @@ class VersionStamp(NamedTuple):
     reissue_of: WriteId | None = None
     """The write that this one reissues with a later stamp. A writer that has seen the original also counts as having
     seen this one."""
+    lease: KeyLease | None = None
+    """The lease of the original write. A deletion has one only if another datacenter has expired the key."""
+
+    @property
+    def original_id(self) -> WriteId:
+        return self.reissue_of or self.write_id
+
+    @property
+    def named_writers(self) -> tuple[int, ...]:
+        """The writers whose datacenters a frame with this stamp must name: its own, and the owner of its lease."""
+        return (self.writer,) if self.lease is None else (self.writer, self.original_id[0])
 
     @property
     def write_id(self) -> WriteId:
@@ -82,13 +105,19 @@ class VersionStamp(NamedTuple):
         datacenter that had all writes up to `seen`.
 
         One of those writes deleted the key, so a later write to the key counts as having seen all of them."""
-        return self._replace(seen_writes=_merge_write_ids(self.write_id, self.seen_writes, seen.items()))
+        return self._replace(seen_writes=_merge_write_ids(self.write_id, self.seen_writes, seen.items()), lease=None)
 
     def pack(self) -> bytes:
         write_ids = self.seen_writes if self.reissue_of is None else (self.reissue_of, *self.seen_writes)
-        return _STAMP.pack(*self[:3], self.reissue_of is not None) + b"".join(
+        packed = _STAMP.pack(*self[:3], self.reissue_of is not None) + b"".join(
             [_WRITE_ID.pack(*write_id) for write_id in write_ids]
         )
+        return packed if self.lease is None else packed + _LEASE.pack(*self.lease)
+
+
+def has_lease(packed: bytes | memoryview) -> bool:
+    """Returns whether an encoded stamp ends with a lease."""
+    return (len(packed) - _STAMP.size) % _WRITE_ID.size == _LEASE.size
 
 
 def next_version_stamp(previous: VersionStamp, now_ms: int, writer: int, sequence: int) -> VersionStamp:
@@ -122,7 +151,8 @@ def reissued_version_stamp(
         writer,
         sequence,
         _merge_write_ids((writer, sequence), original.seen_writes, superseded_ids, (original.write_id,)),
-        original.reissue_of or original.write_id,
+        original.original_id,
+        original.lease,
     )
 
 
@@ -141,10 +171,14 @@ def _merge_write_ids(own_id: WriteId, *groups: Iterable[WriteId]) -> tuple[Write
 def decode_version_stamp(packed: bytes | memoryview) -> VersionStamp:
     """Decodes the timestamp and version vector of a write. Raises struct.error or ValueError if they are malformed."""
     ms, writer, sequence, is_reissue = _STAMP.unpack_from(packed)
+    lease = None
+    if has_lease(packed):
+        lease = KeyLease._make(_LEASE.unpack(packed[-_LEASE.size :]))
+        packed = packed[: -_LEASE.size]
     write_ids: tuple[WriteId, ...] = tuple(_WRITE_ID.iter_unpack(packed[_STAMP.size :]))
     if len(write_ids) > SEEN_WRITES_MAX + is_reissue or len(write_ids) < is_reissue:
         raise ValueError("stamp lists too many seen writes, or lacks the ID of the write that it reissues")
-    return VersionStamp(ms, writer, sequence, write_ids[is_reissue:], write_ids[0] if is_reissue else None)
+    return VersionStamp(ms, writer, sequence, write_ids[is_reissue:], write_ids[0] if is_reissue else None, lease)
 
 
 def replace_writer_id(stamp: VersionStamp, old: int, new: int) -> VersionStamp:
@@ -160,6 +194,7 @@ def replace_writer_id(stamp: VersionStamp, old: int, new: int) -> VersionStamp:
         *map_write_id(*stamp.write_id),
         tuple([map_write_id(*write_id) for write_id in stamp.seen_writes]),
         reissue_of,
+        stamp.lease,
     )
 
 
@@ -253,14 +288,15 @@ class ReplicatedKeyFrame(NamedTuple):
     stop: bytes = b""
 
 
-def encode_key_frame(frame: ReplicatedKeyFrame) -> bytes:
+def encode_key_frame(frame: ReplicatedKeyFrame, *, with_leases: bool = True) -> bytes:
     parts = [bytes((frame.kind,))]
     parts += map(encode_prefixed_bytes, (frame.prefix, frame.first, frame.stop))
     parts.append(_FRAME_HEADER.pack(frame.floor, len(frame.names)))
     for writer, name in frame.names.items():
         parts += (_WRITER.pack(writer, frame.seen.get(writer, 0)), encode_origin(name))
     for key, stamp, value in frame.entries:
-        packed, content = stamp.pack(), value or b""
+        packed = (stamp if with_leases or stamp.lease is None else stamp._replace(lease=None)).pack()
+        content = value or b""
         parts += (_ENTRY_HEADER.pack(value is None, len(key), len(packed), len(content)), packed, key, content)
     return b"".join(parts)
 
@@ -301,6 +337,8 @@ def _decode_key_frame(data: memoryview) -> ReplicatedKeyFrame:
         offset += value_bytes
         if stamp.writer not in names or stamp.ms > STAMP_MS_MAX or is_deletion > bool(not value):
             raise ValueError("entry has an unknown writer, an out-of-range time or an invalid deletion flag")
+        if stamp.lease is not None and (not stamp.lease.id or stamp.original_id[0] not in names):
+            raise ValueError("entry has a lease without an ID or an owner")
         entries.append(ReplicatedKeyEntry(key, stamp, None if is_deletion else value))
     if floor > STAMP_MS_MAX:
         raise ValueError("tombstone floor is out of range")

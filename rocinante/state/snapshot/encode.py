@@ -43,7 +43,7 @@ from rocinante.state.snapshot.format import (
     parse_sections,
     rechunk,
 )
-from rocinante.state.stick_tables.store import freeze_tables
+from rocinante.state.stick_tables.store import encode_new_entry_logs, freeze_tables
 from rocinante.tables.datacenter_links import LinkImportState
 from rocinante.tables.flow_commands import KEY_LENGTHS, decode_origin, encode_origin, encode_prefixed_bytes
 from rocinante.tables.replication_history import EpochHistory, encode_history, encode_positions
@@ -70,6 +70,7 @@ END_LAYOUT: Final = struct.Struct(">QQQQ")
 TOMBSTONES_LAYOUT: Final = struct.Struct(">BQQ")
 LINK_LAYOUT: Final = struct.Struct(">QQIQQBQ")
 REPLICA_LAYOUT: Final = struct.Struct(">QQqQ?")
+SKIPPED_LAYOUT: Final = struct.Struct(">QQ")
 LIVE_COUNT_LAYOUT: Final = struct.Struct(">I")
 LEASED_LAYOUT: Final = struct.Struct(">q")
 _SECTION_BYTES: Final = 256 * 1024
@@ -120,6 +121,7 @@ class FrozenState:
             for table in state.tables.select_tables("")
         ]
         self._sticks = freeze_tables(state.sticks)
+        self._new_stick_entries = encode_new_entry_logs(state.sticks)
         self._store.pins.append(self.compacted)
         self._disk_store_info = state.store.base_backend.get_disk_reference()
         self._leases = state.leases
@@ -201,6 +203,8 @@ class FrozenState:
             yield Tag.HISTORY, encode_history(self._history)
         if self._cluster_version.causal_links:
             yield from _encode_replica_sections(self._imports)
+        for payload in self._new_stick_entries:
+            yield Tag.NEW_STICKS, payload
         if self._tracks_changes:
             ended = NUMBER_LAYOUT.pack(self._ended_ms) if self._ended_ms else b""
             yield Tag.CHANGES, NUMBER_LAYOUT.pack(self._changes_since) + ended
@@ -362,6 +366,8 @@ def _encode_replica_sections(imports: Mapping[str, LinkImportState]) -> Iterator
     for origin, link in sorted(imports.items()):
         fixed = REPLICA_LAYOUT.pack(*link.epoch_position, link.skew_ms, link.skipped, link.incomplete)
         yield Tag.COPY, encode_origin(origin) + fixed + encode_positions(link.epochs)
+        if link.has_skipped_shared_data:
+            yield Tag.SKIPPED, encode_origin(origin) + SKIPPED_LAYOUT.pack(link.skipped_key_bytes, link.skipped_sticks)
 
 
 def _encode_tombstone_sections(tombstone_logs: Iterable[FrozenTombstoneLog]) -> Iterator[_Section]:

@@ -49,6 +49,10 @@ class Tag(IntEnum):
     COPY = 35
     """The replica state of one link, from cluster version 5: `u8 length | origin | u64 epoch | u64 last | i64 skew_ms |
     u64 skipped | u8 incomplete | positions`."""
+    SKIPPED = 45
+    """What a link has skipped besides flows, if any: `u8 length | origin | u64 key bytes | u64 stick entries`."""
+    NEW_STICKS = 46
+    """The recent new entries of one stick table: `u16 length | definition | u16 length | source | (key | i64 ms)…`."""
     CHANGES = 23
     """The log index since which changes are tracked: `u64 since | u64 latest tombstone (omitted if 0)`. Present only if
     the cluster has an incarnation or epochs."""
@@ -61,6 +65,8 @@ class Tag(IntEnum):
     if no prefix was ever replicated."""
     LATEST = 31
     """The latest time of any replicated key stamp, as a `u64`. Present from cluster version 3."""
+    IMPORTED_BYTES = 47
+    """`ReplicatedKeys.imported_bytes` as a `u64`. Omitted if 0."""
     REGION = 14
     """One replicated prefix, in prefix order and followed by its stamps and tombstones: `u16 length | prefix | u64
     writer | u64 since | u64 floor | (u64 writer | u64 seen)…`."""

@@ -27,7 +27,7 @@ from rocinante.state.replicated_state import ReplicatedState
 from rocinante.state.sessions import SavedOutcome, SavedSession, SessionTable
 from rocinante.state.snapshot import encode
 from rocinante.state.snapshot.format import SnapshotError, Tag, find_section_loaders, parse_sections
-from rocinante.state.stick_tables.store import decode_section_header
+from rocinante.state.stick_tables.store import decode_section_header, load_new_entry_log
 from rocinante.tables import constants as table_constants
 from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
 from rocinante.tables.duplicate_flows import DuplicateFlowCounter
@@ -236,6 +236,17 @@ class _StateBuilder:
             )
         imported = links.imports[origin]._replace(epochs=epochs, epoch_position=EpochPosition(epoch, last))
         links.set(origin, imported._replace(skew_ms=skew_ms, skipped=skipped, incomplete=incomplete))
+
+    def load_skipped(self, payload: bytes) -> None:
+        links = self._state.tables.links
+        origin, offset = decode_origin(payload, 0)
+        key_bytes, sticks = encode.SKIPPED_LAYOUT.unpack(payload[offset:])
+        if origin not in links.imports:
+            raise SnapshotError(f"snapshot: the skipped data of origin {origin!r} has no matching link")
+        links.set(origin, links.imports[origin]._replace(skipped_key_bytes=key_bytes, skipped_sticks=sticks))
+
+    def load_new_sticks(self, payload: bytes) -> None:
+        load_new_entry_log(self._state.sticks, payload)
 
     def load_changes(self, payload: bytes) -> None:
         tombstones, number = self._state.tables.tombstones, encode.NUMBER_LAYOUT

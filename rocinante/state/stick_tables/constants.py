@@ -21,6 +21,10 @@ TOMBSTONE_GRACE_MS: Final = 60_000
 CLEAR_AHEAD_MS: Final = 300_000
 """How far in the future a clear is timestamped. A write that had not seen the clear may arrive up to this much
 later."""
+CLEAR_MARGIN_MS: Final = 1_000
+"""A new entry counts as later than another datacenter's clear only beyond this margin for clock error."""
+NEW_ENTRY_LOG_BYTES_MAX: Final = 1024 * 1024
+"""Maximum size of a table's log of new entries, which is enough for 65,536 IPv4 addresses."""
 PAGE_ENTRIES: Final = 4_096
 """Number of entries that a reader scans before it briefly releases the state machine lock (about 1 ms)."""
 EXPIRY_SCAN_ROWS: Final = 524_288

@@ -1,4 +1,4 @@
-"""Encodes and merges the stick table changes exchanged between datacenters.
+"""Encodes the stick table changes exchanged between datacenters.
 
 The payload of a change of kind STICKS (`state/datacenter_links/commands.py`) is, in big endian:
 
@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError
+from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.state.stick_tables import constants
 from rocinante.state.stick_tables.commands import StickTableChange, decode_table_definition, read_name
 from rocinante.state.stick_tables.rows import pad_keys
@@ -60,27 +60,10 @@ def decode_change(content: memoryview, origin: str) -> StickTableChange:
 
 
 def check_capacity(tables: StickTables, changes: Iterable[StickTableChange]) -> None:
-    """Raises ResourceExhausted if applying `changes` could exceed the entry limit."""
+    """Raises ResourceExhausted if applying `changes` could exceed the entry limit. Used before cluster version 6."""
     new_entries = sum(get_batch_entry_count(change.batch) for change in changes if len(change.batch) >= 5)
     if tables.count() + new_entries > constants.ENTRIES_MAX:
         raise ResourceExhausted(f"sticks: the stick tables hold at most {constants.ENTRIES_MAX} entries")
-
-
-def merge_changes(
-    tables: StickTables, changes: Iterable[StickTableChange], now_ms: int
-) -> tuple[int, list[StickTableChange]]:
-    """Merges stick table changes from another datacenter. Returns the number of rejected changes and the changes that
-    took effect."""
-    rejected, applied = 0, []
-    for change in changes:
-        try:
-            merged = tables.merge(change, now_ms)
-        except RocinanteError:
-            rejected += 1
-            continue
-        if merged is not None:
-            applied.append(merged)
-    return rejected, applied
 
 
 def read_sync_chunk(

@@ -68,6 +68,11 @@ class StickTableReads:
         """Returns the number of entries in all stick tables. Does not acquire the lock."""
         return self._state.sticks.count()
 
+    def count_importable_stick_entries(self) -> int:
+        """Returns how many more stick entries the links can import."""
+        with self.lock:
+            return self._state.sticks.count_importable_entries()
+
     def has_stick_tables(self) -> bool:
         """Returns whether any stick table exists. Does not acquire the lock."""
         return bool(self._state.sticks.stores)

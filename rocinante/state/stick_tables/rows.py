@@ -13,7 +13,8 @@ clear had not reached. A clear is therefore timestamped `CLEAR_AHEAD_MS` in the 
 - A write whose writer had seen the clear (`StickTablePut.seen`) gets the next higher timestamp and takes effect.
 
 The timestamps of clears are multiples of `CLEAR_STAMP_STEP_US`. The timestamp of an entry written after a clear
-therefore identifies that clear, which later writers must have seen."""
+therefore identifies that clear, which later writers must have seen. `new_entries.py` describes which writes of other
+datacenters survive a clear that they had not seen."""
 
 from __future__ import annotations
 

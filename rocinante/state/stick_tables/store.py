@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import numpy as np
 
-from rocinante.errors import InvalidArgument, ResourceExhausted
+from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, ClusterVersion
+from rocinante.state.constants import LINK_CAPACITY_PERCENT
 from rocinante.state.stick_tables import constants
 from rocinante.state.stick_tables.commands import (
     StickTableChange,
@@ -22,6 +24,7 @@ from rocinante.state.stick_tables.commands import (
     decode_stick_put,
     decode_table_definition,
 )
+from rocinante.state.stick_tables.new_entries import NewEntryLog, compute_stamps_after_clears
 from rocinante.state.stick_tables.rows import (
     ROWS_MAX,
     SLOT_HEADER_BYTES,
@@ -34,6 +37,7 @@ from rocinante.state.stick_tables.rows import (
     next_clear_stamp,
     pad_keys,
     partition_stick_write,
+    round_to_clear_stamps,
     tombstone_retention_ms,
 )
 from rocinante.stick_tables import StickError, StickTable
@@ -45,9 +49,13 @@ from rocinante.stick_tables.batch import (
     decode_stick_columns,
     encode_stick_columns,
 )
+from rocinante.stick_tables.constants import DATA_BYTES_MAX
+from rocinante.tables.flow_commands import decode_prefixed_bytes, encode_prefixed_bytes
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
 from rocinante.tables.rows import SUPERSEDED, FrozenRowView, RawArray, RowStore
 
+_REISSUE_BATCH_ENTRIES: Final = 512
+"""This many entries of any size fit in one batch."""
 StickTableId = tuple[bytes, str]
 """Identifies a stick table by its definition and source."""
 
@@ -99,6 +107,18 @@ class ExpiredRowRange(NamedTuple):
     stop: int
 
 
+@dataclass(slots=True)
+class StickImport:
+    """The result of merging stick table changes from another datacenter."""
+
+    changes: list[StickTableChange] = field(default_factory=list)
+    """The changes that took effect."""
+    rejected: int = 0
+    """Number of invalid changes."""
+    skipped: int = 0
+    """Number of entries that did not fit. A change to a table that does not fit counts as one."""
+
+
 class StickTables:
     """All replicated stick tables of the state machine. Invalid input raises an error and changes nothing.
     `cluster_version()` returns the cluster version in effect."""
@@ -108,11 +128,14 @@ class StickTables:
         entry: CurrentLogEntry = NO_ENTRY,
         cluster_version: Callable[[], ClusterVersion] = lambda: LATEST_CLUSTER_VERSION,
         ahead_ms: Callable[[], int] = lambda: 0,
+        is_linked: Callable[[], bool] = lambda: False,
     ) -> None:
         """Initializes an empty set of tables. `ahead_ms()` returns how far timestamps are ahead of cluster time
         (`Links.max_skew_ms`)."""
         self.entry, self.cluster_version, self._ahead_ms = entry, cluster_version, ahead_ms
         self.stores: dict[StickTableId, StickTableStore] = {}
+        self._is_linked = is_linked
+        self.new_entries: dict[StickTableId, NewEntryLog] = {}
         self.retired_rows: list[RowStore] = []
         """Emptied row stores whose memory has not been released yet."""
         self.entries_written = 0
@@ -160,8 +183,29 @@ class StickTables:
             and (result := self._put_after_clear(store, entries, command, stamp))
         ):
             return result
+        self._log_new_entries(store, entries, command)
         self._write_entries(store, entries, command.now_ms, np.full(entries.size, stamp, np.uint64))
         return entries.size, [store.make_change(command.batch, stamp, command.writer)]
+
+    @property
+    def _spares_new_entries(self) -> bool:
+        return self._is_linked() and self.cluster_version().spares_new_stick_entries
+
+    def _log_new_entries(self, store: StickTableStore, entries: StickEntryColumns, command: StickTablePut) -> None:
+        """Records which entries of a local write do not derive from stored ones. Call it before writing them."""
+        if not self._spares_new_entries:
+            return
+        keys = pad_keys(store.table, entries)
+        if command.seen:
+            row_ids = store.rows.find(keys)
+            is_new = row_ids < 0
+            is_new[~is_new] = store.rows.states[row_ids[~is_new]] == SUPERSEDED
+            keys = keys[is_new]
+        if keys.size:
+            table_id = (store.definition, store.source)
+            if table_id not in self.new_entries:
+                self.new_entries[table_id] = NewEntryLog(store.table)
+            self.new_entries[table_id].append(keys, command.now_ms + self._ahead_ms())
 
     def _put_after_clear(
         self, store: StickTableStore, entries: StickEntryColumns, command: StickTablePut, stamp: int
@@ -176,9 +220,15 @@ class StickTables:
         if partition is None:
             return None
         changes: list[StickTableChange] = []
+        if self._spares_new_entries:  # this write must outrank the earlier ones that other datacenters reissue
+            ordered = compute_stamps_after_clears(
+                round_to_clear_stamps(partition.stamps), command.now_ms + self._ahead_ms()
+            )
+            np.maximum(partition.stamps, ordered, out=partition.stamps, where=partition.stamps > np.uint64(stamp))
         if partition.accepted.size:
             stamps = partition.stamps[partition.accepted]
             accepted = select_entries(entries._replace(stamps=partition.stamps), partition.accepted)
+            self._log_new_entries(store, accepted, command)
             self._write_entries(store, accepted, command.now_ms, stamps)
             store.stamp_upper_bound = max(store.stamp_upper_bound, int(stamps.max()))
             changes.append(store.make_change(encode_stick_columns(accepted), writer=command.writer))
@@ -197,37 +247,126 @@ class StickTables:
             parts.append(_build_tombstone_columns(entries.pairs()[0], store.clear_stamp))
         return store.make_change(encode_stick_columns(concat_entries(parts)))
 
-    def merge(self, change: StickTableChange, now_ms: int) -> StickTableChange | None:
-        """Merges the parts of another datacenter's change that are newer than the local entries. Returns the part that
-        was applied, or None if there was none. Raises InvalidArgument or ResourceExhausted."""
-        store = self._get_or_create(change.definition, change.source)
-        if not change.batch:
-            self._register_table(store)
-            self._observe_stamps(store, np.array([change.stamp], np.uint64), now_ms)
-            return (
-                change._replace(removed_batches=self._clear_table(store, change.stamp))
-                if change.stamp > store.clear_stamp
-                else None
-            )
+    def merge(self, changes: Sequence[StickTableChange], now_ms: int, *, has_common_clock: bool) -> StickImport:
+        """Merges the parts of another datacenter's changes that are newer than the local entries. `has_common_clock`
+        means that the timestamps of both datacenters follow the same clock, so that they give the time of a clear."""
+        result = StickImport()
+        for change in changes:
+            log = self.new_entries.get((change.definition, change.source)) if has_common_clock else None
+            try:
+                store = self._get_or_create(change.definition, change.source)
+                if change.batch:
+                    self._merge_entries(store, change, now_ms, log, result)
+                else:
+                    self._merge_table_clear(store, change, now_ms, log, result)
+            except RocinanteError as error:
+                if isinstance(error, ResourceExhausted) and self.cluster_version().bounded_shared_imports:
+                    result.skipped += 1
+                else:
+                    result.rejected += 1
+        return result
+
+    def _merge_table_clear(
+        self,
+        store: StickTableStore,
+        change: StickTableChange,
+        now_ms: int,
+        log: NewEntryLog | None,
+        result: StickImport,
+    ) -> None:
+        stamps = np.array([change.stamp], np.uint64)
+        self._register_table(store)
+        self._observe_stamps(store, stamps, now_ms)
+        if change.stamp > store.clear_stamp:
+            reissued = [] if log is None else self._reissue_new_entries(store, log, None, stamps, now_ms)
+            result.changes += [change._replace(removed_batches=self._clear_table(store, change.stamp)), *reissued]
+
+    def _merge_entries(
+        self,
+        store: StickTableStore,
+        change: StickTableChange,
+        now_ms: int,
+        log: NewEntryLog | None,
+        result: StickImport,
+    ) -> None:
         entries = decode_stamped_entries(change)
         check_entry_keys(store.table, entries)
         stamps = entries.stamps
         assert stamps is not None
         if int(stamps.max()) > constants.STAMP_MAX:
             raise InvalidArgument("stamps", f"{stamps.max()} is not a valid timestamp")
+        if log is not None and (is_cleared := entries.data_bytes == DELETED_LENGTH).any():
+            cleared_rows = store.rows.find(pad_keys(store.table, entries)[is_cleared])
+            result.changes += self._reissue_new_entries(store, log, cleared_rows, stamps[is_cleared], now_ms)
         indexes = store.rows.select_newer(entries) if store.rows.used else np.arange(entries.size)
         indexes = indexes[stamps[indexes] > store.clear_stamp]
+        is_bounded = self.cluster_version().bounded_shared_imports
+        if is_bounded and indexes.size:
+            admitted = self._admit_imported_entries(store, entries, indexes)
+            result.skipped += len(indexes) - len(admitted)
+            indexes = admitted
         if not indexes.size:
-            return None
+            return
         if len(indexes) < entries.size:
             entries = select_entries(entries, indexes)
+            stamps = stamps[indexes]
             change = change._replace(batch=encode_stick_columns(entries), stamp=0)
-        self._reserve_capacity(store, entries)
-        stamps = entries.stamps
-        assert stamps is not None
+        if not is_bounded:
+            self._reserve_capacity(store, entries)
         self._observe_stamps(store, stamps, now_ms)
         self._write_entries(store, entries, now_ms, stamps)
-        return change
+        result.changes.append(change)
+
+    def _reissue_new_entries(
+        self, store: StickTableStore, log: NewEntryLog, cleared_rows: I64 | None, clear_stamps: U64, now_ms: int
+    ) -> list[StickTableChange]:
+        """Rewrites the entries that an arriving clear must spare (`new_entries.py`). Returns these local changes."""
+        rows, stamps = log.find_later_entries(store.rows, cleared_rows, clear_stamps, now_ms + self._ahead_ms())
+        unexpired = np.flatnonzero(store.rows.get_deadlines(rows) > np.uint64(now_ms))
+        changes: list[StickTableChange] = []
+        for first in range(0, len(unexpired), _REISSUE_BATCH_ENTRIES):
+            batch = unexpired[first : first + _REISSUE_BATCH_ENTRIES]
+            entries = store.rows.to_columns(rows[batch], now_ms)._replace(stamps=stamps[batch])
+            self._observe_stamps(store, stamps[batch], now_ms)
+            self._write_entries(store, entries, now_ms, stamps[batch])
+            changes.append(store.make_change(encode_stick_columns(entries)))
+        return changes
+
+    def _admit_imported_entries(self, store: StickTableStore, entries: StickEntryColumns, indexes: I64) -> I64:
+        """Returns those of `indexes` that fit below the reserve for local writers. Clears and updates of existing
+        entries always fit, unless the data is too long for a slot."""
+        rows = store.rows
+        entries_max, bytes_max = _get_import_limits()
+        new_bytes = len(entries.data) + SLOT_HEADER_BYTES * entries.size
+        if max(self._entries, rows.live) + len(indexes) > entries_max or self._data_bytes + new_bytes > bytes_max:
+            self._entries = self.count()
+            self._data_bytes = self._count_overflow_bytes()
+            row_ids = rows.find(pad_keys(store.table, entries)[indexes])
+            needs_row = row_ids < 0
+            is_new = needs_row.copy()
+            is_new[~needs_row] = rows.states[row_ids[~needs_row]] == SUPERSEDED
+            is_new &= entries.data_bytes[indexes] != DELETED_LENGTH
+            sizes = entries.get_data_lengths()[indexes] + SLOT_HEADER_BYTES
+            is_long = sizes > rows.slot_bytes
+            is_skipped = is_long & (self._data_bytes + np.cumsum(sizes * is_long) > bytes_max)
+            is_skipped |= is_new & (self._entries + np.cumsum(is_new) > entries_max)
+            is_skipped |= needs_row & (rows.live + np.cumsum(needs_row) > ROWS_MAX)  # tombstones use rows too
+            indexes = indexes[~is_skipped]
+        self._entries += len(indexes)
+        self._data_bytes += new_bytes
+        return indexes
+
+    def count_importable_entries(self) -> int:
+        """Returns how many more entries of any size and table the links can import."""
+        entries_max, bytes_max = _get_import_limits()
+        if len(self.stores) >= constants.TABLES_MAX:
+            return 0
+        free_rows = ROWS_MAX - max((store.rows.live for store in self.stores.values()), default=0)
+        has_bytes = self._count_overflow_bytes() + SLOT_HEADER_BYTES + DATA_BYTES_MAX <= bytes_max
+        return max(0, min(entries_max - self.count(), free_rows)) if has_bytes else 0
+
+    def _count_overflow_bytes(self) -> int:
+        return sum(store.rows.overflow_bytes for store in self.stores.values())
 
     def _observe_stamps(self, store: StickTableStore, stamps: U64, now_ms: int) -> None:
         """Advances the table's timestamps to cover entries from another datacenter."""
@@ -246,7 +385,10 @@ class StickTables:
             newest = max_stamp_in_table(store.rows, store.clear_stamp)
         else:
             newest = int(max_stamps_per_key(store.rows, store.clear_stamp, tombstones).max())
-        stamp = next_clear_stamp(now_ms + self._ahead_ms(), newest)
+        cleared_ms = now_ms + self._ahead_ms()
+        if self._spares_new_entries:  # no entry that has arrived here may appear later than the clear
+            cleared_ms = max(cleared_ms, min(store.stamp, future_stamp_threshold(cleared_ms)) // US_PER_MS)
+        stamp = next_clear_stamp(cleared_ms, newest)
         store.stamp_upper_bound = max(store.stamp_upper_bound, stamp)
         return stamp
 
@@ -310,6 +452,7 @@ class StickTables:
         self._delete_rows(store, rows)
         if store.is_idle(command.now_ms):
             del self.stores[command.definition, command.source]
+            self.new_entries.pop((command.definition, command.source), None)
         return expired_count
 
     @staticmethod
@@ -353,7 +496,7 @@ class StickTables:
             if self._entries + new_entries - existing_count > constants.ENTRIES_MAX:
                 raise ResourceExhausted(f"batch: the stick tables hold at most {constants.ENTRIES_MAX} entries")
         if self._data_bytes + new_bytes > constants.OUTSIDE_BYTES_MAX:
-            self._data_bytes = sum(store.rows.overflow_bytes for store in self.stores.values())
+            self._data_bytes = self._count_overflow_bytes()
         if self._data_bytes + new_bytes > constants.OUTSIDE_BYTES_MAX:
             raise ResourceExhausted(f"batch: long data takes at most {constants.OUTSIDE_BYTES_MAX} bytes")
         self._entries += new_entries
@@ -392,6 +535,14 @@ class StickTables:
         if not store.rows.live:
             self.retired_rows.append(store.rows)
             store.rows = StickTableRows(store.table, self.entry)
+
+
+def _get_import_limits() -> tuple[int, int]:
+    """Returns the number of entries, and the size of their long data, up to which links import."""
+    return (
+        constants.ENTRIES_MAX * LINK_CAPACITY_PERCENT // 100,
+        constants.OUTSIDE_BYTES_MAX * LINK_CAPACITY_PERCENT // 100,
+    )
 
 
 def decode_batch(batch: bytes | memoryview) -> StickEntryColumns:
@@ -473,6 +624,21 @@ def freeze_tables(tables: StickTables) -> list[FrozenStickTable]:
         header = fixed + store.definition + store.source.encode()
         frozen.append(FrozenStickTable(header, rows.freeze()))
     return frozen
+
+
+def encode_new_entry_logs(tables: StickTables) -> list[bytes]:
+    """Returns the payloads of the NEW_STICKS snapshot sections. The caller must hold the state machine lock."""
+    return [
+        b"".join((encode_prefixed_bytes(definition), encode_prefixed_bytes(source.encode()), log.records))
+        for (definition, source), log in sorted(tables.new_entries.items())
+    ]
+
+
+def load_new_entry_log(tables: StickTables, payload: bytes) -> None:
+    """Loads a NEW_STICKS snapshot section. Raises ValueError or InvalidArgument if it is invalid."""
+    definition, offset = decode_prefixed_bytes(payload, 0)
+    source, offset = decode_prefixed_bytes(payload, offset)
+    tables.new_entries[definition, source.decode()] = NewEntryLog(decode_table_definition(definition), payload[offset:])
 
 
 class StickSectionHeader(NamedTuple):

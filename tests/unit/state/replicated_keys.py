@@ -1,7 +1,7 @@
 """Simulates key replication between datacenters, each represented by one state machine.
 
-The links advance one step at a time and mirror `server/api/grpc/replication_export.py` and
-`server/datacenter_links/stream_consumer.py`."""
+The links advance one step at a time and mirror `server/api/grpc/link_source.py` and
+`server/datacenter_links/subscriber.py`."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, encode_clus
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
+    LinkSourceState,
     encode_incarnation,
     encode_key_changes,
     encode_link_import,
@@ -91,7 +92,10 @@ class KeyLink:
     Each step transfers one message. After a disconnect, the link resumes from the position stored in the state
     machine."""
 
-    def __init__(self, local: Datacenter, remote: Datacenter, origin: str = "") -> None:
+    def __init__(
+        self, local: Datacenter, remote: Datacenter, origin: str = "", source_state: LinkSourceState | None = None
+    ) -> None:
+        self._source_state = source_state
         self.local, self.remote, self.origin = local, remote, origin or remote.name
         self._steps: Iterator[bool] | None = None
         self.full_syncs = 0
@@ -199,6 +203,7 @@ class KeyLink:
             local_ms=1,
             flags=flags,
             changes=changes,
+            source_state=self._source_state,
         )
         done = self.local.do(CommandKind.LINK_IMPORT, body) == 1
         self._position = next_position

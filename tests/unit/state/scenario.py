@@ -19,6 +19,7 @@ from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
     LinkSetAction,
     encode_incarnation,
+    encode_key_expiry,
     encode_link_action,
     encode_link_flow_changes,
     encode_link_import,
@@ -145,6 +146,8 @@ class EntryGenerator:
                 return encode_link_action(
                     rng.choice(["dc3", "dc4"]), rng.choice([*LinkSetAction, LinkSetAction.RESUME])
                 )
+            case CommandKind.LINK_EXPIRE_KEYS:
+                return encode_key_expiry("dc3", [requests.put().key])
             case CommandKind.LINK_TAKE:
                 first = rng.randrange(300)
                 return encode_link_takeover(

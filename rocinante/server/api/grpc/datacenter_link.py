@@ -167,7 +167,7 @@ class DatacenterLinkService(GrpcService):
         has_epochs = point.epoch and imported.epoch_position.epoch not in (0, point.incarnation)
         if has_epochs and not imported.replica_info.covers_position(EpochPosition(point.epoch, point.index)):
             return False  # a rolled-back log reuses its indexes
-        return imported.link_position.index >= point.index and not (imported.incomplete or imported.sweeping)
+        return imported.link_position.index >= point.index and not (imported.lacks_data or imported.sweeping)
 
     def _check_link_available(self, datacenter: str) -> None:
         """Raises FailedPrecondition if no replication link from `datacenter` is configured, and Unavailable if the link

@@ -138,6 +138,7 @@ class LinkSource:
         # Read first, so that a later change of the prefixes is detected.
         self._keys_since = self._state.prefixes_changed_index
         self._prefixes = [prefix for prefix in self._state.replicated_prefixes if prefix in request.prefixes]
+        self._encode_keys = partial(encode_key_changes, with_leases=request.key_leases)
         self._watch: NodeWatch | None = None
         self._wake = WakeupEvent()
         self._seen: WriterProgress = {}
@@ -153,6 +154,8 @@ class LinkSource:
         self._subscriber.record_applied(request.place.index)
         self._annotator.record_pull_request(request)
         self._checkpoints.is_requested |= request.verify
+        if request.verify:
+            self._checkpoints.shared_slice = request.verify_slice if request.HasField("verify_slice") else None
 
     async def run(self, position: pb.LinkPlace, step: pb.LinkStep) -> None:
         """Streams changes from the log `position` until the subscriber disconnects. `step` is the progress of
@@ -382,7 +385,7 @@ class LinkSource:
         merge_writer_progress(self._seen, {prefix: table.seen})
         while not step.behind and (chunk := await self._shared.read_keys(read, is_cheap=False)) is not None:
             await self._send_changes_up_to(step, chunk.index)
-            await self._send_table_chunk(step, await self._shared.offload(encode_key_changes, [chunk.frame]))
+            await self._send_table_chunk(step, await self._shared.offload(self._encode_keys, [chunk.frame]))
 
     async def _stream_during_recovery(self) -> None:
         """Sends only new writes while this datacenter recovers the flows that it has lost.
@@ -464,7 +467,7 @@ class LinkSource:
     async def _take_pending_deletions(self) -> bytes:
         """Encodes the next chunk of pending key deletions. Returns b"" if there are none left."""
         frame = await self._shared.offload(self._pending_deletions.pop_frame) if self._pending_deletions else None
-        return b"" if frame is None else encode_key_changes([frame])
+        return b"" if frame is None else self._encode_keys([frame])
 
     async def _send_lost_stick_entries(self, batch: ChangeBatch) -> None:
         """Sends back the stick table entries that the subscriber wrote and then lost. They need a separate
@@ -512,7 +515,7 @@ class LinkSource:
         )
         invalidated = [self._state.encode_ended_flows(self._origin, change) for change in batch.invalidated]
         records += sum(count for _, count in invalidated)
-        keys = encode_key_changes(
+        keys = self._encode_keys(
             build_write_frames(batch.keys, self._prefixes, self._seen, self._state.key_writers, self._pending_deletions)
         )
         sticks = self._state.encode_stick_updates([*batch.sticks, *batch.lost_sticks], self._node.now_ms())

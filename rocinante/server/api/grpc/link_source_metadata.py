@@ -11,6 +11,7 @@ from typing import Final
 from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcSharedResources
+from rocinante.server.shared_digest import compute_shared_digest
 from rocinante.state.datacenter_links.digest import FlowDigest
 from rocinante.state.datacenter_links.history_messages import positions_to_messages, replica_to_message
 from rocinante.tables.replication_history import EpochHistory
@@ -62,7 +63,7 @@ class PullResponseAnnotator:
         response.reverse_state, response.relay_lag_ms = self._reverse_state, self._relay_lag_ms
         response.unlisted = self._is_unlisted
         imported = state.imports.get(self._origin) if self._is_relayed else None
-        response.relay_incomplete = imported is not None and imported.incomplete
+        response.relay_incomplete = imported is not None and imported.lacks_data
         response.clock_ms = max(0, self._node.now_ms() + (imported.skew_ms if imported else 0))
 
     async def _add_log_epoch(self, response: pb.PullResponse) -> None:
@@ -99,9 +100,12 @@ class ReplicaCheckpointProducer:
 
     def __init__(self, shared: GrpcSharedResources, origin: str) -> None:
         self._state, self._origin = shared.node.state, origin
+        self._node = shared.node
         self.is_requested = False
+        self.shared_slice: pb.LinkSlice | None = None
+        """The keys and stick entries that the requested digest also covers."""
         self._digest: FlowDigest | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[pb.LinkDigest] | None = None
 
     def pending_checkpoint_index(self, now_ms: int) -> int:
         """Returns the log index at which the replication stream must pause for a replica verification checkpoint, or 0
@@ -122,11 +126,17 @@ class ReplicaCheckpointProducer:
             self.is_requested = True
         elif self._task is None:
             response.checkpoint_ms = digest.after_ms
-            self._task = asyncio.create_task(digest.compute(asyncio.sleep))
+            self._task = asyncio.create_task(self._compute(digest))
         elif self._task.done():
-            self._task.result()
-            response.digest.buckets.extend(digest.buckets)
+            response.digest.CopyFrom(self._task.result())
             self.close()
+
+    async def _compute(self, digest: FlowDigest) -> pb.LinkDigest:
+        await digest.compute(asyncio.sleep)
+        shared = None
+        if self.shared_slice is not None and self._state.cluster_version.bounded_shared_imports:
+            shared = await compute_shared_digest(self._node, self.shared_slice)
+        return pb.LinkDigest(buckets=digest.buckets, shared=shared)
 
     def close(self) -> None:
         if self._task is not None:

@@ -21,6 +21,7 @@ from rocinante.state import command, etcd_alarms
 from rocinante.state.auth_store import decode_auth_request
 from rocinante.state.command import CommandKind, LogCommand
 from rocinante.state.datacenter_links.commands import (
+    decode_key_expiry,
     decode_link_action,
     decode_link_import,
     decode_link_takeover,
@@ -272,6 +273,7 @@ _DESCRIBERS: Final[dict[CommandKind, Callable[[bytes], str]]] = {
     CommandKind.LINK_SWEEP: lambda body: f"link sweep: {_format_row_range(decode_final_row_range(body))}",
     CommandKind.LINK_SET: _describe_link_admin_command,
     CommandKind.LINK_DROP: lambda body: f"link drop: {_format_row_range(decode_final_row_range(body))}",
+    CommandKind.LINK_EXPIRE_KEYS: lambda body: f"link expire keys: {len(decode_key_expiry(memoryview(body))[1])}",
     CommandKind.LINK_TAKE: _describe_flow_takeover,
     CommandKind.LINK_KEYS: lambda body: (
         f"link keys: {', '.join(map(_format_bytes, decode_replicated_prefixes(memoryview(body))[1])) or 'none'}"
