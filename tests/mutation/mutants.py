@@ -11,6 +11,7 @@ from tests.mutation.mutants_elections import ELECTIONS
 from tests.mutation.mutants_haproxy import BALANCERS
 from tests.mutation.mutants_leader import MEMBERSHIP, READS_AND_TRANSFER
 from tests.mutation.mutants_link_flows import LINK_FLOWS
+from tests.mutation.mutants_link_keys import LINK_KEYS
 from tests.mutation.mutants_link_streams import LINK_STREAMS
 from tests.mutation.mutants_links import LINKS
 from tests.mutation.mutants_log import REPLICATION, SNAPSHOTS
@@ -28,6 +29,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *LINKS,
         *LINK_STREAMS,
         *LINK_FLOWS,
+        *LINK_KEYS,
         *TAKE_OVERS,
         *ENDS,
         *BALANCERS,

@@ -12,6 +12,8 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 CONCURRENT_S: Final = 2.0
+CLEAR_CONCURRENT_S: Final = 4.0
+"""A stick entry that is written this long after a clear at another site survives it."""
 
 
 class ItemKind(StrEnum):
@@ -43,6 +45,8 @@ class Write:
     """The versions that the writing site had at the time."""
     is_timed: bool
     """Whether the write is also ordered by real time."""
+    knows_clocks: bool = False
+    """Whether the site had the opportunity to learn the other clocks."""
 
     def supersedes(self, other: Write) -> bool:
         return other.version in self.past or (self.is_timed and self.at_s - other.at_s >= CONCURRENT_S)
@@ -109,7 +113,25 @@ class Item:
     def _possible_end_writes(self, site: str) -> list[Write]:
         """Returns the deletions and closes that could explain why the site does not have the item."""
         known = self.known[site]
-        return [end for end in self.writes.values() if end.is_end and not any(w.supersedes(end) for w in known)]
+        return [
+            end
+            for end in self.writes.values()
+            if end.is_end and not any(w.supersedes(end) or self._outlasts_clear(site, w, end) for w in known)
+        ]
+
+    def _outlasts_clear(self, site: str, write: Write, clear: Write) -> bool:
+        """Returns whether a site must keep its own stick entry despite an earlier clear. Convergence then brings it to
+        the others. A put that it has not superseded may replace the entry, and be cleared."""
+        return (
+            self.kind is ItemKind.STICK
+            and write.site == site
+            and self.known[site][write] is Evidence.WROTE
+            and not write.is_end
+            and write.knows_clocks
+            and clear.knows_clocks
+            and write.at_s - clear.at_s >= CLEAR_CONCURRENT_S
+            and all(other is write or other.is_end or write.supersedes(other) for other in self.writes.values())
+        )
 
     def _make_violation(self, invariant: str, site: str, observed: str, write: Write) -> Violation:
         evidence = self.known[site][write]

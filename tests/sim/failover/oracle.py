@@ -137,7 +137,7 @@ class Oracle:
                     self._require_reported_lag(site)
                 flows = sum(item.kind is ItemKind.FLOW for item in self.check_site(site))
                 self._may_have_skipped_flows |= flows >= LINK_FLOWS_MAX or any(
-                    "out of capacity" in text for text in alerts
+                    "new flows are skipped" in text for text in alerts
                 )
 
     def _require_reported_lag(self, site: Site) -> None:
@@ -153,6 +153,9 @@ class Oracle:
     def stored_flows(self) -> dict[Item, str]:
         """Returns each flow that was visible at some site at the last check, with the name of one such site."""
         return {item: name for name, view in self._views.items() for item in view if item.kind is ItemKind.FLOW}
+
+    def find_sites_with(self, item: Item) -> list[str]:
+        return [name for name, view in self._views.items() if item in view]
 
     def find_divergence(self) -> Violation | None:
         """Returns a difference between the sites at their last check, or a link problem that one of them reports."""

@@ -10,6 +10,8 @@ from typing import Final
 
 FLOWS_MAX: Final = 60
 """`flows.max` of every site. It is below the minimum that the YAML allows, so that a full table is cheap to check."""
+KEY_BYTES_MAX: Final = 250_000
+"""`limits.keyBytes` of every site."""
 SKEW_S_MAX: Final = 600
 """The largest difference between the clocks of two sites."""
 
@@ -64,4 +66,23 @@ def generate_plan(random: Random) -> Plan:
         takeover=random.choice(survivors) if random.random() < 0.4 else "",
         isolated_writes=random.random() < 0.5,
         reconnects=tuple((random.choice((0, 0, 2, 6)), name) for name in random.sample(survivors, len(survivors))),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class SharedDataPlan:
+    """What a scenario does to keys and stick tables besides writing single items. Each part is optional, to keep the
+    average scenario cheap."""
+
+    has_leases: bool
+    clears_table: bool
+    full_site: str
+    """The site whose key store is full from before the loss until after the return; "" for none."""
+
+
+def generate_shared_data_plan(random: Random, plan: Plan) -> SharedDataPlan:
+    return SharedDataPlan(
+        has_leases=random.random() < 0.3,
+        clears_table=random.random() < 0.4,
+        full_site=random.choice(plan.sites) if random.random() < 0.25 else "",
     )

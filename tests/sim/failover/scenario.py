@@ -7,9 +7,11 @@ import re
 from random import Random
 from typing import Final
 
+from rocinante.formats.datacenter_links import LinkAction
 from tests.sim.cluster.wan import Wan
+from tests.sim.failover.leases import LeaseClients
 from tests.sim.failover.oracle import Oracle
-from tests.sim.failover.plan import FLOWS_MAX, Disk, generate_plan
+from tests.sim.failover.plan import FLOWS_MAX, Disk, generate_plan, generate_shared_data_plan
 from tests.sim.failover.site import Site
 from tests.sim.failover.workload import Workload
 from tests.sim.runner import RunResult, Simulation
@@ -39,15 +41,22 @@ class FailoverScenario(Simulation):
         self.sites = {name: Site(self.scheduler, self.wan, name, plan) for name in plan.sites}
         self.oracle = Oracle(self.scheduler, self.sites)
         self.workload = Workload(self.scheduler, random, plan, self.sites, self.oracle)
+        self._shared_random = Random(f"shared data {seed}")
+        self.shared_plan = generate_shared_data_plan(self._shared_random, plan)
+        self.leases = LeaseClients(self.scheduler, self.oracle)
 
     def describe(self) -> list[str]:
-        return [str(self.plan), *(f"{invariant}: {text}" for invariant, text in self.oracle.violations.items())]
+        return [
+            str(self.plan),
+            str(self.shared_plan),
+            *(f"{invariant}: {text}" for invariant, text in self.oracle.violations.items()),
+        ]
 
     def simulate(self) -> None:
         plan = self.plan
         if not self.scheduler.verbose:
             logging.disable(logging.ERROR)  # Full tables raise alarms. `Simulation.run` restores the level.
-        self.scheduler.record_trace(str(plan))
+        self.scheduler.record_trace(f"{plan} {self.shared_plan}")
         for label in (f"disk: {plan.disk}", f"sites: {len(plan.sites)}", f"topology: {'hub' if plan.hub else 'mesh'}"):
             self.scheduler.count(label)
         self._start()
@@ -66,6 +75,7 @@ class FailoverScenario(Simulation):
             raise SimulationFailure(f"the links did not come up: {[site.link_alerts() for site in sites]}")
         scheduler.run_until(scheduler.now + WARM_UP_S)
         self.workload.fill()
+        self._put_leased_keys()
         self._run_traffic(2)
 
     def _lose_site(self) -> None:
@@ -73,11 +83,19 @@ class FailoverScenario(Simulation):
         self.scheduler.record_trace(f"{lost.name}: saved ({plan.disk})")
         lost.save(plan.disk)
         saved_s = self.scheduler.now
+        if full_site := self.sites.get(self.shared_plan.full_site):
+            self.scheduler.count("full key stores")
+            full_site.fill_key_store()
+        self._put_leased_keys()
         self._run_traffic(2, busy=lost.name)
         for name in plan.cut_before_loss:
             self._set_wan_link(name, is_up=False)
             self._run_traffic(1.5, busy=lost.name)
+        clearing_site = self.sites[self._shared_random.choice(plan.sites)]
+        if self.shared_plan.clears_table:
+            self.workload.clear_stick_table(clearing_site)
         lost.crash()
+        self.leases.on_site_lost(lost)
         for name in plan.sites:
             if name != lost.name:
                 self._set_wan_link(name, is_up=False)
@@ -90,7 +108,7 @@ class FailoverScenario(Simulation):
         if plan.takeover:
             self.scheduler.record_trace(f"{plan.takeover}: link takeover {lost.name}")
             self.scheduler.count("takeovers")
-            self.sites[plan.takeover].take_over(lost.name)
+            self.sites[plan.takeover].control_link(lost.name, LinkAction.TAKEOVER)
         self._run_traffic(plan.outage_s / 2)
 
     def _return_site(self) -> None:
@@ -102,19 +120,30 @@ class FailoverScenario(Simulation):
             self.workload.serving.append(lost.name)
         for delay_s, name in plan.reconnects:
             self._run_traffic(delay_s, busy=lost.name if plan.isolated_writes else "")
+            writing_site = self.sites[self._shared_random.choice(self.workload.serving)]
+            if self.shared_plan.clears_table and writing_site.is_ready:
+                self.workload.put_stick(writing_site)
             self._set_wan_link(name, is_up=True)
+        self.leases.stop_keepalives()
         self._run_traffic(2)
         self.workload.serving = list(plan.sites)
         self._run_traffic(2)
 
+    def _put_leased_keys(self) -> None:
+        if self.shared_plan.has_leases:
+            for name in (self.plan.lost, self._shared_random.choice(self.plan.sites)):
+                self.leases.put(self.sites[name], keeps_alive=self._shared_random.random() < 0.7)
+
     def _await_convergence(self) -> None:
         scheduler = self.scheduler
         scheduler.record_trace("traffic stops")
+        if full_site := self.sites.get(self.shared_plan.full_site):
+            full_site.free_key_store(compact=True)
         deadline, last_difference_s = scheduler.now + CONVERGENCE_S_MAX, scheduler.now
         while scheduler.now - last_difference_s < STABLE_S:
             self.workload.drain(DRAINED_FLOWS)
             self._step()
-            if difference := self.oracle.find_divergence():
+            if difference := self.oracle.find_divergence() or self.leases.find_unexpired_key():
                 last_difference_s = scheduler.now
                 if scheduler.now > deadline:
                     self.oracle.report(difference)
@@ -130,6 +159,7 @@ class FailoverScenario(Simulation):
 
     def _step(self) -> None:
         self.scheduler.run_until(self.scheduler.now + STEP_S)
+        self.leases.step(STEP_S)
         self.oracle.check_all()
 
     def _set_wan_link(self, name: str, *, is_up: bool) -> None:

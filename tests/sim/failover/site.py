@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +20,7 @@ from rocinante.config import (
     NodeConfig,
     TimerOptions,
 )
+from rocinante.errors import OutOfRange
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.formats.datacenter_links import LinkAction, LinkView
 from rocinante.pb.etcd import rpc_pb2
@@ -29,6 +31,7 @@ from rocinante.server.monitoring.health_checks import check_datacenter_links
 from rocinante.server.node.node import Node
 from rocinante.server.node.restore import initialize_directory
 from rocinante.state.command import CommandKind
+from rocinante.state.leases import encode_lease_grant, encode_lease_ids
 from rocinante.state.machine import StateMachine
 from rocinante.stick_tables import TYPES, Column, KeyType, StickEntry, StickTable, table_bytes
 from rocinante.stick_tables.batch import decode_stick_columns, encode_entries
@@ -38,7 +41,7 @@ from tests.sim.cluster.network import Network
 from tests.sim.cluster.params import HostLatencies
 from tests.sim.cluster.restore import RESTORE_SKIP, create_backup
 from tests.sim.cluster.wan import Wan
-from tests.sim.failover.plan import FLOWS_MAX, Disk, Plan
+from tests.sim.failover.plan import FLOWS_MAX, KEY_BYTES_MAX, Disk, Plan
 from tests.sim.scheduler import Scheduler, SimulationFailure
 
 T = TypeVar("T")
@@ -70,8 +73,8 @@ def _make_node_config(name: str) -> NodeConfig:
     return NodeConfig(name, f"10.{name.removeprefix('dc')}.0.1", 35001, 8001)
 
 
-def _make_cluster_config(name: str, plan: Plan) -> ClusterConfig:
-    return ClusterConfig(
+def _make_cluster_config(name: str, plan: Plan, link_options: dict[str, Any]) -> ClusterConfig:
+    config = ClusterConfig(
         name="failover",
         controllers=(_make_node_config(name),),
         datacenter=name,
@@ -80,8 +83,9 @@ def _make_cluster_config(name: str, plan: Plan) -> ClusterConfig:
         ),
         timers=TIMERS,
         flows=FlowOptions(max_records=FLOWS_MAX),
-        links=DatacenterLinkOptions(via="" if plan.hub == name else plan.hub, keys=(KEY_PREFIX,)),
+        links=DatacenterLinkOptions(via="" if plan.hub == name else plan.hub, keys=(KEY_PREFIX,), **link_options),
     )
+    return replace(config, limits=replace(config.limits, key_bytes=KEY_BYTES_MAX))
 
 
 class FakeRequestContext:
@@ -103,9 +107,9 @@ class Site:
     """One simulated datacenter. A write runs the simulation until the node responds, and raises an error if it is
     rejected."""
 
-    def __init__(self, scheduler: Scheduler, wan: Wan, name: str, plan: Plan) -> None:
+    def __init__(self, scheduler: Scheduler, wan: Wan, name: str, plan: Plan, **link_options: int) -> None:
         self.name, self._scheduler = name, scheduler
-        config = _make_cluster_config(name, plan)
+        config = _make_cluster_config(name, plan, link_options)
         host = self._host = Host(
             scheduler, Network(scheduler), _make_stub_oracle(), config, config.controllers[0], LATENCIES
         )
@@ -169,8 +173,8 @@ class Site:
         storage.keys = None  # A separate key store holds callbacks into the node, so it cannot be copied.
         return storage
 
-    def take_over(self, lost: str) -> None:
-        self._run_request(lambda ctx: asyncio.wrap_future(ctx.node.links.control_link(lost, LinkAction.TAKEOVER)))
+    def control_link(self, other: str, action: LinkAction) -> None:
+        self._run_request(lambda ctx: asyncio.wrap_future(ctx.node.links.control_link(other, action)))
 
     def links(self) -> tuple[LinkView, ...]:
         return self._scheduler.call_on_host(self._host, self._host.node.links.link_statuses)
@@ -196,13 +200,38 @@ class Site:
     def delete_flows(self, keys: Sequence[bytes]) -> int:
         return int(self._run_request(lambda ctx: flows.delete(ctx, keys, origin="")).index)
 
-    def put_key(self, key: bytes, version: int) -> int:
-        body = rpc_pb2.PutRequest(key=key, value=b"%d" % version).SerializeToString()
-        return int(self._run_request(lambda ctx: ctx.propose(CommandKind.KV_PUT, body)).index)
+    def put_key(self, key: bytes, version: int, lease_id: int = 0) -> int:
+        body = rpc_pb2.PutRequest(key=key, value=b"%d" % version, lease=lease_id).SerializeToString()
+        return self._propose(CommandKind.KV_PUT, body)
 
     def delete_key(self, key: bytes) -> int:
         body = rpc_pb2.DeleteRangeRequest(key=key).SerializeToString()
-        return int(self._run_request(lambda ctx: ctx.propose(CommandKind.KV_DELETE, body)).index)
+        return self._propose(CommandKind.KV_DELETE, body)
+
+    def grant_lease(self, lease_id: int, ttl_s: int) -> int:
+        request = rpc_pb2.LeaseGrantRequest(ID=lease_id, TTL=ttl_s)
+        return self._propose(CommandKind.LEASE_GRANT, encode_lease_grant(0, request.SerializeToString()))
+
+    def renew_lease(self, lease_id: int) -> int:
+        return self._propose(CommandKind.LEASE_KEEP, encode_lease_ids(0, [lease_id]))
+
+    def fill_key_store(self) -> int:
+        """Writes an unreplicated key that leaves only the reserve for local writers."""
+        request = rpc_pb2.PutRequest(key=b"ballast", value=bytes(KEY_BYTES_MAX * 90 // 100))
+        return self._propose(CommandKind.KV_PUT, request.SerializeToString())
+
+    def free_key_store(self, *, compact: bool) -> None:
+        self.delete_key(b"ballast")
+        if compact:
+            request = rpc_pb2.CompactionRequest(revision=self._host.node.state.revision)
+            with suppress(OutOfRange):
+                self._propose(CommandKind.KV_COMPACT, request.SerializeToString())
+
+    def _propose(self, kind: CommandKind, body: bytes) -> int:
+        return int(self._run_request(lambda ctx: ctx.propose(kind, body)).index)
+
+    def clear_stick_table(self) -> int:
+        return int(self._run_request(lambda ctx: stick_tables.clear(ctx, STICK_TABLE.name, None, None)).index)
 
     def put_stick(self, key: bytes, version: int) -> int:
         """Writes a stick entry. `version` must be below 240, so that its varint is one byte."""

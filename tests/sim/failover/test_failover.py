@@ -19,7 +19,7 @@ REGRESSION_SEEDS = (
     *(169, 213, 238, 413, 523, 527, 540, 836, 1027, 1042, 1069),
     176,  # renewals across a failover: F6, R7
     517,  # a second replica reopened a closed flow: R4
-    *(1931, 1964),  # an expiry left no tombstone (E3), and a rewound datacenter recovered only its own key writes
+    *(1931, 1964),  # an expiry left no tombstone (E3), and a rewound datacenter recovered only its own key writes (K3)
     *(2868, 3180),  # a deletion was confirmed before it had arrived: P5
     3495,  # a skipped record revived a closed flow: E3
     4633,  # a write lost to a recovered record: F2
@@ -35,6 +35,7 @@ def test_failover_scenarios_keep_invariants() -> None:
     expected = [f"disk: {disk}" for disk in Disk]
     expected += ["topology: hub", "takeovers", "writes confirmed", "health reports checked"]
     expected += ["requests rejected by a full table", "flow: move", "flow: renew", "key: delete", "stick: delete"]
+    expected += ["key: put with a lease", "full key stores", "stick: clear table"]
     assert [event for event in expected if not total.counts[event]] == []
 
 

@@ -148,6 +148,14 @@ class Workload:
     def _write_stick(self, site: Site) -> None:
         self._put_or_delete(site, self._random.choice(self._sticks), site.put_stick, site.clear_stick)
 
+    def put_stick(self, site: Site) -> None:
+        item = self._random.choice(self._sticks)
+        self._write(site, "put", [item], lambda writes: site.put_stick(item.key, writes[0].version), is_end=False)
+
+    def clear_stick_table(self, site: Site) -> None:
+        self.put_stick(site)  # a site can clear only a table that it knows
+        self._write(site, "clear table", self._sticks, lambda _: site.clear_stick_table(), is_end=True)
+
     def _put_or_delete(
         self, site: Site, item: Item, put: Callable[[bytes, int], int], delete: Callable[[bytes], int]
     ) -> None:
@@ -165,7 +173,8 @@ class Workload:
         if not items:
             return False
         scheduler, kind, view = self._scheduler, items[0].kind, self._oracle.check_site(site)
-        is_timed = kind is ItemKind.FLOW and not (self._has_skew and site.name in self.restarted)
+        knows_clocks = not (self._has_skew and site.name in self.restarted)
+        is_timed = kind is ItemKind.FLOW and knows_clocks
         writes = {
             item: item.begin_write(site.name, scheduler.now, view.get(item, 0), is_end=is_end, is_timed=is_timed)
             for item in items
@@ -182,6 +191,7 @@ class Workload:
             return False
         scheduler.count(f"{kind}: {operation}", len(items))
         for item, write in writes.items():
+            write.knows_clocks = knows_clocks
             self._oracle.record_acknowledgment(item, write)
         if kind is not ItemKind.KEY and self._random.random() < CONFIRM_PROBABILITY:
             other = self._random.choice([name for name in self._sites if name != site.name])
