@@ -5,18 +5,20 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.datacenter_link import DatacenterLinkService
 from rocinante.server.datacenter_links.dialer import LinkDialer
 from rocinante.server.datacenter_links.recovery import FlowRecovery
+from rocinante.server.datacenter_links.subscriber import LinkSubscriber
 from rocinante.server.interfaces import RemoteLogPosition
 from rocinante.state.datacenter_links.commands import LinkSourceState, encode_link_flow_changes
 from rocinante.tables.datacenter_links import LinkImportState, LinkPhase, LinkPosition
 from tests.integration.links.fake_source import ScriptedConnection, SynchronousNode, run_subscriber
 from tests.integration.links.sample_config import CONFIG, SOURCE
-from tests.unit.state.link_helpers import flow, import_changes, linked_cluster, put_changes
+from tests.unit.state.link_helpers import delete_changes, flow, import_changes, linked_cluster, put_changes
 
 Response = pb.PullResponse
 POSITION = pb.LinkPlace(incarnation=7, index=9)
@@ -56,6 +58,15 @@ def test_subscriber_with_free_capacity_requests_skipped_flows() -> None:
         node.state.links.set("dc2", LinkImportState("dc2", LinkPosition.synced(7, 8), skipped=1, incomplete=True))
         run_subscriber(node, scripted_dial(Response(version="1", now_ms=1, place=POSITION)))
         assert node.state.imports["dc2"].link_position.phase is LinkPhase.UNSYNCED
+
+
+def test_full_subscriber_imports_deletions() -> None:
+    with SynchronousNode() as node, patch.object(LinkSubscriber, "_imported_flows_max", 1):
+        for index, events, expected in ((1, put_changes(flow(1)), 1), (2, delete_changes(flow(1)), 0)):
+            changes, records = encode_link_flow_changes(events)
+            position = pb.LinkPlace(incarnation=7, index=index)
+            run_subscriber(node, scripted_dial(Response(version="1", place=position, changes=changes, records=records)))
+            assert node.state.count_flow_records() == expected
 
 
 def test_link_behind_full_hub_is_down() -> None:
