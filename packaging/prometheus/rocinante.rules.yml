@@ -1,6 +1,6 @@
 # Prometheus alert rules. RocinanteNodeDown expects the job name "rocinante" (scrape.example.yml) or
 # NAMESPACE/rocinante. The labels name, cluster and datacenter come from rocinante_node_info. Each alert has a runbook
-# section in docs/operations.md.
+# section in docs/alerts.md.
 # `promtool check rules` and unit tests of each alert are in tests/e2e/packaging/test_monitoring.py.
 groups:
   - name: rocinante
@@ -12,7 +12,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} has no leader: writes fail, and only stale reads are served'
-          runbook_url: docs/operations.md#rocinantenoleader
+          runbook_url: docs/alerts.md#rocinantenoleader
       - alert: RocinanteOneLossFromStandstill
         expr: >-
           (rocinante_cluster_voters_connected <= floor(rocinante_cluster_voters / 2) + 1 and rocinante_cluster_voters > 2 and rocinante_raft_is_leader == 1) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -20,7 +20,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} will lose its quorum if one more node fails: {{ $value }} voters are connected'
-          runbook_url: docs/operations.md#rocinanteonelossfromstandstill
+          runbook_url: docs/alerts.md#rocinanteonelossfromstandstill
       - alert: RocinanteNodeDown
         expr: >-
           up{job=~"(.*/)?rocinante"} == 0
@@ -28,7 +28,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} is not responding'
-          runbook_url: docs/operations.md#rocinantenodedown
+          runbook_url: docs/alerts.md#rocinantenodedown
       - alert: RocinanteNodeWithoutLeader
         expr: >-
           (rocinante_raft_has_leader == 0) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -36,7 +36,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} has no leader'
-          runbook_url: docs/operations.md#rocinantenodewithoutleader
+          runbook_url: docs/alerts.md#rocinantenodewithoutleader
       - alert: RocinanteNotReady
         expr: >-
           (rocinante_raft_role{role="not_ready"} == 1) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -44,7 +44,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} is not ready and rejects requests'
-          runbook_url: docs/operations.md#rocinantenotready
+          runbook_url: docs/alerts.md#rocinantenotready
       - alert: RocinanteNodeStalled
         expr: >-
           (rocinante_stalled == 1) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -52,7 +52,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} has stalled: its requests fail'
-          runbook_url: docs/operations.md#rocinantenodestalled
+          runbook_url: docs/alerts.md#rocinantenodestalled
       - alert: RocinanteTwoClusters
         expr: >-
           count by (cluster, datacenter) (count by (cluster, datacenter, cluster_id) (rocinante_node_info)) > 1
@@ -60,7 +60,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} has nodes with {{ $value }} different cluster IDs: some predate a restore'
-          runbook_url: docs/operations.md#rocinantetwoclusters
+          runbook_url: docs/alerts.md#rocinantetwoclusters
       - alert: RocinanteLeaderChangesOften
         expr: >-
           (increase(rocinante_raft_leader_changes_total[15m]) > 5) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -68,7 +68,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} saw {{ $value | humanize }} leader changes in 15 minutes'
-          runbook_url: docs/operations.md#rocinanteleaderchangesoften
+          runbook_url: docs/alerts.md#rocinanteleaderchangesoften
       - alert: RocinanteDriverLate
         expr: >-
           (rate(rocinante_raft_ticks_skipped_total[5m]) > 1) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -76,7 +76,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} is starved of CPU: it skips {{ $value | humanize }} ticks per second'
-          runbook_url: docs/operations.md#rocinantedriverlate
+          runbook_url: docs/alerts.md#rocinantedriverlate
       - alert: RocinanteFollowerBehind
         expr: >-
           ((rocinante_peer_lag_entries > 10000) and on (job, instance) rocinante_raft_is_leader == 1) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -84,7 +84,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.peer }} of {{ $labels.cluster }}/{{ $labels.datacenter }} is {{ $value }} entries behind'
-          runbook_url: docs/operations.md#rocinantefollowerbehind
+          runbook_url: docs/alerts.md#rocinantefollowerbehind
       - alert: RocinanteApplyBehind
         expr: >-
           ((rocinante_raft_commit_index - rocinante_raft_applied_index) > 5000) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -92,7 +92,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} has {{ $value }} committed entries to apply'
-          runbook_url: docs/operations.md#rocinanteapplybehind
+          runbook_url: docs/alerts.md#rocinanteapplybehind
       - alert: RocinanteDiskSlow
         expr: >-
           (histogram_quantile(0.99, sum by (job, instance, le) (rate(rocinante_storage_sync_seconds_bucket[5m]))) > 0.1) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -100,7 +100,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }}: WAL sync latency (p99) is {{ $value | humanizeDuration }}'
-          runbook_url: docs/operations.md#rocinantediskslow
+          runbook_url: docs/alerts.md#rocinantediskslow
       - alert: RocinanteDiskStalled
         expr: >-
           (rocinante_storage_sync_pending_seconds > 5) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -108,7 +108,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }}: a WAL sync has been pending for {{ $value | humanizeDuration }}'
-          runbook_url: docs/operations.md#rocinantediskstalled
+          runbook_url: docs/alerts.md#rocinantediskstalled
       - alert: RocinanteDiskFilling
         expr: >-
           (rocinante_storage_free_bytes < 2 * rocinante_storage_reserve_bytes) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -116,7 +116,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} has {{ $value | humanize1024 }}B of free disk space'
-          runbook_url: docs/operations.md#rocinantediskfilling
+          runbook_url: docs/alerts.md#rocinantediskfilling
       - alert: RocinanteDiskFull
         expr: >-
           (rocinante_storage_free_bytes < rocinante_storage_reserve_bytes or rocinante_storage_free_inodes < 1000) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -124,7 +124,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} is below its disk reserve (free bytes or inodes: {{ $value | humanize }})'
-          runbook_url: docs/operations.md#rocinantediskfull
+          runbook_url: docs/alerts.md#rocinantediskfull
       - alert: RocinanteKeysNearlyFull
         expr: >-
           (rocinante_state_kv_bytes / rocinante_kv_bytes_max > 0.9) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -132,7 +132,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} uses {{ $value | humanizePercentage }} of limits.keyBytes'
-          runbook_url: docs/operations.md#rocinantekeysnearlyfull
+          runbook_url: docs/alerts.md#rocinantekeysnearlyfull
       - alert: RocinanteFlowsNearlyFull
         expr: >-
           ((rocinante_flow_records / rocinante_flow_records_max > 0.9) or (rocinante_state_flow_bytes / rocinante_flow_bytes_max > 0.9)) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -140,7 +140,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} uses {{ $value | humanizePercentage }} of the flow table'
-          runbook_url: docs/operations.md#rocinanteflowsnearlyfull
+          runbook_url: docs/alerts.md#rocinanteflowsnearlyfull
       - alert: RocinanteWritesRefused
         expr: >-
           (rate(rocinante_room_refused_total[5m]) > 0) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -148,7 +148,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} rejects {{ $value | humanize }} writes per second for lack of capacity'
-          runbook_url: docs/operations.md#rocinantewritesrefused
+          runbook_url: docs/alerts.md#rocinantewritesrefused
       - alert: RocinanteAlarm
         expr: >-
           (rocinante_storage_alarms > 0) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -156,7 +156,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} has {{ $value }} active alarms: see `rocinante status`'
-          runbook_url: docs/operations.md#rocinantealarm
+          runbook_url: docs/alerts.md#rocinantealarm
       - alert: RocinanteBackendGrown
         expr: >-
           max by (cluster, datacenter) (rocinante_backend_growth * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 0
@@ -164,7 +164,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'a backend of {{ $labels.cluster }}/{{ $labels.datacenter }} has {{ $value | humanize }} times as many flows as in the previous hour'
-          runbook_url: docs/operations.md#rocinantebackendgrown
+          runbook_url: docs/alerts.md#rocinantebackendgrown
       - alert: RocinanteOverloaded
         expr: >-
           (rate(rocinante_ingress_refused_total[5m]) > 0) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -172,7 +172,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} rejects {{ $value | humanize }} requests per second: its ingress buffer is full'
-          runbook_url: docs/operations.md#rocinanteoverloaded
+          runbook_url: docs/alerts.md#rocinanteoverloaded
       - alert: RocinanteOutcomesUnknown
         expr: >-
           (rate(rocinante_proposals_unknown_total[5m]) > 0) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -180,7 +180,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }}: {{ $value | humanize }} writes per second have an unknown outcome'
-          runbook_url: docs/operations.md#rocinanteoutcomesunknown
+          runbook_url: docs/alerts.md#rocinanteoutcomesunknown
       - alert: RocinanteWritesSlow
         expr: >-
           (histogram_quantile(0.99, sum by (job, instance, le) (rate(rocinante_grpc_request_duration_seconds_bucket{method=~"etcdserverpb.KV/Put|rocinante.v1.Flow/Put"}[5m]))) > 0.5) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -188,7 +188,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }}: write latency (p99) is {{ $value | humanizeDuration }}'
-          runbook_url: docs/operations.md#rocinantewritesslow
+          runbook_url: docs/alerts.md#rocinantewritesslow
       - alert: RocinanteWatchersTooSlow
         expr: >-
           (increase(rocinante_watch_fell_behind_total[15m]) > 0) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -196,7 +196,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} canceled {{ $value | humanize }} slow watches in 15 minutes'
-          runbook_url: docs/operations.md#rocinantewatcherstooslow
+          runbook_url: docs/alerts.md#rocinantewatcherstooslow
       - alert: RocinanteBalancersDisagree
         expr: >-
           max by (cluster, datacenter, group) (rocinante_balancer_recent_conflicts * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 0
@@ -204,7 +204,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Balancers {{ $labels.group }} of {{ $labels.cluster }}/{{ $labels.datacenter }} disagreed about {{ $value | humanize }} flows in 5 minutes'
-          runbook_url: docs/operations.md#rocinantebalancersdisagree
+          runbook_url: docs/alerts.md#rocinantebalancersdisagree
       - alert: RocinanteBalancersNotReady
         expr: >-
           max by (cluster, datacenter, group, state) (rocinante_balancers{state!="ready"} * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 0
@@ -212,7 +212,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value }} balancers {{ $labels.group }} of {{ $labels.cluster }}/{{ $labels.datacenter }} are {{ $labels.state }}'
-          runbook_url: docs/operations.md#rocinantebalancersnotready
+          runbook_url: docs/alerts.md#rocinantebalancersnotready
       - alert: RocinanteClockOff
         expr: >-
           (abs(rocinante_cluster_clock_offset_seconds) > 5) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -220,7 +220,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'the clock of {{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} differs from the cluster time by {{ $value | humanizeDuration }}'
-          runbook_url: docs/operations.md#rocinanteclockoff
+          runbook_url: docs/alerts.md#rocinanteclockoff
       - alert: RocinantePeerRefused
         expr: >-
           (increase(rocinante_peer_refused_total[10m]) > 0) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -228,7 +228,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} rejects a peer that belongs to another cluster, was removed, or uses an incompatible protocol'
-          runbook_url: docs/operations.md#rocinantepeerrefused
+          runbook_url: docs/alerts.md#rocinantepeerrefused
       - alert: RocinanteVersionsDiffer
         expr: >-
           count by (cluster, datacenter) (count by (cluster, datacenter, version) (rocinante_node_info)) > 1
@@ -236,7 +236,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} runs {{ $value }} versions: an upgrade is incomplete'
-          runbook_url: docs/operations.md#rocinanteversionsdiffer
+          runbook_url: docs/alerts.md#rocinanteversionsdiffer
       - alert: RocinanteFewFileDescriptors
         expr: >-
           (process_open_fds / process_max_fds > 0.7) * on (job, instance) group_left (name, cluster, datacenter) rocinante_node_info
@@ -244,7 +244,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} uses {{ $value | humanizePercentage }} of its file descriptor limit'
-          runbook_url: docs/operations.md#rocinantefewfiledescriptors
+          runbook_url: docs/alerts.md#rocinantefewfiledescriptors
       # One host with a recent backup is enough. The timestamp of a host that never had one is 0, so it counts as overdue.
       - alert: RocinanteBackupOverdue
         expr: >-
@@ -253,7 +253,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} has scheduled backups, but no recent one succeeded'
-          runbook_url: docs/operations.md#rocinantebackupoverdue
+          runbook_url: docs/alerts.md#rocinantebackupoverdue
       # In link metrics, the datacenter label is the remote one. These rules rename it to link, and set datacenter to
       # the reporting one.
       - alert: RocinanteLinkDown
@@ -263,7 +263,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} receives no flows from {{ $labels.link }}'
-          runbook_url: docs/operations.md#rocinantelinkdown
+          runbook_url: docs/alerts.md#rocinantelinkdown
       - alert: RocinanteLinkBehind
         expr: >-
           max by (cluster, datacenter, link) (label_replace(rocinante_link_lag_seconds unless on (job, instance, datacenter) rocinante_link_mode{mode=~"down|refused|paused"} == 1, "link", "$1", "datacenter", "(.*)") * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 30
@@ -271,7 +271,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} lags behind the flows of {{ $labels.link }} by {{ $value | humanizeDuration }}'
-          runbook_url: docs/operations.md#rocinantelinkbehind
+          runbook_url: docs/alerts.md#rocinantelinkbehind
       - alert: RocinanteLinkClockSkew
         expr: >-
           max by (cluster, datacenter, link) (label_replace(abs(rocinante_link_clock_skew_seconds), "link", "$1", "datacenter", "(.*)") * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 5
@@ -279,7 +279,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The clocks of {{ $labels.cluster }}/{{ $labels.datacenter }} and {{ $labels.link }} differ by {{ $value | humanizeDuration }}'
-          runbook_url: docs/operations.md#rocinantelinkclockskew
+          runbook_url: docs/alerts.md#rocinantelinkclockskew
       # A repair can finish between two scrapes, so the counter keeps the alert firing for 15 minutes.
       - alert: RocinanteLinkDiverged
         expr: >-
@@ -288,7 +288,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} found that its replica of the flows of {{ $labels.link }} differed from the source'
-          runbook_url: docs/operations.md#rocinantelinkdiverged
+          runbook_url: docs/alerts.md#rocinantelinkdiverged
       - alert: RocinanteLinkDuplicated
         expr: >-
           max by (cluster, datacenter, link) (label_replace(rocinante_link_duplicated, "link", "$1", "datacenter", "(.*)") * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) == 1
@@ -296,4 +296,4 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.cluster }}/{{ $labels.datacenter }} is linked with two running clusters that claim to be {{ $labels.link }}'
-          runbook_url: docs/operations.md#rocinantelinkduplicated
+          runbook_url: docs/alerts.md#rocinantelinkduplicated

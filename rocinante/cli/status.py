@@ -268,7 +268,7 @@ def print_health_summary(status: Status) -> None:
         print_lines(f"Health unknown: {status.name} runs version {status.version}, which does not report it.")
         return
     print_lines(headline.text)
-    docs_url = f"{'https' if os.environ.get(CACERT_ENV_VAR) else 'http'}://{status.endpoint}/docs/operations.md"
+    docs_url = _build_runbooks_url(status)
     now_ms = status.now_ms or int(time.time() * 1000)
     for alert in headline.concerns:
         print_lines(f"ALARM {alert.subject}: {alert.text}{_format_alert_age(alert, now_ms)}")
@@ -277,6 +277,13 @@ def print_health_summary(status: Status) -> None:
             print_lines(f"      {alert.advice}{runbook}")
         if alert.command:
             print_lines(f"      $ {alert.command}")
+
+
+def _build_runbooks_url(status: Status) -> str:
+    """Returns the URL of the runbooks in the manual that the node serves. Releases up to 0.5 have no alerts.md."""
+    scheme = "https" if os.environ.get(CACERT_ENV_VAR) else "http"
+    page = "operations.md" if status.version.startswith(("0.3.", "0.4.", "0.5.")) else "alerts.md"
+    return f"{scheme}://{status.endpoint}/docs/{page}"
 
 
 def _format_alert_age(alert: Alert, now_ms: int) -> str:

@@ -45,7 +45,7 @@ class Alert:
     subject: Annotated[str, "The affected node, datacenter or agent"]
     text: str
     advice: Annotated[str, "Suggested action"] = ""
-    runbook: Annotated[str, "Anchor of the runbook section in docs/operations.md"] = ""
+    runbook: Annotated[str, "Anchor of the runbook section in docs/alerts.md"] = ""
     since_ms: Annotated[int, "Start time (Unix ms); 0 if unknown"] = 0
     effect: Annotated[str, "Impact on users, in complete sentences"] = ""
     command: Annotated[str, "A command that helps to diagnose or fix the problem"] = ""

@@ -48,7 +48,7 @@ function createRow() {
     setText(command, alert.command ?? "");
     runbookLink.hidden = !alert.runbook;
     if (alert.runbook) {
-      setAttribute(runbookLink, "href", `docs/operations.md#${encodeURIComponent(alert.runbook)}`);
+      setAttribute(runbookLink, "href", `docs/alerts.md#${encodeURIComponent(alert.runbook)}`);
       setAttribute(runbookLink, "aria-label", `Runbook: ${alert.text}`);
     }
   };

@@ -26,7 +26,7 @@ from tests.support.tools import ROOT, requires
 
 SCRAPE_CONFIG: Final = ROOT / "packaging" / "prometheus" / "scrape.example.yml"
 DASHBOARD: Final = ROOT / "packaging" / "grafana" / "rocinante.json"
-OPERATIONS_DOC: Final = ROOT / "docs" / "operations.md"
+ALERTS_DOC: Final = ROOT / "docs" / "alerts.md"
 METRIC_NAME_PATTERN: Final = re.compile(r"\b(?:rocinante|process)_[a-z0-9_]+\b")
 DASHBOARD_VARIABLES: Final = {
     "$job": "rocinante",
@@ -95,14 +95,14 @@ def test_rules_and_dashboard_use_only_exported_metrics(scraped: dict[int, str]) 
 def test_alert_rules_are_valid_and_annotated() -> None:
     status, output = run_promtool("check", "rules", str(RULES_FILE))
     assert (status, f"SUCCESS: {len(load_alerts())} rules found" in output) == (0, True), output
-    headings = re.findall(r"^#+ (.+)$", OPERATIONS_DOC.read_text(), re.MULTILINE)
+    headings = re.findall(r"^#+ (.+)$", ALERTS_DOC.read_text(), re.MULTILINE)
     anchors = {re.sub(r"[^a-z0-9 -]", "", heading.lower()).replace(" ", "-") for heading in headings}
     for name, rule in load_alerts().items():
         assert rule["labels"]["severity"] in {"info", "warning", "critical"}, name
         assert re.fullmatch(r"\d+[mh]", rule["for"]), name
         assert set(rule["annotations"]) == {"summary", "runbook_url"}, name
         page, _, anchor = rule["annotations"]["runbook_url"].partition("#")
-        assert (page, anchor in anchors) == ("docs/operations.md", True), f"{name}: section {anchor} not found"
+        assert (page, anchor in anchors) == ("docs/alerts.md", True), f"{name}: section {anchor} not found"
 
 
 NODE_INFO_TEMPLATE: Final = (

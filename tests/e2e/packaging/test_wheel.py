@@ -96,7 +96,7 @@ def test_wheel_contains_web_ui_types_and_license(wheel: Path) -> None:
     assert web_files
     assert web_files <= names
     manual = {f"rocinante/www/{path.relative_to(ROOT)}" for path in (ROOT / "docs").rglob("*.md")}
-    assert "rocinante/www/docs/operations.md" in manual
+    assert "rocinante/www/docs/alerts.md" in manual
     assert manual <= names, "the wheel must include the manual for the web UI"
     assert {"rocinante/py.typed", "rocinante/pb/v1/flow_pb2.pyi", "rocinante/cli/main.py"} <= names
     assert any(name.endswith("/LICENSE") for name in names)

@@ -7,9 +7,12 @@ import os
 import signal
 import subprocess
 import time
+from dataclasses import replace
 
 import pytest
 
+from rocinante.cli.status import print_health_summary
+from rocinante.client import Client
 from rocinante.server.interfaces import LinkState, LinkView
 from tests.integration.cli.runner import CLI_COMMAND, RunCli
 from tests.integration.client.servers import InProcessCluster
@@ -22,12 +25,24 @@ def test_status_shows_alert_with_advice_and_command(cluster_cli: RunCli, cluster
         "Critical: replication from dc2 is down: connection refused. Service remains available. If dc2 is lost, "
     )
     assert lines[2].startswith("ALARM dc2: replication from dc2 is down: connection refused, for 8")
-    assert lines[3].endswith(f"(http://{cluster.endpoints[0]}/docs/operations.md#rocinantelinkdown)")
+    assert lines[3].endswith(f"(http://{cluster.endpoints[0]}/docs/alerts.md#rocinantelinkdown)")
     assert lines[4].strip() == f"$ rocinante -c {cluster.node.member.endpoint} link list"
     check_result = cluster_cli("status", "--check")
     assert (check_result.status, check_result.text.splitlines()) == (1, lines[1:5])
     health_summary = json.loads(cluster_cli("status", "-o", "json").out)["headline"]
     assert (health_summary["level"], health_summary["concerns"][0]["kind"]) == ("bad", "link-down")
+
+
+@pytest.mark.parametrize(
+    ("version", "page"), [("0.5.0", "operations.md"), ("0.6.0", "alerts.md"), ("0.50.0", "alerts.md")]
+)
+def test_runbook_url_names_page_that_node_serves(
+    cluster: InProcessCluster, capsys: pytest.CaptureFixture[str], version: str, page: str
+) -> None:
+    cluster.node.links.link_views = (LinkView("dc2", "dc2", LinkState.DOWN, "connection refused", since_ms=85_000),)
+    with Client(cluster.endpoints) as client:
+        print_health_summary(replace(client.cluster.status(), version=version))
+    assert f"/docs/{page}#rocinantelinkdown)" in capsys.readouterr().out
 
 
 def test_events_show_time_and_node(cluster_cli: RunCli, cluster: InProcessCluster) -> None:

@@ -329,6 +329,8 @@ def test_custom_web_root_needs_index_html_and_serves_no_private_files(
         "/css/base.css",
         "/login",
         "/login/base.css",
+        "/docs/README.md",
+        "/docs/alerts.md",
         "/docs/operations.md",
         "/docs/internals/storage.md",
     ],

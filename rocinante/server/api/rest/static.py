@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 routes = RouteGroup("page")
 INDEX_FILE: Final = "index.html"
 MANUAL_DIR: Final = "docs/"
-_MANUAL_PAGE: Final = re.compile(re.escape(MANUAL_DIR) + r"(?:[a-z-]+/)?[a-z-]+\.md")
+_MANUAL_PAGE: Final = re.compile(re.escape(MANUAL_DIR) + r"(?:[a-z-]+/)?(?:[a-z-]+|README)\.md")
 _EXCLUDE_API_PATHS: Final = r"(?!(?:v1|v3|livez|readyz|health|version|metrics|openapi\.json)(?:/|$)|login/[^/]+$)"
 FILE: Final = path_param("file", "The file path", pattern=_EXCLUDE_API_PATHS + r"[\s\S]+")
 FILE_RESPONSES: Final = response_spec("The file content", content={"*/*": {"schema": STRING}}) | {

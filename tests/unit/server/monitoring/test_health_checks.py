@@ -234,8 +234,16 @@ def test_alert_is_raised_if_gateway_failover_would_lose_flows() -> None:
     assert check_agents([replace(agent, coverage=math.nextafter(1, 0))], (), NOW_MS) == []
 
 
-def test_runbooks_are_headings_in_operations_manual() -> None:
-    headings = anchors(ROOT / "docs" / "operations.md")
+def test_operations_page_forwards_every_runbook() -> None:
+    """Alert rules and clients up to 0.5.0 link to that page, the clients also for the runbooks of newer nodes."""
+    text = (ROOT / "docs" / "operations.md").read_text()
+    forwards = dict(re.findall(r"^### (.+)\n\[Runbook\]\(alerts\.md#(.+)\)$", text, re.M))
+    assert [heading.lower().replace(" ", "-") for heading in forwards] == list(forwards.values())
+    assert set(forwards.values()) == anchors(ROOT / "docs" / "alerts.md") - {"alerts-and-recovery", "alerts"}
+
+
+def test_runbooks_are_headings_in_alerts_page() -> None:
+    headings = anchors(ROOT / "docs" / "alerts.md")
     source = (ROOT / "rocinante" / "server" / "monitoring" / "health_checks.py").read_text()
     inline_runbooks = set(re.findall(r'"(rocinante[a-z]+|a-lost-node)"', source))
     assert len(inline_runbooks) > 2
