@@ -20,7 +20,7 @@ from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants, etcd_alarms, flow_causal_order, flow_update, time_correction
 from rocinante.state.auth_store import OLD_AUTH_REVISION_ERROR, apply_auth_request, decode_auth_request
-from rocinante.state.cluster_versions import decode_cluster_version, get_cluster_version
+from rocinante.state.cluster_versions import COMMAND_MIN_VERSIONS, decode_cluster_version, get_cluster_version
 from rocinante.state.command import (
     AppliedEntry,
     CommandError,
@@ -80,45 +80,44 @@ class CommandApplier:
         """Index and term of the log entry that is being applied."""
         self.flow_records = 0
         """Total number of flow records applied. Used for metrics only, and not replicated."""
-        self._handlers: dict[int, tuple[int, Callable[[memoryview], CommandValue | bytes]]] = {
-            CommandKind.KV_PUT: (1, self._make_kv_handler(rpc_pb2.PutRequest, self._writer.put)),
-            CommandKind.KV_DELETE: (1, self._make_kv_handler(rpc_pb2.DeleteRangeRequest, self._writer.delete)),
-            CommandKind.KV_TXN: (1, self._make_kv_handler(rpc_pb2.TxnRequest, self._writer.txn)),
-            CommandKind.KV_COMPACT: (1, self._apply_kv_compact),
-            CommandKind.FLOW_PUT: (1, self._apply_flow_put),
-            CommandKind.FLOW_DELETE: (1, self._make_flow_handler(FlowTables.delete)),
-            CommandKind.FLOW_EXPIRE: (1, self._make_flow_handler(FlowTables.expire)),
-            CommandKind.FLOW_DELETE_WHERE: (1, self._make_flow_handler(FlowTables.delete_where)),
-            CommandKind.CLOCK: (1, self._advance_cluster_time),
-            CommandKind.LINK_INCARNATION: (2, self._assign_cluster_incarnation),
-            CommandKind.LINK_IMPORT: (2, self._import_datacenter_changes),
-            CommandKind.LINK_SWEEP: (2, self._make_flow_handler(importing.apply_link_sweep)),
-            CommandKind.LINK_SET: (2, partial(importing.apply_link_set, state)),
-            CommandKind.LINK_TAKE: (2, self._make_flow_handler(importing.apply_link_takeover)),
-            CommandKind.LINK_KEYS: (2, self._apply_replicated_prefixes),
-            CommandKind.LINK_TIME: (2, self._advance_key_write_clock),
-            CommandKind.STICK_PUT: (2, partial(self._apply_stick_table_command, state.sticks.put)),
-            CommandKind.STICK_CLEAR: (2, partial(self._apply_stick_table_command, state.sticks.clear)),
-            CommandKind.STICK_EXPIRE: (2, state.sticks.expire),
-            CommandKind.LEASE_GRANT: (2, self._apply_lease_grant),
-            CommandKind.LEASE_REVOKE: (2, self._apply_lease_revoke),
-            CommandKind.LEASE_KEEP: (2, self._apply_lease_keepalive),
-            CommandKind.LEASE_EXPIRE: (2, self._apply_lease_expire),
-            CommandKind.AUTH: (2, self._apply_auth_change),
-            CommandKind.AS_OF: (2, self._apply_at_auth_revision),
-            CommandKind.UPTIME: (3, self._apply_uptime),
-            CommandKind.KV_REFUSED: (3, reject_oversized_response),
-            CommandKind.FLOW_END: (5, self._make_flow_handler(flow_causal_order.apply_flow_end)),
-            CommandKind.FLOW_UPDATE: (5, self._apply_flow_update),
-            CommandKind.ETCD_ALARM: (5, partial(etcd_alarms.apply_alarm_change, state)),
-            CommandKind.LINK_EPOCH: (5, partial(recovery.start_log_epoch, state)),
-            CommandKind.LINK_REWIND: (5, partial(recovery.apply_link_rewind, state)),
-            CommandKind.LINK_RECOVER: (5, self._make_flow_handler(recovery.apply_link_recover)),
-            CommandKind.LINK_EXPIRE_KEYS: (6, self._expire_retired_keys),
-            CommandKind.LINK_DROP: (6, self._make_flow_handler(importing.apply_link_drop)),
-            CommandKind.FLOW_END_WHERE: (6, self._make_flow_handler(flow_causal_order.apply_flow_end_where)),
+        self._handlers: dict[int, Callable[[memoryview], CommandValue | bytes]] = {
+            CommandKind.KV_PUT: self._make_kv_handler(rpc_pb2.PutRequest, self._writer.put),
+            CommandKind.KV_DELETE: self._make_kv_handler(rpc_pb2.DeleteRangeRequest, self._writer.delete),
+            CommandKind.KV_TXN: self._make_kv_handler(rpc_pb2.TxnRequest, self._writer.txn),
+            CommandKind.KV_COMPACT: self._apply_kv_compact,
+            CommandKind.FLOW_PUT: self._apply_flow_put,
+            CommandKind.FLOW_DELETE: self._make_flow_handler(FlowTables.delete),
+            CommandKind.FLOW_EXPIRE: self._make_flow_handler(FlowTables.expire),
+            CommandKind.FLOW_DELETE_WHERE: self._make_flow_handler(FlowTables.delete_where),
+            CommandKind.CLOCK: self._advance_cluster_time,
+            CommandKind.LINK_INCARNATION: self._assign_cluster_incarnation,
+            CommandKind.LINK_IMPORT: self._import_datacenter_changes,
+            CommandKind.LINK_SWEEP: self._make_flow_handler(importing.apply_link_sweep),
+            CommandKind.LINK_SET: partial(importing.apply_link_set, state),
+            CommandKind.LINK_TAKE: self._make_flow_handler(importing.apply_link_takeover),
+            CommandKind.LINK_KEYS: self._apply_replicated_prefixes,
+            CommandKind.LINK_TIME: self._advance_key_write_clock,
+            CommandKind.STICK_PUT: partial(self._apply_stick_table_command, state.sticks.put),
+            CommandKind.STICK_CLEAR: partial(self._apply_stick_table_command, state.sticks.clear),
+            CommandKind.STICK_EXPIRE: state.sticks.expire,
+            CommandKind.LEASE_GRANT: self._apply_lease_grant,
+            CommandKind.LEASE_REVOKE: self._apply_lease_revoke,
+            CommandKind.LEASE_KEEP: self._apply_lease_keepalive,
+            CommandKind.LEASE_EXPIRE: self._apply_lease_expire,
+            CommandKind.AUTH: self._apply_auth_change,
+            CommandKind.AS_OF: self._apply_at_auth_revision,
+            CommandKind.UPTIME: self._apply_uptime,
+            CommandKind.KV_REFUSED: reject_oversized_response,
+            CommandKind.FLOW_END: self._make_flow_handler(flow_causal_order.apply_flow_end),
+            CommandKind.FLOW_UPDATE: self._apply_flow_update,
+            CommandKind.ETCD_ALARM: partial(etcd_alarms.apply_alarm_change, state),
+            CommandKind.LINK_EPOCH: partial(recovery.start_log_epoch, state),
+            CommandKind.LINK_REWIND: partial(recovery.apply_link_rewind, state),
+            CommandKind.LINK_RECOVER: self._make_flow_handler(recovery.apply_link_recover),
+            CommandKind.LINK_EXPIRE_KEYS: self._expire_retired_keys,
+            CommandKind.LINK_DROP: self._make_flow_handler(importing.apply_link_drop),
+            CommandKind.FLOW_END_WHERE: self._make_flow_handler(flow_causal_order.apply_flow_end_where),
         }
-        """Maps each command kind to the first cluster version that supports it and to its handler."""
         self._handlers.update(time_correction.build_clock_handlers(state, self._handlers))
 
     def close(self) -> None:
@@ -288,8 +287,8 @@ class CommandApplier:
             return self._single_writes.evaluate_writes([write])[0]
         if kind != CommandKind.AS_OF:  # AS_OF only wraps another command
             self._flush_single_writes()
-        min_version, handler = self._handlers.get(kind, (0, None))
-        if handler is None or self._state.cluster_version.number < min_version:
+        handler = self._handlers.get(kind)
+        if handler is None or self._state.cluster_version.number < COMMAND_MIN_VERSIONS[kind]:
             raise InvalidArgument("kind", f"{kind} is not a command that this version knows")
         return handler(body)
 

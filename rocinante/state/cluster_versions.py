@@ -12,8 +12,52 @@ import struct
 from typing import Final, NamedTuple
 
 from rocinante import limits
+from rocinante.state.command import CommandKind
 
 _VERSION_LAYOUT: Final = struct.Struct(">I")
+COMMAND_MIN_VERSIONS: Final[dict[int, int]] = {
+    CommandKind.KV_PUT: 1,
+    CommandKind.KV_DELETE: 1,
+    CommandKind.KV_TXN: 1,
+    CommandKind.KV_COMPACT: 1,
+    CommandKind.FLOW_PUT: 1,
+    CommandKind.FLOW_DELETE: 1,
+    CommandKind.FLOW_EXPIRE: 1,
+    CommandKind.FLOW_DELETE_WHERE: 1,
+    CommandKind.CLOCK: 1,
+    CommandKind.SESSION_OPEN: 1,
+    CommandKind.SESSION_CLOSE: 1,
+    CommandKind.LINK_INCARNATION: 2,
+    CommandKind.LINK_IMPORT: 2,
+    CommandKind.LINK_SWEEP: 2,
+    CommandKind.LINK_SET: 2,
+    CommandKind.LINK_TAKE: 2,
+    CommandKind.LINK_KEYS: 2,
+    CommandKind.LINK_TIME: 2,
+    CommandKind.STICK_PUT: 2,
+    CommandKind.STICK_CLEAR: 2,
+    CommandKind.STICK_EXPIRE: 2,
+    CommandKind.LEASE_GRANT: 2,
+    CommandKind.LEASE_REVOKE: 2,
+    CommandKind.LEASE_KEEP: 2,
+    CommandKind.LEASE_EXPIRE: 2,
+    CommandKind.AUTH: 2,
+    CommandKind.AS_OF: 2,
+    CommandKind.UPTIME: 3,
+    CommandKind.KV_REFUSED: 3,
+    CommandKind.FLOW_END: 5,
+    CommandKind.FLOW_UPDATE: 5,
+    CommandKind.ETCD_ALARM: 5,
+    CommandKind.LINK_EPOCH: 5,
+    CommandKind.LINK_REWIND: 5,
+    CommandKind.LINK_RECOVER: 5,
+    CommandKind.CLOCK_SET: 5,
+    CommandKind.CLOCK_FENCE: 5,
+    CommandKind.LINK_EXPIRE_KEYS: 6,
+    CommandKind.LINK_DROP: 6,
+    CommandKind.FLOW_END_WHERE: 6,
+}
+"""The first cluster version in which each command may be proposed and applied."""
 
 
 class ClusterVersion(NamedTuple):
@@ -55,6 +99,9 @@ class ClusterVersion(NamedTuple):
     """Whether stick entries survive an earlier clear in another datacenter (`stick_tables/new_entries.py`)."""
     bounded_shared_imports: bool = False
     """Whether a link skips the keys and stick entries that do not fit, and can repair keys after a digest mismatch."""
+
+    def supports(self, kind: CommandKind) -> bool:
+        return self.number >= COMMAND_MIN_VERSIONS[kind]
 
 
 FIRST_CLUSTER_VERSION: Final = ClusterVersion(1, value_bytes_max=512 * limits.KIB)

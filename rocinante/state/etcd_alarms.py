@@ -16,7 +16,6 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.state.command import CommandKind
 from rocinante.state.replicated_state import Alarms, ReplicatedState
 
-ALARMS_CLUSTER_VERSION: Final = 5
 ALARMS_MAX: Final = 256
 ALARM_LAYOUT: Final = struct.Struct(">QB")
 NO_SPACE_ERROR: Final = "etcdserver: mvcc: database space exceeded"

@@ -33,8 +33,6 @@ TTL_S_MAX: Final = 9_000_000_000
 """Maximum lease TTL, equal to etcd's limit."""
 TTL_S_MIN: Final = 2
 """Minimum lease TTL that a node grants. As in etcd, a lease must not be much shorter than a leader election."""
-LEASE_CLUSTER_VERSION: Final = 2
-"""First cluster version that supports leases."""
 EXPIRY_PENDING_MS: Final = (1 << 64) - 1
 """Placeholder expiry time of a lease that was granted or renewed after the last uptime proposal, and whose real expiry
 time is not known yet."""

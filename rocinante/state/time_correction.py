@@ -28,14 +28,12 @@ from rocinante.state.stick_tables.rows import CLEAR_STAMP_STEP_US, US_PER_MS
 from rocinante.tables.mmap_array import U64
 from rocinante.tables.rows import NEVER, RowStore
 
-CORRECTION_CLUSTER_VERSION: Final = 5
-"""First cluster version that supports time corrections."""
 _FENCED_KINDS: Final = frozenset({CommandKind.CLOCK, CommandKind.FLOW_EXPIRE, CommandKind.STICK_EXPIRE})
 _CORRECTION_LAYOUT: Final = struct.Struct(">QQQ")
 _FENCE_LAYOUT: Final = struct.Struct(">QB")
 _CHUNK_ROWS: Final = 65_536
 
-_Handlers = Mapping[int, tuple[int, Callable[[memoryview], CommandValue | bytes]]]
+_Handlers = Mapping[int, Callable[[memoryview], CommandValue | bytes]]
 
 
 class TimeCorrection(NamedTuple):
@@ -93,7 +91,7 @@ def decode_clock_fence(body: bytes | memoryview) -> tuple[int, CommandKind, memo
 def build_clock_handlers(state: ReplicatedState, base_handlers: _Handlers) -> _Handlers:
     """Returns the command handlers for cluster time corrections (CLOCK_SET and CLOCK_FENCE), and versions of the
     time-dependent handlers in `base_handlers` that are guarded against such corrections."""
-    unfenced = {kind: base_handlers[kind][1] for kind in _FENCED_KINDS}
+    unfenced = {kind: base_handlers[kind] for kind in _FENCED_KINDS}
 
     def run_unless_time_corrected(corrections: int, kind: CommandKind, body: memoryview) -> CommandValue | bytes:
         if corrections != state.time_corrections:
@@ -105,15 +103,9 @@ def build_clock_handlers(state: ReplicatedState, base_handlers: _Handlers) -> _H
         return result
 
     return {
-        **{kind: (base_handlers[kind][0], partial(run_unless_time_corrected, 0, kind)) for kind in _FENCED_KINDS},
-        CommandKind.CLOCK_FENCE: (
-            CORRECTION_CLUSTER_VERSION,
-            lambda body: run_unless_time_corrected(*decode_clock_fence(body)),
-        ),
-        CommandKind.CLOCK_SET: (
-            CORRECTION_CLUSTER_VERSION,
-            lambda body: _apply_correction(state, TimeCorrection.decode(body)),
-        ),
+        **{kind: partial(run_unless_time_corrected, 0, kind) for kind in _FENCED_KINDS},
+        CommandKind.CLOCK_FENCE: lambda body: run_unless_time_corrected(*decode_clock_fence(body)),
+        CommandKind.CLOCK_SET: lambda body: _apply_correction(state, TimeCorrection.decode(body)),
     }
 
 

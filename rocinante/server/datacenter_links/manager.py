@@ -31,7 +31,7 @@ from rocinante.server.datacenter_links.dialer import LinkDialer, ReplicationWait
 from rocinante.server.datacenter_links.progress import InboundLinkMetrics, stored_replica_age_ms
 from rocinante.server.datacenter_links.recovery import FlowRecovery
 from rocinante.server.datacenter_links.retired_keys import RetiredKeyExpiry
-from rocinante.server.datacenter_links.subscriber import LINK_CLUSTER_VERSION_MIN, LinkSubscriber
+from rocinante.server.datacenter_links.subscriber import LinkSubscriber
 from rocinante.server.datacenter_links.subscriber_registry import (
     InitialSyncTracker,
     LogIndexTimeline,
@@ -391,7 +391,7 @@ class LinkManager:
                 if state.cluster_version.causal_links and (needs_epoch or not state.links.history.current):
                     await propose_command(self._node, CommandKind.LINK_EPOCH, self._generate_random_id())
                     needs_epoch = False
-                if state.cluster_version.number >= LINK_CLUSTER_VERSION_MIN:
+                if state.cluster_version.supports(CommandKind.LINK_IMPORT):
                     await sync_replicated_prefixes(self._node, config, self._monotonic() - start_s)
                 for origin, import_state in state.imports.items():
                     if import_state.sweeping:
@@ -416,7 +416,7 @@ class LinkManager:
             await asyncio.sleep(backoff_s)
             is_upgrading = not state.cluster_version.causal_links and self._monotonic() - start_s < _UPGRADE_WAIT_S
             sources = self._recovery_sources()
-            if not sources or is_upgrading or state.cluster_version.number < LINK_CLUSTER_VERSION_MIN:
+            if not sources or is_upgrading or not state.cluster_version.supports(CommandKind.LINK_IMPORT):
                 backoff_s = _POLL_INTERVAL_S
                 continue
             backoff_s = min(_RECOVERY_BACKOFF_S_MAX, 2 * backoff_s)

@@ -43,8 +43,6 @@ from rocinante.tables.replication_history import ReplicaInfo
 
 logger = logging.getLogger(__name__)
 
-LINK_CLUSTER_VERSION_MIN: Final = 2
-"""Minimum cluster version (`state/cluster_versions.py`) that can import flows over a link."""
 _IDLE_PERSIST_INTERVAL_S: Final = 5.0
 """How often an idle link writes its position and the source's time to the log."""
 _BACKOFF_S_MAX: Final = 3.0
@@ -109,7 +107,7 @@ class LinkSubscriber(ImportStream):
         failure_counter = StreamFailureCounter()
         failures = 0
         while True:
-            needs_upgrade = self._node.state.cluster_version.number < LINK_CLUSTER_VERSION_MIN
+            needs_upgrade = not self._node.state.cluster_version.supports(CommandKind.LINK_IMPORT)
             if self._is_paused() or needs_upgrade:
                 if needs_upgrade:
                     self.metrics.set_state(

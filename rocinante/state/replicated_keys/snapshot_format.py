@@ -35,7 +35,7 @@ def encode_key_sections(frozen: ReplicatedKeys, cluster_version: ClusterVersion)
     for prefix_state in frozen.prefix_states.values():
         seen = [_U64_PAIR.pack(*pair) for pair in sorted(prefix_state.seen.items())]
         yield (
-            Tag.REGION,
+            Tag.KEY_PREFIX,
             encode_prefixed_bytes(prefix_state.prefix)
             + _HEADER.pack(prefix_state.writer, prefix_state.initial_sequence, prefix_state.floor)
             + b"".join(seen),
@@ -85,7 +85,7 @@ class ReplicatedKeysLoader:
         offset += _HEADER.size
         keys.writer_datacenters.update(_read_names(payload, offset))
 
-    def load_region(self, payload: bytes) -> None:
+    def load_key_prefix(self, payload: bytes) -> None:
         prefix, offset = decode_prefixed_bytes(payload, 0)
         writer, since, floor = _HEADER.unpack_from(payload, offset)
         self._prefix_state = prefix_state = ReplicatedPrefixState(prefix, writer, since)

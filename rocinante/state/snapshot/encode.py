@@ -365,7 +365,7 @@ def _encode_datacenter_links(incarnation: int, imports: Mapping[str, LinkImportS
 def _encode_replica_sections(imports: Mapping[str, LinkImportState]) -> Iterator[_Section]:
     for origin, link in sorted(imports.items()):
         fixed = REPLICA_LAYOUT.pack(*link.epoch_position, link.skew_ms, link.skipped, link.incomplete)
-        yield Tag.COPY, encode_origin(origin) + fixed + encode_positions(link.epochs)
+        yield Tag.REPLICA, encode_origin(origin) + fixed + encode_positions(link.epochs)
         if link.has_skipped_shared_data:
             yield Tag.SKIPPED, encode_origin(origin) + SKIPPED_LAYOUT.pack(link.skipped_key_bytes, link.skipped_sticks)
 
@@ -373,7 +373,7 @@ def _encode_replica_sections(imports: Mapping[str, LinkImportState]) -> Iterator
 def _encode_tombstone_sections(tombstone_logs: Iterable[FrozenTombstoneLog]) -> Iterator[_Section]:
     for (origin, key_bytes), since, chunks in tombstone_logs:
         for last, records in chunks or ((0, b""),):
-            yield Tag.TRACES, encode_origin(origin) + TOMBSTONES_LAYOUT.pack(key_bytes, since, last) + records
+            yield Tag.FLOW_TOMBSTONES, encode_origin(origin) + TOMBSTONES_LAYOUT.pack(key_bytes, since, last) + records
 
 
 def _encode_row_chunk(chunk: RowChunk, *, with_change_indexes: bool) -> bytes:

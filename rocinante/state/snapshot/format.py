@@ -9,7 +9,7 @@ states have equal digests."""
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import Final
 
@@ -46,7 +46,7 @@ class Tag(IntEnum):
 
     Layout: `u64 current epoch | inherited positions | (u64 epoch | u64 last | u64 writer | u64 key writes | u8
     is_local)…`. Positions are `u16 count | (u64 epoch | u64 last)…`."""
-    COPY = 35
+    REPLICA = 35
     """The replica state of one link, from cluster version 5: `u8 length | origin | u64 epoch | u64 last | i64 skew_ms |
     u64 skipped | u8 incomplete | positions`."""
     SKIPPED = 45
@@ -56,7 +56,7 @@ class Tag(IntEnum):
     CHANGES = 23
     """The log index since which changes are tracked: `u64 since | u64 latest tombstone (omitted if 0)`. Present only if
     the cluster has an incarnation or epochs."""
-    TRACES = 24
+    FLOW_TOMBSTONES = 24
     """Flow tombstones, sorted by origin and key width: `u8 length | origin | u8 key width | u64 since | u64 last | (key
     | u64 updated_ms | u32 changed)…`. An empty tombstone log has one section without records."""
     LINKED_KEYS = 13
@@ -67,7 +67,7 @@ class Tag(IntEnum):
     """The latest time of any replicated key stamp, as a `u64`. Present from cluster version 3."""
     IMPORTED_BYTES = 47
     """`ReplicatedKeys.imported_bytes` as a `u64`. Omitted if 0."""
-    REGION = 14
+    KEY_PREFIX = 14
     """One replicated prefix, in prefix order and followed by its stamps and tombstones: `u16 length | prefix | u64
     writer | u64 since | u64 floor | (u64 writer | u64 seen)…`."""
     STAMPS = 15
@@ -144,12 +144,6 @@ class Tag(IntEnum):
     types as flow rows."""
     END = 9
     """The last section, with totals for verification: `u64 versions | u64 sessions | u64 outcomes | u64 tables`."""
-
-
-def find_section_loaders(*loaders: object) -> dict[int, Callable[[bytes], None]]:
-    """Maps each section tag to the method of `loaders` that loads it, which is found by the tag's lowercase name."""
-    names = {tag: f"load_{tag.name.lower()}" for tag in Tag}
-    return {tag: getattr(loader, names[tag]) for tag in Tag for loader in loaders if hasattr(loader, names[tag])}
 
 
 class SnapshotError(ValueError):

@@ -4,7 +4,7 @@ nothing from an incomplete snapshot is used."""
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import numpy as np
@@ -26,7 +26,7 @@ from rocinante.state.replicated_keys.snapshot_format import ReplicatedKeysLoader
 from rocinante.state.replicated_state import ReplicatedState
 from rocinante.state.sessions import SavedOutcome, SavedSession, SessionTable
 from rocinante.state.snapshot import encode
-from rocinante.state.snapshot.format import SnapshotError, Tag, find_section_loaders, parse_sections
+from rocinante.state.snapshot.format import SnapshotError, Tag, parse_sections
 from rocinante.state.stick_tables.store import decode_section_header, load_new_entry_log
 from rocinante.tables import constants as table_constants
 from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
@@ -139,7 +139,53 @@ class _StateBuilder:
         """Number of stick tables that are still expected, or -1 if not known yet."""
         self._last_tag = 0
         self._ended = False
-        self._handlers = find_section_loaders(self, ReplicatedKeysLoader(self._state.replicated_keys))
+        self._handlers = self._list_section_loaders()
+
+    def _list_section_loaders(self) -> dict[int, Callable[[bytes], None]]:
+        keys = ReplicatedKeysLoader(self._state.replicated_keys)
+        return {
+            Tag.META: self.load_meta,
+            Tag.RULES: self.load_rules,
+            Tag.LINKS: self.load_links,
+            Tag.HISTORY: self.load_history,
+            Tag.REPLICA: self.load_replica,
+            Tag.SKIPPED: self.load_skipped,
+            Tag.NEW_STICKS: self.load_new_sticks,
+            Tag.CHANGES: self.load_changes,
+            Tag.FLOW_TOMBSTONES: self.load_flow_tombstones,
+            Tag.LINKED_KEYS: keys.load_linked_keys,
+            Tag.LATEST: keys.load_latest,
+            Tag.IMPORTED_BYTES: keys.load_imported_bytes,
+            Tag.KEY_PREFIX: keys.load_key_prefix,
+            Tag.STAMPS: keys.load_stamps,
+            Tag.DELETIONS: keys.load_deletions,
+            Tag.BULK: keys.load_bulk,
+            Tag.BULK_DELETIONS: keys.load_bulk_deletions,
+            Tag.CONFLICT: keys.load_conflict,
+            Tag.COUNTS: keys.load_counts,
+            Tag.LEASES: self.load_leases,
+            Tag.PAUSES: self.load_pauses,
+            Tag.UPTIME: self.load_uptime,
+            Tag.RENEWED: self.load_renewed,
+            Tag.TIME_CORRECTIONS: self.load_time_corrections,
+            Tag.LOG_EPOCHS: self.load_log_epochs,
+            Tag.ETCD_ALARMS: self.load_etcd_alarms,
+            Tag.ACCESS: self.load_access,
+            Tag.ACCOUNTS: self.load_accounts,
+            Tag.VERSIONS: self.load_versions,
+            Tag.STORED: self.load_stored,
+            Tag.BLOCKS: self.load_blocks,
+            Tag.LEASED: self.load_leased,
+            Tag.SESSIONS: self.load_sessions,
+            Tag.OUTCOMES: self.load_outcomes,
+            Tag.TABLE: self.load_table,
+            Tag.STORE: self.load_store,
+            Tag.ROWS: self.load_rows,
+            Tag.FREE_ROWS: self.load_free_rows,
+            Tag.STALE_FLAGS: self.load_stale_flags,
+            Tag.STICK: self.load_stick,
+            Tag.END: self.load_end,
+        }
 
     def add_section(self, tag: int, payload: bytes) -> None:
         if tag in _TAGS_AFTER_META:
@@ -225,7 +271,7 @@ class _StateBuilder:
     def load_history(self, payload: bytes) -> None:
         self._state.tables.links.history = decode_history(payload)
 
-    def load_copy(self, payload: bytes) -> None:
+    def load_replica(self, payload: bytes) -> None:
         links = self._state.tables.links
         origin, offset = decode_origin(payload, 0)
         epoch, last, skew_ms, skipped, incomplete = encode.REPLICA_LAYOUT.unpack_from(payload, offset)
@@ -257,7 +303,7 @@ class _StateBuilder:
             raise SnapshotError("snapshot: the CHANGES section is duplicated, or the cluster does not track changes")
         self._has_changes = True
 
-    def load_traces(self, payload: bytes) -> None:
+    def load_flow_tombstones(self, payload: bytes) -> None:
         origin, offset = decode_origin(payload, 0)
         key_bytes, since, last = encode.TOMBSTONES_LAYOUT.unpack_from(payload, offset)
         if not self._has_changes or not origin or key_bytes not in KEY_LENGTHS:

@@ -11,7 +11,7 @@ from rocinante.state.cluster_versions import encode_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
 from rocinante.state.stick_tables import commands as stick_bodies
-from rocinante.state.time_correction import CORRECTION_CLUSTER_VERSION, TimeCorrection, wrap_in_clock_fence
+from rocinante.state.time_correction import TimeCorrection, wrap_in_clock_fence
 from rocinante.stick_tables import TYPES, Column, KeyType, StickTable
 from rocinante.stick_tables.batch import StickEntry, encode_entries
 from rocinante.stick_tables.table import table_bytes
@@ -22,6 +22,7 @@ NOW_MS = 1_800_000_000_000
 YEAR_MS = 365 * 86_400_000
 ALL_ROWS = RowRange("dc1", 16, 0, 100)
 both_directions = pytest.mark.parametrize("wrong_ms", [NOW_MS + YEAR_MS, 3_600_000], ids=["ahead", "1970"])
+CORRECTION_CLUSTER_VERSION = 5
 
 
 def driver_at(now_ms: int, cluster_version: int = CORRECTION_CLUSTER_VERSION) -> Driver:

@@ -44,7 +44,7 @@ def populate_directory(path: Path) -> LoadedLog:
     for index in range(2001, 2011):
         append_entries(engine, index, index, commit=index - 1)
     engine.close()
-    loaded = load_copy(path, path.with_name("intact copy"))
+    loaded = load_replica(path, path.with_name("intact copy"))
     assert isinstance(loaded, LoadedLog)
     assert index_range(loaded.entries) == (1001, 2010)
     return loaded
@@ -68,7 +68,7 @@ def legacy_directory(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Lo
     path = tmp_path_factory.mktemp("older") / "data"
     log = [make_entry(index, data=make_payload(index, 1)) for index in range(151, 2011)]
     create_legacy_directory(path, log, HardState(1, 1, 2009), make_snapshot_meta(1000))
-    loaded = load_copy(path, path.with_name("intact copy"))
+    loaded = load_replica(path, path.with_name("intact copy"))
     assert isinstance(loaded, LoadedLog)
     assert index_range(loaded.entries) == (1001, 2010)
     assert list((path / "log").glob("*.ldb"))  # the number of SSTables depends on when LevelDB compacts
@@ -76,7 +76,7 @@ def legacy_directory(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Lo
     return path, loaded
 
 
-def load_copy(path: Path, copy: Path, corrupt: Callable[[Path], None] = lambda _: None) -> LoadedLog | str:
+def load_replica(path: Path, copy: Path, corrupt: Callable[[Path], None] = lambda _: None) -> LoadedLog | str:
     """Copies the directory, corrupts the copy and loads it. Returns the log, or the error message if it is rejected."""
     shutil.copytree(path, copy)
     corrupt(copy)
@@ -190,7 +190,7 @@ def test_corrupt_directory_is_rejected(
     request: pytest.FixtureRequest, tmp_path: Path, fixture_name: str, name: str
 ) -> None:
     corrupt = (CORRUPTIONS if fixture_name == "wal_directory" else LEGACY_CORRUPTIONS)[name]
-    message = load_copy(request.getfixturevalue(fixture_name)[0], tmp_path / "copy", corrupt)
+    message = load_replica(request.getfixturevalue(fixture_name)[0], tmp_path / "copy", corrupt)
     assert isinstance(message, str), f"loaded {index_range(message.entries)}"
     assert "move its directory away and start it again" in message
     assert "\n" not in message
@@ -216,7 +216,7 @@ def test_legacy_log_bit_flip_is_rejected_or_harmless(
             content[rng.randrange(len(content))] ^= 1 << rng.randrange(8)
             file.write_bytes(content)
 
-        loaded = load_copy(path, tmp_path / "copy", flip)
+        loaded = load_replica(path, tmp_path / "copy", flip)
         rejected += isinstance(loaded, str)
         assert isinstance(loaded, str) or loaded == intact_log, (
             f"seed {SEED}, trial {trial}: a corrupt log was accepted"
@@ -240,6 +240,6 @@ def test_corrupt_entry_is_rejected(
             file.write_bytes(content.replace(make_payload(index, 1), make_payload(index, 1)[:-1] + b"!"))
         assert occurrences
 
-    message = load_copy(request.getfixturevalue(fixture_name)[0], tmp_path / "copy", corrupt_entry)
+    message = load_replica(request.getfixturevalue(fixture_name)[0], tmp_path / "copy", corrupt_entry)
     assert isinstance(message, str)
     assert "damaged log" in message

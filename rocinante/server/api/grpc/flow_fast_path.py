@@ -153,7 +153,7 @@ class UpdateFastPath(_FlowWriteFastPath[_UpdateOptions]):
     kind = CommandKind.FLOW_UPDATE
 
     def _parse_options(self, fields: bytes) -> _UpdateOptions | None:
-        if self._node.state.cluster_version.number < flow_updates.UPDATE_CLUSTER_VERSION:
+        if not self._node.state.cluster_version.supports(CommandKind.FLOW_UPDATE):
             # Unlike None, an exception is not cached. The general handler waits for the upgrade.
             raise FailedPrecondition("the cluster does not support flow updates yet")
         request = pb.UpdateFlowsRequest.FromString(fields)

@@ -14,6 +14,7 @@ from rocinante.server.api.grpc.watch.stream import WatchOptions, WatchPool
 from rocinante.server.api.handlers import stick_tables
 from rocinante.server.api.handlers.context import require_cluster_version
 from rocinante.server.auth.permissions import READ_STICKS, WRITE_STICKS
+from rocinante.state.command import CommandKind
 from rocinante.state.stick_tables.commands import decode_table_definition
 from rocinante.stick_tables.batch import Buffer
 
@@ -38,7 +39,7 @@ class StickTableService(GrpcService):
         }
 
     async def put(self, ctx: GrpcContext, request: pb.PutSticksRequest) -> pb.PutSticksResponse:
-        await require_cluster_version(ctx, stick_tables.STICK_CLUSTER_VERSION, "stick tables")
+        await require_cluster_version(ctx, CommandKind.STICK_PUT, "stick tables")
         batch = request.batch or ctx.leading_bytes  # If the field occurs twice, the last one wins, as in protobuf.
         definition, source, writer = request.definition, request.source, request.writer
         publish = partial(self._publish_uncommitted, request, batch) if request.early else None

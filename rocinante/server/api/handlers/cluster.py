@@ -12,7 +12,6 @@ from typing import Final, NamedTuple, TypeVar
 from rocinante.errors import FailedPrecondition, OutcomeUnknown, RocinanteError
 from rocinante.server.api.handlers.context import RequestContext, require_cluster_version
 from rocinante.server.interfaces import ClusterEvent, Incident, ProposalOutcome, SessionRequestId, build_member
-from rocinante.state import time_correction
 from rocinante.state.command import CommandKind
 
 T = TypeVar("T")
@@ -31,7 +30,7 @@ async def add_member(ctx: RequestContext, address: str, port: int, *, name: str,
 async def set_time(ctx: RequestContext, expected_ms: int) -> tuple[int, int]:
     """Sets the cluster time to this host's clock, and returns the time before and after. Raises FailedPrecondition
     during an upgrade, or if the clock differs too much from `expected_ms` (0 skips this check)."""
-    await require_cluster_version(ctx, time_correction.CORRECTION_CLUSTER_VERSION, "cluster time corrections")
+    await require_cluster_version(ctx, CommandKind.CLOCK_SET, "cluster time corrections")
     await ctx.read(linearizable=True)
     correction = ctx.node.time_correction()
     if expected_ms and abs(offset_ms := correction.correct_ms - expected_ms) > _CLOCK_OFFSET_MS_MAX:

@@ -13,6 +13,7 @@ from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.identity import parse_id
 from rocinante.server.auth.principal import Principal
 from rocinante.server.interfaces import NodeInterface, ProposalOutcome, ReadPoint, SessionRequestId
+from rocinante.state.cluster_versions import COMMAND_MIN_VERSIONS
 from rocinante.state.command import CommandKind
 
 T = TypeVar("T")
@@ -89,10 +90,10 @@ async def wait_for_cluster_version(ctx: RequestContext, version: int) -> bool:
     )
 
 
-async def require_cluster_version(ctx: RequestContext, version: int, feature: str) -> None:
-    """Waits briefly for the cluster version that `feature` requires. Raises FailedPrecondition if a rolling upgrade is
-    still incomplete."""
-    if not await wait_for_cluster_version(ctx, version):
+async def require_cluster_version(ctx: RequestContext, kind: CommandKind, feature: str) -> None:
+    """Waits briefly for the cluster version that the command `kind` of `feature` requires. Raises FailedPrecondition if
+    a rolling upgrade is still incomplete."""
+    if not await wait_for_cluster_version(ctx, COMMAND_MIN_VERSIONS[kind]):
         raise FailedPrecondition(
             f"this cluster supports {feature} only when all of its nodes run a version with this feature: "
             "upgrade the remaining nodes, or start those that are down"

@@ -23,7 +23,6 @@ from rocinante.tables.flow_commands import encode_origin
 from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG
 from rocinante.tables.flow_rows import StoredFlow
 
-UPDATE_CLUSTER_VERSION: Final = 5
 BatchSource = Buffer | Callable[[], Sequence[FlowRecord]]
 
 
@@ -93,7 +92,7 @@ async def update(
     The arguments other than `options` are the same as for `flows.put`. The response has `applied` and `packed` set.
     Raises FailedPrecondition until all nodes support the command."""
     encoder = _get_encoder(options)
-    await require_cluster_version(ctx, UPDATE_CLUSTER_VERSION, "conditional and partial flow writes")
+    await require_cluster_version(ctx, CommandKind.FLOW_UPDATE, "conditional and partial flow writes")
     prepare = partial(_build_update_body, ctx, encoder, batch, origin or ctx.datacenter, field_name)
     is_inline = size_bytes <= INLINE_BYTES_MAX or (not callable(batch) and is_cheap_to_validate(batch))
     body = prepare() if is_inline else await ctx.prepare_command(prepare)

@@ -30,16 +30,13 @@ from rocinante.state.kv.validation import (
     check_txn_request,
 )
 from rocinante.state.lease_reads import LeaseReads
-from rocinante.state.leases import LEASE_CLUSTER_VERSION, TTL_S_MAX, TTL_S_MIN, encode_lease_grant
+from rocinante.state.leases import TTL_S_MAX, TTL_S_MIN, encode_lease_grant
 
 T = TypeVar("T")
 _CHEAP_READ_KEYS_MAX: Final = 64
 """A range read that is limited to at most this many keys is considered cheap."""
 _LARGE_VALUE_CLUSTER_VERSION: Final = 2
 """The minimum cluster version (`state/cluster_versions.py`) that accepts large values."""
-_KV_REFUSED_CLUSTER_VERSION: Final = 3
-"""The minimum cluster version that supports KV_REFUSED. Older clusters may have nodes that would replay an outcome
-without its values."""
 
 
 async def read(
@@ -104,7 +101,7 @@ async def _write_with_prev_values(
     oversized response must be rejected at that point. A retry may get an outcome without values even though few keys
     remain."""
     state = ctx.node.state
-    is_large = state.cluster_version.number >= _KV_REFUSED_CLUSTER_VERSION and state.kv_has_large_prev_kvs(request)
+    is_large = state.cluster_version.supports(CommandKind.KV_REFUSED) and state.kv_has_large_prev_kvs(request)
     if is_large:
         await ctx.read(linearizable=True)
     with closing(state.kv_deleted_values(request)) as deleted:
@@ -206,7 +203,7 @@ async def grant_lease(
     a new lease, and the first one expires."""
     if ttl_s > TTL_S_MAX:
         raise errors.lease_ttl_too_large()
-    await require_cluster_version(ctx, LEASE_CLUSTER_VERSION, "leases")
+    await require_cluster_version(ctx, CommandKind.LEASE_GRANT, "leases")
     grant_request = pb.LeaseGrantRequest(ID=lease_id or secrets.randbits(62) + 1, TTL=max(ttl_s, TTL_S_MIN))
     body = encode_lease_grant(ctx.node.now_ms(), grant_request.SerializeToString())
     await ctx.propose(CommandKind.LEASE_GRANT, body, is_multi_command=is_multi_command)

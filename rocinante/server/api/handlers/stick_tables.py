@@ -31,8 +31,6 @@ from rocinante.state.stick_tables.store import decode_batch
 from rocinante.stick_tables import constants
 from rocinante.stick_tables.batch import Buffer, decode_stick_columns
 
-STICK_CLUSTER_VERSION: Final = 2
-"""The minimum cluster version (`state/cluster_versions.py`) that supports stick tables."""
 _INLINE_BYTES_MAX: Final = 256 * limits.KIB
 """A batch up to this size is validated inline (about 0.2 ms). A larger one goes through
 `RequestContext.prepare_command`."""

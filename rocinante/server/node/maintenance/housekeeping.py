@@ -164,7 +164,7 @@ class Housekeeping:
         self._is_time_due = False
         now_ms = self._clock.advance_as_leader()
         self._state.links.update_startup_hold(self._clock.first_sync_ms, self._clock.now_ms())
-        if self._state.cluster_version.number >= time_correction.CORRECTION_CLUSTER_VERSION and (
+        if self._state.cluster_version.supports(CommandKind.CLOCK_SET) and (
             correction := self._clock.automatic_correction()
         ):
             self._propose_command(CommandKind.CLOCK_SET, correction.encode())

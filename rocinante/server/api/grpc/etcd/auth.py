@@ -43,8 +43,6 @@ _MUTATING_METHODS: Final = (
 )  # fmt: skip
 _AUTH_NOT_ENABLED: Final = "etcdserver: authentication is not enabled"
 _AUTH_FAILED: Final = "etcdserver: authentication failed, invalid user ID or password"
-_AUTH_CLUSTER_VERSION: Final = 2
-"""The minimum cluster version (`state/cluster_versions.py`) that supports users and roles."""
 _KDF_NAME: Final = "scrypt-14-8-1"
 """Identifies the key derivation parameters of a token: scrypt with n = 2**14, r = 8, p = 1, which takes about 40 ms."""
 _SALT_BYTES: Final = 16
@@ -109,7 +107,7 @@ class AuthService(EtcdService):
         response_type: Any = GetMessageClass(self.descriptor.methods_by_name[name].output_type)
 
         async def handle_auth_change(ctx: GrpcContext, request: Any) -> Message:
-            await require_cluster_version(ctx, _AUTH_CLUSTER_VERSION, "users and roles")
+            await require_cluster_version(ctx, CommandKind.AUTH, "users and roles")
             sanitized = type(request)()
             sanitized.CopyFrom(request)
             if "password" in sanitized.DESCRIPTOR.fields_by_name:

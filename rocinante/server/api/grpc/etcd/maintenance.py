@@ -82,7 +82,7 @@ class MaintenanceService(EtcdService):
                 return False
         policy_store = self._shared.policy_store
         principal = policy_store.authorize(ADMIN, ctx.principal)
-        await require_cluster_version(ctx, etcd_alarms.ALARMS_CLUSTER_VERSION, "alarms")
+        await require_cluster_version(ctx, CommandKind.ETCD_ALARM, "alarms")
         subject = f"{pb.AlarmRequest.AlarmAction.Name(request.action)} {pb.AlarmType.Name(request.alarm)}"
         change = AuditRecord(
             principal,
