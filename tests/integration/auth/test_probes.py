@@ -21,7 +21,7 @@ DETAIL = "/private/detail"
         ("", Alarm.CONFIGURATION_REFUSED, ["/readyz?verbose"], "configuration"),
         ("stall", Alarm.DISK_STALLED, ["/readyz", "/health"], "disk-stalled"),
         ("local_stall", Alarm.DISK_STALLED, ["/livez"], "disk-stalled"),
-        ("tls_outage", Alarm.CERTIFICATE_EXPIRED, ["/readyz", "/health"], "certificate-ended"),
+        ("tls_outage", Alarm.CERTIFICATE_EXPIRED, ["/readyz", "/health"], "certificate-expired"),
         ("not_ready_reason", Alarm.LOG_CONFLICT, ["/readyz", "/health"], "log-conflict"),
         ("", "an unknown alarm", ["/readyz?links"], "link from dc2"),
     ],

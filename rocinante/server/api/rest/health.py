@@ -11,6 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from rocinante.error_fragments import Alarm
 from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.context import RestContext
 from rocinante.server.api.rest.http import RestResponse, text_response
@@ -18,7 +19,6 @@ from rocinante.server.api.rest.routing import STRING, OpenApiSpec, RouteGroup, f
 from rocinante.server.api.rest.security import is_host_allowed
 from rocinante.server.auth.permissions import ANY_PERMISSION, PUBLIC
 from rocinante.server.interfaces import LinkState, LinkView, NodeStatus
-from rocinante.server.monitoring.alert_catalog import alert_from_alarm
 
 routes = RouteGroup("health")
 VERBOSE: Final = flag_param("verbose", "Include details for checks that pass")
@@ -124,7 +124,10 @@ def _may_read_status(ctx: RestContext) -> bool:
 
 
 def _get_alarm_kind(alarm: str) -> str:
-    return alert_from_alarm("", alarm).kind if alarm else ""
+    if not alarm:
+        return ""
+    kind = Alarm.from_message(alarm)
+    return kind.name.lower().replace("_", "-") if kind else "alarm"
 
 
 def _add_allow_header(response: RestResponse) -> RestResponse:
