@@ -27,7 +27,7 @@ class FakeHost:
         self.started_s = time.monotonic() - 60
         self.actions: list[str] = []
         self.report = {"kind": "ipvs", "host": socket.gethostname(), "ready": True, "version": "0.6.0.dev0"}
-        self.report |= {"heard_ms": 0, "up_ms": 60_000}
+        self.report |= {"heard_ms": 0, "up_ms": 60_000, "state": "ready"}
         self.write("run/systemd/units/invocation:rocinante-ipvs.service")
         self.write("run/systemd/units/invocation:rocinante-backup.service")
 
@@ -117,3 +117,10 @@ def test_host_with_virtual_address_is_active(host: FakeHost, path: str, text: st
     host.write(path, text)
     assert host.script.inspect(["192.0.2.9/24"])["active"] == is_active
     assert host.script.inspect(["192.0.2.1/24"])["active"]
+
+
+def test_affinity_agent_is_checked_by_newest_report_of_each_service(host: FakeHost) -> None:
+    web = host.report | {"kind": "balancer", "place": "agent affinity, pid 7", "name": "web"}
+    api = web | {"name": "api", "ready": False}
+    others = [web | {"heard_ms": 9000}, web | {"place": "agent affinity, pid 6"}, host.report | {"place": ""}]
+    assert host.script.select_reports(host.script.Unit("rocinante-affinity", 7, 0), [web, api, *others]) == [web, api]

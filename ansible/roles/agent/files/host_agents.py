@@ -49,7 +49,6 @@ class Unit(NamedTuple):
 
     @property
     def kind(self) -> str:
-        """The agent's kind in `rocinante agent list`."""
         return "sniff" if "@" in self.name else self.name.removeprefix("rocinante-")
 
     def marker(self, suffix: str) -> Path:
@@ -178,6 +177,24 @@ def apply() -> None:
             print(action, unit.name)
 
 
+def select_reports(unit: Unit, reports: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Returns the entries of `rocinante agent list` that belong to a unit's process."""
+    reports = [report for report in reports if report["host"] == socket.gethostname() and report["state"] != "silent"]
+    if unit.kind == "affinity":  # it reports as one balancer per service
+        reports.sort(key=lambda report: -report["heard_ms"])
+        place = f"agent affinity, pid {unit.pid}"
+        return list({report["name"]: report for report in reports if report["place"] == place}.values())
+    interface = unit.name.partition("@")[2]
+    reports = [
+        report
+        for report in reports
+        if report["kind"] == unit.kind and (not interface or interface in report["place"].split(", "))
+    ]
+    # The uptime distinguishes the process from its predecessor, and from agents outside these units.
+    uptime_ms = 1000 * (time.monotonic() - unit.started_s)
+    return sorted(reports, key=lambda report: abs(report["up_ms"] + report["heard_ms"] - uptime_ms))[:1]
+
+
 def check_agent(unit: Unit, since_s: float, package_version: str) -> None:
     """Raises AgentProblem unless the cluster has a healthy report that this process sent after `since_s`.
 
@@ -190,23 +207,14 @@ def check_agent(unit: Unit, since_s: float, package_version: str) -> None:
     asked_s = time.monotonic()
     output = run(*command, environment={"PATH": os.environ["PATH"], "ROCINANTE_TOKEN": "", **variables})
     since_s = max(since_s, unit.started_s, changed_at_s(unit.marker("reloaded")) + RELOAD_DELAY_S)
-    interface = unit.name.partition("@")[2]
-    reports: list[dict[str, Any]] = [
-        report
-        for report in json.loads(output)["agents"]
-        if (report["kind"], report["host"]) == (unit.kind, socket.gethostname())
-        and (not interface or interface in report["place"].split(", "))
-        and asked_s - report["heard_ms"] / 1000 >= since_s
-    ]
-    if not reports:
+    reports = select_reports(unit, json.loads(output)["agents"])
+    if not reports or any(asked_s - report["heard_ms"] / 1000 < since_s for report in reports):
         raise AgentProblem("the cluster has no recent report from it")
-    # The host may run other agents of this kind, outside these units.
-    uptime_ms = 1000 * (asked_s - unit.started_s)
-    report = min(reports, key=lambda report: abs(report["up_ms"] + report["heard_ms"] - uptime_ms))
-    if not report["ready"]:
-        raise AgentProblem(f"it is not ready: {report['problem']}")
-    if not re.match(re.escape(report["version"].replace(".dev", "dev")) + r"\b", package_version.replace("~", "")):
-        raise AgentProblem(f"it runs {report['version']}, but {package_version} is installed")
+    for report in reports:
+        if not report["ready"]:
+            raise AgentProblem(f"it is not ready: {report['problem']}")
+        if not re.match(re.escape(report["version"].replace(".dev", "dev")) + r"\b", package_version.replace("~", "")):
+            raise AgentProblem(f"it runs {report['version']}, but {package_version} is installed")
 
 
 def verify(since_s: float, timeout_s: float) -> None:
