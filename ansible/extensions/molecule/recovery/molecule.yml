@@ -5,11 +5,11 @@ scenario:
   test_sequence:
     - create
     - converge
-    - side_effect settings.yml
-    - side_effect failures.yml
-    - side_effect backup.yml
-    - side_effect lost_majority.yml
-    - side_effect members.yml
+    - verify settings.yml
+    - verify failures.yml
+    - verify backup.yml
+    - verify lost_majority.yml
+    - verify members.yml
     - destroy
 ansible:
   executor:

@@ -5,10 +5,10 @@ scenario:
   test_sequence:
     - create
     - converge
-    - side_effect balancers.yml
-    - side_effect tokens.yml
-    - side_effect tls.yml
-    - side_effect authority.yml
+    - verify balancers.yml
+    - verify tokens.yml
+    - verify tls.yml
+    - verify authority.yml
     - destroy
 ansible:
   env:

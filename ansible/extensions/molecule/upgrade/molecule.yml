@@ -5,11 +5,11 @@ scenario:
   test_sequence:
     - create
     - converge
-    - side_effect rollback.yml
-    - side_effect upgrade.yml
+    - verify rollback.yml
+    - verify upgrade.yml
     - verify
-    - side_effect failover.yml
-    - side_effect tokens.yml
+    - verify failover.yml
+    - verify tokens.yml
     - destroy
 ansible:
   env:
