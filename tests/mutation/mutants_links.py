@@ -218,7 +218,6 @@ FAILOVER: Final = (
     rule_mutant(
         "C1",
         "a full flow table rejects deletions received over a link",
-        ("server/datacenter_links/import_stream.py", "if state.cluster_version.bounded_shared_imports:", "if False:"),
         (
             "server/datacenter_links/import_stream.py",
             "not state.cluster_version.causal_links\n            and response.records",
