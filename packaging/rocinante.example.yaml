@@ -8,7 +8,7 @@ artifact:
   cleanupOnFailure: false
 
   cluster:
-    # Letters, digits, '.', '_', '-'; at most 63. Nodes reject peers with a different cluster name.
+    # The cluster's name: letters, digits, '.', '_', '-'; at most 63. Nodes reject peers with a different cluster name.
     name: example
 
     # The datacenter of these nodes. Each datacenter is one Raft cluster. Same format as `name`.
@@ -41,7 +41,9 @@ artifact:
       # The leader's heartbeat interval, which doubles while it is idle. 5 to 60000 ms, at least one tick.
       heartbeatMs: 100
       # The election timeout, randomized between this value and twice this value. 50 to 600000 ms, at least five
-      # heartbeats. Increase it for high network latency or slow disks.
+      # heartbeats. Increase it for high network latency or slow disks. A follower retries a read request after half of
+      # it (at least 0.5 s) and a forwarded write after all of it (at least 1 s). It is also the peer connect timeout
+      # (at least 2 s).
       electionMs: 1000
       # The request timeout if the client sets no deadline. 100 to 60000 ms.
       requestTimeoutMs: 5000
@@ -51,9 +53,9 @@ artifact:
       # off; delay_heartbeats (the leader withholds heartbeats until another is elected); transfer (it transfers
       # leadership without an interruption).
       mode: off
-      # 1 to 604800 s; with rotation on, at least twice electionMs.
+      # The shortest interval between rotations. 1 to 604800 s; with rotation on, at least twice electionMs.
       minSeconds: 60
-      # 1 to 604800 s.
+      # The longest interval between rotations. 1 to 604800 s.
       maxSeconds: 600
 
     # `storage: memory` is short for {engine: memory}.
@@ -64,9 +66,10 @@ artifact:
       # It is identified by the node's address and port, and is renamed with the node. The systemd unit always uses
       # /var/lib/rocinante.
       dataDir: /var/lib/rocinante
-      # A snapshot is taken and the log compacted when this many entries (100 to 10000000) ...
+      # A snapshot is taken and the log compacted when this many entries (100 to 10000000) were applied since the last
+      # one.
       compactEntries: 20000
-      # ... or this many bytes of them (1 MiB to 64 GiB) were applied since the last one.
+      # A snapshot is also taken when this many bytes of entries (1 MiB to 64 GiB) were applied since the last one.
       compactBytes: 268435456
       # Entries retained after a snapshot for slow followers. 0 to 10000000.
       keepEntries: 5000
@@ -83,9 +86,9 @@ artifact:
     # Limits on a node's pending requests. Requests beyond them are rejected (RESOURCE_EXHAUSTED, HTTP 429), never
     # queued.
     limits:
-      # 16 to 1000000 requests.
+      # The number of pending writes. 16 to 1000000 requests.
       ingressProposals: 8192
-      # 4 MiB to 16 GiB.
+      # The total size of pending writes. 4 MiB to 16 GiB.
       ingressBytes: 67108864
       # The size in memory of keys and values, including retained history. An alarm is raised at 90 %. At the limit puts
       # are rejected, but deletes and compactions are not. 1 MiB to 256 GiB.
@@ -96,7 +99,7 @@ artifact:
     flows:
       # Flow records of all origins. 1000 to 32000000 records.
       max: 10000000
-      # Their size in memory, as calculated in docs/internals/flow-format.md. 1 MiB to 1024 GiB.
+      # The size of all flow records in memory, as calculated in docs/internals/flow-format.md. 1 MiB to 1024 GiB.
       maxBytes: 4294967296
       # Idle timeouts in seconds (1 to 315360000). They set the deadline of a record that is written without one. The
       # defaults are conntrack's. With `timeouts: off`, such a record is kept until it is deleted.
@@ -112,11 +115,15 @@ artifact:
         tcpTimeWait: 120
         tcpClose: 10
         tcpSynSent2: 120
-        # UDP, UDP-Lite and GRE, before and after a reply was seen (the SEEN_REPLY flag).
+        # UDP and UDP-Lite, before a reply was seen (the SEEN_REPLY flag).
         udp: 30
+        # UDP and UDP-Lite, after a reply was seen.
         udpStream: 120
+        # GRE, before a reply was seen.
         gre: 30
+        # GRE, after a reply was seen.
         greStream: 180
+        # SCTP, in any state.
         sctp: 210
         dccp: 43200
         icmp: 30
@@ -153,17 +160,20 @@ artifact:
       # are then admitted only through tokenFile, whose tokens have all permissions. It is reread on reload. Empty:
       # none.
       accessFile: ""
-      # The audit log has one JSON line per change, with the caller and the permission used, but never a value or a
-      # token. audit: log (the node's log, and thus the journal) or off. auditFile: a separate file, which logrotate may
-      # rotate; empty: none.
+      # log (write the audit log to the node's log, and thus the journal) or off. The audit log has one JSON line per
+      # change, with the caller and the permission used, but never a value or a token.
       audit: off
+      # A separate file for the audit log, which logrotate may rotate. Empty: none.
       auditFile: ""
 
     tls:
-      # PEM files on each host: the CA that verifies peers and clients, and this node's certificate and key. They enable
-      # TLS on every port, and are reloaded when they change. `rocinante certificate` generates them. Empty: plaintext.
+      # The PEM file of the CA that verifies peers and clients. Together with certificate and key, it enables TLS on
+      # every port. The files are on each host, and are reloaded when they change. `rocinante certificate` generates
+      # them. Empty: plaintext.
       authority: ""
+      # The PEM file of this node's certificate.
       certificate: ""
+      # The PEM file of this node's private key.
       key: ""
       # Whether plaintext is also accepted and used, while a cluster migrates to TLS. true or false.
       plain: false

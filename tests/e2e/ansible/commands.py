@@ -66,8 +66,10 @@ def load_yaml(*parts: str) -> Any:
     return yaml.safe_load(COLLECTION.joinpath(*parts).read_text())
 
 
-def render_configs(tmp_path: Path, *extra_args: str) -> subprocess.CompletedProcess[str]:
-    """Renders each node's configuration from the example inventory, using the templates of the configure role."""
+def render_configs(
+    tmp_path: Path, *extra_args: str, inventory: str = "inventories/example"
+) -> subprocess.CompletedProcess[str]:
+    """Renders each node's configuration from an inventory, using the templates of the configure role."""
     variables = load_yaml("roles", "configure", "defaults", "main.yml") | load_yaml(
         "roles", "configure", "vars", "main.yml"
     )
@@ -79,7 +81,7 @@ def render_configs(tmp_path: Path, *extra_args: str) -> subprocess.CompletedProc
         tmp_path,
         str(BIN / "ansible-playbook"),
         "-i",
-        "inventories/example",
+        inventory,
         "-e",
         INTERPRETER_OPTION,
         *extra_args,

@@ -17,6 +17,19 @@ from tests.e2e.ansible.commands import BIN, COLLECTION, INTERPRETER_OPTION, load
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1200)]
 
 
+def test_first_deployment_inventory_configures_three_nodes(tmp_path: Path) -> None:
+    """Uses the inventory at the start of the README."""
+    inventory = tmp_path / "hosts.yml"
+    inventory.write_text((COLLECTION / "README.md").read_text().partition("```yaml\n")[2].partition("```")[0])
+    result = render_configs(tmp_path, "--limit", "dc1a", inventory=str(inventory))
+    assert result.returncode == 0, result.stdout + result.stderr
+    config, _ = load_config(tmp_path / "dc1a.yaml")
+    assert (config.name, config.datacenter) == ("shop", "dc1")
+    assert [(node.address, node.port, node.rest) for node in config.controllers] == [
+        (f"10.1.0.{host}", 35001, 8001) for host in (11, 12, 13)
+    ]
+
+
 def test_hub_settings_route_spokes_through_hub(tmp_path: Path) -> None:
     """Uses the example settings from the README."""
     readme = (COLLECTION / "README.md").read_text()
