@@ -2,8 +2,9 @@
 
     python -m tests.compatibility.record
 
-Creates `releases/VERSION` with the public API surface (`surface.json`) and the files of a node of this version
-(`files.tar.xz`): its data directory after SIGKILL, a configuration, a saved snapshot and an access token file."""
+Creates `releases/VERSION` with the public API surface (`surface.json`), the metrics and status keys of a running node
+(`monitoring.json`), and the files of a node of this version (`files.tar.xz`): its data directory after SIGKILL,
+a configuration, a saved snapshot and an access token file."""
 
 from __future__ import annotations
 
@@ -22,6 +23,7 @@ from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.stick_tables import TYPES, Column, KeyType, StickEntry, StickTable, encode_data
 from rocinante.version import __version__
+from tests.compatibility.monitoring import collect_monitoring_surface
 from tests.compatibility.surface import collect_surface, format_surface
 from tests.support.cluster import Cluster
 from tests.support.tools import ROOT
@@ -135,4 +137,5 @@ if __name__ == "__main__":
         )
     release.mkdir()
     (release / "surface.json").write_text(format_surface(collect_surface(ROOT)))
+    (release / "monitoring.json").write_text(format_surface(collect_monitoring_surface()))
     record_files(release)

@@ -1,5 +1,5 @@
 """Describes the public API surface that programs and operators may rely on: function signatures, CLI flags, REST
-routes, protobuf messages and settings.
+routes with their operation IDs and JSON keys, protobuf messages, settings and metrics.
 
     python tests/compatibility/surface.py        prints the surface of the first `rocinante` on the path as JSON
 
@@ -50,6 +50,10 @@ def collect_surface(root: Path) -> Surface:
         "messages": dict(_collect_proto_api()),
         "routes": _collect_routes(),
         "settings": sorted(set(_collect_settings(root))),
+        "operations": dict(_collect_operation_ids()),
+        "schemas": _collect_schema_keys(),
+        "node metrics": _collect_node_metric_names(),
+        "agent metrics": describe_metrics("".join(export_agent_metrics().values())),
     }
 
 
@@ -150,6 +154,40 @@ def _collect_routes() -> dict[str, dict[str, list[str]]]:
         }
         for path, item in build_document()["paths"].items()
     }
+
+
+def _collect_operation_ids() -> Iterator[tuple[str, list[str]]]:
+    """Yields each route's operation ID. It comes from the handler's name, and generated clients use it."""
+    from rocinante.server.api.rest.openapi import build_document
+
+    for path, item in build_document()["paths"].items():
+        for method, operation in item.items():
+            yield f"{method.upper()} {path}", [operation["operationId"]]
+
+
+def _collect_schema_keys() -> dict[str, list[str]]:
+    from rocinante.server.api.rest.openapi import build_document
+
+    schemas = build_document()["components"]["schemas"]
+    return {name: sorted(schema.get("properties", ())) for name, schema in schemas.items()}
+
+
+def _collect_node_metric_names() -> list[str]:
+    """Returns the declared names, which include metrics that a node exports only in some configurations."""
+    from rocinante.server.api.rest.metrics import METRIC_HELP
+
+    return sorted(METRIC_HELP)
+
+
+def describe_metrics(text: str) -> dict[str, list[str]]:
+    """Returns the type and the label names of each metric in a `/metrics` response, by name."""
+    from prometheus_client.parser import text_string_to_metric_families
+
+    metrics = {}
+    for family in text_string_to_metric_families(text):
+        name = f"{family.name}_total" if family.type == "counter" else family.name
+        metrics[name] = [family.type, *sorted({label for sample in family.samples for label in sample.labels} - {"le"})]
+    return metrics
 
 
 def export_agent_metrics() -> dict[str, str]:

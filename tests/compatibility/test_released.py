@@ -19,6 +19,7 @@ from rocinante.net.tokens import read_tokens
 from rocinante.server.node.bootstrap import load_node_storage
 from rocinante.server.node.restore import StoppedNodeData, load_snapshot_state, open_stopped_node
 from rocinante.state.machine import StateMachine
+from tests.compatibility.monitoring import collect_monitoring_surface
 from tests.compatibility.record import RELEASES, SUMMARY_FIELDS, TOKENS, record_files
 from tests.compatibility.released import extract_archive
 from tests.compatibility.surface import Surface, collect_surface, find_breaking_changes
@@ -37,6 +38,15 @@ def current_surface() -> Surface:
 def test_released_api_surface_is_preserved(release: Path, current_surface: Surface) -> None:
     breaking_changes = list(find_breaking_changes(json.loads((release / "surface.json").read_text()), current_surface))
     assert not breaking_changes, "breaking changes to the public API:\n" + "\n".join(breaking_changes)
+
+
+@pytest.mark.slow
+def test_released_metrics_and_status_keys_are_preserved() -> None:
+    current = collect_monitoring_surface()
+    baselines = sorted(RELEASES.glob("*/monitoring.json"))  # recorded since 0.5.0
+    assert baselines
+    for baseline in baselines:
+        assert not list(find_breaking_changes(json.loads(baseline.read_text()), current)), baseline.parent.name
 
 
 @for_each_release
