@@ -310,6 +310,7 @@ class WriterCounters:
     replaced by a newer record of the same flow (`coalesced`)."""
 
     records: int = 0
+    """Number of accepted records."""
     coalesced: int = 0
     """Number of records replaced by a later record of the same flow before they were sent."""
     batches: int = 0
@@ -317,8 +318,11 @@ class WriterCounters:
     acknowledged: int = 0
     """Number of records in acknowledged batches."""
     failed_batches: int = 0
+    """Number of batches that failed."""
     failed_records: int = 0
+    """Number of records in failed batches."""
     retries: int = 0
+    """Number of attempts to send a batch, excluding the first attempt of each."""
     slowed: int = 0
     """Number of attempts rejected because the cluster was overloaded."""
     blocked_s: float = 0.0

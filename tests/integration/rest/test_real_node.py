@@ -12,6 +12,7 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families
 
 from rocinante.client import Client
+from tests.compatibility.surface import describe_metrics
 from tests.integration.rest.event_stream import parse_events
 from tests.integration.rest.flow_helpers import make_flow_json
 from tests.integration.rest.harness import NO_TLS
@@ -19,7 +20,7 @@ from tests.support.cluster import Cluster
 from tests.support.etcd import EtcdProcess
 from tests.support.ports import free_ports
 from tests.support.tools import requires
-from tests.tools.reference.metrics import describe_family, read_documented_metrics
+from tests.tools.reference.metrics import read_documented_metrics
 
 pytestmark = pytest.mark.slow
 
@@ -49,13 +50,14 @@ def test_node_metrics_match_reference_and_have_help_texts(cluster: Cluster) -> N
     with Client(cluster.endpoint(leader), discover=False) as caller, make_http_client(cluster, leader) as http:
         caller.kv.put("k", "1")
         http.put("/v1/kv/k", content=b"1")
-        families = list(text_string_to_metric_families(http.get("/metrics").text))
+        text = http.get("/metrics").text
+    families = list(text_string_to_metric_families(text))
     assert len(families) > 60
     undocumented = [
         family.name for family in families if family.documentation.lower().replace(" ", "_").strip(".") in family.name
     ]
     assert undocumented == []
-    exported = {spec.name: (spec.type, spec.labels) for spec in map(describe_family, families)}
+    exported = describe_metrics(text)
     documented = {name: row for name, row in read_documented_metrics("Nodes").items() if name not in ABSENT_METRICS}
     assert exported == documented, "update rocinante/server/api/rest/metric_catalog.py, and run `make reference`"
 

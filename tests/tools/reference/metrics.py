@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import fields
 from typing import Final
 
 from prometheus_client import ProcessCollector
@@ -10,6 +11,7 @@ from prometheus_client.metrics import MetricWrapperBase
 from prometheus_client.metrics_core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
+from rocinante.client import AffinityStats, WriterCounters
 from rocinante.server.api.rest.context import RestMetrics
 from rocinante.server.api.rest.metric_catalog import NODE_METRICS, MetricSpec
 from rocinante.server.api.rest.metrics import ETCD_METRIC_SOURCES, METRIC_PREFIX, _to_etcd_labels
@@ -29,7 +31,7 @@ def render() -> Iterator[str]:
         topic: [spec._replace(name=METRIC_PREFIX + spec.name) for spec in specs]
         for topic, specs in NODE_METRICS.items()
     }
-    topics["Process"] += map(describe_family, ProcessCollector(registry=None).collect())
+    topics["Process"] += map(_describe_family, ProcessCollector(registry=None).collect())
     topics["Requests"] += _list_rest_metrics()
     yield "# Metrics"
     yield (
@@ -49,23 +51,29 @@ def render() -> Iterator[str]:
     yield "An agent serves its metrics at the address of its [`--metrics` option](cli.md#rocinante-agent)."
     for agent, text in export_agent_metrics().items():
         yield f"### `{agent}` agent"
-        yield _render_table(map(describe_family, text_string_to_metric_families(text)))
+        yield _render_table(map(_describe_family, text_string_to_metric_families(text)))
+    yield "## Python client"
+    yield (
+        "The client serves no metrics itself. [`affinity.stats.metrics()`](python.md#affinitystatsmetrics) and\n"
+        "[`writer.metrics()`](python.md#flowwritermetrics) return these values, for a program to export."
+    )
+    yield _render_table(_list_client_metrics())
 
 
-def describe_family(family: Metric) -> MetricSpec:
+def _describe_family(family: Metric) -> MetricSpec:
     name = f"{family.name}_total" if family.type == "counter" else family.name
     labels = {label for sample in family.samples for label in sample.labels} - {"le"}
     return MetricSpec(name, family.type, family.documentation, tuple(sorted(labels)))
 
 
-def read_documented_metrics(section: str) -> dict[str, tuple[str, tuple[str, ...]]]:
+def read_documented_metrics(section: str) -> dict[str, list[str]]:
     """Returns the type and the labels of each metric in a top-level section of the committed page, by name."""
     text = (REFERENCE_DIR / "metrics.md").read_text().partition(f"\n## {section}\n")[2].partition("\n## ")[0]
     metrics = {}
     for line in text.splitlines():
         if line.startswith("| `"):
-            name, kind, *labels, _ = line.replace("`", "").strip("| ").split(" | ")
-            metrics[name] = kind, tuple("".join(labels).replace(",", "").split())
+            name, kind, *labels, _ = line.replace("`", "")[2:-2].split(" | ")
+            metrics[name] = [kind, *"".join(labels).replace(",", "").split()]
     return metrics
 
 
@@ -73,7 +81,7 @@ def _list_rest_metrics() -> Iterator[MetricSpec]:
     for metric in vars(RestMetrics()).values():
         if isinstance(metric, MetricWrapperBase):
             (family,) = metric.describe()
-            yield describe_family(family)._replace(labels=metric._labelnames)
+            yield _describe_family(family)._replace(labels=metric._labelnames)
 
 
 def _list_etcd_metrics() -> Iterator[MetricSpec]:
@@ -84,6 +92,19 @@ def _list_etcd_metrics() -> Iterator[MetricSpec]:
         labels = _to_etcd_labels(dict.fromkeys(specs[source].labels, value), {value: 1}) or {}
         kind = "counter" if name.endswith("_total") else specs[source].type
         yield MetricSpec(name, kind, f"Alias of `{METRIC_PREFIX}{source}`.", tuple(labels))
+
+
+def _list_client_metrics() -> Iterator[MetricSpec]:
+    """Yields a metric for each field of the affinity's and the writer's statistics, described by its docstring."""
+    from tests.tools.reference.python_source import list_members, read_docstring  # griffe is slow to import
+
+    for cls in (AffinityStats, WriterCounters):
+        members = list_members(cls)
+        values = {field.name: 0 for field in fields(cls)}
+        for field, name in zip(values, cls(**values).metrics(), strict=True):
+            yield MetricSpec(name, "counter" if name.endswith("_total") else "gauge", read_docstring(members[field]))
+    yield MetricSpec("flow_writer_waiting_records", "gauge", "Number of buffered records that have not been sent yet.")
+    yield MetricSpec("flow_writer_in_flight_batches", "gauge", "Number of batches whose outcome is not known yet.")
 
 
 def _render_table(specs: Iterable[MetricSpec]) -> str:

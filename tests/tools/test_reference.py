@@ -1,0 +1,108 @@
+"""Checks that the committed reference is complete, against the API surface that the compatibility tests collect.
+
+`make verify` checks that the pages are up to date, and tests/integration/rest/test_real_node.py compares the metrics of
+a running node."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from rocinante.client import Client
+from rocinante.config import load_config
+from rocinante.config.model import ClusterConfig
+from tests.compatibility.surface import Surface, collect_surface
+from tests.support.ports import free_ports
+from tests.tools.reference.markdown import REFERENCE_DIR, ROOT
+from tests.tools.reference.metrics import read_documented_metrics
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def surface() -> Surface:
+    return collect_surface(ROOT)
+
+
+def read_sections(page: str) -> dict[str, str]:
+    """Returns the text below each heading of a page, by the heading without backticks."""
+    _, *parts = re.split(r"^##+ (.+)$", (REFERENCE_DIR / page).read_text(), flags=re.M)
+    return {heading.replace("`", ""): text for heading, text in zip(parts[::2], parts[1::2], strict=True)}
+
+
+def test_every_command_and_option_is_in_reference(surface: Surface) -> None:
+    sections = read_sections("cli.md")
+    sections["rocinante"] = sections["Global options"]
+    sections["rocinante flow delete"] = sections["rocinante flow del"]  # a hidden alias
+    assert not surface["commands"].keys() - sections.keys()
+    for command, names in surface["commands"].items():
+        aliases = re.findall(rf"^\| `(?:rocinante|{command})` .*", sections["Aliases"], re.M)
+        options = re.findall(r"^\| `(.*?)`", sections[command] + sections["Global options"], re.M)
+        documented = set(re.findall(r"-[\w-]+", " ".join([*options, *aliases])))
+        assert not {name for name in names if name.startswith("-")} - documented, command
+
+
+def test_every_route_and_parameter_is_in_reference(surface: Surface) -> None:
+    sections = read_sections("rest.md")
+    for path, methods in surface["routes"].items():
+        for method, parameters in methods.items():
+            text = sections[f"{method.upper()} {path}"]
+            assert not [name for name in parameters if f"`{name}`" not in text], (method, path)
+
+
+def test_every_setting_is_in_reference(surface: Surface) -> None:
+    from tests.tools.reference.configuration import collect_options  # griffe is slow to import
+
+    sections = read_sections("configuration.md")
+    documented = set(sections)
+    for title, text in sections.items():
+        prefix = "" if title in ("artifact", "cluster") else f"{title}."
+        documented |= {prefix + key for key in re.findall(r"^\| `(\w+)`", text, re.M)}
+    in_example = {re.sub(r"^\.(artifact\.(cluster\.)?)?|\[\]", "", path) for path in surface["settings"]}
+    declared = dict(collect_options(ClusterConfig))
+    assert not {*in_example, *declared, "controllers.listen", "controllers.wwwroot"} - documented
+
+
+def test_minimal_configuration_is_valid(tmp_path: Path) -> None:
+    (text,) = re.findall(r"```yaml\n(.*?)```", (REFERENCE_DIR / "configuration.md").read_text(), re.S)
+    (tmp_path / "cluster.yaml").write_text(text)
+    config, warnings = load_config(tmp_path / "cluster.yaml")
+    assert len(config.controllers) == 3
+    assert not warnings
+
+
+def test_every_agent_metric_is_in_reference(surface: Surface) -> None:
+    documented = read_documented_metrics("Agents")
+    assert documented == surface["agent metrics"]
+    exporters = {command.split()[-1] for command, options in surface["commands"].items() if "--metrics" in options}
+    assert {name.split("_")[1] for name in documented} == exporters
+
+
+def test_every_client_metric_is_in_reference() -> None:
+    (unused_port,) = free_ports(1)
+    with Client(f"127.0.0.1:{unused_port}") as client, client.flows.affinity(mirror=False) as affinity:
+        exported = client.flows.writer().metrics() | affinity.stats.metrics()
+    assert read_documented_metrics("Python client").keys() == exported.keys()
+
+
+def test_every_grpc_method_and_field_is_in_reference(surface: Surface) -> None:
+    sections = read_sections("grpc.md")
+    for full_name, fields in surface["messages"].items():
+        name = full_name.removeprefix("rocinante.v1.")
+        if name == full_name or re.search(r"\.\w+Entry$", name):  # etcd's, or the entry of a map
+            continue
+        if "/" in name:
+            assert name.replace("/", ".") in sections
+        else:
+            assert set(re.findall(r"^\| `(\w+)`", sections[f"{name} type"], re.M)) == set(fields), name
+
+
+def test_every_client_method_is_in_reference(surface: Surface) -> None:
+    sections = read_sections("python.md")
+    methods = {name.replace("Client.", "client.") for name in surface["client"]}
+    aliases = set(re.findall(r"^\| `(.*?)`", sections["Aliases"], re.M))
+    internal = {f"client.limits.{name}" for name in ("after_fork", "credit", "decide", "finish", "now_ms", "refused")}
+    assert methods - sections.keys() - aliases == internal
+    assert not {"Connection", "RestTransport", "seconds_of"} & sections.keys()
