@@ -29,7 +29,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto reference wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -61,6 +61,11 @@ format: setup-dev ## Format the code
 	$(PY) -m ruff format $(PYTHON_FILES)
 	$(PY) -m ruff check --fix $(PYTHON_FILES)
 
+docs: setup ## Build the searchable manual into site/
+	@$(BOOTSTRAP) add requirements-docs.lock
+	NO_MKDOCS_2_WARNING=1 $(PY) -m mkdocs build
+	@echo "Open file://$(CURDIR)/site/index.html"
+
 wheel: setup ## Build the Python packages into dist/
 	@$(BOOTSTRAP) compiler
 	@rm -rf build packaging/client/build
@@ -81,7 +86,7 @@ ifeq ($(ARGS),)
 endif
 
 clean: ## Remove build output, caches and the data of `make run`
-	rm -rf .release .molecule build packaging/client/build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .rocinante .fuzz
+	rm -rf .release .molecule site build packaging/client/build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .rocinante .fuzz
 	rm -f rocinante/native/*.so
 	find rocinante tests -name __pycache__ -type d -prune -exec rm -rf {} +
 

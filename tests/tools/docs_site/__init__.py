@@ -1,0 +1,1 @@
+"""Adapts MkDocs to a manual that is written for GitHub. Requires the packages of requirements-docs.lock."""
