@@ -18,8 +18,8 @@ theme:
     - {media: "(prefers-color-scheme: dark)", scheme: slate}
 plugins:
   - search:
-      # Splits identifiers, so that `lag` finds rocinante_link_lag_seconds.
-      separator: '[\s\-_.,:;/=()\[\]{}"]+'
+      # Splits paths and dotted names. Without the underscore, the name of a metric matches only that metric.
+      separator: '[\s\-.,:;/=()\[\]{}"]+'
   - offline
 markdown_extensions:
   - toc: {permalink: true, toc_depth: 3}

@@ -31,8 +31,10 @@ _BACKGROUND_PAGES: Final = (
     "repository/CHANGELOG.md",
     "repository/ansible/CHANGELOG.md",
     "reference/grpc.md",
+    "reference/python.md",
+    "reference/rest.md",
 )
-"""The pages that rank lower in search results."""
+"""The pages that rank lower in search results, because their many headings would displace the guides."""
 
 _commonmark: Final = CommonMarkExtension()
 _linked_files: LinkedFiles

@@ -14,6 +14,7 @@ REFERENCE_DIR: Final = ROOT / "docs" / "reference"
 _CODE_SPAN: Final = re.compile(r"(`[^`]*`)")
 _MARKUP: Final = re.compile(r"[*\\]|<(?=[A-Za-z/!?])|(?<!\w)_|(?<=\])\(")
 _MANUAL_PAGE: Final = re.compile(r"(?<![\w/])docs/([\w/-]+\.md(?:#[\w-]+)?)")
+_CLIENT_MODULE: Final = re.compile(r"(?<![\w/])client/[\w/]+\.py\b")
 
 
 def join_blocks(blocks: Iterable[str]) -> str:
@@ -21,9 +22,10 @@ def join_blocks(blocks: Iterable[str]) -> str:
 
 
 def escape(text: str) -> str:
-    """Converts plain text to Markdown. Code spans are kept, and paths of the manual's pages become links."""
+    """Converts plain text to Markdown. Code spans are kept, and paths of the manual and the client become links."""
     parts = _CODE_SPAN.split(text)
     parts[::2] = [_MANUAL_PAGE.sub(r"[\1](../\1)", _MARKUP.sub(r"\\\g<0>", part)) for part in parts[::2]]
+    parts[::2] = [_CLIENT_MODULE.sub(r"[\g<0>](../../rocinante/\g<0>)", part) for part in parts[::2]]
     return "".join(parts)
 
 

@@ -62,7 +62,7 @@ def _describe(spec: Spec) -> str:
 
 def _render_route(route: RestRoute) -> Iterator[str]:
     spec = route.spec
-    permission = f"`{route.required_permission.text}`" if route.required_permission.text else "none"
+    permission = {"": "none", "any": "any"}.get(route.required_permission.text, f"`{route.required_permission.text}`")
     yield f"### {_title(route)}"
     yield sentence(escape(spec["summary"]))
     yield prose(spec.get("description", ""))
