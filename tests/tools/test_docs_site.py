@@ -18,7 +18,7 @@ pytestmark = [
     pytest.mark.skipif(not (find_spec("mkdocs") or os.environ.get("CI")), reason="`make docs` installs MkDocs"),
 ]
 
-GUIDE = """\
+TUTORIAL = """\
 # Guide
 
 ## `GET /v1/kv` & more
@@ -33,9 +33,9 @@ GUIDE = """\
 
 def build_site(directory: Path, **pages: str) -> subprocess.CompletedProcess[str]:
     (directory / "docs").mkdir()
-    for name, text in {"README": "# Manual\n\n## Guides\n\n- [First steps](guide.md)\n", **pages}.items():
+    for name, text in {"README": "# Manual\n\n## Guides\n\n- [First steps](tutorial.md)\n", **pages}.items():
         (directory / "docs" / f"{name}.md").write_text(text)
-    (directory / "SECURITY.md").write_text("# Policy\n## Scope\n## Scope\n[Back](docs/guide.md#get-v1kv--more)\n")
+    (directory / "SECURITY.md").write_text("# Policy\n## Scope\n## Scope\n[Back](docs/tutorial.md)\n")
     (directory / "example.yaml").write_text("electionMs: 1000\n")
     config = directory / "mkdocs.yml"
     config.write_text((ROOT / "mkdocs.yml").read_text().replace("- tests/", f"- {ROOT}/tests/"))
@@ -44,9 +44,9 @@ def build_site(directory: Path, **pages: str) -> subprocess.CompletedProcess[str
 
 
 def test_site_renders_like_github_and_is_self_contained(tmp_path: Path) -> None:
-    result = build_site(tmp_path, guide=GUIDE)
+    result = build_site(tmp_path, tutorial=TUTORIAL)
     assert result.returncode == 0, result.stderr
-    page = (tmp_path / "site" / "guide.html").read_text()
+    page = (tmp_path / "site" / "tutorial.html").read_text()
     assert "First steps" in page
     assert 'id="get-v1kv--more"' in page
     assert re.search(r"<p>Run:</p>\s*<div[^\n]*<code>rocinante status\n</code></pre></div>\s*</li>\s*<li>", page)
@@ -59,7 +59,9 @@ def test_site_renders_like_github_and_is_self_contained(tmp_path: Path) -> None:
 
 def test_broken_links_and_unlisted_pages_fail_build(tmp_path: Path) -> None:
     broken = ("missing.md", "../absent.yaml", "#no-heading", "../SECURITY.md#scope-2")
-    result = build_site(tmp_path, guide=GUIDE + "".join(f"[link]({url})\n" for url in broken), unlisted="# Page\n")
+    result = build_site(
+        tmp_path, tutorial=TUTORIAL + "".join(f"[link]({url})\n" for url in broken), unlisted="# Page\n"
+    )
     assert result.returncode == 1
     assert "Aborted with 5 warnings" in result.stdout + result.stderr
     for name in (*broken, "unlisted.md"):
