@@ -26,7 +26,9 @@ def cluster_time(ctx: typer.Context) -> None:
 
 @subcommand(app, "show", "rocinante time", "rocinante time show -o json")
 def show_time(ctx: typer.Context) -> None:
-    """Show the cluster time and its offset from the local clock."""
+    """Show the cluster time and its offset from the local clock.
+
+    JSON output: `{now_ms, offset_ms}`."""
     with get_settings(ctx).connect() as client:
         now_ms = client.cluster.status().now_ms
     if not now_ms:
@@ -42,7 +44,9 @@ def set_time(ctx: typer.Context, yes: YesOption = False) -> None:
     """Set the cluster time to the clock of the node that handles the request.
 
     Correct the clocks of all nodes first. The request is rejected if that node's clock differs from the local clock by
-    more than a minute. Flows and stick table entries keep their remaining lifetime."""
+    more than a minute. Flows and stick table entries keep their remaining lifetime.
+
+    JSON output: `{previous_ms, now_ms}`."""
     options = get_settings(ctx)
     confirm_action(f"this sets the cluster time to {_format_utc(_wall_clock_ms())}", yes=yes)
     with options.connect() as client:

@@ -65,7 +65,10 @@ def list_links(ctx: typer.Context) -> None:
     LAG and BEHIND (in records) show how far the local replica of the remote flows is behind. THERE-LAG shows how far
     the remote replica of the local flows is behind. SKEW is how far the remote clock is ahead of this cluster's, and
     appears if it exceeds 5 s. `-o wide` always shows SKEW, and adds how often the replica was compared with its source
-    (VERIFIED) and how often it differed (MISMATCHES). Problems are listed below the table."""
+    (VERIFIED) and how often it differed (MISMATCHES). Problems are listed below the table.
+
+    JSON output: `{datacenter, links: [{datacenter, via, state, lagMs, lagRecords, flows, …}]}`, as in `GET
+    /v1/links`."""
     with get_settings(ctx).connect() as client:
         configured = {view.datacenter for view in client.links()}
         links = client.links(include_removed=True)
@@ -196,20 +199,26 @@ _WIDE_COLUMNS: Columns = {
 @subcommand(app, "pause", "rocinante link pause dc2")
 def pause_link(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
     """Pause replication of flows from a datacenter until `resume`. Flows that were already replicated remain until they
-    expire."""
+    expire.
+
+    JSON output: `{index, flows}`."""
     _run_link_control_command(ctx, datacenter, LinkAction.PAUSE, "paused")
 
 
 @subcommand(app, "resume", "rocinante link resume dc2")
 def resume_link(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
-    """Resume a paused link."""
+    """Resume a paused link.
+
+    JSON output: `{index, flows}`."""
     _run_link_control_command(ctx, datacenter, LinkAction.RESUME, "resumed")
 
 
 @subcommand(app, "resync", "rocinante link resync dc2")
 def resync_link(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
     """Start a full sync of a datacenter's flow table. The existing replica stays in use until the new one is
-    complete."""
+    complete.
+
+    JSON output: `{index, flows}`."""
     _run_link_control_command(ctx, datacenter, LinkAction.RESYNC, "full sync requested")
 
 
@@ -221,7 +230,9 @@ def take_over_flows(ctx: typer.Context, datacenter: DatacenterArgument, yes: Yes
     They are copied to the local origin only if the datacenter is no longer configured. Otherwise the takeover ends when
     it writes flows again.
 
-    On a terminal, the command prompts for confirmation. Otherwise --yes is required."""
+    On a terminal, the command prompts for confirmation. Otherwise --yes is required.
+
+    JSON output: `{index, flows}`."""
     _confirm_takeover_or_forget(ctx, datacenter, "be taken over by", yes)
     _run_link_control_command(ctx, datacenter, LinkAction.TAKEOVER, "{flows} taken over")
 
@@ -232,7 +243,9 @@ def forget_flows(ctx: typer.Context, datacenter: DatacenterArgument, yes: YesOpt
 
     If the datacenter is still configured, its link stays paused until `link resume`.
 
-    On a terminal, the command prompts for confirmation. Otherwise --yes is required."""
+    On a terminal, the command prompts for confirmation. Otherwise --yes is required.
+
+    JSON output: `{index, flows}`."""
     _confirm_takeover_or_forget(ctx, datacenter, "be deleted from", yes)
     _run_link_control_command(ctx, datacenter, LinkAction.FORGET, "{flows} deleted")
     with get_settings(ctx).connect() as client:

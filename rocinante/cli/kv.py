@@ -85,7 +85,9 @@ def put_key(
 ) -> None:
     """Set the value of a key.
 
-    The write is applied exactly once, even if the command has to retry it."""
+    The write is applied exactly once, even if the command has to retry it.
+
+    JSON output: `{key, key_encoding, revision}`, with --previous also `previous` (a key or null)."""
     content = _read_value_to_put(value, file)
     with get_settings(ctx).connect() as client:
         result = client.kv.put(os.fsencode(key), content, previous=previous, ttl=ttl)
@@ -120,7 +122,10 @@ def get_key(
 ) -> None:
     """Show the value of a key, or with --prefix, of all keys that start with KEY.
 
-    The exit status is 1 if the key does not exist."""
+    The exit status is 1 if the key does not exist.
+
+    JSON output: `{key, key_encoding, value, value_encoding, create_revision, mod_revision, version, lease}`, or a list
+    of them with --prefix."""
     name = os.fsencode(key)
     with get_settings(ctx).connect() as client:
         if prefix:
@@ -150,7 +155,9 @@ def delete_keys(
 ) -> None:
     """Delete a key, or with --prefix, all keys that start with KEY.
 
-    Prints the number of deleted keys. A missing key is not an error. On a terminal, --all prompts for confirmation."""
+    Prints the number of deleted keys. A missing key is not an error. On a terminal, --all prompts for confirmation.
+
+    JSON output: `{key, key_encoding, deleted, revision}`."""
     if all_keys and key:
         raise typer.BadParameter("cannot be combined with --all, which deletes all keys", param_hint="'KEY'")
     if key is None and not all_keys:
@@ -180,7 +187,9 @@ def list_keys(
     revision: RevisionOption = 0,
     stale: StaleOption = False,
 ) -> None:
-    """List keys in sorted order, all read at the same revision."""
+    """List keys in sorted order, all read at the same revision.
+
+    JSON output: a list of keys as in `kv get`, without values unless --values is set."""
     with get_settings(ctx).connect() as client:
         items = client.kv.prefix(os.fsencode(prefix), revision=revision, keys_only=not values, serializable=stale)
         _print_key_values(ctx, islice(items, limit) if limit else items, with_value=values)
@@ -198,7 +207,10 @@ def watch_keys(
     """Watch keys and print changes until Ctrl-C.
 
     If the node fails, the watch resumes on another node without losing events. With -o json, each event is printed on
-    one line."""
+    one line.
+
+    JSON output: `{type, revision, key, key_encoding, …}`, with --previous also `previous`. The type is PUT or
+    DELETE."""
     if key.endswith("/") and not prefix:
         print_error(
             f"watching only the key '{escape_unprintable(key)}'; add --prefix to watch all keys that start with it"

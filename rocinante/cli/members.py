@@ -51,7 +51,10 @@ def members(ctx: typer.Context) -> None:
 
 @subcommand(app, "list", "rocinante members list", "rocinante members -o json")
 def list_members(ctx: typer.Context) -> None:
-    """List the members of the cluster."""
+    """List the members of the cluster.
+
+    JSON output: `{members: [{id, name, endpoint, address, port, rest, learner, leader}], changing, index}`, also for
+    the other `members` commands."""
     with get_settings(ctx).connect() as client:
         print_members(ctx, client.cluster.members())
 
@@ -234,7 +237,9 @@ def leader(ctx: typer.Context) -> None:
 
 @subcommand(leader_app, "show", "rocinante leader", "rocinante leader show -o json")
 def show_leader(ctx: typer.Context) -> None:
-    """Show the current leader. The exit status is 3 if no leader is known."""
+    """Show the current leader. The exit status is 3 if no leader is known.
+
+    JSON output: one member, as in `members list`."""
     with get_settings(ctx).connect() as client:
         leader_member = client.cluster.leader()
     if leader_member is None:
@@ -253,7 +258,9 @@ def transfer_leadership(
     ] = None,
 ) -> None:
     """Transfer leadership to another node. The transfer is transparent to clients, and the command returns once that
-    node is the leader."""
+    node is the leader.
+
+    JSON output: `{leader, leader_endpoint}`."""
     cli_settings = get_settings(ctx)
     with cli_settings.connect() as client:
         target_id = find_member(client, to).id if to is not None else 0

@@ -91,7 +91,9 @@ def run_node(
 
 @subcommand(app, "version", "rocinante version", "rocinante version -o json", cls=OfflineCliCommand)
 def show_version(ctx: typer.Context) -> None:
-    """Show the versions of this program, the node-to-node protocol and the data format."""
+    """Show the versions of this program, the node-to-node protocol and the data format.
+
+    JSON output: `{version, protocol_version, data_format, python, compiled}`."""
     python = platform.python_version()
     document = {
         "version": __version__,
@@ -125,7 +127,9 @@ def check_config(ctx: typer.Context, file: Annotated[Path, argument("FILE", "Clu
     """Validate a cluster configuration file. Print each error with its line number and key.
 
     The exit status is 2 if there are errors. On a cluster host, the access files and certificates are also checked.
-    Host names are resolved, and a name that does not resolve produces a warning."""
+    Host names are resolved, and a name that does not resolve produces a warning.
+
+    JSON output: `{valid, problems, warnings}`, and for a valid file `{cluster, datacenter, controllers}`."""
     from rocinante.config import load_config
     from rocinante.config.external_checks import check_tls_files, resolve_host_names
     from rocinante.server.auth.access_file import check_access_config

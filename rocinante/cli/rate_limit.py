@@ -50,7 +50,10 @@ CountOption = Annotated[int | None, limit_option(legacy_name="--count", minimum=
 @subcommand(app, "list", "rocinante limit list", "rocinante limit list -o json")
 def list_limited_clients(ctx: typer.Context, count: CountOption = None) -> None:
     """List the clients that were rate limited in the last ten seconds, with the limit and the front ends that rejected
-    them. The busiest clients are listed first."""
+    them. The busiest clients are listed first.
+
+    JSON output: a list of `{name, key, limit, window_s, resets_ms, refused, per_second, front_ends: [{name,
+    refused}]}`."""
     with get_settings(ctx).connect() as client:
         limited_keys = client.limits.limited()[:count]
     from rocinante.ratelimit import limited_to_json
@@ -103,7 +106,9 @@ def show_usage(
     """Show a client's used and remaining quota for a limit in the current window.
 
     The cluster knows a limit's size only while that limit is rejecting requests. At other times, the LEFT column
-    requires the agent's limits file."""
+    requires the agent's limits file.
+
+    JSON output: a list of `{name, key, window_s, used, limit, left, resets_ms}`."""
     from rocinante.cli.rate_limit_usage import fetch_usage
 
     files = files or ([LOCAL_LIMITS_FILE] if os.access(LOCAL_LIMITS_FILE, os.R_OK) else [])
@@ -131,7 +136,9 @@ def show_usage(
 
 @subcommand(app, "clear", "rocinante limit clear shop.user user=ann")
 def clear_counter(ctx: typer.Context, limit: LimitArgument, key: KeyArgument) -> None:
-    """Reset a rate-limited client's counter for the current window."""
+    """Reset a rate-limited client's counter for the current window.
+
+    JSON output: `{given_back}`."""
     from rocinante.cli.rate_limit_usage import build_no_usage_error
     from rocinante.ratelimit import redact
 

@@ -87,7 +87,10 @@ def save_snapshot(
     """Save a snapshot of a running cluster's state to a file.
 
     The state is read from the first node in --cluster that responds. The file gets its final name only after it has
-    been verified and loaded, so a file that exists can be restored."""
+    been verified and loaded, so a file that exists can be restored.
+
+    JSON output: `{path, cluster, datacenter, lineage, index, term, taken_ms, bytes, digest, keys, flows, sticks,
+    revision}`."""
     with SnapshotWriter(file, replace=force) as writer:
         if data_dir is None:
             state, (cluster, datacenter, lineage) = _save_from_running_node(ctx, file, writer)
@@ -202,7 +205,9 @@ def create_backup(
     """Save a new snapshot to a directory, verify it, and then delete old backups.
 
     rocinante-backup.timer runs this command. It requires a leader, but reads from a follower if one is up to date. It
-    deletes only files that it wrote, and deletes no old backups after a failure."""
+    deletes only files that it wrote, and deletes no old backups after a failure.
+
+    JSON output: the fields of `snapshot save`, and `deleted` with the paths of pruned backups."""
     cli_settings = get_settings(ctx)
     min_free_bytes = _default_min_free_bytes(cli_settings) if min_free_mib is None else min_free_mib * MIB
     with open_backup_directory(directory, history, max_age, min_free_bytes) as backups:
@@ -271,7 +276,9 @@ def _fetch_statuses(client: Client, endpoints: Sequence[str]) -> Iterator[tuple[
 
 @subcommand(app, "verify", "rocinante snapshot verify backup.snap", cls=OfflineCliCommand)
 def verify_snapshot(ctx: typer.Context, file: FileArgument) -> None:
-    """Verify that a snapshot file is complete and can be restored. No running cluster is required."""
+    """Verify that a snapshot file is complete and can be restored. No running cluster is required.
+
+    JSON output: the same as for `snapshot save`."""
     saved = read_header(file)
     state = _load_and_verify_state(read_content(file, saved), saved.bytes, str(file), saved)
     _print_snapshot_summary(ctx, "verified", file, saved, state)
@@ -331,7 +338,10 @@ def restore_snapshot(
 
     Run this command with the same --lineage on every host before starting any node. The new cluster has the members
     listed in the configuration file, which may differ from those of the old cluster. It rejects nodes with data from
-    the old cluster or from a restore with a different --lineage."""
+    the old cluster or from a restore with a different --lineage.
+
+    JSON output: the fields of `snapshot save` without `path`, and `{paths, moved, cluster_id}`. `lineage` is the new
+    one."""
     from rocinante.server.node.restore import create_data_directories, temporary_key_store_factory
 
     saved = read_header(file)

@@ -78,7 +78,10 @@ def show_status(
 ) -> None:
     """Show problems with nodes, links and agents, each with a suggested fix, followed by the status of each node.
 
-    The exit status is 3 if no leader is known or no node responds."""
+    The exit status is 3 if no leader is known or no node responds.
+
+    JSON output: `{cluster, datacenter, leader, leader_endpoint, term, asked, nodes}`. A node that responded has
+    `answered: true` and the fields of `GET /v1/status`; any other has `answered: false` and its peers' view of it."""
     cli_settings = get_settings(ctx)
     with cli_settings.connect() as client:
         if watch:
@@ -353,7 +356,9 @@ def show_top(
         float, option("--interval DURATION", "Refresh interval.", parser=parse_duration(min_s=0.1))
     ] = REFRESH_INTERVAL_S,
 ) -> None:
-    """Show a live view of the load on all nodes until Ctrl-C. With -o json or without a terminal, print once."""
+    """Show a live view of the load on all nodes until Ctrl-C. With -o json or without a terminal, print once.
+
+    JSON output: `{headline, figures}`, which are the health summary and the metrics of each node by ID."""
     cli_settings = get_settings(ctx)
     with cli_settings.connect() as client:
         if cli_settings.is_json_or_yaml:
@@ -430,7 +435,9 @@ def show_events(
     reloads.
 
     Each node stores the events of all nodes, including removed ones. With --follow, each new event is printed on one
-    line."""
+    line.
+
+    JSON output: `{events: [{at_ms, node_name, kind, level, subject, text, node}]}`, oldest first."""
     is_json = get_settings(ctx).is_json_or_yaml
     if follow:
         reject_csv()
@@ -465,7 +472,9 @@ def show_log(
 ) -> None:
     """Show the last entries of a node's Raft log, oldest first.
 
-    The log is read from the first node in --cluster that responds."""
+    The log is read from the first node in --cluster that responds.
+
+    JSON output: a list of `{index, term, kind, size_bytes, commands, committed}`."""
     cli_settings = get_settings(ctx)
     with cli_settings.connect() as client:
         node, _ = find_responding_node(client, cli_settings.resolve_endpoints())

@@ -110,7 +110,9 @@ def list_sticks(
     count: Annotated[int | None, limit_option(legacy_name="--count", minimum=1, maximum=_COUNT_MAX)] = None,
     stale: StaleOption = False,
 ) -> None:
-    """List the stick tables or the entries of one table."""
+    """List the stick tables or the entries of one table.
+
+    JSON output: a list of tables as in `GET /v1/stick`, or of entries as in `stick get`."""
     if table is None:
         if source is not None or is_sum or server is not None or above or count is not None:
             raise typer.BadParameter("these options apply to the entries of a table: specify TABLE")
@@ -170,7 +172,13 @@ def get_entry(
 ) -> None:
     """Show the entry for a key, with one row per load balancer that has its own entry.
 
-    A single argument is treated as a key and looked up in all tables. The exit status is 1 if no entry exists."""
+    A single argument is treated as a key and looked up in all tables. The exit status is 1 if no entry exists.
+
+    An IPv4 address is also found in IPv6 tables, where HAProxy stores it as `::ffff:192.0.2.7`. Unprintable bytes are
+    escaped as in HAProxy's `show table`.
+
+    JSON output: a list of `{table, key, source, left_ms, written_ms, values}`, with `sources` for --sum. A rate is
+    `{per_period, period_ms, …}`, where `per_period` is the value that HAProxy would return."""
     name, key = ("", table) if key is None else (table, key)
     matches: list[FoundStick] = []
     with get_settings(ctx).connect() as client:
@@ -231,7 +239,9 @@ def put_entry(
     keep their values.
 
     The cluster knows a table only while it has entries. If the table is unknown, the command creates it, taking the key
-    type from --type or from the address. The type must match the HAProxy configuration."""
+    type from --type or from the address. The type must match the HAProxy configuration.
+
+    JSON output: `{table, key, index}`."""
     if not table:
         raise typer.BadParameter("must not be empty", param_hint="'TABLE'")
     assignments, ttl_ms = stick_table_input.parse_assignments(values or ()), round((ttl or 0) * 1000)
@@ -281,7 +291,10 @@ def watch_tables(
     table: Annotated[str, argument("TABLE", "Watch only this table.", autocompletion=_complete_tables)] = "",
     snapshot: Annotated[bool, option("--snapshot", "Show the existing entries first.")] = False,
 ) -> None:
-    """Watch stick tables and print writes until Ctrl-C. Expirations are not reported."""
+    """Watch stick tables and print writes until Ctrl-C. Expirations are not reported.
+
+    JSON output: one `{type, index}` per line. PUT adds `table`, `source`, `writer`, `datacenter` and `entries`; DELETE
+    adds `keys` unless a whole table was cleared."""
     with (
         get_settings(ctx).connect() as client,
         client.sticks.watch(table, snapshot=snapshot, timeout_s=get_settings(ctx).effective_timeout_s) as changes,
@@ -309,7 +322,9 @@ def clear_entries(
     """Clear a stick table, one key, or all entries of a server, in all datacenters and HAProxy instances.
 
     HAProxy recreates any entry that it is still using. On a terminal, the command prompts for confirmation before
-    clearing an entire table."""
+    clearing an entire table.
+
+    JSON output: `{cleared, index}`."""
     if key is not None and server is not None:
         raise typer.BadParameter("KEY and --server are mutually exclusive")
     with get_settings(ctx).connect() as client:

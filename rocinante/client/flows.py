@@ -464,7 +464,14 @@ class CommonFlows:
 
 class FlowTableClient(CommonFlows):
     """The flow table API (`client.flows`). Reads are linearizable by default. With `stale`, the node that receives the
-    request serves it from its local table."""
+    request serves it from its local table.
+
+    Identify a flow by text (`tcp 192.0.2.1:41234 > 198.51.100.7:443`, `tcp [2001:db8::1]:41234 > [2001:db8::2]:443`), a
+    `FlowTuple` in either direction, a record, an entry or its ID. Methods that select flows accept the fields of
+    `FlowSelection` as keyword arguments: `list(address="192.0.2.0/24", port=443, tcp_state="ESTABLISHED")`.
+
+    Conditional and partial writes are split into requests of 4,096 records. They return a `FlowOutcome` for one flow,
+    or `FlowOutcomes` in input order."""
 
     def get_many(
         self,
@@ -474,7 +481,7 @@ class FlowTableClient(CommonFlows):
         endpoint: str | None = None,
         timeout_s: float | None = None,
     ) -> FlowLookupResult:
-        """Looks up many flows of one address family in a single request, up to FLOW_LOOKUP_KEYS_MAX.
+        """Looks up many flows of one address family in a single request, up to 32,768.
 
         `flows` is concatenated packed keys, columns of flow tuples, or anything that `get` accepts. The result is
         decoded on demand, as columns or as objects. With `endpoint` (HOST:PORT), only that node is queried. Raises

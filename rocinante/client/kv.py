@@ -54,7 +54,10 @@ class SortTarget(IntEnum):
 
 class KvClient:
     """The key-value API (`client.kv`). Reads are linearizable by default. With `serializable`, the node that receives
-    the request serves it from its local store. `timeout_s` overrides the client's default timeout."""
+    the request serves it from its local store. `timeout_s` overrides the client's default timeout.
+
+    Keys and values are bytes; strings are encoded as UTF-8. The limits are 1 KiB per key, 1,570,816 bytes per value,
+    1.5 MiB per request and 20 MiB per `range` response. A key may outlive its `ttl` by up to 2 s."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -292,7 +295,10 @@ class KvClient:
         An empty key with `prefix` watches all keys. To stop the watch, close it or use it as a context manager.
 
         If no node responds after the watch has started, it waits for up to `timeout_s`, or indefinitely if that is
-        None. It then raises Unavailable, and the next iteration resumes where it stopped."""
+        None. It then raises Unavailable, and the next iteration resumes where it stopped.
+
+        The watch starts on its first iteration, and `close()` stops it from any thread. With `previous`,
+        `event.previous` is the item before the change."""
         watched_range = key_range(key, prefix=prefix, range_end=range_end)
         return KvWatch(
             self._connection,

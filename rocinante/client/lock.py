@@ -124,7 +124,11 @@ class _LockLease:
 
 class DistributedLock(ClosingContext):
     """A distributed lock based on a lease, created by `client.kv.lock`. Only one thread or task may use an instance at
-    a time, so each contender needs its own."""
+    a time, so each contender needs its own.
+
+    The lock `import` uses the keys `import/…`, and the oldest one holds it. It is compatible with `etcdctl lock`.
+    `fence` is a fencing token that increases with each holder. When the lock is lost, `is_held` becomes false,
+    `on_lost` is called, and `release` or the end of the `with` block raises FailedPrecondition."""
 
     def __init__(
         self,

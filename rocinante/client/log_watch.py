@@ -179,7 +179,14 @@ class FlowWatch(LogWatch[FlowChange, flow_pb2.WatchFlowsResponse]):
     """An iterator over the changes of the flow table, in log order.
 
     All nodes send the changes of a log entry in the same order, but may split them into events differently. The resume
-    position therefore counts flows and keys, not events."""
+    position therefore counts flows and keys, not events.
+
+    The watch starts on its first iteration, and `close()` stops it from any thread. `index` is 0 until the initial
+    snapshot has been read. To maintain your own table, index it by `entry.record.key` and remove `change.keys`, because
+    `change.deleted` may list flows in the opposite direction.
+
+    A change with `is_uncommitted` does not advance `index`, and is delivered again after the commit. If the write
+    fails, nothing follows, so the consumer must drop the change after a timeout."""
 
     _method = FLOW_WATCH
 

@@ -250,7 +250,10 @@ class RestClient(CommonClient):
     """A REST client for a Rocinante cluster.
 
     `base_urls` are the URLs of one or more nodes, such as `http://127.0.0.1:8001`, as a list or a comma-separated
-    string. The other arguments are the same as for `Client`."""
+    string. The other arguments are the same as for `Client`.
+
+    It does not support transactions, locks, watches, mirrors, writers or affinities, and reads either one key or a
+    prefix."""
 
     _connection: RestConnection
 

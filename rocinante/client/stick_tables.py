@@ -216,7 +216,9 @@ def decode_stick_changes(message: stick_pb2.StickBatch, index: int, *, batches: 
 
 
 class StickWatch(LogWatch[StickChange, stick_pb2.WatchSticksResponse]):
-    """An iterator over the changes of stick tables, in log order. A log entry is never split across responses."""
+    """An iterator over the changes of stick tables, in log order. A log entry is never split across responses.
+
+    A change with `is_uncommitted` is delivered again after the commit. If the write fails, nothing follows."""
 
     _method = STICK_WATCH
 

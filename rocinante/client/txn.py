@@ -150,7 +150,9 @@ def nested(txn: Txn) -> Operation:
 
 
 class Txn:
-    """A builder for a key-value transaction. `when`, `then` and `otherwise` append to it and return it for chaining."""
+    """A builder for a key-value transaction. `when`, `then` and `otherwise` append to it and return it for chaining.
+
+    In conditions, the version and the revisions of a missing key are 0."""
 
     def __init__(self, connection: Connection | None = None) -> None:
         self._connection = connection

@@ -115,7 +115,10 @@ class FlowColumns:
     initiator's address.
 
     pandas columns can be passed directly. Units are the same as in `FlowRecord`. Nothing is validated until
-    `encode_columns` is called."""
+    `encode_columns` is called.
+
+    Columns are accepted as pandas reads them from a file: numbers as strings or floats, times as dates (UTC unless they
+    have a time zone), and empty cells for a missing backend. Backend names and application data have no columns."""
 
     source: Any
     destination: Any

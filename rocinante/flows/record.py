@@ -169,7 +169,15 @@ class FlowRecord:
 
     The tuples, backend and TCP state may be passed as strings (`tcp 192.0.2.1:41234 > 198.51.100.7:443`,
     `10.0.0.5:8443`, `ESTABLISHED`), which are parsed. An invalid string is kept as is, and causes an error that names
-    its field when the record is written."""
+    its field when the record is written.
+
+    - `backend`, or `backend_name`: the assigned server. Connect to `(backend.host, backend.port)`; the port is 0 if
+      none was given.
+    - `tcp_state`, `flags`, `mark`, and the packet and byte counters of both directions: as in conntrack.
+    - `updated_ms`: the Unix time of the update. The node sets it if it is omitted.
+    - `deadline_ms`: the Unix time at which the flow expires, or `2**64 - 1` for never. The node derives it from
+      `flows.timeouts` if it is omitted.
+    - `application_data`: up to 1,024 bytes that belong to the writer."""
 
     original: FlowTuple
     tcp_state: TcpState = TcpState.NONE

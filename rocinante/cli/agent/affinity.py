@@ -22,7 +22,6 @@ from rocinante.cli.help import argument, option
 
 app = typer.Typer(
     cls=AgentCommandGroup,
-    help="Keep each session on one backend across nginx, Envoy, Caddy and other proxies.",
     epilog=format_examples(
         "rocinante agent affinity --services services.yaml",
         "rocinante -c 192.0.2.11:35001 agent affinity --listen /run/rocinante-affinity/http",
@@ -65,7 +64,24 @@ def affinity(
 
     The proxy asks the agent over HTTP for the backend of each request. If the cluster does not respond within --timeout
     (here 0.25 s by default), the agent decides locally. It reloads a changed file immediately, and keeps the previous
-    services if the file is invalid. SIGHUP also reloads the access token and the cluster configuration."""
+    services if the file is invalid. SIGHUP also reloads the access token and the cluster configuration.
+
+    The agent serves /OPERATION/SERVICE over HTTP, with the session's key in the header X-Affinity-Key. It returns the
+    backend in the body and in X-Affinity-Backend. Invalid input gets a 4xx response with the cause.
+
+    `POST /assign` returns the session's backend, and chooses one if it has none or a dead one.
+
+    `GET /lookup` returns the backend, even a dead one. The status is 404 if there is none, and 503 if the session is
+    unknown here and the cluster is unreachable.
+
+    `POST /learn` binds the session to the backend in X-Affinity-Backend, replacing any other.
+
+    `POST /move` moves the session if it is still on the backend in X-Affinity-Backend. The status is 503 if no other
+    backend accepts a connection.
+
+    `POST /release` deletes the session everywhere.
+
+    `/route` is `/assign` for proxies: it takes any method and the service's cookie or header, and returns no body."""
     if ctx.invoked_subcommand is not None:
         return
     # Imported here because these modules are slow to load, and the subcommands only query a running agent.
@@ -96,7 +112,20 @@ def affinity(
 @subcommand(app, "check", "rocinante agent affinity check services.yaml", cls=OfflineCliCommand)
 def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "The services file.")]) -> None:
     """Validate a services file. Exit with status 0 if it is valid, or print one line per error and exit with status
-    2."""
+    2.
+
+    `services` maps up to 64 names to their settings. A name has at most 16 letters, digits, `.`, `_` and `-`, and
+    starts with a letter. The settings are:
+
+    `cookie` or `header`: where a request has its key, of at most 4,096 bytes (default: the header X-Affinity-Key).
+
+    `ttl`: the lifetime of a session after its last request (default 1h).
+
+    `learned`: whether the backends issue the keys (default false).
+
+    `check`: whether to connect to each backend over TCP once a second (default true).
+
+    `backends`: at most 256, each as IP:PORT or with `address`, `weight` (1 to 1,000) and `draining`."""
     from rocinante.agents.affinity.config import load_services
 
     names = list(load_services(file))

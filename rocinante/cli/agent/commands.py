@@ -37,7 +37,12 @@ def list_agents(
 
     COVERED is the fraction of a gateway's flows that another gateway could take over. WAITING is the number of flows or
     entries not yet written to the cluster. LAG is how far the cluster is behind an agent, or a balancer behind the
-    cluster. JSON, YAML and CSV always include every balancer."""
+    cluster. JSON, YAML and CSV always include every balancer.
+
+    COVERED is sampled from up to 2,048 flows every 10 s. An agent's LAG is the latency of its last write, or how long
+    its writes have been failing. STATE is `silent` after 35 s without a report. A stopped agent is not listed.
+
+    JSON output: `{agents: [{kind, host, place, state, coverage, waiting, lag_ms, …}]}`, as in `GET /v1/agents`."""
     with get_settings(ctx).connect() as client:
         agents = client.cluster.agents()
     print_agents(ctx, agents, show_all=show_all)
@@ -122,7 +127,11 @@ def run_sniffer(
     """Capture TCP and UDP connections from an interface or a capture file and write them to the cluster's flow table.
 
     Only packet headers are read. Capturing from an interface requires root or CAP_NET_RAW. SIGINT and SIGTERM stop the
-    agent after a final write. SIGHUP reloads the access token and the cluster configuration."""
+    agent after a final write. SIGHUP reloads the access token and the cluster configuration.
+
+    Flows from a file get new deadlines, as if their last packets had just arrived. The statistics count dropped packets
+    (the kernel's buffer was full), malformed packets, other packets (neither TCP nor UDP, such as GRE), and evicted
+    flows (above --max-flows)."""
     from rocinante.cli.agent import sniff_run
 
     options = sniff_run.SniffArguments(

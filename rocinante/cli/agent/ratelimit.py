@@ -37,7 +37,6 @@ if TYPE_CHECKING:
 
 app = typer.Typer(
     cls=AgentCommandGroup,
-    help="Enforce global rate limits across Envoy, nginx and other front ends.",
     epilog=format_examples(
         "rocinante agent ratelimit --limits limits.yaml",
         "rocinante -c 192.0.2.11:35001 agent ratelimit --listen 127.0.0.1:8081 --limits /etc/rocinante/limits",
@@ -110,7 +109,17 @@ def ratelimit(
 
     The agent serves Envoy's rate limit service and HTTP on the same port. It reloads changed files immediately, and
     keeps the previous limits if a file is invalid. SIGINT and SIGTERM stop the agent after it has written its final
-    counts. SIGHUP reloads the limits, the access token and the cluster configuration."""
+    counts. SIGHUP reloads the limits, the access token and the cluster configuration.
+
+    Each --listen address serves Envoy's rate limit service, gRPC health checks for any service name, and HTTP:
+
+    `/limit/DOMAIN?key=value&…` responds to any method with 200 or 429, and `/auth/DOMAIN?key=value&…` with 200 or 403.
+    Several keys form one descriptor, in their order. `POST /json` responds with 200 or 429 and the JSON of
+    envoyproxy/ratelimit. `/rlconfig` lists the current limits, one per line. `/metrics`, `/healthcheck` and `/ready`
+    are for monitoring.
+
+    Responses carry RateLimit-Limit, RateLimit-Remaining and RateLimit-Reset (seconds) for the limit with the lowest
+    remaining quota, as in the IETF drafts up to 06. A rejection also has Retry-After."""
     if ctx.invoked_subcommand is not None:
         return
     # Imported here because these modules are slow to load, and the subcommands only query a running agent.
@@ -170,7 +179,28 @@ FilesArgument = Annotated[list[Path], argument("FILE…", "Limits files, or dire
 @subcommand(app, "check", "rocinante agent ratelimit check limits.yaml", cls=OfflineCliCommand)
 def check_limits(ctx: typer.Context, files: FilesArgument) -> None:
     """Validate limits files. Exit with status 0 if they are valid, or print one line per error and exit with status
-    2."""
+    2.
+
+    A file has a `domain` and a list of `descriptors`, with these fields:
+
+    `key`, `value`: what the descriptor matches. Without `value`, each value has its own limit. `*` in a value matches
+    any text. An exact value takes precedence over a pattern, and a pattern over a descriptor without a value.
+
+    `rate_limit`: `unit` (second, minute, hour, day, week, month or year) and `requests_per_unit`, or `unlimited: true`.
+    Without it, every request passes. Windows are aligned to the Unix epoch; a month has 30 days and a year 365.
+
+    `rate_limit.name`, `rate_limit.replaces`: if a request matches both limits, the one named in `replaces` is ignored.
+
+    `descriptors`: the next level, for requests with one more key.
+
+    `shadow_mode`: counts, but rejects nothing.
+
+    `quota_mode`: with several such limits, a request is rejected only when all are exhausted. Those with the same
+    `backend_name` and `model_name_override` (Envoy AI Gateway) count as one.
+
+    `share_threshold`: all values that match the `*` count together.
+
+    `detailed_metric`, `value_to_metric`: exports metrics for each value."""
     from rocinante.agents.ratelimit.config import load_rules
     from rocinante.agents.ratelimit.metrics import format_limit_count
 

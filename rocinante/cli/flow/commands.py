@@ -129,7 +129,14 @@ def put_flows(
     ignored; use --origin instead.
 
     With --if-absent or --if-backend, the command prints the winning record, and the exit status is 4 if that is not the
-    submitted one. If both are set, either condition is sufficient."""
+    submitted one. If both are set, either condition is sufficient.
+
+    FILE may also contain JSON Lines, and a null field counts as missing. Conditional writes are sent in batches of
+    4,096 flows. The exit status is 1 if a flow has expired on arrival because the cluster time is ahead of this host's
+    clock.
+
+    JSON output: `{records, index}`, and `ended` if some flows had already expired. With a condition, the same as for
+    `flow update`."""
     now_ms = int(time.time() * 1000)
     if file != ["session"] and (session := options.parse_session_arguments(file or (), zone)):
         file = [str(session._replace(zone=0))]
@@ -179,7 +186,9 @@ def get_flows(
 ) -> None:
     """Show flows by ID, one flow by its protocol and endpoints in either direction, or a session by its key.
 
-    The exit status is 1 if any of the flows does not exist."""
+    The exit status is 1 if any of the flows does not exist.
+
+    JSON output: a list of flows as in the REST API."""
     requested = options.parse_flow_arguments(ids, protocol, source, destination, zone)
     with get_settings(ctx).connect() as client:
         entries = client.flows.get(requested, stale=stale)
@@ -224,7 +233,9 @@ def list_flows(
     """List flows.
 
     A flow must match all specified filters. If a filter is repeated, any of its values may match. --sort shows at most
-    10,000 flows."""
+    10,000 flows.
+
+    JSON output: a list of flows as in the REST API, or `{flows}` with --count."""
     query = options.get_flow_query(ctx)
     with get_settings(ctx).connect() as client:
         if count:
@@ -256,7 +267,10 @@ def count_flows(
 ) -> None:
     """Count flows by backend, source or destination, and by TCP state, largest count first.
 
-    --by source and --by destination read all matching flows, which is slower on a large table."""
+    --by source and --by destination read all matching flows, which is slower on a large table.
+
+    JSON output: `{flows, counts: [{flows, tcp_state, backend, backend_name}]}`. With --by, `counts` has `{source,
+    flows}` or `{destination, flows}`."""
     query = options.get_flow_query(ctx)
     with get_settings(ctx).connect() as client:
         if by is FlowCountGrouping.BACKEND:
@@ -283,7 +297,10 @@ def watch_flows(
     """Watch flows and print changes until Ctrl-C.
 
     If the node fails, the watch resumes on another node without losing events. With -o json, each event is printed on
-    one line."""
+    one line.
+
+    JSON output: `{type, index}`. PUT adds `origin` and `flows`; DELETE and EXPIRE add `origin` and `ids`. RESET and
+    SYNCED enclose a snapshot."""
     query = options.get_flow_query(ctx)
     with (
         get_settings(ctx).connect() as client,
@@ -323,7 +340,9 @@ def show_top(
     directions.
 
     Rates are computed from two consecutive updates, so a flow appears after its second update. With -o json or without
-    a terminal, the command watches for one interval and prints once."""
+    a terminal, the command watches for one interval and prints once.
+
+    JSON output: a list, busiest first, with `bytes_per_second`, `packets_per_second` and the fields of `flow list`."""
     from rocinante.cli.flow.top import FlowRateMonitor, show_top_flows_live, show_top_flows_once
 
     query = options.get_flow_query(ctx)
@@ -364,7 +383,12 @@ def delete_flows(
 
     Prints the number of deleted flows. A missing flow is not an error. The exit status is 1 if matching flows of
     another origin were skipped, except with --all. With filters, the table is scanned incrementally, so flows that are
-    written concurrently may remain."""
+    written concurrently may remain.
+
+    If the link to the datacenter in --origin is paused, only the local replica is dropped. `--origin '*'` adds the
+    flows that were written to this cluster under another origin.
+
+    JSON output: `{deleted, index}`, and `skipped` if flows of another origin remain."""
     flows = options.get_flows_or_query(ctx, all_flows=all_flows, standalone_option=origin)
     with get_settings(ctx).connect() as client:
         if isinstance(flows, list):
@@ -396,7 +420,10 @@ def cut_connections(
     deletes them if it reconnects within a day. New connections are not blocked, so add a firewall rule first.
 
     The exit status is 1 if no gateway is connected. In that case the records are marked, but the connections are not
-    closed."""
+    closed.
+
+    JSON output: `{cut, index, gateways}`, with the number of marked records and of the gateways and IPVS directors that
+    are connected to this cluster."""
     flows = options.get_flows_or_query(ctx, all_flows=all_flows, origin=origin)
     with get_settings(ctx).connect() as client:
         if isinstance(flows, list):

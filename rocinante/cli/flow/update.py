@@ -80,7 +80,10 @@ def update_flows(
     """Update the specified fields of existing flows and keep the others. --flag adds a flag.
 
     Prints each flow's record after the write. The exit status is 4 if a flow does not exist or its backend does not
-    match --if-backend."""
+    match --if-backend.
+
+    JSON output: `{records, index, results: [{applied, flow}]}` in input order, without `flow` if there is no live
+    record."""
     now_ms = int(time.time() * 1000)
     option_fields = options.collect_record_fields(
         now_ms,
@@ -117,7 +120,10 @@ def renew_flows(
     """Set the deadline of existing flows to the current cluster time plus --ttl.
 
     Prints each flow's record after the write. The exit status is 4 if a flow does not exist or its backend does not
-    match --if-backend."""
+    match --if-backend.
+
+    JSON output: `{records, index, results: [{applied, flow}]}` in input order, without `flow` if there is no live
+    record."""
     assert ttl is not None, "the option is required"
     tuples = _parse_tuples(flows, protocol, source, destination, zone)
     with get_settings(ctx).connect() as client:

@@ -55,7 +55,23 @@ _CHOOSE_ATTEMPTS_MAX: Final = 8
 
 
 class FlowAffinity(ClosingContext):
-    """Looks up and assigns the backends of flows. Created by `client.flows.affinity`."""
+    """Looks up and assigns the backends of flows. Created by `client.flows.affinity`.
+
+    It is thread-safe. In asyncio, use `async with`, and await all methods except `get`.
+
+    - Renewal: every lookup counts as use, and a flow expires between one and two `ttl` after its last use. `close`
+      sends the outstanding renewals, for up to 2 s; after a crash, a flow can expire a third of `ttl` after its last
+      use. A flow in use whose record expired or was lost is claimed again with the same backend. A deleted flow is not.
+    - Outages: after one timeout or error, calls return the local choice without waiting, until the cluster responds in
+      time again. The writes continue in the background: first moves and releases, then lost records, then claims, which
+      get only the rest of their TTL. `problem` also reports three fallbacks in a row.
+    - A full flow table rejects only new flows. They use the local choice, and are claimed when there is space.
+    - Records without a backend, such as the sniffer's, are claimed like missing ones, and keep their other fields.
+    - Changes of flows that the filters do not select are noticed only at their renewal.
+    - Above `flows_max`, an evicted flow is read again, but an unconfirmed choice is lost. Above `bytes_max`, the
+      affinity continues without a mirror until it is recreated, and `problem` reports why.
+    - In a forked worker, call `wait` again. Until the worker is ready, `get_or_assign` proposes the backends that the
+      parent knew."""
 
     def __init__(
         self,
@@ -196,7 +212,11 @@ class FlowAffinity(ClosingContext):
 
         For a new flow, claims the result of `choose()` in the cluster and returns the backend of the winning claim. If
         the cluster does not respond within `timeout_s`, returns the local choice and completes the claim in the
-        background."""
+        background.
+
+        `choose` runs in the caller, one call at a time, and returns a `Backend`, `"address:port"` or `(address, port)`;
+        resolve host names first. Concurrent callers for one flow share one claim, and concurrent claims share one
+        request. The returned `Backend` is interchangeable with its string in comparisons, sets and dictionary keys."""
         return self.get(flow) or self._assign_backend(flow, choose)
 
     def _assign_backend(self, flow: FlowTuple | str, choose: BackendChooser) -> Backend:

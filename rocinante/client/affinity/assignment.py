@@ -23,7 +23,8 @@ class ConflictReason(StrEnum):
     FALLBACK = "fallback"
     """This process used its own choice before the cluster confirmed it, and another one won."""
     DATACENTER = "datacenter"
-    """Another datacenter wrote the flow concurrently, or while its link was down."""
+    """Another datacenter wrote the flow concurrently, or its change took over 2 s to arrive, as it does while its
+    link is down. This is inferred from timestamps."""
     LOST = "lost"
     """The record expired or was lost while the flow was in use, and another load balancer claimed it."""
 

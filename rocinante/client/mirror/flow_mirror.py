@@ -55,7 +55,23 @@ from rocinante.tables.record_copies import are_copies, read_deadline_ms
 
 
 class FlowMirror(BaseMirror):
-    """A live local copy of the flow table, created by `client.flows.mirror`."""
+    """A live local copy of the flow table, created by `client.flows.mirror`.
+
+    It supports `len(mirror)`, `flow in mirror` and `for entry in mirror`, also in asyncio. Reads are thread-safe.
+
+    - The mirror reads from a random follower or learner, and from the leader only if none accepts it. If its node dies
+      or is partitioned, it resumes from another without a gap. If the cluster was wiped, restored or rolled back, it
+      reloads.
+    - Log entries are applied atomically. An expired flow stays for about a second, or for as long as the cluster is
+      unreachable.
+    - An IPv4 flow uses 358 bytes, or 106 with `columns_only`. Above `bytes_max`, lookups raise ResourceExhausted. The
+      mirror reloads when the table has shrunk, or else about once an hour.
+    - `origin="dc1"` selects one datacenter's flows; otherwise the newest record of each flow is used. Filters on state
+      or backend save memory but not traffic, because the mirror applies them locally. With flows of several
+      datacenters, such a mirror also needs 106 bytes for every record, matching or not.
+    - Processes that share a mirror must use the same user, release, endpoints, token and filters. If the one that
+      follows the cluster exits, another takes over within half a second, and the last one removes the files. An IPv4
+      flow uses 290 bytes, lookups take about 50 % longer, and `on_change` is not supported."""
 
     _table: MirrorReadMixin
     """The current table, or a placeholder while none is available."""

@@ -65,7 +65,11 @@ class _KeyTable:
 
 
 class KeyMirror(StreamingMirror[_KeyTable]):
-    """A live local copy of the keys under a prefix, created by `client.kv.mirror`."""
+    """A live local copy of the keys under a prefix, created by `client.kv.mirror`.
+
+    It supports `len(mirror)`, `key in mirror` and `for item in mirror`, also in asyncio. Revisions are applied
+    atomically, in order and without gaps. `on_change` receives only the changes after the initial sync, as `KvEvent`
+    without `previous`."""
 
     def __init__(
         self,

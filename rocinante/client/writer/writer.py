@@ -109,7 +109,17 @@ def build_update_template(
 
 
 class FlowWriter(ClosingContext):
-    """Buffers flow records and writes them to the cluster in batches. Created by `client.flows.writer`."""
+    """Buffers flow records and writes them to the cluster in batches. Created by `client.flows.writer`.
+
+    - Updates of one flow stay in order. Pending records of the same flow are coalesced, and the last one wins.
+    - When the buffer is full, `put` blocks, or raises ResourceExhausted with `when_full="raise"`.
+    - While the cluster is unavailable, the writer buffers records and logs one warning. `flush`, `until` and the future
+      of `submit` report OutcomeUnknown after `timeout_s`, and the writer keeps retrying, unless `when_unavailable` is
+      "fail".
+    - A batch fails if the cluster rejects it, or if the writer is closed first. It also fails if its response was lost
+      and the cluster has since dropped the session (after an hour), because a retry could apply it twice. The next
+      `flush`, `barrier` or `close` raises the error; with `on_batch`, that callback gets the error and the records.
+    - Pending records are flushed when the client is closed, at process exit and on SIGTERM."""
 
     def __init__(
         self,
