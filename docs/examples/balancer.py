@@ -1,6 +1,11 @@
 """A TCP and UDP round-robin load balancer. All instances of a service send a client to the same backend.
 
-Example: python balancer.py 8080 10.0.0.5:80 10.0.0.6:80. Set ROCINANTE_CLUSTER to select the cluster."""
+Example: python balancer.py 8080 10.0.0.5:80 10.0.0.6:80. Set ROCINANTE_CLUSTER to select the cluster.
+
+A client moves only after another backend has accepted its connection or, over UDP, has replied. The list of backends
+applies to new clients, so instances can have different lists during a rollout. A dead UDP backend is detected only
+through ICMP. For UDP on a multihomed host, listen on the address that clients use. A client that is idle for 10 minutes
+can get another backend for its next connection."""
 
 import argparse
 import asyncio

@@ -157,6 +157,8 @@ def delete_keys(
 
     Prints the number of deleted keys. A missing key is not an error. On a terminal, --all prompts for confirmation.
 
+    An empty prefix is rejected; use --all.
+
     JSON output: `{key, key_encoding, deleted, revision}`."""
     if all_keys and key:
         raise typer.BadParameter("cannot be combined with --all, which deletes all keys", param_hint="'KEY'")

@@ -7,7 +7,8 @@
     zone         64999
 
 No packet has a multicast source (ff00::/8), so a session never collides with a connection. The cluster never sees the
-key, which is often a credential. The mapping is a stored format: docs/sessions.md and www/js/session-flow.js repeat it.
+key, which is often a credential. The mapping is a stored format: docs/internals/flow-format.md and
+www/js/session-flow.js repeat it.
 
 A *listing* records that some affinity agent has a backend in its file. Its key is the backend, and its source port is
 1, so that no session key can produce it."""

@@ -1,6 +1,6 @@
 """Converts between conntrack entries and flow records, and compares records. Performs no I/O.
 
-A record contains everything that another gateway needs to continue the connection (docs/conntrack.md). It always
+A record contains everything that another gateway needs to continue the connection. It always
 includes the reply tuple, even without NAT, which distinguishes gateway records from those of a sniffer or load
 balancer.
 

@@ -45,7 +45,7 @@ TCP_STATES: Final = {
     TcpState.FIN_WAIT: (4, 120), TcpState.CLOSE: (4, 10), TcpState.CLOSE_WAIT: (3, 60),
     TcpState.SYN_RECV: (1, 60), TcpState.LAST_ACK: (1, 30),
 }  # fmt: skip
-"""For each TCP state, its percentage of the TCP flows and its idle timeout in seconds (docs/flows.md)."""
+"""For each TCP state, its percentage of the TCP flows and its idle timeout in seconds (`flows.timeouts`)."""
 UDP_TIMEOUT_S, UDP_STREAM_TIMEOUT_S, ICMP_TIMEOUT_S = 30, 120, 30
 SERVERS: Final = range(1, 65)
 """Numbers of the servers behind each service. Traffic is proportional to 1/rank, so the busiest one has about a fifth

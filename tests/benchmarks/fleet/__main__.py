@@ -8,7 +8,8 @@
     idle       node CPU for 1,000 idle mirroring balancers (Rocinante only)
     start      200 balancers start together with 1,000,000 flows, during claims (Rocinante only)
 
-docs/benchmarks.md describes the method. For profiling: `mirror --systems rocinante --rounds 1 --rate 5000`."""
+docs/internals/benchmarks.md describes the method.
+For profiling: `mirror --systems rocinante --rounds 1 --rate 5000`."""
 
 from __future__ import annotations
 

@@ -70,8 +70,8 @@ def adapt_to_test_cluster(line: str, cluster: Cluster) -> str:
 def test_documents_contain_examples() -> None:
     assert EXAMPLES_BY_DOCUMENT.keys() >= {
         "access.md",
+        "command.md",
         "etcd.md",
-        "flows.md",
         "haproxy.md",
         "install.md",
         "operations.md",

@@ -18,7 +18,7 @@ def test_mapping_matches_the_manual() -> None:
     assert flow == "253 [ffc7:8513:7395:fd39:1e89:d808:c987:bc5a]:0 > [7765:6200::]:0 zone 64999"
     assert flow.source == b"\xff" + sha256(b"web\0ann").digest()[:15]
     assert pack_session_id("web", "ann") == flow.key()
-    assert flow.source_host in (ROOT / "docs" / "sessions.md").read_text()
+    assert flow.source_host in (ROOT / "docs" / "internals" / "flow-format.md").read_text()
     assert session_flow("web", "é") == session_flow("web", b"\xc3\xa9")
 
 
