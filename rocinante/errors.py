@@ -94,10 +94,14 @@ class Unauthenticated(RocinanteError):
 
 
 class NotFound(RocinanteError):
+    """The object that the request names does not exist. Nothing was changed."""
+
     code = Code.NOT_FOUND
 
 
 class AlreadyExists(RocinanteError):
+    """The object that the request would create already exists. Nothing was changed."""
+
     code = Code.ALREADY_EXISTS
 
 

@@ -122,7 +122,7 @@ class Client(CommonClient):
     - `cert`, `key`: the client's certificate and private key files. They default to ROCINANTE_CERT and
       ROCINANTE_KEY.
 
-    The client ignores `http_proxy`."""
+    The client ignores the environment variable http_proxy."""
 
     def __init__(self, endpoints: str | Iterable[str] | None = None, **options: Unpack[Options]) -> None:
         self._connection = Connection(endpoints, **options)

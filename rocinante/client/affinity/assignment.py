@@ -53,8 +53,11 @@ class AffinityStats:
     fallbacks: int
     """Number of locally chosen backends that were returned before the cluster confirmed them."""
     reassignments: int
+    """Number of moves off a failed backend by this process."""
     releases: int
+    """Number of flows that this process released."""
     renewals: int
+    """Number of flow deadlines that this process renewed."""
     evictions: int
     """Number of flows evicted from memory to stay within `flows_max`."""
     errors: int

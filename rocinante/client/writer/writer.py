@@ -121,6 +121,9 @@ class FlowWriter(ClosingContext):
       `flush`, `barrier` or `close` raises the error; with `on_batch`, that callback gets the error and the records.
     - Pending records are flushed when the client is closed, at process exit and on SIGTERM."""
 
+    counters: WriterCounters
+    """The statistics of this writer."""
+
     def __init__(
         self,
         connection: Connection,
