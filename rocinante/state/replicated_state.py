@@ -52,7 +52,10 @@ class ReplicatedState:
         self.tables = FlowTables(partial(FlowRowStore, entry=self.entry), self.entry)
         self.tables.duplicates, links = DuplicateFlowCounter(), self.tables.links
         self.sticks = StickTables(
-            self.entry, lambda: self.cluster_version, lambda: links.max_skew_ms, lambda: bool(links.imports)
+            self.entry,
+            lambda: self.cluster_version,
+            lambda: links.max_skew_ms,
+            lambda: links.tracks_changes or bool(links.imports),
         )
 
     @property

@@ -116,6 +116,8 @@ class LinkImportState(NamedTuple):
     """Size of the key writes skipped for lack of capacity since the start of the last full sync."""
     skipped_sticks: int = 0
     """Number of stick entries skipped likewise. Neither makes the replica of the flows `incomplete`."""
+    awaits_skipped_data: bool = False
+    """Whether the running full sync has yet to bring keys or stick entries that were skipped before it."""
 
     @property
     def has_skipped_shared_data(self) -> bool:
@@ -124,7 +126,7 @@ class LinkImportState(NamedTuple):
     @property
     def lacks_data(self) -> bool:
         """Whether the link's position has passed skipped data of any kind."""
-        return self.incomplete or self.has_skipped_shared_data
+        return self.incomplete or self.has_skipped_shared_data or self.awaits_skipped_data
 
     @property
     def replica_info(self) -> ReplicaInfo:

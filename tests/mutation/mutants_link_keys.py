@@ -201,6 +201,12 @@ LINK_KEYS: Final = (
         test=f"{SCENARIOS}::test_full_key_store_passes_other_data_and_recovers_by_itself",
     ),
     rule_mutant(
+        "K6",
+        "a link counts as complete when its sync starts",
+        ("state/datacenter_links/apply.py", "awaits_skipped_data=has_skipped", "awaits_skipped_data=False"),
+        test=f"{KEY_RULES}::test_full_store_skips_puts_applies_deletions_and_catches_up",
+    ),
+    rule_mutant(
         "T1",
         "the last arrival wins",
         (ROWS, "stamps[last[existing]] > row_stamps", "True"),
@@ -283,6 +289,12 @@ LINK_KEYS: Final = (
         "a cleared write is reissued",
         (NEW_ENTRIES, "& ~is_replaced", ""),
         test=f"{STICK_RULES}::test_cleared_write_does_not_survive_in_place_of_new_entry",
+    ),
+    rule_mutant(
+        "T3",
+        "a wiped datacenter records no new entries",
+        ("state/replicated_state.py", "links.tracks_changes or ", ""),
+        test=f"{STICK_RULES}::test_clear_spares_entry_that_wiped_site_wrote_before_its_first_import",
     ),
     rule_mutant(
         "T4",

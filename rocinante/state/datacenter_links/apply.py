@@ -110,7 +110,8 @@ def apply_link_import(state: ReplicatedState, body: memoryview) -> LinkImportRes
     sticks = _import_sticks(state, command, valid_changes)  # must come first, because it can raise
     if command.flags & LinkImportFlags.FULL_SYNC_START:
         tables.mark_origin_for_sweep(origin)
-        old_link = old_link._replace(skipped_key_bytes=0, skipped_sticks=0)
+        has_skipped = old_link.awaits_skipped_data or old_link.has_skipped_shared_data
+        old_link = old_link._replace(skipped_key_bytes=0, skipped_sticks=0, awaits_skipped_data=has_skipped)
     changes: list[FlowChangeEvent] = []
     records, skipped = _import_flows(tables, command, valid_changes, changes)
     key_import = KeyImport(command.source_state.key_ceiling_bytes, old_link.skipped_key_bytes)
@@ -130,6 +131,7 @@ def apply_link_import(state: ReplicatedState, body: memoryview) -> LinkImportRes
         rejected=old_link.rejected + rejected + sticks.rejected + rejected_keys,
         skipped_key_bytes=key_import.skipped_bytes,
         skipped_sticks=old_link.skipped_sticks + sticks.skipped,
+        awaits_skipped_data=old_link.awaits_skipped_data and not command.flags & LinkImportFlags.FULL_SYNC_DONE,
     )
     links.set(
         origin, _with_source_sync_state(new_link, command, skipped) if state.cluster_version.causal_links else new_link

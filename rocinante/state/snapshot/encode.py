@@ -70,7 +70,7 @@ END_LAYOUT: Final = struct.Struct(">QQQQ")
 TOMBSTONES_LAYOUT: Final = struct.Struct(">BQQ")
 LINK_LAYOUT: Final = struct.Struct(">QQIQQBQ")
 REPLICA_LAYOUT: Final = struct.Struct(">QQqQ?")
-SKIPPED_LAYOUT: Final = struct.Struct(">QQ")
+SKIPPED_LAYOUT: Final = struct.Struct(">QQ?")
 LIVE_COUNT_LAYOUT: Final = struct.Struct(">I")
 LEASED_LAYOUT: Final = struct.Struct(">q")
 _SECTION_BYTES: Final = 256 * 1024
@@ -366,8 +366,9 @@ def _encode_replica_sections(imports: Mapping[str, LinkImportState]) -> Iterator
     for origin, link in sorted(imports.items()):
         fixed = REPLICA_LAYOUT.pack(*link.epoch_position, link.skew_ms, link.skipped, link.incomplete)
         yield Tag.REPLICA, encode_origin(origin) + fixed + encode_positions(link.epochs)
-        if link.has_skipped_shared_data:
-            yield Tag.SKIPPED, encode_origin(origin) + SKIPPED_LAYOUT.pack(link.skipped_key_bytes, link.skipped_sticks)
+        if link.has_skipped_shared_data or link.awaits_skipped_data:
+            skipped = SKIPPED_LAYOUT.pack(link.skipped_key_bytes, link.skipped_sticks, link.awaits_skipped_data)
+            yield Tag.SKIPPED, encode_origin(origin) + skipped
 
 
 def _encode_tombstone_sections(tombstone_logs: Iterable[FrozenTombstoneLog]) -> Iterator[_Section]:

@@ -50,7 +50,8 @@ class Tag(IntEnum):
     """The replica state of one link, from cluster version 5: `u8 length | origin | u64 epoch | u64 last | i64 skew_ms |
     u64 skipped | u8 incomplete | positions`."""
     SKIPPED = 45
-    """What a link has skipped besides flows, if any: `u8 length | origin | u64 key bytes | u64 stick entries`."""
+    """What a link has skipped besides flows, if any: `u8 length | origin | u64 key bytes | u64 stick entries |
+    u8 awaits skipped data`."""
     NEW_STICKS = 46
     """The recent new entries of one stick table: `u16 length | definition | u16 length | source | (key | i64 ms)…`."""
     CHANGES = 23

@@ -286,10 +286,15 @@ class _StateBuilder:
     def load_skipped(self, payload: bytes) -> None:
         links = self._state.tables.links
         origin, offset = decode_origin(payload, 0)
-        key_bytes, sticks = encode.SKIPPED_LAYOUT.unpack(payload[offset:])
+        key_bytes, sticks, is_awaited = encode.SKIPPED_LAYOUT.unpack(payload[offset:])
         if origin not in links.imports:
             raise SnapshotError(f"snapshot: the skipped data of origin {origin!r} has no matching link")
-        links.set(origin, links.imports[origin]._replace(skipped_key_bytes=key_bytes, skipped_sticks=sticks))
+        links.set(
+            origin,
+            links.imports[origin]._replace(
+                skipped_key_bytes=key_bytes, skipped_sticks=sticks, awaits_skipped_data=is_awaited
+            ),
+        )
 
     def load_new_sticks(self, payload: bytes) -> None:
         load_new_entry_log(self._state.sticks, payload)

@@ -18,7 +18,9 @@ REGRESSION_SEEDS = (
     # The first faults that the oracle found: P3, P5, F4, F7, E3, C2, R5, R6 and R7.
     *(169, 213, 238, 413, 523, 527, 540, 836, 1027, 1042, 1069),
     176,  # renewals across a failover: F6, R7
+    308,  # a wiped datacenter lost a stick entry to an earlier clear: T3
     517,  # a second replica reopened a closed flow: R4
+    1180,  # a hub reported skipped keys as complete during its sync: K6
     *(1931, 1964),  # an expiry left no tombstone (E3), and a rewound datacenter recovered only its own key writes (K3)
     *(2868, 3180),  # a deletion was confirmed before it had arrived: P5
     3495,  # a skipped record revived a closed flow: E3

@@ -308,6 +308,9 @@ def test_full_store_skips_puts_applies_deletions_and_catches_up() -> None:
     assert state_digest(restarted) == state_digest(two.machine)
     resync(one, two)
     assert list(one.keys()) == [b"k/a", b"k/b"], "a skipped key is not a deleted one"
+    two.do(CommandKind.LINK_SET, encode_link_action("dc1", LinkSetAction.RESYNC))
+    KeyLink(two, one).step()
+    assert copy_machine(two.machine).imports["dc1"].lacks_data, "a hub reports this until the sync is complete"
     resync(two, one)
     assert two.keys() == one.keys()
     assert not two.machine.imports["dc1"].lacks_data

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
-from rocinante.state.datacenter_links.commands import LinkSourceState
+from rocinante.state.command import CommandKind
+from rocinante.state.datacenter_links.commands import LinkSourceState, encode_incarnation
 from rocinante.state.stick_tables import constants
 from rocinante.stick_tables.batch import StickEntry
 from tests.unit.state.harness import Driver, copy_machine
@@ -22,7 +23,7 @@ class Site(Datacenter):
     def __init__(self, name: str, cluster_version: int = 6) -> None:
         super().__init__(name, 0, cluster_version)
         self.source_state = LinkSourceState(is_causal=True)
-        import_changes(self.driver, origin="other")
+        self.driver.do(CommandKind.LINK_EPOCH, encode_incarnation(1))
 
     def import_from(self, other: Datacenter, changes: bytes, now_ms: int) -> None:
         assert import_changes(self.driver, changes, origin=other.name, local_ms=now_ms, source_state=self.source_state)
@@ -107,6 +108,14 @@ def test_reissued_entry_is_ordered_by_its_time_against_writes_after_clear() -> N
         one.put(15, key, b"banned")
     two.put(18, 1, b"later")
     assert converge(one, two, 20) == {0: b"banned", 1: b"later"}
+
+
+def test_clear_spares_entry_that_wiped_site_wrote_before_its_first_import() -> None:
+    _, two = make_pair()
+    two.clear(10)
+    wiped = Site("dc3")
+    wiped.put(15, 2, b"banned")
+    assert converge(wiped, two, 20) == {2: b"banned"}
 
 
 def test_clear_removes_received_entry_despite_slower_clock() -> None:
