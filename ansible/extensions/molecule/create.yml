@@ -4,12 +4,6 @@
   gather_facts: false
   vars_files: [inventory/group_vars/all.yml]
   tasks:
-    - name: Remove the lab of an interrupted run
-      ansible.builtin.command:
-        argv: ["{{ lab_tool_python }}", -m, tests.e2e.hosts, down, "{{ lab_name }}"]
-        chdir: "{{ lab_source }}"
-      changed_when: true
-
     - name: Build the test packages
       ansible.builtin.command:
         argv: "{{ [lab_tool_python, '-m', 'tests.e2e.hosts', 'packages'] + lab_package_options }}"

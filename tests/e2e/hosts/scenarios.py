@@ -93,6 +93,9 @@ def run_scenario(name: str, molecule: Path, timeout_s: float, *, keep: bool) -> 
     }
     error = ""
     with log.open("w") as file:
+        if keep:  # --destroy=never also skips the first destroy step, which resets the state of an earlier run
+            command = [str(molecule), "destroy", "--scenario-name", name]
+            subprocess.run(command, cwd=COLLECTION, env=environment, stdout=file, stderr=file, check=False)
         process = subprocess.Popen(
             [molecule, "test", "--scenario-name", name, "--destroy", "never" if keep else "always"],
             cwd=COLLECTION, env=environment, stdin=subprocess.DEVNULL, stdout=file, stderr=file, start_new_session=True,

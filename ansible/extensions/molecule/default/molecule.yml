@@ -2,7 +2,7 @@
 # Deploys two datacenters from scratch, checks idempotence, and verifies the result.
 scenario:
   name: default
-  test_sequence: [create, converge, idempotence, verify, destroy]
+  test_sequence: [destroy, create, converge, idempotence, verify, destroy]
 ansible:
   executor:
     args:

@@ -3,6 +3,7 @@
 scenario:
   name: recovery
   test_sequence:
+    - destroy
     - create
     - converge
     - verify settings.yml

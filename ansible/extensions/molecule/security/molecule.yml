@@ -3,6 +3,7 @@
 scenario:
   name: security
   test_sequence:
+    - destroy
     - create
     - converge
     - verify balancers.yml

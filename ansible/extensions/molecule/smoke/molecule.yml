@@ -3,6 +3,7 @@
 scenario:
   name: smoke
   test_sequence:
+    - destroy
     - create
     - converge
     - verify

@@ -3,6 +3,7 @@
 scenario:
   name: upgrade
   test_sequence:
+    - destroy
     - create
     - converge
     - verify rollback.yml

@@ -204,11 +204,11 @@ def check_agent(unit: Unit, since_s: float, package_version: str) -> None:
         raise AgentProblem("it is not running")
     options, variables = read_credentials(unit)
     command = ["rocinante", "agent", "list", "--output=json", *map("=".join, options.items())]
-    asked_s = time.monotonic()
+    queried_s = time.monotonic()
     output = run(*command, environment={"PATH": os.environ["PATH"], "ROCINANTE_TOKEN": "", **variables})
     since_s = max(since_s, unit.started_s, changed_at_s(unit.marker("reloaded")) + RELOAD_DELAY_S)
     reports = select_reports(unit, json.loads(output)["agents"])
-    if not reports or any(asked_s - report["heard_ms"] / 1000 < since_s for report in reports):
+    if not reports or any(queried_s - report["heard_ms"] / 1000 < since_s for report in reports):
         raise AgentProblem("the cluster has no recent report from it")
     for report in reports:
         if not report["ready"]:
