@@ -348,3 +348,20 @@ def test_agent_hosts_outside_limit_are_detected(tmp_path: Path, limit: str, left
     limit = limit.replace("FILE", f"{tmp_path}/limit")
     result = run_ansible(tmp_path, "ansible-playbook", *options, f"--limit={limit}", f"{tmp_path}/play.yml")
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.root
+def test_agent_configuration_lists_inventory_nodes_except_removed_one(tmp_path: Path) -> None:
+    variables = {
+        "agent_directory": str(tmp_path),
+        "agent_removed_host": "dc1b",
+        "agent_state": {"config": "", "authority": ""},
+        "agent_source": {"config": "artifact: {cluster: {name: example, controllers: []} }", "authority": ""},
+    }
+    tasks = [{"import_role": {"name": "agent", "tasks_from": "cluster"}}]
+    (tmp_path / "play.yml").write_text(yaml.safe_dump([{"hosts": "dc1a", "connection": "local", "tasks": tasks}]))
+    options = ("-i", "inventories/example", "-e", INTERPRETER_OPTION, "-e", json.dumps(variables))
+    result = run_ansible(tmp_path, "ansible-playbook", *options, f"{tmp_path}/play.yml")
+    assert result.returncode == 0, result.stdout + result.stderr
+    nodes = load_config(tmp_path / "rocinante.yaml")[0].controllers
+    assert [node.endpoint for node in nodes] == ["10.81.1.11:35001", "10.81.1.13:35001"]
