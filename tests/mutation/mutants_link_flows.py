@@ -46,6 +46,12 @@ POSITION_RULES: Final = (
     ),
     rule_mutant(
         "P3",
+        "a sync sends outdated tombstones",
+        ("state/datacenter_links/export.py", "last = find_last_occurrences(keys)", "last = slice(None)"),
+        test=f"{_RULE_TESTS}::test_sync_dates_deletion_by_last_tombstone_of_flow",
+    ),
+    rule_mutant(
+        "P3",
         "a full sync has no tombstones",
         (_EXPORT, "tables.tombstones.has_origin(origin)", "False"),
         test=f"{_RULE_TESTS}::test_full_sync_ends_older_records_only_by_tombstone",
@@ -171,6 +177,12 @@ CONFLICT_RULES: Final = (
         "a filtered deletion ends a successor",
         (_FLOWS, "self._mask_replaced_rows(origin, store, rows)", "False"),
         test=f"{_RULE_TESTS}::test_filtered_deletion_spares_successor_of_matching_record",
+    ),
+    rule_mutant(
+        "F3",
+        "a wiped datacenter does not date its deletions",
+        ("server/api/handlers/flows.py", " or state.links.tracks_changes)  #", ")  #"),
+        test="tests/integration/links/test_shared_data.py::test_deletion_before_first_import_ends_earlier_remote_write",
     ),
     rule_mutant(
         "F4",

@@ -415,6 +415,10 @@ def _export_tombstone_chunk(
             is_removed = (rows < 0) | (store.states[rows] == SUPERSEDED)
             keys, updated_ms = keys[is_removed], updated_ms[is_removed]
         page_number = page.next_chunk
+        # A subscriber applies the first tombstone of a key, which may only record that its deadline was shortened.
+        last = find_last_occurrences(keys)
+        keys = keys[last]
+        updated_ms = updated_ms[last]
         next_position = (width_index, page_number) if page_number else (width_index + 1, 0)
         if len(keys) or page_number:
             cursor = (

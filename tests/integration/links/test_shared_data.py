@@ -1,5 +1,4 @@
-"""Scripted scenarios for keys and stick entries, on real nodes with simulated time: verification, full stores and
-retirement."""
+"""Scripted scenarios on real nodes with simulated time: verification, full stores, retirement and a wipe."""
 
 from __future__ import annotations
 
@@ -13,7 +12,7 @@ import pytest
 from rocinante.formats.datacenter_links import LinkAction
 from rocinante.state.stick_tables import constants as stick_constants
 from tests.sim.cluster.wan import Wan
-from tests.sim.failover.plan import generate_plan
+from tests.sim.failover.plan import Disk, generate_plan
 from tests.sim.failover.site import Site
 from tests.sim.runner import Simulation
 from tests.support.link_data import make_flow
@@ -150,5 +149,24 @@ def test_leased_key_expires_once_its_datacenter_is_retired(*, forgets: bool, lif
         run.sleep(lifetime_s - 0.5)
         assert len(two.get_keys()) == 2
         run.wait(lambda: two.get_keys() == {b"shared/permanent": 1}, 3)
+
+    Script(script).run()
+
+
+def test_deletion_before_first_import_ends_earlier_remote_write() -> None:
+    def script(run: Script, one: Site, two: Site) -> None:
+        record = replace(make_flow(1), updated_ms=0)
+        keys = [record.original.key()]
+        one.crash()
+        run.wan.partitioned = run.wan.partitioned | {("dc1", "dc2"), ("dc2", "dc1")}
+        one.replace_disk(Disk.EMPTY)
+        one.start()
+        run.wait(lambda: one.is_ready)
+        for site in (one, two):
+            site.put_flows([record])
+            run.sleep(3)
+        one.delete_flows(keys)
+        run.wan.partitioned = set()
+        run.wait(lambda: run.is_healthy() and one.get_flows(keys) == two.get_flows(keys) == {})
 
     Script(script).run()

@@ -20,7 +20,9 @@ REGRESSION_SEEDS = (
     176,  # renewals across a failover: F6, R7
     308,  # a wiped datacenter lost a stick entry to an earlier clear: T3
     517,  # a second replica reopened a closed flow: R4
+    674,  # a sync dated a deletion by an earlier tombstone: P3
     1180,  # a hub reported skipped keys as complete during its sync: K6
+    1195,  # a wiped datacenter did not date its deletion: F3
     *(1931, 1964),  # an expiry left no tombstone (E3), and a rewound datacenter recovered only its own key writes (K3)
     *(2868, 3180),  # a deletion was confirmed before it had arrived: P5
     3495,  # a skipped record revived a closed flow: E3

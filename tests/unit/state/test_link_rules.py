@@ -108,6 +108,17 @@ def test_full_sync_ends_older_records_only_by_tombstone():
     assert visible_timestamps(local) == {2: 5}
 
 
+def test_sync_dates_deletion_by_last_tombstone_of_flow():
+    local = subscriber_with(flow(1, 10))
+    source = linked_cluster()
+    for written_ms in (10, 30):
+        put(source, "dc1", flow(1, written_ms))
+        end_flows(source, written_ms + 10, 1)
+    run_full_sync(source, local, "dc1")
+    import_changes(local, put_changes(flow(1, 30)), origin="dc3")
+    assert visible_timestamps(local) == {}
+
+
 def test_incremental_sync_needs_all_tombstones():
     source = linked_cluster()
     put(source, "dc1", flow(1), flow(2))

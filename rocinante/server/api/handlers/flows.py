@@ -321,7 +321,7 @@ async def delete(ctx: RequestContext, keys: Sequence[bytes], *, origin: str) -> 
     state = ctx.node.state
     if (
         state.cluster_version.causal_links
-        and state.imports
+        and (state.imports or state.links.tracks_changes)  # a wiped datacenter has no imports yet
         and (origin in ("", _ALL_ORIGINS) or origin in state.imports)
     ):
         linked_origin = origin if origin in state.imports else ""
