@@ -109,9 +109,7 @@ def put_flows(
     mark: options.MarkOption = None,
     ttl: options.TtlOption = None,
     forever: options.ForeverOption = False,
-    if_absent: Annotated[
-        bool, option("--if-absent", "Claim the flow: write it only if it has no live record.")
-    ] = False,
+    if_absent: options.IfAbsentOption = False,
     if_backend: options.IfBackendOption = None,
     origin: options.OriginOption = "",
     until: options.UntilOption = "committed",

@@ -190,6 +190,7 @@ BackendFilterOption = Annotated[
         "--backend IP[:PORT]|NETWORK|NAME", "Match only flows routed to this backend.", parser=_parse_backend_filter
     ),
 ]
+IfAbsentOption = Annotated[bool, option("--if-absent", "Claim the flow: write it only if it has no live record.")]
 IfBackendOption = Annotated[
     str | None,
     option(
