@@ -48,12 +48,14 @@ ALLOWED = {
     "tables": "flows native",
     # The server
     "server.interfaces": "state tables",
+    "server.shared_digest": "native server.interfaces state",
     "server.auth": "config state",
     "server.peers": "native net raft server.interfaces",
-    "server.datacenter_links": "config flows net server.interfaces state tables",
+    "server.datacenter_links": "config flows net server.interfaces server.shared_digest state tables",
     "server.monitoring": "flows server.interfaces state tables",
     "server.api.handlers": "flows server.auth server.interfaces state stick_tables tables",
-    "server.api.grpc": "flows native net server.api.handlers server.auth server.interfaces state stick_tables tables",
+    "server.api.grpc": "flows native net server.api.handlers server.auth server.interfaces server.shared_digest "
+    "state stick_tables tables",
     "server.api.rest": "flows net ratelimit server.api.handlers server.auth server.interfaces "
     "state stick_tables tables",
     "server.node": (
@@ -270,8 +272,8 @@ def test_third_party_imports_are_declared() -> None:
     """The package may import only its dependencies. Tests may also import those of the dependency groups."""
     problems = find_undeclared_imports(package_sources(), declared_dependencies())
     assert not problems, f"not in pyproject.toml's dependencies: {problems}"
-    problems = find_undeclared_imports(sources_of_tests(), declared_dependencies("build", "dev", "fuzz"))
-    assert not problems, f"not in pyproject.toml's dependency groups build, dev and fuzz: {problems}"
+    problems = find_undeclared_imports(sources_of_tests(), declared_dependencies("build", "dev", "docs", "fuzz"))
+    assert not problems, f"not in pyproject.toml's dependency groups build, dev, docs and fuzz: {problems}"
 
 
 def test_declared_dependencies_are_imported() -> None:
@@ -294,7 +296,7 @@ def declared_dependencies(*groups: str) -> set[str]:
 @cache
 def module_providers() -> Mapping[str, list[str]]:
     """Maps each top-level module to the distributions that provide it."""
-    return packages_distributions()
+    return {"markdown_it": ["markdown-it-py"], **packages_distributions()}  # only `make docs` must install it
 
 
 def find_undeclared_imports(files: list[SourceFile], names: set[str]) -> list[str]:
