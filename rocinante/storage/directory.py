@@ -407,7 +407,7 @@ def check_identity(path: Path, stored: NodeIdentity, identity: NodeIdentity) -> 
     if stored.datacenter != identity.datacenter:  # checked first, because the cluster ID depends on it
         raise DataDirectoryError(
             f"{path} belongs to datacenter {stored.datacenter}, but this is datacenter {identity.datacenter}: "
-            "revert the setting `datacenter`, or choose an empty directory"
+            "check dataDir, revert the setting `datacenter`, or choose an empty directory"
         )
     for field_name, actual, expected in (
         ("cluster", format_id(stored.cluster_id), format_id(identity.cluster_id)),
