@@ -31,6 +31,7 @@ from rocinante.server.api.grpc.request import make_entry_count_check
 from rocinante.server.api.grpc.server import SERVICES, GrpcServer
 from rocinante.server.api.handlers import context
 from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
+from rocinante.state.command import CommandKind
 from tests.integration.grpc.raw_client import WAIT_S, RawGrpcClient, parse_rpc_error
 from tests.integration.grpc.transports import either_transport
 from tests.support.local_node import LocalNode
@@ -407,7 +408,9 @@ def test_request_waits_for_initial_cluster_version(node: LocalNode) -> None:
     state.cluster_version = FIRST_CLUSTER_VERSION
 
     async def scenario() -> None:
-        pending = asyncio.create_task(context.require_cluster_version(make_fake_context(node), 2, "leases"))
+        pending = asyncio.create_task(
+            context.require_cluster_version(make_fake_context(node), CommandKind.LEASE_GRANT, "leases")
+        )
         await asyncio.sleep(0)
         assert not pending.done()
         state.cluster_version = LATEST_CLUSTER_VERSION
