@@ -319,14 +319,8 @@ class MultiDatacenterScenario:
         has_hub_chain = any(via.get(hub) for hub in via.values())
         moved = set() if clocks_agree and not has_hub_chain else self.registry.moved_flows()
         replica, original = local_tables.get(origin, {}), origin_tables.get(origin, {})
-        superseded = dump_flows(state)[1].get(origin, set())
-        third_origins = state.imports.keys() - {origin}
         for key in sorted(replica.keys() | original.keys()):
             value = replica.get(key, original.get(key, b""))
-            if key in superseded and _is_replaced_by_third_origin(
-                key, value, local_tables, origin_tables, third_origins
-            ):
-                continue  # the origin is notified when the successor ends (F4 in docs/internals/links.md)
             if (
                 replica.get(key) != original.get(key)
                 and key not in moved
@@ -337,18 +331,3 @@ class MultiDatacenterScenario:
                     f"but the origin has {format_flow_value(original.get(key))}"
                 )
         return ""
-
-
-def _is_replaced_by_third_origin(
-    key: bytes, value: bytes, local_tables: dict[str, FlowTable], origin_tables: dict[str, FlowTable], names: set[str]
-) -> bool:
-    """Returns whether both datacenters have the same newer record of a flow, so that neither returns `value`."""
-    for name in names:
-        successor = local_tables.get(name, {}).get(key)
-        if (
-            successor
-            and successor == origin_tables.get(name, {}).get(key)
-            and times_ms(successor)[1] > times_ms(value)[1]
-        ):
-            return True
-    return False
