@@ -68,8 +68,7 @@ class CommandApplier:
         """Creates an applier for `state`. The context manager `unlocked` is entered while a command does expensive
         preparation without modifying the state, so that readers can run concurrently."""
         self._state, self._unlocked = state, unlocked
-        state.tables.links.neutral_renewals = state.cluster_version.neutral_renewals
-        state.replicated_keys.replicates_leases = state.cluster_version.replicates_leases
+        self._set_version_flags()
         self._writer = KvWriter(state.store, state.cluster_version, unlocked, state.leases.check_exists)
         self._single_writes = SingleKeyBatch(state.store, state.leases.check_exists)
         self._kv_runs: list[KvRevisionRange] = []
@@ -128,6 +127,13 @@ class CommandApplier:
         self._state.store.on_lease_changes = lambda _leased: None
         self._state.store.on_deleted = lambda _revision, _changes, _is_last: None
         self._handlers = {}
+
+    def _set_version_flags(self) -> None:
+        """Copies flags of the active cluster version to the parts of the state that do not know it."""
+        state = self._state
+        state.tables.links.neutral_renewals = state.cluster_version.neutral_renewals
+        state.tables.tombstones.is_monotonic = state.cluster_version.monotonic_tombstones
+        state.replicated_keys.replicates_leases = state.cluster_version.replicates_leases
 
     def apply(self, index: int, term: int, data: bytes) -> AppliedEntry:
         """Applies one log entry, and returns the outcomes of its commands and the resulting events."""
@@ -233,8 +239,7 @@ class CommandApplier:
         if version > self._state.cluster_version.number:
             current, previous = get_cluster_version(version), self._state.cluster_version
             self._state.cluster_version = self._writer.cluster_version = current
-            self._state.tables.links.neutral_renewals = current.neutral_renewals
-            self._state.replicated_keys.replicates_leases = current.replicates_leases
+            self._set_version_flags()
             if current.expires_by_uptime and not previous.expires_by_uptime:
                 self._state.uptime_ms = self._state.now_ms  # preserves the idle time of sessions
                 self._state.leases.switch_to_uptime(index)

@@ -99,6 +99,10 @@ class ClusterVersion(NamedTuple):
     """Whether stick entries survive an earlier clear in another datacenter (`stick_tables/new_entries.py`)."""
     bounded_shared_imports: bool = False
     """Whether a link skips the keys and stick entries that do not fit, and can repair keys after a digest mismatch."""
+    monotonic_tombstones: bool = False
+    """Whether another deletion of a flow keeps the timestamp of its tombstone, if that is later."""
+    flagged_expiries: bool = False
+    """Whether a FLOW_EXPIRE command can state that a link is not live."""
 
     def supports(self, kind: CommandKind) -> bool:
         return self.number >= COMMAND_MIN_VERSIONS[kind]
@@ -120,6 +124,8 @@ _VERSION_6: Final = _VERSION_5._replace(
     replicates_leases=True,
     spares_new_stick_entries=True,
     bounded_shared_imports=True,
+    monotonic_tombstones=True,
+    flagged_expiries=True,
 )
 _ALL_VERSIONS: Final = (
     FIRST_CLUSTER_VERSION,

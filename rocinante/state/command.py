@@ -65,7 +65,8 @@ class CommandKind(IntEnum):
     | key)…`."""
     FLOW_EXPIRE = 18
     """Removes the flows in a row range whose deadline is at or before `now`. Body: `u64 now (unix ms) | u8 key width |
-    u32 first row | u32 end row (exclusive) | u8 length | origin`."""
+    u32 first row | u32 end row (exclusive) | u8 length | origin`. From cluster version 6, the byte 1 follows while a
+    link is not live."""
     FLOW_DELETE_WHERE = 19
     """Deletes the flows in a row range that match a filter (`flows/filter.py`). Body: `u8 key width | u32 first row |
     u32 end row (exclusive) | u8 length | origin | filter`."""

@@ -168,6 +168,9 @@ class LinkRegistry:
         self.started_ms = 0
         """Cluster time at which this node started, or 0 once `hold_ms` has passed since; not replicated. No source
         counts as unresponsive before this time (`update_startup_hold`)."""
+        self.has_pending_links = False
+        """Whether a configured link is not `live`, which includes a pending recovery; not replicated. The leader puts
+        it into each FLOW_EXPIRE, because after a wipe `imports` lacks the datacenters that have not responded yet."""
         self.last_change_indexes: dict[str, int] = {}
         """Per origin, the log index of the last write or deletion of its flows or replicated keys since this node
         loaded the state."""

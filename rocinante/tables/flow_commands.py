@@ -17,6 +17,7 @@ _COUNT: Final = struct.Struct(">I")
 _LENGTH: Final = struct.Struct(">H")
 _NOW: Final = struct.Struct(">Q")
 _ROW_RANGE: Final = struct.Struct(">BII")
+_PENDING_LINKS_FLAG: Final = b"\x01"
 KEY_LENGTHS: Final = tuple(sorted(SLOT_BYTES))
 """Valid key lengths, in table scan order."""
 
@@ -29,6 +30,15 @@ class RowRange(NamedTuple):
     key_bytes: int
     first: int
     stop: int
+
+
+class FlowExpiryCommand(NamedTuple):
+    """The body of a FLOW_EXPIRE command."""
+
+    now_ms: int
+    rows: RowRange
+    has_pending_links: bool
+    """The leader's `LinkRegistry.has_pending_links`."""
 
 
 def decode_origin(body: bytes | memoryview, offset: int) -> tuple[str, int]:
@@ -108,10 +118,11 @@ def decode_final_row_range(body: bytes | memoryview, offset: int = 0) -> RowRang
     return rows
 
 
-def decode_expire(body: bytes) -> tuple[int, RowRange]:
-    """Decodes a FLOW_EXPIRE body into (time in ms, row range)."""
-    rows = decode_final_row_range(body, _NOW.size)
-    return _NOW.unpack_from(body)[0], rows
+def decode_expire(body: bytes) -> FlowExpiryCommand:
+    """Decodes a FLOW_EXPIRE body."""
+    has_pending_links = body[decode_row_range(body, _NOW.size)[1] :] == _PENDING_LINKS_FLAG
+    rows = decode_final_row_range(body[:-1] if has_pending_links else body, _NOW.size)
+    return FlowExpiryCommand(_NOW.unpack_from(body)[0], rows, has_pending_links)
 
 
 def decode_delete_where(body: bytes) -> tuple[RowRange, FlowFilter]:
@@ -143,9 +154,9 @@ def encode_row_range(rows: RowRange) -> bytes:
     return _ROW_RANGE.pack(rows.key_bytes, rows.first, rows.stop) + encode_origin(rows.origin)
 
 
-def encode_expire(now_ms: int, rows: RowRange) -> bytes:
-    """Encodes the body of a FLOW_EXPIRE command: `u64 now | rows`."""
-    return _NOW.pack(now_ms) + encode_row_range(rows)
+def encode_expire(now_ms: int, rows: RowRange, *, has_pending_links: bool = False) -> bytes:
+    """Encodes the body of a FLOW_EXPIRE command: `u64 now | rows | optional flag`."""
+    return _NOW.pack(now_ms) + encode_row_range(rows) + (_PENDING_LINKS_FLAG if has_pending_links else b"")
 
 
 def encode_delete_where(rows: RowRange, flow_filter: FlowFilter) -> bytes:

@@ -210,12 +210,12 @@ class FlowTables:
     def expire(self, body: bytes) -> tuple[int, list[FlowChangeEvent]]:
         """Applies a FLOW_EXPIRE body: deletes the flows in its row range that have expired at its timestamp. Returns
         (number of deleted records, change events)."""
-        now_ms, rows = decode_expire(body)
+        now_ms, rows, has_pending_links = decode_expire(body)
         store, changes = self.get_store(rows.origin, rows.key_bytes), list[FlowChangeEvent]()
         if store is None:
             return 0, changes
         expired = store.find_expired(rows.first, rows.stop, now_ms)
-        if self.causal_links and self.links.may_receive_old_records(rows.origin, now_ms):
+        if self.causal_links and (has_pending_links or self.links.may_receive_old_records(rows.origin, now_ms)):
             # Another datacenter may have an older record of a closed connection, with a much later deadline.
             states = view_value_fields(store.slots[expired])["tcp_state"]
             if (closed := expired[(states >= TcpState.FIN_WAIT) & (states <= TcpState.CLOSE)]).size:

@@ -115,7 +115,7 @@ class FrozenTombstoneLog(NamedTuple):
 class Tombstones:
     """The tombstones of the deleted flows of all datacenters."""
 
-    __slots__ = ("_logs", "ended_ms", "since")
+    __slots__ = ("_logs", "ended_ms", "is_monotonic", "since")
 
     def __init__(self) -> None:
         self.since = 0
@@ -123,6 +123,8 @@ class Tombstones:
         self.ended_ms = 0
         """Latest deletion timestamp. A tombstone with a later timestamp only records that a deadline was moved
         earlier."""
+        self.is_monotonic = False
+        """Value of `ClusterVersion.monotonic_tombstones`."""
         self._logs: dict[TombstoneLogId, _TombstoneLog] = {}
 
     def clear(self) -> None:
@@ -147,6 +149,11 @@ class Tombstones:
         self, origin: str, keys: RawArray, ended_ms: RawArray, entry: CurrentLogEntry, flow_count: int
     ) -> None:
         """Adds tombstones for deleted flows. `flow_count` is the number of the origin's flows with this key length."""
+        if self.is_monotonic and len(keys):
+            # Lookups and syncs use a flow's last tombstone, which must not hide a deletion with a later timestamp.
+            for _, positions, previous_ms in self.find(keys, int(ended_ms.min()), lambda name: name == origin):
+                ended_ms = ended_ms.astype(np.uint64)
+                ended_ms[positions] = np.maximum(ended_ms[positions], np.minimum(previous_ms, self.ended_ms))
         self.ended_ms = max(self.ended_ms, int(ended_ms.max(initial=0)))
         self._append(origin, keys, ended_ms, entry, flow_count)
 

@@ -14,6 +14,7 @@ _ORDER: Final = "state/flow_causal_order.py"
 _FLOWS: Final = "tables/flows.py"
 _LINKS: Final = "tables/datacenter_links.py"
 _HISTORY: Final = "tables/replication_history.py"
+_TOMBSTONES: Final = "tables/tombstones.py"
 _ADMIN: Final = "server/datacenter_links/admin.py"
 _REPLICA_TESTS: Final = "tests/integration/links/test_replica_rules.py"
 _RULE_TESTS: Final = "tests/unit/state/test_link_rules.py"
@@ -59,7 +60,7 @@ POSITION_RULES: Final = (
     rule_mutant(
         "P3",
         "an incremental sync lacks discarded tombstones",
-        ("tables/tombstones.py", "log.since = oldest.last", "pass"),
+        (_TOMBSTONES, "log.since = oldest.last", "pass"),
         test=f"{_RULE_TESTS}::test_incremental_sync_needs_all_tombstones",
     ),
     rule_mutant(
@@ -234,6 +235,18 @@ CONFLICT_RULES: Final = (
     ),
     rule_mutant(
         "F5",
+        "an earlier deletion backdates a tombstone",
+        (_TOMBSTONES, "if self.is_monotonic and", "if False and"),
+        test=f"{_RULE_TESTS}::test_earlier_deletion_does_not_backdate_tombstone",
+    ),
+    rule_mutant(
+        "F5",
+        "a shortened deadline postdates a deletion",
+        (_TOMBSTONES, "np.minimum(previous_ms, self.ended_ms)", "previous_ms"),
+        test=f"{_RULE_TESTS}::test_shortened_record_with_future_timestamp_does_not_postdate_deletion",
+    ),
+    rule_mutant(
+        "F5",
         "a shortened deadline ends late records",
         (_ORDER, "keys[key_indexes])[0]] = 0", "keys[key_indexes])[0]] += 0"),
         test=f"{_RULE_TESTS}::test_shortened_deadline_does_not_end_late_record",
@@ -335,6 +348,18 @@ EXPIRY_RULES: Final = (
         "a skipped record revives a closed flow",
         (_LINKS, "link.incomplete", "False"),
         test=f"{_RULE_TESTS}::test_closed_flow_leaves_tombstone_while_replica_is_incomplete",
+    ),
+    rule_mutant(
+        "E3",
+        "an unreached datacenter revives a closed flow",
+        (_FLOWS, "(has_pending_links or ", "("),
+        test=f"{_RULE_TESTS}::test_closed_flow_leaves_tombstone_only_while_link_is_pending",
+    ),
+    rule_mutant(
+        "E3",
+        "the leader ignores a link that is not live",
+        ("server/datacenter_links/manager.py", "view.state is not LinkState.LIVE for view", "False for view"),
+        test=f"{_REPLICA_TESTS}::test_expiry_reports_datacenter_that_has_not_responded_yet",
     ),
     rule_mutant(
         "E3",
@@ -495,6 +520,18 @@ RECOVERY_RULES: Final = (
         "a replica's renewal is lost",
         (_RECOVERY, "if tables.links.neutral_renewals:", "if False:"),
         test=f"{_RECOVERY_TESTS}::test_new_write_competes_with_replica_by_timestamp_and_deadline",
+    ),
+    rule_mutant(
+        "R4",
+        "a second replica deletes an extended new write",
+        (_RECOVERY, "np.setdiff1d(rows, extended_rows, assume_unique=True)", "rows"),
+        test=f"{_RECOVERY_TESTS}::test_new_write_that_one_replica_extended_survives_next",
+    ),
+    rule_mutant(
+        "R4",
+        "an extended old record counts as a new write",
+        (_RECOVERY, " & _mask_new_writes(tables, temp_origin, store, matched_rows)", ""),
+        test=f"{_RECOVERY_TESTS}::test_old_record_that_one_replica_extended_is_outdated_by_next",
     ),
     rule_mutant(
         "R4",

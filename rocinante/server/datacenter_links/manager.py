@@ -70,6 +70,7 @@ class LinkManager:
     ) -> None:
         self._node = node
         node.state.links.hold_ms = config.links.hold_seconds * 1000  # before the first flow can expire
+        node.state.links.has_pending_links = bool(config.datacenters)
         self._config = config
         self._dialer = dialer
         self._monotonic = dialer.env.monotonic
@@ -298,6 +299,7 @@ class LinkManager:
                 view = self._add_outbound_state(view, metrics)
             views.append(replace(view, arrived=view.datacenter in self._initial_sync.synced_datacenters))
         self._views = tuple(views)
+        state.links.has_pending_links = any(view.state is not LinkState.LIVE for view in views)
         self._update_initial_sync_status()
 
     def _add_outbound_state(self, view: LinkView, metrics: InboundLinkMetrics) -> LinkView:

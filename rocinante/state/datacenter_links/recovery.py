@@ -188,20 +188,24 @@ def _merge_replica_rows(
         return 0
     live_rows = replica_store.find_live(row_range.first, row_range.stop)
     rows = live_rows[~replica_store.are_stale(live_rows)]  # marked rows are left over from an earlier attempt
+    extended_rows = rows[:0]
     if store is not None:
         key_indexes, matched_rows = find_live_rows(store, replica_store.keys[rows])
         replica_rows = rows[key_indexes]
         replica_ms = replica_store.get_updated_ms(replica_rows)
         is_kept = _local_record_wins(tables, local_origin, temp_origin, store, matched_rows, replica_ms)
         if tables.links.neutral_renewals:
-            is_kept &= ~mask_outlived_rows(store, matched_rows, replica_store, replica_rows)
+            is_outlived = is_kept & mask_outlived_rows(store, matched_rows, replica_store, replica_rows)
+            extended_rows = replica_rows[is_outlived & _mask_new_writes(tables, temp_origin, store, matched_rows)]
+            is_kept &= ~is_outlived
         rows = np.delete(rows, key_indexes[is_kept])
     batches = build_time_shifted_batches(replica_store, rows, 0, deadline_shift_ms)
     tables.check_capacity(local_origin, batches)
     changes += [write_batch(tables, local_origin, batch) for batch in batches]
     if rows.size:
         store = tables.tables[local_origin].stores[row_range.key_bytes]
-        store.mark_rows(store.find(replica_store.keys[rows]))
+        # A new write that only takes the replica's deadline is in no replica's history, so it stays unmarked.
+        store.mark_rows(store.find(replica_store.keys[np.setdiff1d(rows, extended_rows, assume_unique=True)]))
     ended = replica_store.find_superseded(row_range.first, row_range.stop)
     _tombstone_ended_flows(tables, local_origin, replica_store, ended)
     tables.delete_rows(temp_origin, replica_store, np.concatenate((live_rows, ended)), FlowChangeKind.DELETE, changes)
@@ -244,11 +248,21 @@ def _tombstone_ended_flows(tables: FlowTables, local_origin: str, replica_store:
 
 def _mask_outdated_rows(tables: FlowTables, temp_origin: str, store: RowStore, rows: I64) -> NDArray[np.bool_]:
     history, replica = tables.links.history, tables.links.imports[temp_origin].replica_info
-    outdated = np.zeros(len(rows), np.bool_)
     if replica.incomplete or not replica.history:
-        return outdated
+        return np.zeros(len(rows), np.bool_)
+    outdated = _mask_rows_before_fork(tables, temp_origin, store, rows)
     if all(map(replica.covers_position, history.inherited)):
         outdated |= store.are_stale(rows)
-    if (fork := history.find_fork_point(replica)) is not None:
-        outdated |= ~changed_since(store.change_indexes[rows], fork.last, tables.entry.index)
     return outdated
+
+
+def _mask_new_writes(tables: FlowTables, temp_origin: str, store: RowStore, rows: I64) -> NDArray[np.bool_]:
+    """Returns a mask of the local records that clients have written since the data was lost."""
+    return ~(store.are_stale(rows) | _mask_rows_before_fork(tables, temp_origin, store, rows))
+
+
+def _mask_rows_before_fork(tables: FlowTables, temp_origin: str, store: RowStore, rows: I64) -> NDArray[np.bool_]:
+    fork = tables.links.history.find_fork_point(tables.links.imports[temp_origin].replica_info)
+    if fork is None:
+        return np.zeros(len(rows), np.bool_)
+    return ~changed_since(store.change_indexes[rows], fork.last, tables.entry.index)

@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
+from rocinante.flows.batch import encode_single_batch
 from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.datacenter_link import DatacenterLinkService
 from rocinante.server.datacenter_links.dialer import LinkDialer
+from rocinante.server.datacenter_links.manager import LinkManager
 from rocinante.server.datacenter_links.recovery import FlowRecovery
 from rocinante.server.datacenter_links.subscriber import LinkSubscriber
 from rocinante.server.interfaces import RemoteLogPosition
+from rocinante.server.node.maintenance.expiry import FlowExpiry
+from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import LinkSourceState, encode_link_flow_changes
 from rocinante.tables.datacenter_links import LinkImportState, LinkPhase, LinkPosition
+from rocinante.tables.flow_commands import decode_expire, encode_put
 from tests.integration.links.fake_source import ScriptedConnection, SynchronousNode, run_subscriber
 from tests.integration.links.sample_config import CONFIG, SOURCE
 from tests.unit.state.link_helpers import delete_changes, flow, import_changes, linked_cluster, put_changes
@@ -85,3 +92,21 @@ def test_wiped_cluster_recovers_replica_without_history() -> None:
     with SynchronousNode() as node:
         asyncio.run(FlowRecovery(node, LinkDialer(dial=dial)).attempt_recovery(CONFIG, [SOURCE]))
         assert node.state.count_flows_by_origin() == {"dc1": 1}
+
+
+def test_expiry_reports_datacenter_that_has_not_responded_yet() -> None:
+    async def update_link_status(node: SynchronousNode) -> None:
+        manager = LinkManager(node, replace(CONFIG, datacenters=(SOURCE,)), LinkDialer(dial=scripted_dial()), dict)
+        manager.start(asyncio.get_running_loop())
+        while not manager.encode_status():
+            await asyncio.sleep(0)
+        manager.stop()
+
+    with SynchronousNode() as node:
+        node.propose(CommandKind.FLOW_PUT, encode_put("dc1", encode_single_batch([flow(1, 1, 9)]))).result()
+        propose = Mock()
+        expiry = FlowExpiry(node.state, propose, time.monotonic)
+        expiry.expire_next_flows(9)
+        asyncio.run(update_link_status(node))
+        expiry.expire_next_flows(9)
+    assert [decode_expire(call.args[1]).has_pending_links for call in propose.call_args_list] == [False, True]

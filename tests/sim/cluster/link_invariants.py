@@ -188,8 +188,8 @@ class LinkInvariants:
             elif kind == CommandKind.LINK_KEYS and result == 1:
                 self._positions.clear()  # a cluster that has the flows may still lack the newly replicated keys
             elif kind == CommandKind.FLOW_EXPIRE:
-                now_ms, rows = decode_expire(body)
-                self._check_expiry(host, rows.origin, now_ms)
+                expiry = decode_expire(body)
+                self._check_expiry(host, expiry.rows.origin, expiry.now_ms)
         self._versions.append(TablesVersion(index, self._scheduler.now, tables))
         for origin, imported in state.imports.items():
             self._completeness.setdefault(origin, []).append(

@@ -23,7 +23,10 @@ REGRESSION_SEEDS = (
     674,  # a sync dated a deletion by an earlier tombstone: P3
     1180,  # a hub reported skipped keys as complete during its sync: K6
     1195,  # a wiped datacenter did not date its deletion: F3
+    1833,  # a closed flow expired before its wiped datacenter had reached all others: E3
     *(1931, 1964),  # an expiry left no tombstone (E3), and a rewound datacenter recovered only its own key writes (K3)
+    2312,  # an earlier deletion backdated a tombstone: F5
+    2344,  # a second replica deleted a new write that the first had extended: R4
     *(2868, 3180),  # a deletion was confirmed before it had arrived: P5
     3495,  # a skipped record revived a closed flow: E3
     4633,  # a write lost to a recovered record: F2

@@ -165,6 +165,23 @@ def test_new_write_that_returned_in_one_replica_survives_next():
     assert visible_timestamps(local) == {1: 30}
 
 
+def test_new_write_that_one_replica_extended_survives_next():
+    for start in (wiped_cluster, restored_cluster, rolled_back_cluster):
+        local = start()
+        put(local, "dc2", flow(1, 30, 100))
+        recover(local, AHEAD, flow(1, 30, 500))
+        recover(local, FURTHER_AHEAD)
+        assert visible_timestamps(local, 200) == {1: 30}
+
+
+def test_old_record_that_one_replica_extended_is_outdated_by_next():
+    for start in (restored_cluster, rolled_back_cluster):
+        local = start(flow(1, 10, 100))
+        recover(local, AHEAD._replace(incomplete=True), flow(1, 10, 500))
+        recover(local, FURTHER_AHEAD)
+        assert visible_timestamps(local) == {}
+
+
 def test_recovered_flow_keeps_remaining_lifetime():
     local = wiped_cluster()
     fetch(local, AHEAD, put_changes(flow(1, 10, 100)))

@@ -25,7 +25,7 @@ from rocinante.state.datacenter_links.commands import (
 from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions
 from rocinante.tables import constants
 from rocinante.tables.datacenter_links import FULL_SYNC_PART_MAX, LinkPhase, LinkPosition
-from rocinante.tables.flow_commands import encode_delete_where, encode_end_where, encode_row_range
+from rocinante.tables.flow_commands import encode_delete_where, encode_end_where, encode_expire, encode_row_range
 from tests.unit.state.harness import copy_machine, upgrade_driver
 from tests.unit.state.link_helpers import (
     Cluster,
@@ -356,6 +356,34 @@ def test_closed_flow_leaves_tombstone_during_sync():
 def test_closed_flow_leaves_tombstone_while_replica_is_incomplete():
     limits = LinkSourceState(flows_max=1, flow_bytes_max=AMPLE)
     assert_closed_flow_stays_closed(subscriber_with(flow(2), flow(1, 10), local_ms=9000, source_state=limits))
+
+
+def test_closed_flow_leaves_tombstone_only_while_link_is_pending():
+    for has_pending_links, expected in ((True, {}), (False, {1: 10})):
+        local = linked_cluster()
+        put(local, "dc2", replace(flow(1, 20, 9000), tcp_state=TcpState.TIME_WAIT))
+        local.do(CommandKind.FLOW_EXPIRE, encode_expire(9000, all_rows("dc2"), has_pending_links=has_pending_links))
+        import_changes(local, put_changes(flow(1, 10)))
+        assert visible_timestamps(local) == expected
+
+
+def test_earlier_deletion_does_not_backdate_tombstone():
+    local = linked_cluster()
+    import_changes(local, delete_changes(flow(1, 30)))
+    import_changes(local, delete_changes(flow(1, 10), flow(2, 10)))
+    subscriber = linked_cluster()
+    run_full_sync(local, subscriber, "dc1")
+    for cluster in (local, subscriber):
+        import_changes(cluster, put_changes(flow(1, 20), flow(2, 20)), origin="dc3")
+        assert visible_timestamps(cluster) == {2: 20}
+
+
+def test_shortened_record_with_future_timestamp_does_not_postdate_deletion():
+    local = subscriber_with(flow(1, 1000, 9000))
+    import_changes(local, put_changes(flow(1, 1000, 8000)))
+    import_changes(local, delete_changes(flow(1, 10)))
+    import_changes(local, put_changes(flow(1, 20)), origin="dc3")
+    assert visible_timestamps(local) == {1: 20}
 
 
 def test_expiry_of_moved_flow_leaves_tombstone():

@@ -259,7 +259,7 @@ _DESCRIBERS: Final[dict[CommandKind, Callable[[bytes], str]]] = {
     CommandKind.LINK_EPOCH: lambda body: f"link epoch: {body.hex()}",
     CommandKind.LINK_REWIND: lambda body: f"link rewind: new incarnation {body[:8].hex()}",
     CommandKind.LINK_RECOVER: lambda body: f"link recover: {FlowRecoveryStep(int.from_bytes(body[:1])).name.lower()}",
-    CommandKind.FLOW_EXPIRE: lambda body: f"flow expire: {_format_row_range(decode_expire(body)[1])}",
+    CommandKind.FLOW_EXPIRE: lambda body: f"flow expire: {_format_row_range(decode_expire(body).rows)}",
     CommandKind.FLOW_DELETE_WHERE: lambda body: (
         f"flow delete by filter: {_format_row_range(decode_delete_where(body)[0])}"
     ),

@@ -87,7 +87,9 @@ class FlowExpiry(_ExpiryTask):
             rows_scanned += page.rows.stop - page.rows.first
             if page.flow_count:
                 origin_now_ms = self._state.origin_now_ms(page.rows.origin, now_ms)
-                self._propose_expiry(CommandKind.FLOW_EXPIRE, encode_expire_flows(origin_now_ms, page.rows))
+                has_pending_links = self._state.links.has_pending_links and self._state.cluster_version.flagged_expiries
+                body = encode_expire_flows(origin_now_ms, page.rows, has_pending_links=has_pending_links)
+                self._propose_expiry(CommandKind.FLOW_EXPIRE, body)
             if not page.cursor:
                 break
         self.is_scan_incomplete = False
