@@ -43,7 +43,9 @@ class HealthReporter:
     that is used only for the reports."""
 
     def __init__(self, kind: str, location: str, make_client: Callable[[], Client]) -> None:
-        self._kind, self._location, self._make_client = kind, location, make_client
+        self._kind = kind
+        self._location = location
+        self._make_client = make_client
         self._instance = secrets.randbits(64) or 1
         self._started_s = time.monotonic()
         self._changed = threading.Condition()

@@ -82,13 +82,13 @@ class AgentDriver(Generic[ClusterT]):
         report_health: Callable[[AgentHealth], None] = lambda _: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.agent, self._progress, self._control_path, self._metrics_address = (
-            agent,
-            progress,
-            control_path,
-            metrics_address,
-        )
-        self._poll_new_cluster, self._report_health, self._clock = poll_new_cluster, report_health, clock
+        self.agent = agent
+        self._progress = progress
+        self._control_path = control_path
+        self._metrics_address = metrics_address
+        self._poll_new_cluster = poll_new_cluster
+        self._report_health = report_health
+        self._clock = clock
         self._systemd = SystemdNotifier()
         self._is_started = self._was_ready = False
         """The startup and readiness state last reported to systemd and the cluster's nodes."""

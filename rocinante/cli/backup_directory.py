@@ -24,7 +24,9 @@ class BackupDirectory:
     """A directory of backups, with a history file that lists the backups written by `snapshot backup`."""
 
     def __init__(self, path: Path, history_file: Path, max_age_s: float, min_free_bytes: int) -> None:
-        self._path, self._history_file, self._min_free_bytes = path, history_file, min_free_bytes
+        self._path = path
+        self._history_file = history_file
+        self._min_free_bytes = min_free_bytes
         self._history = read_history(history_file)
         self._history.max_age_s = max_age_s
         write_history(history_file, self._history)

@@ -30,7 +30,11 @@ SUMMARY_INTERVAL_S: Final = 10.0
 _OPTIONAL_COLUMNS: Final = ("pid", "applied", "keys", "flows")
 """Columns to hide on a narrow terminal, in this order, so that the web UI's URL is not truncated."""
 _NUMERIC_COLUMNS: Final = frozenset({"pid", "term", "commit", "applied", "rate", "flows", "keys", "behind", "records"})
-_GREEN, _YELLOW, _RED, _MAGENTA, _GRAY = "32", "33", "31", "35", "2"
+_GREEN = "32"
+_YELLOW = "33"
+_RED = "31"
+_MAGENTA = "35"
+_GRAY = "2"
 _STATE_STYLES: Final = {
     "leader": f"1;{_GREEN}", "live": _GREEN, "died": f"1;{_RED}", "killed": _RED, "down": f"1;{_RED}",
     "refused": f"1;{_RED}", "paused": _MAGENTA, "ended": _GRAY,

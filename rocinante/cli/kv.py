@@ -91,10 +91,8 @@ def put_key(
     content = _read_value_to_put(value, file)
     with get_settings(ctx).connect() as client:
         result = client.kv.put(os.fsencode(key), content, previous=previous, ttl=ttl)
-    document, text = (
-        {**bytes_to_json("key", os.fsencode(key)), "revision": result.revision},
-        [f"revision {result.revision}"],
-    )
+    document = {**bytes_to_json("key", os.fsencode(key)), "revision": result.revision}
+    text = [f"revision {result.revision}"]
     if previous:
         document["previous"] = kv_to_json(result.previous) if result.previous is not None else None
         text.append(

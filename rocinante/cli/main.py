@@ -327,7 +327,9 @@ def _report_usage_error(error: Any) -> int:
 def _suggest_option(name: str, parameters: Sequence[Any]) -> str:
     """Returns a "did you mean" suffix for an unknown option, or "". Leading dashes are ignored, because all options
     share them."""
-    typed_name, best_similarity, suggestion = _OPTION_SUGGESTIONS.get(name, name).lstrip("-"), 0.0, ""
+    typed_name = _OPTION_SUGGESTIONS.get(name, name).lstrip("-")
+    best_similarity = 0.0
+    suggestion = ""
     for parameter in parameters:
         threshold = (
             _GLOBAL_OPTION_SIMILARITY_MIN

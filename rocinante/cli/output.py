@@ -266,10 +266,8 @@ def format_screen_table(
     visible = _select_visible_columns(
         columns, [*widths[:-1], min(widths[-1], last_column_width)], optional_columns, width
     )
-    widths, is_right_aligned = (
-        [widths[index] for index in visible],
-        [columns[index] in right_aligned for index in visible],
-    )
+    widths = [widths[index] for index in visible]
+    is_right_aligned = [columns[index] in right_aligned for index in visible]
     available_width = max(width - sum(widths[:-1]) - _COLUMN_GAP * (len(visible) - 1), 1)
     widths[-1] = min(widths[-1], available_width)
     lines = []

@@ -64,7 +64,9 @@ class _LockLease:
         response = connection.read(KV_GRANT_LEASE, rpc_pb2.LeaseGrantRequest(TTL=ttl_s))
         self.id, self._ttl_s = response.ID, response.TTL
         self._valid_until_s = started_s + response.TTL
-        self._connection, self._alarm_s, self._on_event = connection, deadline_s, on_event
+        self._connection = connection
+        self._alarm_s = deadline_s
+        self._on_event = on_event
         self._stop, self._revoked = threading.Event(), TaskAwareEvent()
         self._is_inherited = False
         atfork.register_fork_reset(self)
@@ -140,7 +142,9 @@ class DistributedLock(ClosingContext):
         wait_s: float | None,
         on_lost: Callable[[], object] | None,
     ) -> None:
-        self._connection, self._kv, self._on_lost = connection, kv, on_lost
+        self._connection = connection
+        self._kv = kv
+        self._on_lost = on_lost
         self._name, _ = key_range(name)
         self._ttl_s, self._wait_s = ttl_to_seconds(ttl), wait_s
         self._lease: _LockLease | None = None

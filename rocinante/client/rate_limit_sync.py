@@ -93,7 +93,10 @@ class RateLimitCountWatcher(StreamingMirror[None]):
         publish: Callable[[], None],
     ) -> None:
         """Creates the watcher. `publish` is called when the cluster is missing one of this process's counts."""
-        self._counts, self._clock, self._lock, self._publish = counts, clock, lock, publish
+        self._counts = counts
+        self._clock = clock
+        self._lock = lock
+        self._publish = publish
         self.watch: StickWatch | None = None
         self.seen = 0
         """The highest stamp of any cleared entry seen so far."""
@@ -253,7 +256,10 @@ class RateLimitCountExchange:
         lock: threading.Lock,
     ) -> None:
         self._connection, self.sticks = connection, StickTableClient(connection)
-        self.counts, self.clock, self._rejections, self._lock = counts, clock, rejections, lock
+        self.counts = counts
+        self.clock = clock
+        self._rejections = rejections
+        self._lock = lock
         self.reader = RateLimitCountWatcher(connection, counts, clock, lock, self._publish_soon)
         self.due = CountPublishUrgency.NOTHING
         """How soon the `limits` thread must publish counts."""

@@ -67,8 +67,12 @@ from rocinante.flows import parse_address as parse_address
 from rocinante.tables.aggregation import ORDERS as ORDERS
 # isort: on
 
-conditions_of, query_of, keys_of = filter_to_query, build_query, encode_flow_keys
-Ask, seconds_of, smaller_page = RestRequest, ttl_to_seconds, reduce_page_size
+conditions_of = filter_to_query
+query_of = build_query
+keys_of = encode_flow_keys
+Ask = RestRequest
+seconds_of = ttl_to_seconds
+smaller_page = reduce_page_size
 
 __all__ = ["RestClient", "RestFlows", "RestKv"]
 # Not public, but kept for compatibility with `import *` in versions up to 0.4.0.
@@ -287,5 +291,11 @@ def _build_key_path(key: bytes | str) -> str:
 
 def key_from_json(item: dict[str, Any]) -> KeyValue:
     """Converts a key from the REST API's JSON to a `KeyValue`."""
-    numbers = [int(item[name]) for name in ("create_revision", "mod_revision", "version", "lease")]
-    return KeyValue(bytes_from_json(item, "key"), bytes_from_json(item, "value"), *numbers)
+    return KeyValue(
+        key=bytes_from_json(item, "key"),
+        value=bytes_from_json(item, "value"),
+        create_revision=int(item["create_revision"]),
+        mod_revision=int(item["mod_revision"]),
+        version=int(item["version"]),
+        lease=int(item["lease"]),
+    )

@@ -386,7 +386,9 @@ class RestTransport:
             except ConfigError:  # a certificate and its key are rarely replaced atomically
                 self._stamps = ()
                 return
-            retired_pool, self._previous_pool, self._pool = self._previous_pool, self._pool, pool
+            retired_pool = self._previous_pool
+            self._previous_pool = self._pool
+            self._pool = pool
         if retired_pool is not None:
             retired_pool.close()
 

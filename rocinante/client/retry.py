@@ -277,7 +277,9 @@ class RetryingCall:
 
     def resume(self, deadline: Deadline) -> None:
         """Prepares a timed-out call for another `run` with a new deadline."""
-        self.deadline, self.timeout_factor, self._backoff = deadline, 1.0, None
+        self.deadline = deadline
+        self.timeout_factor = 1.0
+        self._backoff = None
         self._tried.clear()
 
     def _back_off(self) -> None:

@@ -156,7 +156,9 @@ class ResumableStream(Generic[R]):
                 for message in call:
                     if self._is_waiting:
                         logger.info("watch resumed on %s", endpoint)
-                    self._has_started, self._is_waiting, rejection = True, False, self._rejection
+                    self._has_started = True
+                    self._is_waiting = False
+                    rejection = self._rejection
                     yield message
                     if self._rejection is not rejection:
                         break
@@ -246,7 +248,9 @@ class ReplayCursor:
         """Advances past the next `changes` changes of the log index or revision `position`, and returns how many of
         them were already delivered."""
         if position != self._position:
-            self._position, self._delivered, self._received = position, 0, 0
+            self._position = position
+            self._delivered = 0
+            self._received = 0
         received_before, self._received = self._received, self._received + changes
         if received_before >= self._delivered:
             self._delivered = self._received

@@ -142,7 +142,10 @@ class ClientResponseStream(Iterator[R], Generic[R]):
         channel: ClientChannel | None,
     ) -> None:
         """Wraps a streaming call. `channel` is its dedicated connection, or None if it uses the shared one."""
-        self._transport, self._method, self._call, self._channel = transport, method, call, channel
+        self._transport = transport
+        self._method = method
+        self._call = call
+        self._channel = channel
 
     def __next__(self) -> R:
         item = self._call.receive()
@@ -176,7 +179,9 @@ class GrpcClientTransport:
     for its next event neither depends on nor delays other threads."""
 
     def __init__(self, router: EndpointSelector, token: str = "", tls: TlsFiles | None = None) -> None:
-        self._router, self._tls, self._metadata = router, tls, bearer_metadata(token)
+        self._router = router
+        self._tls = tls
+        self._metadata = bearer_metadata(token)
         self._resolver = HostResolver()
         self._lock = threading.Lock()
         self._channels: dict[str, ClientChannel] = {}

@@ -224,7 +224,9 @@ def option_location(path: Path, *keys: str) -> str:
     """Returns the location of a cluster option for use in messages, as `FILE:LINE: artifact.cluster.KEY…`.
 
     The file must already have been loaded successfully. The line is 0 if the option is absent."""
-    node, line, keys = compose_yaml_file(path, ConfigDiagnostics(str(path))), 0, ("artifact", "cluster", *keys)
+    node = compose_yaml_file(path, ConfigDiagnostics(str(path)))
+    line = 0
+    keys = ("artifact", "cluster", *keys)
     for key in keys:
         pairs = node.value if isinstance(node, yaml.MappingNode) else ()
         name, node = next((pair for pair in pairs if pair[0].value == key), (None, None))

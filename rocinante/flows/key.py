@@ -199,7 +199,10 @@ def alternate_key(key: bytes) -> bytes:
     """Returns the other key under which an IPv4 flow may be stored: the IPv4-mapped key for an IPv4 key, and vice
     versa. Returns empty bytes for any other flow."""
     if len(key) == KEY_V4_BYTES:
-        head, first, second, ports = key[:2], key[4:8], key[8:12], key[12:]
+        head = key[:2]
+        first = key[4:8]
+        second = key[8:12]
+        ports = key[12:]
         return b"".join(
             (head, bytes((FAMILY_V6,)), key[3:4], IPV4_MAPPED_PREFIX, first, IPV4_MAPPED_PREFIX, second, ports)
         )

@@ -41,7 +41,9 @@ PATTERNS_MAX: Final = 16
 _SCALAR_RECORDS_MAX: Final = 32
 """A batch of up to this many records is filtered faster record by record."""
 _COMPARED_VALUES_MAX: Final = 8
-_ZONE_SLICE, _PROTOCOL_OFFSET, _ADDRESS_OFFSET = slice(0, 2), 3, 4
+_ZONE_SLICE = slice(0, 2)
+_PROTOCOL_OFFSET = 3
+_ADDRESS_OFFSET = 4
 
 
 def match_records(flow_filter: FlowFilter, keys: RawArray, values: RawArray) -> Mask:

@@ -215,7 +215,10 @@ class FlowRecord:
         ) -> None: ...
 
     def __post_init__(self) -> None:
-        original, state, backend, reply = self.original, self.tcp_state, self.backend, self.reply
+        original = self.original
+        state = self.tcp_state
+        backend = self.backend
+        reply = self.reply
         if (
             type(original) is _STR_TYPE
             or type(backend) is _STR_TYPE
@@ -241,7 +244,9 @@ class FlowRecord:
 
     def plain(self) -> FlowRecord:
         """Returns the record with IPv4-mapped addresses converted to IPv4, or the record itself if it has none."""
-        original, backend, reply = self.original, self.backend, self.reply
+        original = self.original
+        backend = self.backend
+        reply = self.reply
         width = len(original.source) + len(original.destination)
         if backend is not None:
             width += len(backend.address) - 4

@@ -42,7 +42,12 @@ _ENTRIES_PER_ZONE: Final = 256 * _STATE_COUNT * 2
 _SEEN_REPLY: Final = int(FlowFlag.SEEN_REPLY)
 _SEEN_REPLY_BIT: Final = _SEEN_REPLY.bit_length() - 1
 _TIMES: Final = struct.Struct(">QQ")
-_TCP, _UDP, _DCCP, _GRE, _SCTP, _UDPLITE = 6, 17, 33, 47, 132, 136
+_TCP = 6
+_UDP = 17
+_DCCP = 33
+_GRE = 47
+_SCTP = 132
+_UDPLITE = 136
 
 
 TIMEOUT_NAMES: Final = (

@@ -67,7 +67,10 @@ def pack_value(record: FlowRecord, *, narrow: bool, tail: bool) -> bytes:
         flags |= HAS_BACKEND
         if not narrow and len(backend_address) == 4:
             flags |= BACKEND_V4
-    source, source_port, destination, destination_port = b"", 0, b"", 0
+    source = b""
+    source_port = 0
+    destination = b""
+    destination_port = 0
     if record.reply is not None:
         _, _, source, source_port, destination, destination_port = record.reply
         flags |= HAS_REPLY

@@ -61,7 +61,9 @@ class StatefulSetClient:
         match = _POD_NAME_PATTERN.fullmatch(pod)
         if match is None:
             raise InvalidArgument("name", f"{pod!r} is not the name of a StatefulSet pod: expected NAME-0, NAME-1, …")
-        self.pod, self.name, self.ordinal = pod, match[1], int(match[2])
+        self.pod = pod
+        self.name = match[1]
+        self.ordinal = int(match[2])
         self._account_dir = account_dir
         try:
             self._host, self._port = environment[API_HOST_VARIABLE], int(environment.get(API_PORT_VARIABLE) or 443)

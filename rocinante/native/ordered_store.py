@@ -82,7 +82,9 @@ class BulkScanner:
     def __init__(
         self, keys: native.compiled.NativeLevelDb, values: native.compiled.NativeLevelDb, guard: ScanErrorHandler
     ) -> None:
-        self._databases, self._values, self._guard = (keys, values), values, guard
+        self._databases = (keys, values)
+        self._values = values
+        self._guard = guard
 
     def scan_snapshot_sections(self, compacted: int, revision: int, section_bytes: int) -> Iterator[tuple[bytes, int]]:
         """Iterates over the versions of all keys, encoded as snapshot sections."""

@@ -298,7 +298,9 @@ class HttpServer:
         idle_timeout_s: float = IDLE_TIMEOUT_S,
         heads_only: bool = False,
     ) -> None:
-        self.handler, self.idle_timeout_s, self.heads_only = handler, idle_timeout_s, heads_only
+        self.handler = handler
+        self.idle_timeout_s = idle_timeout_s
+        self.heads_only = heads_only
         self.sessions: set[HttpSession] = set()
         """The open connections."""
 

@@ -315,7 +315,9 @@ def _decode_hpack_integer(data: bytes, offset: int, bits: int) -> tuple[int, int
     """Decodes an HPACK integer with a prefix of `bits` bits. Returns its value and the next offset. Raises
     IndexError."""
     prefix_max = (1 << bits) - 1
-    number, offset, shift = data[offset] & prefix_max, offset + 1, 0
+    number = data[offset] & prefix_max
+    offset = offset + 1
+    shift = 0
     if number == prefix_max:
         while True:
             byte, offset = data[offset], offset + 1

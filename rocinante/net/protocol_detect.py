@@ -81,10 +81,8 @@ class ProtocolDetector(SharedBufferProtocol):
         server = self._server
         if not server.is_at_connection_limit:
             fd = transport.get_extra_info("socket").fileno()
-            self.has_reserved_fd, self.has_node_reserved_fd = (
-                DESCRIPTOR_BUDGET.is_reserved(fd),
-                DESCRIPTOR_BUDGET.is_reserved_for_peers(fd),
-            )
+            self.has_reserved_fd = DESCRIPTOR_BUDGET.is_reserved(fd)
+            self.has_node_reserved_fd = DESCRIPTOR_BUDGET.is_reserved_for_peers(fd)
             server.detectors.add(self)
             return
         server.log_connection_error(
@@ -99,10 +97,8 @@ class ProtocolDetector(SharedBufferProtocol):
         elif _PARTIAL_HTTP1_METHOD.match(self.initial_data):
             return
         elif (settings := http2_extension_frames.parse_client_settings(self.initial_data)) is not None:
-            self.has_direct_frames, self.is_native_client = (
-                bool(settings.get(http2_extension_frames.SETTING_ID)),
-                is_rocinante_client(settings),
-            )
+            self.has_direct_frames = bool(settings.get(http2_extension_frames.SETTING_ID))
+            self.is_native_client = is_rocinante_client(settings)
             self.apply_accept_policy()
 
     def apply_accept_policy(self) -> None:

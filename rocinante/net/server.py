@@ -363,10 +363,8 @@ class AsyncGrpcServer:
     async def _relay_http1(self, http: Http1Handler, relay: RelayEndpoint, initial_data: bytes) -> None:
         """Relays an HTTP/1 connection to `http`, and waits until it closes."""
         get_info = relay.transport.get_extra_info
-        peer, certificate_names = (
-            get_info("peername"),
-            names_from_certificate(get_info("peercert")) if get_info("sslcontext") else None,
-        )
+        peer = get_info("peername")
+        certificate_names = names_from_certificate(get_info("peercert")) if get_info("sslcontext") else None
         try:
             await start_relay(relay, lambda relay_socket: http(relay_socket, peer, certificate_names), initial_data)
             await relay.closed.wait()

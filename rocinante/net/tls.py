@@ -198,7 +198,9 @@ class TlsManager:
             self._reload_error = "; ".join(error.problems)
             raise
         is_new = contexts.parts != self._current.parts
-        self._current, self._verification_error, self._reload_error = contexts, problem, ""
+        self._current = contexts
+        self._verification_error = problem
+        self._reload_error = ""
         return is_new
 
     @property

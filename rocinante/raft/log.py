@@ -202,7 +202,9 @@ class RaftLog:
 
     def range_size(self, after: int, upto: int) -> int:
         """Returns the size in bytes of the entries in the index range (after, upto]."""
-        first, last, sizes = after - self._offset, upto - self._offset, self._cumulative_sizes
+        first = after - self._offset
+        last = upto - self._offset
+        sizes = self._cumulative_sizes
         base_size = sizes[first - 1] if first > 0 else self._compacted_bytes
         return (sizes[last - 1] if last > 0 else self._compacted_bytes) - base_size
 

@@ -139,7 +139,9 @@ class ReplicationTracker:
         They receive the entries at the next tick, or once they lag by more than `max_late_bytes`. The quorum is filled
         first with peers that have a waiting client, and then with the fastest peers."""
         node = self.node
-        config, log, bytes_max = node.config, node.log, node.options.max_late_bytes
+        config = node.config
+        log = node.log
+        bytes_max = node.options.max_late_bytes
         if self.no_deferral_ticks or bytes_max <= ENTRY_OVERHEAD_BYTES:
             return ()
         if config.voters_outgoing or node.id not in config.voters:

@@ -47,7 +47,9 @@ class RaftStatus:
 
 def build_status(node: NodeState) -> RaftStatus:
     """Returns the current Raft status of a node."""
-    log, leader, learners = node.log, node.role_state, node.config.learners
+    log = node.log
+    leader = node.role_state
+    learners = node.config.learners
     peer_progress = leader.replication.peers.values() if isinstance(leader, LeaderState) else ()
     return RaftStatus(
         id=node.id,

@@ -63,7 +63,9 @@ class WindowClock:
         # The cluster's clock was stepped.
         has_stepped = abs(sample_offset_ms - self._cluster_offset_ms) > error_ms + current_error_ms
         if error_ms <= current_error_ms or has_stepped:
-            self._cluster_offset_ms, self._error_ms, self._last_sample_ms = sample_offset_ms, error_ms, received_ms
+            self._cluster_offset_ms = sample_offset_ms
+            self._error_ms = error_ms
+            self._last_sample_ms = received_ms
         self._update_clock_offset()
 
     def observe_remote_timestamp(self, stamp: int) -> None:

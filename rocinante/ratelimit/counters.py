@@ -360,10 +360,8 @@ class LimitCounts:
         because a count that changes during the call is marked dirty again."""
         batch = EncodedCountBatch([], [], [])
         for window, digests in dirty.items():
-            local_window, ttl_ms = (
-                self._windows.get(window),
-                get_window_end_ms(window) + constants.WINDOW_RETENTION_MS - now_ms,
-            )
+            local_window = self._windows.get(window)
+            ttl_ms = get_window_end_ms(window) + constants.WINDOW_RETENTION_MS - now_ms
             if local_window is None or ttl_ms <= 0:
                 continue
             ttl_ms, remaining_digests = min(ttl_ms, constants.ENTRY_TTL_MS_MAX), iter(digests)
@@ -453,7 +451,9 @@ class LimitCounts:
             self._pending_frees.extend(
                 _replace_shards(local_window.counts, dict) for local_window in self._windows.values()
             )
-            self._windows, self._in_flight, self._in_flight_new = {}, {}, {}
+            self._windows = {}
+            self._in_flight = {}
+            self._in_flight_new = {}
             return
         for window, digest, identity in map(split_entry_key, keys):
             if identity == self.identity and (local_window := self._windows.get(window)) is not None:

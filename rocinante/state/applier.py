@@ -137,7 +137,9 @@ class CommandApplier:
 
     def apply(self, index: int, term: int, data: bytes) -> AppliedEntry:
         """Applies one log entry, and returns the outcomes of its commands and the resulting events."""
-        self._index, self._term, self._state.tables.causal_links = index, term, self._state.cluster_version.causal_links
+        self._index = index
+        self._term = term
+        self._state.tables.causal_links = self._state.cluster_version.causal_links
         self._state.tables.now_ms = self._state.now_ms
         if term != self._state.term:
             recovery.end_log_epoch(self._state, index - 1)
@@ -170,7 +172,10 @@ class CommandApplier:
         events = AppliedEvents(
             index, tuple(self._kv_runs), tuple(self._flow_changes), size_bytes, keys, tuple(self._stick_changes)
         )
-        self._kv_runs, self._flow_changes, self._stick_changes, self._event_bytes = [], [], [], 0
+        self._kv_runs = []
+        self._flow_changes = []
+        self._stick_changes = []
+        self._event_bytes = 0
         return AppliedEntry(index, outcomes, events)
 
     def _execute_entry(self, data: bytes) -> list[CommandOutcome]:
@@ -393,7 +398,9 @@ class CommandApplier:
 
     def _revoke_expired_leases(self, lease_ids: list[int], now_ms: int) -> int:
         """Revokes the listed leases that have expired at `now_ms`, and returns how many were revoked."""
-        leases, revoked_count, deleted_keys = self._state.leases, 0, 0
+        leases = self._state.leases
+        revoked_count = 0
+        deleted_keys = 0
         for lease_id in lease_ids:
             lease = leases.all.get(lease_id)
             if lease is None or leases.expiry_time_ms(lease) > now_ms:

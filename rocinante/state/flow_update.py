@@ -213,7 +213,10 @@ class _FlowUpdater:
     """Evaluates the conditions of one FLOW_UPDATE command and writes the records that meet them."""
 
     def __init__(self, tables: FlowTables, origin: str, update: FlowUpdateOptions, now_ms: int) -> None:
-        self._tables, self._origin, self._update, self._now_ms = tables, origin, update, now_ms
+        self._tables = tables
+        self._origin = origin
+        self._update = update
+        self._now_ms = now_ms
         self._links = tables.links
         if self._links.imports:
             self._links = copy(self._links)
@@ -408,7 +411,9 @@ def _pack_live_records(kind: BatchKind, keys: list[bytes], live: dict[bytes, Sto
     """Encodes the live records for the response. Records that do not fit the fixed-width `kind` go into a
     variable-width batch."""
     origins: dict[str, int] = {}
-    marks, fixed, variable = bytearray(), list[bytes](), list[tuple[bytes, bytes]]()
+    marks = bytearray()
+    fixed = list[bytes]()
+    variable = list[tuple[bytes, bytes]]()
     widths = _WIDTHS_BY_KIND.get(kind)
     for key in keys:
         if (entry := live[key]) is None:

@@ -147,7 +147,9 @@ class LeaseTable:
         """Switches leases to expiry by uptime, starting at log entry `index`. Every lease restarts its full TTL,
         because the previous expiry times came from the clocks of several hosts and may be inaccurate."""
         self.outages, self.leader_term = [], 0
-        self._expiry_buckets, self._bucket_heap, self._expired = {}, [], {}
+        self._expiry_buckets = {}
+        self._bucket_heap = []
+        self._expired = {}
         for lease_id in sorted(self.all):
             self._mark_renewed(lease_id, self.all[lease_id].ttl_s, index)
 

@@ -194,10 +194,8 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
         with self.lock:
             store, keys = self._state.store, self.disk_keys
             if keys is not None and keys.name == name:
-                store.snapshot_compacted, keys.is_in_snapshot = (
-                    max(store.snapshot_compacted, compacted),
-                    keys.is_in_snapshot or is_referenced,
-                )
+                store.snapshot_compacted = max(store.snapshot_compacted, compacted)
+                keys.is_in_snapshot = keys.is_in_snapshot or is_referenced
                 keys.allow_compaction(store.safe_compact_revision)
 
     @property

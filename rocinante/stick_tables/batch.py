@@ -156,7 +156,9 @@ def encode_entries(entries: Iterable[StickEntry]) -> bytes:
 def encode_pairs(keys: Sequence[bytes], data: Sequence[bytes], ttl_ms: Sequence[int | None] | None = None) -> bytes:
     """Encodes lists of keys and data as a batch without stamps, for bulk writers. They must already be valid for the
     table. `ttl_ms` holds each entry's TTL, where None selects the table's TTL."""
-    count, packed_keys, packed_data = len(keys), PackedBytes.pack(keys), PackedBytes.pack(data)
+    count = len(keys)
+    packed_keys = PackedBytes.pack(keys)
+    packed_data = PackedBytes.pack(data)
     if ttl_ms is None:
         ttl_column = USE_TABLE_TTL.to_bytes(4) * count
     else:

@@ -27,7 +27,9 @@ class PackedBytes(Sequence[bytes]):
     __slots__ = ("_items", "joined", "lengths")
 
     def __init__(self, lengths: array[int], joined: bytes, items: list[bytes] | None = None) -> None:
-        self.lengths, self.joined, self._items = lengths, joined, items
+        self.lengths = lengths
+        self.joined = joined
+        self._items = items
 
     @classmethod
     def pack(cls, items: Collection[bytes]) -> PackedBytes:

@@ -38,7 +38,9 @@ class Rate(NamedTuple):
         age = self.passed_ms(later_ms)
         current, previous = self.current, self.previous
         if age >= period_ms:
-            age, current, previous = age - period_ms, 0, current
+            age -= period_ms
+            previous = current
+            current = 0
         if age >= period_ms:
             return 0
         return current + previous * (period_ms - age) // period_ms
@@ -265,9 +267,13 @@ def sum_rates(rates: Iterable[tuple[Rate, int]], period_ms: int) -> Rate:
     counts."""
     total = current = weighted_ms = 0.0
     for rate, later_ms in rates:
-        age_ms, current_count, previous_count = rate.passed_ms(later_ms), rate.current, rate.previous
+        age_ms = rate.passed_ms(later_ms)
+        current_count = rate.current
+        previous_count = rate.previous
         if age_ms >= period_ms:
-            age_ms, current_count, previous_count = age_ms - period_ms, 0, current_count
+            age_ms -= period_ms
+            previous_count = current_count
+            current_count = 0
         if age_ms >= period_ms:
             continue
         total += current_count + previous_count * (period_ms - age_ms) / period_ms

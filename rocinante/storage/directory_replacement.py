@@ -47,7 +47,9 @@ class DirectoryReplacement:
         """Prepares the replacement. `label` becomes part of the name of the archive directory for the old contents.
         Raises FailedPrecondition if that name is in use."""
         self.staging_dir = directory / RESTORE_STAGING
-        self._directory, self._owner, self._marker = directory, owner, directory / RESTORE_MARKER
+        self._directory = directory
+        self._owner = owner
+        self._marker = directory / RESTORE_MARKER
         self._inner_archive = directory / f"{OLD_CONTENTS_PREFIX}{label}"
         self._sibling_archive = directory.with_name(f"{directory.name}.{self._inner_archive.name}")
         if self._list_old_contents() and not self._marker.exists():

@@ -52,7 +52,9 @@ class MemoryLog:
         for write in writes:
             state.is_new = False
             if write.snapshot is not None:
-                state.snapshot, state.entries, self._payload_bytes = write.snapshot, [], 0
+                state.snapshot = write.snapshot
+                state.entries = []
+                self._payload_bytes = 0
             if write.entries:
                 position = write.entries[0].index - (state.entries or write.entries)[0].index
                 self._payload_bytes -= sum(len(entry.data) for entry in state.entries[position:])
@@ -215,7 +217,9 @@ class DiskEngine(NodeStorage):
         cleanup: bool,
     ) -> None:
         super().__init__(log, snapshots)
-        self._directory, self._identity, self._cleanup = directory, identity, cleanup
+        self._directory = directory
+        self._identity = identity
+        self._cleanup = cleanup
         self._log, self._snapshot_files = log, snapshots
         self._key_stores = KeyStoreManager(directory.keys)
         self.keys = self._key_stores if directory.format >= KEYS_FORMAT else None

@@ -124,7 +124,9 @@ class LegacyLogReader:
 
     def read_entries(self) -> Iterator[RaftEntry]:
         """Yields all entries in order, skipping compacted entries that have not been deleted yet."""
-        log_bounds, next_index, term = self.log_bounds, self.log_bounds.first, 0
+        log_bounds = self.log_bounds
+        next_index = self.log_bounds.first
+        term = 0
         with self._db.iterator(
             start=leveldb_log_format.encode_entry_key(log_bounds.first),
             stop=leveldb_log_format.ENTRY_KEY_END,

@@ -216,7 +216,9 @@ class SnapshotRecycler:
     def take_recycled_file(self) -> Path | None:
         """Returns the retained file for the caller to overwrite, or None if there is none."""
         with self._lock:
-            recycled_path, self._recycled_path, self.size_bytes = self._recycled_path, None, 0
+            recycled_path = self._recycled_path
+            self._recycled_path = None
+            self.size_bytes = 0
             return recycled_path
 
 
@@ -448,7 +450,9 @@ class FileSnapshotStore:
         try:
             with self._recycler.open_for_reading(path) as file:
                 stored_snapshot, expected_crc = _read_header(file, path)
-                remaining, crc, digest = stored_snapshot.size_bytes, 0, blake2b(digest_size=DIGEST_BYTES)
+                remaining = stored_snapshot.size_bytes
+                crc = 0
+                digest = blake2b(digest_size=DIGEST_BYTES)
                 while remaining and (chunk := file.read(min(chunk_bytes, remaining))):
                     remaining -= len(chunk)
                     if expected_crc is None:

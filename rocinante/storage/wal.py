@@ -178,7 +178,9 @@ class SegmentLog:
         file.sync()
         self._directory.sync()  # a segment created just before a crash may now be free, and its name must be durable
         self._state, self._encoded_meta = replayed.state, encode_snapshot_meta(replayed.state.snapshot)
-        self._sequence, self._segments, self._free_segments = replayed.sequence, replayed.segments, replayed.free
+        self._sequence = replayed.sequence
+        self._segments = replayed.segments
+        self._free_segments = replayed.free
         self._extents = replayed.extents
         self._write_offset = self._zero_filled_end = replayed.end
         self._surplus_segments, self._free_segments_max = [], max(constants.LOG_FREE_SEGMENTS_MIN, len(replayed.free))
@@ -250,7 +252,9 @@ class SegmentLog:
     def prepare_write(self, write: LogWrite) -> PreparedWalWrite | None:
         """Prepares a small append-only write to the active segment. Returns None for any other write, which must use
         `persist`."""
-        state, file, entries = self._check_writable(), self._file, tuple(write.entries)
+        state = self._check_writable()
+        file = self._file
+        entries = tuple(write.entries)
         if file is None or write.snapshot is not None or self._needs_segment_cleanup:
             return None
         if not entries or entries[0].index != state.last + 1 or any(entry.kind is EntryKind.RULES for entry in entries):
@@ -322,7 +326,9 @@ class SegmentLog:
     ) -> PreparedWalWrite:
         """Encodes a frame, assigns it the next offset and advances the log state as if it were written. A failure of
         that write therefore fails the log."""
-        segment, sequence, offset = self._segments[-1], self._sequence + 1, self._write_offset
+        segment = self._segments[-1]
+        sequence = self._sequence + 1
+        offset = self._write_offset
         buffers = wal_format.encode_frame(segment.header.salt, sequence, state, self._encoded_meta, entries)
         self._extents.add_write(segment, sequence, (offset, offset + size), (state.last - len(entries) + 1, state.last))
         self._write_offset += size

@@ -213,7 +213,10 @@ def replay_wal(
             f"one of the WAL segments {state.oldest_segment} to {newest} is missing or has a corrupt header"
         )
     replayer = _WalReplayer(state, progress, entry_cache_bytes)
-    sequence, offset, content, last_frame_offset = needed[0].header.sequence, 0, b"", 0
+    sequence = needed[0].header.sequence
+    offset = 0
+    content = b""
+    last_frame_offset = 0
     for segment in needed:
         if segment.header.sequence != sequence:
             raise CorruptionError(
@@ -225,7 +228,9 @@ def replay_wal(
         replayer.start_segment(segment)
         while (frame := wal_format.decode_frame(content, offset, segment.header.salt, sequence)) is not None:
             replayer.apply_frame(content, frame, offset, sequence)
-            last_frame_offset, offset, sequence = offset, frame.end, sequence + 1
+            last_frame_offset = offset
+            offset = frame.end
+            sequence = sequence + 1
     later_sequence = wal_format.find_later_frame(content, offset, sequence, needed[-1].header.salt)
     for name in invalid_names:
         later_sequence = later_sequence or wal_format.find_later_frame(directory.read(name), 0, sequence)
@@ -259,10 +264,14 @@ def _read_last_state(
         header = by_number[number].header
         check(header.format, header.identity)
         content = directory.read(by_number[number].name)
-        offset, sequence, state = HEADER_BYTES, header.sequence, None
+        offset = HEADER_BYTES
+        sequence = header.sequence
+        state = None
         while (frame := wal_format.decode_frame(content, offset, header.salt, sequence)) is not None:
             check(frame.state.format, header.identity)
-            offset, sequence, state = frame.end, sequence + 1, frame.state
+            offset = frame.end
+            sequence = sequence + 1
+            state = frame.state
         if state is not None:
             return state
     if newest > 1:

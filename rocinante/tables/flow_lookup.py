@@ -222,7 +222,10 @@ class BulkFlowLookup:
             ties = ties[lives_longer & (deadlines[ties] > now_ms)]
             wins[ties] = newest.mask_copies(hits[ties], store, rows[ties])
         newer = np.flatnonzero(wins)
-        hits, rows, slots, positions = hits[newer], rows[newer], slots[newer], positions[newer]
+        hits = hits[newer]
+        rows = rows[newer]
+        slots = slots[newer]
+        positions = positions[newer]
         is_live = deadlines[newer] > now_ms
         newest.replace(hits, updated[newer], store, rows)
         if self._overflow:

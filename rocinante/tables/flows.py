@@ -305,10 +305,8 @@ class FlowTables:
         count = self.delete_rows(origin, store, rows, kind, changes, ended_ms)
         if count and self.links.imports:
             event = changes[-1]
-            keys, updated = (
-                np.frombuffer(event.keys.packed, store.keys.dtype),
-                np.frombuffer(event.removal_times, ">u8"),
-            )
+            keys = np.frombuffer(event.keys.packed, store.keys.dtype)
+            updated = np.frombuffer(event.removal_times, ">u8")
             self.end_older_records(origin, keys, updated.astype(np.uint64), changes)
         return count
 

@@ -109,7 +109,9 @@ class EpochHistory(NamedTuple):
     def merge_replica(self, replica: ReplicaInfo) -> EpochHistory:
         """Returns the history that results from recovering from a replica."""
         known = set(self.positions)
-        merged = self.with_epochs(Epoch(*position) for position in replica.recovered_positions if position not in known)
+        merged = self.with_epochs(
+            Epoch(position.epoch, position.last) for position in replica.recovered_positions if position not in known
+        )
         retained = [
             position for position in self.inherited if replica.incomplete or not replica.covers_position(position)
         ]

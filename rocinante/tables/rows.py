@@ -544,7 +544,9 @@ class FrozenRowView:
 
     def __init__(self, store: RowStore, free: NDArray[np.uint32]) -> None:
         self.key_bytes, self.slot_bytes = store.key_bytes, store.slot_bytes
-        self.used, self.live, self.free = store.used, store.live, free
+        self.used = store.used
+        self.live = store.live
+        self.free = free
         self._store = store
         self._copy_positions: U32 = _allocate_zeros(store.used, np.uint32)
         """For each row, the 1-based position of its saved copy in the arrays below, or 0 if the row is unchanged."""
@@ -594,15 +596,16 @@ class FrozenRowView:
         """Returns the frozen rows `first` to `stop` - 1, with keys and slots only for rows that contained a flow. The
         arrays may alias the store's, so copy them before releasing the lock."""
         store, span = self._store, slice(first, min(stop, self.used))
-        states, keys, slots, indexes = (
-            store.states[span],
-            store.keys[span],
-            store.slots[span],
-            store.change_indexes[span],
-        )
+        states = store.states[span]
+        keys = store.keys[span]
+        slots = store.slots[span]
+        indexes = store.change_indexes[span]
         positions = self._copy_positions[span]
         if positions.any():
-            states, keys, slots, indexes = states.copy(), keys.copy(), slots.copy(), indexes.copy()
+            states = states.copy()
+            keys = keys.copy()
+            slots = slots.copy()
+            indexes = indexes.copy()
             self._restore_rows(positions, (states, keys, slots, indexes))
         overflow: dict[int, bytes] = {}
         if store.overflow or self._overflow:
@@ -610,7 +613,9 @@ class FrozenRowView:
                 overflow[row] = self._overflow[row] if self._copy_positions[row] else store.overflow[row]
         if not states.all():
             occupied = np.flatnonzero(states)
-            keys, slots, indexes = keys.take(occupied), slots.take(occupied), indexes.take(occupied)
+            keys = keys.take(occupied)
+            slots = slots.take(occupied)
+            indexes = indexes.take(occupied)
         return RowChunk(first, states, keys, slots, overflow, indexes)
 
     def advance_to(self, stop: int) -> None:

@@ -80,10 +80,8 @@ class _TombstoneLog:
 
     def _refresh_index(self, key_bytes: int) -> RowStore:
         if self._index is None or self._index.live > 2 * max(self.count, constants.TOMBSTONES_MIN):
-            self._index, self._indexed_position = (
-                RowStore(key_bytes, _INDEX_SLOT_DTYPE.itemsize, limits.FLOW_RECORDS_MAX),
-                (0, 0),
-            )
+            self._index = RowStore(key_bytes, _INDEX_SLOT_DTYPE.itemsize, limits.FLOW_RECORDS_MAX)
+            self._indexed_position = (0, 0)
         chunk_number, offset = max(self._indexed_position, (self.discarded_chunks, 0))
         for position in range(chunk_number - self.discarded_chunks, len(self.chunks)):
             chunk = self.chunks[position].records
@@ -165,7 +163,9 @@ class Tombstones:
                 self._logs, self.since = {}, entry.index
             log = self._logs[name] = _TombstoneLog(0)
         records = np.empty(len(keys), _get_record_dtype(keys.dtype.itemsize))
-        records["key"], records["updated_ms"], records["changed"] = keys, times, entry.change_index
+        records["key"] = keys
+        records["updated_ms"] = times
+        records["changed"] = entry.change_index
         log.newest_ms = max(log.newest_ms, int(records["updated_ms"].max(initial=0)))
         if not log.chunks or len(log.chunks[-1].records) >= constants.TOMBSTONE_CHUNK_BYTES:
             log.chunks.append(_TombstoneChunk(entry.index))

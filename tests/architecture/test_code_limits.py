@@ -85,6 +85,21 @@ def test_functions_are_within_length_limit(files: object, lines_max: int) -> Non
     assert not too_long, f"functions longer than {lines_max} lines:\n" + "\n".join(too_long)
 
 
+@pytest.mark.slow
+def test_parallel_assignments_have_two_targets_on_one_line() -> None:
+    """In a longer one, the reader must count to match each target with its value."""
+    too_long = [
+        f"{source.relative_path}:{node.lineno}"
+        for source in package_sources()
+        for node in ast.walk(source.tree)
+        if isinstance(node, ast.Assign)
+        and isinstance(node.targets[0], ast.Tuple)
+        and isinstance(node.value, ast.Tuple)
+        and (len(node.value.elts) > 2 or node.end_lineno != node.lineno)
+    ]
+    assert not too_long, "split these parallel assignments:\n" + "\n".join(too_long)
+
+
 def test_every_module_has_docstring() -> None:
     """A module's docstring documents its contract."""
     undocumented = [

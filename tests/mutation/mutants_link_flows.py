@@ -488,7 +488,7 @@ RECOVERY_RULES: Final = (
     rule_mutant(
         "R3",
         "ended flows of an old disk survive",
-        (_RECOVERY, "outdated |= ~changed_since(", "changed_since("),
+        (_RECOVERY, "    if fork is None:\n", "    if True:\n"),
         test=f"{_RECOVERY_TESTS}::test_replica_replaces_outdated_records_and_keeps_new_writes",
     ),
     rule_mutant(

@@ -19,7 +19,10 @@ _ADDRESS_GROUPS: Final = 0x110
 """Netlink multicast groups for address changes: RTMGRP_IPV4_IFADDR and RTMGRP_IPV6_IFADDR."""
 _INTERFACE_INDEX: Final = struct.Struct("=4xI")
 _ATTRIBUTES_OFFSET: Final = netlink.HEADER_BYTES + 8
-_ADDRESS, _LOCAL, _BROADCAST, _CACHEINFO = 0, 1, 2, 3
+_ADDRESS = 0
+_LOCAL = 1
+_BROADCAST = 2
+_CACHEINFO = 3
 _ATTRIBUTE_TREE: Final = {1: _ADDRESS, 2: _LOCAL, 4: _BROADCAST, 6: _CACHEINFO}
 _ADDED_TIMESTAMP: Final = struct.Struct("=8xI4x")
 """The field of IFA_CACHEINFO that holds the time at which the address was added, in hundredths of a second since boot.

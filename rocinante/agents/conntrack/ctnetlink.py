@@ -396,7 +396,12 @@ class CtnetlinkClient:
 
 _BPF_INSTRUCTION: Final = struct.Struct("=HBBI")
 BPF_INSTRUCTION_BYTES: Final = _BPF_INSTRUCTION.size
-_LOAD_WORD, _LOAD_BYTE, _LOAD_BYTE_AT_X, _LOAD, _LOAD_X, _COPY_A_TO_X = 0x20, 0x30, 0x50, 0x00, 0x01, 0x07
+_LOAD_WORD = 0x20
+_LOAD_BYTE = 0x30
+_LOAD_BYTE_AT_X = 0x50
+_LOAD = 0x00
+_LOAD_X = 0x01
+_COPY_A_TO_X = 0x07
 _JUMP_IF_EQUAL, _RETURN = 0x15, 0x06
 _SKF_AD_NLATTR: Final = 0xFFFF_F000 + 12
 """BPF extension that returns the offset of the first attribute of type X, searching from offset A, or 0 if there is
@@ -405,7 +410,9 @@ _SKF_AD_NLATTR_NEST: Final = 0xFFFF_F000 + 16
 """BPF extension that returns the offset of the first attribute of type X nested in the attribute at offset A, or 0."""
 _PORT_OFFSET: Final = 12
 _ATTRIBUTES_OFFSET: Final = 20
-_PROTOINFO, _TCP, _STATE = 4, 1, 1
+_PROTOINFO = 4
+_TCP = 1
+_STATE = 1
 _HALF_OPEN_STATES: Final = (TcpState.SYN_SENT, TcpState.SYN_RECV, TcpState.SYN_SENT2)
 _ACCEPT, _DROP = "take", "drop"
 

@@ -47,7 +47,9 @@ class DirtyFlows:
     sets the gateway's role with `set_role`."""
 
     def __init__(self, scope: ReplicationScope, remote_flows: RemoteFlows) -> None:
-        self._scope, self._remote_flows, self._get_remote = scope, remote_flows, remote_flows.get
+        self._scope = scope
+        self._remote_flows = remote_flows
+        self._get_remote = remote_flows.get
         remote_flows.is_own_record, remote_flows.on_overwritten = self.confirm_write, self.merge_overwritten_record
         remote_flows.is_local, remote_flows.is_stale_end = self.has_flow, self.handle_stale_end_record
         self._flows: dict[bytes, LocalFlow] = {}
@@ -95,7 +97,9 @@ class DirtyFlows:
         elif not role.ends_flows:
             self._epoch += not self._is_standby
             self._events_epoch = self._epoch - has_event_backlog
-        self.role, self.is_sole_forwarder, self._is_standby = role, role.is_sole_forwarder, not role.ends_flows
+        self.role = role
+        self.is_sole_forwarder = role.is_sole_forwarder
+        self._is_standby = not role.ends_flows
 
     def mark_events_drained(self) -> None:
         """Records that all conntrack events from before the gateway's last failover role change have been read."""

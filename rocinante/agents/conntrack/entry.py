@@ -121,7 +121,9 @@ _LAYOUTS_MAX: Final = 64
 """Maximum number of cached layouts per message length. The kernel produces only a few."""
 
 
-_PROTOCOL, _STATUS, _TIMEOUT = _FIELD_INDEX["protocol"], _FIELD_INDEX["status"], _FIELD_INDEX["timeout_s"]
+_PROTOCOL = _FIELD_INDEX["protocol"]
+_STATUS = _FIELD_INDEX["status"]
+_TIMEOUT = _FIELD_INDEX["timeout_s"]
 _ASSURED, _OFFLOAD = int(ConntrackStatus.ASSURED), int(ConntrackStatus.OFFLOAD)
 _TCP: Final = 6
 _UDP: Final = 17

@@ -61,6 +61,16 @@ class Gateway:
     - The caller closes `writer` and `watcher`. This class closes `addresses` and `queue`.
     """
 
+    _has_scanned = False
+    """Whether the first scan of the conntrack table has finished."""
+    _was_active_at_start = False
+    _has_event_backlog = False
+    """Whether more conntrack events are waiting to be read."""
+    _is_in_sync = False
+    """Whether this gateway has received all of the cluster's flows, with no gap since the last outage."""
+    _synced_until_ms = 0
+    """Cluster time up to which all writes of other gateways have been received."""
+
     def __init__(
         self,
         scope: ReplicationScope,
@@ -79,12 +89,20 @@ class Gateway:
         state_store: SavedStateStore | None = None,
         read_free_entries: Callable[[], float] = lambda: inf,
     ) -> None:
-        self._scope, self._install_mode, self._log_line = scope, install_mode, log_line
-        self._writer, self._watcher, self._addresses = writer, watcher, addresses
-        self._clock, self._monotonic, self._cpu_time = clock, monotonic, cpu_time
+        self._scope = scope
+        self._install_mode = install_mode
+        self._log_line = log_line
+        self._writer = writer
+        self._watcher = watcher
+        self._addresses = addresses
+        self._clock = clock
+        self._monotonic = monotonic
+        self._cpu_time = cpu_time
         self._timeouts = KernelTimeouts(read_default_timeouts)
         default_timeouts_s, longest_timeouts_s = self._timeouts.defaults_s, self._timeouts.longest_s
-        self._state_store, self._read_free_entries, self._free_entries = state_store, read_free_entries, inf
+        self._state_store = state_store
+        self._read_free_entries = read_free_entries
+        self._free_entries = inf
         self._saved_state = state_store.load() if state_store is not None else None
         """State saved by the previous agent. None after the first table scan, or if another gateway has carried the
         traffic since that agent exited."""
@@ -120,17 +138,8 @@ class Gateway:
         self._address_tracker = VirtualAddressTracker(scope, addresses, static_addresses)
         self._standby_role = GatewayRole.HOT_STANDBY if is_active_active else GatewayRole.STANDBY
         """Role to assume while other gateways hold the virtual addresses."""
-        self._has_scanned = False
-        """Whether the first scan of the conntrack table has finished."""
-        self._was_active_at_start = False
-        self._has_event_backlog = False
-        """Whether more conntrack events are waiting to be read."""
         self._last_iteration_at = monotonic()
         self._flush_at = self._cluster_full_until = self._scan_at = self._scan_cpu_s = self._save_at = 0.0
-        self._is_in_sync = False
-        """Whether this gateway has received all of the cluster's flows, with no gap since the last outage."""
-        self._synced_until_ms = 0
-        """Cluster time up to which all writes of other gateways have been received."""
 
     def get_poll_sources(self) -> list[tuple[Pollable, Callable[[], None]]]:
         """Returns the file descriptors to poll, each with the callback to run when it is readable."""
@@ -148,10 +157,8 @@ class Gateway:
         """Determines the gateway's initial role from the host's addresses and the saved state. Call it once, before the
         first loop iteration."""
         if self._saved_state is not None:
-            self._local_flows.last_written_ms, self._local_flows.had_cut_record = (
-                self._saved_state.alive_ms,
-                self._saved_state.had_cut_record,
-            )
+            self._local_flows.last_written_ms = self._saved_state.alive_ms
+            self._local_flows.had_cut_record = self._saved_state.had_cut_record
             self._remote_flows.local_datacenter = self._saved_state.home
             if self._saved_state.told_active and not self._scope.virtual:
                 self.take_over(
@@ -253,21 +260,17 @@ class Gateway:
             collect_recent_record_ids(self._local_flows.flows(), self._synced_until_ms) if is_final else frozenset()
         )
         cuts = collect_cut_record_ids(self._remote_flows) if is_final else None
-        alive_times = self._local_flows.now_ms, self._monotonic()
-        is_forced_active, datacenter = (
-            self._local_flows.role is GatewayRole.FORCED_ACTIVE,
-            self._remote_flows.local_datacenter,
-        )
         self._state_store.save(
             ConntrackSavedState(
-                *alive_times,
-                self._synced_until_ms,
-                has_all,
-                is_forced_active,
-                recent,
-                self._scope.static_addresses,
-                cuts,
-                datacenter,
+                alive_ms=self._local_flows.now_ms,
+                alive_s=self._monotonic(),
+                known_ms=self._synced_until_ms,
+                has_all=has_all,
+                told_active=self._local_flows.role is GatewayRole.FORCED_ACTIVE,
+                recent=recent,
+                staying=self._scope.static_addresses,
+                cuts=cuts,
+                home=self._remote_flows.local_datacenter,
             )
         )
 
@@ -374,17 +377,13 @@ class Gateway:
 
     def collect_metrics(self) -> ConntrackMetrics:
         """Returns a snapshot of the agent's state and counters."""
-        audit_result, written, counters, reply_holder = (
-            self._auditor.result,
-            self._writer.totals,
-            self._local_flows.counters,
-            self._reply_holder,
-        )
-        flows, waiting, reason = (
-            len(self._local_flows),
-            self._local_flows.pending_count + self._writer.unacked_flow_count,
-            self.get_not_ready_reason(),
-        )
+        audit_result = self._auditor.result
+        written = self._writer.totals
+        counters = self._local_flows.counters
+        reply_holder = self._reply_holder
+        flows = len(self._local_flows)
+        waiting = self._local_flows.pending_count + self._writer.unacked_flow_count
+        reason = self.get_not_ready_reason()
         missing = self._flow_installer.missing_count
         covered = audit_result.coverage * max(flows - waiting, 0)
         table_full = self._free_entries <= 0

@@ -64,7 +64,9 @@ class FlowInstaller:
         ctnetlink: CtnetlinkClient,
         deleter: CtnetlinkClient,
     ) -> None:
-        self._local_flows, self._remote_flows, self._scope = local_flows, remote_flows, scope
+        self._local_flows = local_flows
+        self._remote_flows = remote_flows
+        self._scope = scope
         self._ctnetlink, self._deleter = ctnetlink, deleter
         self._pending_installs: Iterator[EntryChange] | None = None
         self._pending_liberal: Iterator[LocalFlow] | None = None
@@ -141,7 +143,9 @@ class FlowInstaller:
             if len(batch) < INSTALL_BATCH_SIZE:
                 self._pending_installs, self.missing_count = None, self._rejected_count
             elif is_full:
-                self._pending_installs, self._uncounted, self._rejected_count = None, self.iter_missing_flows(), 0
+                self._pending_installs = None
+                self._uncounted = self.iter_missing_flows()
+                self._rejected_count = 0
         elif self._uncounted is not None:
             count = len(list(islice(self._uncounted, INSTALL_BATCH_SIZE)))
             self._rejected_count += count

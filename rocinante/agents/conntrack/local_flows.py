@@ -56,9 +56,13 @@ _IMMINENT_EXPIRY_MS = 5_000
 """The end of a flow is not written if its record expires within this time anyway."""
 _ESTABLISHED_TIMEOUT_MS_MIN = 3_600_000
 """An established connection has more than this time left, unless it has unacknowledged data."""
-_ASSURED, _OFFLOAD, _ESTABLISHED = int(ConntrackStatus.ASSURED), int(ConntrackStatus.OFFLOAD), int(TcpState.ESTABLISHED)
+_ASSURED = int(ConntrackStatus.ASSURED)
+_OFFLOAD = int(ConntrackStatus.OFFLOAD)
+_ESTABLISHED = int(TcpState.ESTABLISHED)
 _TCP: Final = 6
-_CAUSE_ENDED, _CAUSE_DELETED, _CAUSE_EVICTED = "ended", "deleted", "lost"
+_CAUSE_ENDED = "ended"
+_CAUSE_DELETED = "deleted"
+_CAUSE_EVICTED = "lost"
 
 
 class LocalFlows(DirtyFlows):
@@ -82,11 +86,9 @@ class LocalFlows(DirtyFlows):
         default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS,
     ) -> None:
         super().__init__(scope, remote_flows)
-        self._half_open, self._is_active_active, self._default_timeouts_s = (
-            half_open,
-            is_active_active,
-            default_timeouts_s,
-        )
+        self._half_open = half_open
+        self._is_active_active = is_active_active
+        self._default_timeouts_s = default_timeouts_s
         self._pending_deletes: dict[bytes, int] = {}
         """Flows whose entry is being deleted, mapped to the number of the preceding scan. A flow is removed on its
         destroy event or after the next scan, because the kernel does not report every deletion."""

@@ -112,7 +112,11 @@ def _build_tcp_flags_spec(flags: int) -> list[_AttributeSpec]:
     return [(4, bytes((flags, flags))), (5, bytes((flags, flags)))]
 
 
-_STATUS, _TIMEOUT, _MARK, _ZONE = _SCALAR_SPECS = (3, "I"), (7, "I"), (8, "I"), (18, "H")
+_STATUS: Final = (3, "I")
+_TIMEOUT: Final = (7, "I")
+_MARK: Final = (8, "I")
+_ZONE: Final = (18, "H")
+_SCALAR_SPECS: Final = (_STATUS, _TIMEOUT, _MARK, _ZONE)
 _TCP_STATE: Final[_AttributeSpec] = (4, [(1, [(1, "B"), *_build_tcp_flags_spec(_LIBERAL | _CLOSE_INIT)])])
 
 
@@ -123,8 +127,12 @@ def _build_create_layout(width: int, protocol: int, has_zone: bool, has_snat: bo
         _build_tuple_spec(2, width, protocol, reply=True),
         *_SCALAR_SPECS[: 3 + has_zone],
     ]
-    specs += [_TCP_STATE] * (protocol == _TCP)
-    specs += [_build_nat_spec(6, width, protocol)] * has_snat + [_build_nat_spec(13, width, protocol)] * has_dnat
+    if protocol == _TCP:
+        specs.append(_TCP_STATE)
+    if has_snat:
+        specs.append(_build_nat_spec(6, width, protocol))
+    if has_dnat:
+        specs.append(_build_nat_spec(13, width, protocol))
     return _build_request_layout(CT_NEW, netlink.CREATE | netlink.EXCLUSIVE, width, *specs)
 
 
@@ -134,7 +142,9 @@ class _EntryRequestEncoder:
     `specs` are the attributes that follow the tuple. With `reply`, the entry is identified by its reply tuple."""
 
     def __init__(self, kind: int, *specs: _AttributeSpec, reply: bool = False) -> None:
-        self._kind, self._specs, self._reply = kind, specs, reply
+        self._kind = kind
+        self._specs = specs
+        self._reply = reply
         self._layouts: dict[tuple[int, int, bool], MessageLayout] = {}
 
     def __call__(self, entry: ConntrackEntry, sequence: int, *values: int) -> bytes:
@@ -142,7 +152,9 @@ class _EntryRequestEncoder:
         layout_key = width, protocol, has_zone = len(entry.source), entry.protocol, entry.zone != 0
         if (layout := self._layouts.get(layout_key)) is None:
             tuple_spec = _build_tuple_spec(2 if self._reply else 1, width, protocol, reply=self._reply)
-            layout = _build_request_layout(self._kind, 0, width, tuple_spec, *self._specs, *[_ZONE] * has_zone)
+            layout = _build_request_layout(
+                self._kind, 0, width, tuple_spec, *self._specs, *([_ZONE] if has_zone else [])
+            )
             self._layouts[layout_key] = layout
         if self._reply:
             addresses, ports = entry[4:6], entry[6:8]
@@ -197,23 +209,17 @@ def encode_create(entry: ConntrackEntry, sequence: int, default_timeouts_s: Sequ
             destination_port,
             source_port,
         )
-        snat_values, dnat_values = (
-            (reply_destination, reply_destination_port, reply_destination_port),
-            (reply_source, reply_source_port, reply_source_port),
-        )
+        snat_values = (reply_destination, reply_destination_port, reply_destination_port)
+        dnat_values = (reply_source, reply_source_port, reply_source_port)
     elif protocol in ICMP_ECHO_TYPES:
         has_dnat = reply_source != destination
         tuple_values = (source, destination, source_port, destination, source, source_port)
-        snat_values, dnat_values = (
-            (reply_destination, reply_destination_port, reply_destination_port),
-            (reply_source, reply_source_port, reply_source_port),
-        )
+        snat_values = (reply_destination, reply_destination_port, reply_destination_port)
+        dnat_values = (reply_source, reply_source_port, reply_source_port)
     else:
-        tuple_values, snat_values, dnat_values = (
-            (source, destination, destination, source),
-            (reply_destination,),
-            (reply_source,),
-        )
+        tuple_values = (source, destination, destination, source)
+        snat_values = (reply_destination,)
+        dnat_values = (reply_source,)
     if has_snat:
         values += snat_values
     if has_dnat:

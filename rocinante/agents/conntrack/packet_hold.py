@@ -36,7 +36,10 @@ class ReplyPacketHolder:
     def __init__(
         self, queue: NetfilterQueue, ctnetlink: CtnetlinkClient, local_flows: LocalFlows, monotonic: Callable[[], float]
     ) -> None:
-        self._queue, self._ctnetlink, self._local_flows, self._monotonic = queue, ctnetlink, local_flows, monotonic
+        self._queue = queue
+        self._ctnetlink = ctnetlink
+        self._local_flows = local_flows
+        self._monotonic = monotonic
         self._held_packets: dict[int, tuple[bytes, float]] = {}
         """Maps each held packet ID to its flow key and release deadline, oldest first."""
         self._warn_at_s = self._monotonic() + _MISSING_RULE_WARNING_S
@@ -120,7 +123,9 @@ def parse_packet_tuple(prefix: bytes) -> ConntrackEntry | None:
     return ConntrackEntry(source, destination, source_port, destination_port, protocol=protocol)
 
 
-_PACKET, _VERDICT, _CONFIGURE = 0x300, 0x301, 0x302
+_PACKET = 0x300
+_VERDICT = 0x301
+_CONFIGURE = 0x302
 _BIND: Final = struct.pack(">BxH", 1, 0)
 _COPY_PARAMS: Final = struct.pack(">IB", 128, 2)
 """Queue copy settings: the number of leading bytes of each packet that the agent receives, enough for its addresses and

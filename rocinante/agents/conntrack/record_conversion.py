@@ -318,12 +318,8 @@ def record_to_entry(key: bytes, value: bytes, now_ms: int) -> ConntrackEntry | N
         KEY_V4 if len(key) == 16 else KEY_V6
     ).unpack(key)
     if flags & REVERSED:
-        original_source, original_destination, original_source_port, original_destination_port = (
-            original_destination,
-            original_source,
-            original_destination_port,
-            original_source_port,
-        )
+        original_source, original_destination = original_destination, original_source
+        original_source_port, original_destination_port = original_destination_port, original_source_port
     if flags & REPLY_V4:
         reply_source, reply_destination = reply_source[:4], reply_destination[:4]
     if len(reply_source) != len(original_source):

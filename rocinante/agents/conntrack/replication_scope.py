@@ -62,7 +62,9 @@ class ReplicationScope:
         source is translated to a static address, as with `masquerade`, because no other gateway could continue them. A
         record does not show whether its connection terminates at another gateway, but that is harmless because this
         gateway only forwards it."""
-        local_addresses, responder, destination = self.local_addresses, entry.reply_source, entry.destination
+        local_addresses = self.local_addresses
+        responder = entry.reply_source
+        destination = entry.destination
         if entry.source in local_addresses or responder in local_addresses or not responder:
             return False
         if destination[0] >= _MULTICAST_V4_FIRST_OCTET if len(destination) == 4 else destination[0] == _MULTICAST_V6:
@@ -119,7 +121,9 @@ class VirtualAddressTracker:
     def refresh(self, now_s: float) -> None:
         """Reads the host's current addresses and updates the scope."""
         self._addresses.read()
-        scope, current, held_any = self._scope, self._addresses.current, bool(self._scope.held_virtual)
+        scope = self._scope
+        current = self._addresses.current
+        held_any = bool(self._scope.held_virtual)
         scope.set_addresses(current, scope.static_addresses & current)
         if held_any and not scope.held_virtual:
             self._released_at_s = now_s
@@ -132,7 +136,9 @@ class VirtualAddressTracker:
     def detect_static_addresses(self, now_s: float, *, at_start: bool = False) -> bool:
         """Detects additional static addresses, and returns whether it found any. `at_start` means that the agent has
         just started."""
-        scope, current, get_age_s = self._scope, self._addresses.current, self._addresses.get_age_s
+        scope = self._scope
+        current = self._addresses.current
+        get_age_s = self._addresses.get_age_s
         if not scope.virtual:
             return False
         min_age_s = -inf if at_start else ADDRESS_MOVE_WINDOW_S

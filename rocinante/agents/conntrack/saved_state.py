@@ -99,10 +99,16 @@ class SavedStateStore:
         try:
             recent, staying = (frozenset(map(bytes.fromhex, data.get(name, ()))) for name in _SET_FIELDS)
             cuts = None if data.get("cuts") is None else frozenset(map(bytes.fromhex, data["cuts"]))
-            times = int(data["alive_ms"]), float(data["alive_s"]), int(data["known_ms"])
-            home = str(data.get("home", ""))
             state = ConntrackSavedState(
-                *times, bool(data["has_all"]), bool(data["told_active"]), recent, staying, cuts, home
+                alive_ms=int(data["alive_ms"]),
+                alive_s=float(data["alive_s"]),
+                known_ms=int(data["known_ms"]),
+                has_all=bool(data["has_all"]),
+                told_active=bool(data["told_active"]),
+                recent=recent,
+                staying=staying,
+                cuts=cuts,
+                home=str(data.get("home", "")),
             )
             return state if data["table"] == self._table_id else None
         except (ValueError, KeyError, TypeError):

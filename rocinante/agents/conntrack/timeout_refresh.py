@@ -78,10 +78,8 @@ class TimeoutRefresher:
                 return
             self._pending_keys = [key for key, tracked in self._tracked.items() if not tracked.is_native]
             self._due_s = now_s + self._get_check_interval_s()
-        keys, self._pending_keys = (
-            self._pending_keys[:POLICY_CHECK_BATCH_SIZE],
-            self._pending_keys[POLICY_CHECK_BATCH_SIZE:],
-        )
+        keys = self._pending_keys[:POLICY_CHECK_BATCH_SIZE]
+        self._pending_keys = self._pending_keys[POLICY_CHECK_BATCH_SIZE:]
         batch = [tracked for key in keys if (tracked := self._tracked.get(key)) is not None]
         current = self._ctnetlink.look_up([tracked.entry for tracked in batch])
         extensions = [(current[index], remaining_s) for index, tracked in enumerate(batch) if index in current

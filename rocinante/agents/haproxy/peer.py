@@ -236,7 +236,9 @@ class HaproxyPeerRegistry:
             peer.may_have_restarted = peer.startup_kind is not HaproxyStartupKind.RELOADED
         elif now_s - peer.disconnected_at_s > constants.RELOAD_WINDOW_S:
             peer.may_have_restarted = True
-        peer.connection, peer.disconnected_at_s, peer.connected_at_s = connection, None, now_s
+        peer.connection = connection
+        peer.disconnected_at_s = None
+        peer.connected_at_s = now_s
 
     def reset_peer(self, peer: HaproxyPeer) -> HaproxyPeer:
         """Replaces the peer of a HAProxy that has just started without entries, and returns the new peer. Earlier

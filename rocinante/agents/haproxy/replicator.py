@@ -53,8 +53,12 @@ class StickReplicator:
         state_store: AgentStateStorage | None = None,
         listen: str = "",
     ) -> None:
-        self._name, self.now_s, self._state_store = name, clock, state_store
-        self._host, self._listen, self._saved_acks = host, listen, _load_saved_acks(state_store, host)
+        self._name = name
+        self.now_s = clock
+        self._state_store = state_store
+        self._host = host
+        self._listen = listen
+        self._saved_acks = _load_saved_acks(state_store, host)
         self._loop = asyncio.get_running_loop()
         self.tables = TableReplicaRegistry(sums)
         self.sessions: dict[HaproxySession, None] = {}
@@ -197,10 +201,8 @@ class StickReplicator:
             peer.expected_push = None
         entries, update_id = _drop_empty_entries(replica, pushed.entries), pushed.update_id
         ttls_ms = pushed.ttls_ms if table.expire_ms else {}  # HAProxy sends a TTL of 0 for tables without expiry
-        concurrent_keys, concurrent_uncommitted_keys = (
-            session.sender.find_concurrent_keys(replica, entries),
-            session.sender.find_concurrent_uncommitted_keys(replica, entries),
-        )
+        concurrent_keys = session.sender.find_concurrent_keys(replica, entries)
+        concurrent_uncommitted_keys = session.sender.find_concurrent_uncommitted_keys(replica, entries)
         if is_resync:
             entries, update_id = self._select_newer_entries(session, replica, entries, ttls_ms), 0
         # The HAProxy wrote these keys before it received the clear, which is still in flight.
@@ -219,7 +221,9 @@ class StickReplicator:
         if corrected_keys := peer.progress[replica].corrected_keys:
             corrected_keys.difference_update(entries)
         if entries or update_id:
-            table_id, seen_stamp, clear_stamp = pushed.table.table_id, replica.seen_stamp, replica.last_clear_stamp
+            table_id = pushed.table.table_id
+            seen_stamp = replica.seen_stamp
+            clear_stamp = replica.last_clear_stamp
             concurrent_keys.update(key for key in concurrent_uncommitted_keys if key in entries)
             batch = PendingUpdateBatch(
                 peer, entries, ttls_ms, concurrent_keys, table_id, update_id, session, seen_stamp, clear_stamp
@@ -247,8 +251,13 @@ class StickReplicator:
         The HAProxy's count of open connections always wins, because a restart closes them. Entries that predate a clear
         of the table are not written, and the HAProxy is sent the clear. If an entry is older than the cluster's, the
         cluster's entry is resent. A reloaded HAProxy can inherit such entries from its old process."""
-        now_ms, expire_ms, layout = self.now_ms(), replica.table.expire_ms, replica.layout
-        newer, cleared_keys, older, ambiguous = {}, [], set(), dict[bytes, ReplicaEntry]()
+        now_ms = self.now_ms()
+        expire_ms = replica.table.expire_ms
+        layout = replica.layout
+        newer = {}
+        cleared_keys = []
+        older = set()
+        ambiguous = dict[bytes, ReplicaEntry]()
         stored_entries = replica.entries.get_many(entries)
         if not stored_entries and replica.cleared_ms is None:
             return entries

@@ -135,7 +135,9 @@ def _find_conflicts(
 
     The result maps each key to the cluster's server and whether the HAProxy chose a different one. Entries that this
     HAProxy wrote itself are included only if `include_own` is set."""
-    conflicts, expire_ms, read_server_name = {}, replica.table.expire_ms, replica.layout.read_server_name
+    conflicts = {}
+    expire_ms = replica.table.expire_ms
+    read_server_name = replica.layout.read_server_name
     for key, entry in replica.entries.get_many(entries).items():
         data = entries[key]
         if entry[0] is None or entry[0] == data:
@@ -269,7 +271,9 @@ class PeerTableComparison:
     def compare_entries(self, replica: TableReplica, pushed: PushedUpdates, now_ms: int) -> None:
         """Compares part of the HAProxy's full resync with the cluster's entries, and counts matches and
         contradictions."""
-        expire_ms, layout, known_keys = replica.table.expire_ms, replica.layout, set[bytes]()
+        expire_ms = replica.table.expire_ms
+        layout = replica.layout
+        known_keys = set[bytes]()
         will_be_repeated = self._will_be_pushed_again(pushed)
         unacked_keys: Container[bytes] = (
             pushed.entries if will_be_repeated else self._unacked_keys.get(pushed.table, ())

@@ -173,10 +173,8 @@ class HaproxySession(asyncio.Protocol):
             self._transport.write(_STATUS_BAD_VERSION)
             self._transport.close()
             return b""
-        agent_name, (name, _, process_id) = (
-            _decode_handshake_line(lines[1]),
-            _decode_handshake_line(lines[2]).partition(" "),
-        )
+        agent_name = _decode_handshake_line(lines[1])
+        (name, _, process_id) = _decode_handshake_line(lines[2]).partition(" ")
         if not 0 < len(name.encode()) <= constants.NAME_BYTES_MAX:
             raise PeersProtocolError(
                 f"peer name has {len(name.encode())} bytes, expected 1 to {constants.NAME_BYTES_MAX}"
@@ -195,11 +193,11 @@ class HaproxySession(asyncio.Protocol):
         """Starts serving the HAProxy if the agent has loaded the cluster's tables."""
         if not self._owner.has_all_tables:
             return
-        peer, buffered, self._startup_buffer = self._connected_peer, self._startup_buffer, None
-        self._optional_sender, self._previously_acked_tables = (
-            UpdateSender(peer, timed=self._supports_timed_updates),
-            frozenset(peer.acked_updates),
-        )
+        peer = self._connected_peer
+        buffered = self._startup_buffer
+        self._startup_buffer = None
+        self._optional_sender = UpdateSender(peer, timed=self._supports_timed_updates)
+        self._previously_acked_tables = frozenset(peer.acked_updates)
         if self._supports_timed_updates and peer.may_have_restarted:
             self._comparison, self._previously_acked_tables = PeerTableComparison(), frozenset()
         self._workaround.is_affected = peer.has_table_limit_bug
@@ -299,10 +297,8 @@ class HaproxySession(asyncio.Protocol):
             self._write(RESYNC_CONFIRM)
             self._connected_peer.is_receiving_from_peers = event.frame == RESYNC_PARTIAL
             if event.frame == RESYNC_PARTIAL:
-                self._connected_peer.is_resync_needed, self._next_resync_request_s = (
-                    True,
-                    self._last_received_s + constants.RESYNC_RETRY_DELAY_S,
-                )
+                self._connected_peer.is_resync_needed = True
+                self._next_resync_request_s = self._last_received_s + constants.RESYNC_RETRY_DELAY_S
             else:  # in a reload, the old process may have sent outdated sums
                 for replica in self._owner.tables.sum_replicas:
                     self.sender.resend_entries(replica, replica.entries)

@@ -286,7 +286,9 @@ class SumTableAggregator:
     per load balancer, or more while the table's columns are being changed."""
 
     def __init__(self, name: str, key_type: KeyType, key_bytes: int) -> None:
-        self._name, self._key_type, self._key_bytes = name, key_type, key_bytes
+        self._name = name
+        self._key_type = key_type
+        self._key_bytes = key_bytes
         self.members: list[TableReplica] = []
         self.replica: TableReplica | None = None
         self.dirty_keys: dict[bytes, None] = {}

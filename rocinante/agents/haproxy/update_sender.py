@@ -91,7 +91,9 @@ class _TableSendState:
             if self.forced_keys:
                 forced_rows = self.replica.entries.find_rows(self.forced_keys)
                 rows = np.concatenate((forced_rows[forced_rows >= 0], rows[~np.isin(rows, forced_rows)]))
-            self.rows, self.next_index, self._queue_positions = rows, 0, None
+            self.rows = rows
+            self.next_index = 0
+            self._queue_positions = None
             self.target_change = self.replica.change
 
     def drop_sent_rows(self, rows: I64) -> I64:
@@ -163,7 +165,9 @@ class UpdateSender:
     def restart_full_sync(self, peer: HaproxyPeer, *, is_requested: bool) -> None:
         """Resets the send state so that a HAProxy without entries receives all tables again. `is_requested` means that
         it has requested a full resync and expects an end marker."""
-        self._peer, self._is_resync_requested, self._resync_started_ms = peer, is_requested, None
+        self._peer = peer
+        self._is_resync_requested = is_requested
+        self._resync_started_ms = None
         for replica, state in self._table_states.items():
             self._table_states[replica] = _TableSendState(
                 replica, state.definition, peer.progress[replica], is_resync=is_requested
@@ -198,11 +202,9 @@ class UpdateSender:
 
         HAProxy 3.3 and later sends nothing during a full resync and closes a connection on which it has sent nothing
         for 5 s. A long resync is therefore cut short, and the remaining entries follow as regular updates."""
-        self._is_resync_requested, self._resync_end_update_id, self._is_cut_short = (
-            False,
-            self._last_update_id,
-            is_cut_short,
-        )
+        self._is_resync_requested = False
+        self._resync_end_update_id = self._last_update_id
+        self._is_cut_short = is_cut_short
         for state in self._table_states.values():
             state.is_resync = False
         return RESYNC_FINISHED
@@ -210,10 +212,8 @@ class UpdateSender:
     def _add_table(self, replica: TableReplica) -> _TableSendState:
         table_id, progress = len(self._table_states) + 1, self._peer.progress[replica]
         self._table_names[table_id] = replica.table.name
-        definition, target_change = (
-            encode_table_definition(table_id, table_bytes(replica.table)),
-            0 if self._is_resync_requested else progress.change,
-        )
+        definition = encode_table_definition(table_id, table_bytes(replica.table))
+        target_change = 0 if self._is_resync_requested else progress.change
         state = self._table_states[replica] = _TableSendState(
             replica, definition, progress, target_change, is_resync=self._is_resync_requested
         )

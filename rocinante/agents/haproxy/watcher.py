@@ -54,8 +54,13 @@ class StickTableWatcher:
         schedule_updates: Callable[[], None],
     ) -> None:
         """Creates the watcher. `sessions` is a live view of the open sessions, which the caller maintains."""
-        self._tables, self._writers, self._peers, self._sessions = tables, writers, peers, sessions
-        self._warning_log, self._now_s, self._schedule_updates = warning_log, clock, schedule_updates
+        self._tables = tables
+        self._writers = writers
+        self._peers = peers
+        self._sessions = sessions
+        self._warning_log = warning_log
+        self._now_s = clock
+        self._schedule_updates = schedule_updates
         self.remote_write_times_s: dict[str, float] = {}
         """Maps a peer name to the time at which a HAProxy with that name last wrote its own counters through another
         agent."""

@@ -104,7 +104,9 @@ class PendingUpdateBatch:
             )
             for is_selected in (False, True)
         )
-        remaining.update_id, selected.seen_stamp, selected.clear_stamp = 0, seen_stamp, seen_stamp
+        remaining.update_id = 0
+        selected.seen_stamp = seen_stamp
+        selected.clear_stamp = seen_stamp
         return remaining, selected
 
 
@@ -121,7 +123,10 @@ class StickWriterGroup:
         now_s: Callable[[], float],
         set_reading: Callable[[bool], None],
     ) -> None:
-        self.cluster, self.warning_log, self.now_s, self.set_reading = cluster, warning_log, now_s, set_reading
+        self.cluster = cluster
+        self.warning_log = warning_log
+        self.now_s = now_s
+        self.set_reading = set_reading
         self.totals = WriteTotals()
         self.is_cluster_unavailable = False
         """Whether the last batch write failed because the cluster was unavailable."""
@@ -230,7 +235,9 @@ class StickTableWriter:
     """Writes the pending batches of one stick table to the cluster, one at a time."""
 
     def __init__(self, table: StickTable, source: str, writers: StickWriterGroup) -> None:
-        self.table, self._source, self._writers = table, source, writers
+        self.table = table
+        self._source = source
+        self._writers = writers
         self.is_within_quota: bool | None = None
         """Whether the last batch fit within the cluster's quota, or None if nothing has been written yet."""
         self.pending_count = 0
@@ -342,7 +349,9 @@ class StickTableWriter:
             write = _WriteAwaitingWatch(batch, writer, keys, data, now_s, loop.create_future())
             self._expected_writes.append(write)
         else:  # this is a retry
-            write.sent_s, write.result, write.expires_at_s = now_s, loop.create_future(), inf
+            write.sent_s = now_s
+            write.result = loop.create_future()
+            write.expires_at_s = inf
         ttls_ms: list[int | None] | None = list(map(batch.ttls_ms.get, keys)) if batch.ttls_ms else None
         if not self.table.expire_ms:
             ttls_ms = [constants.FALLBACK_TTL_MS] * len(keys)

@@ -62,7 +62,9 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
     _injector: EntryInjector
 
     def __init__(self, cluster: DirectorGroupCluster, kernel: IpvsKernel, log_line: Callable[[str], None]) -> None:
-        self._kernel, self._zone, self._log_line = kernel, cluster.zone, log_line
+        self._kernel = kernel
+        self._zone = cluster.zone
+        self._log_line = log_line
         self._table, self._clock = ConnectionTable(), HostClock()
         self._writer = ClusterWriter[Any](cluster, outage_note="traffic is not affected")
         self._watcher = ClusterFlowWatcher(cluster.watch)
@@ -194,7 +196,9 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
                 return
             self._needs_scan, self._scan = False, self._kernel.scan_connections(self._table.services)
         if (page := next(self._scan, None)) is None:
-            self._scan, self._has_scanned, self._scan_due_s = None, True, now_s + constants.RESCAN_DELAY_S
+            self._scan = None
+            self._has_scanned = True
+            self._scan_due_s = now_s + constants.RESCAN_DELAY_S
             return
         now_ms = self._clock.cluster_ms()
         self._table.apply_scan(entries_to_records(page[0], self._zone, now_ms, self._refresh_s), began_here=True)
@@ -323,7 +327,9 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
         return "" if has_servers else "the kernel has no virtual service with a real server"
 
     def collect_metrics(self) -> IpvsMetrics:
-        table, writer, injector = self._table, self._writer, self._injector
+        table = self._table
+        writer = self._writer
+        injector = self._injector
         not_ready = self._find_readiness_problem()
         problem = not_ready or self._find_cluster_problem() or next(iter(self._setting_problems), "")
         if not self._was_ready:

@@ -104,7 +104,10 @@ class ConnectionTable:
 
     def apply_reports(self, records: Iterable[FlowPair]) -> None:
         """Applies the records that the master daemon has reported."""
-        local, remote, cuts, mark_dirty = self.local, self.remote, self._cuts, self.dirty.add
+        local = self.local
+        remote = self.remote
+        cuts = self._cuts
+        mark_dirty = self.dirty.add
         restoring = self._restoring
         for key, value in records:
             previous = local.get(key) or remote.pop(key, None)
@@ -206,7 +209,11 @@ class ConnectionTable:
                 self._apply_cut(key, fixed)
 
     def _apply_records(self, records: Iterable[FlowPair], now_ms: int) -> None:
-        local, remote, cuts, backlog, now = self.local, self.remote, self._cuts, self._backlog, now_ms.to_bytes(8)
+        local = self.local
+        remote = self.remote
+        cuts = self._cuts
+        backlog = self._backlog
+        now = now_ms.to_bytes(8)
         queue = backlog if self.is_in_snapshot else self._changes
         for key, value in records:
             if (known := local.get(key)) is not None:

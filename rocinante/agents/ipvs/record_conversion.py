@@ -123,7 +123,8 @@ def record_to_entry(key: bytes, value: bytes, now_ms: int, *, displace: bool, ti
     if deadline_ms <= now_ms or not bits & HAS_BACKEND:
         return b""
     if bits & REVERSED:
-        client, port, virtual, vport = virtual, vport, client, port
+        client, virtual = virtual, client
+        port, vport = vport, port
     # The kernel takes the method from the real server if it has that server. Otherwise, it cannot handle a tunnel.
     flags = METHOD_NAT if bits & _NAT_DST else METHOD_DIRECT
     if not port and protocol in _TEMPLATE_PROTOCOLS:

@@ -63,7 +63,9 @@ class RatelimitAgent(Agent[Client]):
     and AgentError if an address is invalid."""
 
     def __init__(self, client: Client, options: RatelimitAgentOptions, report: Callable[[str], None]) -> None:
-        self._client, self._options, self._report = client, options, report
+        self._client = client
+        self._options = options
+        self._report = report
         self._addresses = [parse_address_option(address, "--listen") for address in options.listen]
         self._counters = RatelimitCounters()
         self._file_signatures = stat_limit_files(options.limits)
@@ -92,7 +94,9 @@ class RatelimitAgent(Agent[Client]):
 
     def collect_metrics(self) -> RatelimitMetrics:
         """Returns a snapshot of the agent's metrics."""
-        limits, counters, rules = self._decider.limits, self._counters, self._decider.rules
+        limits = self._decider.limits
+        counters = self._counters
+        rules = self._decider.rules
         counter_sync, reason = limits.exchange, self._get_not_ready_reason()
         return RatelimitMetrics(
             ready=not reason,
@@ -192,7 +196,9 @@ class RatelimitAgent(Agent[Client]):
             await loop.run_in_executor(None, lambda: limits.wait(timeout_s=constants.STARTUP_WAIT_S))
         except RocinanteError as error:
             log.warning("continuing without the counters of the other front ends: %s", error.message)
-        previous_client, self._client, self._decider.limits = self._client, client, limits
+        previous_client = self._client
+        self._client = client
+        self._decider.limits = limits
         await loop.run_in_executor(None, previous_client.close)  # closing publishes the final counters
 
     def _should_reload(self, can_reload: bool) -> bool:

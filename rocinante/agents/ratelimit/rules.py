@@ -266,10 +266,8 @@ def _walk_descriptors(
             _format_wildcard_name_part(key, value) if b"*" in value else _format_rule_name_part(key, value),
         )
         matches_many = not node.shares_threshold and (not value or b"*" in value)
-        is_child_variable, is_child_value_in_metrics = (
-            is_variable or matches_many,
-            is_value_in_metrics or (matches_many and node.value_to_metric),
-        )
+        is_child_variable = is_variable or matches_many
+        is_child_value_in_metrics = is_value_in_metrics or (matches_many and node.value_to_metric)
         has_per_value_metrics = is_child_value_in_metrics or (
             is_child_variable and node.limit is not None and node.limit.has_detailed_metric
         )

@@ -64,11 +64,9 @@ class RatelimitServer(AsyncGrpcServer):
             http=_close_connection,
             fast_methods={RATE_LIMIT_METHOD: self._decide_on_fast_path},
         )
-        self._decider, self._http_handler, self._requires_client_certificate = (
-            decider,
-            http_handler,
-            requires_client_certificate,
-        )
+        self._decider = decider
+        self._http_handler = http_handler
+        self._requires_client_certificate = requires_client_certificate
         self._with_headers = with_headers
         self._methods: dict[str, Callable[[IncomingCall, bytes], None]] = {
             RATE_LIMIT_METHOD: self._handle_decide_call,

@@ -193,7 +193,10 @@ class RatelimitDecider:
     def __init__(
         self, limits: RateLimitClient, rules: LimitRules, counters: RatelimitCounters, *, is_shadow: bool = False
     ) -> None:
-        self.limits, self._rules, self._counters, self._is_shadow = limits, rules, counters, is_shadow
+        self.limits = limits
+        self._rules = rules
+        self._counters = counters
+        self._is_shadow = is_shadow
         self._plans: OrderedDict[tuple[bytes, SecretKeys], _ResolvedRequest] = OrderedDict()
         self._now_s = 0
         self._windows: dict[TimeUnit, tuple[int, int]] = {}
@@ -212,7 +215,9 @@ class RatelimitDecider:
         and cached requests is slow."""
         yield from self._counters.preallocate(rules)
         old_rules, plans = self._rules, self._plans
-        self._rules, self._plans, self._unknown_domains = rules, OrderedDict(), set()
+        self._rules = rules
+        self._plans = OrderedDict()
+        self._unknown_domains = set()
         while plans:
             plans.popitem()
             yield
@@ -273,7 +278,9 @@ class RatelimitDecider:
 
         If `fits` is False, another limit rejects the request, so this one only reports its remaining hits. If
         `can_charge` is set, a step with `is_charged` is counted anyway."""
-        limit, counters, hits = step.limit, step.counters, step.hits
+        limit = step.limit
+        counters = step.counters
+        hits = step.hits
         if limit.is_unlimited:
             counters.record_allowed(hits, 0)
             return _UNLIMITED_STATUS
@@ -397,10 +404,8 @@ class RatelimitDecider:
         earlier_hits = hits_by_counter[counter_key]
         if not is_refund:
             hits_by_counter[counter_key] += hits
-        near_threshold, encoded_limit = (
-            limit.requests * constants.NEAR_LIMIT_PERCENT // 100,
-            encode_current_limit(limit),
-        )
+        near_threshold = limit.requests * constants.NEAR_LIMIT_PERCENT // 100
+        encoded_limit = encode_current_limit(limit)
         return _ResolvedDescriptor(
             limit,
             digest,

@@ -345,4 +345,6 @@ class PacketDeduplicator:
         if (drained and now_s - self._rotated_at_s >= constants.DEDUP_WINDOW_S) or len(
             self._current_counts
         ) >= constants.DEDUP_PACKETS_MAX:
-            self._current_counts, self._previous_counts, self._rotated_at_s = {}, self._current_counts, now_s
+            self._previous_counts = self._current_counts
+            self._current_counts = {}
+            self._rotated_at_s = now_s

@@ -155,7 +155,9 @@ def _parse_ipv4_header(data: bytes) -> _IpHeader:
 
 def _parse_ipv6_header(data: bytes) -> _IpHeader:
     length, protocol, source, destination = _IPV6_HEADER.unpack_from(data)
-    next_offset, fragment_id, fragment_offset = _IPV6_HEADER.size, NO_FRAGMENT, 0
+    next_offset = _IPV6_HEADER.size
+    fragment_id = NO_FRAGMENT
+    fragment_offset = 0
     while protocol in _IPV6_EXTENSION_SIZES and not fragment_offset:  # only the first fragment carries further headers
         if protocol == _FRAGMENT_HEADER_TYPE:
             fragment_offset, fragment_id = _FRAGMENT_FIELDS.unpack_from(data, next_offset)

@@ -112,11 +112,9 @@ class PcapParser:
         """Returns the next `count` bytes without consuming them, yielding until they are buffered."""
         while len(self._buffer) - self._position < count:
             del self._buffer[: self._position]
-            self._discarded_bytes, self._position, self._awaited_structure = (
-                self._discarded_bytes + self._position,
-                0,
-                (count, structure_name),
-            )
+            self._discarded_bytes = self._discarded_bytes + self._position
+            self._position = 0
+            self._awaited_structure = (count, structure_name)
             yield None
         return bytes(self._buffer[self._position : self._position + count])
 

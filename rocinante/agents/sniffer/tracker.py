@@ -201,7 +201,9 @@ class FlowTracker:
     ) -> tuple[TrackedFlow, PacketDirection] | None:
         """Creates a flow for a packet that belongs to none, and returns it with the packet's direction. Returns None if
         the packet cannot start a flow."""
-        is_reply, is_midstream, is_tentative = False, True, False
+        is_reply = False
+        is_midstream = True
+        is_tentative = False
         if packet.protocol == PROTOCOL_TCP:
             event = classify_segment(packet.flags)
             if event is TcpSegmentKind.NONE:

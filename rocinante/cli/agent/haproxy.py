@@ -87,12 +87,10 @@ def haproxy(
     from rocinante.agents.haproxy.cluster import ClientStickTableCluster
     from rocinante.cli.agent.run import AgentRunner
 
-    options, cli_settings = (
-        HaproxyAgentOptions(
-            listen, name, _parse_sum_table_options(sums or []), control or default_control_socket("haproxy"), wait
-        ),
-        get_settings(ctx),
+    options = HaproxyAgentOptions(
+        listen, name, _parse_sum_table_options(sums or []), control or default_control_socket("haproxy"), wait
     )
+    cli_settings = get_settings(ctx)
     location = "" if listen == DEFAULT_LISTEN_ADDRESS else listen
     with AgentRunner(
         cli_settings, ClientStickTableCluster, "haproxy", location, report_interval_s=REPORT_INTERVAL_S, quiet=quiet

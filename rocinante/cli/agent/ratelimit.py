@@ -127,11 +127,9 @@ def ratelimit(
     from rocinante.agents.ratelimit.metrics import format_limit_count
     from rocinante.cli.agent.run import AgentRunner
 
-    files, addresses, cli_settings = (
-        tuple(limits or [DEFAULT_LIMITS_FILE]),
-        tuple(listen or [DEFAULT_LISTEN_ADDRESS]),
-        get_settings(ctx),
-    )
+    files = tuple(limits or [DEFAULT_LIMITS_FILE])
+    addresses = tuple(listen or [DEFAULT_LISTEN_ADDRESS])
+    cli_settings = get_settings(ctx)
     tls = _build_tls_files(tls_cert, tls_key, tls_ca)
     options = RatelimitAgentOptions(
         files,

@@ -55,7 +55,9 @@ class AgentRunner(Generic[Cluster]):
         report_interval_s: float,
         quiet: bool,
     ) -> None:
-        self.cli_settings, self._make_cluster, self._kind = cli_settings, make_cluster, kind
+        self.cli_settings = cli_settings
+        self._make_cluster = make_cluster
+        self._kind = kind
         self._output = ExitStack()
         self.report = ProgressPrinter(sys.stderr, interval_s=float("inf") if quiet else report_interval_s)
         self._health_reporter = HealthReporter(kind, location, cli_settings.create_client)

@@ -49,7 +49,9 @@ def run_sniff_agent(cli_settings: CliSettings, arguments: SniffArguments) -> int
 
     The status is EXIT_UNAVAILABLE if some flows from a capture file could not be written. Raises typer.Exit on a fatal
     error."""
-    clock, location, report_interval_s = HostClock(), ", ".join(arguments.interfaces), constants.SNIFF_REPORT_INTERVAL_S
+    clock = HostClock()
+    location = ", ".join(arguments.interfaces)
+    report_interval_s = constants.SNIFF_REPORT_INTERVAL_S
     with AgentRunner(
         cli_settings, SnifferCluster, "sniff", location, report_interval_s=report_interval_s, quiet=arguments.quiet
     ) as runner:
@@ -84,7 +86,9 @@ def _format_packet_types(kinds: Mapping[str, int]) -> str:
     """Formats the most frequent packet types with their counts."""
     ranked = sorted(kinds.items(), key=lambda item: -item[1])
     parts = [f"{count:,} {kind}" for kind, count in ranked[:_PACKET_TYPES_SHOWN_MAX]]
-    return ", ".join(parts + ["…"] * (len(ranked) > _PACKET_TYPES_SHOWN_MAX))
+    if len(ranked) > _PACKET_TYPES_SHOWN_MAX:
+        parts.append("…")
+    return ", ".join(parts)
 
 
 def _open_capture(arguments: SniffArguments, clock: HostClock) -> tuple[PacketSource, str]:

@@ -141,7 +141,8 @@ def put_flows(
         zone = session.zone
     file = [word for text in file or () for word in (text.split() if " > " in text else [text]) if word != ">"]
     if len(file) == 3:
-        protocol, source, destination = file[0], resolve_service_port(file[1]), resolve_service_port(file[2])
+        protocol = file[0]
+        source, destination = map(resolve_service_port, file[1:])
     elif len(file) > 1:
         raise typer.BadParameter("specify either one FILE or PROTOCOL SOURCE DESTINATION")
     fields = {"protocol": protocol, "source": source, "destination": destination, "zone": zone, "mark": mark}

@@ -277,7 +277,9 @@ class _JsonStreamParser:
             if self._depth < 0:  # the list also ends on this line
                 self._list_depth, text = 0, text.rstrip(",").rstrip().removesuffix("]")
             text = f"[{text.strip().strip(',')}]"
-        self._parts, self._chars, self._depth = [], 0, 0
+        self._parts = []
+        self._chars = 0
+        self._depth = 0
         try:
             value = json.loads(text)
         except (ValueError, RecursionError) as error:

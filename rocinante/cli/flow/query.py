@@ -100,7 +100,8 @@ class FlowQuery:
             return client.flows.count(self.selection, by_backend=True, by_tcp_state=True, stale=stale)
         records = (entry.record for entry in self.iter_entries(client, stale=stale))
         groups = Counter((record.tcp_state, record.backend, record.backend_name) for record in records)
-        return FlowCounts(groups.total(), tuple(FlowCount(flows, *group) for group, flows in groups.most_common()))
+        counts = (FlowCount(flows, state, backend, name) for (state, backend, name), flows in groups.most_common())
+        return FlowCounts(groups.total(), tuple(counts))
 
     def list_sorted(self, client: Client, order: str, limit: int, *, stale: bool = False) -> Sequence[FlowEntry]:
         limit = limit or FLOW_LIST_RECORDS_MAX

@@ -172,7 +172,9 @@ class StreamingMirror(BaseMirror, Generic[T]):
         bytes_max: int = constants.MIRROR_BYTES_MAX,
         on_change: Callable[[Any], object] | None = None,
     ) -> None:
-        self._connection, self._bytes_max, self._on_change = connection, validate_bytes_max(bytes_max), on_change
+        self._connection = connection
+        self._bytes_max = validate_bytes_max(bytes_max)
+        self._on_change = on_change
         self._table = cast("T", UnavailableTable(self._get_read_error))
         """The mirrored table that readers use. The placeholders have all of its attributes, so that reads need no
         check."""

@@ -210,7 +210,9 @@ class KeyMirror(StreamingMirror[_KeyTable]):
             keys.size_bytes += sum(map(_estimate_item_bytes, page.items))
             keys.revision = page.revision
             self._check_memory_limit(keys.size_bytes, *_MEMORY_ERROR_ARGS)
-        previous, self._table, self._needs_full_load = self._underlying_table, keys, False
+        previous = self._underlying_table
+        self._table = keys
+        self._needs_full_load = False
         self._mark_loaded(keys.revision, requested_s)
         if self._on_change is not None and isinstance(previous, _KeyTable):
             for event in _diff_tables(previous, keys):

@@ -115,7 +115,11 @@ class LazyBatchChange(FlowChange):
         __setattr__, __delattr__ = object.__setattr__, object.__delattr__
 
         def __init__(self, index: int, origin: str, batch: bytes) -> None:
-            self.kind, self.index, self.origin, self.batch, self.keys = EventKind.PUT, index, origin, batch, ()
+            self.kind = EventKind.PUT
+            self.index = index
+            self.origin = origin
+            self.batch = batch
+            self.keys = ()
             self._flows = None
 
         @property

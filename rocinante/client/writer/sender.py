@@ -67,12 +67,10 @@ class BatchSender:
     ) -> None:
         """Creates a sender. `update` holds the options for partial updates, or is None to write full records."""
         self._update_template = update_template
-        self._connection, self._origin, self._uncommitted, self._retain_on_outage = (
-            connection,
-            origin,
-            uncommitted,
-            retain_on_outage,
-        )
+        self._connection = connection
+        self._origin = origin
+        self._uncommitted = uncommitted
+        self._retain_on_outage = retain_on_outage
         self._sessions = SessionTracker(self._open_session)
         self._last_session = 0
         self.is_closed = False

@@ -38,7 +38,11 @@ _WIDTHS: Final = (0, 1, 2, 4, 8)
 _WIDTH_BY_BIT_LENGTH: Final = [next(width for width in _WIDTHS if bits <= 8 * width) for bits in range(65)]
 _ICMP_PROTOCOLS: Final = 1, 58
 _STATE_MAX: Final = 9
-_REVERSED, _HAS_BACKEND, _HAS_REPLY, _BACKEND_V4, _REPLY_V4 = 1, 32, 64, 128, 256
+_REVERSED = 1
+_HAS_BACKEND = 32
+_HAS_REPLY = 64
+_BACKEND_V4 = 128
+_REPLY_V4 = 256
 _FLAGS_MAX: Final = 511
 _LOW32: Final = np.uint64(0xFFFFFFFF)
 """The bits of an address's upper 64-bit word that must be zero if it holds an IPv4 address."""

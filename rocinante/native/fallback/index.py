@@ -20,8 +20,11 @@ from numpy.typing import NDArray
 
 from rocinante.native.fallback.batch_dtypes import I64, U32, U64
 
-_FREE, _TOMBSTONE, _ROW_BIAS = 0, 1, 2
-"""Special slot values. A slot that refers to row `n` holds `n + _ROW_BIAS`."""
+# Special slot values.
+_FREE: Final = 0
+_TOMBSTONE: Final = 1
+_ROW_BIAS: Final = 2
+"""A slot that refers to row `n` holds `n + _ROW_BIAS`."""
 _SLOTS_MIN: Final = 1024
 _SLOTS_PER_PAGE: Final = 2048
 _MIX_MULTIPLIER: Final = 0x9E3779B97F4A7C15

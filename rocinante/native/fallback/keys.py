@@ -45,7 +45,9 @@ def encode_changes(changes: Iterable[tuple[Any, ...]], latest: dict[bytes, Any],
         replaced = latest.get(key, previous)
         latest[key] = version
         if replaced is not None and replaced.value is not None:
-            items.append((b"g" + position, REPLACED_RECORD_HEADER.pack(*replaced[:2], value is None) + key))
+            items.append(
+                (b"g" + position, REPLACED_RECORD_HEADER.pack(replaced.main, replaced.sub, value is None) + key)
+            )
         elif value is None:
             items.append((b"g" + position, REPLACED_RECORD_HEADER.pack(*NO_POSITION, 1) + key))
     return items

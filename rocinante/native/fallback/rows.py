@@ -14,8 +14,10 @@ from rocinante.native.fallback.batch_dtypes import I64, U32, U64, Buffer
 from rocinante.native.fallback.batches import unpack_values
 
 _BLOCK_ROWS: Final = 64
-_FREE, _OCCUPIED, _SUPERSEDED = 0, 1, 3
-"""Row states, as defined in `tables/rows.py`."""
+# Row states, as defined in `tables/rows.py`.
+_FREE: Final = 0
+_OCCUPIED: Final = 1
+_SUPERSEDED: Final = 3
 _WORD_BYTES: Final = 8
 
 

@@ -14,7 +14,10 @@ from typing import Final
 EntryFormat = tuple[int, bool, bytes]
 
 _CLASS_STICK_TABLE: Final = 10
-_UPDATE, _INCREMENTAL_UPDATE, _TIMED_UPDATE, _INCREMENTAL_TIMED_UPDATE = 0x80, 0x81, 0x85, 0x86
+_UPDATE = 0x80
+_INCREMENTAL_UPDATE = 0x81
+_TIMED_UPDATE = 0x85
+_INCREMENTAL_TIMED_UPDATE = 0x86
 _UPDATE_TYPES: Final = frozenset((_UPDATE, _INCREMENTAL_UPDATE, _TIMED_UPDATE, _INCREMENTAL_TIMED_UPDATE))
 _SINGLE_BYTE_LIMIT: Final = 0xF0
 _FIELD_RATE_AGE, _FIELD_SERVER_NAME = b"rs"
@@ -54,7 +57,9 @@ def _encode_varint(number: int) -> bytes:
 def _translate_data(data: bytes, fields: bytes, server_names: Mapping[bytes, bytes], age_ms: int) -> bytes:
     """Returns the known fields of entry data, with the server name translated and `age_ms` added to the age of each
     rate."""
-    translated, unwritten, offset = b"", 0, 0
+    translated = b""
+    unwritten = 0
+    offset = 0
     for field in fields:
         start = offset
         number, offset = _read_varint(data, offset)
@@ -83,14 +88,20 @@ def decode_stick_updates(
 ) -> tuple[int, int, int, tuple[bytes, bytes, bytes, bytes, bytes]]:
     (key_bytes, has_string_key, fields), first_explicit_id = entry_format, -1
     frame_bytes_max, entries_max, bytes_max = limits
-    key_lengths, keys, data_lengths, entry_data, ttls_ms = array("H"), bytearray(), array("H"), bytearray(), array("q")
+    key_lengths = array("H")
+    keys = bytearray()
+    data_lengths = array("H")
+    entry_data = bytearray()
+    ttls_ms = array("q")
     while len(data) - offset > 2 and data[offset] == _CLASS_STICK_TABLE and data[offset + 1] in _UPDATE_TYPES:
         if len(key_lengths) >= entries_max or len(keys) + len(entry_data) >= bytes_max:
             break
         size, start = _read_varint(data, offset + 2)
         if size > frame_bytes_max or start + size > len(data):
             break
-        frame_type, body, offset = data[offset + 1], data[start : start + size], start + size
+        frame_type = data[offset + 1]
+        body = data[start : start + size]
+        offset = start + size
         has_id, is_timed = frame_type in (_UPDATE, _TIMED_UPDATE), frame_type >= _TIMED_UPDATE
         update_id = int.from_bytes(body[:4]) if has_id else (update_id + 1) & _U32_MAX
         if has_id and first_explicit_id < 0:
@@ -160,7 +171,9 @@ def encode_stick_updates(
 def find_invalid_stick_data(lengths: bytes, joined: bytes, entry_format: EntryFormat, /) -> list[int]:
     invalid, stop = [], 0
     for position, length in enumerate(memoryview(lengths).cast("H")):
-        data, stop, offset = joined[stop : stop + length], stop + length, 0
+        data = joined[stop : stop + length]
+        stop = stop + length
+        offset = 0
         if stop > len(joined):
             raise ValueError("the lengths exceed the data")
         for field in entry_format[2]:

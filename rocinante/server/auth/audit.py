@@ -62,7 +62,9 @@ class AuditLog:
         ConfigError and leaves the configuration unchanged."""
         if file != self._file:
             handler = logging.Handler() if file == _NO_FILE else _open_audit_file(file)
-            old_handler, self._handler, self._file = self._handler, handler, file
+            old_handler = self._handler
+            self._handler = handler
+            self._file = file
             old_handler.close()
         self._to_log = to_log
         self.is_enabled = to_log or file != _NO_FILE

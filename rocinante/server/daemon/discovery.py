@@ -112,7 +112,9 @@ class HostnameWatcher:
         `OSError`."""
         self._hostname = node_claim.node.address if node_claim.tracks_dns else ""
         self._listeners = {(opener, address) for opener in openers for address in node_claim.listen}
-        self._openers, self._last_poll_s, self._message = openers, time.monotonic(), ""
+        self._openers = openers
+        self._last_poll_s = time.monotonic()
+        self._message = ""
 
     def poll(self) -> None:
         now_s = time.monotonic()

@@ -380,10 +380,8 @@ class NodeDaemon:
         return node.stop_requested.is_set() or self._stop_signaled
 
     def _wait_for_stop(self, node: Node, server: GrpcServer, rest: RestServer) -> None:
-        reloader, last_tls_check_at = (
-            ConfigReloader(self.config_path, self.config, node, server, rest),
-            time.monotonic(),
-        )
+        reloader = ConfigReloader(self.config_path, self.config, node, server, rest)
+        last_tls_check_at = time.monotonic()
         hostname_watcher = HostnameWatcher(self.node_claim, server.add_listen_address, rest.add_listen_address)
         while not self._is_stop_requested(node):
             hostname_watcher.poll()

@@ -65,7 +65,9 @@ class ConfigReloader:
         """Creates the reloader. `config` is the configuration that the node was started with."""
         self._path = path
         self._config = config
-        self._node, self._server, self._rest = node, server, rest
+        self._node = node
+        self._server = server
+        self._rest = rest
         self._logged_alarms: tuple[str, ...] = ()
         """Certificate alarms that have already been logged."""
         self._log_certificate_alarms()

@@ -34,7 +34,9 @@ def primary_addresses() -> list[str]:
     """Returns the host's primary IPv4 and IPv6 addresses: the first of each on the interface with the default route,
     which is where hostnames usually point. Other addresses are left unbound, because other processes may use the same
     port on them."""
-    by_family, default_name, interfaces = dict[int, str](), default_interface(), psutil.net_if_addrs()
+    by_family = dict[int, str]()
+    default_name = default_interface()
+    interfaces = psutil.net_if_addrs()
     for name in sorted(interfaces, key=lambda name: (name != default_name, name == "lo")):
         for entry in interfaces[name]:
             is_link_local = "%" in entry.address  # a link-local IPv6 address
@@ -51,7 +53,9 @@ class StartupProbeServer:
         """Creates the probe server for the IP addresses in `hosts`, or for `primary_addresses` if it is empty. With
         `tls`, it accepts both TLS and plaintext connections."""
         self.reason = reason
-        self._port, self._tls, self._hosts = port, tls, hosts
+        self._port = port
+        self._tls = tls
+        self._hosts = hosts
         self._bound_hosts: Sequence[str] = ()
         self._sockets: list[socket.socket] = []
         self._loop: asyncio.AbstractEventLoop
@@ -92,7 +96,9 @@ class StartupProbeServer:
     def close(self) -> None:
         """Releases the port. Idempotent. The server thread responds to clients that are already connected and then
         exits."""
-        thread, self._thread, self._sockets = self._thread, None, []
+        thread = self._thread
+        self._thread = None
+        self._sockets = []
         if thread is not None:
             asyncio.run_coroutine_threadsafe(self._stop_accepting(), self._loop).result()
 

@@ -92,7 +92,9 @@ class ReplicationWaiter:
         return asyncio.run_coroutine_threadsafe(self._request_replication_ack(hub, origin, point, timeout_s), self.loop)
 
     async def _wait_until_replicated(self, datacenter: str, index: int, timeout_s: float) -> ReadPoint:
-        local_datacenter, state, start_s = self._config.datacenter, self._node.state, self.loop.time()
+        local_datacenter = self._config.datacenter
+        state = self._node.state
+        start_s = self.loop.time()
         try:
             async with asyncio.timeout(timeout_s):
                 # A link position includes the incarnation and the epoch, which a new cluster or a new leader does not

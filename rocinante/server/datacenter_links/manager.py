@@ -385,7 +385,9 @@ class LinkManager:
     async def _run_maintenance(self) -> None:
         """Runs the leader's link maintenance loop: starts the epoch of this term, updates the replicated key prefixes,
         deletes flows that were absent from the last full sync, and expires the keys of retired datacenters."""
-        config, start_s, state = self._config, self._monotonic(), self._node.state
+        config = self._config
+        start_s = self._monotonic()
+        state = self._node.state
         retired_keys = RetiredKeyExpiry(self._node, self._monotonic)
         needs_epoch = True  # the state keeps the previous epoch until an entry of this term is applied
         while True:
@@ -412,7 +414,9 @@ class LinkManager:
 
         A cluster that starts empty or from a backup is assigned its incarnation once the first datacenter has
         responded."""
-        recovery, state, start_s = FlowRecovery(self._node, self._dialer), self._node.state, self._monotonic()
+        recovery = FlowRecovery(self._node, self._dialer)
+        state = self._node.state
+        start_s = self._monotonic()
         backoff_s, has_logged = _POLL_INTERVAL_S, False
         while True:
             await asyncio.sleep(backoff_s)
@@ -467,7 +471,9 @@ class _ThroughputMeter:
     """Computes the throughput of a link in records and bytes per second."""
 
     def __init__(self, now: float) -> None:
-        self._window_start_s, self._records, self._bytes = now, 0, 0
+        self._window_start_s = now
+        self._records = 0
+        self._bytes = 0
         self._last_rates = (0.0, 0.0)
 
     def update(self, now: float, metrics: InboundLinkMetrics) -> tuple[float, float]:
@@ -476,7 +482,9 @@ class _ThroughputMeter:
             # The counters restart at 0 on a new leader.
             records, size = max(0, metrics.records - self._records), max(0, metrics.bytes - self._bytes)
             self._last_rates = records / elapsed_s, size / elapsed_s
-            self._window_start_s, self._records, self._bytes = now, metrics.records, metrics.bytes
+            self._window_start_s = now
+            self._records = metrics.records
+            self._bytes = metrics.bytes
         return self._last_rates
 
 

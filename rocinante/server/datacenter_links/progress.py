@@ -78,7 +78,9 @@ class InboundLinkMetrics:
             self.set_state(LinkState.DOWN, f"no data received for {LIVENESS_TIMEOUT_S:g} s")
 
     def set_state(self, state: LinkState, problem: str = "") -> None:
-        old_state, self.state, self.problem = self.state, state, problem
+        old_state = self.state
+        self.state = state
+        self.problem = problem
         if state is not old_state:
             self.state_since_s = self._monotonic()
             self._on_state_change()

@@ -168,12 +168,12 @@ class LinkSubscriber(ImportStream):
     def _describe_source(self, response: pb.PullResponse) -> LinkSourceState:
         self._last_persist_s = self._monotonic()
         self._source_state = LinkSourceState(
-            response.place.epoch,
-            self._skew_estimator.skew_ms,
-            self._imported_flows_max,
-            self._is_causal,
-            self._get_mode(response) is SubscriberMode.SOURCE_RECOVERING,
-            ReplicaInfo(positions_from_messages(response.history)),
+            epoch=response.place.epoch,
+            skew_ms=self._skew_estimator.skew_ms,
+            flows_max=self._imported_flows_max,
+            is_causal=self._is_causal,
+            is_recovering=self._get_mode(response) is SubscriberMode.SOURCE_RECOVERING,
+            replica=ReplicaInfo(positions_from_messages(response.history)),
             flow_bytes_max=self._imported_flow_bytes_max if self._node.state.cluster_version.exact_flow_imports else 0,
             key_ceiling_bytes=self._compute_key_ceiling(),
             is_repair=self._verifier.is_repairing_shared_data and response.mode == pb.PullResponse.TABLE,

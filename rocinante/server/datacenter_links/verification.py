@@ -81,7 +81,10 @@ class ReplicaVerifier:
         *,
         is_direct: bool,
     ) -> None:
-        self._node, self._origin, self._metrics, self._monotonic = node, origin, metrics, monotonic
+        self._node = node
+        self._origin = origin
+        self._metrics = metrics
+        self._monotonic = monotonic
         self._last_check_s = monotonic()
         self._needs_recheck = False
         self._is_requested = False

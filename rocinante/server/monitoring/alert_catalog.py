@@ -20,7 +20,9 @@ from rocinante.server.interfaces import NodeStatus
 MEMBER_SILENT: Final = "member-silent"
 STARTING: Final = "starting"
 NO_LEADER: Final = "no-leader"
-BAD, WARN, UNKNOWN = HealthLevel.BAD, HealthLevel.WARN, HealthLevel.UNKNOWN
+BAD = HealthLevel.BAD
+WARN = HealthLevel.WARN
+UNKNOWN = HealthLevel.UNKNOWN
 
 
 class AlertDefinition(NamedTuple):

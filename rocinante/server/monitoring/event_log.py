@@ -312,7 +312,9 @@ class StartupEventBuffer:
     def write(self) -> None:
         """Rewrites the file of buffered events, or deletes it if the buffer is empty. Raises OSError."""
         with self._lock:
-            file, events, was_unwritten = self._file, self._events.copy(), self.has_unwritten
+            file = self._file
+            events = self._events.copy()
+            was_unwritten = self.has_unwritten
             self.has_unwritten = False
         if file is None or not was_unwritten:
             return

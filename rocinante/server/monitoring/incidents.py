@@ -91,7 +91,8 @@ class IncidentTimeline:
                 ongoing.append(_with_end_time(incidents[index], 0))
                 incidents[index] = ongoing[-1]
             else:
-                fields = alert.kind, alert.level, alert.subject, alert.text
-                ongoing.append(Incident(*fields, from_ms=alert.since_ms, to_ms=0))
+                ongoing.append(
+                    Incident(alert.kind, alert.level, alert.subject, alert.text, from_ms=alert.since_ms, to_ms=0)
+                )
         ended = sorted((incident for incident in incidents if incident.to_ms), key=lambda incident: incident.to_ms)
         return ended + sorted(ongoing, key=lambda incident: incident.from_ms)

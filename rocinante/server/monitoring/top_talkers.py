@@ -259,7 +259,9 @@ class TrafficSampler:
     sample while the others wait for the result."""
 
     def __init__(self, state: StateMachine, now_ms: Callable[[], int], monotonic: Callable[[], float]) -> None:
-        self._state, self._now_ms, self._monotonic = state, now_ms, monotonic
+        self._state = state
+        self._now_ms = now_ms
+        self._monotonic = monotonic
         self._lock = threading.Lock()
         self._samples: list[_ColumnarFlowSample] = []
         """The latest sample, and one or two older ones for computing rates."""

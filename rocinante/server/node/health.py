@@ -95,7 +95,9 @@ class StallDetector:
         self.is_stalled, self._is_recovering = True, False
 
     def reset(self) -> None:
-        self.waited_s, self.is_stalled, self._was_pending = 0.0, False, False
+        self.waited_s = 0.0
+        self.is_stalled = False
+        self._was_pending = False
 
 
 class CanaryRequest:
@@ -148,7 +150,9 @@ class HealthMonitor:
 
     def __init__(self, replica: Replica, housekeeping: Housekeeping, on_change: Callable[[], None]) -> None:
         """Creates the health monitor. `on_change` is called when a stall begins or ends."""
-        self._replica, self._housekeeping, self._on_change = replica, housekeeping, on_change
+        self._replica = replica
+        self._housekeeping = housekeeping
+        self._on_change = on_change
         self._admission, self._monotonic = replica.admission, replica.env.monotonic
         self._verdict = self._leaderless_verdict = self._reported_verdict = HealthVerdict()
         self._read_canary = CanaryRequest(
@@ -219,7 +223,9 @@ class HealthMonitor:
     def register_activities(self, directory: str, servers: Iterable[MonitoredActivity] = ()) -> None:
         """Registers the kinds of work to monitor for stalls. `directory` is the location of the log, and `servers` are
         the activities outside the Raft replica."""
-        driver, wal_writer, apply_worker = self._replica.driver, self._replica.wal_writer, self._replica.apply_worker
+        driver = self._replica.driver
+        wal_writer = self._replica.wal_writer
+        apply_worker = self._replica.apply_worker
         local = [
             MonitoredActivity(
                 f"{Alarm.DISK_STALLED}: a sync of the log in {directory} has been pending",

@@ -310,7 +310,9 @@ class Node:
     def status(self) -> NodeStatus:
         """Returns the node's current status. Takes no lock and never blocks, so it works even when the node is
         stalled."""
-        replica, node_config, state = self.replica, self.node_config, self._state
+        replica = self.replica
+        node_config = self.node_config
+        state = self._state
         status, applied = replica.driver.published.status, replica.apply_worker.applied
         return NodeStatus(
             id=node_config.id,

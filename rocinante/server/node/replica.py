@@ -67,7 +67,10 @@ class Replica:
         deps: NodeDependencies,
         dial: DialFunction,
     ) -> None:
-        self.id, self._state, self._clock, self.env = node_config.id, startup_state.state, clock, deps.env
+        self.id = node_config.id
+        self._state = startup_state.state
+        self._clock = clock
+        self.env = deps.env
         self._replay_target_index = startup_state.loaded.hard_state.commit
         env = deps.env
         core = create_raft_core(startup_state, self.id, deps.raft_options(admission.config), env.rng)

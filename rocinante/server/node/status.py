@@ -34,7 +34,9 @@ MetricValues = dict[str, float]
 
 def replica_metrics(replica: Replica) -> MetricValues:
     """Returns the metrics for Raft, in-flight requests, watches and peers."""
-    driver, apply_worker, reader = replica.driver, replica.apply_worker, replica.reader
+    driver = replica.driver
+    apply_worker = replica.apply_worker
+    reader = replica.reader
     ingress, proposer = replica.ingress, replica.proposer
     status = driver.published.status
     return {

@@ -523,7 +523,9 @@ def _keep_last_changes(changes: Sequence[FlowChangeEvent], key_bytes: int) -> It
     afterward."""
     origin = changes[0].origin
     slot_bytes = SLOT_BYTES[key_bytes]
-    keys, values, is_put = [], [], []
+    keys = []
+    values = []
+    is_put = []
     for change in changes:
         if change.kind is FlowChangeKind.PUT:
             change_keys, slots = split_payload(payload(change.batch), key_bytes)
@@ -537,7 +539,9 @@ def _keep_last_changes(changes: Sequence[FlowChangeEvent], key_bytes: int) -> It
         keys.append(change_keys)
         values.append(slots)
         is_put.append(np.full(len(change_keys), change.kind is FlowChangeKind.PUT))
-    all_keys, all_values, put_mask = np.concatenate(keys), np.concatenate(values), np.concatenate(is_put)
+    all_keys = np.concatenate(keys)
+    all_values = np.concatenate(values)
+    put_mask = np.concatenate(is_put)
     last, delete_indexes = find_last_occurrences(all_keys), np.flatnonzero(~put_mask)
     last_deletes = delete_indexes[find_last_occurrences(all_keys[delete_indexes])]
     times = all_values[last_deletes].view(np.uint8).reshape(-1, slot_bytes)[:, :UPDATED_BYTES]

@@ -171,11 +171,9 @@ class DiskBackend(KeyBackend):
             # Switching to the disk is slow while many changes are unflushed, for example after a large deletion.
             if overlay.size_bytes <= bytes_max or (overlay.size_bytes <= 2 * bytes_max and self.is_flush_due):
                 return overlay.run_maintenance(changes_max, pinned=pinned)
-            self._retired_overlay, self._block_counter, self._base_revision = (
-                overlay,
-                BlockKeyCounter(overlay.index.get_block_counts()),
-                overlay.last_revision,
-            )
+            self._retired_overlay = overlay
+            self._block_counter = BlockKeyCounter(overlay.index.get_block_counts())
+            self._base_revision = overlay.last_revision
             self._switch_to_disk(overlay.last_revision)
             for revision, changes, _ in self.flush_queue.copy_queue():
                 self._base_revision = min(self._base_revision, revision - 1)
@@ -232,7 +230,9 @@ class DiskBackend(KeyBackend):
             self._reloader = KeyReloader(self._disk_records, self.compactor.compacted_revision)
         self.is_reload_ready = not self._reloader.load_batch(self.flush_queue.flushed_revision)
         if self._reloader.overlay.size_bytes > self._overlay_bytes_max:  # the data grew during the reload
-            self._retired_overlay, self._reloader, self.is_reload_ready = self._reloader.overlay, None, False
+            self._retired_overlay = self._reloader.overlay
+            self._reloader = None
+            self.is_reload_ready = False
         return True
 
     def finish_key_reload(self) -> None:
@@ -244,14 +244,18 @@ class DiskBackend(KeyBackend):
         if self._reloader is not None and self._reloader.finish_key_reload(
             self.flush_queue.copy_queue(), self.flush_queue.flushed_revision
         ):
-            overlay, self._reloader, self._cache_warmer = self._reloader.overlay, None, None
+            overlay = self._reloader.overlay
+            self._reloader = None
+            self._cache_warmer = None
             overlay.last_revision = self.overlay.last_revision
             if self._compacted > 0:
                 overlay.compact(0, self._compacted)
             if len(overlay.index) != len(self._block_counter):
                 problem = f"it contains {len(overlay.index)} keys, expected {len(self._block_counter)}"
                 raise self._disk_records.store.corruption_error(problem)
-            self._retired_overlay, self.overlay, self._base_revision = self.overlay, overlay, overlay.removed_before - 1
+            self._retired_overlay = self.overlay
+            self.overlay = overlay
+            self._base_revision = overlay.removed_before - 1
             self._base, self._key_counter = EMPTY_BASE, overlay.index
 
     def read_warmup_batch(self) -> CacheWarmupBatch | None:

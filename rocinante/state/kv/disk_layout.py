@@ -136,7 +136,7 @@ class RecordStore:
 
         Raises StorageError if a value that readers may still need is missing, or if its position holds a different
         key."""
-        records = self.store.get_all([b"r" + POSITION.pack(*version[:2]) for version in versions])
+        records = self.store.get_all([b"r" + POSITION.pack(version.main, version.sub) for version in versions])
         try:
             return [
                 _version_with_value(key, version, record)
@@ -179,7 +179,9 @@ class RecordStore:
         """Returns the latest version at `revision` of up to `keys_max` keys in a range, including tombstones, and
         whether the end of the range was reached."""
         pairs: list[VersionPair] = []
-        (start, stop), limit, last = _get_scan_bounds(span), encode_descending_position(revision), b""
+        (start, stop) = _get_scan_bounds(span)
+        limit = encode_descending_position(revision)
+        last = b""
         while len(pairs) < keys_max and start < stop:
             items, is_complete = self.store.scan(start, stop, keys_max - len(pairs) + _SCAN_LOOKAHEAD_RECORDS)
             if batch := decode_latest_versions(items, limit, last, keys_max - len(pairs)):
@@ -210,7 +212,9 @@ class RecordStore:
                 for key, version in (batch if is_complete else batch[:-1])
             ], is_complete
         histories: list[tuple[bytes, list[Version]]] = []
-        name, versions, is_done = b"", list[Version](), False
+        name = b""
+        versions = list[Version]()
+        is_done = False
         while True:
             for entry, head in items:
                 if entry[: -POSITION.size] != name:
@@ -220,7 +224,9 @@ class RecordStore:
                         )
                         if len(histories) == keys_max:
                             return histories, False
-                    name, versions, is_done = entry[: -POSITION.size], [], False
+                    name = entry[: -POSITION.size]
+                    versions = []
+                    is_done = False
                 if not is_done and entry[-POSITION.size :] >= limit:
                     versions.append(Version._make(decode_version_fields(entry, head, UNREAD)))
                     is_done = versions[-1].main <= compacted

@@ -241,10 +241,8 @@ class DeferredDeletion:
         if revision < self.revision:
             return self.base.count(span, revision, lock)
         with lock:
-            unapplied_created, later_created = (
-                self._overlay.count_net_created_since(span, self._applied_revision),
-                self._overlay.count_net_created_since(span, revision),
-            )
+            unapplied_created = self._overlay.count_net_created_since(span, self._applied_revision)
+            later_created = self._overlay.count_net_created_since(span, revision)
             counts = [self.base.count(part, self._overlay.last_revision, NO_LOCK) for part in self._visible_spans(span)]
             hidden = self._count_hidden(span)
             pending_created = count_net_created(change for change in self.pending_changes if span.contains(change.key))

@@ -238,7 +238,9 @@ class KvStore:
         if not self._changes and self._deferred_deletions is None:
             return None
         self.revision += 1
-        changed, self._changes, self._previous_versions = self._changes, [], {}
+        changed = self._changes
+        self._changes = []
+        self._previous_versions = {}
         if self._deferred_deletions is not None:
             deletion, self._deferred_deletions = self._deferred_deletions, None
             return self._commit_deferred_deletion(deletion)
@@ -247,7 +249,9 @@ class KvStore:
         return KvRevisionChanges(self.revision, partial(build_events, changed, self.base_backend), len(changed))
 
     def _record_commit(self, changes: list[VersionChange]) -> None:
-        self.committed, self.committed_bytes, self._changed_bytes = changes, self._changed_bytes, 0
+        self.committed = changes
+        self.committed_bytes = self._changed_bytes
+        self._changed_bytes = 0
         if self._lease_changes:
             lease_changes, self._lease_changes = self._lease_changes, []
             self.on_lease_changes(lease_changes)
@@ -289,7 +293,9 @@ class KvStore:
             self.keys, self._deferred_deletions = self._deferred_deletions.base, None
         else:
             self.keys.rollback(self._changes)
-        self._changes, self._lease_changes, self._previous_versions = [], [], {}
+        self._changes = []
+        self._lease_changes = []
+        self._previous_versions = {}
         self._changed_bytes = 0
 
     def _append_changes(

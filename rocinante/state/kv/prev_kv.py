@@ -81,7 +81,9 @@ class PrevKvReader:
     needs until it is closed."""
 
     def __init__(self, store: KvStore, lock: AbstractContextManager[object], request: DeletingRequest) -> None:
-        self._store, self._lock, self._request = store, lock, request
+        self._store = store
+        self._lock = lock
+        self._request = request
         self._view = PinnedKvView(store, lock)
         self._deletions: list[rpc_pb2.DeleteRangeRequest] = []
         self._prev_pairs: list[list[VersionPair]] = []

@@ -292,7 +292,9 @@ class LargeRangeReader:
 
     def start_response(self) -> rpc_pb2.RangeResponse:
         """Starts the read and returns the response without its keys. Raises the same errors as `read_range`."""
-        view, request, response = self._view, self._request, rpc_pb2.RangeResponse()
+        view = self._view
+        request = self._request
+        response = rpc_pb2.RangeResponse()
         response.header.revision = view.revision
         if is_plain_range_scan(request):
             response.count = view.count(request.key, request.range_end, view.resolve_revision(request.revision))
@@ -338,7 +340,9 @@ def read_events_since(
     state machine lock."""
     lock = store.locks[0]
     with lock:
-        backend, until, compacted = store.base_backend, store.revision, store.compacted
+        backend = store.base_backend
+        until = store.revision
+        compacted = store.compacted
         if backend is not store.keys:
             return None
         if revision < compacted:

@@ -42,7 +42,10 @@ class VersionPositions(NamedTuple):
 def collect_positions(histories: Iterable[tuple[bytes, list[Version]]], *, keep_versions: bool) -> VersionPositions:
     """Collects the positions of the versions of the given keys. With `keep_versions`, the result also references the
     versions themselves."""
-    mains, subs, flags, pairs = array("q"), array("I"), array("B"), list[tuple[bytes, Version]]()
+    mains = array("q")
+    subs = array("I")
+    flags = array("B")
+    pairs = list[tuple[bytes, Version]]()
     for key, versions in histories:
         latest_index = len(versions) - 1
         for index, version in enumerate(versions):
@@ -79,11 +82,9 @@ class SortedVersionPositions:
 
     def __init__(self, positions: VersionPositions, order: NDArray[np.int64]) -> None:
         """Selects the positions at the indexes in `order`."""
-        self.mains, self.subs, self.is_deletion = (
-            positions.mains[order],
-            positions.subs[order],
-            positions.is_deletion[order],
-        )
+        self.mains = positions.mains[order]
+        self.subs = positions.subs[order]
+        self.is_deletion = positions.is_deletion[order]
 
     def __len__(self) -> int:
         return len(self.mains)

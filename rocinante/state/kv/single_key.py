@@ -123,7 +123,9 @@ class SingleKeyBatch:
         """Commits the batch with one revision per change. Returns the events, or None if nothing changed."""
         if not self._changes:
             return None
-        changes, self._changes, self._latest = self._changes, [], {}
+        changes = self._changes
+        self._changes = []
+        self._latest = {}
         return self._store.commit_as_revisions(changes)
 
 

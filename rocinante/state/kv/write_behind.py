@@ -205,7 +205,9 @@ class DiskCompactor:
         self._cursor = self._records.compact_batch(self._cursor, allowed, purge_limit, constants.KV_SWEEP_CHANGES)
         self.freed_bytes = self._records.read_freed_bytes()
         if not self._cursor:
-            self.compacted_revision, self._purged_before, self._pass_limits = allowed, purge_limit, None
+            self.compacted_revision = allowed
+            self._purged_before = purge_limit
+            self._pass_limits = None
             self._cursor = RecordStore.get_compaction_start(purge_limit)
         return True
 

@@ -236,7 +236,9 @@ class KvWriter:
             response.header.revision = store.revision + 1
 
     def _resolve_put(self, request: rpc_pb2.PutRequest, response: rpc_pb2.PutResponse) -> PutItem:
-        key, value, lease = request.key, request.value, request.lease
+        key = request.key
+        value = request.value
+        lease = request.lease
         if request.prev_kv or request.ignore_value or request.ignore_lease:
             (previous,) = self._store.keys.get_latest_many([key])
             if previous is None:

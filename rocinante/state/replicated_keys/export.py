@@ -161,10 +161,8 @@ class PrefixSyncReader:
         """Returns the next chunk of the full sync, or None at the end. `index` is the last applied log index."""
         prefix_state = self._prefix_state
         if self._tombstones:
-            batch, self._tombstones = (
-                self._tombstones[: constants.KV_CHUNK_KEYS],
-                self._tombstones[constants.KV_CHUNK_KEYS :],
-            )
+            batch = self._tombstones[: constants.KV_CHUNK_KEYS]
+            self._tombstones = self._tombstones[constants.KV_CHUNK_KEYS :]
             deletions = [ReplicatedKeyEntry(key, decode_version_stamp(packed), None) for key, packed in batch]
             names = self._keys.get_datacenters(_iter_named_writers(deletions))
             return KeySyncChunk(
@@ -175,7 +173,9 @@ class PrefixSyncReader:
             )
         if self._next_key is None:
             return None
-        start_key, size, entries = self._next_key, 0, list[ReplicatedKeyEntry]()
+        start_key = self._next_key
+        size = 0
+        entries = list[ReplicatedKeyEntry]()
         store = self._store
         pairs, rest = store.keys.get_chunk(
             KeySpan(start_key, prefix_state.stop), store.revision, NO_LOCK, skip_values=True

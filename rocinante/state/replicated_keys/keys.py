@@ -168,7 +168,9 @@ class ReplicatedKeys:
         for prefix in prefixes:
             existing = old_states.pop(prefix) if prefix in old_states else None
             self.prefix_states[prefix] = existing or ReplicatedPrefixState(prefix, self.writer, self.write_sequence)
-        self.local_datacenter, self.prefixes, self.prefixes_changed_index = local_datacenter, prefixes, index
+        self.local_datacenter = local_datacenter
+        self.prefixes = prefixes
+        self.prefixes_changed_index = index
         self.writer_datacenters[self.writer] = local_datacenter
         for prefix_state in old_states.values():  # keys keep their stamps if a prefix is lengthened or shortened
             self._migrate_version_stamps(prefix_state)

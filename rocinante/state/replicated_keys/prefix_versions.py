@@ -216,11 +216,9 @@ class ReplicatedPrefixState:
     def freeze(self) -> ReplicatedPrefixState:
         """Returns an immutable copy that any thread may read."""
         frozen = copy(self)
-        frozen.seen, frozen.live_stamps, frozen.tombstones = (
-            dict(self.seen),
-            self.live_stamps.freeze(),
-            dict(self.tombstones),
-        )
+        frozen.seen = dict(self.seen)
+        frozen.live_stamps = self.live_stamps.freeze()
+        frozen.tombstones = dict(self.tombstones)
         frozen.bulk_tombstones = list(map(copy, self.bulk_tombstones))
         for bulk in frozen.bulk_tombstones:
             bulk.tombstones = dict(bulk.tombstones)
@@ -267,7 +265,9 @@ class BulkDeletion:
     ) -> None:
         """Initializes the bulk deletion. `settled` lists keys that the same revision also changed directly, which
         already have their timestamps and version vectors."""
-        self._write_id, self._now_ms, self._parts = write_id, now_ms, parts
+        self._write_id = write_id
+        self._now_ms = now_ms
+        self._parts = parts
         self._stamped_keys = set(settled)
 
     def tombstone_key(self, key: bytes) -> None:
@@ -289,12 +289,10 @@ class BulkDeletion:
 
     def _add_tombstones(self, part: BulkDeletionPart, keys: Collection[bytes]) -> None:
         prefix_state, bulk, exported = part
-        pop_live, initial_stamp, now_ms, (writer, sequence) = (
-            prefix_state.live_stamps.pop,
-            prefix_state.default_version_stamp.pack(),
-            self._now_ms,
-            self._write_id,
-        )
+        pop_live = prefix_state.live_stamps.pop
+        initial_stamp = prefix_state.default_version_stamp.pack()
+        now_ms = self._now_ms
+        (writer, sequence) = self._write_id
         stamps = [
             (key, next_encoded_version_stamp(pop_live(key) or initial_stamp, now_ms, writer, sequence)) for key in keys
         ]

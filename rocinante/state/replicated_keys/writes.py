@@ -109,7 +109,7 @@ class VersionStamp(NamedTuple):
 
     def pack(self) -> bytes:
         write_ids = self.seen_writes if self.reissue_of is None else (self.reissue_of, *self.seen_writes)
-        packed = _STAMP.pack(*self[:3], self.reissue_of is not None) + b"".join(
+        packed = _STAMP.pack(self.ms, self.writer, self.sequence, self.reissue_of is not None) + b"".join(
             [_WRITE_ID.pack(*write_id) for write_id in write_ids]
         )
         return packed if self.lease is None else packed + _LEASE.pack(*self.lease)

@@ -166,7 +166,10 @@ class FrozenState:
             stores = [store for table in self._tables for store in table.stores]
             for rows in [*stores, *(stick.rows for stick in self._sticks)]:
                 rows.close()
-        self._tables, self._sticks, self._sessions, self._outcomes = [], [], [], []
+        self._tables = []
+        self._sticks = []
+        self._sessions = []
+        self._outcomes = []
 
     @property
     def closed(self) -> bool:
@@ -244,7 +247,9 @@ class FrozenState:
             ):
                 versions += count
                 yield section
-        sessions, outcomes, tables = self._sessions, self._outcomes, self._tables
+        sessions = self._sessions
+        outcomes = self._outcomes
+        tables = self._tables
         yield from pack_into_sections(Tag.SESSIONS, (SESSION_LAYOUT.pack(*session) for session in sessions))
         yield from pack_into_sections(
             Tag.OUTCOMES,
@@ -348,7 +353,9 @@ def _pack_versions(versions: Iterable[VersionPair]) -> Iterator[tuple[_Section, 
         count += 1
         if size >= _SECTION_BYTES:
             yield (Tag.VERSIONS, b"".join(parts)), count
-            parts, size, count = [], 0, 0
+            parts = []
+            size = 0
+            count = 0
     if parts:
         yield (Tag.VERSIONS, b"".join(parts)), count
 

@@ -200,7 +200,9 @@ class SnapshotSectionParser:
     def feed(self, data: bytes) -> list[tuple[int, bytes]]:
         """Consumes more content, and returns (tag, payload) for each section that is now complete. Payloads are not
         decoded."""
-        buffer, sections, offset = self._buffer, list[tuple[int, bytes]](), 0
+        buffer = self._buffer
+        sections = list[tuple[int, bytes]]()
+        offset = 0
         buffer += data
         if not self._has_header:
             if len(buffer) < _CONTENT_HEADER.size:

@@ -74,7 +74,9 @@ class _KeyStoreBuilder:
         return self._keys
 
     def add_versions(self, payload: bytes, revision: int, compacted: int) -> None:
-        keys, key_layout, layout = self._get_or_create_store(), encode.KEY_LAYOUT, encode.VERSION_LAYOUT
+        keys = self._get_or_create_store()
+        key_layout = encode.KEY_LAYOUT
+        layout = encode.VERSION_LAYOUT
         offset, end = 0, len(payload)
         while offset < end:
             (key_bytes,) = key_layout.unpack_from(payload, offset)
@@ -85,7 +87,7 @@ class _KeyStoreBuilder:
             offset += layout.size
             value = payload[offset : offset + length]
             offset += length
-            last = (self._key, *self._versions[-1][:2]) if self._versions else (b"", 0, 0)
+            last = (self._key, self._versions[-1].main, self._versions[-1].sub) if self._versions else (b"", 0, 0)
             if offset > end or not 1 < main <= revision or last >= (key, main, sub) or (length and not is_value):
                 raise SnapshotError(
                     f"snapshot: the version of key {key!r} at revision {main} is invalid or out of order"

@@ -118,7 +118,9 @@ class StickTableRows(RowStore):
     def _encode_slots(self, lengths: I64, data: bytes | memoryview, deadlines_ms: U64, stamps: U64) -> RawArray:
         slots = np.zeros((len(lengths), self.slot_bytes), np.uint8)
         header = slots.reshape(-1).view(_slot_dtype(self.slot_bytes))
-        header["deadline_ms"], header["stamp"], header["length"] = _encode_deadlines(deadlines_ms), stamps, lengths
+        header["deadline_ms"] = _encode_deadlines(deadlines_ms)
+        header["stamp"] = stamps
+        header["length"] = lengths
         scatter_bytes(slots[:, SLOT_HEADER_BYTES:], lengths, data)
         return slots.reshape(-1).view(self.slots.dtype)
 

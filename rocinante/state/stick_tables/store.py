@@ -66,7 +66,9 @@ class StickTableStore:
     __slots__ = ("clear_stamp", "definition", "rows", "source", "stamp", "stamp_upper_bound", "table", "written_ms")
 
     def __init__(self, table: StickTable, definition: bytes, source: str, entry: CurrentLogEntry) -> None:
-        self.table, self.definition, self.source = table, definition, source
+        self.table = table
+        self.definition = definition
+        self.source = source
         self.rows = StickTableRows(table, entry)
         """Replaced with an empty store when the last entry is removed, so that its memory can be released."""
         self.stamp = 0
@@ -132,7 +134,9 @@ class StickTables:
     ) -> None:
         """Initializes an empty set of tables. `ahead_ms()` returns how far timestamps are ahead of cluster time
         (`Links.max_skew_ms`)."""
-        self.entry, self.cluster_version, self._ahead_ms = entry, cluster_version, ahead_ms
+        self.entry = entry
+        self.cluster_version = cluster_version
+        self._ahead_ms = ahead_ms
         self.stores: dict[StickTableId, StickTableStore] = {}
         self._is_linked = is_linked
         self.new_entries: dict[StickTableId, NewEntryLog] = {}
@@ -517,10 +521,8 @@ class StickTables:
         is_old = rows.get_updated_ms(row_ids).astype(np.uint64) <= np.uint64(stamp)
         old, removed_batches = row_ids[is_old], None
         if (rows.states[row_ids[~is_old]] != SUPERSEDED).any():
-            removed_rows, batch_rows = (
-                old[rows.states[old] != SUPERSEDED],
-                constants.CLEARED_BATCH_BYTES // (rows.key_bytes + 16),
-            )
+            removed_rows = old[rows.states[old] != SUPERSEDED]
+            batch_rows = constants.CLEARED_BATCH_BYTES // (rows.key_bytes + 16)
             removed_batches = [
                 encode_stick_columns(rows.to_cleared_columns(removed_rows[start : start + batch_rows], stamp))
                 for start in range(0, len(removed_rows), batch_rows)
@@ -657,7 +659,9 @@ def decode_section_header(payload: bytes, entry: CurrentLogEntry) -> StickSectio
     store = StickTableStore(
         decode_table_definition(definition), definition, payload[_SECTION_HEADER.size + length :].decode(), entry
     )
-    store.stamp, store.clear_stamp, store.written_ms = stamp, clear_stamp, written_ms
+    store.stamp = stamp
+    store.clear_stamp = clear_stamp
+    store.written_ms = written_ms
     if remaining_tables >= constants.TABLES_MAX or used > ROWS_MAX or not 0 <= live <= used or (used and not live):
         raise ValueError(
             f"invalid stick table header: {used} rows, {live} live rows, {remaining_tables} remaining tables"

@@ -66,7 +66,9 @@ class _LinkBenchmark:
     """The measurement steps of the link benchmark on a pair of linked clusters. `bench` wraps the source cluster."""
 
     def __init__(self, bench: MeasuredCluster, source: LocalCluster, remote: LocalCluster) -> None:
-        self._bench, self._source, self._remote = bench, source, remote
+        self._bench = bench
+        self._source = source
+        self._remote = remote
         self._marker_count = 0
 
     def wait_replicated(self) -> int:
@@ -225,10 +227,8 @@ def _run_measurements(
     bench.wait_until_idle("link throughput")
     bench.preload_flows(throughput_plan.kind, flows)
     link.wait_replicated()
-    applied_latency, committed_latency = (
-        link.measure_write_latency(f"applied:{REMOTE_DC}"),
-        link.measure_write_latency("committed"),
-    )
+    applied_latency = link.measure_write_latency(f"applied:{REMOTE_DC}")
+    committed_latency = link.measure_write_latency("committed")
     link.wait_replicated()
     mirror_latency = link.measure_mirror_latency()
     table = min(flows, LAG_TABLE_MAX)

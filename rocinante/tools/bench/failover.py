@@ -66,11 +66,9 @@ class FailoverWriterResult:
 
 def run_writer(endpoints: tuple[str, ...], plan: FlowLoadPlan, control: WorkerJobControl) -> FailoverWriterResult:
     """Writes flows with `client.flows.writer()` at a fixed rate (open loop). Runs as a worker job."""
-    supply, writer_result, lock = (
-        plan.create_batch_supply(request=False),
-        FailoverWriterResult(np.zeros(plan.table, np.int64)),
-        threading.Lock(),
-    )
+    supply = plan.create_batch_supply(request=False)
+    writer_result = FailoverWriterResult(np.zeros(plan.table, np.int64))
+    lock = threading.Lock()
     supply.prepare(itertools.count())
 
     def record_write_result(flows: slice, stamp: int, due_s: float, future: Future[PutFlowsResult]) -> None:
@@ -94,10 +92,8 @@ def run_writer(endpoints: tuple[str, ...], plan: FlowLoadPlan, control: WorkerJo
             due_s = time.monotonic()
             for batch_number in control.iter_until_stopped(itertools.count()):
                 control.stopping.wait(max(0.0, due_s - time.monotonic()))
-                first, stamp = (
-                    batch_number % plan.batches_per_table_pass * plan.batch,
-                    batch_number // plan.batches_per_table_pass + 1,
-                )
+                first = batch_number % plan.batches_per_table_pass * plan.batch
+                stamp = batch_number // plan.batches_per_table_pass + 1
                 flows = slice(first, first + plan.batch)
                 writer.submit(supply.take_batch(batch_number, stamp)).add_done_callback(
                     partial(record_write_result, flows, stamp, due_s)
@@ -130,11 +126,9 @@ def run_duplicate_checker(
 ) -> FailoverWatchResult:
     """Watches all flow changes and counts duplicates. Runs as a worker job until it reaches the log index in the
     parent's stop message."""
-    result, generator, last_stamps = (
-        FailoverWatchResult(),
-        plan.create_batch_generator(),
-        np.zeros(plan.table, np.int64),
-    )
+    result = FailoverWatchResult()
+    generator = plan.create_batch_generator()
+    last_stamps = np.zeros(plan.table, np.int64)
     rejected_index, rejected_since_s = -1, 0.0
     with Client(endpoints, timeout_s=BENCH_WRITE_TIMEOUT_S) as client:
         result.reached_index = client.cluster.status().applied

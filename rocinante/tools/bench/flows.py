@@ -177,10 +177,8 @@ async def send_batches(plan: FlowLoadPlan, number: int, control: WorkerJobContro
         return False
 
     batch_count = constants.BENCH_FLOWS_MAX if plan.records is None else -(-plan.records // plan.batch)
-    numbers, report_progress = (
-        control.iter_until_stopped(range(number, batch_count, plan.processes)),
-        partial(control.report_progress, unit_size=plan.batch),
-    )
+    numbers = control.iter_until_stopped(range(number, batch_count, plan.processes))
+    report_progress = partial(control.report_progress, unit_size=plan.batch)
     control.wait_for_start()
     if plan.rate is None:
         send_call = put_batch if plan.records is None else put_with_retry

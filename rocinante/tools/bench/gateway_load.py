@@ -42,10 +42,8 @@ _HANDSHAKE_STEPS: Final = (
 
 def build_entry(number: int) -> ConntrackEntry:
     """Returns the conntrack entry of the NATed test connection with the given sequence number."""
-    client_address, port = (
-        bytes((10, 1, 1, 2 + number // _PORTS_PER_ADDRESS)),
-        _FIRST_PORT + number % _PORTS_PER_ADDRESS,
-    )
+    client_address = bytes((10, 1, 1, 2 + number // _PORTS_PER_ADDRESS))
+    port = _FIRST_PORT + number % _PORTS_PER_ADDRESS
     server_port = 443 + number // _PORTS_PER_ADDRESS
     tuple_fields = (
         client_address,
@@ -92,7 +90,9 @@ def create_paced_connections(count: int, pause_s: float) -> None:
 
 
 def watch_connections(count: int) -> None:
-    events, seen, last_arrival_s = ConntrackEventReader(0), set[int](), time.monotonic()
+    events = ConntrackEventReader(0)
+    seen = set[int]()
+    last_arrival_s = time.monotonic()
     print("ready", flush=True)
 
     def print_new_connection(entry: ConntrackEntry) -> None:

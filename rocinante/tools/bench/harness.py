@@ -117,7 +117,9 @@ class MeasuredCluster:
     def __init__(
         self, client: Client, endpoints: tuple[str, ...], progress: ProgressCallback = lambda *_: None
     ) -> None:
-        self.client, self.endpoints, self.progress = client, endpoints, progress
+        self.client = client
+        self.endpoints = endpoints
+        self.progress = progress
         self.nodes = MetricsScraper(client)
         self.flow_counts: dict[FlowKind, int] = {}
         """Number of flows of each kind in the table. Flows are numbered from 0."""

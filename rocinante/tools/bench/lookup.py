@@ -87,7 +87,9 @@ async def run_lookups(plan: LookupLoadPlan, number: int, control: WorkerJobContr
 
 def _prepare_requests(plan: LookupLoadPlan, seed: int) -> list[tuple[bytes, int]]:
     """Returns random lookup requests as pairs of the encoded request and the number of its keys that exist."""
-    rng, generator, requests = np.random.default_rng(seed), BatchGenerator(plan.kind, 1), []
+    rng = np.random.default_rng(seed)
+    generator = BatchGenerator(plan.kind, 1)
+    requests = []
     consistency = flow_pb2.LINEARIZABLE if plan.linearizable else flow_pb2.STALE
     for _ in range(_PREPARED_REQUESTS):
         numbers = rng.integers(0, plan.table, plan.batch)
@@ -130,11 +132,9 @@ def lookup(
         pool = WorkerPool("load process", [partial(run_lookups, plan, number) for number in range(plan.processes)])
         interval, calls = bench.run_load(pool, f"lookups of {batch:,} keys each", seconds, warm_up, timeout)
     measured_calls = calls.completed_in(interval)
-    latency, key_count, per_second = (
-        measured_calls.latency,
-        len(calls.ended_s) * batch,
-        measured_calls.per_second * batch,
-    )
+    latency = measured_calls.latency
+    key_count = len(calls.ended_s) * batch
+    per_second = measured_calls.per_second * batch
     results = {
         **select_fields(plan, "kind", "batch", "clients", "processes", "table", "consistency"),
         "misses_percent": plan.misses,

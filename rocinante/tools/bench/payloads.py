@@ -98,7 +98,10 @@ class BatchGenerator:
     ) -> None:  # fmt: skip
         if not 1 <= records <= FLOW_BATCH_RECORDS_MAX:
             raise InvalidArgument("batch", f"must be between 1 and {FLOW_BATCH_RECORDS_MAX} records, got {records}")
-        self.kind, self.records, self.encoding, self._zone = kind, records, encoding, zone
+        self.kind = kind
+        self.records = records
+        self.encoding = encoding
+        self._zone = zone
         self.key_bytes = KEY_V6_BYTES if kind is FlowKind.IPV6 else KEY_V4_BYTES
         self._deadline_ms, self._updated_ms = deadline_ms, updated_ms
         self._traffic = _get_traffic_model(kind)

@@ -70,7 +70,9 @@ class _RateLimitBenchmark:
     per second per front end."""
 
     def __init__(self, directory: Path, front_ends: int, rate: float, seconds: float) -> None:
-        self.directory, self.rate, self.seconds = directory, rate, seconds
+        self.directory = directory
+        self.rate = rate
+        self.seconds = seconds
         self.limit = int(_LIMIT_REACHED_FRACTION * front_ends * rate * seconds)
         self.limits_path = directory / "limits.yaml"
         self.limits_path.write_text(_LIMITS_YAML.format(limit=self.limit))

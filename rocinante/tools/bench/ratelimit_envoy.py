@@ -86,7 +86,9 @@ class EnvoyProcess(ServiceProcess):
     down. The request header `x-user` becomes the descriptor key `user` in the domain `shop`."""
 
     def __init__(self, directory: Path, name: str, service_ports: Sequence[int], service: ServiceProcess) -> None:
-        port, self._admin_port, self._rest = allocate_port(), allocate_port(), NodeRestClient()
+        port = allocate_port()
+        self._admin_port = allocate_port()
+        self._rest = NodeRestClient()
         self.service_port, self.service = service_ports[0], service
         services = ",".join(
             _SERVICE_ENDPOINT % (priority, ADDRESS, port) for priority, port in enumerate(service_ports)

@@ -38,7 +38,9 @@ def send_http_load(port: int, user: str, rate: float, seconds: float, control: W
 
 def _run_connection(port: int, user: str, step_s: float, seconds: float, due_s: float) -> CallStats:
     """Sends a request every `step_s` over one connection. The first request is due at `due_s`."""
-    stats, end_s, address = CallStats(), due_s + seconds, (ADDRESS, port)
+    stats = CallStats()
+    end_s = due_s + seconds
+    address = (ADDRESS, port)
     request = f"GET / HTTP/1.1\r\nHost: shop\r\nx-user: {user}\r\n\r\n".encode()
     connection = socket.create_connection(address, _RESPONSE_TIMEOUT_S)
     while due_s < end_s:

@@ -26,7 +26,10 @@ _SAMPLE_BITS: Final = 12
 SAMPLE_COUNT: Final = 1 << _SAMPLE_BITS
 AGE_MS_MAX: Final = 5_000
 """Maximum age of a record when its batch is written. Models flows that changed since the writer's previous scan."""
-_TCP, _UDP, _ICMP, _ICMPV6 = 6, 17, 1, 58
+_TCP = 6
+_UDP = 17
+_ICMP = 1
+_ICMPV6 = 58
 SERVICES: Final = (
     # (percentage of flows, protocol, port, whether the service is load balanced rather than a server on the local
     # network)
@@ -46,7 +49,9 @@ TCP_STATES: Final = {
     TcpState.SYN_RECV: (1, 60), TcpState.LAST_ACK: (1, 30),
 }  # fmt: skip
 """For each TCP state, its percentage of the TCP flows and its idle timeout in seconds (`flows.timeouts`)."""
-UDP_TIMEOUT_S, UDP_STREAM_TIMEOUT_S, ICMP_TIMEOUT_S = 30, 120, 30
+UDP_TIMEOUT_S = 30
+UDP_STREAM_TIMEOUT_S = 120
+ICMP_TIMEOUT_S = 30
 SERVERS: Final = range(1, 65)
 """Numbers of the servers behind each service. Traffic is proportional to 1/rank, so the busiest one has about a fifth
 of the flows."""
@@ -149,17 +154,17 @@ def _generate_template_record(row: int, *, is_ipv4: bool, with_backend_names: bo
     slot_rng, rng = Random(row % SERVICE_SLOTS), Random(SEED + row)
     ((_, protocol, port, is_balanced),) = slot_rng.choices(SERVICES, [share for share, *_ in SERVICES])
     (server,) = slot_rng.choices(SERVERS, [1 / rank for rank in SERVERS])
-    state, timeout_s, has_replies = TcpState.NONE, ICMP_TIMEOUT_S, rng.random() < 0.6
+    state = TcpState.NONE
+    timeout_s = ICMP_TIMEOUT_S
+    has_replies = rng.random() < 0.6
     if protocol == _TCP:
         (state,) = rng.choices([*TCP_STATES], [share for share, _ in TCP_STATES.values()])
         timeout_s, has_replies = TCP_STATES[state][1], state is not TcpState.SYN_SENT
     elif protocol == _UDP:
         timeout_s = UDP_STREAM_TIMEOUT_S if has_replies else UDP_TIMEOUT_S
     is_assured = state is not TcpState.SYN_RECV if protocol == _TCP else rng.random() < 0.5
-    prefix, host = (
-        _CLIENT_PREFIXES[row % len(_CLIENT_PREFIXES)],
-        64 + _ADDRESSES_PER_SAMPLE * (row // len(_CLIENT_PREFIXES)),
-    )
+    prefix = _CLIENT_PREFIXES[row % len(_CLIENT_PREFIXES)]
+    host = 64 + _ADDRESSES_PER_SAMPLE * (row // len(_CLIENT_PREFIXES))
     if is_ipv4:
         addresses = [(prefix << 8) + host, (_EXTERNAL_V4 if is_balanced else _INTERNAL_V4) + server]
     else:

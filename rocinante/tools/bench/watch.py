@@ -60,7 +60,9 @@ class WatcherResult:
 def run_watcher(endpoint: str, control: WorkerJobControl) -> WatcherResult:
     """Watches all flows, starting with a snapshot of the table, and records the lag of each batch. Runs as a worker job
     until it reaches the log index in the parent's stop message."""
-    result, in_snapshot, is_synced = WatcherResult(endpoint, array("d"), array("d"), array("q")), True, False
+    result = WatcherResult(endpoint, array("d"), array("d"), array("q"))
+    in_snapshot = True
+    is_synced = False
     cpu_start_s = time.process_time()
     with Client(endpoint, discover=False) as client, client.flows.watch(snapshot=True, batches=True) as changes:
         for change in changes:

@@ -116,7 +116,9 @@ class SharedTableWriter:
 
     def __init__(self, file: SharedTableFile, number: int, header: SharedHeader, flow_filter: FlowFilter) -> None:
         """Creates a writer for `file`, whose table number is `number`."""
-        self.file, self.number, self._header = file, number, header
+        self.file = file
+        self.number = number
+        self._header = header
         self.lock: AbstractContextManager[object] = threading.Lock()
         self._buffers = [TableBuffer(flow_filter, file, buffer_id) for buffer_id in range(_BUFFER_COUNT)]
         self.has_value_filter = self._buffers[0].has_value_filter
@@ -228,11 +230,9 @@ class Ipv4FastPath:
 
     def __init__(self, manifest: StoreManifest, layout: RowStoreLayout) -> None:
         self.origin = manifest.origin or ""
-        self._mapping, self._slots_offset, self._states_offset = (
-            layout.mapping,
-            layout.offsets.slots,
-            layout.offsets.states,
-        )
+        self._mapping = layout.mapping
+        self._slots_offset = layout.offsets.slots
+        self._states_offset = layout.offsets.states
         self._index = attach_hash_index(layout.index_arrays, layout.secrets, manifest.counts[-_INDEX_COUNTER_COUNT:])
 
     def find(self, key: bytes) -> bytes | None:
@@ -255,7 +255,9 @@ class _TableVersionSnapshot:
     __slots__ = ("_tables", "fast_path", "file", "manifest", "version")
 
     def __init__(self, version: int, file: SharedTableFile, manifest: BufferManifest) -> None:
-        self.version, self.file, self.manifest = version, file, manifest
+        self.version = version
+        self.file = file
+        self.manifest = manifest
         self._tables: FlowTables | None = None
         stores = self._list_used_stores()
         is_ipv4_only = len(stores) == 1 and stores[0].key_bytes == KEY_V4_BYTES
@@ -298,7 +300,9 @@ class SharedTableReader(MirrorReadMixin):
     ) -> None:
         """Creates a reader. `open_file` opens a table file by number, and `get_read_error` returns the error to raise
         when no table is published."""
-        self._header, self._open_file, self._get_read_error = header, open_file, get_read_error
+        self._header = header
+        self._open_file = open_file
+        self._get_read_error = get_read_error
         self._words = header.words
         self._cached_view: _TableVersionSnapshot | None = None
 

@@ -60,7 +60,9 @@ class FileExtent:
     """A region of the shared table file that holds arrays, in the order in which they are reserved."""
 
     def __init__(self, mapping: mmap.mmap | None, heap_bytes: int, allocate: Callable[[int, int], None]) -> None:
-        self.mapping, self.heap_bytes, self._allocate = mapping, heap_bytes, allocate
+        self.mapping = mapping
+        self.heap_bytes = heap_bytes
+        self._allocate = allocate
         self._base_address = 0 if mapping is None else _get_array_address(np.frombuffer(mapping, np.uint8, 1))
         self.end = 0
 
@@ -120,7 +122,9 @@ class SharedRowStore(FlowRowStore):
     ) -> None:
         """Creates a row store in `extent`, whose extent number is `number`."""
         super().__init__(key_bytes, capacity, extent.reserve, hash_secrets)
-        self.number, self.extent, self._hash_secrets = number, extent, hash_secrets
+        self.number = number
+        self.extent = extent
+        self._hash_secrets = hash_secrets
         self.overflow = self.overflow_values = OverflowHeap(extent, capacity)
         self._allocated_rows = 0
         """Number of rows for which file memory has been allocated."""

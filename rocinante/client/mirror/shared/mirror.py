@@ -206,7 +206,9 @@ class SharedMirrorUpdater(StreamingFlowMirror[SharedTableWriter]):
         self._table = table
         self._history = header.history
         self._needs_full_load = table.has_value_filter  # the records that do not match were private to that process
-        self._position, self._fresh_as_of_s, self._is_loaded = table.index, header.fresh_as_of_s, True
+        self._position = table.index
+        self._fresh_as_of_s = header.fresh_as_of_s
+        self._is_loaded = True
 
     def _create_table(self) -> SharedTableWriter:
         # Reuse the number of a table that never finished loading.

@@ -357,12 +357,18 @@ class GrpcSharedResources:
         """Completes a call with the status that corresponds to `error`. Returns the name of the status."""
         metadata: Metadata
         if isinstance(error, RocinanteError):
-            status, text, metadata = GrpcStatus[error.code.value], error.message, self.leader.fresh_leader_metadata()
+            status = GrpcStatus[error.code.value]
+            text = error.message
+            metadata = self.leader.fresh_leader_metadata()
         elif isinstance(error, CallFailed):
-            status, text, metadata = error.status, error.text, error.metadata
+            status = error.status
+            text = error.text
+            metadata = error.metadata
         else:
             logger.error("unexpected error in gRPC method %s", incoming.path, exc_info=error)
-            status, text, metadata = GrpcStatus.INTERNAL, _INTERNAL_ERROR_MESSAGE, ()
+            status = GrpcStatus.INTERNAL
+            text = _INTERNAL_ERROR_MESSAGE
+            metadata = ()
         incoming.finish(status, text, metadata)
         return status.name
 

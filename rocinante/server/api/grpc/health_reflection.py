@@ -105,7 +105,9 @@ class ReflectionService(GrpcService):
 
     def __init__(self, other_services: Iterable[ServiceDescriptor]) -> None:
         """Builds the descriptor pool from this service's descriptor and those of all other services."""
-        pool, seen, descriptors = DescriptorPool(), set[str](), (*other_services, self.descriptor)
+        pool = DescriptorPool()
+        seen = set[str]()
+        descriptors = (*other_services, self.descriptor)
         for descriptor in descriptors:
             _add_proto_file_to_pool(pool, descriptor.file, seen)
         self._servicer = reflection.aio.ReflectionServicer([descriptor.full_name for descriptor in descriptors], pool)

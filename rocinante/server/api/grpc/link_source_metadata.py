@@ -30,7 +30,9 @@ class PullResponseAnnotator:
     cross-datacenter `Pull` stream."""
 
     def __init__(self, shared: GrpcSharedResources, request: pb.PullRequest) -> None:
-        self._shared, self._node, self._state = shared, shared.node, shared.node.state
+        self._shared = shared
+        self._node = shared.node
+        self._state = shared.node.state
         self._origin, self._subscriber_datacenter = request.origin, request.datacenter
         self._is_relayed = request.origin not in (shared.leader.status().datacenter, request.datacenter)
         self._clock = asyncio.get_running_loop().time

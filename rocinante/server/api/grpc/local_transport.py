@@ -37,7 +37,9 @@ class RecordingCall:
     supports_chunks = False
 
     def __init__(self, path: str, metadata: Metadata, deadline_s: float | None) -> None:
-        self.path, self.metadata, self.deadline_s = path, metadata, deadline_s
+        self.path = path
+        self.metadata = metadata
+        self.deadline_s = deadline_s
         self.on_disconnect: Callable[[], object] | None = None
         self.message: bytes | None = None
         self.status, self.text = GrpcStatus.OK, ""
@@ -62,7 +64,9 @@ class RecordingCall:
         self.message, self.trailing_metadata = message, metadata
 
     def finish(self, status: GrpcStatus, text: str = "", metadata: OutgoingMetadata = ()) -> None:
-        self.status, self.text, self.trailing_metadata = status, text, metadata
+        self.status = status
+        self.text = text
+        self.trailing_metadata = metadata
 
 
 class _LocalCall(RecordingCall):

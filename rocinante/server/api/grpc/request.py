@@ -42,7 +42,9 @@ def make_entry_count_check(entries_max: int, field_name: str) -> SizeCheck:
 def _exceeds_field_count(raw: bytes, fields_max: int) -> bool:
     """Returns whether a serialized message has more than `fields_max` top-level fields. Malformed messages are left to
     the parser."""
-    offset, end, previous_tag = 0, len(raw), -1
+    offset = 0
+    end = len(raw)
+    previous_tag = -1
     for _ in range(fields_max + 1):
         if offset >= end:
             return False

@@ -100,10 +100,8 @@ class GrpcRouter:
         """Registers the methods of a service. With `is_always_served`, they also respond while the node is not ready
         and are excluded from the metrics."""
         for name, method in service.methods().items():
-            method_descriptor, path = (
-                service.descriptor.methods_by_name[name],
-                f"/{service.descriptor.full_name}/{name}",
-            )
+            method_descriptor = service.descriptor.methods_by_name[name]
+            path = f"/{service.descriptor.full_name}/{name}"
             self.routes[path] = MethodRoute(
                 method,
                 MethodMetrics(path) if is_always_served else self._shared.metrics.for_method(path),

@@ -41,7 +41,9 @@ class StickTableService(GrpcService):
     async def put(self, ctx: GrpcContext, request: pb.PutSticksRequest) -> pb.PutSticksResponse:
         await require_cluster_version(ctx, CommandKind.STICK_PUT, "stick tables")
         batch = request.batch or ctx.leading_bytes  # If the field occurs twice, the last one wins, as in protobuf.
-        definition, source, writer = request.definition, request.source, request.writer
+        definition = request.definition
+        source = request.source
+        writer = request.writer
         publish = partial(self._publish_uncommitted, request, batch) if request.early else None
         result = await stick_tables.put(ctx, definition, source, writer, batch, request.seen, on_validated=publish)
         return pb.PutSticksResponse(index=result.index, entries=result.entries, leader=self._status().leader)

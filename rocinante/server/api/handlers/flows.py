@@ -194,7 +194,9 @@ async def list_page(
     point = await ctx.read(linearizable=linearizable)
 
     def read_flow_page() -> T:
-        state, now_ms, deadline_s = ctx.node.state, ctx.node.now_ms(), monotonic() + fill_s
+        state = ctx.node.state
+        now_ms = ctx.node.now_ms()
+        deadline_s = monotonic() + fill_s
         flows: list[StoredFlow] = []
         next_cursor, index = cursor, point.index
         for _ in range(_PAGES_MAX):

@@ -196,10 +196,8 @@ def build_clear_bodies(
     for change in changes:
         columns, key_type = decode_stick_columns(change.batch), int(change.table.key_type)
         assert columns.stamps is not None
-        keys, stamps = (
-            columns.pairs()[0],
-            columns.stamps.tolist() if state.cluster_version.conditional_stick_clears else [],
-        )
+        keys = columns.pairs()[0]
+        stamps = columns.stamps.tolist() if state.cluster_version.conditional_stick_clears else []
         for start in range(0, len(keys), CLEAR_KEYS_MAX):
             end = start + CLEAR_KEYS_MAX
             typed_keys = [(key_type, key) for key in keys[start:end]]

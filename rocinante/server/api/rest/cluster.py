@@ -195,7 +195,9 @@ def _read_log_tail(ctx: RestContext, *, committed: bool) -> JsonObject:
 )
 def applied(ctx: RestContext) -> JsonObject:
     """Waits until this node, or another datacenter, has applied the log up to an index."""
-    index, datacenter, timeout_s = ctx[INDEX], ctx[WAIT_DATACENTER], ctx[TIMEOUT_MS] / 1000
+    index = ctx[INDEX]
+    datacenter = ctx[WAIT_DATACENTER]
+    timeout_s = ctx[TIMEOUT_MS] / 1000
     return {
         "index": ctx.run_synchronously(cluster.wait_applied(ctx, index, datacenter=datacenter, timeout_s=timeout_s))
     }

@@ -209,7 +209,9 @@ class IncomingConnection(asyncio.Protocol):
             self._reject_request(rejection)
         else:
             if is_complete:
-                self._partial_request, self._running_request, self._state_since_s = None, request, monotonic()
+                self._partial_request = None
+                self._running_request = request
+                self._state_since_s = monotonic()
                 self._dispatch_request(request)
             elif request.expects_continue:
                 request.expects_continue = False

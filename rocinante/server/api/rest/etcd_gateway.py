@@ -329,10 +329,8 @@ def _call_grpc_method(ctx: RestContext, name: str) -> RestResponse:
         raise NotFound(f"/v3/{name[:80]} is not a supported etcd method")
     if server.grpc_methods is None:
         raise Unavailable(f"{error_fragments.NOT_READY}: gRPC has not started")
-    credentials, body = (
-        LocalCaller(ctx.credentials.token, ctx.credentials.cert_names, ctx.credentials.address),
-        ctx.body(),
-    )
+    credentials = LocalCaller(ctx.credentials.token, ctx.credentials.cert_names, ctx.credentials.address)
+    body = ctx.body()
     with server.body_slot(body):
         messages = parse_messages(body, method.request)
         requests = [message.SerializeToString() for message in islice(messages, None if method.is_stream else 1)]

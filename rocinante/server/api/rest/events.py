@@ -200,7 +200,9 @@ class EventStream:
     """The server-sent event stream of one client. `close` releases its stream slot. Used by a single thread."""
 
     def __init__(self, ctx: RestContext, subscription: EventSubscription) -> None:
-        self._server, self._subscription, self._is_connected = ctx.server, subscription, ctx.is_connected
+        self._server = ctx.server
+        self._subscription = subscription
+        self._is_connected = ctx.is_connected
         self._current_principal, server = ctx.current_principal, ctx.server
         self._with_flows = may_read_all_flows(ctx)
         self._wake_event = threading.Event()

@@ -194,7 +194,10 @@ def list_flows(ctx: RestContext) -> RestResponse:
     """Returns a page of the flows that match all filters.
 
     A page can be short or even empty and still have a cursor, at which the next page continues."""
-    state, flow_filter, order, include_count = ctx.node.state, ctx[FILTER], ctx[ORDER], ctx[COUNT]
+    state = ctx.node.state
+    flow_filter = ctx[FILTER]
+    order = ctx[ORDER]
+    include_count = ctx[COUNT]
 
     def build_list_response(page: flows.FlowListPage, matching: int | None = None) -> RestResponse:
         if include_count and matching is None:
@@ -277,11 +280,9 @@ def put_flows(ctx: RestContext) -> RestResponse:
     options = _parse_update_options(ctx)._replace(if_absent=ctx[IF_ABSENT])
     if any(options):
         return _apply_flow_update(ctx, _read_body(ctx), options)
-    origin, remote_datacenter, deadline_s = (
-        ctx[WRITE_ORIGIN],
-        _parse_wait_datacenter(ctx),
-        monotonic() + ctx.timeout_s(),
-    )
+    origin = ctx[WRITE_ORIGIN]
+    remote_datacenter = _parse_wait_datacenter(ctx)
+    deadline_s = monotonic() + ctx.timeout_s()
     if ctx.content_type() == BYTES_TYPE:
         body = ctx.body()
         operation = flows.put(ctx, body, size_bytes=len(body), origin=origin, field_name="records")
@@ -315,7 +316,7 @@ def update_flows(ctx: RestContext) -> RestResponse:
     """Updates selected fields of live flows, or renews them with `ttl`."""
     ctx.query.reject_blank(("fields",))
     options, body = _parse_update_options(ctx)._replace(if_unassigned=ctx[IF_UNASSIGNED]), _read_body(ctx)
-    fields = ctx[FIELDS] or _fields_in_body(ctx, body) or ["deadline_ms"] * bool(options.ttl_ms)
+    fields = ctx[FIELDS] or _fields_in_body(ctx, body) or (["deadline_ms"] if options.ttl_ms else [])
     if not fields:
         raise InvalidArgument("fields", "nothing to update: specify `fields`, `ttl`, or JSON objects with new values")
     if_present = not (options.if_backend or options.if_unassigned)
@@ -355,11 +356,9 @@ def _fields_in_body(ctx: RestContext, body: bytes) -> list[str]:
 
 
 def _apply_flow_update(ctx: RestContext, body: bytes, options: flow_updates.UpdateFlowsRequestOptions) -> RestResponse:
-    origin, remote_datacenter, deadline_s = (
-        ctx[WRITE_ORIGIN],
-        _parse_wait_datacenter(ctx),
-        monotonic() + ctx.timeout_s(),
-    )
+    origin = ctx[WRITE_ORIGIN]
+    remote_datacenter = _parse_wait_datacenter(ctx)
+    deadline_s = monotonic() + ctx.timeout_s()
     is_batch = ctx.content_type() == BYTES_TYPE
     records, where = (
         (body, "records") if is_batch else (partial(_parse_records, body, limits.FLOW_UPDATE_RECORDS_MAX), "body")
@@ -434,7 +433,9 @@ def delete_flows(ctx: RestContext) -> RestResponse:
     """Deletes the flows that match all filters. Repeat with the returned cursor until it is empty.
 
     Flows of a linked datacenter are deleted only if `origin` selects it."""
-    origin, cursor, match_all = ctx[DELETE_ORIGIN], ctx[CURSOR], ctx[DELETE_ALL]
+    origin = ctx[DELETE_ORIGIN]
+    cursor = ctx[CURSOR]
+    match_all = ctx[DELETE_ALL]
     result = ctx.run_synchronously(
         flows.delete_where(ctx, ctx[DELETION_FILTER], origin=origin, cursor=cursor, match_all=match_all)
     )

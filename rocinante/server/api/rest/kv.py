@@ -271,13 +271,18 @@ async def _list_folders(ctx: RestContext, prefix: bytes, delimiter: bytes, start
     short reads, regardless of how many keys it contains."""
     key_items: list[dict[str, Any]] = []
     folders: list[dict[str, Any]] = []
-    end, revision, current_revision, is_complete = prefix_range(prefix)[1], ctx[REVISION], 0, False
+    end = prefix_range(prefix)[1]
+    revision = ctx[REVISION]
+    current_revision = 0
+    is_complete = False
     while not is_complete and (free_slots := ctx[LIMIT] - len(key_items) - len(folders)) > 0:
         request = rpc_pb2.RangeRequest(key=start or b"\0", range_end=end, limit=free_slots, revision=revision)
         request.keys_only, request.serializable = ctx[KEYS_ONLY], ctx[SERIALIZABLE]
         response, point = await keys.read(ctx, request, _pair_with_read_position, may_truncate=True)
         current_revision = current_revision or response.header.revision
-        revision, remaining, is_complete = revision or current_revision, response.count, not response.more
+        revision = revision or current_revision
+        remaining = response.count
+        is_complete = not response.more
         for kv in response.kvs:
             delimiter_offset = kv.key.find(delimiter, len(prefix) + 1)
             if delimiter_offset < 0:

@@ -50,7 +50,9 @@ class RouteParameter(Generic[T_co]):
         """Initializes the parameter. `specs` are its OpenAPI descriptions; there are several if the value is derived
         from several HTTP parameters. `pattern` is the regular expression for a path parameter that can span more than
         one segment."""
-        self.read, self.specs, self.pattern = read, specs, pattern
+        self.read = read
+        self.specs = specs
+        self.pattern = pattern
 
 
 def build_param_spec(name: str, location: str, schema: OpenApiSpec, description: str) -> OpenApiSpec:

@@ -131,8 +131,14 @@ def list_stick_entries(ctx: RestContext) -> RestResponse:
     """Returns a page of a stick table's entries.
 
     A page can be short or even empty and still have a cursor, at which the next page continues."""
-    name, key, source, state, is_sum = ctx[TABLE], ctx[KEY], ctx[SOURCE], ctx.node.state, ctx[SUM]
-    limit, cursor, selection = ctx[LIMIT], ctx[CURSOR], _parse_entry_filter(ctx)
+    name = ctx[TABLE]
+    key = ctx[KEY]
+    source = ctx[SOURCE]
+    state = ctx.node.state
+    is_sum = ctx[SUM]
+    limit = ctx[LIMIT]
+    cursor = ctx[CURSOR]
+    selection = _parse_entry_filter(ctx)
     if is_sum and source is not None:
         raise InvalidArgument("source", "cannot be combined with sum, which covers all sources")
     point = ctx.run_synchronously(ctx.read(linearizable=ctx[LINEARIZABLE]))
@@ -140,14 +146,12 @@ def list_stick_entries(ctx: RestContext) -> RestResponse:
     now_ms = ctx.node.now_ms()
     if key is not None:
         chunks = _hide_internal_tables(name, stick_tables.find_by_key(state, name, key, source, now_ms))
-        entries, cursor = (
-            list(
-                _summed_entries_to_json(chunks, chunks, selection, now_ms)
-                if is_sum
-                else _entries_to_json(chunks, selection, now_ms)
-            ),
-            b"",
+        entries = list(
+            _summed_entries_to_json(chunks, chunks, selection, now_ms)
+            if is_sum
+            else _entries_to_json(chunks, selection, now_ms)
         )
+        cursor = b""
     else:
 
         def read_entry_page(max_entries: int, cursor: bytes) -> tuple[Iterator[dict[str, Any]], bytes]:
@@ -181,7 +185,11 @@ def list_stick_entries(ctx: RestContext) -> RestResponse:
 )
 def clear_stick_table(ctx: RestContext) -> RestResponse:
     """Clears a stick table, one of its keys, or all entries of a server."""
-    name, key, source, server, cursor = ctx[TABLE], ctx[KEY], ctx[SOURCE], ctx[SERVER], ctx[CURSOR]
+    name = ctx[TABLE]
+    key = ctx[KEY]
+    source = ctx[SOURCE]
+    server = ctx[SERVER]
+    cursor = ctx[CURSOR]
     if server is None:
         if cursor:
             raise InvalidArgument("cursor", "is valid only together with server")
@@ -292,7 +300,9 @@ _LIMITED_KEYS_MAX: Final = 1_000
 
 
 def _iter_table_pages(ctx: RestContext, table: str) -> Iterator[StickEntryColumns]:
-    state, now_ms, cursor = ctx.node.state, ctx.node.now_ms(), b""
+    state = ctx.node.state
+    now_ms = ctx.node.now_ms()
+    cursor = b""
     while True:
         chunks, cursor = state.list_stick_entries(table, None, _LIMITS_PAGE_ENTRIES, cursor, now_ms, None)
         yield from (decode_stick_columns(chunk.batch) for chunk in chunks)
@@ -337,7 +347,9 @@ def clear_limited(ctx: RestContext) -> RestResponse:
     rejected_digests = set[bytes]()
     for columns in _iter_table_pages(ctx, REJECTIONS_TABLE.name):
         rejected_digests |= find_rejected_digests(zip(*columns.pairs(), strict=True), name, key)
-    digests, counts, now_ms = rejected_digests | find_digests_for_text(name, key), RemoteCounts(b""), ctx.node.now_ms()
+    digests = rejected_digests | find_digests_for_text(name, key)
+    counts = RemoteCounts(b"")
+    now_ms = ctx.node.now_ms()
     for columns in _iter_table_pages(ctx, COUNTS_TABLE.name):
         keys = bytes(columns.keys)
         if any(digest in keys for digest in digests):

@@ -303,7 +303,9 @@ def _check_thread_capacity(count: int) -> None:
     container, or depend on the user's other processes. This also prevents a leak, because waitress cannot stop a
     partially started server. `threading.Thread.start` would wait for each thread in turn, which stalls the listener's
     event loop on a busy node."""
-    release, exited, started = threading.Lock(), threading.Semaphore(0), 0
+    release = threading.Lock()
+    exited = threading.Semaphore(0)
+    started = 0
 
     def wait_for_release() -> None:
         with release:

@@ -56,9 +56,13 @@ class DrainController:
         reader: ReadCoordinator,
         monotonic: Callable[[], float],
     ) -> None:
-        self._admission, self._driver, self._ingress = admission, driver, ingress
+        self._admission = admission
+        self._driver = driver
+        self._ingress = ingress
         self._transport, self._membership = transport, membership
-        self._leadership, self._proposer, self._reader = leadership, proposer, reader
+        self._leadership = leadership
+        self._proposer = proposer
+        self._reader = reader
         self._monotonic = monotonic
         self._lock = threading.Lock()
         self._transition_lock = threading.Lock()

@@ -104,7 +104,9 @@ class RaftDriver:
         self._membership = membership
         self._recovery = recovery
         self._snapshots = snapshots
-        self._on_status, self._on_periodic_work, self._on_transfer = on_status, on_periodic_work, on_transfer
+        self._on_status = on_status
+        self._on_periodic_work = on_periodic_work
+        self._on_transfer = on_transfer
         self._clock = env.monotonic
         self._die = die
         self.ticker = RaftTicker(core, tick_s, self._clock)

@@ -50,7 +50,9 @@ class LeadershipManager:
         membership: MembershipManager,
         monotonic: Callable[[], float],
     ) -> None:
-        self._core, self._admission, self._ingress = core, admission, ingress
+        self._core = core
+        self._admission = admission
+        self._ingress = ingress
         self._transport, self._membership = transport, membership
         self._monotonic = monotonic
         self.record_event: Callable[[str], None] = lambda _text: None
@@ -237,7 +239,10 @@ class FastFailover:
     ) -> None:
         """Stores the callbacks. `call_later` schedules a function after a delay in seconds, and `campaign` starts an
         election."""
-        self._core, self._rng, self._call_later, self._campaign = core, rng, call_later, campaign
+        self._core = core
+        self._rng = rng
+        self._call_later = call_later
+        self._campaign = campaign
         self._campaign_pending = False
         """Whether the leader has exited and this node has not campaigned since."""
 

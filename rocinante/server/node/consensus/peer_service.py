@@ -72,8 +72,12 @@ class PeerService:
         transport: PeerTransport,
         membership: MembershipManager,
     ) -> None:
-        self._identity, self._state, self._snapshots = opened.identity, opened.state, opened.engine.snapshots
-        self._core, self._ingress, self._applied = core, ingress, applied
+        self._identity = opened.identity
+        self._state = opened.state
+        self._snapshots = opened.engine.snapshots
+        self._core = core
+        self._ingress = ingress
+        self._applied = applied
         self._transport, self._membership = transport, membership
         self._unknown_peers = UnknownPeerTracker()
         self._snapshot_executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="snapshot-write")

@@ -45,7 +45,9 @@ class SlowFollowerDetector:
     ) -> None:
         """Stores the callbacks. `call_later` schedules a function after a delay in seconds, and `run_iteration` runs
         one iteration of the driver."""
-        self._core, self._tick_s, self._clock = core, tick_s, clock
+        self._core = core
+        self._tick_s = tick_s
+        self._clock = clock
         self._call_later, self._run_iteration = call_later, run_iteration
         self._awaited_index = 0
         """The index of the entry whose commit is being timed, or 0."""
@@ -77,12 +79,10 @@ class SlowFollowerDetector:
         self._has_deferred_peers = core.role_state.has_deferred_peers
         # Larger entries would skew the average.
         if self._has_deferred_peers or log.uncommitted_bytes <= constants.DEFERRED_APPEND_BYTES_MAX:
-            self._awaited_index, self._term, self._wait_start_s, self._sent_to_all = (
-                log.last_index,
-                core.term,
-                now,
-                False,
-            )
+            self._awaited_index = log.last_index
+            self._term = core.term
+            self._wait_start_s = now
+            self._sent_to_all = False
             if self._has_deferred_peers and not self._has_timer:
                 self._set_timer(self._timeout_s)
 

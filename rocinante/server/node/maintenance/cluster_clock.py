@@ -163,11 +163,9 @@ class ClusterClock:
                 self._is_leader_time_current = 4 * (replicated_ms - self._leader_time_ms) <= 5 * (
                     now_monotonic_ms - self._leader_time_received_at_ms
                 )
-                self._has_leader_time, self._leader_time_received_at_ms, self._leader_time_ms = (
-                    True,
-                    now_monotonic_ms,
-                    replicated_ms,
-                )
+                self._has_leader_time = True
+                self._leader_time_received_at_ms = now_monotonic_ms
+                self._leader_time_ms = replicated_ms
                 self.first_sync_ms = self.first_sync_ms or replicated_ms
                 # A leader keeps the time that it proposed, which is ahead of the applied one.
                 if self._last_leader_update_ms is None:
@@ -184,9 +182,13 @@ class ClusterClock:
         with self._lock:
             now_monotonic_ms = self._monotonic_ms()
             step_ms = replicated_ms - self._cluster_time_at(now_monotonic_ms)
-            self._base, self._floor_ms, self._last_applied_ms = (replicated_ms, now_monotonic_ms), replicated_ms, 0
+            self._base = (replicated_ms, now_monotonic_ms)
+            self._floor_ms = replicated_ms
+            self._last_applied_ms = 0
             self._leader_time_ms, self._leader_time_received_at_ms = replicated_ms, now_monotonic_ms
-            self._jump_ms, self.alarm, self._restored = 0, "", False
+            self._jump_ms = 0
+            self.alarm = ""
+            self._restored = False
             if self.first_sync_ms:
                 self.first_sync_ms = replicated_ms
                 logger.warning(

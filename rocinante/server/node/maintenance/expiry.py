@@ -186,5 +186,6 @@ class StickTableExpiry(_ExpiryTask):
 
     def expire_next_entries(self, now_ms: int) -> None:
         if self._expired and not self._has_command_in_flight:
-            first, *self._expired = self._expired
-            self._propose_expiry(CommandKind.STICK_EXPIRE, encode_stick_expire(StickTableExpire(now_ms, *first)))
+            rows, *self._expired = self._expired
+            command = StickTableExpire(now_ms, rows.definition, rows.source, rows.first, rows.stop)
+            self._propose_expiry(CommandKind.STICK_EXPIRE, encode_stick_expire(command))

@@ -54,7 +54,10 @@ def decode_members(data: bytes) -> dict[int, ClusterMember]:
 def _decode_member(row: object) -> ClusterMember:
     if not isinstance(row, dict) or set(row) != {"name", "address", "port", "rest"}:
         raise ValueError("a member must have exactly the fields name, address, port and rest")
-    name, address, port, rest = row["name"], row["address"], row["port"], row["rest"]
+    name = row["name"]
+    address = row["address"]
+    port = row["port"]
+    rest = row["rest"]
     if not isinstance(name, str) or not isinstance(address, str):
         # Invalid data.
         raise ValueError(f"name, address: expected strings, got {name!r:.80}, {address!r:.80}")  # noqa: TRY004

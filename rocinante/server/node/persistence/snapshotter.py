@@ -140,7 +140,9 @@ class Snapshotter:
             self._thread.join(timeout_s)
         with self._lock:
             waiting = [self._active_request, self._request, *[request for _, request in self._awaiting_compaction]]
-            self._active_request, self._request, self._awaiting_compaction = None, None, []
+            self._active_request = None
+            self._request = None
+            self._awaiting_compaction = []
         for request in filter(None, waiting):  # unresolved requests would block process exit
             request.fail(Unavailable("the node is stopping"))
 
@@ -271,10 +273,8 @@ class Snapshotter:
 
     def _record_key_write_baseline(self) -> None:
         if (keys := self._apply_worker.state.disk_keys) is not None:
-            self._key_bytes_at_snapshot, self._revision_at_snapshot = (
-                keys.flush_queue.added_bytes,
-                self._apply_worker.state.revision,
-            )
+            self._key_bytes_at_snapshot = keys.flush_queue.added_bytes
+            self._revision_at_snapshot = self._apply_worker.state.revision
 
     def _key_bytes_since_snapshot(self, keys: DiskBackend) -> int:
         """Returns the bytes of key writes since the last snapshot, plus a cost for each change whose key a restart

@@ -79,8 +79,12 @@ class Proposer:
     ) -> None:
         """Creates the proposer. `wake` schedules a driver iteration. `entry_prefix` returns the commands that this node
         prepends to each entry when it is the leader."""
-        self._core, self._admission, self._quotas = core, admission, quotas
-        self._send_frame, self._wake, self._entry_prefix = send_frame, wake, entry_prefix
+        self._core = core
+        self._admission = admission
+        self._quotas = quotas
+        self._send_frame = send_frame
+        self._wake = wake
+        self._entry_prefix = entry_prefix
         self._rng, self._monotonic = env.rng, env.monotonic
         self._lock = threading.Lock()
         self._incoming: list[Proposal] = []
@@ -145,10 +149,8 @@ class Proposer:
 
         If a client retries a command whose first attempt is still unresolved, it receives the future of the first
         attempt."""
-        request_limits, size = (
-            self._admission.config.limits,
-            FRAME_OVERHEAD_BYTES * proposal.command_count + sum(map(len, proposal.command_bodies)),
-        )
+        request_limits = self._admission.config.limits
+        size = FRAME_OVERHEAD_BYTES * proposal.command_count + sum(map(len, proposal.command_bodies))
         with self._lock:
             if session is not None and (existing := self._by_request_id.get((session.session, session.seq))):
                 return existing.future
@@ -469,10 +471,8 @@ class Proposer:
                 retryable = set()
         for proposal in batch:
             proposal.attempts -= 1
-            proposal.rejection_reason, proposal.is_resource_exhausted = (
-                f"the leader rejected the request: {dropped.reason}",
-                dropped.exhausted,
-            )
+            proposal.rejection_reason = f"the leader rejected the request: {dropped.reason}"
+            proposal.is_resource_exhausted = dropped.exhausted
             if dropped.exhausted and not proposal.attempts and proposal not in retryable:
                 self.abort_proposal(proposal, "the leader is out of space")
         self._backoff_until = self._monotonic() + constants.REJECTION_BACKOFF_S

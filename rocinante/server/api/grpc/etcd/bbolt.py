@@ -34,10 +34,15 @@ _META: Final = struct.Struct("<IIIIQQQQQ")
 """The meta page: magic number, version, page size, flags, root bucket page, root bucket sequence, freelist page, page
 count and transaction ID."""
 _CHECKSUM: Final = struct.Struct("<Q")
-_BRANCH_FLAG, _LEAF_FLAG, _META_FLAG, _FREELIST_FLAG = 1, 2, 4, 16
+_BRANCH_FLAG = 1
+_LEAF_FLAG = 2
+_META_FLAG = 4
+_FREELIST_FLAG = 16
 _MAGIC: Final = 0xED0CDAED
 _VERSION: Final = 2
-_FREELIST_PAGE, _ROOT_PAGE, _FIRST_DATA_PAGE = 2, 3, 4
+_FREELIST_PAGE = 2
+_ROOT_PAGE = 3
+_FIRST_DATA_PAGE = 4
 
 Item = tuple[bytes, bytes]
 IntArray = NDArray[Any]
@@ -105,7 +110,9 @@ class BboltBucket:
         self, name: bytes, chunks: Callable[[], Iterable[BucketItemChunk]], key: Callable[[int], bytes]
     ) -> None:
         """Measures the items in a first pass over `chunks`. `key` returns the key of the item at a given position."""
-        self.name, self.chunks, self.key = name, chunks, key
+        self.name = name
+        self.chunks = chunks
+        self.key = key
         sizes = [chunk.sizes for chunk in chunks()]
         self.sizes = _LEAF_ELEMENT.itemsize + (np.concatenate(sizes) if sizes else np.zeros(0, np.uint32))
 
@@ -172,7 +179,9 @@ class _BucketTree:
     def _encode_leaves(self) -> Iterator[bytes]:
         """Yields the encoded leaf pages. All pages that end within a chunk are encoded together, because there is a
         page for every few items."""
-        level, page, first = self._levels[0], 0, 0
+        level = self._levels[0]
+        page = 0
+        first = 0
         remainder: BucketItemChunk | None = None  # the items after the last complete page
         for chunk in self._bucket.chunks():
             pending = chunk if remainder is None else _concat_chunks(remainder, chunk)
@@ -183,7 +192,9 @@ class _BucketTree:
                 ]
                 yield from _encode_leaf_pages(pending, pages)
                 consumed = pages[-1][2]
-                pending, first, page = _drop_leading_items(pending, consumed), first + consumed, complete_pages
+                pending = _drop_leading_items(pending, consumed)
+                first = first + consumed
+                page = complete_pages
             remainder = pending
         if remainder is None:  # an empty bucket has one empty page
             yield _encode_page(int(level.page_ids[0]), _LEAF_FLAG, 0, b"")
@@ -192,7 +203,9 @@ class _BucketTree:
 def _find_page_starts(ends: IntArray) -> array[int]:
     """Returns the index of the first element of each page. A page holds as many elements as fit, but at least one.
     `ends` is the cumulative size of the elements."""
-    starts, position, capacity = array("q", (0,)), 0, PAGE_BYTES - _PAGE_HEADER.size
+    starts = array("q", (0,))
+    position = 0
+    capacity = PAGE_BYTES - _PAGE_HEADER.size
     for _ in iter_cooperatively(repeat(None)):
         page_offset = int(ends[position - 1]) if position else 0
         position = max(position + 1, int(np.searchsorted(ends, page_offset + capacity, "right")))

@@ -242,7 +242,9 @@ class RequestBatcher(ABC):
 
     def _flush(self) -> None:
         self._submit_deferred()  # they arrived earlier
-        waiting, self._pending, self._pending_bytes = self._pending, {}, 0
+        waiting = self._pending
+        self._pending = {}
+        self._pending_bytes = 0
         should_split = self.splits_batches and not self._batches_in_flight and self._is_mostly_idle()
         for steps, (calls, payloads) in waiting.items():
             timeout_s, count = min((steps + 1) * _TIMEOUT_STEP_S, limits.REQUEST_TIMEOUT_S_MAX), len(calls)
@@ -293,7 +295,9 @@ class RequestBatcher(ABC):
             responses = self._encode_responses(future.result(), payloads)
         except Exception as error:  # noqa: BLE001  (top-level handler of a batch)
             responses = [error] * len(calls)
-        metadata, latency_s, ok_count = self._leader.leader_metadata(), perf_counter() - started_s, 0
+        metadata = self._leader.leader_metadata()
+        latency_s = perf_counter() - started_s
+        ok_count = 0
         for call, response in zip(calls, responses, strict=True):
             if call.on_disconnect is None:
                 self._stats.record_completion("CANCELLED", latency_s)
@@ -372,10 +376,8 @@ class KeyGetBatcher(RequestBatcher):
 
     def _encode_responses(self, outcome: Any, payloads: Sequence[bytes]) -> Sequence[bytes]:
         revision, versions = outcome if isinstance(outcome, _KeyReadResult) else self._read_keys(payloads)
-        header, messages = (
-            self._headers.get_header_completer()(native.compiled.encode_headers(revision, 1)[0]),
-            list[bytes](),
-        )
+        header = self._headers.get_header_completer()(native.compiled.encode_headers(revision, 1)[0])
+        messages = list[bytes]()
         for key, version in zip(payloads, versions, strict=True):
             if version is None:
                 messages.append(header)

@@ -176,10 +176,8 @@ class _EtcdWatchStream:
             return False
         if not busy and self._requests.empty():
             known_revision = min((watcher.known_revision for watcher in self._progress_watchers.values()), default=inf)
-            self._is_idle, self._progress_due_revision = (
-                not self._is_progress_requested,
-                known_revision + constants.WATCH_IDLE_REVISIONS_MAX,
-            )
+            self._is_idle = not self._is_progress_requested
+            self._progress_due_revision = known_revision + constants.WATCH_IDLE_REVISIONS_MAX
             parked = self._suspend_if_idle()
             try:
                 await self._shared.leader_loss.wait_idle(

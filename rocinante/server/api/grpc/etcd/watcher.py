@@ -55,7 +55,9 @@ class EtcdWatcher:
         self.next_revision = request.start_revision or revision + 1
         self.known_revision = min(self.next_revision - 1, revision)
         """The revision up to which the client knows that it is up to date."""
-        self.prev_kv, self.progress_notify, self.fragment = request.prev_kv, request.progress_notify, request.fragment
+        self.prev_kv = request.prev_kv
+        self.progress_notify = request.progress_notify
+        self.fragment = request.fragment
         self.skip_puts = request.NOPUT in request.filters
         self.skip_deletes = request.NODELETE in request.filters
         self.progress_due_s = 0.0
@@ -94,7 +96,9 @@ class EtcdWatcher:
             added_bytes = sum(event.ByteSize() for event in events)
             if pending and size + added_bytes > constants.WATCH_RESPONSE_BYTES_MAX:
                 # Do not keep a reference to the events while the client reads.
-                update, pending, size = WatchUpdate(pending, pending[-1].kv.mod_revision), [], 0
+                update = WatchUpdate(pending, pending[-1].kv.mod_revision)
+                pending = []
+                size = 0
                 yield update
             if self.fragment and added_bytes > constants.WATCH_RESPONSE_BYTES_MAX:
                 yield from _split_into_fragments(events)
