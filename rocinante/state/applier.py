@@ -46,6 +46,7 @@ from rocinante.state.flow_write_runs import RUN_KINDS, evaluate_run
 from rocinante.state.kv.single_key import SingleKeyBatch
 from rocinante.state.kv.writer import KvWriter, reject_oversized_response
 from rocinante.state.leases import decode_lease_grant, decode_lease_ids, decode_uptime
+from rocinante.state.replicated_keys.merge import KeyMerger
 from rocinante.state.replicated_state import ReplicatedState
 from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.tables.datacenter_links import LinkPosition
@@ -479,7 +480,8 @@ class CommandApplier:
         return int(imported_changes.is_applied)
 
     def _expire_retired_keys(self, body: memoryview) -> CommandValue:
-        changes = self._state.replicated_keys.expire_retired_keys(*decode_key_expiry(body))
+        merger = KeyMerger(self._state.replicated_keys, self._state.store)
+        changes = merger.expire_retired_keys(*decode_key_expiry(body))
         if changes is None:
             return 0
         self._kv_runs.append(KvRevisionRange.from_revisions([changes]))

@@ -7,6 +7,7 @@ from typing import Final
 from tests.mutation.mutant import rule_mutant
 
 KEYS: Final = "state/replicated_keys/keys.py"
+MERGE: Final = "state/replicated_keys/merge.py"
 WRITES: Final = "state/replicated_keys/writes.py"
 STORE: Final = "state/stick_tables/store.py"
 NEW_ENTRIES: Final = "state/stick_tables/new_entries.py"
@@ -31,7 +32,7 @@ LINK_KEYS: Final = (
     rule_mutant(
         "K1",
         "the earlier of two concurrent writes wins",
-        (KEYS, "(stamp, names) > last", "(stamp, names) < last"),
+        (MERGE, "(stamp, names) > last", "(stamp, names) < last"),
         test=f"{KEY_TESTS}::test_concurrent_writes_record_conflict_with_both_values",
     ),
     rule_mutant(
@@ -47,7 +48,7 @@ LINK_KEYS: Final = (
     rule_mutant(
         "K1",
         "a write loses to one that it has seen",
-        (KEYS, "if has_seen_other != other.has_seen(stamp)", "if False"),
+        (MERGE, "if has_seen_other != other.has_seen(stamp)", "if False"),
         test=f"{KEY_TESTS}::test_rewrite_wins_over_deletion_inferred_from_sync",
     ),
     rule_mutant(
@@ -59,19 +60,19 @@ LINK_KEYS: Final = (
     rule_mutant(
         "K2",
         "a merged write is applied again",
-        (KEYS, " or prefix_state.seen.get(stamp.writer, 0) >= stamp.sequence:", ":"),
+        (MERGE, " or prefix_state.seen.get(stamp.writer, 0) >= stamp.sequence:", ":"),
         test=f"{KEY_RULES}::test_deletion_outlasts_its_tombstone",
     ),
     rule_mutant(
         "K2",
         "a sync infers no deletions",
-        (KEYS, "if frame.seen.get(local_stamp.writer, 0) >= local_stamp.sequence:", "if False:"),
+        (MERGE, "if frame.seen.get(local_stamp.writer, 0) >= local_stamp.sequence:", "if False:"),
         test=f"{KEY_RULES}::test_deletion_outlasts_its_tombstone",
     ),
     rule_mutant(
         "K2",
         "a write below a discarded tombstone is not reissued",
-        (KEYS, "and stamp.ms <= prefix_state.floor:", "and False:"),
+        (MERGE, "and stamp.ms <= prefix_state.floor:", "and False:"),
         test=f"{KEY_RULES}::test_write_older_than_discarded_tombstone_wins_everywhere",
     ),
     rule_mutant(
@@ -89,13 +90,13 @@ LINK_KEYS: Final = (
     rule_mutant(
         "K3",
         "lost writes are not reissued",
-        (KEYS, "self._reissue_lost_write(prefix_state, entry)", "pass"),
+        (MERGE, "self._reissue_lost_write(prefix_state, entry)", "pass"),
         test=f"{KEY_RULES}::test_rolled_back_datacenter_keeps_lost_replaced_and_new_keys",
     ),
     rule_mutant(
         "K3",
         "only own writes are recovered",
-        (KEYS, "elif self._merge_entry(prefix_state, entry, now_ms, KeyImport()):", "elif False:"),
+        (MERGE, "elif self._merge_entry(prefix_state, entry, now_ms, KeyImport()):", "elif False:"),
         test=f"{KEY_RULES}::test_rolled_back_datacenter_keeps_lost_replaced_and_new_keys",
     ),
     rule_mutant(
@@ -131,31 +132,31 @@ LINK_KEYS: Final = (
     rule_mutant(
         "K4",
         "an equal value stays on the old lease",
-        (KEYS, "return bool(current.lease) and", "return False and"),
+        (MERGE, "return bool(current.lease) and", "return False and"),
         test=f"{KEY_RULES}::test_remote_write_of_equal_value_detaches_key_from_local_lease",
     ),
     rule_mutant(
         "K4",
         "an equal value does not get its lease",
-        (KEYS, "return stamp.lease.id != current.lease", "return False"),
+        (MERGE, "return stamp.lease.id != current.lease", "return False"),
         test=f"{KEY_RULES}::test_restored_key_with_equal_value_gets_its_later_lease",
     ),
     rule_mutant(
         "K4",
         "a copy without the lease is final",
-        (KEYS, "entry.stamp.lease is not None and local.stamp.lease is None", "False"),
+        (MERGE, "entry.stamp.lease is not None and local.stamp.lease is None", "False"),
         test=f"{KEY_RULES}::test_lease_arrives_after_copy_from_older_release",
     ),
     rule_mutant(
         "K5",
         "retirement deletes rewritten keys",
-        (KEYS, " or self.get_lease_owner(stamp) != datacenter:", ":"),
+        (MERGE, " or self._keys.get_lease_owner(stamp) != datacenter:", ":"),
         test=f"{KEY_RULES}::test_retirement_expires_only_keys_that_still_have_its_leases",
     ),
     rule_mutant(
         "K5",
         "a live lease loses its key",
-        (KEYS, "if wins and value is None and stamp.lease", "if False and stamp.lease"),
+        (MERGE, "if wins and value is None and stamp.lease", "if False and stamp.lease"),
         test=f"{KEY_RULES}::test_live_lease_defeats_expiry_by_another_datacenter",
     ),
     rule_mutant(
@@ -173,25 +174,25 @@ LINK_KEYS: Final = (
     rule_mutant(
         "K6",
         "imports exceed the byte limit",
-        (KEYS, "self.imported_bytes += size", "pass"),
+        (MERGE, "self._keys.imported_bytes += size", "pass"),
         test=f"{KEY_RULES}::test_full_store_skips_puts_applies_deletions_and_catches_up",
     ),
     rule_mutant(
         "K6",
         "a full store skips deletions",
-        (KEYS, "if entry.value is None or conditions.ceiling_bytes", "if conditions.ceiling_bytes"),
+        (MERGE, "if entry.value is None or conditions.ceiling_bytes", "if conditions.ceiling_bytes"),
         test=f"{KEY_RULES}::test_full_store_skips_puts_applies_deletions_and_catches_up",
     ),
     rule_mutant(
         "K6",
         "progress passes skipped writes",
-        (KEYS, "if conditions.skipped_bytes:", "if False:"),
+        (MERGE, "if conditions.skipped_bytes:", "if False:"),
         test=f"{KEY_RULES}::test_full_store_skips_puts_applies_deletions_and_catches_up",
     ),
     rule_mutant(
         "K6",
         "a transaction is applied in part",
-        (KEYS, "if is_full or not", "if not"),
+        (MERGE, "if is_full or not", "if not"),
         test=f"{KEY_RULES}::test_full_store_skips_all_puts_of_transaction",
     ),
     rule_mutant(
@@ -353,19 +354,19 @@ LINK_KEYS: Final = (
     rule_mutant(
         "V2",
         "a repair spreads the loss of a key",
-        (KEYS, "or (is_repair and", "or (False and"),
+        (MERGE, "or (is_repair and", "or (False and"),
         test=f"{KEY_RULES}::test_repair_restores_missing_key_and_writers_value",
     ),
     rule_mutant(
         "V2",
         "a repair ignores missing keys",
-        (KEYS, "conditions.is_repair and is_missing", "False"),
+        (MERGE, "conditions.is_repair and is_missing", "False"),
         test=f"{KEY_RULES}::test_repair_restores_missing_key_and_writers_value",
     ),
     rule_mutant(
         "V2",
         "a repair overwrites the writer's value",
-        (KEYS, " and writer != self.local_datacenter and is_trusted", ""),
+        (MERGE, " and writer != self._keys.local_datacenter and is_trusted", ""),
         test=f"{KEY_RULES}::test_repair_restores_missing_key_and_writers_value",
     ),
 )

@@ -72,7 +72,7 @@ TABLES: Final = (
         "a full key sync deletes local keys that the source has never seen",
         "consul-replicate #82",
         (
-            "state/replicated_keys/keys.py",
+            "state/replicated_keys/merge.py",
             "if frame.seen.get(local_stamp.writer, 0) >= local_stamp.sequence:",
             "if True:",
         ),
@@ -99,13 +99,13 @@ DELETIONS: Final = (
     linked_mutant(
         "deleted keys reappear after their tombstones are evicted",
         "cockroach #173238",
-        ("state/replicated_keys/keys.py", " or prefix_state.seen.get(stamp.writer, 0) >= stamp.sequence:", ":"),
+        ("state/replicated_keys/merge.py", " or prefix_state.seen.get(stamp.writer, 0) >= stamp.sequence:", ":"),
         script="tests/unit/state/test_replicated_keys.py::test_deleted_keys_stay_deleted_after_long_outage",
     ),
     linked_mutant(
         "a datacenter's own write is reapplied when it returns through a ring of links",
         "pglogical #210, kafka #22079",
-        ("state/replicated_keys/keys.py", "if stamp.writer == self.writer or prefix_state", "if prefix_state"),
+        ("state/replicated_keys/merge.py", "if stamp.writer == self._keys.writer or prefix_state", "if prefix_state"),
         script="tests/unit/state/test_replicated_keys.py::test_deleted_keys_stay_deleted_after_long_outage",
     ),
     linked_mutant(

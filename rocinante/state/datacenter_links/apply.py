@@ -34,7 +34,7 @@ from rocinante.state.datacenter_links.commands import (
 from rocinante.state.datacenter_links.import_filters import without_excess_flows, without_older_records
 from rocinante.state.events import KvRevisionChanges
 from rocinante.state.flow_causal_order import end_late_records
-from rocinante.state.replicated_keys.keys import KeyImport
+from rocinante.state.replicated_keys.merge import KeyImport, KeyMerger
 from rocinante.state.replicated_keys.writes import ReplicatedKeyFrame, decode_key_frame
 from rocinante.state.replicated_state import ReplicatedState
 from rocinante.state.stick_tables import link_codec
@@ -202,13 +202,14 @@ def _import_keys(
             name: link.source == command.source for name, link in state.tables.links.imports.items()
         }
     now_ms = max(state.now_ms, state.replicated_keys.now_ms)
+    merger = KeyMerger(state.replicated_keys, state.store)
     if not (state.cluster_version.causal_links and is_recovery_origin(command.origin)):
-        return state.replicated_keys.import_frames(frames, state.cluster_version, now_ms, conditions)
+        return merger.import_frames(frames, state.cluster_version, now_ms, conditions)
     links = state.tables.links
     fork = links.history.find_fork_point(links.imports.get(command.origin, LinkImportState()).replica_info)
-    return 0, [] if fork is None else state.replicated_keys.recover_lost_writes(
-        frames, state.cluster_version, fork.writer, fork.key_writes, now_ms
-    )
+    if fork is None:
+        return 0, []
+    return 0, merger.recover_lost_writes(frames, state.cluster_version, fork.writer, fork.key_writes, now_ms)
 
 
 def _with_source_sync_state(imported: LinkImportState, command: LinkImportCommand, skipped: int) -> LinkImportState:
