@@ -168,7 +168,7 @@ gateways: setup-dev ## Test failover between up to five active gateways (root; 2
 		tests/integration/agents/conntrack/test_readiness.py $(ARGS)
 
 ipvs: setup-dev ## Test IPVS failover and flowtables on Debian's kernel in QEMU (root; 10 minutes; ARGS="-k reboot")
-	@$(BOOTSTRAP) apt qemu-system-x86 busybox-static kmod ipvsadm keepalived curl nftables iproute2
+	@$(BOOTSTRAP) apt qemu-system-x86 busybox-static gcc libc6-dev kmod ipvsadm keepalived curl nftables iproute2
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/guest $(ARGS)
 
 operations: setup-dev ## Run random operator actions on real gateways and HAProxy (root; 30 minutes; ARGS="--minutes 5 --only balancers")

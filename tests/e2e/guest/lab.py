@@ -87,15 +87,7 @@ TimeoutStartSec=300
 """
 """Lets the unit run this checkout instead of the package, and slowly."""
 _HTTP_CHECK_PATH: Final = Path("/usr/bin/lab-http-check")
-_HTTP_CHECK: Final = r"""#!/usr/bin/perl
-my ($socket_path, $url) = @ARGV[-2, -1];
-$url =~ s{http://agent}{};
-alarm 30;
-socket(AGENT, 1, 1, 0) && connect(AGENT, pack("S Z108", 1, $socket_path)) or exit 7;  # AF_UNIX, SOCK_STREAM
-syswrite(AGENT, "GET $url HTTP/1.1\r\nHost: agent\r\nConnection: close\r\n\r\n");
-exit(<AGENT> =~ / 200 / ? 0 : 22);
-"""
-"""Replaces curl in the track scripts. Loading curl's libraries for each check would take most of the guest's CPU."""
+"""Where the initrd installs `http_check.c`."""
 _FLOWTABLE_RULES: Final = """
 add flowtable inet gateway fast { hook ingress priority 0; devices = { lan0, wan0 }; }
 insert rule inet gateway forward ct state established flow add @fast
@@ -125,7 +117,9 @@ def _render_keepalived_config(number: int, control: Path, *, swap_servers: bool)
     for old, new in {
         "priority 110": f"priority {120 - 10 * number}",
         "/run/rocinante-ipvs/control": str(control),
+        # Track scripts use only static programs. Otherwise they can take all of the guest's CPU and starve the agents.
         "/usr/bin/curl": str(_HTTP_CHECK_PATH),
+        "/bin/sh": "/bin/busybox sh",
         "interval 1": "interval 4\ntimeout 60",  # processes start slowly in the guest
         # In a busy guest, late advertisements would make a director without the table take over.
         "vrrp_version 3": "vrrp_version 3\nvrrp_rt_priority 1\nvrrp_rlimit_rttime 600000000",
@@ -406,8 +400,6 @@ def main(port: int) -> None:
     for program_directory in _PROGRAM_DIRECTORIES:  # changes only the guest's overlay
         for directory in (program_directory, *program_directory.parents):
             directory.chmod(directory.stat().st_mode | 0o005)
-    _HTTP_CHECK_PATH.write_text(_HTTP_CHECK)
-    _HTTP_CHECK_PATH.chmod(0o755)
     netns.COMMAND_TIMEOUT_S = _COMMAND_TIMEOUT_S
     subprocess.run(["sysctl", "-qw", "net.core.rmem_max=16777216"], check=True)
     with NamespaceNetwork() as network:

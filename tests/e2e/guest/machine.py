@@ -31,7 +31,7 @@ TEST_TIMEOUT_S: Final = 1_800.0
 """The limits only end a run that hangs. On a busy host, the guest gets a fraction of a core."""
 _KERNEL_ARGUMENTS: Final = (
     "console=ttyS0 loglevel=4 panic=-1 mitigations=off cryptomgr.notests no_timer_check tsc=reliable nowatchdog "
-    "init_on_alloc=0"
+    "init_on_alloc=0 norandmaps"
 )
 _INIT: Final = """#!/busybox sh
 set -e
@@ -46,6 +46,7 @@ for mount in proc:proc sysfs:sys devtmpfs:dev tmpfs:run; do
 done
 /busybox mkdir -p /new/usr/lib/modules
 /busybox mount -o bind /host{modules} /new/usr/lib/modules
+/busybox cp /lab-http-check /new/usr/bin
 /busybox ip link set lo up
 /busybox ip link set eth0 up
 /busybox ip address add 10.0.2.15/24 dev eth0
@@ -164,6 +165,7 @@ def _build_initrd(directory: Path, control_port: int) -> Path:
     tree = directory / "initrd"
     (tree / "modules").mkdir(parents=True)
     shutil.copy("/bin/busybox", tree)
+    _run("gcc", "-static", "-Os", "-Wall", "-o", tree / "lab-http-check", Path(__file__).with_name("http_check.c"))
     plan = _run("modprobe", "-d", _IMAGE, "-S", _get_release(), "--show-depends", "--all", *_BOOT_MODULES).decode()
     for number, module in enumerate(dict.fromkeys(re.findall(r"^insmod (\S+)", plan, re.MULTILINE))):
         shutil.copy(module, tree / f"modules/{number:02}-{Path(module).name}")
