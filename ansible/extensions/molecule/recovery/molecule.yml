@@ -11,6 +11,7 @@ scenario:
     - verify backup.yml
     - verify lost_majority.yml
     - verify members.yml
+    - verify
     - destroy
 ansible:
   executor:

@@ -10,6 +10,7 @@ scenario:
     - verify tokens.yml
     - verify tls.yml
     - verify authority.yml
+    - verify
     - destroy
 ansible:
   env:
