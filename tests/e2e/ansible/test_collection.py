@@ -19,6 +19,7 @@ from tests.e2e.ansible.commands import BIN, COLLECTION, INTERPRETER_OPTION, load
 
 ROLES: Final = sorted(path.name for path in (COLLECTION / "roles").iterdir())
 PLAYBOOKS: Final = sorted(path.name for path in (COLLECTION / "playbooks").glob("*.yml"))
+SCENARIOS: Final = sorted(path.parent.name for path in COLLECTION.glob("extensions/molecule/*/molecule.yml"))
 
 pytestmark = pytest.mark.timeout(600)  # needs seconds of CPU time, but minutes on a loaded host
 
@@ -159,6 +160,16 @@ def test_local_tasks_override_inventory_become() -> None:
 )
 def test_node_playbook_ends_with_agents(name: str) -> None:
     assert load_yaml("playbooks", f"{name}.yml")[-1]["ansible.builtin.import_playbook"] == "agents.yml"
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_scenario_steps_match_its_playbooks(scenario: str) -> None:
+    """Without a verify.yml, molecule also skips the `verify FILE` steps."""
+    directory = COLLECTION / "extensions" / "molecule" / scenario
+    sequence = yaml.safe_load((directory / "molecule.yml").read_text())["scenario"]["test_sequence"]
+    stages = {step.removeprefix("verify ") for step in sequence if step.startswith("verify ")}
+    assert "verify" in sequence
+    assert {path.name for path in directory.glob("*.yml")} == {"molecule.yml", "converge.yml", "verify.yml", *stages}
 
 
 def test_known_variable_list_is_complete() -> None:
