@@ -74,7 +74,7 @@
 
     - name: Verify that no node was restarted
       ansible.builtin.command:
-        cmd: journalctl --unit rocinante@{{ facts_node.name }} --grep 'ready. the page is at' --output cat
+        cmd: journalctl --unit rocinante@{{ inventory_hostname }} --grep 'ready. the page is at' --output cat
       register: verify_starts
       changed_when: false
       failed_when: verify_starts.stdout_lines | length != 1
