@@ -18,11 +18,12 @@ class FakeHost:
     """A host whose IPVS agent started a minute ago, and is healthy."""
 
     def __init__(self, root: Path) -> None:
-        self.script: Any = ModuleType("host_agents")
+        script: Any = ModuleType("host_agents")
         # An import would leave bytecode in the collection.
-        exec((COLLECTION / "roles/agent/files/host_agents.py").read_text(), vars(self.script))
-        self.script.ROOT = root
-        self.script.run = self._run
+        exec((COLLECTION / "roles/agent/files/host_agents.py").read_text(), vars(script))
+        script.ROOT = root
+        script.run = self._run
+        self.script = script
         self.pid = 7
         self.started_s = time.monotonic() - 60
         self.actions: list[str] = []

@@ -132,7 +132,7 @@ def test_agent_role_installs_package_only_if_missing(host: OverlayHost) -> None:
     host.write_file("/etc/rocinante/rocinante.yaml", "")
     for version in (OLD_VERSION, NEW_VERSION):
         package = str(build_package(host.directory, version))
-        play = {
+        play: dict[str, object] = {
             "hosts": "agent",
             "roles": ["agent"],
             "tasks": [{"import_role": {"name": "agent", "tasks_from": "verify"}}],
@@ -157,7 +157,8 @@ def test_install_fetches_missing_package_lists(host: OverlayHost, entry_point: s
         echo "SHA256: $(sha256sum <lab-tool.deb | cut -c -64)" >>Packages
         rm -f /etc/apt/sources.list.d/*; echo "deb [trusted=yes] file:$PWD ./" >/etc/apt/sources.list
     """)
-    play = {"hosts": "agent", "tasks": [{"import_role": {"name": "install", "tasks_from": entry_point}}]}
+    task = {"import_role": {"name": "install", "tasks_from": entry_point}}
+    play: dict[str, object] = {"hosts": "agent", "tasks": [task]}
     for is_repeat in (False, True):
         status, output = host.run_playbook(
             [play], install_apt_names=["lab-tool"], rocinante_package="/srv/repository/rocinante.deb"
