@@ -17,7 +17,6 @@ AFFINITY: Final = (
     _affinity_mutant(
         "a renewal outranks a move in another datacenter",
         ("state/applier.py", "neutral_renewals = state.cluster_version.neutral_renewals", "neutral_renewals = False"),
-        ("state/applier.py", "neutral_renewals = state.cluster_version.neutral_renewals", "neutral_renewals = False"),
     ),
     _affinity_mutant(
         "a balancer serves clients while it still waits for a dead node",
