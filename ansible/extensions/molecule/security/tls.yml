@@ -35,9 +35,14 @@
         run_playbook: site.yml
         run_omits: ["Restart the node]"]
 
-    - name: Verify that the agents were moved before plaintext was disabled
+    # The agents of dc1a are reloaded once more afterwards, because they share the node's configuration file.
+    - name: Verify that the agents of both hosts were moved before plaintext was disabled
       ansible.builtin.assert:
-        that: run_result.stdout.rindex('Restart or reload the outdated agents') < run_result.stdout.index('with plaintext disabled')
+        that: verify_moved | sort == ['dc1a', 'dc1d']
+      vars:
+        verify_moved: >-
+          {{ run_result.stdout.partition('with plaintext disabled')[0]
+             | regex_findall('Restart or reload the outdated agents[] *]+\schanged: .(dc1.)') }}
 
     - name: Verify that a second run changes nothing
       ansible.builtin.include_tasks: ../tasks/run.yml
