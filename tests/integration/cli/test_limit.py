@@ -20,7 +20,7 @@ def exceed_limit(cluster: InProcessCluster) -> None:
         client.limits.front_end = "lb1"
         for _ in range(7):
             client.limits.take("shop.user", "ann", limit=0, window_s=60)
-        wait_until(lambda: bool(client.limits.limited()))
+        wait_until(lambda: [item.refused for item in client.limits.limited()] == [7])
 
 
 def test_rate_limited_clients_are_listed(cluster_cli: RunCli, cluster: InProcessCluster) -> None:

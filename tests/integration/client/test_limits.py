@@ -251,7 +251,7 @@ def test_rate_limiter_lists_throttled_keys_with_rejection_counts(client: Client,
         assert not client.limits.take("login", "ann", limit=0, window_s=DAY_S)
         assert not other.limits.take("login", b"\xff", limit=0, window_s=DAY_S)
     assert not other.limits.take("login", "ann", limit=0, window_s=DAY_S, units=2)
-    wait_until(lambda: len(client.limits.limited()) == 2 and len(client.limits.limited()[0].front_ends) == 2)
+    wait_until(lambda: sum(item.refused for item in client.limits.limited()) == 8)
     by_key = {item.key: item for item in client.limits.limited()}
     assert by_key["ann"].front_ends == {"lb1": 3, "lb2": 2}
     assert (by_key["ann"].name, by_key["ann"].limit, by_key["ann"].window_s, by_key["ann"].refused) == (

@@ -135,15 +135,25 @@ def test_slow_reader_applies_backpressure() -> None:
 
 
 def test_server_can_bind_client_source_port() -> None:
-    async def scenario() -> None:
-        async with running_echo_server() as (_, _, port):
-            channel = await dial(f"{HOST}:{port}")
+    """The kernel may give the same source port to another program's connection, which then blocks it. The test
+    therefore tries several connections. Without SO_REUSEADDR, each of them blocks its own port."""
+
+    async def can_bind_source_port(port: int) -> bool:
+        async with connected_channel(port) as channel:
             assert channel.transport is not None
             _, source_port = channel.transport.get_extra_info("sockname")
-            create_listening_socket(HOST, source_port).close()
-            channel.transport.close()
-            await eventually(lambda: channel.transport is None)
-            create_listening_socket(HOST, source_port).close()
+            try:
+                create_listening_socket(HOST, source_port).close()
+                channel.transport.close()
+                await eventually(lambda: channel.transport is None)
+                create_listening_socket(HOST, source_port).close()
+            except OSError:
+                return False
+            return True
+
+    async def scenario() -> None:
+        async with running_echo_server() as (_, _, port):
+            assert any([await can_bind_source_port(port) for _ in range(5)])
 
     run_async(scenario)
 
