@@ -92,10 +92,12 @@ def run_scenario(name: str, molecule: Path, timeout_s: float, *, keep: bool) -> 
         "NO_COLOR": "1",
     }
     error = ""
-    with log.open("w") as file:
-        if keep:  # --destroy=never also skips the first destroy step, which resets the state of an earlier run
+    if keep:  # --destroy=never also skips the first destroy step, which resets the state of an earlier run
+        # This run has its own log, because its recap reports the optional playbooks that no scenario has as missing.
+        with (LOG_DIR / f"{name}-destroy.log").open("w") as file:
             command = [str(molecule), "destroy", "--scenario-name", name]
             subprocess.run(command, cwd=COLLECTION, env=environment, stdout=file, stderr=file, check=False)
+    with log.open("w") as file:
         process = subprocess.Popen(
             [molecule, "test", "--scenario-name", name, "--destroy", "never" if keep else "always"],
             cwd=COLLECTION, env=environment, stdin=subprocess.DEVNULL, stdout=file, stderr=file, start_new_session=True,

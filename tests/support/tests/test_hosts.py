@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.e2e.hosts import lab, scenarios
 from tests.e2e.hosts.load import NodeMonitor
-from tests.e2e.hosts.scenarios import last_failed_task
+from tests.e2e.hosts.scenarios import last_failed_task, run_scenario
 
 
 def make_status(uptime_s: float, role: str = "follower", ready: bool = True) -> dict[str, Any]:
@@ -53,3 +55,18 @@ def test_failure_report_shows_failed_task_output() -> None:
         "    assertion: verify_report.nodes | length == 3",
     ]
     assert last_failed_task("PLAY RECAP ***\nlocalhost : ok=3") == ""
+
+
+@pytest.mark.parametrize("keep", [False, True])
+@pytest.mark.parametrize("missing", [0, 1])
+def test_scenario_fails_only_if_its_own_sequence_lacks_a_playbook(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keep: bool, missing: int
+) -> None:
+    molecule = tmp_path / "molecule"
+    molecule.write_text(f'#!/bin/sh\n[ "$1" = test ] && echo "PLAY RECAP missing={missing}" || echo missing=3\n')
+    molecule.chmod(0o755)
+    monkeypatch.setattr(scenarios, "ROOT", tmp_path)
+    monkeypatch.setattr(scenarios, "LOG_DIR", tmp_path)
+    monkeypatch.setattr(lab, "list_resources", lambda name: [])
+    result = run_scenario("example", molecule, 60.0, keep=keep)
+    assert result.error == ("a playbook in the test sequence is missing; see example.log" if missing else "")
