@@ -19,7 +19,7 @@ def exceed_limit(cluster: InProcessCluster) -> None:
     with Client(cluster.endpoints) as client:
         client.limits.front_end = "lb1"
         for _ in range(7):
-            client.limits.take("shop.user", "ann", limit=0, window_s=60)
+            client.limits.take("shop.user", "ann", limit=0, window_s=86_400)  # a new window would reset the count
         wait_until(lambda: [item.refused for item in client.limits.limited()] == [7])
 
 
@@ -33,7 +33,7 @@ def test_rate_limited_clients_are_listed(cluster_cli: RunCli, cluster: InProcess
         assert [split_columns(row)[column] for column in (0, 1, 2, 4, 6)] == [
             "shop.user",
             "ann",
-            "0/60 s",
+            "0/24 h",
             "7",
             "lb1 7",
         ]
@@ -52,8 +52,8 @@ def test_rest_lists_rate_limited_clients() -> None:
         exceed_limit(cluster)
         with urllib.request.urlopen(f"{cluster.urls[0]}/v1/limits", timeout=30) as response:
             (document,) = json.load(response)["limited"]
-        assert (document["key"], document["limit"], document["window_s"], document["refused"]) == ("ann", 0, 60, 7)
-        assert 0 <= document["resets_ms"] <= 60_000
+        assert (document["key"], document["limit"], document["window_s"], document["refused"]) == ("ann", 0, 86_400, 7)
+        assert 0 <= document["resets_ms"] <= 86_400_000
 
 
 def test_clear_resets_client_without_recent_rejections(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
