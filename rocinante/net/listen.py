@@ -89,6 +89,24 @@ def accept_connection(listener: socket.socket) -> AcceptedConnection | None:
     return None
 
 
+async def attach_protocol(
+    connection: socket.socket, protocol_factory: Callable[[], asyncio.BaseProtocol], **tls_options: Any
+) -> None:
+    """Serves an accepted socket with a new protocol. `tls_options` are those of `loop.connect_accepted_socket`.
+
+    Only a TLS handshake can be canceled. A plaintext connection needs nothing from the client, and is completed."""
+    connecting = asyncio.get_running_loop().connect_accepted_socket(protocol_factory, connection, **tls_options)
+    if tls_options.get("ssl") is not None:
+        await connecting
+        return
+    # On cancellation, uvloop would close the transport without notifying its protocol, which may be handling a request.
+    task = asyncio.create_task(connecting)
+    try:
+        await asyncio.shield(task)
+    except asyncio.CancelledError:
+        await task
+
+
 class SocketAcceptor:
     """Accepts connections on a listening socket and passes them to a handler.
 
@@ -118,11 +136,12 @@ class SocketAcceptor:
             self._loop.remove_reader(self._socket)
             self._socket.close()
 
-    def close(self) -> None:
-        """Stops accepting connections and drops those that have not been handed off yet."""
+    async def close(self) -> None:
+        """Stops accepting connections and cancels the handlers. No connection is handed off after this returns."""
         self.stop_accepting()
         for task in self._handler_tasks:
             task.cancel()
+        await asyncio.gather(*self._handler_tasks, return_exceptions=True)
 
     def _accept_pending(self) -> None:
         for _ in range(_ACCEPT_BATCH_MAX):

@@ -72,8 +72,6 @@ class ProtocolDetector(SharedBufferProtocol):
         self.is_deferred = False
         """Whether this is a gRPC client that is waiting for the accept policy to change."""
         self.transport: asyncio.Transport
-        self.protocol: asyncio.BaseProtocol = self
-        """The asyncio protocol that currently owns the transport."""
         self._server = server
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -19,7 +19,7 @@ from rocinante.net.connection import CallCanceled, CallStarted, ConnectionDraini
 from rocinante.net.http2 import FatalConnectionError
 from rocinante.net.http2_extension_frames import FRAME_TYPE, LARGE_MESSAGE_BYTES_MAX, Http2FrameSplitter, decode_frame
 from rocinante.net.keepalive import KeepaliveOptions, next_check_time
-from rocinante.net.listen import SocketAcceptor, create_listening_socket
+from rocinante.net.listen import SocketAcceptor, attach_protocol, create_listening_socket
 from rocinante.net.protocol_detect import AcceptPolicy, ProtocolDetector
 from rocinante.net.server_call import IncomingCall
 from rocinante.net.server_connection import FastMethods, FastPathConnection, ServerConnection
@@ -331,12 +331,9 @@ class AsyncGrpcServer:
             {"ssl": tls.server, "ssl_handshake_timeout": TLS_HANDSHAKE_TIMEOUT_S} if tls and is_tls else {}
         )
         try:
-            await self.loop.connect_accepted_socket(lambda: detector, connection, **options)
+            await attach_protocol(connection, lambda: detector, **options)
         except ssl.SSLError as error:
             self.log_connection_error(peer, describe_tls_error(error))
-            raise
-        except asyncio.CancelledError:  # on shutdown, uvloop closes the transport without notifying its protocol
-            detector.protocol.connection_lost(None)
             raise
 
     def on_protocol_detected(self, detector: ProtocolDetector, *, is_http1: bool) -> None:
@@ -345,7 +342,7 @@ class AsyncGrpcServer:
         if not is_http1 or self._http is None:
             # A TLS client negotiates the protocol with ALPN, so it can retry with HTTP/1.
             has_http1 = self._http is not None and transport.get_extra_info("sslcontext") is not None
-            protocol = detector.protocol = GrpcServerProtocol(self, detector, has_http1=has_http1)
+            protocol = GrpcServerProtocol(self, detector, has_http1=has_http1)
             transport.set_protocol(protocol)
             protocol.connection_made(transport)
             protocol.handle_data(detector.initial_data)
@@ -353,7 +350,7 @@ class AsyncGrpcServer:
             transport.write(_TLS_REQUIRED_RESPONSE)
             transport.close()
         else:
-            relay = detector.protocol = RelayEndpoint()
+            relay = RelayEndpoint()
             transport.set_protocol(relay)
             relay.connection_made(transport)
             task = self.loop.create_task(self._relay_http1(self._http, relay, detector.initial_data))
@@ -408,7 +405,7 @@ class AsyncGrpcServer:
         """Stops accepting calls, waits up to `grace_s` seconds for open calls, ends the rest, and closes all
         connections."""
         for port in self._acceptors:
-            port.close()
+            await port.close()
         for detector in list(self.detectors):
             detector.transport.abort()
         for connection in list(self.connections):

@@ -115,10 +115,10 @@ class TlsDetectingAcceptor(SocketAcceptor):
     def is_busy(self) -> bool:
         return bool(self._awaiting_first_byte) or super().is_busy
 
-    def close(self) -> None:
+    async def close(self) -> None:
         for connection in list(self._awaiting_first_byte):
             self._drop_connection(connection)
-        super().close()
+        await super().close()
 
     def _on_accepted(self, connection: socket.socket, peer: Any) -> None:
         if len(self._awaiting_first_byte) >= constants.CONNECTIONS_MAX:

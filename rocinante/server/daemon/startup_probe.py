@@ -21,7 +21,7 @@ from rocinante import error_fragments
 from rocinante.config.node_lock import default_interface
 from rocinante.identity import is_loopback
 from rocinante.net.http1 import JSON_CONTENT_TYPE, HttpReply, HttpRequest, HttpServer
-from rocinante.net.listen import create_listening_socket
+from rocinante.net.listen import attach_protocol, create_listening_socket
 from rocinante.net.tls import TlsManager
 from rocinante.net.tls_mux import TlsDetectingAcceptor
 from rocinante.server.api.rest.security import error_body
@@ -120,9 +120,9 @@ class StartupProbeServer:
             async with asyncio.timeout(constants.STARTUP_PROBE_TIMEOUT_S):
                 while http.sessions or any(port.is_busy for port in ports):
                     await asyncio.sleep(constants.STARTUP_PROBE_POLL_S)
-        http.close()
         for port in ports:
-            port.close()
+            await port.close()
+        http.close()
 
     async def _stop_accepting(self) -> None:
         for port in self._ports:
@@ -131,7 +131,7 @@ class StartupProbeServer:
 
     async def _accept_connection(self, connection: socket.socket, _client: Any, is_tls: bool) -> None:
         context = self._tls.web if is_tls and self._tls is not None else None
-        await asyncio.get_running_loop().connect_accepted_socket(self._http.create_session, connection, ssl=context)
+        await attach_protocol(connection, self._http.create_session, ssl=context)
 
     def _handle_request(self, request: HttpRequest) -> HttpReply:
         if request.path == "/livez":

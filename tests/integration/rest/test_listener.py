@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import socket
 import ssl
@@ -16,9 +17,12 @@ import psutil
 import pytest
 
 from rocinante import limits
+from rocinante.net.listen import create_listening_socket
 from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.app import RestApp
+from rocinante.server.api.rest.listener import RestListener
 from rocinante.server.api.rest.login import CERT_NAMES_KEY
+from rocinante.server.api.rest.workers import RestWorkers
 from tests.integration.rest.harness import NO_TLS, RestHarness, serve_rest
 from tests.support.polling import wait_until
 
@@ -162,6 +166,33 @@ def test_lf_line_endings_get_400(shared: RestHarness) -> None:
 def test_tls_handshake_fails_on_plain_port(shared: RestHarness) -> None:
     with connect(shared) as connection, pytest.raises(ssl.SSLError):
         NO_TLS.wrap_socket(connection, server_hostname="localhost")
+
+
+@pytest.mark.parametrize("iterations", range(8))
+def test_connection_during_stop_is_closed_cleanly(iterations: int, caplog: pytest.LogCaptureFixture) -> None:
+    """The stop begins in each iteration of the event loop between a client's arrival and its request."""
+
+    def application(_environ: Any, start_response: Any) -> list[bytes]:
+        start_response("200 OK", [("Content-Length", "2")])
+        return [b"ok"]
+
+    listener = RestListener(None, RestWorkers(application, 1, lambda: None))
+    port = create_listening_socket("127.0.0.1", 0)
+
+    async def connect_and_stop(client: socket.socket) -> None:
+        client.connect(port.getsockname())
+        client.sendall(NOT_FOUND_REQUEST)
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        listener._stopping.set()
+
+    listener.start()
+    listener.listen(port)
+    with socket.socket() as client:
+        asyncio.run_coroutine_threadsafe(connect_and_stop(client), listener._loop)
+        listener._thread.join(30)
+    assert not listener._thread.is_alive(), "the listener waits for a connection that is closed"
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
 def test_large_bodies_need_no_temporary_directory(

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import uvloop
 
-from rocinante.net.listen import SocketAcceptor
+from rocinante.net.listen import SocketAcceptor, attach_protocol
 from rocinante.net.tls import TlsManager, describe_tls_error
 from rocinante.net.tls_mux import TlsDetectingAcceptor
 from rocinante.server.api.rest import constants
@@ -91,7 +91,7 @@ class RestListener:
         self._run_periodic_checks()
         await self._stopping.wait()
         for port in self._ports:
-            port.close()
+            await port.close()
         await asyncio.sleep(_DRAIN_INTERVAL_S)
         while any(conn.is_busy for conn in self._connections) and monotonic() < self._stop_deadline_s:
             await asyncio.sleep(_DRAIN_INTERVAL_S)
@@ -136,4 +136,4 @@ class RestListener:
         self, connection: socket.socket, peer: Any, cert_names: Sequence[str] | None, **tls: Any
     ) -> None:
         protocol = partial(IncomingConnection, self._workers, self._connections, peer[0], cert_names)
-        await self._loop.connect_accepted_socket(protocol, connection, **tls)
+        await attach_protocol(connection, protocol, **tls)
