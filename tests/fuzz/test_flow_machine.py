@@ -5,7 +5,7 @@ It interleaves put, delete, expire, freeze, snapshot, restore, and filtered and 
 from __future__ import annotations
 
 import ipaddress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import pytest
@@ -25,6 +25,15 @@ pytestmark = pytest.mark.slow
 ORIGINS: Final = st.sampled_from(["dc1", "dc2", "dc3"])
 ADDRESSES: Final = ["10.0.0.1", "10.0.0.2", "192.0.2.1", "2001:db8::1", "2001:db8::2"]
 NOW_MS: Final = st.integers(0, 60)
+NO_CRITERIA: Final = {
+    "address": [],
+    "port": [],
+    "protocol": [],
+    "tcp_state": [],
+    "backend": "",
+    "zone": None,
+    "origin": "",
+}
 
 
 @st.composite
@@ -106,6 +115,16 @@ class FlowTableModel(RuleBasedStateMachine):
     def machine(self) -> StateMachine:
         return self.driver.machine
 
+    def newest_records(self, now_ms: int, only_origin: str = "") -> dict[bytes, tuple[str, FlowRecord]]:
+        """Returns each flow's newest unexpired record and its origin. A tie goes to the origin that sorts first."""
+        newest: dict[bytes, tuple[str, FlowRecord]] = {}
+        for origin, table in sorted(self.tables.items()):
+            for key, record in table.items():
+                is_visible = only_origin in ("", origin) and not 0 < record.deadline_ms <= now_ms
+                if is_visible and (key not in newest or record.updated_ms > newest[key][1].updated_ms):
+                    newest[key] = (origin, record)
+        return newest
+
     @rule(origin=ORIGINS, records=st.lists(flows(), min_size=1, max_size=6))
     def put(self, origin: str, records: list[FlowRecord]) -> None:
         for batch in encode_batch(records):
@@ -114,6 +133,16 @@ class FlowTableModel(RuleBasedStateMachine):
         # Records are batched by kind, in the order IPv4, IPv6, variable.
         for kind in (0, 1, 2):
             table.update({record.key: record for record in records if _batch_kind(record) == kind})
+
+    @precondition(lambda self: any(self.tables.values()))
+    @rule(origin=ORIGINS, record=flows(), data=st.data(), now_ms=NOW_MS)
+    def put_known_flow(self, origin: str, record: FlowRecord, data: st.DataObject, now_ms: int) -> None:
+        """Writes a stored flow again and reads it, because independent draws rarely give one flow several origins."""
+        stored = [known.original for table in self.tables.values() for known in table.values()]
+        record = replace(record, original=data.draw(st.sampled_from(stored)))
+        self.put(origin, [record])
+        self.get(record, now_ms)
+        self.read(NO_CRITERIA, 4, now_ms)
 
     @rule(origin=st.sampled_from(["dc1", "dc2", ""]), records=st.lists(flows(), min_size=1, max_size=4))
     def delete(self, origin: str, records: list[FlowRecord]) -> None:
@@ -157,26 +186,17 @@ class FlowTableModel(RuleBasedStateMachine):
             cursor = page.cursor
             if not cursor:
                 break
-        expected = [
-            (origin, record)
-            for origin, table in self.tables.items()
-            for record in table.values()
-            if not 0 < record.deadline_ms <= now_ms and matches_filter(criteria, record, origin)
-        ]
+        visible = self.newest_records(now_ms, criteria["origin"]).values()
+        expected = [(origin, record) for origin, record in visible if matches_filter(criteria, record, origin)]
         assert sorted(map(repr, listed)) == sorted(repr((o, _as_stored(r))) for o, r in expected)
 
     @rule(record=flows(), now_ms=NOW_MS)
     def get(self, record: FlowRecord, now_ms: int) -> None:
         """Checks that a lookup returns the newest record of all origins, in either direction."""
         (entry,) = self.machine.get_flows([record.original.turned().key()], now_ms)
-        alive = [
-            table[record.key]
-            for table in self.tables.values()
-            if record.key in table and not 0 < table[record.key].deadline_ms <= now_ms
-        ]
-        assert (entry is None) == (not alive)
-        if entry is not None:
-            assert unpack_record(entry.key, entry.value).updated_ms == max(r.updated_ms for r in alive)
+        expected = self.newest_records(now_ms).get(record.key)
+        found = entry and (entry.origin, unpack_record(entry.key, entry.value))
+        assert found == (expected and (expected[0], _as_stored(expected[1])))
 
     @precondition(lambda self: len(self.held) < 3)
     @rule()
