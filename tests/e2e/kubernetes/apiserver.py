@@ -48,14 +48,15 @@ class ApiServer(ChildProcessContext):
         # The address advertised for the `kubernetes` service must not be a loopback address. Nothing connects to it.
         arguments = [
             f"--etcd-servers={','.join(f'http://{endpoint}' for endpoint in endpoints)}",
-            "--etcd-compaction-interval=10s",
             *(f"--bind-address={HOST}", f"--secure-port={self.port}", "--advertise-address=192.0.2.1"),
             *(f"--cert-dir={directory}", f"--token-auth-file={tokens}", "--authorization-mode=RBAC"),
             *(f"--service-account-key-file={public_key}", f"--service-account-signing-key-file={key}"),
             *("--service-account-issuer=https://kubernetes.default.svc", "--service-cluster-ip-range=10.96.0.0/16"),
             "--endpoint-reconciler-type=none",
         ]
-        self._child = ChildProcess("kube-apiserver", arguments, directory / "kube-apiserver.log", str(program))
+        log = directory / "kube-apiserver.log"
+        self._child = ChildProcess("kube-apiserver", [*arguments, "--etcd-compaction-interval=10s"], log, str(program))
+        self._restarted_child = ChildProcess("kube-apiserver", arguments, log, str(program))
         self._tls = ssl.create_default_context()
         self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE  # The certificate is self-signed.
         self._local = threading.local()
@@ -72,8 +73,12 @@ class ApiServer(ChildProcessContext):
         kill_processes(self._child)
 
     def restart(self) -> float:
-        """Restarts the API server and returns the seconds until it is ready."""
+        """Restarts the API server and returns the seconds until it is ready.
+
+        It then compacts at its default interval of five minutes, because a compaction ends every paginated list that
+        began before the previous one."""
         self.close()
+        self._child = self._restarted_child
         started_s = time.monotonic()
         self.start_processes()
         return time.monotonic() - started_s
