@@ -64,7 +64,7 @@ def test_connected_balancer_hides_getting_started(chromium: webdriver.Chrome) ->
         node.balancers.record_report(make_report(1))
         page.driver.refresh()
         page.wait_text("balancers-note", "No balancer has a problem.")
-        assert page.count("#getting-started[hidden]") == 1
+        page.wait_until(lambda: page.count("#getting-started[hidden]") == 1, "the hidden panel")
 
         with RestClient(page.url, discover=False) as client:
             flow = FlowTuple.from_text("tcp 192.0.2.1:0 > 198.51.100.7:443")
