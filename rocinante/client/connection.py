@@ -249,12 +249,12 @@ class Connection:
             self.discover(call.deadline)
         return call.run(partial(self.transport.call, method, request))
 
-    def discover(self, deadline: Deadline) -> None:
+    def discover(self, deadline: Deadline, *, needs_members: bool = False) -> None:
         """Refreshes the member list if a discovery is due. Failures are ignored, so that the caller's request proceeds
-        anyway."""
+        anyway. With `needs_members`, also fetches the list while another thread is still waiting for the first one."""
         if first_contact := self.router.first_contact:
             self._check_first_contact(first_contact, deadline)
-        if not self.router.claim_discovery():
+        if not (self.router.claim_discovery() or (needs_members and self.router.awaits_first_discovery)):
             return
         try:
             discovery_deadline = self.caller.deadline(
@@ -264,8 +264,10 @@ class Connection:
                 MEMBERS, cluster_pb2.MembersRequest(), RetryingCall(self.caller, discovery_deadline), discover=False
             )
         except RocinanteError:
-            return
-        self.update_members(response)
+            pass
+        else:
+            self.update_members(response)
+        self.router.end_discovery()
 
     def _check_first_contact(self, endpoint: str, deadline: Deadline) -> None:
         """Makes the client prefer the other nodes unless this one accepts a connection at once. A host that is down

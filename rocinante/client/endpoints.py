@@ -76,6 +76,7 @@ class EndpointSelector:
         self._leader = ""
         self._discover = discover
         self._discovery_due_s = 0.0
+        self._has_tried_discovery = False
         self._clock = clock
         self._rng = rng
         self.first_contact = rng.choice(self._seeds) if len(self._seeds) > 1 else ""
@@ -188,6 +189,15 @@ class EndpointSelector:
                 self._discovered = (*self._discovered, endpoint)
                 is_known = True
             self._leader = endpoint if is_known else ""
+
+    @property
+    def awaits_first_discovery(self) -> bool:
+        """Whether discovery is enabled and no attempt at it has ended yet."""
+        return self._discover and not self._has_tried_discovery
+
+    def end_discovery(self) -> None:
+        """Records that a discovery has succeeded or failed."""
+        self._has_tried_discovery = True
 
     def claim_discovery(self) -> bool:
         """Returns whether the member list should be refreshed now. Only one caller per interval gets True."""

@@ -147,7 +147,9 @@ class ResumableStream(Generic[R]):
             if self._is_waiting:
                 deadline = None
             # discover the other members now, so that they are known if this node fails
-            self._connection.discover(deadline or self._connection.caller.deadline())
+            self._connection.discover(
+                deadline or self._connection.caller.deadline(), needs_members=self._prefers_follower
+            )
             endpoint = self._pick_endpoint()
             started_s = math.inf
             try:

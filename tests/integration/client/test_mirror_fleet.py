@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import socket
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
 
 from rocinante.client import Client, constants
+from rocinante.client.connection import Connection
 from rocinante.client.mirror.node_clock import NodeClock
 from rocinante.errors import ResourceExhausted
 from rocinante.server.api.grpc import constants as grpc_constants
@@ -34,6 +37,27 @@ def test_mirrors_spread_over_the_followers_and_use_the_leader_last(three_nodes, 
         three_nodes.stop_server(2)
         written = client.flows.put(tcp_record(1))
         assert all(mirror.wait(written) and len(mirror) == 1 for mirror in mirrors)
+
+
+def test_mirror_avoids_the_leader_while_another_thread_discovers_the_members(three_nodes, monkeypatch):
+    is_discovering, is_loaded = threading.Event(), threading.Event()
+    update_members = Connection.update_members
+
+    def delay_first_update(connection, response):
+        if not is_discovering.is_set():
+            is_discovering.set()
+            assert is_loaded.wait(WAIT_TIMEOUT_S)
+        update_members(connection, response)
+
+    monkeypatch.setattr(Connection, "update_members", delay_first_update)
+    with Client(three_nodes.endpoints[0], timeout_s=WAIT_TIMEOUT_S) as client, ThreadPoolExecutor(1) as pool:
+        request = pool.submit(client.kv.get, "key")
+        assert is_discovering.wait(WAIT_TIMEOUT_S)
+        with client.flows.mirror():
+            is_loaded.set()
+            on_leader, *on_followers = count_calls(three_nodes, "Watch")
+        request.result()
+    assert (on_leader, sum(on_followers)) == (0, 1)
 
 
 @pytest.mark.parametrize("has_capacity", [0, 1, 2])
