@@ -141,7 +141,8 @@ class SocketAcceptor:
         self.stop_accepting()
         for task in self._handler_tasks:
             task.cancel()
-        await asyncio.gather(*self._handler_tasks, return_exceptions=True)
+        if self._handler_tasks:
+            await asyncio.wait(self._handler_tasks)  # leaves a handler's error to the event loop, which logs it
 
     def _accept_pending(self) -> None:
         for _ in range(_ACCEPT_BATCH_MAX):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import re
 import socket
 import ssl
@@ -17,7 +18,7 @@ import psutil
 import pytest
 
 from rocinante import limits
-from rocinante.net.listen import create_listening_socket
+from rocinante.net.listen import SocketAcceptor, create_listening_socket
 from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.app import RestApp
 from rocinante.server.api.rest.listener import RestListener
@@ -193,6 +194,28 @@ def test_connection_during_stop_is_closed_cleanly(iterations: int, caplog: pytes
         listener._thread.join(30)
     assert not listener._thread.is_alive(), "the listener waits for a connection that is closed"
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
+
+
+def test_handler_error_during_stop_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    async def connect_and_stop() -> None:
+        is_handling = asyncio.Event()
+
+        async def fail_when_canceled(*_: Any) -> None:
+            is_handling.set()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                raise ValueError("the handler failed")
+
+        port = create_listening_socket("127.0.0.1", 0)
+        acceptor = SocketAcceptor(port, fail_when_canceled)
+        with socket.create_connection(port.getsockname()):
+            await is_handling.wait()
+            await acceptor.close()
+
+    asyncio.run(connect_and_stop())
+    gc.collect()
+    assert "the handler failed" in caplog.text
 
 
 def test_large_bodies_need_no_temporary_directory(
