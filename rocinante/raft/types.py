@@ -276,4 +276,4 @@ class FatalInconsistency(RaftError):  # more descriptive without an Error suffix
 
 
 class LostEntries(FatalInconsistency):
-    """This node has lost entries that it acknowledged and that the leader relies on."""
+    """This node has lost entries that it acknowledged and that the leader or its own key store relies on."""

@@ -14,6 +14,7 @@ from rocinante.errors import EXIT_STORAGE, EXIT_TEMPORARY, StorageError
 from rocinante.raft.types import LostEntries
 from rocinante.server.node import constants
 from rocinante.storage import is_disk_full, is_resource_exhausted, is_transient_error
+from rocinante.storage.directory import CORRUPTION_ADVICE
 from rocinante.storage.types import KeyStoreError
 
 logger = logging.getLogger(__name__)
@@ -49,8 +50,9 @@ def abort_process(error: Exception) -> None:
     if isinstance(error, LostEntries):
         logger.critical(
             "FATAL: this node has lost entries that it had acknowledged (%s): its data directory is an outdated copy, "
-            "or its disk lost synced writes. Move the directory away and restart the node.",
+            "or its disk lost synced writes; %s",
             error,
+            CORRUPTION_ADVICE,
         )
     elif is_restartable:
         logger.critical(

@@ -107,6 +107,7 @@ class Replica:
             members=startup_state.members,
             on_applied=self._on_applied,
         )
+        self.apply_worker.first_new_index = core.log.last_index + 1
         self.key_writer = self.apply_worker.key_writer = deps.key_writer(self._state, startup_state.key_source)
         self.watch_hub.reset(self.apply_worker.applied)
         self._create_driver(startup_state, core, deps)

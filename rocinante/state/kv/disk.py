@@ -306,6 +306,10 @@ class DiskBackend(KeyBackend):
     def get_disk_reference(self) -> DiskReference | None:
         return DiskReference(self.name, self.flush_queue.added_bytes, self._key_counter.get_block_counts())
 
+    def has_revisions_after(self, revision: int) -> bool:
+        """Returns whether the on-disk store contains a later revision."""
+        return self._disk_records.has_revisions_after(revision)
+
     def recover(self, reference: DiskReference, revision: int, compacted: int) -> None:
         """Restores the backend from the existing on-disk store as of `revision`. Raises ValueError if the store does
         not match the snapshot."""

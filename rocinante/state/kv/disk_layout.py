@@ -351,6 +351,14 @@ class RecordStore:
             else min(index_revision, values_revision)
         )
 
+    def has_revisions_after(self, revision: int) -> bool:
+        """Returns whether the store contains a later revision. Misses only the creation of a key that was not synced
+        and whose value is absent, because finding that would require a scan of all keys."""
+        first = POSITION.pack(revision + 1, 0)
+        values, _ = self.store.scan(b"r" + first, _VALUES_SYNC_MARK, 1)  # the metadata sorts after the values
+        replacements, _ = self.store.scan(b"g" + first, b"h", 1)
+        return bool(values or replacements) or self._read_metadata(_INDEX_SYNC_MARK) > revision
+
     def sync_revision(self, revision: int) -> None:
         """Blocks until all changes up to `revision` are synced to disk, and records that revision as durable."""
         number = _U64.pack(revision)

@@ -8,8 +8,10 @@ from pathlib import Path
 import grpc
 import pytest
 
+from rocinante.client import Client
 from rocinante.errors import EXIT_STORAGE
 from rocinante.server.node.restore import open_stopped_node
+from rocinante.storage.directory import CORRUPTION_ADVICE
 from tests.integration.node.helpers import FAST_TIMERS, send_rest
 from tests.support.cluster import Cluster
 
@@ -104,10 +106,36 @@ def test_follower_with_rolled_back_disk_exits_with_recovery_instructions(tmp_pat
         cluster.start(follower, wait=False)
         assert cluster.wait_exit(follower) == EXIT_STORAGE
         log = node.log.read_text()
-        assert "Move the directory away and restart the node." in log
+        assert CORRUPTION_ADVICE in log
         assert not [word for word in ("Traceback", "wipe", "repaired") if word in log]
 
         node.data.rename(tmp_path / "kept")
         cluster.start(follower)
         cluster.wait_until(lambda: not cluster.status(follower)["alarms"], "the node has caught up")
         assert cluster.get(follower, "key/19") == "value"
+
+
+@pytest.mark.parametrize("newer", ["index", "values"])
+def test_copy_with_keys_newer_than_its_log_is_rejected_at_every_start(tmp_path: Path, newer: str) -> None:
+    with Cluster(tmp_path, nodes=1, timers=FAST_TIMERS) as cluster, Client(cluster.endpoints(), timeout_s=60) as client:
+        cluster.start()
+        node = cluster.nodes[1]
+        client.kv.put("before", "the copy")
+        client.admin.snapshot()
+        copy = copy_data_directory(cluster, 1)
+        client.kv.put("after", "the copy")
+        client.admin.snapshot()
+        cluster.stop(1)
+        (store,) = (path.relative_to(node.data) for path in node.data.glob("keys/*"))
+        if newer == "index":
+            shutil.copytree(node.data / store, copy / store, ignore=lambda *_: ["values"], dirs_exist_ok=True)
+        else:
+            shutil.copytree(node.data / store / "values", copy / store / "values", dirs_exist_ok=True)
+        roll_back(cluster, 1, copy)
+        for start in (1, 2):
+            cluster.start(1, wait=False)
+            assert cluster.wait_exit(1) == EXIT_STORAGE
+            log = node.log.read_text()
+            assert log.count(f"the log ends at revision 2, but {store} has later revisions") == start
+        assert CORRUPTION_ADVICE in log
+        assert "Traceback" not in log

@@ -18,7 +18,7 @@ from typing import Final
 
 from rocinante import native
 from rocinante.errors import RocinanteError, Unavailable
-from rocinante.raft.types import EntryKind, MembershipConfig, RaftEntry, SnapshotMeta
+from rocinante.raft.types import EntryKind, LostEntries, MembershipConfig, RaftEntry, SnapshotMeta
 from rocinante.server.interfaces import ClusterMember, ReadPoint
 from rocinante.server.node import constants
 from rocinante.server.node.fatal import abort_on_error
@@ -115,6 +115,8 @@ class ApplyWorker:
         self.is_starting = True
         """Whether the node is replaying entries that were committed before it started. Clients wait until the replay
         has finished."""
+        self.first_new_index = 0
+        """The index after the end of the log at startup. Set by the replica."""
         self.is_restoring = False
         """Whether the state is being restored from a snapshot."""
         self.entries_applied = 0
@@ -240,6 +242,8 @@ class ApplyWorker:
         for entry in item.entries:
             if should_yield:  # no client is waiting, so yield the CPU to other work on this host
                 os.sched_yield()
+            if entry.index == self.first_new_index:
+                self._check_keys_end_with_log()
             if entry.kind is EntryKind.CONFIG:
                 self.config, self.members = item.configs[entry.index]
                 self.state.apply(entry.index, entry.term, b"")
@@ -264,6 +268,15 @@ class ApplyWorker:
         self.entries_applied += len(item.entries)
         self._advance_applied_index(last.index, last.term, clock_term)
         self.on_entries(len(item.entries), size)
+
+    def _check_keys_end_with_log(self) -> None:
+        """Raises `LostEntries` if the key store has revisions that replaying the log did not produce.
+
+        Entries are applied only after they are on disk, so the log must be older than the keys. New writes could reuse
+        those revisions, and would be mixed with the stored ones."""
+        keys, revision = self.state.disk_keys, self.state.revision
+        if keys is not None and keys.has_revisions_after(revision):
+            raise LostEntries(f"the log ends at revision {revision}, but keys/{keys.name} has later revisions")
 
     def _advance_applied_index(self, index: int, term: int, clock_term: int = 0) -> None:
         self.applied, self.applied_term = index, term
