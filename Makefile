@@ -29,7 +29,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -146,6 +146,14 @@ chaos: setup-dev ## Kill the leader under load, then compare restarts with etcd 
 faults: setup-dev ## Inject crashes, partitions and disk faults under load (root; ARGS="--rounds 20")
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.faults $(ARGS)
+
+syscall-faults: setup-dev ## Fail each disk system call of a node, and start it from hot copies and truncated files
+	@$(BOOTSTRAP) compiler
+	@echo "seed: SEED=$(SEED)"
+	ROCINANTE_LIVES=all ROCINANTE_TEST_SEED=$(SEED) $(PY) -m pytest -p no:cacheprovider -n 2 --dist load tests/faults/test_syscall_faults.py $(ARGS)
+
+partitions: setup-dev ## Partition two linked datacenters 100 times
+	ROCINANTE_LIVES=all $(PY) -m pytest -p no:cacheprovider tests/integration/links/test_partitions.py $(ARGS)
 
 fuzz: setup-dev ## Fuzz the decoders and APIs (SECONDS=60 per decoder)
 	@$(BOOTSTRAP) add requirements-fuzz.lock || echo "atheris cannot be installed here"

@@ -1,9 +1,6 @@
 """Runs fault injection rounds against real clusters: `python -m tests.faults [--help]`. Requires root. See
 tests/faults/README.md for the steps of a round.
 
-Unless specific faults are selected, all system call fault scenarios (test_syscall_faults.py) and 100 partitions between
-two linked datacenters run afterwards.
-
 Exit status: 0 (success), 1 (violation found), 2 (usage error), 3 (cannot run on this host)."""
 
 from __future__ import annotations
@@ -14,7 +11,6 @@ import os
 import shutil
 import signal
 import statistics
-import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -31,10 +27,8 @@ from tests.faults.namespaces import NetworkLab, lab_unavailable_reason, list_nam
 from tests.faults.plan import Round, RoundGroup, generate_plan, group_rounds
 from tests.faults.registry import Fault, all_faults
 from tests.faults.rounds import QUICK_SETTINGS, RoundResult, RoundSettings, run_group
-from tests.support import forkserver, seeds
-from tests.support.tools import ROOT
+from tests.support import forkserver
 
-FOLLOW_UP_TESTS: Final = ("tests/faults/test_syscall_faults.py", "tests/integration/links/test_partitions.py")
 COLUMNS: Final = ("fault", "rounds", "writes", "reads", "unknown", "median gap", "max gap", "violations")
 
 
@@ -185,24 +179,7 @@ def main(arguments: list[str] | None = None) -> int:
         print(f"logs and histories are in {directory}")
     else:
         shutil.rmtree(directory, ignore_errors=True)
-    if failed or options.only or options.quick or options.each:
-        return int(failed)
-    pytest_command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "-n",
-        "2",
-        "--dist",
-        "load",
-        "-p",
-        "no:cacheprovider",
-        *FOLLOW_UP_TESTS,
-    ]
-    seed = seeds.exploration_seed()
-    print(f"seed of the disk fault tests: {seeds.SEED_VARIABLE}={seed}", flush=True)
-    environment = {**os.environ, "ROCINANTE_LIVES": "all", seeds.SEED_VARIABLE: str(seed)}
-    return subprocess.run(pytest_command, cwd=ROOT, env=environment, check=False).returncode
+    return int(failed)
 
 
 if __name__ == "__main__":

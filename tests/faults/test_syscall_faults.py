@@ -1,7 +1,7 @@
 """Runs the system call fault scenarios (syscall_faults.py) and the hot copy and truncation scenarios (hot_copy.py). By
 default, one of each kind is run.
 
-    ROCINANTE_LIVES=all            runs all scenarios (several thousand), as `make faults` does
+    ROCINANTE_LIVES=all            runs all scenarios (several thousand), as `make syscall-faults` does
     ROCINANTE_LIVES="SYNC 12 EIO"  runs one scenario, by the name printed on failure
     ROCINANTE_TEST_SEED=7          selects a different sample
 """

@@ -25,6 +25,8 @@ SUITES: Final = {
     "fuzz": "make fuzz SECONDS=5 SEED={seed}",
     "chaos": "make chaos",
     "faults": "make faults ARGS='--seed {seed}'",
+    "syscall-faults": "make syscall-faults SEED={seed}",
+    "partitions": "make partitions",
     "soak": "make soak",
     "gateways": "make gateways",
     "ipvs": "make ipvs",

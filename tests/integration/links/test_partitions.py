@@ -1,6 +1,6 @@
 """Tests that a link recovers automatically from repeated partitions, also with a slow network or a slow source.
 
-`make faults` runs 100 partitions with three nodes per datacenter and checks the recovery time."""
+`make partitions` runs 100 partitions with three nodes per datacenter and checks the recovery time."""
 
 from __future__ import annotations
 
