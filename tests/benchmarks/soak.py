@@ -33,6 +33,8 @@ FLOWS: Final = 20_000
 FLOWS_PER_BATCH: Final = 100
 FLOW_TTL_MS: Final = 5_000
 REVISIONS_KEPT: Final = 1_000
+CACHE_BYTES: Final = 48 * MIB
+"""A `storage.cacheBytes` whose read cache fills in the first third. The default one grows for 400,000 puts."""
 STALL_S: Final = 60.0
 """The cluster is considered stuck if it applies no entry for this long."""
 TOLERANCES: Final = {"memory": (1.05, 6 * MIB), "disk": (1.15, 8 * MIB)}
@@ -91,7 +93,11 @@ def main() -> int:
         parser.error(
             "--entries must be at least three times --compact-entries, so that each third includes a compaction"
         )
-    storage = {"compactEntries": options.compact_entries, "keepEntries": options.compact_entries // 4}
+    storage = {
+        "compactEntries": options.compact_entries,
+        "keepEntries": options.compact_entries // 4,
+        "cacheBytes": CACHE_BYTES,
+    }
     steps: list[Callable[[Client], None]] = [*[put_key] * options.writers, put_flows, compact_history]
     stop = threading.Event()
     with (
