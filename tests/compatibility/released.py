@@ -23,6 +23,7 @@ COMMITS: Final = {
     "0.3.0": "f761361b4d72007353ea2d5dc29b2e1daea18338",
     "0.4.0": "e69f55db7f79980084dd273019ee216af633fe86",
     "0.5.0": "dc9d1ef5a70958d4b5d7894917c96af9344b7e26",
+    "0.6.0": "f14024905bcf2094e98772703ab8279a6a817d41",
 }
 """Maps each release to the commit that it was built from, oldest first."""
 _CACHE_DIR: Final = ROOT / ".pytest_cache" / "d" / "releases"

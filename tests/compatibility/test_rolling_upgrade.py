@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 LARGE_VALUE = "v" * (FIRST_CLUSTER_VERSION.value_bytes_max + 1)
 LONG_LEASE_ID = 1_000
 """ID of a lease that outlives the upgrade."""
-CLUSTER_VERSIONS = {"0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5}
+CLUSTER_VERSIONS = {"0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6}
 """Maps each release to the highest cluster version that it supports."""
 
 
