@@ -7,11 +7,11 @@ PROTOCOL_VERSION: Final = 2
 PROTOCOL_VERSION_OLDEST: Final = 1
 """The oldest peer protocol version that a node accepts. Adjacent versions interoperate, which allows rolling
 upgrades."""
-PROTOCOL_VERSION_NEWEST: Final = PROTOCOL_VERSION + 5
+PROTOCOL_VERSION_NEWEST: Final = PROTOCOL_VERSION + 6
 """The newest peer protocol version that a node accepts. Nodes of the next release send nothing that this one cannot
 understand, but later releases may. At cluster version N, nodes use protocol N + 1
 (`server/node/consensus/cluster_version.py`), so releases that do not support that cluster version reject it."""
-DATA_FORMAT: Final = 8
+DATA_FORMAT: Final = 9
 """The newest data directory format that a node can open."""
 DATA_FORMAT_OLDEST: Final = 2
 """The oldest data directory format that a node can open."""

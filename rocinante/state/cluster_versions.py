@@ -127,6 +127,7 @@ _VERSION_6: Final = _VERSION_5._replace(
     monotonic_tombstones=True,
     flagged_expiries=True,
 )
+_VERSION_7: Final = _VERSION_6._replace(number=7)
 _ALL_VERSIONS: Final = (
     FIRST_CLUSTER_VERSION,
     _VERSION_2,
@@ -134,6 +135,7 @@ _ALL_VERSIONS: Final = (
     _VERSION_4,
     _VERSION_5,
     _VERSION_6,
+    _VERSION_7,
 )
 LATEST_CLUSTER_VERSION: Final = _ALL_VERSIONS[-1]
 
