@@ -149,7 +149,10 @@ class FlowAffinity(ClosingContext):
                 )
                 workers.start()
                 self._mirror_and_workers = mirror, workers
-                self._reporter = AffinityReporter(self._connection, self)
+                self._reporter = self._start_reporter()
+
+    def _start_reporter(self) -> AffinityReporter:
+        return AffinityReporter(self._connection, self)
 
     @property
     def name(self) -> str:

@@ -1,0 +1,30 @@
+"""The interface through which an affinity keeps its state across a restart of its process."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Protocol
+
+from rocinante.client.affinity.stored import StoredAssignment
+
+
+class AffinityStateStore(Protocol):
+    """Stores the unconfirmed writes of one affinity, and a copy of its mirror.
+
+    All methods are thread-safe and never raise. All except `replace_records` may be called with the affinity's lock
+    held, so they must return quickly."""
+
+    def load_writes(self) -> Iterable[tuple[bytes, bytes]]:
+        """Returns the key and the data of each saved write."""
+
+    def save_write(self, key: bytes, data: bytes | None) -> None:
+        """Replaces a flow's saved write, or removes it if `data` is None. The change must survive SIGKILL."""
+
+    def save_records(self, changes: Iterable[tuple[bytes, StoredAssignment | None]]) -> None:
+        """Replaces the saved record of each key, or removes it for None."""
+
+    def replace_records(self, records: Iterable[StoredAssignment]) -> None:
+        """Replaces all saved records. Changes that `save_records` receives during the call take precedence."""
+
+    def find_record(self, key: bytes) -> StoredAssignment | None:
+        """Returns a flow's saved record, even if its deadline has passed."""
