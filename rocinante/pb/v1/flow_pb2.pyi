@@ -96,8 +96,18 @@ class PutFlowsResponse(_message.Message):
     ended: int
     def __init__(self, index: _Optional[int] = ..., records: _Optional[int] = ..., leader: _Optional[int] = ..., ended: _Optional[int] = ...) -> None: ...
 
+class FlowDecision(_message.Message):
+    __slots__ = ("decided_ms", "known_ms", "guessed")
+    DECIDED_MS_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_MS_FIELD_NUMBER: _ClassVar[int]
+    GUESSED_FIELD_NUMBER: _ClassVar[int]
+    decided_ms: int
+    known_ms: int
+    guessed: bool
+    def __init__(self, decided_ms: _Optional[int] = ..., known_ms: _Optional[int] = ..., guessed: _Optional[bool] = ...) -> None: ...
+
 class UpdateFlowsRequest(_message.Message):
-    __slots__ = ("batch", "flows", "origin", "if_absent", "if_present", "if_backend", "fields", "ttl_ms", "if_unassigned")
+    __slots__ = ("batch", "flows", "origin", "if_absent", "if_present", "if_backend", "fields", "ttl_ms", "if_unassigned", "await_links", "decisions")
     BATCH_FIELD_NUMBER: _ClassVar[int]
     FLOWS_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
@@ -107,6 +117,8 @@ class UpdateFlowsRequest(_message.Message):
     FIELDS_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     IF_UNASSIGNED_FIELD_NUMBER: _ClassVar[int]
+    AWAIT_LINKS_FIELD_NUMBER: _ClassVar[int]
+    DECISIONS_FIELD_NUMBER: _ClassVar[int]
     batch: bytes
     flows: _containers.RepeatedCompositeFieldContainer[FlowRecord]
     origin: str
@@ -116,10 +128,12 @@ class UpdateFlowsRequest(_message.Message):
     fields: _containers.RepeatedScalarFieldContainer[str]
     ttl_ms: int
     if_unassigned: bool
-    def __init__(self, batch: _Optional[bytes] = ..., flows: _Optional[_Iterable[_Union[FlowRecord, _Mapping]]] = ..., origin: _Optional[str] = ..., if_absent: _Optional[bool] = ..., if_present: _Optional[bool] = ..., if_backend: _Optional[str] = ..., fields: _Optional[_Iterable[str]] = ..., ttl_ms: _Optional[int] = ..., if_unassigned: _Optional[bool] = ...) -> None: ...
+    await_links: bool
+    decisions: _containers.RepeatedCompositeFieldContainer[FlowDecision]
+    def __init__(self, batch: _Optional[bytes] = ..., flows: _Optional[_Iterable[_Union[FlowRecord, _Mapping]]] = ..., origin: _Optional[str] = ..., if_absent: _Optional[bool] = ..., if_present: _Optional[bool] = ..., if_backend: _Optional[str] = ..., fields: _Optional[_Iterable[str]] = ..., ttl_ms: _Optional[int] = ..., if_unassigned: _Optional[bool] = ..., await_links: _Optional[bool] = ..., decisions: _Optional[_Iterable[_Union[FlowDecision, _Mapping]]] = ...) -> None: ...
 
 class UpdateFlowsResponse(_message.Message):
-    __slots__ = ("index", "records", "leader", "results", "applied", "packed")
+    __slots__ = ("index", "records", "leader", "results", "applied", "packed", "decisions_checked")
     class Result(_message.Message):
         __slots__ = ("applied", "flow")
         APPLIED_FIELD_NUMBER: _ClassVar[int]
@@ -133,25 +147,29 @@ class UpdateFlowsResponse(_message.Message):
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     APPLIED_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
+    DECISIONS_CHECKED_FIELD_NUMBER: _ClassVar[int]
     index: int
     records: int
     leader: int
     results: _containers.RepeatedCompositeFieldContainer[UpdateFlowsResponse.Result]
     applied: bytes
     packed: PackedFlows
-    def __init__(self, index: _Optional[int] = ..., records: _Optional[int] = ..., leader: _Optional[int] = ..., results: _Optional[_Iterable[_Union[UpdateFlowsResponse.Result, _Mapping]]] = ..., applied: _Optional[bytes] = ..., packed: _Optional[_Union[PackedFlows, _Mapping]] = ...) -> None: ...
+    decisions_checked: bool
+    def __init__(self, index: _Optional[int] = ..., records: _Optional[int] = ..., leader: _Optional[int] = ..., results: _Optional[_Iterable[_Union[UpdateFlowsResponse.Result, _Mapping]]] = ..., applied: _Optional[bytes] = ..., packed: _Optional[_Union[PackedFlows, _Mapping]] = ..., decisions_checked: _Optional[bool] = ...) -> None: ...
 
 class GetFlowsRequest(_message.Message):
-    __slots__ = ("tuples", "keys", "consistency", "packed_keys")
+    __slots__ = ("tuples", "keys", "consistency", "packed_keys", "await_links")
     TUPLES_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     PACKED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    AWAIT_LINKS_FIELD_NUMBER: _ClassVar[int]
     tuples: _containers.RepeatedCompositeFieldContainer[Tuple]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     consistency: Consistency
     packed_keys: bytes
-    def __init__(self, tuples: _Optional[_Iterable[_Union[Tuple, _Mapping]]] = ..., keys: _Optional[_Iterable[bytes]] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., packed_keys: _Optional[bytes] = ...) -> None: ...
+    await_links: bool
+    def __init__(self, tuples: _Optional[_Iterable[_Union[Tuple, _Mapping]]] = ..., keys: _Optional[_Iterable[bytes]] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., packed_keys: _Optional[bytes] = ..., await_links: _Optional[bool] = ...) -> None: ...
 
 class GetFlowsResponse(_message.Message):
     __slots__ = ("results", "index", "age_ms", "leader", "packed", "now_ms")
@@ -307,20 +325,24 @@ class RankFlowsRequest(_message.Message):
     def __init__(self, filter: _Optional[_Union[FlowFilter, _Mapping]] = ..., order: _Optional[str] = ..., limit: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, str]] = ...) -> None: ...
 
 class DeleteFlowsRequest(_message.Message):
-    __slots__ = ("tuples", "keys", "origin", "filter", "all", "cursor")
+    __slots__ = ("tuples", "keys", "origin", "filter", "all", "cursor", "await_links", "decisions")
     TUPLES_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     FILTER_FIELD_NUMBER: _ClassVar[int]
     ALL_FIELD_NUMBER: _ClassVar[int]
     CURSOR_FIELD_NUMBER: _ClassVar[int]
+    AWAIT_LINKS_FIELD_NUMBER: _ClassVar[int]
+    DECISIONS_FIELD_NUMBER: _ClassVar[int]
     tuples: _containers.RepeatedCompositeFieldContainer[Tuple]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     origin: str
     filter: FlowFilter
     all: bool
     cursor: bytes
-    def __init__(self, tuples: _Optional[_Iterable[_Union[Tuple, _Mapping]]] = ..., keys: _Optional[_Iterable[bytes]] = ..., origin: _Optional[str] = ..., filter: _Optional[_Union[FlowFilter, _Mapping]] = ..., all: _Optional[bool] = ..., cursor: _Optional[bytes] = ...) -> None: ...
+    await_links: bool
+    decisions: _containers.RepeatedCompositeFieldContainer[FlowDecision]
+    def __init__(self, tuples: _Optional[_Iterable[_Union[Tuple, _Mapping]]] = ..., keys: _Optional[_Iterable[bytes]] = ..., origin: _Optional[str] = ..., filter: _Optional[_Union[FlowFilter, _Mapping]] = ..., all: _Optional[bool] = ..., cursor: _Optional[bytes] = ..., await_links: _Optional[bool] = ..., decisions: _Optional[_Iterable[_Union[FlowDecision, _Mapping]]] = ...) -> None: ...
 
 class DeleteFlowsResponse(_message.Message):
     __slots__ = ("index", "deleted", "leader", "cursor", "looked_at", "places")
@@ -339,7 +361,7 @@ class DeleteFlowsResponse(_message.Message):
     def __init__(self, index: _Optional[int] = ..., deleted: _Optional[int] = ..., leader: _Optional[int] = ..., cursor: _Optional[bytes] = ..., looked_at: _Optional[int] = ..., places: _Optional[int] = ...) -> None: ...
 
 class WatchFlowsRequest(_message.Message):
-    __slots__ = ("from_index", "filter", "snapshot", "batches", "pieces", "early", "reader", "reassignments", "heartbeats", "merged", "history")
+    __slots__ = ("from_index", "filter", "snapshot", "batches", "pieces", "early", "reader", "reassignments", "heartbeats", "merged", "history", "await_links")
     FROM_INDEX_FIELD_NUMBER: _ClassVar[int]
     FILTER_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
@@ -351,6 +373,7 @@ class WatchFlowsRequest(_message.Message):
     HEARTBEATS_FIELD_NUMBER: _ClassVar[int]
     MERGED_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
+    AWAIT_LINKS_FIELD_NUMBER: _ClassVar[int]
     from_index: int
     filter: FlowFilter
     snapshot: bool
@@ -362,7 +385,8 @@ class WatchFlowsRequest(_message.Message):
     heartbeats: bool
     merged: bool
     history: bytes
-    def __init__(self, from_index: _Optional[int] = ..., filter: _Optional[_Union[FlowFilter, _Mapping]] = ..., snapshot: _Optional[bool] = ..., batches: _Optional[bool] = ..., pieces: _Optional[bool] = ..., early: _Optional[bool] = ..., reader: _Optional[str] = ..., reassignments: _Optional[bool] = ..., heartbeats: _Optional[bool] = ..., merged: _Optional[bool] = ..., history: _Optional[bytes] = ...) -> None: ...
+    await_links: bool
+    def __init__(self, from_index: _Optional[int] = ..., filter: _Optional[_Union[FlowFilter, _Mapping]] = ..., snapshot: _Optional[bool] = ..., batches: _Optional[bool] = ..., pieces: _Optional[bool] = ..., early: _Optional[bool] = ..., reader: _Optional[str] = ..., reassignments: _Optional[bool] = ..., heartbeats: _Optional[bool] = ..., merged: _Optional[bool] = ..., history: _Optional[bytes] = ..., await_links: _Optional[bool] = ...) -> None: ...
 
 class FlowEvent(_message.Message):
     __slots__ = ("type", "index", "origin", "flows", "batch", "keys", "packed_keys", "key_bytes", "early")

@@ -104,7 +104,7 @@ class LinkStep(_message.Message):
     def __init__(self, incarnation: _Optional[int] = ..., base: _Optional[int] = ..., since: _Optional[int] = ..., index: _Optional[int] = ..., behind: _Optional[bool] = ..., stage: _Optional[_Union[LinkStep.Stage, str]] = ..., definition: _Optional[bytes] = ..., source: _Optional[str] = ..., row: _Optional[int] = ..., cursor: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class PullRequest(_message.Message):
-    __slots__ = ("cluster", "datacenter", "origin", "link_version", "place", "prefixes", "incarnation", "step", "copy", "origin_ms", "sent_ms", "verify", "verify_slice", "key_leases", "source")
+    __slots__ = ("cluster", "datacenter", "origin", "link_version", "place", "prefixes", "incarnation", "step", "copy", "origin_ms", "sent_ms", "verify", "verify_slice", "key_leases", "expiries", "source")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     DATACENTER_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
@@ -119,6 +119,7 @@ class PullRequest(_message.Message):
     VERIFY_FIELD_NUMBER: _ClassVar[int]
     VERIFY_SLICE_FIELD_NUMBER: _ClassVar[int]
     KEY_LEASES_FIELD_NUMBER: _ClassVar[int]
+    EXPIRIES_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     datacenter: str
@@ -134,8 +135,9 @@ class PullRequest(_message.Message):
     verify: bool
     verify_slice: LinkSlice
     key_leases: bool
+    expiries: bool
     source: str
-    def __init__(self, cluster: _Optional[str] = ..., datacenter: _Optional[str] = ..., origin: _Optional[str] = ..., link_version: _Optional[int] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., incarnation: _Optional[int] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ..., copy: _Optional[_Union[LinkCopy, _Mapping]] = ..., origin_ms: _Optional[int] = ..., sent_ms: _Optional[int] = ..., verify: _Optional[bool] = ..., verify_slice: _Optional[_Union[LinkSlice, _Mapping]] = ..., key_leases: _Optional[bool] = ..., source: _Optional[str] = ...) -> None: ...
+    def __init__(self, cluster: _Optional[str] = ..., datacenter: _Optional[str] = ..., origin: _Optional[str] = ..., link_version: _Optional[int] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., incarnation: _Optional[int] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ..., copy: _Optional[_Union[LinkCopy, _Mapping]] = ..., origin_ms: _Optional[int] = ..., sent_ms: _Optional[int] = ..., verify: _Optional[bool] = ..., verify_slice: _Optional[_Union[LinkSlice, _Mapping]] = ..., key_leases: _Optional[bool] = ..., expiries: _Optional[bool] = ..., source: _Optional[str] = ...) -> None: ...
 
 class PullResponse(_message.Message):
     __slots__ = ("mode", "place", "now_ms", "changes", "records", "head", "since_ms", "version", "prefixes", "leads", "step", "copy", "history", "echo_ms", "clock_ms", "relay_lag_ms", "reverse_state", "checkpoint_ms", "digest", "relay_incomplete", "source", "unlisted")
