@@ -121,15 +121,21 @@ class Backend(_BackendFields):
     """The server to which a load balancer sent a flow. It is formatted like `10.0.0.5:8443`, and is interchangeable
     with that string in comparisons, sets and dictionary keys.
 
-    The address may be passed as a string. An invalid one is kept, and causes an error when it is written."""
+    The address may be passed as a string. The tuple keeps that string, so such a backend can be passed to
+    `socket.connect` and `json.dumps`. An invalid address causes an error when it is written."""
 
     __slots__ = ()
 
     def __new__(cls, address: bytes | str, port: int) -> Self:
-        if isinstance(address, str):
-            with suppress(FlowError):
-                address = parse_address(address, "backend")
         return tuple.__new__(cls, (address, port))
+
+    if not TYPE_CHECKING:  # type checkers do not allow overriding a field
+
+        @property
+        def address(self) -> bytes:
+            """The packed address, of 4 or 16 bytes."""
+            address = self[0]
+            return _pack_address(address) if isinstance(address, str) else address
 
     @property
     def host(self) -> str:
@@ -140,24 +146,57 @@ class Backend(_BackendFields):
         return format_endpoint(self.address, self.port)
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, str):
-            return tuple.__eq__(self, other)
-        try:
-            return tuple.__eq__(self, parse_endpoint(other, "backend"))
-        except FlowError:
-            return False
+        if (is_equal := tuple.__eq__(self, other)) is True:
+            return True
+        if isinstance(other, Backend):
+            return self.port == other.port and self.address == other.address
+        if isinstance(other, str):
+            try:
+                other = parse_endpoint(other, "backend")
+            except FlowError:
+                return False
+        return (self.address, self.port) == other if isinstance(other, tuple) else is_equal
 
     def __ne__(self, other: object) -> bool:
         return not self == other
+
+    def __lt__(self, other: tuple[Any, ...]) -> bool:
+        return self._compare(tuple.__lt__, other)
+
+    def __le__(self, other: tuple[Any, ...]) -> bool:
+        return self._compare(tuple.__le__, other)
+
+    def __gt__(self, other: tuple[Any, ...]) -> bool:
+        return self._compare(tuple.__gt__, other)
+
+    def __ge__(self, other: tuple[Any, ...]) -> bool:
+        return self._compare(tuple.__ge__, other)
+
+    def _compare(self, compare: Callable[[Any, Any], bool], other: object) -> bool:
+        """Orders backends by their packed addresses, in whichever form those were passed."""
+        if isinstance(other, Backend):
+            return compare((self.address, self.port), (other.address, other.port))
+        return compare(self, other)
 
     def __hash__(self) -> int:
         return _hash_endpoint(*self)
 
 
+@lru_cache(maxsize=4096)
+def _pack_address(text: str) -> bytes | str:
+    """Returns a backend's packed address, or the string itself if it is invalid."""
+    try:
+        return parse_address(text, "backend")
+    except FlowError:
+        return text
+
+
 @lru_cache(maxsize=4096)  # formatting an address takes over a microsecond
-def _hash_endpoint(address: bytes, port: int) -> int:
-    is_valid = isinstance(address, bytes) and len(address) in ADDRESS_BYTES
-    return hash(format_endpoint(address, port) if is_valid else (address, port))
+def _hash_endpoint(address: bytes | str, port: int) -> int:
+    packed = _pack_address(address) if isinstance(address, str) else address
+    if isinstance(packed, bytes) and len(packed) in ADDRESS_BYTES:
+        return hash(format_endpoint(packed, port))
+    return hash((address, port))
 
 
 @dataclass(slots=True, repr=False)

@@ -63,7 +63,8 @@ def pack_value(record: FlowRecord, *, narrow: bool, tail: bool) -> bytes:
         flags |= REVERSED
     backend_address, backend_port = b"", 0
     if record.backend is not None:
-        backend_address, backend_port = record.backend
+        backend_address = record.backend.address
+        backend_port = record.backend.port
         flags |= HAS_BACKEND
         if not narrow and len(backend_address) == 4:
             flags |= BACKEND_V4

@@ -70,7 +70,7 @@ def record_to_json(record: FlowRecord, origin: str, identifier: str = "") -> dic
     if record.reply is not None:
         value["reply"] = _endpoints_to_json(record.reply)
     if record.backend is not None:
-        value["backend"] = _endpoint_to_json(*record.backend)
+        value["backend"] = _endpoint_to_json(record.backend.address, record.backend.port)
     if record.backend_name:
         value["backend_name"] = record.backend_name
     if record.application_data:

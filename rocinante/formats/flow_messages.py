@@ -122,7 +122,8 @@ def record_to_message(record: FlowRecord, origin: str = "") -> pb.FlowRecord:
         id=record.key.hex(),
     )
     if record.backend is not None:
-        message.backend.address, message.backend.port = record.backend
+        message.backend.address = record.backend.address
+        message.backend.port = record.backend.port
     if record.reply is not None:
         message.reply.CopyFrom(tuple_to_message(record.reply))
     return message

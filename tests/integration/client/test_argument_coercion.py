@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import pickle
+import socket
 import time
 from collections.abc import Callable, Iterator
 from copy import copy
@@ -364,3 +365,10 @@ def test_large_integers_are_json_strings() -> None:
         assert flow["deadline_ms"] == str(2**64 - 1)
         assert httpx.post(f"{cluster.urls[0]}/v1/flows", json=[flow]).status_code == 200
         assert [entry.record.deadline_ms for entry in client.flows.list()] == [2**64 - 1]
+
+
+def test_backend_with_a_string_address_is_a_socket_address() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as connection:
+        backend = Backend(*listener.getsockname())
+        connection.connect(backend)
+        assert connection.getpeername() == backend
