@@ -249,6 +249,7 @@ def _change_from_pb(event: flow_pb2.FlowEvent) -> FlowChange:
         b"",
         tuple(event.keys) or _split_concatenated_keys(event.packed_keys, event.key_bytes),
         event.early,
+        event.expired,
     )
 
 

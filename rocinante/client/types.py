@@ -99,6 +99,9 @@ class FlowChange:
     is_early: bool = False
     """Whether this PUT is not committed yet, which occurs only if the watch uses `uncommitted`. It is delivered again
     if and when it commits."""
+    is_expired: bool = False
+    """Whether this DELETE results from an expiry, so that nobody has deleted the flows. With linked datacenters, a flow
+    can have several records, and the older ones are deleted when the newest expires."""
 
     @property
     def deleted(self) -> tuple[FlowTuple, ...]:

@@ -325,7 +325,11 @@ class StreamingFlowMirror(StreamingMirror[T]):
             )
             kind = EventKind(int(first_event.type))
         if removed_keys:
-            changes.append(FlowChange(kind, events[-1].index, first_event.origin, keys=removed_keys))
+            changes.append(
+                FlowChange(
+                    kind, events[-1].index, first_event.origin, keys=removed_keys, is_expired=first_event.expired
+                )
+            )
 
 
 def group_mergeable_events(events: Iterable[flow_pb2.FlowEvent]) -> Iterator[FlowEventList]:

@@ -53,7 +53,12 @@ class NewestRecordFilter:
         kind = FlowEvent.DELETE if event.type == FlowEvent.PUT else event.type
         for (origin, key_bytes), group in removed.items():
             yield FlowEvent(
-                type=kind, index=event.index, origin=origin, packed_keys=b"".join(group), key_bytes=key_bytes
+                type=kind,
+                index=event.index,
+                origin=origin,
+                packed_keys=b"".join(group),
+                key_bytes=key_bytes,
+                expired=event.expired,
             )
 
     def _find_matches(self, keys: list[bytes]) -> list[StoredFlow | None]:

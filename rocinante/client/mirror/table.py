@@ -120,6 +120,7 @@ class LazyBatchChange(FlowChange):
             self.origin = origin
             self.batch = batch
             self.keys = ()
+            self.is_early = self.is_expired = False
             self._flows = None
 
         @property

@@ -389,7 +389,7 @@ class WatchFlowsRequest(_message.Message):
     def __init__(self, from_index: _Optional[int] = ..., filter: _Optional[_Union[FlowFilter, _Mapping]] = ..., snapshot: _Optional[bool] = ..., batches: _Optional[bool] = ..., pieces: _Optional[bool] = ..., early: _Optional[bool] = ..., reader: _Optional[str] = ..., reassignments: _Optional[bool] = ..., heartbeats: _Optional[bool] = ..., merged: _Optional[bool] = ..., history: _Optional[bytes] = ..., await_links: _Optional[bool] = ...) -> None: ...
 
 class FlowEvent(_message.Message):
-    __slots__ = ("type", "index", "origin", "flows", "batch", "keys", "packed_keys", "key_bytes", "early")
+    __slots__ = ("type", "index", "origin", "flows", "batch", "keys", "packed_keys", "key_bytes", "early", "expired")
     class Type(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         PUT: _ClassVar[FlowEvent.Type]
@@ -407,6 +407,7 @@ class FlowEvent(_message.Message):
     PACKED_KEYS_FIELD_NUMBER: _ClassVar[int]
     KEY_BYTES_FIELD_NUMBER: _ClassVar[int]
     EARLY_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_FIELD_NUMBER: _ClassVar[int]
     type: FlowEvent.Type
     index: int
     origin: str
@@ -416,7 +417,8 @@ class FlowEvent(_message.Message):
     packed_keys: bytes
     key_bytes: int
     early: bool
-    def __init__(self, type: _Optional[_Union[FlowEvent.Type, str]] = ..., index: _Optional[int] = ..., origin: _Optional[str] = ..., flows: _Optional[_Iterable[_Union[FlowRecord, _Mapping]]] = ..., batch: _Optional[bytes] = ..., keys: _Optional[_Iterable[bytes]] = ..., packed_keys: _Optional[bytes] = ..., key_bytes: _Optional[int] = ..., early: _Optional[bool] = ...) -> None: ...
+    expired: bool
+    def __init__(self, type: _Optional[_Union[FlowEvent.Type, str]] = ..., index: _Optional[int] = ..., origin: _Optional[str] = ..., flows: _Optional[_Iterable[_Union[FlowRecord, _Mapping]]] = ..., batch: _Optional[bytes] = ..., keys: _Optional[_Iterable[bytes]] = ..., packed_keys: _Optional[bytes] = ..., key_bytes: _Optional[int] = ..., early: _Optional[bool] = ..., expired: _Optional[bool] = ...) -> None: ...
 
 class WatchFlowsResponse(_message.Message):
     __slots__ = ("state", "index", "events", "heartbeat", "history", "history_changed")
