@@ -294,6 +294,12 @@ static int compute_stored_value(const flow_command *command, const uint8_t *live
     return 1;
 }
 
+/* See `_changes_assignment` in tables/reassignments.py. */
+static int changes_assignment(const uint8_t *old, const uint8_t *value, size_t value_bytes) {
+    int is_shortened = get_deadline_ms(value) < get_deadline_ms(old) && get_flags(old) & HAS_BACKEND;
+    return is_shortened || !have_same_backend(old, value, value_bytes);
+}
+
 static int append_record(const write_run *run, byte_buffer *records, const uint8_t *key, const uint8_t *value) {
     uint8_t *dst = byte_buffer_extend(records, (size_t)run->layout->key_bytes + run->layout->value_bytes);
     if (!dst) {
@@ -324,9 +330,10 @@ static int evaluate_record(write_run *run, const flow_command *command, uint32_t
         live = select_live_record(run, command, values);
         if (command->is_update && !command->is_renewal && live.value != value) return 0;
         if (command->is_update && is_expired(&run->stores[run->target], command, value)) return 0;
+        if (previous && !live.value && get_flags(previous) & HAS_BACKEND) return 0;
         if (run->is_linked && !command->is_renewal && !append_record(run, &run->ordered, key, value)) return 0;
         if (!append_record(run, &run->written, key, value)) return 0;
-        int is_reassigned = previous && live.value && !have_same_backend(previous, live.value, value_bytes);
+        int is_reassigned = previous && live.value && changes_assignment(previous, live.value, value_bytes);
         if (is_reassigned && !append_record(run, &run->reassigned, key, live.value)) return 0;
         run->applied_count++;
     }

@@ -277,6 +277,10 @@ class DatacenterLinksInterface(Protocol):
     """The interface to the links with other datacenters, available on every node. It has the same threading rules as
     `NodeInterface`."""
 
+    def check_caught_up(self) -> None:
+        """Raises Unavailable while this datacenter waits for its links after an outage
+        (`datacenter_links/catch_up.py`)."""
+
     def removed_link_statuses(self) -> tuple[LinkView, ...]:
         """Returns the status of each datacenter that is no longer configured, but whose flows are still served."""
 

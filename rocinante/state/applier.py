@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError, Message
 from rocinante import native
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import constants, etcd_alarms, flow_causal_order, flow_update, time_correction
+from rocinante.state import constants, etcd_alarms, flow_causal_order, flow_decisions, flow_update, time_correction
 from rocinante.state.auth_store import OLD_AUTH_REVISION_ERROR, apply_auth_request, decode_auth_request
 from rocinante.state.cluster_versions import COMMAND_MIN_VERSIONS, decode_cluster_version, get_cluster_version
 from rocinante.state.command import (
@@ -49,6 +49,7 @@ from rocinante.state.leases import decode_lease_grant, decode_lease_ids, decode_
 from rocinante.state.replicated_keys.merge import KeyMerger
 from rocinante.state.replicated_state import ReplicatedState
 from rocinante.state.stick_tables.commands import StickTableChange
+from rocinante.tables import expiries
 from rocinante.tables.datacenter_links import LinkPosition
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flows import FlowTables
@@ -87,7 +88,7 @@ class CommandApplier:
             CommandKind.KV_COMPACT: self._apply_kv_compact,
             CommandKind.FLOW_PUT: self._apply_flow_put,
             CommandKind.FLOW_DELETE: self._make_flow_handler(FlowTables.delete),
-            CommandKind.FLOW_EXPIRE: self._make_flow_handler(FlowTables.expire),
+            CommandKind.FLOW_EXPIRE: self._make_flow_handler(expiries.apply_flow_expire),
             CommandKind.FLOW_DELETE_WHERE: self._make_flow_handler(FlowTables.delete_where),
             CommandKind.CLOCK: self._advance_cluster_time,
             CommandKind.LINK_INCARNATION: self._assign_cluster_incarnation,
@@ -117,6 +118,7 @@ class CommandApplier:
             CommandKind.LINK_EXPIRE_KEYS: self._expire_retired_keys,
             CommandKind.LINK_DROP: self._make_flow_handler(importing.apply_link_drop),
             CommandKind.FLOW_END_WHERE: self._make_flow_handler(flow_causal_order.apply_flow_end_where),
+            CommandKind.FLOW_RELEASE: self._make_flow_handler(flow_decisions.apply_flow_release),
         }
         self._handlers.update(time_correction.build_clock_handlers(state, self._handlers))
 
@@ -134,6 +136,7 @@ class CommandApplier:
         state = self._state
         state.tables.links.neutral_renewals = state.cluster_version.neutral_renewals
         state.tables.tombstones.is_monotonic = state.cluster_version.monotonic_tombstones
+        state.tables.notes_expiries = state.cluster_version.expiry_notes
         state.replicated_keys.replicates_leases = state.cluster_version.replicates_leases
 
     def apply(self, index: int, term: int, data: bytes) -> AppliedEntry:
@@ -432,7 +435,7 @@ class CommandApplier:
         return self._writer.compact(_parse_request(rpc_pb2.CompactionRequest, body))
 
     def _record_flow_changes(self, changes: Iterable[FlowChangeEvent]) -> None:
-        for change in changes:
+        for change in expiries.flag_expiries(self._state.tables, changes):
             self._flow_changes.append(change)
             self._event_bytes += len(change.raw_batch) + len(change.keys.packed) + len(change.removal_times)
             self._event_bytes += len(change.reassigned or b"")
@@ -456,7 +459,9 @@ class CommandApplier:
         return count
 
     def _apply_flow_update(self, body: memoryview) -> CommandValue:
-        response, changes = flow_update.apply_flow_update(self._state.tables, body, self._state.now_ms)
+        response, changes = flow_update.apply_flow_update(
+            self._state.tables, body, self._state.now_ms, self._state.cluster_version
+        )
         self.flow_records += response.records
         self._record_flow_changes(changes)
         return response

@@ -56,6 +56,7 @@ COMMAND_MIN_VERSIONS: Final[dict[int, int]] = {
     CommandKind.LINK_EXPIRE_KEYS: 6,
     CommandKind.LINK_DROP: 6,
     CommandKind.FLOW_END_WHERE: 6,
+    CommandKind.FLOW_RELEASE: 7,
 }
 """The first cluster version in which each command may be proposed and applied."""
 
@@ -103,6 +104,10 @@ class ClusterVersion(NamedTuple):
     """Whether another deletion of a flow keeps the timestamp of its tombstone, if that is later."""
     flagged_expiries: bool = False
     """Whether a FLOW_EXPIRE command can state that a link is not live."""
+    dated_decisions: bool = False
+    """Whether flow updates and deletions can carry the times of their decisions (`flow_decisions.py`)."""
+    expiry_notes: bool = False
+    """Whether the cluster records and imports which deletions result from an expiry (`tables/expiries.py`)."""
 
     def supports(self, kind: CommandKind) -> bool:
         return self.number >= COMMAND_MIN_VERSIONS[kind]
@@ -127,7 +132,7 @@ _VERSION_6: Final = _VERSION_5._replace(
     monotonic_tombstones=True,
     flagged_expiries=True,
 )
-_VERSION_7: Final = _VERSION_6._replace(number=7)
+_VERSION_7: Final = _VERSION_6._replace(number=7, dated_decisions=True, expiry_notes=True)
 _ALL_VERSIONS: Final = (
     FIRST_CLUSTER_VERSION,
     _VERSION_2,

@@ -79,6 +79,9 @@ class CommandKind(IntEnum):
     FLOW_END_WHERE = 22
     """Deletes like FLOW_DELETE_WHERE, and also ends the earlier writes of these flows in all linked datacenters. Body:
     `u64 now (unix ms) | FLOW_DELETE_WHERE body`. Requires cluster version 6."""
+    FLOW_RELEASE = 23
+    """Deletes the flows that have not been written since a decision. With an empty origin, ends them in all linked
+    datacenters. Body: `decisions | FLOW_DELETE body` (`flow_decisions.py`). Requires cluster version 7."""
     SESSION_OPEN = 32
     """Opens the client session named in the command header, unless it is already open. The body is empty."""
     SESSION_CLOSE = 33

@@ -53,6 +53,14 @@ from rocinante.flows.record import HAS_BACKEND, U16_MAX, U64_MAX
 from rocinante.flows.value import NARROW_BYTES, is_past, widen_value
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.state import flow_causal_order
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, ClusterVersion
+from rocinante.state.flow_decisions import (
+    DecisionTimes,
+    check_decision_count,
+    decode_decisions,
+    encode_decisions,
+    find_release_times,
+)
 from rocinante.state.flow_lifetimes import UpdateLifetimes
 from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.flow_commands import decode_prefixed_bytes, decode_put, encode_prefixed_bytes
@@ -70,6 +78,8 @@ _RULES_LAYOUT: Final = struct.Struct(">BI")
 _HEADER: Final = struct.Struct(">QQQQBI")
 _HAS_LIFETIMES: Final = 0x80
 """Flag in the existence byte: `UpdateLifetimes` follow the backend condition. Requires cluster version 6."""
+_HAS_DECISIONS: Final = 0x40
+"""Flag in the existence byte: decisions precede the FLOW_PUT body. Requires cluster version 7."""
 _PORT_LAYOUT: Final = struct.Struct(">i")
 _NETWORK_LAYOUT: Final = struct.Struct(">B16s16s")
 _TIMESTAMPS_LAYOUT: Final = struct.Struct(">QQ")
@@ -105,11 +115,13 @@ class FlowUpdateOptions(NamedTuple):
     """The proposing node's `LinkRegistry.started_ms`. Together with `now_ms` and `hold_ms`, it determines which records
     have expired (`get_origin_time_ms`). The command carries all three because they differ between nodes."""
     lifetimes: UpdateLifetimes | None = None
+    decisions: Sequence[DecisionTimes] = ()
+    """The times of each record of a delayed write (`flow_decisions.py`)."""
 
 
 def encode_flow_update(update: FlowUpdateOptions, put_body: bytes) -> bytes:
     """Encodes the body of a FLOW_UPDATE command: `u64 deadline | u64 now | u64 hold | u64 node start | u8 existence |
-    u32 fields | u16 length | backend | lifetimes, if any | FLOW_PUT body`."""
+    u32 fields | u16 length | backend | lifetimes, if any | decisions, if any | FLOW_PUT body`."""
     times = UPDATE_TIMES.pack(update.deadline_ms, update.now_ms, update.hold_ms, update.node_start_ms)
     return b"".join((times, encode_update_rules(update), put_body))
 
@@ -118,23 +130,28 @@ def encode_update_rules(update: FlowUpdateOptions) -> bytes:
     """Encodes the conditions and fields of an update, which follow `UPDATE_TIMES` in its body."""
     condition = b"" if update.if_backend is None else _encode_backend_condition(update.if_backend)
     lifetimes = b"" if update.lifetimes is None else update.lifetimes.encode()
-    existence = int(update.existence) | (_HAS_LIFETIMES if lifetimes else 0)
-    return _RULES_LAYOUT.pack(existence, update.fields) + encode_prefixed_bytes(condition) + lifetimes
+    decisions = encode_decisions(update.decisions) if update.decisions else b""
+    existence = int(update.existence) | (_HAS_LIFETIMES if lifetimes else 0) | (_HAS_DECISIONS if decisions else 0)
+    return _RULES_LAYOUT.pack(existence, update.fields) + encode_prefixed_bytes(condition) + lifetimes + decisions
 
 
 def decode_flow_update(
-    body: bytes | memoryview, *, allows_lifetimes: bool = True
+    body: bytes | memoryview, version: ClusterVersion = LATEST_CLUSTER_VERSION
 ) -> tuple[FlowUpdateOptions, memoryview]:
     """Decodes a FLOW_UPDATE body into its options and the embedded FLOW_PUT body. Raises InvalidArgument."""
     condition, end = decode_prefixed_bytes(body, _HEADER.size)
     deadline_ms, now_ms, hold_ms, node_start_ms, existence, fields = _HEADER.unpack_from(body)
     lifetimes = None
-    if allows_lifetimes and existence & _HAS_LIFETIMES:
+    if version.neutral_renewals and existence & _HAS_LIFETIMES:
         existence ^= _HAS_LIFETIMES
         lifetimes, end = UpdateLifetimes.decode(body, end)
+    decisions: Sequence[DecisionTimes] = ()
+    if version.dated_decisions and existence & _HAS_DECISIONS:
+        existence ^= _HAS_DECISIONS
+        decisions, end = decode_decisions(body, end)
     existence_condition, if_backend, field_mask = _decode_options(existence, condition, fields)
     update = FlowUpdateOptions(
-        existence_condition, if_backend, field_mask, deadline_ms, now_ms, hold_ms, node_start_ms, lifetimes
+        existence_condition, if_backend, field_mask, deadline_ms, now_ms, hold_ms, node_start_ms, lifetimes, decisions
     )
     return update, memoryview(body)[end:]
 
@@ -182,11 +199,11 @@ def _decode_backend_condition(encoded: bytes) -> BackendMatch:
 
 
 def apply_flow_update(
-    tables: FlowTables, body: memoryview, now_ms: int
+    tables: FlowTables, body: memoryview, now_ms: int, version: ClusterVersion
 ) -> tuple[pb.UpdateFlowsResponse, list[FlowChangeEvent]]:
     """Applies a FLOW_UPDATE command at cluster time `now_ms`. The response contains each flow's live record after the
     update."""
-    update, put_body = decode_flow_update(body, allows_lifetimes=tables.links.neutral_renewals)
+    update, put_body = decode_flow_update(body, version)
     origin, encoded = decode_put(put_body)
     if not origin:
         raise InvalidArgument("origin", "is empty")
@@ -197,12 +214,16 @@ def apply_flow_update(
         info = validate_batch(batch, records_max=_RECORDS_MAX, bytes_max=_BYTES_MAX)
         if update.lifetimes is not None and len(update.lifetimes.classes) != info.count:
             raise InvalidArgument("timeouts", "do not match the number of records")
-        is_bulk = info.count >= _BULK_RECORDS_MIN and info.kind in PAIRS
+        if update.decisions:
+            check_decision_count(len(update.decisions), info.count)
+        is_bulk = info.count >= _BULK_RECORDS_MIN and info.kind in PAIRS and not update.decisions
         result = updater.apply_vectorized(encoded, batch, info) if is_bulk else None
         applied, live_records = result or updater.apply_sequentially(iter_pairs(batch, info), info)
     except FlowError as error:
         raise InvalidArgument("batch", str(error)) from error
-    response = pb.UpdateFlowsResponse(records=applied.count(1), applied=applied)
+    response = pb.UpdateFlowsResponse(
+        records=applied.count(1), applied=applied, decisions_checked=bool(update.decisions)
+    )
     packed = response.packed
     packed.found, origins, packed.batch, packed.variable = live_records
     packed.origins.extend(origins)
@@ -234,17 +255,22 @@ class _FlowUpdater:
     ) -> tuple[bytes, BulkLookupResult]:
         """Applies the update record by record, for any kind of batch. Returns one byte per record (1 if it was written)
         and the live records."""
-        keys: list[bytes] = []
+        records = [(unmap_key(key), value) for key, value in pairs]
+        keys = [key for key, _ in records]
+        decisions = self._update.decisions
+        released_ms = find_release_times(self._tables, keys) if decisions else {}
         live: dict[bytes, StoredFlow | None] = {}
         written: dict[bytes, bytes] = {}
         renewed: dict[bytes, bytes] = {}
         applied = bytearray()
-        for position, (raw_key, new_value) in enumerate(pairs):
-            keys.append(key := unmap_key(raw_key))
+        for position, (key, requested) in enumerate(records):
             if key not in live:
                 live[key] = self._get_live_record(key)
-            applied.append(passes := self._meets_condition(live[key]))
-            if passes:
+            new_value = requested if self._meets_condition(live[key]) else None
+            if decisions and new_value is not None:
+                new_value = _date_value(new_value, decisions[position], live[key], released_ms.get(key, 0))
+            applied.append(new_value is not None)
+            if new_value is not None:
                 value = self._compute_stored_value(position, live[key], new_value)
                 is_renewed = self._is_renewal and live[key] is not None and key not in written
                 (renewed if is_renewed else written)[key] = value
@@ -378,6 +404,15 @@ class _FlowUpdater:
             self.changes.append(change)
             is_unchanged &= change.raw_batch is batch.raw_batch
         return is_unchanged
+
+
+def _date_value(value: bytes, times: DecisionTimes, live: StoredFlow | None, released_ms: int) -> bytes | None:
+    """Returns the value of a delayed write with its timestamp, or None if the flow was assigned or released later."""
+    latest_ms = times_ms(live.value)[1] if live is not None and unpack_backend(live.value) else released_ms
+    if latest_ms > times.decided_ms:
+        return None
+    stamp_ms = max(times.stamp_ms, min(released_ms + 1, times.decided_ms))
+    return _TIMESTAMPS_LAYOUT.pack(times_ms(value)[0], stamp_ms) + value[_TIMESTAMPS_LAYOUT.size :]
 
 
 def _with_deadline(value: bytes, deadline_ms: int) -> bytes:

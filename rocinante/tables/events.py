@@ -76,11 +76,14 @@ class FlowChangeEvent(NamedTuple):
     """Whether the change was recovered from another datacenter's replica (`state/datacenter_links/recovery.py`) rather
     than newly written."""
     reassigned: bytes | None = None
-    """For a PUT, a batch with the record that reads now return for each live flow whose backend the write changed, or
-    b"" if there is none. None means unknown (`StateMachine.track_reassignments`). Not replicated."""
+    """For a PUT, a batch with the record that reads now return for each live flow whose assignment the write changed
+    (`reassignments.py`), or b"" if there is none. None means unknown (`StateMachine.track_reassignments`). Not
+    replicated."""
     write_starts: bytes = b""
     """If the batch combines several commands (`state/flow_write_runs.py`): the offset of each one's records in its
     payload, as a u32 in host byte order."""
+    is_expired: bool = False
+    """For a DELETE, whether an expiry has caused it (`expiries.py`)."""
 
     def split_writes(self) -> list[FlowChangeEvent]:
         """Returns one change per command that wrote records. Nodes combine commands differently, but a client that

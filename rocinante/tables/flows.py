@@ -72,6 +72,8 @@ class FlowTables:
         self.tombstones = Tombstones()
         self.causal_links = False
         """Value of `ClusterVersion.causal_links` (`state/cluster_versions.py`) for the entry being applied."""
+        self.notes_expiries = False
+        """Value of `ClusterVersion.expiry_notes`."""
         self.now_ms = 0
         """The cluster time at the start of the entry being applied."""
         self.tracks_reassignments = False

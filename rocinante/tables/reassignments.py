@@ -1,8 +1,9 @@
-"""Detects the flows whose backend a write changes (`FlowChangeEvent.reassigned`).
+"""Detects the flows whose assignment a write changes (`FlowChangeEvent.reassigned`): it sets another backend, or an
+earlier deadline for a flow that has a backend. A balancer without a mirror must learn of both.
 
 A written record need not be the one that reads return, because another origin may have a newer one. The detector
 therefore compares the results of reads before and after the write. It reads only the flows that already have a record
-with another backend, so new flows and refreshed records cost one index lookup per origin."""
+with another backend or a later deadline, so new flows and refreshed records cost one index lookup per origin."""
 
 from __future__ import annotations
 
@@ -30,7 +31,8 @@ from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkFlowLookup, look_up_flows
 from rocinante.tables.flow_rows import ParsedFlowBatch, find_live_rows, iter_batch_keys
 from rocinante.tables.flows import FlowTables
-from rocinante.tables.rows import OVERFLOW
+from rocinante.tables.record_copies import read_deadline_ms
+from rocinante.tables.rows import OVERFLOW, get_slot_deadlines
 
 _BACKEND_FLAGS: Final = HAS_BACKEND | BACKEND_V4
 
@@ -52,7 +54,14 @@ class ReassignmentDetector:
             return change
         moved: dict[bytes, bytes] = {}
         for keys, before in self._before:
-            moved.update(_iter_moved_flows(keys, before, self._look_up(keys)))
+            after = self._look_up(keys)
+            moved.update(_iter_moved_flows(keys, before, after))
+            # A write with a deadline in the past ends the flow at once, so only a read without a time returns it.
+            is_ended = (before.get_statuses_and_values()[0] != 0) & (after.get_statuses_and_values()[0] == 0)
+            for position in np.flatnonzero(is_ended).tolist():
+                ended = self._tables.get(keys[position].tobytes(), 0, "")
+                if ended is not None and unpack_backend(before.get_value(position)) is not None:
+                    moved[ended.key] = ended.value
         return change._replace(reassigned=_encode_batch(moved) if moved else b"")
 
     def _look_up(self, keys: RawArray) -> BulkFlowLookup:
@@ -81,6 +90,18 @@ def mask_different_backends(first: RawArray, second: RawArray) -> Mask:
     return differs
 
 
+def _changes_assignment(old: bytes, new: bytes) -> bool:
+    is_shortened = read_deadline_ms(new) < read_deadline_ms(old) and unpack_backend(old) is not None
+    return is_shortened or not have_same_backend(old, new)
+
+
+def _mask_changed_assignments(old: RawArray, new: RawArray) -> Mask:
+    """Compares fixed-width values, as the vectorized form of `_changes_assignment`."""
+    is_shortened: Mask = get_slot_deadlines(new) < get_slot_deadlines(old)
+    is_shortened &= view_value_fields(old)["flags"] & HAS_BACKEND != 0
+    return is_shortened | mask_different_backends(old, new)
+
+
 def _identify_backend(value: bytes) -> tuple[bytes, int, bytes]:
     address, port = unpack_backend(value) or (b"", 0)
     name, _ = unpack_variable_fields(value)
@@ -88,7 +109,7 @@ def _identify_backend(value: bytes) -> tuple[bytes, int, bytes]:
 
 
 def _iter_candidates(tables: FlowTables, batch: ParsedFlowBatch) -> Iterator[RawArray]:
-    """Yields the keys of a batch for which some origin may have a record with another backend."""
+    """Yields the keys of a batch for which some origin may have a record with another backend or a later deadline."""
     for keys in iter_batch_keys(batch):
         is_candidate = np.zeros(len(keys), np.bool_)
         for store in tables.get_stores():
@@ -97,23 +118,23 @@ def _iter_candidates(tables: FlowTables, batch: ParsedFlowBatch) -> Iterator[Raw
             positions, rows = find_live_rows(store, keys)
             if rows.size and batch.pairs is None:
                 _, slots = split_batch(unpacked(batch.raw_batch), batch.info.kind)
-                differs = mask_different_backends(store.slots.take(rows), slots.take(positions))
+                differs = _mask_changed_assignments(store.slots.take(rows), slots.take(positions))
                 positions = positions[differs | (store.states[rows] == OVERFLOW)]
             is_candidate[positions] = True
         yield keys[is_candidate]
 
 
 def _iter_moved_flows(keys: RawArray, before: BulkFlowLookup, after: BulkFlowLookup) -> Iterator[tuple[bytes, bytes]]:
-    """Yields the key and new value of each flow that both lookups found with different backends."""
+    """Yields the key and new value of each flow that both lookups found with different assignments."""
     old_statuses, old_slots = before.get_statuses_and_values()
     new_statuses, new_slots = after.get_statuses_and_values()
     is_live = (old_statuses != 0) & (new_statuses != 0)
     is_variable = (old_statuses | new_statuses) >= VARIABLE_RECORD_FLAG
-    is_moved = is_live & ~is_variable & mask_different_backends(old_slots, new_slots)
+    is_moved = is_live & ~is_variable & _mask_changed_assignments(old_slots, new_slots)
     yield from zip(keys[is_moved].tolist(), new_slots[is_moved].tolist(), strict=True)
     for position in np.flatnonzero(is_live & is_variable).tolist():
         value = after.get_value(position)
-        if not have_same_backend(before.get_value(position), value):
+        if _changes_assignment(before.get_value(position), value):
             yield keys[position].tobytes(), value
 
 

@@ -21,12 +21,15 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from rocinante import limits
+from rocinante.flows.batch import Mask
 from rocinante.tables import constants
 from rocinante.tables.mmap_array import CHANGE_WINDOW_ENTRIES, I64, U64, CurrentLogEntry, changed_since
 from rocinante.tables.rows import RawArray, RowStore
 
 TombstoneLogId = tuple[str, int]
 """Identifier of a tombstone log: (origin, key length)."""
+_EXPIRY_NOTES: Final = "@expired"
+"""Replaces the origin in the names of the logs that hold expiry notes (`expiries.py`). No datacenter has this name."""
 
 
 @cache
@@ -155,6 +158,20 @@ class Tombstones:
         self.ended_ms = max(self.ended_ms, int(ended_ms.max(initial=0)))
         self._append(origin, keys, ended_ms, entry, flow_count)
 
+    def add_expiries(self, keys: RawArray, updated_ms: RawArray, entry: CurrentLogEntry, flow_count: int) -> None:
+        """Adds expiry notes, which are retained like tombstones. `flow_count` is the number of all flows."""
+        if (is_new := ~self.mask_expiries(keys, updated_ms)).any():
+            self._append(_EXPIRY_NOTES, keys[is_new], updated_ms[is_new], entry, flow_count)
+
+    def mask_expiries(self, keys: RawArray, ended_ms: RawArray) -> Mask:
+        """Returns a mask of the deletions whose timestamp is that of their flow's last expiry note."""
+        is_expiry = np.zeros(len(keys), np.bool_)
+        log = self._logs.get((_EXPIRY_NOTES, keys.dtype.itemsize))
+        if log is not None and log.newest_ms >= int(ended_ms.min()):
+            positions, expired_ms = log.find(keys)
+            is_expiry[positions] = expired_ms == ended_ms[positions]
+        return is_expiry
+
     def _append(self, origin: str, keys: RawArray, times: RawArray, entry: CurrentLogEntry, flow_count: int) -> None:
         name = origin, keys.dtype.itemsize
         log = self._logs.get(name)
@@ -186,14 +203,20 @@ class Tombstones:
     def get_newest_ms(self, excluded_origin: str) -> int:
         """Returns an upper bound of the tombstone timestamps of all origins except `excluded_origin`, or 0 if there are
         no tombstones."""
-        return max((log.newest_ms for (origin, _), log in self._logs.items() if origin != excluded_origin), default=0)
+        excluded = excluded_origin, _EXPIRY_NOTES
+        return max((log.newest_ms for (origin, _), log in self._logs.items() if origin not in excluded), default=0)
 
     def find(self, keys: RawArray, after_ms: int, includes: Callable[[str], bool]) -> list[tuple[str, I64, U64]]:
         """Looks up keys in the tombstones of the origins selected by `includes`. Returns (origin, key positions,
         timestamps) for tombstones later than `after_ms`."""
         result = []
         for (origin, key_bytes), log in sorted(self._logs.items()):
-            if key_bytes == keys.dtype.itemsize and log.newest_ms > after_ms and includes(origin):
+            if (
+                key_bytes == keys.dtype.itemsize
+                and log.newest_ms > after_ms
+                and origin != _EXPIRY_NOTES
+                and includes(origin)
+            ):
                 positions, times = log.find(keys)
                 if (is_later := times > np.uint64(after_ms)).any():
                     result.append((origin, positions[is_later], times[is_later]))

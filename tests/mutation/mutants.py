@@ -10,6 +10,7 @@ from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
 from tests.mutation.mutants_elections import ELECTIONS
 from tests.mutation.mutants_haproxy import BALANCERS
 from tests.mutation.mutants_leader import MEMBERSHIP, READS_AND_TRANSFER
+from tests.mutation.mutants_link_decisions import LINK_DECISIONS
 from tests.mutation.mutants_link_flows import LINK_FLOWS
 from tests.mutation.mutants_link_keys import LINK_KEYS
 from tests.mutation.mutants_link_streams import LINK_STREAMS
@@ -29,6 +30,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *LINKS,
         *LINK_STREAMS,
         *LINK_FLOWS,
+        *LINK_DECISIONS,
         *LINK_KEYS,
         *TAKE_OVERS,
         *ENDS,

@@ -8,7 +8,7 @@ from tests.mutation.mutants import MUTANTS
 from tests.support.tools import ROOT
 
 SPECIFICATION = ROOT / "docs/internals/links.md"
-WORDS_MAX = 2_500
+WORDS_MAX = 3_000
 
 
 def test_every_link_rule_has_mutant_with_direct_test() -> None:

@@ -47,6 +47,7 @@ class LocalLinks:
         self.control_results: list[LinkActionResult] = []
         """Results that `control` returns first, in order."""
         self.subscribers: dict[str, LocalSubscriber] = {}
+        self.gate_error: RocinanteError | None = None
         self.error: RocinanteError | None = None
         """The error that `control` and `wait_remote_applied` raise, or `None` if they succeed."""
 
@@ -64,6 +65,10 @@ class LocalLinks:
 
     def link_statuses(self) -> tuple[LinkView, ...]:
         return self.link_views
+
+    def check_caught_up(self) -> None:
+        if self.gate_error is not None:
+            raise self.gate_error
 
     def removed_link_statuses(self) -> tuple[LinkView, ...]:
         return ()

@@ -91,6 +91,8 @@ def watch_event_to_json(change: FlowChange) -> dict[str, Any]:
         document |= {"origin": change.origin, "flows": [entry_to_json(entry) for entry in change.flows]}
     elif change.kind in (EventKind.DELETE, EventKind.EXPIRE):
         document |= {"origin": change.origin, "ids": [unmap_key(key).hex() for key in change.keys]}
+    if change.is_expired:
+        document["expired"] = True
     return document
 
 

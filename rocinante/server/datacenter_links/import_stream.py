@@ -30,6 +30,7 @@ from rocinante.server.datacenter_links.progress import (
     source_watermark_ms,
 )
 from rocinante.server.interfaces import NodeInterface
+from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION
 from rocinante.state.constants import LINK_CAPACITY_PERCENT
 from rocinante.state.datacenter_links.commands import (
     SOURCE_TIME_LAG_MS_MAX,
@@ -118,8 +119,8 @@ class ImportStream(ABC):
         """Local log index of the last change to the replicated key prefixes before the stream started."""
         self._incarnation = 0
         """The incarnation of this cluster when the stream started."""
-        self._with_leases = False
-        """Whether this cluster could import the leases of keys when the stream started."""
+        self._cluster_version = FIRST_CLUSTER_VERSION
+        """The cluster version when the stream started, which determines what the source may send."""
         self._is_new_origin = True
         """Whether this cluster has never imported a flow of this origin."""
         self._throttled_until_s = 0.0
@@ -190,7 +191,7 @@ class ImportStream(ABC):
             self._pipeline.forget_sync_progress()
             self._prefixes_changed_index = state.prefixes_changed_index
             self._incarnation = state.incarnation
-            self._with_leases = state.cluster_version.replicates_leases
+            self._cluster_version = state.cluster_version
         request = self._build_first_request(import_state)
         self._start_stream(request, import_state)
         call = channel.call(PULL_METHOD, self._dialer.auth_metadata() or ())
@@ -220,7 +221,7 @@ class ImportStream(ABC):
         return (
             state.prefixes_changed_index != self._prefixes_changed_index
             or state.incarnation != self._incarnation
-            or state.cluster_version.replicates_leases != self._with_leases
+            or state.cluster_version.number != self._cluster_version.number
         )
 
     def _now_ms(self) -> int:
@@ -239,7 +240,8 @@ class ImportStream(ABC):
             sent_ms=self._now_ms(),
             incarnation=self._incarnation,
             step=self._pipeline.sync_step,
-            key_leases=self._with_leases,
+            key_leases=self._cluster_version.replicates_leases,
+            expiries=self._cluster_version.expiry_notes,
         )
         if state.cluster_version.causal_links:
             request.copy.CopyFrom(replica_to_message(state.describe_replica(self.source.name)))

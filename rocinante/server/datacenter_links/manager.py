@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from rocinante.config import ClusterConfig, DatacenterConfig
-from rocinante.errors import NotFound, RocinanteError
+from rocinante.errors import NotFound, RocinanteError, Unavailable
 from rocinante.formats.datacenter_links import KeyConflicts, LinkAction, LinkActionResult, LinkState, LinkView
 from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass
 from rocinante.pb.v1 import link_pb2 as pb
@@ -27,18 +27,18 @@ from rocinante.server.datacenter_links.admin import (
     propose_command,
     sync_replicated_prefixes,
 )
+from rocinante.server.datacenter_links.catch_up import GATE_S_MAX, CatchUpTracker
 from rocinante.server.datacenter_links.dialer import LinkDialer, ReplicationWaiter
 from rocinante.server.datacenter_links.progress import InboundLinkMetrics, stored_replica_age_ms
 from rocinante.server.datacenter_links.recovery import FlowRecovery
 from rocinante.server.datacenter_links.retired_keys import RetiredKeyExpiry
 from rocinante.server.datacenter_links.subscriber import LinkSubscriber
 from rocinante.server.datacenter_links.subscriber_registry import (
-    InitialSyncTracker,
     LogIndexTimeline,
     RemoteSubscriber,
     SubscriberRegistry,
 )
-from rocinante.server.interfaces import NodeInterface, NodeStatus, ReadPoint, RemoteLogPosition
+from rocinante.server.interfaces import NodeInterface, ObservedPeerStatus, ReadPoint, RemoteLogPosition
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import encode_incarnation, encode_link_sweep
 from rocinante.tables.datacenter_links import is_recovery_origin
@@ -82,7 +82,7 @@ class LinkManager:
         """Metrics of the links that this node pulls, by datacenter. Empty unless this node is the leader."""
         self._rates: dict[str, _ThroughputMeter] = {}
         self._views: tuple[LinkView, ...] = ()
-        self._initial_sync = InitialSyncTracker(self._monotonic())
+        self._catch_up = CatchUpTracker()
         self._task: asyncio.Task[None] | None = None
         self._running_subscribers: dict[str, _RunningSubscriber] = {}
         self._leader_tasks: list[asyncio.Task[None]] = []
@@ -108,9 +108,16 @@ class LinkManager:
             by_datacenter.get(remote.name) or self._default_link_view(remote) for remote in self._config.datacenters
         )
         return tuple(
-            self._apply_paused_state(replace(view, arrived=view.datacenter in self._initial_sync.synced_datacenters))
+            self._apply_paused_state(replace(view, arrived=view.datacenter in self._catch_up.synced_datacenters))
             for view in views
         )
+
+    def check_caught_up(self) -> None:
+        if self._config.datacenters and (awaited := self._catch_up.list_awaited(self._monotonic(), self._config)):
+            raise Unavailable(
+                f"this datacenter is catching up with {', '.join(awaited)} after a start or outage, "
+                f"which takes at most {GATE_S_MAX:.0f} s once it has a leader"
+            )
 
     def removed_link_statuses(self) -> tuple[LinkView, ...]:
         """Returns the status of each datacenter that is no longer configured, but whose flows are still served."""
@@ -195,7 +202,7 @@ class LinkManager:
     def _apply_config_on_loop(self, added: Iterable[str] = ()) -> None:
         """Applies the current configuration on the event loop, without interrupting unchanged links. `/readyz?links`
         does not wait for the flows of the newly `added` datacenters."""
-        self._initial_sync.mark_synced(added)
+        self._catch_up.mark_synced(added)
         config = self._config
         self._node.state.links.hold_ms = config.links.hold_seconds * 1000
         self._replication_waiter.apply_config(config)
@@ -297,10 +304,10 @@ class LinkManager:
             view = self._remote_subscribers.add_outbound_status(view, self._index_times, last_index, now_ms)
             if metrics is not None and view.via == view.datacenter:
                 view = self._add_outbound_state(view, metrics)
-            views.append(replace(view, arrived=view.datacenter in self._initial_sync.synced_datacenters))
+            views.append(replace(view, arrived=view.datacenter in self._catch_up.synced_datacenters))
         self._views = tuple(views)
         state.links.has_pending_links = any(view.state is not LinkState.LIVE for view in views)
-        self._update_initial_sync_status()
+        self._update_catch_up()
 
     def _add_outbound_state(self, view: LinkView, metrics: InboundLinkMetrics) -> LinkView:
         """Adds the outbound link state that the remote datacenter reports, which is available even if it does not
@@ -310,30 +317,31 @@ class LinkManager:
             view = replace(view, out_state=LinkState(metrics.reverse_state))
         return replace(view, out_ahead=view.out_ahead or not self._node.state.covers_replica(metrics.remote_replica))
 
-    def _iter_peer_link_views(self, status: NodeStatus) -> Iterator[LinkView]:
+    def _iter_peer_link_views(self, peers: Iterable[ObservedPeerStatus]) -> Iterator[LinkView]:
         """Yields the link statuses reported by connected peers."""
         peer_reports = self._peer_reports()
-        for peer in status.peers:
+        for peer in peers:
             if peer.connected:
                 yield from _decode_link_views(peer_reports.get(peer.member.id, b""))
 
     def _forget_moved_subscribers(self) -> None:
-        for view in self._iter_peer_link_views(self._node.status()):
+        for view in self._iter_peer_link_views(self._node.status().peers):
             if view.out_state is LinkState.LIVE:
                 self._remote_subscribers.forget_subscriber(view.datacenter)
 
-    def _update_initial_sync_status(self) -> None:
+    def _update_catch_up(self) -> None:
         status = self._node.status()
-        leader = next((peer for peer in status.peers if peer.member.id == status.leader), None)
-        is_current = status.leader != 0 and (leader is None or leader.applied <= status.applied)
-        all_synced = all(view.arrived for view in self._views)
-        views, peer_views = ((), ()) if all_synced else (self.link_statuses(), self._iter_peer_link_views(status))
-        self._initial_sync.update(
+        # A report from an earlier term may predate an outage.
+        peers = [peer for peer in status.peers if peer.term == status.term]
+        leader = next((peer for peer in peers if peer.member.id == status.leader), None)
+        is_current = self._is_leader if leader is None else leader.applied <= status.applied
+        self._catch_up.update(
             self._monotonic(),
-            self._config.links.hold_seconds,
-            is_current=is_current,
-            views=views,
-            peer_views=peer_views,
+            self._config,
+            has_leader=status.leader != 0,
+            is_current=status.leader != 0 and is_current,
+            views=self.link_statuses(),
+            peer_views=self._iter_peer_link_views(peers),
         )
 
     def _add_inbound_metrics(self, view: LinkView, metrics: InboundLinkMetrics, now_ms: int) -> LinkView:

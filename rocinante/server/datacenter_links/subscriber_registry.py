@@ -1,5 +1,5 @@
-"""Tracks the datacenters that replicate from this node (subscribers) and their positions, and which datacenters have
-completed their initial sync to this one. Used on the event loop unless noted otherwise."""
+"""Tracks the datacenters that replicate from this node (subscribers) and their positions. Used on the event loop
+unless noted otherwise."""
 
 from __future__ import annotations
 
@@ -183,56 +183,4 @@ def _is_receiving(views: Iterable[LinkView], datacenter: str) -> bool:
     return any(
         view.datacenter == datacenter and view.state is LinkState.LIVE and view.lag_ms <= IDLE_LAG_THRESHOLD_S * 1000
         for view in views
-    )
-
-
-_CAUGHT_UP_LAG_MS: Final = 1000
-
-
-class InitialSyncTracker:
-    """Tracks which remote datacenters' flows have been received since the local datacenter started. A restarted site
-    waits for them before it announces routes.
-
-    `synced_datacenters` holds the datacenters that it no longer needs to wait for. `update` must be called
-    periodically.
-
-    The result applies to the whole datacenter: a node that restarts in a running cluster adopts the result of its
-    peers. A dead source does not block readiness indefinitely. It is ignored while its link is paused, and once it has
-    been down for `links.holdSeconds`, after which the expiry clock of its flows resumes."""
-
-    def __init__(self, now_s: float) -> None:
-        self.synced_datacenters: frozenset[str] = frozenset()
-        self._last_current_s = now_s
-
-    def update(
-        self,
-        now_s: float,
-        hold_s: float,
-        *,
-        is_current: bool,
-        views: Iterable[LinkView],
-        peer_views: Iterable[LinkView],
-    ) -> None:
-        """Updates the set of synced datacenters. `is_current` means that the cluster has a leader and this node has
-        caught up with it. `peer_views` are the link statuses reported by connected peers."""
-        if is_current:
-            self._last_current_s = now_s
-            self.synced_datacenters |= {view.datacenter for view in views if _is_sync_settled(view, hold_s)}
-            self.synced_datacenters |= {view.datacenter for view in peer_views if view.arrived}
-        elif now_s - self._last_current_s > hold_s:
-            # After this long without a leader, the datacenter is considered to have restarted.
-            self.synced_datacenters = frozenset()
-
-    def mark_synced(self, names: Iterable[str]) -> None:
-        """Marks datacenters as synced, so that readiness does not wait for their flows."""
-        self.synced_datacenters |= frozenset(names)
-
-
-def _is_sync_settled(view: LinkView, hold_s: float) -> bool:
-    """Returns whether readiness no longer needs to wait for the flows of a link."""
-    return (
-        view.state is LinkState.PAUSED
-        or (view.state is LinkState.LIVE and view.lag_ms <= _CAUGHT_UP_LAG_MS)
-        or (view.state is LinkState.DOWN and view.since_ms >= hold_s * 1000)
-        or (view.state is LinkState.LIVE and view.via != view.datacenter and view.lag_ms >= hold_s * 1000)
     )

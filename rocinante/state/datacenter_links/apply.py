@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowError, times_ms
 from rocinante.flows.batch import (
@@ -17,15 +16,17 @@ from rocinante.flows.batch import (
     view_value_fields,
 )
 from rocinante.flows.record import U64_MAX
+from rocinante.state.cluster_versions import ClusterVersion
 from rocinante.state.datacenter_links.commands import (
+    EXPIRED_KIND,
     KEYS_KIND,
     OVER_KIND,
     SOURCE_TIME_LAG_MS_MAX,
     STICKS_KIND,
-    UPDATED_BYTES,
     LinkImportCommand,
     LinkImportFlags,
     LinkSetAction,
+    decode_deletions,
     decode_link_action,
     decode_link_import,
     decode_link_takeover,
@@ -43,7 +44,8 @@ from rocinante.state.stick_tables.store import StickImport
 from rocinante.tables import constants
 from rocinante.tables.datacenter_links import SKEW_MS_MAX, LinkImportState, LinkPosition, is_recovery_origin
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
-from rocinante.tables.flow_commands import KEY_LENGTHS, decode_final_row_range
+from rocinante.tables.expiries import note_expiries, note_overdue_rows
+from rocinante.tables.flow_commands import decode_final_row_range
 from rocinante.tables.flow_rows import (
     ParsedFlowBatch,
     add_saturating,
@@ -71,7 +73,14 @@ class _ImportedDeletions(NamedTuple):
     """Whether the flow ended in another origin (an OVER change), in which case this origin may have a newer record."""
 
 
-_ImportedChange = ParsedFlowBatch | _ImportedDeletions | ReplicatedKeyFrame | StickTableChange
+class _ImportedExpiries(NamedTuple):
+    """Expiry notes received over a link (`tables/expiries.py`)."""
+
+    keys: RawArray
+    updated_ms: U64
+
+
+_ImportedChange = ParsedFlowBatch | _ImportedExpiries | _ImportedDeletions | ReplicatedKeyFrame | StickTableChange
 
 
 class LinkImportResult(NamedTuple):
@@ -102,9 +111,7 @@ def apply_link_import(state: ReplicatedState, body: memoryview) -> LinkImportRes
     if old_link.paused or old_link.link_position != command.expected_position or is_stale_sync:
         return LinkImportResult()
     _check_link_limit(tables, origin)
-    valid_changes, rejected = _decode_changes(
-        command.changes, origin, with_leases=state.cluster_version.replicates_leases
-    )
+    valid_changes, rejected = _decode_changes(command.changes, origin, state.cluster_version)
     batches = [change for change in valid_changes if isinstance(change, ParsedFlowBatch)]
     tables.check_capacity(origin, batches)
     sticks = _import_sticks(state, command, valid_changes)  # must come first, because it can raise
@@ -165,6 +172,8 @@ def _import_flows(
     for change in valid_changes:
         if isinstance(change, _ImportedDeletions):
             _apply_deletions(tables, command.origin, change, changes, is_causal=command.source_state.is_causal)
+        elif isinstance(change, _ImportedExpiries):
+            note_expiries(tables, change.keys, change.updated_ms)
         elif isinstance(change, ParsedFlowBatch):
             batch = without_excess_flows(tables, command.origin, change, command.source_state)
             skipped += change.info.count - (0 if batch is None else batch.info.count)
@@ -245,11 +254,11 @@ def apply_link_sweep(tables: FlowTables, body: bytes | memoryview) -> tuple[int,
     store = tables.get_store(rows.origin, rows.key_bytes)
     if imported is None or not imported.sweeping or store is None:
         return 0, changes
+    stale_rows = store.find_stale_rows(rows.first, rows.stop)
+    note_overdue_rows(tables, store, stale_rows, imported.source_ms)
     # These records are merely missing at the source, and their flows have not ended. Older records in other origins are
     # kept, so that a source that was reset does not end the flows of other datacenters.
-    return tables.delete_rows(
-        rows.origin, store, store.find_stale_rows(rows.first, rows.stop), FlowChangeKind.DELETE, changes
-    ), changes
+    return tables.delete_rows(rows.origin, store, stale_rows, FlowChangeKind.DELETE, changes), changes
 
 
 def finish_completed_sweeps(tables: FlowTables) -> None:
@@ -357,19 +366,19 @@ def _check_link_limit(tables: FlowTables, origin: str) -> None:
 # --- Imported changes
 
 
-def _decode_changes(changes: memoryview, origin: str, *, with_leases: bool) -> tuple[list[_ImportedChange], int]:
+def _decode_changes(changes: memoryview, origin: str, version: ClusterVersion) -> tuple[list[_ImportedChange], int]:
     """Decodes imported changes. Returns the valid ones in order, and the number of invalid ones."""
     valid_changes: list[_ImportedChange] = []
     rejected = 0
     for kind, content in iter_changes(changes):
         change = None if content is None else _decode_change(kind, content, origin)
         if (
-            not with_leases
+            not version.replicates_leases
             and isinstance(change, ReplicatedKeyFrame)
             and any(entry.stamp.lease for entry in change.entries)
         ):
             change = None  # the nodes of older releases cannot decode it
-        if change is None:
+        if change is None or (kind == EXPIRED_KIND and not version.expiry_notes):
             rejected += 1
         else:
             valid_changes.append(change)
@@ -387,13 +396,9 @@ def _decode_change(kind: int, content: memoryview, origin: str) -> _ImportedChan
             return parse_batch(content)
         except FlowError:
             return None
-    width = content[0] if content else 0
-    count, rest = divmod(len(content) - 1, width + UPDATED_BYTES)
-    is_valid_kind = kind in (FlowChangeKind.DELETE, OVER_KIND) and width in KEY_LENGTHS
-    if not is_valid_kind or rest or not 0 < count <= limits.FLOW_BATCH_RECORDS_MAX:
+    if kind not in (FlowChangeKind.DELETE, OVER_KIND, EXPIRED_KIND) or not (deletions := decode_deletions(content)):
         return None
-    updated_ms = np.frombuffer(content, ">u8", count, 1 + width * count).astype(np.uint64)
-    return _ImportedDeletions(np.frombuffer(content, f"V{width}", count, 1), updated_ms, kind == OVER_KIND)
+    return _ImportedExpiries(*deletions) if kind == EXPIRED_KIND else _ImportedDeletions(*deletions, kind == OVER_KIND)
 
 
 def _apply_deletions(

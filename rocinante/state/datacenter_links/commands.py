@@ -8,6 +8,8 @@ endian.
                 this origin and ended before a subscriber in a full sync could receive them
         4 KEYS  writes to replicated keys (state/replicated_keys/writes.py)
         5 STICKS  writes to a stick table (state/stick_tables/link_codec.py)
+        6 EXPIRED  same layout as DELETE; the deletions with these timestamps result from expiries (tables/expiries.py).
+                Requires cluster version 7 at the subscriber
     LINK_IMPORT: u8 length | origin | u8 length | source | expected position | next position | u64 source time
                  | u64 local time | u8 flags | [source state] | changes
         position: u64 incarnation | u64 index | u32 part
@@ -22,15 +24,17 @@ expected position. A duplicate command, or one from a deposed leader, therefore 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from enum import IntEnum, IntFlag
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+import numpy as np
+
 from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, check_records, validate_batch
-from rocinante.flows.batch import HEADER
+from rocinante.flows.batch import HEADER, Mask, RawArray
 from rocinante.flows.columnar import parse_columnar_batch
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, ClusterVersion
 from rocinante.state.replicated_keys.writes import STAMP_MS_MAX, ReplicatedKeyFrame, decode_key_frame, encode_key_frame
@@ -39,6 +43,7 @@ from rocinante.state.stick_tables.link_codec import encode_change
 from rocinante.tables.datacenter_links import LinkPosition
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flow_commands import (
+    KEY_LENGTHS,
     RowRange,
     decode_origin,
     decode_prefixed_bytes,
@@ -47,6 +52,7 @@ from rocinante.tables.flow_commands import (
     encode_prefixed_bytes,
     encode_row_range,
 )
+from rocinante.tables.mmap_array import U64
 from rocinante.tables.replication_history import ReplicaInfo, decode_positions, encode_positions
 
 _CHANGE_HEADER: Final = struct.Struct(">BI")
@@ -69,6 +75,8 @@ KEYS_KIND: Final = 4
 """Change kind for writes to replicated keys."""
 STICKS_KIND: Final = 5
 """Change kind for writes to stick tables."""
+EXPIRED_KIND: Final = 6
+"""Change kind for expiry notes."""
 _LENGTH: Final = struct.Struct(">H")
 
 DEADLINE_SHIFT_MS_MAX: Final = 10 * 365 * 86_400_000
@@ -222,6 +230,19 @@ def encode_ended_flows_change(key_bytes: int, keys: bytes, updated_ms: bytes) ->
     """Encodes a replication message that tells other datacenters that these flows have ended, so that they end all
     older records of them."""
     return _encode_deletions(OVER_KIND, key_bytes, keys, updated_ms)
+
+
+def insert_expiry_notes(changes: bytes, mask_expiries: Callable[[RawArray, RawArray], Mask]) -> bytes:
+    """Returns valid encoded changes with expiry notes before their deletions. `mask_expiries` selects these by their
+    keys and timestamps."""
+    notes = []
+    for kind, content in iter_changes(memoryview(changes)):
+        if kind in (FlowChangeKind.DELETE, OVER_KIND) and content and (deletions := decode_deletions(content)):
+            keys, ended_ms = deletions
+            if (is_expiry := mask_expiries(keys, ended_ms)).any():
+                times = ended_ms[is_expiry].astype(">u8").tobytes()
+                notes.append(_encode_deletions(EXPIRED_KIND, keys.dtype.itemsize, keys[is_expiry].tobytes(), times))
+    return b"".join((*notes, changes))
 
 
 def encode_key_changes(frames: Iterable[ReplicatedKeyFrame], *, with_leases: bool = True) -> bytes:
@@ -409,6 +430,16 @@ def iter_changes(changes: memoryview) -> Iterable[tuple[int, memoryview | None]]
         kind, length = _CHANGE_HEADER.unpack_from(changes, offset)
         offset += _CHANGE_HEADER.size + length
         yield kind, changes[offset - length : offset] if offset <= end else None
+
+
+def decode_deletions(content: memoryview) -> tuple[RawArray, U64] | None:
+    """Decodes the keys and timestamps of a DELETE, OVER or EXPIRED change. Returns None if it is invalid."""
+    width = content[0] if content else 0
+    count, rest = divmod(len(content) - 1, width + UPDATED_BYTES)
+    if width not in KEY_LENGTHS or rest or not 0 < count <= limits.FLOW_BATCH_RECORDS_MAX:
+        return None
+    updated_ms = np.frombuffer(content, ">u8", count, 1 + width * count).astype(np.uint64)
+    return np.frombuffer(content, f"V{width}", count, 1), updated_ms
 
 
 def decode_incarnation(body: memoryview) -> int:

@@ -19,7 +19,7 @@ import numpy as np
 from rocinante import limits
 from rocinante.errors import InvalidArgument, NotFound, OutOfRange
 from rocinante.flows import packed, payload
-from rocinante.flows.batch import HEADER, SLOT_BYTES, BatchKind, build_fixed_width_batch, split_payload
+from rocinante.flows.batch import HEADER, SLOT_BYTES, BatchKind, Mask, build_fixed_width_batch, split_payload
 from rocinante.flows.columnar import is_columnar
 from rocinante.native.fallback.batch_dtypes import FIXED_KINDS, PACKED_KINDS
 from rocinante.pb.v1 import link_pb2 as pb
@@ -31,6 +31,7 @@ from rocinante.state.datacenter_links.commands import (
     encode_key_changes,
     encode_link_flow_changes,
     encode_stick_changes,
+    insert_expiry_notes,
 )
 from rocinante.state.datacenter_links.shared_digest import SharedDataDigest
 from rocinante.state.replicated_keys.export import KeySyncChunk, PrefixSyncReader, WriterProgress, build_progress_frames
@@ -307,6 +308,15 @@ class LinkExportReads:
             return _encode_ended_flow_change(
                 self._state.tables, origin, keys, np.frombuffer(change.superseded_times, ">u8")
             )
+
+    def add_expiry_notes(self, changes: bytes) -> bytes:
+        """Returns encoded changes with a note for each deletion that results from an expiry."""
+
+        def mask_expiries(keys: RawArray, ended_ms: RawArray) -> Mask:
+            with self.lock:
+                return self._state.tables.tombstones.mask_expiries(keys, ended_ms)
+
+        return insert_expiry_notes(changes, mask_expiries)
 
     def export_new_flows_chunk(self, origin: str, cursor: bytes, since: int) -> FlowExportChunk:
         """Exports the next chunk of local flows that were written after the log index `since` (0 for all). Flows

@@ -26,6 +26,7 @@ from rocinante.state.datacenter_links.commands import DEADLINE_SHIFT_MS_MAX, dec
 from rocinante.state.replicated_state import ReplicatedState
 from rocinante.tables.datacenter_links import LinkPosition, is_recovery_origin
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
+from rocinante.tables.expiries import note_overdue_rows
 from rocinante.tables.flow_commands import (
     RowRange,
     decode_final_row_range,
@@ -171,6 +172,7 @@ def _sweep_outdated_rows(
     if replica_store is not None:
         key_indexes, matched_rows = find_live_rows(replica_store, store.keys[rows])
         rows = np.delete(rows, key_indexes[~replica_store.are_stale(matched_rows)])
+    note_overdue_rows(tables, store, rows, tables.now_ms)
     return tables.delete_rows(local_origin, store, rows, FlowChangeKind.DELETE, changes)
 
 

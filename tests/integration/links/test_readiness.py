@@ -7,15 +7,18 @@ from dataclasses import replace
 import pytest
 
 from rocinante.formats.datacenter_links import LinkState, LinkView
-from rocinante.server.datacenter_links.subscriber_registry import InitialSyncTracker
+from rocinante.server.datacenter_links.catch_up import CatchUpTracker
+from tests.integration.links import sample_config
 
 DC2 = LinkView("dc2", "dc2")
-HOLD_S = 120
+LIVE = replace(DC2, state=LinkState.LIVE)
+DOWN = replace(DC2, state=LinkState.DOWN)
+CONFIG = replace(sample_config.CONFIG, datacenters=(replace(sample_config.SOURCE, name="dc2"),))
 
 
 def synced_datacenters(view: LinkView, *, peer_views: tuple[LinkView, ...] = (), is_current: bool = True) -> set[str]:
-    tracker = InitialSyncTracker(0)
-    tracker.update(1, HOLD_S, is_current=is_current, views=[view], peer_views=peer_views)
+    tracker = CatchUpTracker()
+    tracker.update(1, CONFIG, has_leader=True, is_current=is_current, views=[view], peer_views=peer_views)
     return set(tracker.synced_datacenters)
 
 
@@ -43,14 +46,42 @@ def test_restarted_node_adopts_link_readiness_of_peers_once_caught_up() -> None:
     assert synced_datacenters(down, peer_views=(replace(down, arrived=True),), is_current=False) == set()
 
 
-def test_synced_state_resets_after_long_cluster_stall() -> None:
-    tracker = InitialSyncTracker(0)
-    live, down = replace(DC2, state=LinkState.LIVE), replace(DC2, state=LinkState.DOWN)
-    tracker.update(1, HOLD_S, is_current=True, views=[live], peer_views=())
-    tracker.update(2, HOLD_S, is_current=True, views=[down], peer_views=())
-    tracker.update(121, HOLD_S, is_current=False, views=[down], peer_views=())
-    assert tracker.synced_datacenters == {"dc2"}
-    tracker.update(123, HOLD_S, is_current=False, views=[down], peer_views=())
-    assert tracker.synced_datacenters == set()
-    tracker.update(124, HOLD_S, is_current=True, views=[down], peer_views=())
-    assert tracker.synced_datacenters == set(), "the cluster has recovered and must sync again"
+def simulate(*phases: tuple[int, LinkView | None]) -> tuple[bool, bool]:
+    """Returns whether the gate is open and the links are ready. Each phase has a duration in seconds and the status of
+    the link, or None if there is no leader."""
+    tracker = CatchUpTracker()
+    views = [view for seconds, view in phases for _ in range(seconds)]
+    for now_s, view in enumerate(views):
+        tracker.update(now_s, CONFIG, has_leader=bool(view), is_current=bool(view), views=[view or DC2], peer_views=())
+    return not tracker.list_awaited(len(views) - 1, CONFIG), bool(tracker.synced_datacenters)
+
+
+def test_election_closes_neither_gate_nor_readiness() -> None:
+    assert simulate((1, LIVE), (2, None), (1, DC2)) == (True, True)
+
+
+def test_loss_of_quorum_waits_for_links() -> None:
+    assert simulate((60, LIVE), (4, None), (29, DOWN)) == (False, False)
+    assert simulate((60, LIVE), (4, None), (1, LIVE)) == (True, True)
+
+
+def test_wait_after_loss_of_quorum_is_bounded() -> None:
+    assert simulate((1, LIVE), (60, None), (31, DOWN)) == (True, True)
+
+
+def test_readiness_outlasts_gate_after_start_or_long_outage() -> None:
+    assert simulate((60, None), (29, replace(DOWN, lag_ms=60_000))) == (False, False)
+    assert simulate((31, DOWN)) == (True, False)
+    assert simulate((1, LIVE), (122, None), (31, DOWN)) == (True, False)
+
+
+def test_loss_of_quorum_does_not_wait_for_datacenter_that_was_already_lost() -> None:
+    lost = replace(DOWN, lag_ms=60_000)
+    assert simulate((1, LIVE), (1, lost), (10, None), (1, DC2)) == (True, True)
+    assert simulate((1, LIVE), (1, lost), (1, LIVE), (10, None), (1, DC2)) == (False, False)
+
+
+def test_suspended_node_closes_gate_before_its_next_update() -> None:
+    tracker = CatchUpTracker()
+    tracker.update(0, CONFIG, has_leader=True, is_current=True, views=[LIVE], peer_views=())
+    assert (tracker.list_awaited(1, CONFIG), tracker.list_awaited(60, CONFIG)) == ([], ["dc2"])

@@ -96,3 +96,14 @@ def test_tracking_survives_snapshot_installation(cluster):
     cluster.machine.restore(snapshot_chunks(cluster.machine))
     import_changes(cluster, put_changes(flow(1, 11, backend=B)))
     assert take_moves(cluster) == {flow(1).key: B}
+
+
+@pytest.mark.parametrize("deadline_ms", [500, 5000], ids=["past", "future"])
+@pytest.mark.parametrize(("count", "data"), [(1, b""), (1200, b""), (1, b"data")], ids=["run", "bulk", "variable"])
+def test_shortened_lifetime_is_reported_if_flow_has_backend(cluster, count, data, deadline_ms):
+    assigned = [flow(10 * number, 1, 9000, backend=A, application_data=data) for number in range(count)]
+    records = [*assigned, flow(1, 1, 9000)]
+    put(cluster, "dc2", *records)
+    renewal = FlowUpdateOptions(ExistenceCondition.PRESENT, None, FieldMask.DEADLINE_MS, deadline_ms, now_ms=1000)
+    apply_update(cluster, renewal, records)
+    assert take_moves(cluster) == {record.key: A for record in assigned}

@@ -97,6 +97,8 @@ class FlowService(GrpcService):
         )
 
     async def update_flows(self, ctx: GrpcContext, request: pb.UpdateFlowsRequest) -> pb.UpdateFlowsResponse | bytes:
+        if request.await_links:
+            self._node.links.check_caught_up()
         encoded_batch = request.batch or ctx.leading_bytes
         if encoded_batch and request.flows:
             raise InvalidArgument("flows", "specify either batch or flows, not both")
@@ -105,7 +107,13 @@ class FlowService(GrpcService):
         batch = encoded_batch or _select_objects(flow_objects.parse_objects(ctx.raw_request, 0), request.flows)
         field_name = "batch" if encoded_batch else "flows"
         response = await flow_updates.update(
-            ctx, batch, options, size_bytes=len(ctx.raw_request), origin=request.origin, field_name=field_name
+            ctx,
+            batch,
+            options,
+            size_bytes=len(ctx.raw_request),
+            origin=request.origin,
+            field_name=field_name,
+            decisions=request.decisions,
         )
         response.leader = self._status().leader
         if encoded_batch:
@@ -129,6 +137,8 @@ class FlowService(GrpcService):
     async def watch(self, ctx: GrpcContext, request: pb.WatchFlowsRequest) -> None:
         view = FlowView.from_request(request)
         ctx.principal.check_zone(view.flow_filter.zone)
+        if request.await_links:
+            self._node.links.check_caught_up()
         if request.reassignments:
             self._state.track_reassignments()
         options = WatchOptions(
@@ -142,6 +152,8 @@ class FlowService(GrpcService):
         await pool.serve(ctx, view, options)
 
     async def get_flows(self, ctx: GrpcContext, request: pb.GetFlowsRequest) -> bytes:
+        if request.await_links:
+            self._node.links.check_caught_up()
         leader, is_linearizable = self._status().leader, wants_linearizable(request.consistency)
 
         def encode_flows_response(entries: Sequence[StoredFlow | None], point: ReadPoint) -> bytes:
@@ -225,12 +237,18 @@ class FlowService(GrpcService):
         )
 
     async def delete_flows(self, ctx: GrpcContext, request: pb.DeleteFlowsRequest) -> pb.DeleteFlowsResponse:
+        if request.await_links:
+            self._node.links.check_caught_up()
         if not (request.HasField("filter") or request.all or request.cursor):
-            outcome = await flows.delete(ctx, _collect_flow_keys(request), origin=request.origin)
+            outcome = await flows.delete(
+                ctx, _collect_flow_keys(request), origin=request.origin, decisions=request.decisions
+            )
             deleted = flows.affected_count(outcome)
             return pb.DeleteFlowsResponse(index=outcome.index, deleted=deleted, leader=self._status().leader)
         if request.tuples or request.keys:
             raise InvalidArgument("filter", "specify either filter or tuples and keys, not both")
+        if request.decisions:
+            raise InvalidArgument("decisions", "cannot be combined with a filter")
         if request.filter.origin:
             raise InvalidArgument("filter.origin", "must be empty; use the request's top-level origin field instead")
         result = await flows.delete_where(
@@ -285,7 +303,12 @@ def _expand_update_response(response: pb.UpdateFlowsResponse) -> bytes:
         for marker in set(packed.found) - {0}
     }
     positions = {0: itertools.count(), VARIABLE_RECORD_FLAG: itertools.count()}
-    header = pb.UpdateFlowsResponse(index=response.index, records=response.records, leader=response.leader)
+    header = pb.UpdateFlowsResponse(
+        index=response.index,
+        records=response.records,
+        leader=response.leader,
+        decisions_checked=response.decisions_checked,
+    )
     parts = [header.SerializeToString()]
     for applied, marker in zip(response.applied, packed.found, strict=True):
         flow = encoded[marker][next(positions[marker & VARIABLE_RECORD_FLAG])] if marker else b""

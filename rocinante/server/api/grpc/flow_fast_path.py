@@ -146,6 +146,7 @@ class PutFastPath(_FlowWriteFastPath[_PutOptions]):
 class _UpdateOptions(NamedTuple):
     encoded_origin: bytes
     encoder: flow_updates.UpdateEncoder
+    awaits_links: bool
 
 
 class UpdateFastPath(_FlowWriteFastPath[_UpdateOptions]):
@@ -159,9 +160,11 @@ class UpdateFastPath(_FlowWriteFastPath[_UpdateOptions]):
         request = pb.UpdateFlowsRequest.FromString(fields)
         origin = self._encode_origin(request)
         encoder = flow_updates.UpdateEncoder(flow_updates.UpdateFlowsRequestOptions.from_message(request))
-        return _UpdateOptions(origin, encoder) if origin else None
+        return _UpdateOptions(origin, encoder, request.await_links) if origin and not request.decisions else None
 
     def _build_command(self, options: _UpdateOptions, batch: bytes) -> bytes:
+        if options.awaits_links:
+            self._node.links.check_caught_up()
         return options.encoder.encode(self._node, options.encoded_origin, batch)
 
     def _encode_response(self, outcome: ProposalOutcome, leader: int) -> bytes:

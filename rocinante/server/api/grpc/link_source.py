@@ -139,6 +139,7 @@ class LinkSource:
         self._keys_since = self._state.prefixes_changed_index
         self._prefixes = [prefix for prefix in self._state.replicated_prefixes if prefix in request.prefixes]
         self._encode_keys = partial(encode_key_changes, with_leases=request.key_leases)
+        self._sends_expiry_notes = request.expiries
         self._watch: NodeWatch | None = None
         self._wake = WakeupEvent()
         self._seen: WriterProgress = {}
@@ -527,6 +528,8 @@ class LinkSource:
     async def _send_pull_response(self, response: pb.PullResponse) -> None:
         if self._state.prefixes_changed_index != self._keys_since:
             raise Unavailable("the replicated key prefixes have changed: reconnect")
+        if self._sends_expiry_notes and response.records:
+            response.changes = self._state.add_expiry_notes(response.changes)
         await self._annotator.annotate(response)
         if self._mode is not SourceMode.RECOVERING and self._incarnation not in (0, self._state.incarnation):
             raise Unavailable("the source datacenter has detected that its disks were rolled back: reconnect")

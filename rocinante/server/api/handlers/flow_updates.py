@@ -14,9 +14,11 @@ from rocinante.flows.field_mask import FieldMask, parse_fields
 from rocinante.flows.filter import BackendMatch
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.handlers.context import RequestContext, require_cluster_version
+from rocinante.server.api.handlers.flow_decisions import date_decisions
 from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX, is_cheap_to_validate, validate_write
 from rocinante.server.interfaces import NodeInterface, ProposalOutcome
 from rocinante.state.command import CommandKind
+from rocinante.state.flow_decisions import DecisionTimes
 from rocinante.state.flow_lifetimes import LIFETIME_FIELDS
 from rocinante.state.flow_update import UPDATE_TIMES, ExistenceCondition, FlowUpdateOptions, encode_update_rules
 from rocinante.tables.flow_commands import encode_origin
@@ -61,14 +63,17 @@ class UpdateEncoder:
         self._derives_deadlines = not options.ttl_ms and (is_move or bool(fields & LIFETIME_FIELDS))
         self._writes_deadlines = not fields or FieldMask.DEADLINE_MS in fields
 
-    def encode(self, node: NodeInterface, encoded_origin: bytes, valid_batch: Buffer) -> bytes:
+    def encode(
+        self, node: NodeInterface, encoded_origin: bytes, valid_batch: Buffer, decisions: Sequence[DecisionTimes] = ()
+    ) -> bytes:
         """Returns the body of the command, at the node's current time."""
         batch = node.prepare_flows(valid_batch)
-        rules = self._rules
+        update = self._update._replace(decisions=decisions) if decisions else self._update
         if self._derives_deadlines and node.state.cluster_version.neutral_renewals:
             lifetimes = node.collect_flow_timeouts(valid_batch)
             if not self._writes_deadlines or lifetimes.lacks_deadline.any():
-                rules = encode_update_rules(self._update._replace(lifetimes=lifetimes))
+                update = update._replace(lifetimes=lifetimes)
+        rules = self._rules if update is self._update else encode_update_rules(update)
         now_ms = node.now_ms()
         links = node.state.links
         times = UPDATE_TIMES.pack(self._ttl_ms and now_ms + self._ttl_ms, now_ms, links.hold_ms, links.started_ms)
@@ -86,14 +91,15 @@ async def update(
     size_bytes: int,
     origin: str = "",
     field_name: str = "batch",
+    decisions: Sequence[pb.FlowDecision] = (),
 ) -> pb.UpdateFlowsResponse:
     """Writes the flow records that satisfy the request's condition, such as `if_absent`, in a single Raft command.
 
-    The arguments other than `options` are the same as for `flows.put`. The response has `applied` and `packed` set.
-    Raises FailedPrecondition until all nodes support the command."""
+    The arguments other than `options` and `decisions` are the same as for `flows.put`. The response has `applied` and
+    `packed` set. Raises FailedPrecondition until all nodes support the command."""
     encoder = _get_encoder(options)
     await require_cluster_version(ctx, CommandKind.FLOW_UPDATE, "conditional and partial flow writes")
-    prepare = partial(_build_update_body, ctx, encoder, batch, origin or ctx.datacenter, field_name)
+    prepare = partial(_build_update_body, ctx, encoder, batch, origin or ctx.datacenter, field_name, decisions)
     is_inline = size_bytes <= INLINE_BYTES_MAX or (not callable(batch) and is_cheap_to_validate(batch))
     body = prepare() if is_inline else await ctx.prepare_command(prepare)
     return get_response(await ctx.propose(CommandKind.FLOW_UPDATE, body))
@@ -130,11 +136,17 @@ def check_flow_count(count: int, field_name: str) -> None:
 
 
 def _build_update_body(
-    ctx: RequestContext, encoder: UpdateEncoder, batch: BatchSource, origin: str, field_name: str
+    ctx: RequestContext,
+    encoder: UpdateEncoder,
+    batch: BatchSource,
+    origin: str,
+    field_name: str,
+    decisions: Sequence[pb.FlowDecision],
 ) -> bytes:
     valid_batch, _ = validate_write(ctx, batch, origin, field_name)
-    check_flow_count(peek_header(valid_batch).count, field_name)
-    return encoder.encode(ctx.node, encode_origin(origin), valid_batch)
+    count = peek_header(valid_batch).count
+    check_flow_count(count, field_name)
+    return encoder.encode(ctx.node, encode_origin(origin), valid_batch, date_decisions(ctx.node, decisions, count))
 
 
 def _parse_update_options(options: UpdateFlowsRequestOptions) -> FlowUpdateOptions:

@@ -19,13 +19,17 @@ from rocinante.flows import FlowError, FlowFilter, FlowRecord
 from rocinante.flows.batch import BatchKind, Buffer, is_valid_fixed, peek_header
 from rocinante.flows.columnar import column_min, is_columnar
 from rocinante.flows.extensions import build_cut_batch
+from rocinante.flows.key import unmap_key
 from rocinante.flows.matching import zones_in_batch, zones_in_keys
 from rocinante.formats import flow_messages
 from rocinante.identity import NAME_FORMAT, is_valid_name
+from rocinante.pb.v1.flow_pb2 import FlowDecision
 from rocinante.server.api.handlers.context import RequestContext
+from rocinante.server.api.handlers.flow_decisions import date_decisions
 from rocinante.server.interfaces import ProposalOutcome, ReadPoint
 from rocinante.state.command import CommandKind
 from rocinante.state.delete_by_filter import FilteredFlowDeletion
+from rocinante.state.flow_decisions import encode_decisions
 from rocinante.tables.aggregation import FlowGroup
 from rocinante.tables.flow_commands import encode_delete, encode_end_where, encode_flow_end, encode_origin, encode_put
 from rocinante.tables.flow_rows import StoredFlow
@@ -312,20 +316,27 @@ def _resolve_delete_datacenter(ctx: RequestContext, origin: str) -> str:
     return target_origin
 
 
-async def delete(ctx: RequestContext, keys: Sequence[bytes], *, origin: str) -> ProposalOutcome:
+async def delete(
+    ctx: RequestContext, keys: Sequence[bytes], *, origin: str, decisions: Sequence[FlowDecision] = ()
+) -> ProposalOutcome:
     """Deletes flows by their keys, which must already be validated.
 
     `origin` is the datacenter that owns the flows. "" means this node's datacenter and the linked ones, so that the
-    flows end everywhere. "*" means all origins."""
+    flows end everywhere. "*" means all origins. With `decisions`, flows that were written later are kept."""
     _check_key_count(keys)
     ctx.principal.check_zones(lambda: zones_in_keys(keys), write=True)
     target_origin = _resolve_delete_datacenter(ctx, origin)
     state = ctx.node.state
-    if (
-        state.cluster_version.causal_links
-        and (state.imports or state.links.tracks_changes)  # a wiped datacenter has no imports yet
-        and (origin in ("", _ALL_ORIGINS) or origin in state.imports)
-    ):
+    is_linked = state.imports or state.links.tracks_changes  # a wiped datacenter has no imports yet
+    if decisions and origin:
+        raise InvalidArgument("decisions", "cannot be combined with an origin")
+    if times := date_decisions(ctx.node, decisions, len(keys)):
+        by_key = dict(sorted(zip(map(unmap_key, keys), times, strict=True)))  # keeps a flow's latest decision
+        stored_keys = state.resolve_stored_flow_keys(by_key)
+        body = encode_decisions([by_key[unmap_key(key)] for key in stored_keys])
+        body += encode_delete("" if is_linked else target_origin, stored_keys)
+        return await ctx.propose(CommandKind.FLOW_RELEASE, body)
+    if state.cluster_version.causal_links and is_linked and (origin in ("", _ALL_ORIGINS) or origin in state.imports):
         linked_origin = origin if origin in state.imports else ""
         now_ms = ctx.node.now_ms() + state.links.max_skew_ms
         return await ctx.propose(

@@ -422,6 +422,8 @@ def _flow_event_payloads(changes: FlowChangeEvent, summary: bool) -> Iterator[di
         "origin": changes.origin,
         "records": _count_changed_flows(changes),
     }
+    if changes.is_expired:
+        base_fields["expired"] = True
     if summary:
         yield base_fields
     elif changes.kind is FlowChangeKind.PUT:

@@ -28,6 +28,7 @@ from rocinante.state.datacenter_links.commands import (
     decode_replicated_prefixes,
 )
 from rocinante.state.datacenter_links.recovery import FlowRecoveryStep
+from rocinante.state.flow_decisions import decode_decisions
 from rocinante.state.flow_update import decode_flow_update
 from rocinante.state.leases import decode_lease_grant, decode_lease_ids, decode_uptime
 from rocinante.state.stick_tables.commands import decode_stick_clear, decode_table_definition
@@ -255,6 +256,7 @@ _DESCRIBERS: Final[dict[CommandKind, Callable[[bytes], str]]] = {
         "put", "update", 1
     ),
     CommandKind.FLOW_DELETE: _describe_flow_delete,
+    CommandKind.FLOW_RELEASE: lambda body: _describe_flow_delete(body[decode_decisions(body, 0)[1] :]),
     CommandKind.FLOW_END: lambda body: _describe_flow_delete(body[8:]),
     CommandKind.LINK_EPOCH: lambda body: f"link epoch: {body.hex()}",
     CommandKind.LINK_REWIND: lambda body: f"link rewind: new incarnation {body[:8].hex()}",

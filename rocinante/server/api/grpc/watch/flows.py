@@ -164,7 +164,9 @@ class FlowView:
             packed = filter_keys(packed, key_bytes, self.flow_filter)
         if not packed:
             return
-        event = pb.FlowEvent(type=_EVENT_TYPES[change.kind], index=index, origin=change.origin)
+        event = pb.FlowEvent(
+            type=_EVENT_TYPES[change.kind], index=index, origin=change.origin, expired=change.is_expired
+        )
         if self.batches:
             event.packed_keys, event.key_bytes = packed, key_bytes
         else:
@@ -194,7 +196,7 @@ def _split_writes(changes: Iterable[FlowChangeEvent]) -> Iterator[FlowChangeEven
 
 
 def _select_reassignments(changes: Iterable[FlowChangeEvent]) -> Iterator[FlowChangeEvent]:
-    """Yields the deletions, and the records that may have changed the backend of an existing flow."""
+    """Yields the deletions, and the records that may have changed the backend of a flow or shortened its lifetime."""
     for change in changes:
         if change.reassigned:
             yield FlowChangeEvent(FlowChangeKind.PUT, change.origin, change.reassigned)

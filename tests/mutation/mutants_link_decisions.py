@@ -1,0 +1,176 @@
+"""Mutants that each remove a rule of docs/internals/links.md on delayed writes, expiry notes or the gate."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.mutation.mutant import rule_mutant
+
+_UPDATE: Final = "state/flow_update.py"
+_DECISIONS: Final = "state/flow_decisions.py"
+_HANDLER: Final = "server/api/handlers/flow_decisions.py"
+_EXPIRIES: Final = "tables/expiries.py"
+_CATCH_UP: Final = "server/datacenter_links/catch_up.py"
+_WRITE_TESTS: Final = "tests/integration/links/test_delayed_writes.py"
+_GATE_TESTS: Final = "tests/integration/links/test_readiness.py"
+_EXPIRY_TESTS: Final = "tests/unit/state/test_expiries.py"
+_STREAM_TESTS: Final = "tests/unit/state/test_reassignments.py"
+
+LINK_DECISIONS: Final = (
+    rule_mutant(
+        "W1",
+        "a delayed write replaces a later record",
+        (_UPDATE, "latest_ms = times_ms(live.value)[1] if", "latest_ms = 0 if"),
+        test=f"{_WRITE_TESTS}::test_delayed_write_loses_to_later_decision",
+    ),
+    rule_mutant(
+        "W1",
+        "a delayed write revives a released flow",
+        (_UPDATE, "released_ms.get(key, 0)", "0"),
+        test=f"{_WRITE_TESTS}::test_delayed_write_loses_to_later_decision",
+    ),
+    rule_mutant(
+        "W1",
+        "an expiry prevents a write-back",
+        (_DECISIONS, "~tables.tombstones.mask_expiries(keys[positions], ended_ms)", "ended_ms > 0"),
+        test=f"{_WRITE_TESTS}::test_write_back_follows_expiry_of_later_record",
+    ),
+    rule_mutant(
+        "W1",
+        "the known record counts as later",
+        (_DECISIONS, "max(decided_ms, known_ms)", "decided_ms"),
+        test=f"{_WRITE_TESTS}::test_decision_with_slow_clock_overrides_record_that_it_knew",
+    ),
+    rule_mutant(
+        "W2",
+        "a delayed write is stamped on arrival",
+        (_UPDATE, "max(times.stamp_ms,", "max(times_ms(value)[1],"),
+        test=f"{_WRITE_TESTS}::test_delayed_write_loses_to_later_decision",
+    ),
+    rule_mutant(
+        "W2",
+        "a move is older than the known record",
+        (_DECISIONS, "min(known_ms + 1, U64_MAX)", "1"),
+        test=f"{_WRITE_TESTS}::test_decision_with_slow_clock_overrides_record_that_it_knew",
+    ),
+    rule_mutant(
+        "W2",
+        "a decision is dated in the future",
+        (_HANDLER, "min(decision.decided_ms, now_ms)", "decision.decided_ms"),
+        test=f"{_WRITE_TESTS}::test_decision_with_fast_clock_is_dated_now",
+    ),
+    rule_mutant(
+        "W3",
+        "a guess is not backdated",
+        (_HANDLER, "max(0, link.source_ms - 1)", "U64_MAX"),
+        test=f"{_WRITE_TESTS}::test_guess_loses_to_earlier_assignment_that_has_not_arrived",
+    ),
+    rule_mutant(
+        "W3",
+        "a guess is not backdated during a recovery",
+        (_HANDLER, "return 0", "continue"),
+        test=f"{_WRITE_TESTS}::test_guess_loses_to_earlier_assignment_that_has_not_arrived",
+    ),
+    rule_mutant(
+        "W3",
+        "a paused link backdates guesses",
+        (_HANDLER, "view.state is not LinkState.PAUSED", "True"),
+        test=f"{_WRITE_TESTS}::test_guess_is_not_backdated_for_paused_link",
+    ),
+    rule_mutant(
+        "W4",
+        "a delayed release deletes a later record",
+        (_DECISIONS, " & (newest_ms <= decided_ms)", ""),
+        test=f"{_WRITE_TESTS}::test_delayed_release_ends_only_earlier_session",
+    ),
+    rule_mutant(
+        "W4",
+        "a delayed release is stamped on arrival",
+        (_DECISIONS, "np.maximum(stamp_ms,", "np.maximum(stamp_ms + 60_000,"),
+        test=f"{_WRITE_TESTS}::test_delayed_release_ends_only_earlier_session",
+    ),
+    rule_mutant(
+        "W4",
+        "a delayed release spares earlier writes elsewhere",
+        (_DECISIONS, "np.maximum(stamp_ms,", "np.maximum(newest_ms,"),
+        test=f"{_WRITE_TESTS}::test_delayed_release_ends_only_earlier_session",
+    ),
+    rule_mutant(
+        "W5",
+        "a shortened deadline is not reported",
+        ("tables/reassignments.py", "is_shortened | mask", "mask"),
+        test=f"{_STREAM_TESTS}::test_shortened_lifetime_is_reported_if_flow_has_backend",
+    ),
+    rule_mutant(
+        "W5",
+        "a deadline in the past is not reported",
+        ("tables/reassignments.py", "moved[ended.key] = ended.value", "pass"),
+        test=f"{_STREAM_TESTS}::test_shortened_lifetime_is_reported_if_flow_has_backend",
+    ),
+    rule_mutant(
+        "E4",
+        "a local expiry is reported as a release",
+        (_EXPIRIES, "deletion._replace(is_expired=True)", "deletion"),
+        test=f"{_EXPIRY_TESTS}::test_cluster_version_6_reports_local_expiries_and_stores_no_notes",
+    ),
+    rule_mutant(
+        "E4",
+        "a link sends no expiry notes",
+        ("server/api/grpc/link_source.py", "= request.expiries", "= False"),
+        test=f"{_WRITE_TESTS}::test_deletion_reports_its_cause_in_both_datacenters",
+    ),
+    rule_mutant(
+        "E4",
+        "a note covers other deletions of its flow",
+        ("tables/tombstones.py", "expired_ms == ended_ms[positions]", "True"),
+        test=f"{_EXPIRY_TESTS}::test_release_of_later_session_is_not_an_expiry",
+    ),
+    rule_mutant(
+        "E4",
+        "a sweep releases overdue records",
+        (_EXPIRIES, "<= np.uint64(now_ms)", "== 0"),
+        test=f"{_EXPIRY_TESTS}::test_sweep_reports_overdue_records_as_expired",
+    ),
+    rule_mutant(
+        "G1",
+        "the gate is always open",
+        ("server/datacenter_links/manager.py", "self._config.datacenters and (awaited", "False and (awaited"),
+        test=f"{_WRITE_TESTS}::test_gate_rejects_only_requests_that_await_links",
+    ),
+    rule_mutant(
+        "G1",
+        "small updates bypass the gate",
+        ("server/api/grpc/flow_fast_path.py", "if options.awaits_links:", "if False:"),
+        test=f"{_WRITE_TESTS}::test_gate_rejects_only_requests_that_await_links",
+    ),
+    rule_mutant(
+        "G1",
+        "a loss of quorum keeps the links ready",
+        (_CATCH_UP, "self.synced_datacenters &= self._lost_datacenters", "pass"),
+        test=f"{_GATE_TESTS}::test_loss_of_quorum_waits_for_links",
+    ),
+    rule_mutant(
+        "G2",
+        "an election closes the gate",
+        (_CATCH_UP, "leaderless_s > election_s_max", "leaderless_s > 1"),
+        test=f"{_GATE_TESTS}::test_election_closes_neither_gate_nor_readiness",
+    ),
+    rule_mutant(
+        "G2",
+        "a lost datacenter is awaited",
+        (_CATCH_UP, "if _is_lost(view) and", "if False and"),
+        test=f"{_GATE_TESTS}::test_loss_of_quorum_does_not_wait_for_datacenter_that_was_already_lost",
+    ),
+    rule_mutant(
+        "G3",
+        "the gate has no timeout",
+        (_CATCH_UP, "[] if self._has_timed_out(now_s)", "[] if False"),
+        test=f"{_WRITE_TESTS}::test_gate_rejects_only_requests_that_await_links",
+    ),
+    rule_mutant(
+        "G3",
+        "a short outage withdraws routes for the hold time",
+        (_CATCH_UP, "self.mark_synced(self._synced_before_outage)", "pass"),
+        test=f"{_GATE_TESTS}::test_wait_after_loss_of_quorum_is_bounded",
+    ),
+)
