@@ -7,7 +7,7 @@ import logging
 import random
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -195,10 +195,20 @@ class Connection:
         call = RetryingCall(self.caller, self.caller.deadline(timeout_s), sessions=self._sessions)
         return self._run_with_retries(method, request, call)
 
-    def write_unless_rejected(self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout, rejection: str) -> R:
-        """Makes a call like `write`, but does not retry after an error whose message starts with `rejection`."""
+    def write_unless_rejected(
+        self,
+        method: ClientMethod[Q, R],
+        request: Q,
+        timeout_s: Timeout,
+        rejection: str,
+        before_attempt: Callable[[], None] | None = None,
+    ) -> R:
+        """Makes a call like `write`, but does not retry after an error whose message starts with `rejection`.
+        `before_attempt` can abandon the call by raising an exception."""
 
         def send(attempt: AttemptParams) -> R:
+            if before_attempt is not None:
+                before_attempt()
             try:
                 return self.transport.call(method, request, attempt)
             except AttemptFailed as failed:

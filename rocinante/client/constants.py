@@ -61,6 +61,8 @@ AFFINITY_TICK_S: Final = 0.5
 """Maximum sleep time of an affinity's background threads."""
 AFFINITY_PROBE_INTERVAL_S: Final = 0.1
 """Interval at which an affinity in fallback mode checks whether the cluster responds in time again."""
+AFFINITY_WRITE_PROBE_INTERVAL_S_MAX: Final = 16.0
+"""The interval doubles up to this while reads are timely but writes are slow, because each check is a log entry."""
 AFFINITY_FULL_RETRY_S: Final = 0.5
 """Interval at which an affinity checks whether a full flow table has space again."""
 AFFINITY_PROBLEM_FALLBACKS: Final = 3
@@ -78,6 +80,8 @@ AFFINITY_RELEASE_CHECK_INTERVAL_S: Final = 2.0
 """Interval at which an affinity reads its recently released flows during that time."""
 AFFINITY_MIRROR_WAIT_S: Final = 5.0
 """Time to wait for a stale mirror to show whether a flow that has disappeared was released."""
+AFFINITY_QUICK_CLOSE_TIMEOUT_S: Final = 0.02
+"""Time that closing an affinity with a state store waits for its last report."""
 AFFINITY_CLOSE_TIMEOUT_S: Final = 2.0
 """Time that closing an affinity waits for pending writes while the cluster is available."""
 CLIENT_RANGE_PAGE_KEYS: Final = 500

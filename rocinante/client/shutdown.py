@@ -6,7 +6,10 @@ it cannot finish, to standard error if the program has not configured logging.
 
 By default, SIGTERM kills a Python program immediately, so this module installs a handler unless the application has its
 own. The handler runs the hooks in a separate thread, because the main thread may hold any lock at that moment, and then
-terminates the process with SIGTERM. A second SIGTERM terminates it immediately."""
+terminates the process with SIGTERM. A second SIGTERM terminates it immediately.
+
+If the application installs a handler later and calls this one from it, nothing happens: the application decides when to
+exit, and the hooks run then."""
 
 from __future__ import annotations
 
@@ -37,15 +40,17 @@ _worker_pids: Final[set[int]] = set()
 _is_exiting = False
 
 
-def register_exit_hook(hook: ExitHook) -> None:
-    """Registers an object to be finished when the process exits. Only a weak reference is kept."""
+def register_exit_hook(hook: ExitHook, *, handles_sigterm: bool = True) -> None:
+    """Registers an object to be finished when the process exits. Only a weak reference is kept. Without
+    `handles_sigterm`, no signal handler is installed for it."""
     _hooks.add(hook)
     if multiprocessing.process.parent_process() is not None and os.getpid() not in _worker_pids:
         from multiprocessing.util import Finalize
 
         _worker_pids.add(os.getpid())
         Finalize(None, _run_exit_hooks, exitpriority=10)
-    if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if handles_sigterm and is_main_thread and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _handle_sigterm)
 
 
@@ -58,6 +63,8 @@ def _run_exit_hooks() -> None:
 def _handle_sigterm(signum: int, _frame: Any) -> None:
     """Handles SIGTERM in the main thread by starting a thread that runs the exit hooks."""
     global _is_exiting
+    if signal.getsignal(signum) is not _handle_sigterm:
+        return
     if _is_exiting or not _hooks:
         signal.signal(signum, signal.SIG_DFL)
         os.kill(os.getpid(), signum)

@@ -1,8 +1,9 @@
 """Flow affinity (`client.flows.affinity()`): assigns each flow to one backend, consistently across all load balancers.
 
-`affinity.py` is the public API. `table.py` holds the state of the flows in use (`assignment.py`) and makes all
-decisions. `view.py` feeds it changes from the cluster, and the two loops in `workers.py` send its requests, in the
-order of `write_queue.py`.
+`affinity.py` is the public API, and `agent_affinity.py` extends it for the agent. Each flow in use is in one of the
+states of `states.py`, and `transitions.py` makes all decisions about them. `table.py` holds the flows and their queues.
+The two loops in `workers.py` send the requests, and `view.py` follows the cluster's changes. `reconciler.py` turns what
+both receive into events.
 
 The table and the workers read only injected clocks, and wait only through `blocking_primitives`, so that
 tests/sim/affinity can run them deterministically."""

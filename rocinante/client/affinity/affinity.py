@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import TimeoutError as FutureTimeoutError
@@ -33,8 +34,10 @@ from rocinante.client.affinity.arguments import (
     resolve_selection,
 )
 from rocinante.client.affinity.assignment import AffinityStats, FlowAssignment
+from rocinante.client.affinity.reconciler import AssignmentReconciler
 from rocinante.client.affinity.reporter import AffinityReporter
-from rocinante.client.affinity.requests import AffinityFlowApi, AffinityRequests
+from rocinante.client.affinity.requests import AffinityRequests
+from rocinante.client.affinity.state_store import AffinityStateStore
 from rocinante.client.affinity.table import AssignmentTable
 from rocinante.client.affinity.view import AffinityMirror
 from rocinante.client.affinity.workers import AffinityWorkers
@@ -43,6 +46,7 @@ from rocinante.client.connection import ClosingContext, Connection
 from rocinante.client.flow_messages import FlowSelection, pack_flow_key
 from rocinante.client.key_types import Ttl, ttl_to_exact_seconds
 from rocinante.client.retry import CLIENT_CLOSED_MESSAGE, check_timeout
+from rocinante.client.shutdown import register_exit_hook
 from rocinante.errors import Closed, InvalidArgument, RocinanteError, Unavailable
 from rocinante.flows import Backend, FlowTuple
 from rocinante.limits import FLOW_TTL_MS_MAX
@@ -54,14 +58,26 @@ _CHOOSE_ATTEMPTS_MAX: Final = 8
 """Maximum number of times `reassign` calls `choose` to get a backend other than the failed one."""
 
 
+class _ExitHook:
+    """Calls a function when the process that created it exits."""
+
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._function = function
+        self._pid = os.getpid()
+
+    def finish(self) -> None:
+        if os.getpid() == self._pid:
+            self._function()
+
+
 class FlowAffinity(ClosingContext):
     """Looks up and assigns the backends of flows. Created by `client.flows.affinity`.
 
     It is thread-safe. In asyncio, use `async with`, and await all methods except `get`.
 
-    - Renewal: every lookup counts as use, and a flow expires between one and two `ttl` after its last use. `close`
-      sends the outstanding renewals, for up to 2 s; after a crash, a flow can expire a third of `ttl` after its last
-      use. A flow in use whose record expired or was lost is claimed again with the same backend. A deleted flow is not.
+    - Renewal: every lookup counts as use, and a flow expires between one and two `ttl` after its last use, even if
+      the process exits without `close`. A flow in use whose record expired or was lost is claimed again with the same
+      backend. A deleted flow is not.
     - Outages: after one timeout or error, calls return the local choice without waiting, until the cluster responds in
       time again. The writes continue in the background: first moves and releases, then lost records, then claims, which
       get only the rest of their TTL. `problem` also reports three fallbacks in a row.
@@ -73,9 +89,11 @@ class FlowAffinity(ClosingContext):
     - In a forked worker, call `wait` again. Until the worker is ready, `get_or_assign` proposes the backends that the
       parent knew."""
 
+    _state_store: AffinityStateStore | None = None
+
     def __init__(
         self,
-        flows: AffinityFlowApi,
+        flows: object,  # noqa: ARG002  # part of the released signature
         connection: Connection,
         selection: FlowSelection | None,
         *,
@@ -96,7 +114,6 @@ class FlowAffinity(ClosingContext):
         if not isinstance(flows_max, int) or flows_max < 1:
             raise InvalidArgument("flows_max", f"is {flows_max!r}, must be an integer of at least 1")
         check_name(name)
-        self._requests = AffinityRequests(flows, connection, env.monotonic)
         self._connection = connection
         self._selection = resolve_selection(selection, destination, mirror=mirror)
         self._on_conflict = adapt_callback(on_conflict)
@@ -115,41 +132,51 @@ class FlowAffinity(ClosingContext):
     def after_fork(self) -> None:
         """Resets the state in a forked child. The parent process completes its own pending writes."""
         inherited = self._table
+        self._state_store = None
         self._wants_mirror = self.is_mirroring
         self._reset_state()
         self._table.inherited = inherited
 
     def _reset_state(self) -> None:
-        self._table: AssignmentTable = AssignmentTable(self._ttl_s, self._flows_max, self._env)
+        self._table: AssignmentTable = AssignmentTable(self._ttl_s, self._flows_max, self._env, self._state_store)
+        self._reconciler = AssignmentReconciler(self._table, self._env)
+        self._lifecycle_lock = threading.RLock()
         self._get_assignment = self._table.assignments.get
         self._choose_lock = threading.RLock()
         """Held from a lookup miss until the claim is queued, so that `choose` runs once per flow and never
         concurrently."""
         self._mirror_and_workers: tuple[AffinityMirror, AffinityWorkers] | None = None
         self._reporter: AffinityReporter | None = None
+        self._exit_hook: _ExitHook | None = None
         self._hits = 0
 
     def _ensure_started(self) -> None:
-        with self._choose_lock:
+        with self._lifecycle_lock:
             if self._connection.caller.closed:
                 raise Closed(f"{CLIENT_CLOSED_MESSAGE}: create a new client")
             if self._is_closed:
                 raise Closed("this affinity is closed: create a new one")
             if self._mirror_and_workers is None:
                 mirror = AffinityMirror(
-                    self._connection, self._selection, self._bytes_max, self._table, is_mirroring=self._wants_mirror
+                    self._connection,
+                    self._selection,
+                    self._bytes_max,
+                    self._reconciler,
+                    is_mirroring=self._wants_mirror,
                 )
                 workers = AffinityWorkers(
-                    self._requests,
+                    AffinityRequests(self._connection, self._table, self._now_s),
                     self._connection.caller,
-                    self._table,
-                    ttl_s=self._ttl_s,
+                    self._reconciler,
                     timeout_s=self._timeout_s,
                     on_conflict=self._on_conflict,
                 )
                 workers.start()
                 self._mirror_and_workers = mirror, workers
                 self._reporter = self._start_reporter()
+                if self._env is SYSTEM_ENV:  # a simulated process does not exit with the interpreter
+                    self._exit_hook = _ExitHook(self._finish_at_exit)
+                    register_exit_hook(self._exit_hook, handles_sigterm=False)
 
     def _start_reporter(self) -> AffinityReporter:
         return AffinityReporter(self._connection, self)
@@ -226,12 +253,15 @@ class FlowAffinity(ClosingContext):
         """Claims a backend for a flow after a lookup miss. This is the blocking part of `get_or_assign`, which the
         asyncio client calls separately."""
         flow, key = parse_flow(flow)
-        with self._choose_lock:
-            assignment = self._touch_flow(key)
-            if assignment is None:
-                choice = self._table.find_inherited(key) or parse_backend(choose())
-                assignment = self._table.assign_backend(key, flow, choice, None)
-        return self._resolve_backend(assignment)
+        backend = None if self._table.is_ready else self._find_backend(key)
+        while backend is None:
+            with self._choose_lock:
+                assignment = self._touch_flow(key)
+                if assignment is None:
+                    choice = self._table.find_inherited(key) or parse_backend(choose())
+                    assignment = self._table.assign_backend(key, flow, choice, None)
+            backend = self._await_result(assignment)
+        return backend
 
     def reassign(self, flow: FlowTuple | str, failed: BackendLike, choose: BackendChooser) -> Backend:
         """Moves a flow off a failed backend with a compare-and-set, and returns the flow's new backend. Without a port,
@@ -251,24 +281,22 @@ class FlowAffinity(ClosingContext):
                     break
             return choice
 
-        if (assignment := self._touch_flow(key)) is not None:
-            current = self._resolve_backend(assignment)
-        else:  # a claim reveals the port
+        if (current := self._find_backend(key)) is None:  # a claim reveals the port
             current = pattern if pattern.port else self._assign_backend(flow, choose_replacement)
         if not has_failed(current):
             return current
         with self._choose_lock:
             assignment = self._touch_flow(key)
-            if assignment is None or assignment.choice == current:
+            if assignment is None or assignment.state.backend == current:
                 assignment = self._table.assign_backend(key, flow, choose_replacement(), current)
-        return self._resolve_backend(assignment)
+        return self._await_result(assignment) or self._assign_backend(flow, choose_replacement)
 
     def release(self, flow: FlowTuple | str) -> None:
         """Removes a flow's assignment on all load balancers. Waits up to `timeout_s`, after which the deletion
         continues in the background."""
         _, key = parse_flow(flow)
         self._ensure_started()
-        self._wait_for_write(self._table.release(key))
+        self._await_result(self._table.release(key))
 
     @property
     def stats(self) -> AffinityStats:
@@ -294,7 +322,7 @@ class FlowAffinity(ClosingContext):
     def close(self) -> None:
         """Waits briefly for pending writes and renewals, logs how many writes are lost, and stops the threads.
         Idempotent. The flows remain in the cluster until they expire."""
-        with self._choose_lock:
+        with self._lifecycle_lock:
             started = self._mirror_and_workers
             self._is_closed = True
             self._wants_mirror = self.is_mirroring
@@ -303,14 +331,30 @@ class FlowAffinity(ClosingContext):
             return
         mirror, workers = started
         try:
-            workers.flush(self._timeout_s if self._table.is_degraded else constants.AFFINITY_CLOSE_TIMEOUT_S)
+            self._flush_before_exit(workers)
         finally:
-            if lost_writes := self._table.close():
-                logger.warning("flow affinity closed with %d flows that the cluster has not confirmed", lost_writes)
-            if self._reporter is not None:
-                run_blocking(self._reporter.finish)
-            mirror.end()
-            run_blocking(workers.stop)
+            self._stop(mirror, workers)
+
+    def _flush_before_exit(self, workers: AffinityWorkers) -> None:
+        workers.flush(self._timeout_s if self._table.is_degraded else constants.AFFINITY_CLOSE_TIMEOUT_S)
+
+    def _stop(self, mirror: AffinityMirror, workers: AffinityWorkers) -> None:
+        if lost_writes := self._table.close():
+            logger.warning("flow affinity closed with %d flows that the cluster has not confirmed", lost_writes)
+        self._finish_reports(constants.CLIENT_CLOSE_TIMEOUT_S)
+        mirror.end()
+        run_blocking(lambda: workers.stop(constants.CLIENT_CLOSE_TIMEOUT_S))
+
+    def _finish_reports(self, timeout_s: float) -> None:
+        if (reporter := self._reporter) is not None:
+            run_blocking(lambda: reporter.finish(timeout_s))
+
+    def _finish_at_exit(self) -> None:
+        """Sends what is pending. The affinity stays open, because other threads may still use it."""
+        if (started := self._mirror_and_workers) is not None:
+            _, workers = started
+            self._flush_before_exit(workers)
+            self._finish_reports(constants.CLIENT_CLOSE_TIMEOUT_S)
 
     def _get_by_key(self, key: bytes) -> Backend | None:
         """Like `get`, for a valid binary key. Saves the affinity agent building and validating a tuple."""
@@ -335,19 +379,20 @@ class FlowAffinity(ClosingContext):
         if self._reporter is not None:
             self._reporter.describe_program(program, get_problem)
 
-    def _touch_flow(self, key: bytes) -> FlowAssignment | None:
+    def _touch_flow(self, key: bytes, *, may_recall: bool = False) -> FlowAssignment | None:
         if self._mirror_and_workers is None:
             self._ensure_started()
-        return self._table.touch_flow(key)
+        return self._table.touch_flow(key, may_recall=may_recall)
 
-    def _resolve_backend(self, assignment: FlowAssignment) -> Backend:
-        if assignment.backend is None:
-            self._wait_for_write(assignment)
-        return self._table.resolve_backend(assignment)
+    def _find_backend(self, key: bytes) -> Backend | None:
+        """Returns the backend of a flow that is held, mirrored or saved, after waiting for its confirmation."""
+        assignment = self._touch_flow(key, may_recall=True)
+        return None if assignment is None else self._await_result(assignment)
 
-    def _wait_for_write(self, assignment: FlowAssignment) -> None:
-        if (future := self._table.get_write_future(assignment)) is not None:
+    def _await_result(self, assignment: FlowAssignment) -> Backend | None:
+        if assignment.backend is None and (future := self._table.get_write_future(assignment)) is not None:
             try:
                 wait_for_result(future, self._timeout_s)
             except FutureTimeoutError:
                 self._table.enter_degraded_mode()
+        return self._reconciler.finish_call(assignment)

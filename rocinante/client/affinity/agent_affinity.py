@@ -9,6 +9,8 @@ from rocinante.client import constants
 from rocinante.client.affinity.affinity import FlowAffinity
 from rocinante.client.affinity.reporter import AffinityReporter
 from rocinante.client.affinity.state_store import AffinityStateStore
+from rocinante.client.affinity.view import AffinityMirror
+from rocinante.client.affinity.workers import AffinityWorkers
 from rocinante.client.flow_messages import FlowSelection
 from rocinante.client.key_types import Ttl
 from rocinante.flows import Backend, FlowTuple
@@ -40,6 +42,7 @@ class AgentAffinity(FlowAffinity):
         self._program = program
         self._get_problem = get_problem
         self._state_store = state_store
+        self._is_flushed = False
         super().__init__(
             client.flows,
             client.flows._connection,
@@ -65,13 +68,30 @@ class AgentAffinity(FlowAffinity):
 
     def peek(self, flow: FlowTuple) -> Backend | None:
         """Returns a flow's backend without keeping the flow alive. Never blocks."""
-        return self._peek(flow)
+        key = flow.key()
+        stored = self._table.find_saved(key) or self._table.find_in_mirror(key)
+        return None if stored is None else stored.backend
 
     def flush(self, timeout_s: float) -> None:
-        """Sends the pending writes and renewals, for up to `timeout_s`. The affinity keeps serving."""
+        """Sends the pending writes and renewals, for up to `timeout_s`. The affinity keeps serving. With a state
+        store, `close` then no longer waits for the cluster, because the next process resumes what is left."""
         if (started := self._mirror_and_workers) is not None:
             _, workers = started
             workers.flush(timeout_s)
+            self._is_flushed = True
+
+    def _flush_before_exit(self, workers: AffinityWorkers) -> None:
+        if self._state_store is None or not self._is_flushed:
+            super()._flush_before_exit(workers)
+
+    def _stop(self, mirror: AffinityMirror, workers: AffinityWorkers) -> None:
+        if self._state_store is None:
+            super()._stop(mirror, workers)
+            return
+        self._table.close()
+        mirror.end_without_waiting()
+        workers.stop(0.0)
+        self._finish_reports(constants.AFFINITY_QUICK_CLOSE_TIMEOUT_S)
 
     def _start_reporter(self) -> AffinityReporter:
         reporter = super()._start_reporter()

@@ -1,4 +1,4 @@
-"""Converts the times in flow records to this process's monotonic clock."""
+"""Converts between the times in flow records and this process's monotonic clock."""
 
 from __future__ import annotations
 
@@ -13,11 +13,16 @@ class ClusterTimeEstimate:
 
     def __init__(self, env: RuntimeEnv) -> None:
         self._offset_s = env.wall_ms() / 1000 - env.monotonic()
+        self.is_observed = False
 
     def observe(self, cluster_s: float, sent_s: float, received_s: float) -> None:
         """Makes the smallest correction after which the cluster time `cluster_s` lies within a request."""
         self._offset_s = min(max(self._offset_s, cluster_s - received_s), cluster_s - sent_s)
+        self.is_observed = True
 
     def to_monotonic_s(self, cluster_ms: int) -> float:
         """Converts a cluster time. A deadline of 0 means never."""
         return cluster_ms / 1000 - self._offset_s if cluster_ms else math.inf
+
+    def to_cluster_ms(self, monotonic_s: float) -> int:
+        return max(1, round((monotonic_s + self._offset_s) * 1000))

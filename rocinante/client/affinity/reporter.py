@@ -21,7 +21,6 @@ from rocinante.client.affinity.assignment import AffinityStats
 from rocinante.client.cluster import build_agent_report
 from rocinante.client.connection import Connection
 from rocinante.client.methods import REPORT_AGENT
-from rocinante.client.shutdown import register_exit_hook
 from rocinante.errors import InvalidArgument, PermissionDenied, RocinanteError
 from rocinante.formats.agents import BALANCER_KIND, AgentView
 from rocinante.formats.balancers import DEFAULT_NAME, RECENT_CONFLICTS_S
@@ -72,22 +71,21 @@ class AffinityReporter:
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run_report_loop, name="affinity-report", daemon=True)
         self._thread.start()
-        register_exit_hook(self)
 
     def describe_program(self, name: str, get_problem: Callable[[], str]) -> None:
         """Names the program that owns the affinity. `get_problem` is called on the reporter's thread."""
         self._place = f"{name}, pid {self._pid}"
         self._get_program_problem = get_problem
 
-    def finish(self) -> None:
-        """Tells the cluster that this balancer has closed, and waits briefly for that. Idempotent."""
+    def finish(self, timeout_s: float) -> None:
+        """Tells the cluster that this balancer has closed, and waits for that. Idempotent."""
         if self._is_own_process:
             self._stopped.set()
-            self._thread.join(constants.CLIENT_CLOSE_TIMEOUT_S)
+            self._thread.join(timeout_s)
 
     @property
     def _is_own_process(self) -> bool:
-        """False in a forked child, which inherits the exit hook, and with gevent the thread."""
+        """False in a forked child, which with gevent inherits the thread."""
         return os.getpid() == self._pid
 
     def _run_report_loop(self) -> None:

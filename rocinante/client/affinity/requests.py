@@ -1,93 +1,171 @@
-"""The requests that an affinity sends. Each call is one request for flows of one address family."""
+"""The requests that an affinity sends. Each call is one request for flows of one address family.
+
+A write whose caller still waits takes effect when it arrives. Any other is *delayed*, and carries the time of its
+decision, so that it loses to later ones. All requests ask a returning cluster to reject them until its links have
+caught up."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
-from typing import Final, Protocol
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
 
-from rocinante import error_fragments
 from rocinante.client.affinity.assignment import FlowAssignment
-from rocinante.client.affinity.stored import parse_lookup
-from rocinante.client.affinity.table import BatchResponse
+from rocinante.client.affinity.observations import is_ended_by
+from rocinante.client.affinity.states import BackendWrite, Moving, Releasing, Restoring
+from rocinante.client.affinity.stored import StoredAssignment, parse_lookup
+from rocinante.client.affinity.table import AssignmentTable
 from rocinante.client.connection import Connection
 from rocinante.client.constants import AFFINITY_REQUEST_TIMEOUT_S
 from rocinante.client.flow_lookup import FlowLookupResult
-from rocinante.client.flow_messages import FLOW_UPDATE
-from rocinante.client.types import DeleteFlowsResult
+from rocinante.client.flow_messages import FLOW_DELETE, FLOW_GET, FLOW_UPDATE
+from rocinante.error_fragments import FLOW_QUOTA
 from rocinante.flows import Backend, FlowRecord, encode_batch
-from rocinante.pb.v1.flow_pb2 import UpdateFlowsRequest
+from rocinante.pb.v1.flow_pb2 import DeleteFlowsRequest, FlowDecision, GetFlowsRequest, UpdateFlowsRequest
 
 _IMPOSSIBLE_BACKEND: Final = "0.0.0.0:1"
+_ON_ARRIVAL_MS: Final = 2**62
+"""A decision time that the node limits to its current time."""
+QueuedWrite = tuple[FlowAssignment, BackendWrite]
+QueuedRelease = tuple[FlowAssignment, Releasing]
 
 
-class AffinityFlowApi(Protocol):
-    """The subset of the flow table API (`client.flows`) that an affinity uses."""
+class WriteDelayedError(Exception):
+    """The callers stopped waiting before a write could be sent or retried. It must be sent as a delayed one."""
 
-    def get_many(self, flows: bytes, *, timeout_s: float) -> FlowLookupResult: ...
 
-    def delete(self, flows: Iterable[bytes], *, timeout_s: float) -> DeleteFlowsResult: ...
+class WriteKind(NamedTuple):
+    """What the writes of one request have in common."""
+
+    expected: Backend | None
+    lifetime_s: float
+    is_delayed: bool
+    key_bytes: int
+    backend_bytes: int
+    awaits_space: bool
+
+
+class BatchResponse(NamedTuple):
+    """The cluster's response to a read or write of several flows."""
+
+    assignments: Sequence[FlowAssignment]
+    records: Sequence[StoredAssignment | None]
+    applied: bytes
+    """One byte per flow, which is 1 if it was written."""
+    log_index: int
+    are_decisions_checked: bool = False
+    """Whether the cluster has compared the times of delayed writes, which needs cluster version 7."""
+
+    def outcomes(self) -> Iterator[tuple[FlowAssignment, StoredAssignment | None, int]]:
+        return zip(self.assignments, self.records, self.applied, strict=True)
 
 
 class AffinityRequests:
     """Encodes assignments as requests and decodes the responses. All methods raise RocinanteError."""
 
-    def __init__(self, flows: AffinityFlowApi, connection: Connection, clock: Callable[[], float]) -> None:
-        self._flows = flows
+    def __init__(self, connection: Connection, table: AssignmentTable, clock: Callable[[], float]) -> None:
         self._connection = connection
+        self._table = table
+        self._cluster_time = table.cluster_time
         self._now_s = clock
 
     def read(self, group: Sequence[FlowAssignment], timeout_s: float = AFFINITY_REQUEST_TIMEOUT_S) -> BatchResponse:
+        request = GetFlowsRequest(packed_keys=b"".join(assignment.key for assignment in group), await_links=True)
         sent_s = self._now_s()
-        result = self._flows.get_many(b"".join(assignment.key for assignment in group), timeout_s=timeout_s)
-        cluster_s = result.now_ms / 1000 or None
-        return BatchResponse(group, parse_lookup(result), bytes(len(group)), result.index, sent_s, cluster_s)
+        response = self._connection.read(FLOW_GET, request, timeout_s)
+        if response.now_ms:
+            self._cluster_time.observe(response.now_ms / 1000, sent_s, self._now_s())
+        records = parse_lookup(FlowLookupResult(response.packed, response.index, 0))
+        return BatchResponse(group, records, bytes(len(group)), response.index)
 
-    def delete(self, group: Sequence[FlowAssignment]) -> int:
-        """Deletes the flows and returns the log index."""
-        return self._flows.delete([assignment.key for assignment in group], timeout_s=AFFINITY_REQUEST_TIMEOUT_S).index
+    def delete(self, releases: Sequence[QueuedRelease]) -> int:
+        """Deletes flows whose callers wait, and returns the log index. Raises WriteDelayedError."""
+        request = DeleteFlowsRequest(keys=[assignment.key for assignment, _ in releases], await_links=True)
+        return self._connection.write_unless_rejected(
+            FLOW_DELETE, request, AFFINITY_REQUEST_TIMEOUT_S, FLOW_QUOTA, self._check_callers_wait
+        ).index
 
-    def write(
-        self, group: Sequence[FlowAssignment], expected: Backend | None, ttl_s: float, *, create: bool
-    ) -> BatchResponse:
-        """Claims backends, or moves the flows off `expected`. Existing records without a backend, such as those written
-        by the sniffer, are also assigned. The backends must be of one address family."""
+    def delete_delayed(self, releases: Sequence[QueuedRelease]) -> int:
+        """Deletes the flows that have not been assigned again since their release, and returns the log index. They are
+        read first, because no cluster compares their backends, and one before version 7 does not compare times."""
+        found = self.read([assignment for assignment, _ in releases])
+        request = DeleteFlowsRequest(await_links=True)
+        for (assignment, release), stored in zip(releases, found.records, strict=True):
+            if stored is not None and is_ended_by(release, stored, self._cluster_time):
+                decided_ms = 0 if release.decided_s is None else self._cluster_time.to_cluster_ms(release.decided_s)
+                request.keys.append(assignment.key)
+                request.decisions.add(decided_ms=decided_ms, known_ms=release.known_ms)
+        if not request.keys:
+            return found.log_index
+        return self._connection.write(FLOW_DELETE, request, AFFINITY_REQUEST_TIMEOUT_S).index
+
+    def write(self, writes: Sequence[QueuedWrite], kind: WriteKind, *, create: bool) -> BatchResponse:
+        """Claims backends, or moves the flows off `kind.expected`. Existing records without a backend, such as those
+        written by the sniffer, are also assigned. Raises WriteDelayedError."""
+        group = [assignment for assignment, _ in writes]
         request = UpdateFlowsRequest(
-            if_absent=create, if_unassigned=True, if_backend=str(expected or ""), fields=["backend"]
+            if_absent=create, if_unassigned=True, if_backend=str(kind.expected or ""), fields=["backend"]
         )
+        if not kind.is_delayed:
+            records = [FlowRecord(assignment.flow, backend=state.backend) for assignment, state in writes]
+            return self._update(request, group, records, kind.lifetime_s, before_attempt=self._check_callers_wait)
+        if not self._cluster_time.is_observed:  # this host's clock may be wrong
+            self.read(group[:1])
+        request.decisions.extend(self._describe_decision(*write) for write in writes)
         records = [
-            FlowRecord(
-                assignment.flow,
-                backend=assignment.choice,
-                updated_ms=assignment.updated_ms if assignment.is_write_back else 0,
-            )
-            for assignment in group
+            FlowRecord(assignment.flow, backend=state.backend, updated_ms=self._get_timestamp_ms(state))
+            for assignment, state in writes
         ]
-        return self._update(request, group, records, ttl_s, AFFINITY_REQUEST_TIMEOUT_S)
+        return self._update(request, group, records, kind.lifetime_s)
 
-    def renew(self, group: Sequence[FlowAssignment], ttl_s: float, timeout_s: float) -> BatchResponse:
+    def renew(self, group: Sequence[FlowAssignment], lifetime_s: float, timeout_s: float) -> BatchResponse:
         request = UpdateFlowsRequest(if_present=True, fields=["deadline_ms"])
-        return self._update(request, group, [FlowRecord(assignment.flow) for assignment in group], ttl_s, timeout_s)
+        records = [FlowRecord(assignment.flow) for assignment in group]
+        return self._update(request, group, records, lifetime_s, timeout_s=timeout_s)
 
-    def probe(self, assignment: FlowAssignment, ttl_s: float) -> None:
+    def probe(self, assignment: FlowAssignment) -> None:
         """Sends a write whose condition never holds."""
         request = UpdateFlowsRequest(if_backend=_IMPOSSIBLE_BACKEND, fields=["deadline_ms"])
-        self._update(request, [assignment], [FlowRecord(assignment.flow)], ttl_s, AFFINITY_REQUEST_TIMEOUT_S)
+        self._update(request, [assignment], [FlowRecord(assignment.flow)], self._table.lifetimes.ttl_s)
+
+    def _check_callers_wait(self) -> None:
+        if self._table.is_degraded:
+            raise WriteDelayedError
+
+    def _describe_decision(self, assignment: FlowAssignment, state: BackendWrite) -> FlowDecision:
+        if isinstance(state, Restoring):
+            return FlowDecision(known_ms=state.known_ms)
+        if isinstance(state, Moving):
+            decided_ms = self._cluster_time.to_cluster_ms(state.decided_s)
+        elif state.follows_release:
+            decided_ms = _ON_ARRIVAL_MS
+        else:  # a use after another process's release starts a new session
+            decided_ms = self._cluster_time.to_cluster_ms(assignment.last_used_s)
+        return FlowDecision(decided_ms=decided_ms, known_ms=state.known_ms, guessed=True)
+
+    def _get_timestamp_ms(self, state: BackendWrite) -> int:
+        """Returns the timestamp of a delayed write for a cluster that ignores `decisions`."""
+        if isinstance(state, Restoring):
+            return state.known_ms
+        return max(self._cluster_time.to_cluster_ms(state.decided_s), state.known_ms + 1)
 
     def _update(
         self,
         request: UpdateFlowsRequest,
         group: Sequence[FlowAssignment],
         records: list[FlowRecord],
-        ttl_s: float,
-        timeout_s: float,
+        lifetime_s: float,
+        *,
+        timeout_s: float = AFFINITY_REQUEST_TIMEOUT_S,
+        before_attempt: Callable[[], None] | None = None,
     ) -> BatchResponse:
         (request.batch,) = encode_batch(records)
-        request.ttl_ms = math.ceil(ttl_s * 1000)
+        request.ttl_ms = math.ceil(lifetime_s * 1000)
+        request.await_links = True
         sent_s = self._now_s()
-        response = self._connection.write_unless_rejected(FLOW_UPDATE, request, timeout_s, error_fragments.FLOW_QUOTA)
+        response = self._connection.write_unless_rejected(FLOW_UPDATE, request, timeout_s, FLOW_QUOTA, before_attempt)
         stored = parse_lookup(FlowLookupResult(response.packed, response.index, 0))
         applied = response.applied
-        written = stored[applied.index(1)] if response.records else None
-        cluster_s = None if written is None else written.deadline_ms / 1000 - ttl_s
-        return BatchResponse(group, stored, applied, response.index, sent_s, cluster_s)
+        if response.records and (written := stored[applied.index(1)]) is not None:
+            self._cluster_time.observe(written.deadline_ms / 1000 - lifetime_s, sent_s, self._now_s())
+        return BatchResponse(group, stored, applied, response.index, response.decisions_checked)

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
+from rocinante.client.affinity.assignment import ChangeCause, ChangeNotice
+from rocinante.client.affinity.reconciler import AssignmentReconciler, StreamHistory
 from rocinante.client.affinity.stored import StoredAssignment, parse_stored
-from rocinante.client.affinity.table import AssignmentTable, StreamHistory
 from rocinante.client.connection import Connection
 from rocinante.client.flow_messages import FlowSelection
 from rocinante.client.key_types import EventKind
 from rocinante.client.mirror.flow_mirror import LocalFlowMirror
 from rocinante.client.mirror.table import MirrorTable
+from rocinante.client.transport import ClientResponseStream
 from rocinante.client.types import FlowChange
 from rocinante.errors import OutOfRange, ResourceExhausted, RocinanteError
-from rocinante.flows import Backend, FlowFilter, iter_pairs, validate_batch
+from rocinante.flows import FlowFilter, iter_pairs, validate_batch
 from rocinante.flows.key import unmap_key
 from rocinante.limits import FLOW_BATCH_RECORDS_MAX, GRPC_MESSAGE_BYTES_MAX
 from rocinante.pb.v1 import flow_pb2
@@ -32,18 +34,19 @@ class _PositionOnlyTable(MirrorTable):
 
 
 class AffinityMirror(LocalFlowMirror):
-    """Follows the cluster in the background, and reports changes to an `AssignmentTable`."""
+    """Follows the cluster in the background, and reports changes to an `AssignmentReconciler`."""
 
     def __init__(
         self,
         connection: Connection,
         selection: FlowSelection | None,
         bytes_max: int,
-        assignments: AssignmentTable,
+        reconciler: AssignmentReconciler,
         *,
         is_mirroring: bool,
     ) -> None:
-        self._assignments = assignments
+        self._reconciler = reconciler
+        self._assignments = reconciler.table
         self.overflow_error: ResourceExhausted | None = None
         self._reported_history_changes = 0
         self._had_history = False
@@ -71,10 +74,19 @@ class AffinityMirror(LocalFlowMirror):
         except RocinanteError:
             return None
 
+    def end_without_waiting(self) -> None:
+        """Ends the stream. The thread exits by itself, which takes a while if it is connecting to a dead host."""
+        self._thread = None
+        self.end()
+
     def _suspend_until_first_read(self) -> None:
         """Keeps the table of a forked child frozen, because the child's affinity starts a stream of its own."""
 
     # --- `mirror` thread
+
+    def _open_stream(self, endpoint: str) -> ClientResponseStream[flow_pb2.WatchFlowsResponse]:
+        self._request.await_links = True
+        return super()._open_stream(endpoint)
 
     def _create_table(self) -> MirrorTable:
         if self.is_mirroring:
@@ -90,29 +102,26 @@ class AffinityMirror(LocalFlowMirror):
         )
         logger.warning("%s", self.overflow_error.message)
         self._reassignments_only = True
-        self._assignments.on_mirror_dropped()
+        self._reconciler.on_mirror_dropped()
         self._drop_table()
         raise OutOfRange("the stream must restart without a mirror")
 
     def _report_change(self, change: FlowChange) -> None:
-        changes: Iterable[tuple[bytes, Backend | None]] = ((key, None) for key in change.keys)
+        pairs: list[tuple[bytes, bytes]] = [(key, b"") for key in change.keys]
         if change.batch:
             info = validate_batch(change.batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=GRPC_MESSAGE_BYTES_MAX)
-            in_use = self._assignments.assignments
-            changes = (
-                (key, stored.backend if (stored := parse_stored("", key, value)) else None)
-                for key, value in iter_pairs(change.batch, info)
-                if key in in_use
-            )
-        # A datacenter that recovers its flows deletes their temporary copies, which releases nothing.
-        is_deleted = change.kind is EventKind.DELETE and not is_recovery_origin(change.origin)
-        self._assignments.on_changed(changes, change.index, is_deleted=is_deleted)
+            pairs = list(iter_pairs(change.batch, info))
+        if self._assignments.store is not None:
+            self._reconciler.save_mirrored((key for key, _ in pairs), self._position)
+        in_use = self._assignments.assignments
+        changes = ((key, parse_stored("", key, value) if value else None) for key, value in pairs if key in in_use)
+        self._reconciler.on_changed(changes, ChangeNotice(change.index, _get_cause(change)))
 
     def _apply_response(self, response: flow_pb2.WatchFlowsResponse) -> None:
         super()._apply_response(response)
         if self._loading_table is None:
             self._had_history = bool(self._history)
-            self._assignments.on_progress(self._position)
+            self._reconciler.on_progress(self._position)
 
     def _publish_table(self, table: MirrorTable) -> None:
         is_identified = self._had_history and bool(self._history)
@@ -120,7 +129,7 @@ class AffinityMirror(LocalFlowMirror):
         if self.history_changes != self._reported_history_changes or table.index < self._position:
             self._history_of_load = StreamHistory.LOST
             if self._assignments.has_mirror:
-                self._assignments.retain_lost_records(self._iter_lost_records(table))
+                self._reconciler.retain_lost_records(self._iter_lost_records(table))
         self._reported_history_changes = self.history_changes
         self._had_history = bool(self._history)
         super()._publish_table(table)
@@ -134,7 +143,22 @@ class AffinityMirror(LocalFlowMirror):
 
     def _report_full_load(self, table: Any) -> None:
         lookup = self.find if self.is_mirroring else None
-        self._assignments.on_loaded(lookup, table.index, self._fresh_as_of_s, self._history_of_load)
+        self._reconciler.on_loaded(lookup, table.index, self._fresh_as_of_s, self._history_of_load)
+        if (store := self._assignments.store) is not None:
+            store.replace_records(self._iter_newest_records())
+
+    def _iter_newest_records(self) -> Iterator[StoredAssignment]:
+        for stored in filter(None, map(_parse_entry, self.list())):
+            if (newest := self.get(stored.key)) is not None and newest.origin == stored.origin:
+                yield stored
+
+
+def _get_cause(change: FlowChange) -> ChangeCause:
+    if change.kind is EventKind.EXPIRE or change.is_expired:
+        return ChangeCause.EXPIRY
+    # A datacenter that recovers its flows deletes their temporary copies, which releases nothing.
+    is_release = change.kind is EventKind.DELETE and not is_recovery_origin(change.origin)
+    return ChangeCause.DELETION if is_release else ChangeCause.UNSPECIFIED
 
 
 def _parse_entry(entry: Any) -> StoredAssignment | None:

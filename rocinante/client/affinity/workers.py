@@ -13,32 +13,25 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
-from typing import Final, NamedTuple
 
 from rocinante import error_fragments
 from rocinante.client import constants
-from rocinante.client.affinity.assignment import AffinityConflict, AssignmentPhase, FlowAssignment
-from rocinante.client.affinity.requests import AffinityRequests
-from rocinante.client.affinity.table import AssignmentTable, iter_batches
+from rocinante.client.affinity.assignment import AffinityConflict, FlowAssignment
+from rocinante.client.affinity.reconciler import AssignmentReconciler
+from rocinante.client.affinity.requests import (
+    AffinityRequests,
+    QueuedRelease,
+    QueuedWrite,
+    WriteDelayedError,
+    WriteKind,
+)
+from rocinante.client.affinity.states import BackendWrite, Moving, Releasing, get_pending_release, is_awaited
+from rocinante.client.affinity.table import iter_batches
 from rocinante.client.blocking_primitives import TaskAwareEvent
 from rocinante.client.retry import ClientCallContext
 from rocinante.errors import Internal, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
-from rocinante.flows import Backend
 
 logger = logging.getLogger(__name__)
-_SWEEPS_PER_TTL: Final = 6
-_TTL_STEPS: Final = 16
-"""A request has one TTL, so the rest of a delayed claim's TTL is rounded up to one of this many values."""
-
-
-class _WriteKind(NamedTuple):
-    """What the writes of one request have in common."""
-
-    expected: Backend | None
-    ttl_s: float
-    key_bytes: int
-    backend_bytes: int
-    awaits_space: bool
 
 
 class AffinityWorkers:
@@ -48,17 +41,16 @@ class AffinityWorkers:
         self,
         requests: AffinityRequests,
         caller: ClientCallContext,
-        table: AssignmentTable,
+        reconciler: AssignmentReconciler,
         *,
-        ttl_s: float,
         timeout_s: float,
         on_conflict: Callable[[AffinityConflict], object] | None,
     ) -> None:
         self._requests = requests
         self._caller = caller
         self._now_s = caller.clock
-        self._table = table
-        self._ttl_s = ttl_s
+        self._reconciler = reconciler
+        self._table = reconciler.table
         self._timeout_s = timeout_s
         self._on_conflict = on_conflict
         self._last_errors: dict[str, RocinanteError] = {}
@@ -67,8 +59,8 @@ class AffinityWorkers:
         """Set while writes wait for space."""
         self._stopped = TaskAwareEvent()
         self._backoff = caller.create_backoff()
-        self._last_written: FlowAssignment | None = None
-        """The flow with which the cluster is probed in degraded mode."""
+        self._probe_interval_s = constants.AFFINITY_PROBE_INTERVAL_S
+        self._next_probe_s = 0.0
         self._next_sweep_s = 0.0
         self._threads: list[threading.Thread] = []
 
@@ -86,7 +78,7 @@ class AffinityWorkers:
             thread.start()
 
     def flush(self, timeout_s: float) -> None:
-        """Waits for the pending writes, and then sends the renewals that later sweeps would have sent."""
+        """Waits for the pending writes, and then sends the renewals that are still owed."""
         deadline = self._caller.deadline(timeout_s)
         self._table.wait_for_writes(timeout_s)
         try:
@@ -95,20 +87,20 @@ class AffinityWorkers:
                     # Without a mirror, a record may live longer than is known, and a renewal would shorten it.
                     if not self._table.has_mirror and (remaining_s := deadline.remaining_s()):
                         self._read_flows(group, remaining_s)
-                    owed = [flow for flow in group if self._table.is_owed_renewal(flow, self._now_s())]
-                    if owed and (remaining_s := deadline.remaining_s()):
-                        self._renew_flows(owed, remaining_s)
+                    for lifetime_s, due in self._group_renewals(group).items():
+                        if remaining_s := deadline.remaining_s():
+                            self._renew_flows(due, lifetime_s, remaining_s)
         except RocinanteError as error:
             logger.warning("flow affinity could not renew its flows before closing: %s", error.message)
 
-    def stop(self) -> None:
-        """Signals both threads to stop and waits briefly for them. A thread with a request in flight exits when the
+    def stop(self, timeout_s: float) -> None:
+        """Signals both threads to stop and waits for them. A thread with a request in flight exits when the
         request completes."""
         self._stopped.set()
-        deadline = self._caller.deadline(constants.CLIENT_CLOSE_TIMEOUT_S)
+        deadline_s = self._now_s() + timeout_s
         for thread in self._threads:
             if thread is not threading.current_thread():
-                thread.join(deadline.remaining_s())
+                thread.join(max(0.0, deadline_s - self._now_s()))
 
     def _run_worker_loop(self, step: Callable[[], None]) -> None:
         while not self._table.is_closed and not self._caller.closed:
@@ -156,74 +148,90 @@ class AffinityWorkers:
         )
         started_s = self._now_s()
         if batch:
-            self._last_written = batch[-1]
             try:
                 succeeded = self._send_requests("write", self._iter_write_requests(batch))
+            except WriteDelayedError:
+                return
             finally:
                 table.finish_writes(batch)
-        elif table.is_degraded and self._last_written and not table.is_closed:
-            # Probe for recovery. Otherwise the first new flow after an outage would not wait for its claim.
-            succeeded = self._send_requests("write", [partial(self._requests.probe, self._last_written, self._ttl_s)])
+        elif table.is_degraded and table.probe_target and started_s >= self._next_probe_s and not table.is_closed:
+            succeeded = self._send_requests("write", [partial(self._probe, table.probe_target)])
         else:
             return
         if not succeeded:
             table.enter_degraded_mode()
             self._stopped.wait(self._backoff.next_delay_s())
-        elif table.is_degraded and self._now_s() - started_s < self._timeout_s:
-            self._backoff = self._caller.create_backoff()
-            self._next_sweep_s = 0.0
-            table.leave_degraded_mode()
+        elif batch and table.is_degraded and self._now_s() - started_s < self._timeout_s:
+            self._on_timely_write()
+
+    def _on_timely_write(self) -> None:
+        self._backoff = self._caller.create_backoff()
+        self._probe_interval_s = constants.AFFINITY_PROBE_INTERVAL_S
+        self._next_probe_s = 0.0
+        self._next_sweep_s = 0.0
+        self._table.leave_degraded_mode()
+
+    def _probe(self, target: FlowAssignment) -> None:
+        """Checks for recovery, so that the first new flow after an outage waits for its claim. Idle load balancers
+        must not add to an overload, so a read goes first, and slow responses lengthen the interval."""
+        for request, interval_s_max in (
+            (partial(self._requests.read, [target]), constants.CLIENT_BACKOFF_S_MAX),
+            (partial(self._requests.probe, target), constants.AFFINITY_WRITE_PROBE_INTERVAL_S_MAX),
+        ):
+            started_s = self._now_s()
+            request()
+            if self._now_s() - started_s >= self._timeout_s:
+                self._probe_interval_s = min(2 * self._probe_interval_s, interval_s_max)
+                self._next_probe_s = self._now_s() + self._probe_interval_s * self._caller.rng.uniform(0.5, 1.0)
+                return
+        self._on_timely_write()
 
     def _iter_write_requests(self, batch: Sequence[FlowAssignment]) -> Iterator[Callable[[], object]]:
         """Yields the requests for a batch. Evaluated lazily, because a flow's new assignment must be sent after the
         deletion of its old one."""
-        if releases := [assignment for assignment in batch if assignment.pending_release]:
-            yield from (partial(self._delete_flows, group) for group in _group_by_family(releases))
         now_s = self._now_s()
-        groups: dict[_WriteKind, list[FlowAssignment]] = defaultdict(list)
+        releases: dict[tuple[bool, int], list[QueuedRelease]] = defaultdict(list)
         for assignment in batch:
-            if assignment.choice is not None and not assignment.pending_release:
-                kind = _WriteKind(
-                    expected=assignment.expected_backend,
-                    ttl_s=self._get_remaining_ttl_s(assignment, now_s),
+            if (release := get_pending_release(assignment.state)) is not None:
+                releases[self._is_delayed(release, now_s), len(assignment.key)].append((assignment, release))
+        for (is_delayed, _), released in releases.items():
+            yield partial(self._delete_flows, released, is_delayed=is_delayed)
+        now_s = self._now_s()
+        get_lifetime_s = self._table.lifetimes.get_lifetime_s
+        groups: dict[WriteKind, list[QueuedWrite]] = defaultdict(list)
+        for assignment in batch:
+            if isinstance(state := assignment.state, BackendWrite):
+                kind = WriteKind(
+                    expected=state.expected,
+                    lifetime_s=get_lifetime_s(assignment, now_s, is_shared=state.expected is not None),
+                    is_delayed=self._is_delayed(state, now_s),
                     key_bytes=len(assignment.key),
-                    backend_bytes=len(assignment.choice.address),
+                    backend_bytes=len(state.backend.address),
                     awaits_space=assignment.awaits_space,
                 )
-                groups[kind].append(assignment)
+                groups[kind].append((assignment, state))
         for kind, group in groups.items():
             yield partial(self._write_assignments, group, kind)
 
-    def _get_remaining_ttl_s(self, assignment: FlowAssignment, now_s: float) -> float:
-        if assignment.expected_backend is not None:  # must not shorten a record that other processes use
-            return self._ttl_s
-        elapsed_steps = int((now_s - assignment.last_used_s) / self._ttl_s * _TTL_STEPS)
-        return self._ttl_s * max(1, _TTL_STEPS - elapsed_steps) / _TTL_STEPS
+    def _is_delayed(self, state: BackendWrite | Releasing, now_s: float) -> bool:
+        if self._table.is_degraded or not is_awaited(state):
+            return True
+        # A canceled call, or one whose decision another call has taken over, never reports its timeout.
+        return isinstance(state, (Moving, Releasing)) and now_s - (state.decided_s or 0.0) > self._timeout_s
 
-    def _delete_flows(self, group: list[FlowAssignment]) -> None:
-        """Deletes released flows. A delayed deletion skips flows that have since been assigned another backend."""
-        index = 0
-        targets = group
-        releases = [assignment.release for assignment in group if assignment.release]
-        if self._now_s() - min(release.requested_s for release in releases) > self._timeout_s:
-            response = self._requests.read(group)
-            index = response.log_index
-            targets = [
-                assignment
-                for assignment, release, stored in zip(group, releases, response.records, strict=True)
-                if stored is not None and (not release.backends or stored.backend in release.backends)
-            ]
-        self._table.on_released(group, max(index, self._requests.delete(targets)))
+    def _delete_flows(self, releases: list[QueuedRelease], *, is_delayed: bool) -> None:
+        delete = self._requests.delete_delayed if is_delayed else self._requests.delete
+        self._reconciler.on_released(releases, delete(releases))
 
-    def _write_assignments(self, group: list[FlowAssignment], kind: _WriteKind) -> None:
+    def _write_assignments(self, group: list[QueuedWrite], kind: WriteKind) -> None:
         """Sends claims or moves. If the flow table is full, sends them without creating records, which serves the
         established clients among them and shows which writes must wait for space."""
-        group = [assignment for assignment in group if assignment.phase is AssignmentPhase.PENDING]
+        group = [(assignment, state) for assignment, state in group if isinstance(assignment.state, BackendWrite)]
         if not group:
             return
         create = kind.awaits_space or self._table_full_error is None
         try:
-            response = self._requests.write(group, kind.expected, kind.ttl_s, create=create)
+            response = self._requests.write(group, kind, create=create)
         except ResourceExhausted as error:
             if not error.message.startswith(error_fragments.FLOW_QUOTA):
                 raise
@@ -232,14 +240,15 @@ class AffinityWorkers:
             self._table.on_table_full()
             if kind.awaits_space:
                 return
-            response = self._requests.write(group, kind.expected, kind.ttl_s, create=False)
-        self._table.on_written(response)
+            create = False
+            response = self._requests.write(group, kind, create=False)
+        self._reconciler.on_written(response, kind, may_create=create)
 
     # --- `affinity-renew` thread
 
     def _run_maintenance(self) -> None:
         table = self._table
-        interval_s = self._ttl_s / _SWEEPS_PER_TTL
+        interval_s = table.lifetimes.sweep_interval_s
         tick_s = min(constants.AFFINITY_TICK_S, interval_s / 2)
         table.wait_for_maintenance(max(0.0, min(tick_s, self._next_sweep_s - self._now_s())))
         self._report_conflicts()
@@ -255,7 +264,7 @@ class AffinityWorkers:
                 requests = [partial(self._refresh_flows, group) for group in _group_by_family(batch)]
                 is_available = self._send_requests("renew", requests)
             self._report_conflicts()
-        if is_available and (released := table.collect_release_checks()):
+        if is_available and (released := self._reconciler.collect_release_checks()):
             groups = chain.from_iterable(map(_group_by_family, iter_batches(released)))
             is_available = self._send_requests("renew", (partial(self._check_releases, group) for group in groups))
         if not is_available:
@@ -270,20 +279,28 @@ class AffinityWorkers:
         table = self._table
         if unknown := list(filter(table.needs_read, group)) if table.has_mirror else group:
             self._read_flows(unknown, constants.AFFINITY_REQUEST_TIMEOUT_S)
+        for lifetime_s, due in self._group_renewals(group).items():
+            self._renew_flows(due, lifetime_s, constants.AFFINITY_REQUEST_TIMEOUT_S)
+
+    def _group_renewals(self, group: list[FlowAssignment]) -> dict[float, list[FlowAssignment]]:
+        """Returns the flows that are due for renewal, by their new lifetime."""
         now_s = self._now_s()
-        if due := [assignment for assignment in group if table.is_renewal_due(assignment, now_s)]:
-            self._renew_flows(due, constants.AFFINITY_REQUEST_TIMEOUT_S)
+        renewals: dict[float, list[FlowAssignment]] = defaultdict(list)
+        for assignment in group:
+            if self._table.is_renewal_due(assignment, now_s):
+                renewals[self._table.lifetimes.get_lifetime_s(assignment, now_s)].append(assignment)
+        return renewals
 
     def _check_releases(self, group: list[FlowAssignment]) -> None:
-        self._table.on_releases_checked(self._requests.read(group))
+        self._reconciler.on_releases_checked(self._requests.read(group))
 
     def _read_flows(self, group: list[FlowAssignment], timeout_s: float) -> None:
         stream_index = self._table.stream_index
-        self._table.on_refreshed(self._requests.read(group, timeout_s), stream_index, is_read=True)
+        self._reconciler.on_refreshed(self._requests.read(group, timeout_s), stream_index, is_read=True)
 
-    def _renew_flows(self, group: list[FlowAssignment], timeout_s: float) -> None:
+    def _renew_flows(self, group: list[FlowAssignment], lifetime_s: float, timeout_s: float) -> None:
         stream_index = self._table.stream_index
-        self._table.on_refreshed(self._requests.renew(group, self._ttl_s, timeout_s), stream_index, is_read=False)
+        self._reconciler.on_refreshed(self._requests.renew(group, lifetime_s, timeout_s), stream_index, is_read=False)
 
     def _report_conflicts(self) -> None:
         while self._table.conflicts:

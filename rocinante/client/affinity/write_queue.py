@@ -6,6 +6,7 @@ from collections import OrderedDict
 
 from rocinante.client import constants
 from rocinante.client.affinity.assignment import FlowAssignment
+from rocinante.client.affinity.states import Claim, Restoring
 
 
 class WriteQueue:
@@ -39,13 +40,13 @@ class WriteQueue:
     def add(self, assignment: FlowAssignment) -> None:
         if assignment.awaits_space:
             self._rejected[assignment.key] = assignment
-            self._rejected.move_to_end(assignment.key, last=not assignment.updated_ms)
-        elif assignment.failed_backends or assignment.pending_release:
-            self._changes[assignment.key] = assignment
-        elif assignment.updated_ms:
+            self._rejected.move_to_end(assignment.key, last=not assignment.state.known_ms)
+        elif isinstance(assignment.state, Claim):
+            self._claims[assignment.key] = assignment
+        elif isinstance(assignment.state, Restoring):
             self._write_backs[assignment.key] = assignment
         else:
-            self._claims[assignment.key] = assignment
+            self._changes[assignment.key] = assignment
 
     def discard(self, key: bytes) -> None:
         for queue in self._by_priority:

@@ -103,7 +103,7 @@ def test_affinity_catches_up_after_gap_in_stream(fleet: Fleet, mirror: bool) -> 
 def test_affinity_adopts_flow_that_expired_and_was_claimed_anew(fleet: Fleet, mirror: bool) -> None:
     first, second = (start(fleet, ttl=30, mirror=mirror) for _ in range(2))
     first.assign(0, A)
-    fleet.run(30.05)
+    fleet.run(45.05)
     winner = second.assign(0, B)
     fleet.run(0.1)
     assert first.assign(0, C) == winner
@@ -145,15 +145,22 @@ def test_late_lookup_renews_flow_before_it_expires(fleet: Fleet, mirror: bool, c
 
 
 @BOTH_MODES
-def test_close_renews_flows_used_since_their_last_renewal(fleet: Fleet, mirror: bool) -> None:
+@pytest.mark.parametrize("idle_s", [3, 7])
+@pytest.mark.parametrize("is_graceful", [True, False], ids=["closed", "killed"])
+def test_flow_lives_one_to_two_ttl_after_last_lookup(
+    fleet: Fleet, mirror: bool, idle_s: float, is_graceful: bool
+) -> None:
     balancer = start(fleet, ttl=12, mirror=mirror)
     balancer.assign(0, A)
-    balancer.assign(1, A)
-    fleet.run(3)
-    balancer.assign(0, A)
-    balancer.stop(is_graceful=True)
-    fleet.run(11.5)
-    assert (stored(fleet, 0), stored(fleet, 1)) == (A, None)
+    fleet.run(idle_s)
+    assert known(balancer, 1) == [A]
+    if idle_s > 6 and not is_graceful:
+        fleet.run(0.05)  # the lookup has started a renewal
+    balancer.stop(is_graceful=is_graceful)
+    fleet.run(11.9)
+    assert stored(fleet, 0) == A
+    fleet.run(12)
+    assert stored(fleet, 0) is None
 
 
 @BOTH_MODES
@@ -219,7 +226,7 @@ def test_mirror_writes_back_flows_of_stopped_balancer_with_rest_of_ttl(fleet: Fl
     fleet.run(4)
     replace_disk(fleet, Disk.EMPTY)
     assert (stored(fleet, 0), second.affinity.stats.write_backs) == (A, 1)
-    fleet.run(8.5)
+    fleet.run(16.5)
     assert stored(fleet, 0) is None
 
 
@@ -275,7 +282,7 @@ def test_full_table_serves_established_clients(fleet: Fleet, mirror: bool) -> No
     fleet.sites[0].free_table()
     fleet.run(2)
     assert (stored(fleet, 10), stored(fleet, 39), balancer.affinity.problem) == (C, B, None)
-    fleet.run(7.5)
+    fleet.run(15.5)
     assert stored(fleet, 39) is None, "a delayed claim gets only the rest of its TTL"
 
 

@@ -1,0 +1,61 @@
+"""Pure functions that classify what the cluster has for a flow."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from rocinante.client.affinity.assignment import ChangeCause, FlowAssignment
+from rocinante.client.affinity.clock import ClusterTimeEstimate
+from rocinante.client.affinity.events import On
+from rocinante.client.affinity.states import Moving, Releasing, Restoring, State
+from rocinante.client.affinity.stored import StoredAssignment
+
+_EXPIRED_RAISE_MS_MAX: Final = 10
+"""A write-back over its own expired record gets a timestamp that is up to 2 ms later each time, without any release."""
+
+
+def classify_record(state: State, stored: StoredAssignment, clock: ClusterTimeEstimate) -> On:
+    """Returns SAME, NEWER or OLDER."""
+    if stored.backend == state.backend:
+        return On.SAME
+    if isinstance(state, Moving) and stored.backend in state.failed:
+        return On.NEWER if state.has_returned and _is_later(stored, state, clock) else On.OLDER
+    return On.OLDER if stored.updated_ms < state.known_ms else On.NEWER
+
+
+def classify_absence(cause: ChangeCause, *, is_past_deadline: bool, has_mirror: bool) -> On:
+    """Returns DELETED, EXPIRED or VANISHED."""
+    if cause is ChangeCause.DELETION or (cause is ChangeCause.GAP and not is_past_deadline):
+        return On.DELETED
+    # Without a mirror, the stream reports every deletion but no expiry.
+    return On.EXPIRED if cause is ChangeCause.EXPIRY or is_past_deadline or not has_mirror else On.VANISHED
+
+
+def is_outdated(assignment: FlowAssignment, stored: StoredAssignment | None, index: int, now_s: float) -> bool:
+    """Returns whether to discard the result of a read or a renewal.
+
+    It can come from a restored cluster before the stream has noticed the restore. It must not erase what this process
+    will have to write back, so an earlier decision counts only once the stream has reported a change."""
+    if (notice := assignment.notice) is not None:
+        return index < max(assignment.index, notice.log_index)
+    state = assignment.state
+    is_earlier = stored is not None and stored.updated_ms < state.known_ms and stored.backend != state.backend
+    return index < assignment.index or (is_earlier and now_s < assignment.expires_s)
+
+
+def is_ended_by(release: Releasing, stored: StoredAssignment, clock: ClusterTimeEstimate) -> bool:
+    """Returns whether a delayed release applies to a record. It spares other backends and later sessions."""
+    return (not release.backends or stored.backend in release.backends) and not _is_later(stored, release, clock)
+
+
+def looks_revived(state: State, written: StoredAssignment) -> bool:
+    """Returns whether a write-back may have recreated a flow that was released while this process could not see it.
+    Before cluster version 7, such a write succeeds, with a timestamp that is raised to outrank the tombstone."""
+    is_recreated = isinstance(state, Restoring) and state.follows_loss and state.expected is None
+    is_raised = written.updated_ms > state.known_ms + _EXPIRED_RAISE_MS_MAX
+    return is_recreated and is_raised and written.backend == state.backend and not written.has_other_state
+
+
+def _is_later(stored: StoredAssignment, decision: Moving | Releasing, clock: ClusterTimeEstimate) -> bool:
+    decided_ms = 0 if decision.decided_s is None else clock.to_cluster_ms(decision.decided_s)
+    return stored.updated_ms > max(decided_ms, decision.known_ms)

@@ -1,0 +1,308 @@
+"""The state machine of a flow in an affinity: a pure function of a state (`states.py`) and an event (`events.py`).
+
+`TRANSITIONS`, at the end of this module, is the only definition. Each row lists every kind of event once, so a new
+state or event needs a decision for each of its cells. `_keep` marks the events that change nothing or cannot occur.
+
+These are the usual paths:
+
+    new flow           Unknown -> Claiming -> Confirmed
+    during an outage   Unknown -> Claiming -> Guessed -> Confirmed
+    failed backend     Confirmed -> Moving -> Confirmed
+    release            Confirmed -> Releasing -> Released -> Unknown
+    expiry in use      Confirmed -> Missing -> Restoring -> Confirmed
+    loss of data       Confirmed -> Unverified -> Restoring -> Confirmed
+    restart            Unknown -> Recalled -> Confirmed
+
+A step has one explicit effect, the conflict to report. `AssignmentTable` derives all others from the new state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+from rocinante.client.affinity.assignment import ConflictReason
+from rocinante.client.affinity.events import Event, On
+from rocinante.client.affinity.states import (
+    BackendWrite,
+    Claiming,
+    Confirmed,
+    Dormant,
+    Guessed,
+    Missing,
+    Moving,
+    Recalled,
+    Recorded,
+    Released,
+    Releasing,
+    Replacing,
+    Restoring,
+    State,
+    Unknown,
+    Unverified,
+    is_awaited,
+)
+
+
+class Step(NamedTuple):
+    state: State
+    conflict: ConflictReason | None = None
+    """Set if the step replaces a backend that the application may have used."""
+
+
+def step(state: State, event: Event) -> Step:
+    """Returns the result of an event. An event without effect returns the same state object."""
+    return _CELLS[type(state)][event.kind](state, event)
+
+
+def _keep(state: State, _event: Event) -> Step:
+    return Step(state)
+
+
+def _forget(_state: State, _event: Event) -> Step:
+    return Step(Unknown())
+
+
+def _adopt(state: State, event: Event) -> Step:
+    record = event.record
+    assert record is not None
+    confirmed = Confirmed(record.backend, record.updated_ms, record.origin)
+    if state.backend in (record.backend, None) or is_awaited(state):
+        return Step(confirmed)
+    if isinstance(state, Confirmed):
+        return Step(confirmed, event.reason)
+    return Step(confirmed, ConflictReason.LOST if isinstance(state, Recorded) else ConflictReason.FALLBACK)
+
+
+# --- claims and moves
+
+
+def _claim(state: State, event: Event) -> Step:
+    assert event.choice is not None
+    return Step(Claiming(event.choice, event.now_s, follows_release=isinstance(state, Released)))
+
+
+def _claim_again(state: Claiming, _event: Event) -> Step:
+    """Repeats a claim whose caller still waits, and which is therefore later than any release."""
+    return Step(replace(state, follows_release=True))
+
+
+def _guess(state: Claiming, _event: Event) -> Step:
+    return Step(Guessed(state.backend, state.decided_s, state.follows_release, state.expected))
+
+
+def _move(state: State, event: Event) -> Step:
+    assert event.choice is not None
+    assert event.failed is not None
+    failed = frozenset((event.failed, *(state.failed if isinstance(state, Moving) else ())))
+    return Step(Moving(event.choice, event.now_s, state.known_ms, failed, event.failed))
+
+
+def _stop_waiting(state: Moving | Releasing, _event: Event) -> Step:
+    return Step(replace(state, has_returned=True))
+
+
+def _overwrite(state: BackendWrite, event: Event) -> Step:
+    assert event.record is not None
+    return Step(replace(state, expected=event.record.backend))
+
+
+def _outrank(state: Moving | Releasing, event: Event) -> Step:
+    """Makes a decision outrank this process's previous write, which may have been stamped after it."""
+    assert event.record is not None
+    return Step(replace(state, known_ms=max(state.known_ms, event.record.updated_ms)))
+
+
+# --- releases
+
+
+def _release(state: State, event: Event) -> Step:
+    backends = {state.backend}
+    for part in (state.release, state.successor) if isinstance(state, Replacing) else (state,):
+        if isinstance(part, Moving):
+            backends |= part.failed
+        elif isinstance(part, Releasing):
+            backends |= part.backends
+    return Step(Releasing(event.now_s, state.known_ms, frozenset(filter(None, backends))))
+
+
+def _release_again(_state: State, event: Event) -> Step:
+    assert event.record is not None
+    return Step(Releasing(None, event.record.updated_ms, frozenset([event.record.backend]), has_returned=True))
+
+
+def _finish_release(_state: Releasing, _event: Event) -> Step:
+    return Step(Released())
+
+
+def _step_successor(state: Releasing | Replacing, event: Event) -> Step:
+    """Applies an event to the assignment that follows a pending release."""
+    release, previous = (state.release, state.successor) if isinstance(state, Replacing) else (state, Released())
+    successor = step(previous, event).state
+    assert isinstance(successor, Claiming | Guessed | Moving)
+    return Step(Replacing(release, successor))
+
+
+def _step_release(state: Replacing, event: Event) -> Step:
+    release = step(state.release, event).state
+    assert isinstance(release, Releasing)
+    return Step(Replacing(release, state.successor))
+
+
+def _start_successor(state: Replacing, _event: Event) -> Step:
+    """Continues after the release. The cluster never saw a backend that has failed since, so a move is a claim."""
+    successor = state.successor
+    claim = Claiming if is_awaited(successor) else Guessed
+    return Step(claim(successor.backend, successor.decided_s, follows_release=True))
+
+
+# --- saved, expired and lost records
+
+
+def _become(target: type[Confirmed | Unverified | Missing | Dormant | Restoring]) -> Callable[[Recorded, Event], Step]:
+    return lambda state, _event: Step(target(state.backend, state.known_ms))
+
+
+def _recall(_state: Unknown, event: Event) -> Step:
+    assert event.record is not None
+    return Step(Recalled(event.record.backend, event.record.updated_ms))
+
+
+def _keep_if_in_use(state: Recalled, _event: Event) -> Step:
+    return Step(Missing(state.backend, state.known_ms) if state.is_in_use else Unknown())
+
+
+def _restore_lost(state: Recorded, event: Event) -> Step:
+    expected = None if event.record is None else event.record.backend
+    return Step(Restoring(state.backend, state.known_ms, follows_loss=True, expected=expected))
+
+
+_FOUND: Final = On.SAME | On.NEWER | On.OLDER
+_ABSENT: Final = On.DELETED | On.EXPIRED | On.VANISHED
+_USED: Final = On.LOOKUP | On.RECALL | On.CLAIM
+_WRITE_RESULT: Final = On.REVIVED | On.PRECEDED | On.REFUSED | On.RELEASED
+_STREAM: Final = On.LOST | On.CAUGHT_UP
+
+TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = {
+    Unknown: {
+        On.RECALL: _recall,
+        On.CLAIM: _claim,
+        On.MOVE: _move,
+        On.RELEASE: _release,
+        _FOUND: _adopt,
+        On.REVIVED: _release_again,
+        On.LOOKUP | On.FALLBACK | On.PRECEDED | _ABSENT | On.REFUSED | On.RELEASED | _STREAM | On.IDLE: _keep,
+    },
+    Claiming: {
+        On.MOVE: _move,
+        On.RELEASE: _release,
+        On.FALLBACK: _guess,
+        On.SAME | On.NEWER: _adopt,
+        On.OLDER: _overwrite,
+        On.REFUSED: _claim_again,
+        On.IDLE: _forget,
+        _USED | On.REVIVED | On.PRECEDED | _ABSENT | On.RELEASED | _STREAM: _keep,
+    },
+    Guessed: {
+        On.MOVE: _move,
+        On.RELEASE: _release,
+        On.SAME | On.NEWER: _adopt,
+        On.OLDER: _overwrite,
+        On.REFUSED | On.IDLE: _forget,
+        _USED | On.FALLBACK | On.REVIVED | On.PRECEDED | _ABSENT | On.RELEASED | _STREAM: _keep,
+    },
+    Moving: {
+        On.MOVE: _move,
+        On.RELEASE: _release,
+        On.FALLBACK: _stop_waiting,
+        On.SAME | On.NEWER: _adopt,
+        On.OLDER: _overwrite,
+        On.PRECEDED: _outrank,
+        On.REFUSED | On.IDLE: _forget,
+        _USED | On.REVIVED | _ABSENT | On.RELEASED | _STREAM: _keep,
+    },
+    Releasing: {
+        On.CLAIM | On.MOVE: _step_successor,
+        On.RELEASE: _release,
+        On.FALLBACK: _stop_waiting,
+        On.PRECEDED: _outrank,
+        On.RELEASED: _finish_release,
+        On.IDLE: _forget,
+        On.LOOKUP | On.RECALL | _FOUND | On.REVIVED | _ABSENT | On.REFUSED | _STREAM: _keep,
+    },
+    Replacing: {
+        On.MOVE | On.FALLBACK: _step_successor,
+        On.RELEASE: _release,
+        On.PRECEDED: _step_release,
+        On.RELEASED: _start_successor,
+        On.IDLE: _forget,
+        _USED | _FOUND | On.REVIVED | _ABSENT | On.REFUSED | _STREAM: _keep,
+    },
+    Released: {
+        On.CLAIM: _claim,
+        On.MOVE: _move,
+        On.RELEASE: _release,
+        On.CAUGHT_UP | On.IDLE: _forget,
+        On.LOOKUP | On.RECALL | On.FALLBACK | _FOUND | _ABSENT | _WRITE_RESULT | On.LOST: _keep,
+    },
+    Confirmed: {
+        On.MOVE: _move,
+        On.RELEASE: _release,
+        _FOUND: _adopt,
+        On.DELETED | On.IDLE: _forget,
+        On.EXPIRED: _become(Missing),
+        On.VANISHED: _become(Dormant),
+        On.LOST: _become(Unverified),
+        _USED | On.FALLBACK | _WRITE_RESULT | On.CAUGHT_UP: _keep,
+    },
+    Recalled: {
+        On.MOVE: _move,
+        On.RELEASE: _release,
+        On.FALLBACK: _become(Confirmed),
+        _FOUND: _adopt,
+        On.DELETED | On.VANISHED | On.IDLE: _forget,
+        On.EXPIRED: _keep_if_in_use,
+        On.LOST: _become(Unverified),
+        _USED | _WRITE_RESULT | On.CAUGHT_UP: _keep,
+    },
+    Unverified: {
+        On.MOVE: _move,
+        On.RELEASE: _release,
+        On.SAME | On.NEWER: _adopt,
+        On.OLDER | On.EXPIRED | On.VANISHED: _restore_lost,
+        On.DELETED | On.IDLE: _forget,
+        _USED | On.FALLBACK | _WRITE_RESULT | _STREAM: _keep,
+    },
+    Missing: {
+        On.MOVE: _move,
+        On.RELEASE: _release,
+        _FOUND: _adopt,
+        On.DELETED | On.IDLE: _forget,
+        On.LOST: _become(Unverified),
+        On.CAUGHT_UP: _become(Restoring),
+        _USED | On.FALLBACK | On.EXPIRED | On.VANISHED | _WRITE_RESULT: _keep,
+    },
+    Dormant: {
+        On.LOOKUP: _become(Missing),
+        On.MOVE: _move,
+        On.RELEASE: _release,
+        _FOUND: _adopt,
+        On.DELETED | On.IDLE: _forget,
+        On.LOST: _become(Unverified),
+        On.RECALL | On.CLAIM | On.FALLBACK | On.EXPIRED | On.VANISHED | _WRITE_RESULT | On.CAUGHT_UP: _keep,
+    },
+    Restoring: {
+        On.MOVE: _move,
+        On.RELEASE: _release,
+        On.SAME | On.NEWER: _adopt,
+        On.OLDER: _overwrite,
+        On.REVIVED: _release_again,
+        On.DELETED | On.REFUSED | On.IDLE: _forget,
+        On.LOST: _restore_lost,
+        _USED | On.FALLBACK | On.PRECEDED | On.EXPIRED | On.VANISHED | On.RELEASED | On.CAUGHT_UP: _keep,
+    },
+}
+_CELLS: Final = {
+    state: {kind: transition for kinds, transition in row.items() for kind in kinds}
+    for state, row in TRANSITIONS.items()
+}
