@@ -76,6 +76,8 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
         """Set when no new calls can start on this connection."""
         self.closed = asyncio.Event()
         """Set when the connection has closed."""
+        self.is_closed_by_client = False
+        """Whether the client's host closed the connection, as it does when the process ends. False after a timeout."""
         self._eviction_reason = ""
 
     # --- event loop callbacks
@@ -128,6 +130,8 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
             self.transport.resume_reading()
 
     def connection_lost(self, error: Exception | None) -> None:
+        was_closing = self._closed_at_s is not None or self.drained.is_set() or bool(self._eviction_reason)
+        self.is_closed_by_client = not was_closing and (error is None or isinstance(error, ConnectionError))
         self._server.connections.discard(self)
         super().connection_lost(error)
         self.drained.set()

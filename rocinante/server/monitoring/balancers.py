@@ -6,6 +6,8 @@ the reports to its peers in one batch per second (`NodeInfo.balancers`). Every n
 A balancer that stops reporting is listed as silent, unless that is no evidence of a fault:
 
 - It closed. Its entry remains as a tombstone, because an earlier report may still arrive through another node.
+- Its host closed the connection of its last report, so the process has ended. An affinity has no signal handler that
+  could report a SIGTERM. If the process still runs, its next report lists it again.
 - A new process with its name started on its host after its last report. Each new process replaces only one.
 - This node missed a batch since its last report, which may have said that it closed."""
 
@@ -33,6 +35,8 @@ from rocinante.pb.v1 import cluster_pb2 as pb
 from rocinante.server.monitoring import constants
 
 _SILENT_S: Final = AGENT_SILENT_MS / 1000
+_PRESUMED_EXIT_S: Final = _SILENT_S - 5
+"""If the transport hides its connections, silence counts as an exit after this time, which leaves time to relay it."""
 
 
 @dataclass(slots=True)
@@ -44,6 +48,8 @@ class _Entry:
     has_closed: bool = False
     may_have_closed: bool = False
     has_replaced_another: bool = False
+    direct_report: _DirectReport | None = None
+    """Set if the balancer sent its last report to this node."""
 
     @property
     def started_s(self) -> float:
@@ -51,6 +57,11 @@ class _Entry:
 
     def view_at(self, now_s: float) -> AgentView:
         return replace(self.view, heard_ms=int(1000 * (now_s - self.heard_s)))
+
+
+class _DirectReport(NamedTuple):
+    request: pb.TellAgentRequest
+    has_exited: Callable[[], bool] | None
 
 
 class _RelayPosition(NamedTuple):
@@ -73,27 +84,41 @@ class BalancerRegistry:
         self._sequence = 0
         self._relay_positions: dict[int, _RelayPosition] = {}
 
-    def record_report(self, request: pb.TellAgentRequest) -> None:
-        """Stores a report that a balancer sent to this node, and queues it for the peers. Raises InvalidArgument."""
+    def record_report(self, request: pb.TellAgentRequest, has_exited: Callable[[], bool] | None = bool) -> None:
+        """Stores a report that a balancer sent to this node, and queues it for the peers. Raises InvalidArgument.
+
+        `has_exited` returns whether the balancer has closed the connection. It is None if the transport cannot tell."""
         now_s = self._clock()
         with self._lock:
-            self._store(request, now_s)
-            size = request.ByteSize()
-            if self._unrelayed_bytes + size <= constants.BALANCER_RELAY_BYTES_MAX:
-                self._unrelayed.append((request, now_s))
-                self._unrelayed_bytes += size
-            else:
-                self._sequence += 1  # tells the peers that they missed a report
+            self._store(request, now_s, None if request.ends else _DirectReport(request, has_exited))
+            self._queue_for_peers(request, now_s)
 
-    def _store(self, request: pb.TellAgentRequest, heard_s: float) -> None:
+    def _queue_for_peers(self, request: pb.TellAgentRequest, now_s: float) -> None:
+        size = request.ByteSize()
+        if self._unrelayed_bytes + size <= constants.BALANCER_RELAY_BYTES_MAX:
+            self._unrelayed.append((request, now_s))
+            self._unrelayed_bytes += size
+        else:
+            self._sequence += 1  # tells the peers that they missed a report
+
+    def _detect_exits(self, now_s: float) -> None:
+        for entry in self._entries.values():
+            if (report := entry.direct_report) is None:
+                continue
+            if report.has_exited() if report.has_exited else now_s - entry.heard_s > _PRESUMED_EXIT_S:
+                entry.has_closed = True
+                entry.direct_report = None
+                self._queue_for_peers(pb.TellAgentRequest(balancer=report.request.balancer, ends=True), now_s)
+
+    def _store(self, request: pb.TellAgentRequest, heard_s: float, direct_report: _DirectReport | None = None) -> None:
         view = agent_from_message(request.balancer)
         validate_agent_report(view)
         if view.kind != BALANCER_KIND:
             raise InvalidArgument("balancer.kind", f"must be {BALANCER_KIND!r}, got {view.kind!r}")
         previous = self._entries.get(view.instance)
-        if previous is not None and (previous.has_closed or view.up_ms < previous.view.up_ms):
+        if previous is not None and (view.up_ms, request.ends) < (previous.view.up_ms, previous.has_closed):
             return
-        entry = _Entry(view, heard_s, last_ready_s=heard_s, has_closed=request.ends)
+        entry = _Entry(view, heard_s, last_ready_s=heard_s, has_closed=request.ends, direct_report=direct_report)
         if previous is not None:
             del self._entries[view.instance]
             entry.has_replaced_another = previous.has_replaced_another
@@ -114,6 +139,7 @@ class BalancerRegistry:
         """Returns the encoded reports that arrived since the last call, which must be sent to all peers."""
         with self._lock:
             now_s = self._clock()
+            self._detect_exits(now_s)
             self._sequence += bool(self._unrelayed)
             relay = pb.BalancerRelay(
                 sequence=self._sequence,
@@ -166,6 +192,7 @@ class BalancerRegistry:
 
     def _list_entries(self, now_s: float) -> list[_Entry]:
         with self._lock:
+            self._detect_exits(now_s)
             silent = []
             for entry in [entry for entry in self._entries.values() if now_s - entry.heard_s > _SILENT_S]:
                 if entry.has_closed or entry.may_have_closed or now_s - entry.heard_s > constants.BALANCER_REPORT_TTL_S:

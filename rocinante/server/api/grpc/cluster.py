@@ -17,6 +17,7 @@ from rocinante.formats.agents import BALANCER_KIND, agent_from_message, validate
 from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.formats.health import ClusterEvent, Incident, metrics_to_message
 from rocinante.identity import format_endpoint
+from rocinante.net.server_call import IncomingCall
 from rocinante.pb.v1 import admin_pb2, monitoring_pb2
 from rocinante.pb.v1 import cluster_pb2 as pb
 from rocinante.server.api.grpc import constants
@@ -101,11 +102,13 @@ class ClusterService(GrpcService):
         await cluster.close_session(ctx, request.session)
         return pb.CloseSessionResponse()
 
-    async def report_agent(self, _ctx: GrpcContext, request: pb.TellAgentRequest) -> pb.TellAgentResponse:
+    async def report_agent(self, ctx: GrpcContext, request: pb.TellAgentRequest) -> pb.TellAgentResponse:
         if request.agent.kind == BALANCER_KIND:
             request = pb.TellAgentRequest(balancer=request.agent, ends=request.ends)
         if request.HasField("balancer"):
-            self._node.balancers.record_report(request)
+            call = ctx.incoming
+            has_exited = (lambda: call.protocol.is_closed_by_client) if isinstance(call, IncomingCall) else None
+            self._node.balancers.record_report(request, has_exited)
             return pb.TellAgentResponse()
         view = agent_from_message(request.agent)
         validate_agent_report(view)

@@ -144,3 +144,19 @@ def test_invalid_reports_are_rejected(nodes: Nodes) -> None:
     relay = BalancerRelay(reports=[TellAgentRequest(), gateway, make_report(2)], ages_ms=[0, 0, 0])
     nodes.peer.record_relay(1, relay.SerializeToString())
     assert [view.instance for view in nodes.peer.list_reports()] == [2]
+
+
+def test_closed_connection_removes_balancer_until_its_next_report(nodes: Nodes) -> None:
+    nodes.first.record_report(make_report(1, up_ms=1_000), lambda: True)
+    nodes.advance(1)
+    assert nodes.first.list_reports() == nodes.peer.list_reports() == []
+    nodes.report(1, up_ms=2_000)
+    nodes.advance(1)
+    assert len(nodes.first.list_reports()) == len(nodes.peer.list_reports()) == 1
+
+
+def test_silence_raises_no_alert_if_transport_hides_connections(nodes: Nodes) -> None:
+    nodes.first.record_report(make_report(1), None)
+    nodes.advance(20)
+    assert len(nodes.peer.list_reports()) == 1
+    assert not any(nodes.alerts() for _ in range(60))
