@@ -36,8 +36,8 @@ AFFINITY: Final = (
         (
             "client/affinity/write_queue.py",
             "if assignment.awaits_space:",
-            "if assignment.awaits_space or (self._rejected and (assignment.updated_ms or assignment.release)):",
+            "if assignment.awaits_space or (self._rejected and not isinstance(assignment.state, Claim)):",
         ),
-        ("client/affinity/write_queue.py", "last=not assignment.updated_ms", "last=True"),
+        ("client/affinity/write_queue.py", "last=not assignment.state.known_ms", "last=True"),
     ),
 )

@@ -514,3 +514,21 @@ def test_affinity_forked_during_outage_keeps_backends_of_parent(client: Client, 
         with copy.copy(parent) as child:
             child.after_fork()
             assert [child.get_or_assign(make_flow(n), lambda: A) for n in range(3)] == [B, B, A]
+
+
+def test_affinity_release_does_not_wait_for_choose_in_another_thread(client: Client) -> None:
+    choosing, released = threading.Event(), threading.Event()
+
+    def choose_after_release() -> str:
+        choosing.set()
+        assert released.wait(WAIT_TIMEOUT_S)
+        return B
+
+    with open_affinity(client) as affinity, ThreadPoolExecutor(2) as pool:
+        affinity.get_or_assign(make_flow(0), lambda: A)
+        slow = pool.submit(affinity.get_or_assign, make_flow(1), choose_after_release)
+        assert choosing.wait(WAIT_TIMEOUT_S)
+        serial = pool.submit(affinity.get_or_assign, make_flow(2), lambda: C if released.is_set() else A)
+        affinity.release(make_flow(0))
+        released.set()
+        assert (slow.result(), serial.result(), stored_backend(client)) == (B, C, None)

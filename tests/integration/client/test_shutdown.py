@@ -76,3 +76,23 @@ def test_unwritten_records_are_logged_on_exit(free_port: int, tmp_path: Path) ->
     result = run_program(tmp_path, "end of script", f"127.0.0.1:{free_port}", PATIENCE="0.5")
     assert "flow writer could not write all buffered records before exit" in result.stderr
     assert len(result.stderr.splitlines()) == 1
+
+
+GRACEFUL_PROGRAM = """
+import signal, sys
+from rocinante.client import Client
+client = Client(sys.argv[1])
+affinity = client.flows.affinity()
+assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+writer = client.flows.writer()
+previous = signal.signal(signal.SIGTERM, lambda *arguments: previous(*arguments))
+for _ in range(2):  # the library's handler would end the process at once on the second signal
+    signal.raise_signal(signal.SIGTERM)
+print("drained")
+"""
+
+
+def test_sigterm_is_left_to_application_that_chains_its_handler(single_node: InProcessCluster) -> None:
+    command = [sys.executable, "-c", GRACEFUL_PROGRAM, single_node.endpoints[0]]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout, result.stderr) == (0, "drained\n", "")
