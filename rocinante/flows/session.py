@@ -2,7 +2,8 @@
 
     protocol     253, which RFC 3692 reserves for experiments
     source       the byte 0xff, then the first 15 bytes of SHA-256(service, a zero byte, key)
-    destination  the service's name in ASCII, padded with zero bytes to 16
+    destination  the service's name in ASCII, padded with zero bytes to 16. A longer name is abbreviated to its first
+                 8 characters, `~`, and the first 7 hexadecimal digits of its SHA-256
     ports        0
     zone         64999
 
@@ -33,7 +34,9 @@ _ADDRESS_BYTES: Final = 16
 _HASH_PREFIX: Final = b"\xff"
 _DISPLAYED_HASH_BYTES: Final = 6
 _LISTING_PORT: Final = 1
-_SERVICE_PATTERN: Final = re.compile(r"[A-Za-z][A-Za-z0-9._-]{0,15}")
+_SERVICE_PATTERN: Final = re.compile(r"[A-Za-z][A-Za-z0-9._-]{0,62}")
+_STORED_NAME_PATTERN: Final = re.compile(r"[A-Za-z]([A-Za-z0-9._-]{0,15}|[A-Za-z0-9._-]{7}~[0-9a-f]{7})")
+_ABBREVIATED_CHARACTERS: Final = 8
 
 
 def session_flow(service: str, key: str | bytes) -> FlowTuple:
@@ -64,11 +67,19 @@ def _hash_key(service: str, key: str | bytes) -> bytes:
 
 def listing_flow(service: str, backend: Backend) -> FlowTuple:
     """Returns the flow that exists while an affinity agent lists the backend for the service."""
-    return session_flow(service, str(backend))._replace(source_port=_LISTING_PORT)
+    return listing_flow_by_hash(service, _hash_key(service, str(backend)))
+
+
+def listing_flow_by_hash(service: str, source: bytes) -> FlowTuple:
+    """Returns the listing with this source address."""
+    return FlowTuple(SESSION_ZONE, SESSION_PROTOCOL, source, _LISTING_PORT, _pack_service(service), 0)
 
 
 def service_address(service: str) -> str:
-    """Returns the `address` filter that selects the sessions of a service. Raises FlowError."""
+    """Returns the `address` filter that selects the sessions of a service. A long name may be abbreviated as in
+    flow listings. Raises FlowError."""
+    if isinstance(service, str) and _STORED_NAME_PATTERN.fullmatch(service):
+        return format_address(service.encode().ljust(_ADDRESS_BYTES, b"\0"))
     return format_address(_pack_service(service))
 
 
@@ -76,7 +87,9 @@ def service_address(service: str) -> str:
 def _pack_service(service: str) -> bytes:
     if not (isinstance(service, str) and _SERVICE_PATTERN.fullmatch(service)):
         # The value is omitted, because it is the key if the arguments were swapped.
-        raise FlowError("service", "must be at most 16 letters, digits, '.', '_' and '-', starting with a letter")
+        raise FlowError("service", "must be at most 63 letters, digits, '.', '_' and '-', starting with a letter")
+    if len(service) > _ADDRESS_BYTES:
+        service = f"{service[:_ABBREVIATED_CHARACTERS]}~{sha256(service.encode()).hexdigest()}"[:_ADDRESS_BYTES]
     return service.encode().ljust(_ADDRESS_BYTES, b"\0")
 
 
@@ -95,7 +108,7 @@ def label_session(flow: FlowTuple) -> FlowLabels | None:
     if not flow.source.startswith(_HASH_PREFIX):
         flow = flow.turned()
     service = flow.destination.rstrip(b"\0").decode("latin-1")
-    if not (flow.source.startswith(_HASH_PREFIX) and _SERVICE_PATTERN.fullmatch(service)):
+    if not (flow.source.startswith(_HASH_PREFIX) and _STORED_NAME_PATTERN.fullmatch(service)):
         return None
     kind = "listing" if flow.source_port == _LISTING_PORT else "session"
     return FlowLabels(kind, f"#{flow.source[1 : 1 + _DISPLAYED_HASH_BYTES].hex()}", service)

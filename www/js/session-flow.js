@@ -3,18 +3,20 @@ import { formatEndpoint } from "./format.js";
 import { viewUrl } from "./router.js";
 import { sha256Hex } from "./sha256.js";
 
-const SERVICE = /^[A-Za-z][\w.-]{0,15}$/;
+const SERVICE = /^[A-Za-z][\w.-]{0,62}$/;
+const STORED_NAME = /^[A-Za-z]([\w.-]{0,15}|[\w.-]{7}~[\da-f]{7})$/;
 /** A flow ID: zone, IPv6, protocol 253, the service, the hash, and the ports. */
 const SESSION_ID = /^.{4}06fd(?<name>.{32})ff(?<hash>.{12}).{22}(?<port>.{4})$/;
 const FILTER_PREFIX = "sessions of ";
 
-const packService = (service) => [...service].map((letter) => letter.charCodeAt(0).toString(16)).join("").padEnd(32, "0");
+const abbreviate = (service) => (service.length > 16 ? `${service.slice(0, 8)}~${sha256Hex(new TextEncoder().encode(service)).slice(0, 7)}` : service);
+const packService = (service) => [...abbreviate(service)].map((letter) => letter.charCodeAt(0).toString(16)).join("").padEnd(32, "0");
 const serviceAddress = (service) => packService(service).match(/.{4}/g).join(":");
 
 /** Returns the service that 32 hex digits stand for, or "". */
 function unpackService(digits) {
   const name = digits.replace(/../g, (pair) => String.fromCharCode(parseInt(pair, 16))).replace(/\0+$/, "");
-  return SERVICE.test(name) ? name : "";
+  return STORED_NAME.test(name) ? name : "";
 }
 
 /** Returns {protocol, source, destination} for a session or listing, and null for any other flow. */
@@ -33,7 +35,7 @@ export function describeFlow(flow) {
 
 /** Returns the URL of a session, or without a key that of all sessions of the service. Throws for an invalid name. */
 export function sessionUrl(service, key) {
-  if (!SERVICE.test(service)) throw new Error("A service name has at most 16 letters, digits, “.”, “_” and “-”, and starts with a letter.");
+  if (!SERVICE.test(service)) throw new Error("A service name has at most 63 letters, digits, “.”, “_” and “-”, and starts with a letter.");
   const hash = sha256Hex(new TextEncoder().encode(`${service}\0${key}`)).slice(0, 30);
   return viewUrl("flows", { address: serviceAddress(service), flow: key && `fde706fd${packService(service)}ff${hash}00000000` });
 }
@@ -41,7 +43,7 @@ export function sessionUrl(service, key) {
 /** Converts "sessions of web" to the address filter of that service. Other text is returned unchanged. */
 export function parseAddressFilter(text) {
   const service = text.slice(FILTER_PREFIX.length);
-  return text.startsWith(FILTER_PREFIX) && SERVICE.test(service) ? serviceAddress(service) : text;
+  return text.startsWith(FILTER_PREFIX) && (SERVICE.test(service) || STORED_NAME.test(service)) ? serviceAddress(service) : text;
 }
 
 /** The inverse of `parseAddressFilter`. */

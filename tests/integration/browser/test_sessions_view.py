@@ -48,3 +48,16 @@ def test_session_is_found_without_sending_its_key(page: DemoPage) -> None:
     assert "secret" not in page.run_script("return location.href + performance.getEntries().map(({ name }) => name)")
     assert page.run_script(HASH_ALL_LENGTHS) == [sha256(bytes([size] * size)).hexdigest() for size in range(200)]
     assert page.console_errors() == []
+
+
+def test_session_of_a_long_service_name_is_found(page: DemoPage) -> None:
+    now_ms = int(time.time() * 1000)
+    flow = session_flow("checkout-frontend", "ann")
+    page.node.put_flows([FlowRecord(flow, backend="10.9.0.7:80", updated_ms=now_ms, deadline_ms=now_ms + 3_600_000)])
+    page.open("flows")
+    page.click("#flows-find-session")
+    page.type("dialog [name=service]", "checkout-frontend")
+    page.type("dialog [name=key]", "ann")
+    page.click("dialog .primary")
+    page.wait_dialog("10.9.0.7:80")
+    page.wait_text("flows-rows", flow.destination.decode())

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rocinante.flows import FlowError, FlowTuple, session_flow
+from rocinante.flows import FlowError, FlowTuple, service_address, session_flow
 from rocinante.flows.key import GROUP_ZONES
 from rocinante.flows.session import label_flow, pack_session_id
 from tests.support.tools import ROOT
@@ -20,6 +20,15 @@ def test_mapping_matches_the_manual() -> None:
     assert pack_session_id("web", "ann") == flow.key()
     assert flow.source_host in (ROOT / "docs" / "internals" / "flow-format.md").read_text()
     assert session_flow("web", "é") == session_flow("web", b"\xc3\xa9")
+
+
+def test_only_long_names_are_abbreviated() -> None:
+    assert session_flow("a" * 16, "ann").destination == b"a" * 16
+    for name in ("checkout-frontend", "checkout" + "-" * 55):
+        flow = session_flow(name, "ann")
+        label = "checkout~" + sha256(name.encode()).hexdigest()[:7]
+        assert (label_flow(flow).destination, pack_session_id(name, "ann")) == (label, flow.key())
+        assert service_address(name) == service_address(label) == flow.destination_host
 
 
 def test_sessions_are_in_a_zone_that_gateways_hide() -> None:
@@ -35,7 +44,15 @@ def test_only_sessions_are_labeled_as_sessions() -> None:
 
 @pytest.mark.parametrize(
     ("service", "key"),
-    [("", "a"), ("secret" * 3, "a"), ("web\n", "a"), ("web", ""), ("web", "secret" * 700), ("web", 7), ("a", "\ud800")],
+    [
+        ("", "a"),
+        ("secret" * 11, "a"),
+        ("web\n", "a"),
+        ("web", ""),
+        ("web", "secret" * 700),
+        ("web", 7),
+        ("a", "\ud800"),
+    ],
     ids=range(7),
 )
 def test_invalid_input_is_rejected_without_being_quoted(service: str, key: Any) -> None:
