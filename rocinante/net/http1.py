@@ -134,6 +134,11 @@ class HttpRequestParser:
         self.expects_continue = False
         """Whether the client is waiting for `100 Continue` before it sends the body."""
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the next byte starts a request."""
+        return not self._received and self._current is None
+
     def feed(self, data: bytes) -> None:
         self._received += data
 
@@ -289,7 +294,10 @@ class HttpServer:
     """An asyncio HTTP/1 server. Use `create_session` as its protocol factory.
 
     `handler` may return a future for a slow response, so that other connections are not blocked. With `heads_only`, the
-    server responds as soon as it has the request head and then closes the connection."""
+    server responds as soon as it has the request head and then closes the connection.
+
+    `fast_path` gets the bytes that arrive between requests. If it recognizes them as exactly one request, it may return
+    the serialized response, which saves parsing them."""
 
     def __init__(
         self,
@@ -297,16 +305,26 @@ class HttpServer:
         *,
         idle_timeout_s: float = IDLE_TIMEOUT_S,
         heads_only: bool = False,
+        fast_path: Callable[[bytes], bytes | None] | None = None,
     ) -> None:
         self.handler = handler
+        self.fast_path = fast_path
         self.idle_timeout_s = idle_timeout_s
         self.heads_only = heads_only
         self.sessions: set[HttpSession] = set()
         """The open connections."""
+        self.is_draining = False
 
     def create_session(self) -> HttpSession:
         """Creates the asyncio protocol for a new connection."""
         return HttpSession(self)
+
+    async def drain(self, duration_s: float) -> None:
+        """Makes each further response the last of its connection, and waits. Busy connections thus end in an orderly
+        way, whereas `close` could discard a request that has just been sent."""
+        self.is_draining = True
+        self.fast_path = None
+        await asyncio.sleep(duration_s)
 
     def close(self) -> None:
         for session in list(self.sessions):
@@ -374,7 +392,13 @@ class HttpSession(asyncio.Protocol):
             self._process_requests()
 
     def data_received(self, data: bytes) -> None:
-        if not self._is_closing:
+        if self._is_closing or self._transport is None:
+            return
+        fast_path = self._server.fast_path
+        if fast_path and not self._pause_count and self._parser.is_idle and (response := fast_path(data)):
+            self._last_request_s = time.monotonic()
+            self._transport.write(response)
+        else:
             self._parser.feed(data)
             self._process_requests()
 
@@ -407,7 +431,8 @@ class HttpSession(asyncio.Protocol):
         if (transport := self._transport) is None:
             return
         connection = request.headers.get(b"connection")
-        self._is_closing = self._server.heads_only or (connection is not None and b"close" in connection.lower())
+        is_last = self._server.heads_only or self._server.is_draining
+        self._is_closing = is_last or (connection is not None and b"close" in connection.lower())
         transport.write(reply.serialize(request, closes=self._is_closing))
         if not self._is_closing:
             return
