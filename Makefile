@@ -18,6 +18,8 @@ STARTED := $(shell date +%s)
 SEED ?= $(STARTED)
 # conda-forge packages for `make kubernetes`
 KUBERNETES := kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3 coredns
+# conda-forge packages for `make current-proxies`, which the sticky session tests run besides Debian's
+PROXIES := nginx=1.31 caddy=2.11
 # Python versions from conda-forge for `make wheel-test` and `make lower-bounds`; "t" means free-threaded
 PYTHONS := 3.11 3.12 3.13 3.14 3.14t
 # $(call conda,DIRECTORY,PACKAGES)
@@ -29,7 +31,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -214,7 +216,7 @@ collection-lint: setup-dev ## Run ansible-lint
 collection-test: setup-dev ## Test the Ansible playbooks without hosts
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/ansible $(ARGS)
 
-molecule: setup-dev ## Run the molecule scenarios (root; SCENARIO="default upgrade" ARGS="--jobs 2")
+molecule: setup-dev current-proxies ## Run the molecule scenarios (root; SCENARIO="default upgrade" ARGS="--jobs 2")
 	@$(BOOTSTRAP) apt-test
 	@$(BOOTSTRAP) add requirements-molecule.lock
 	@$(MAKE) --no-print-directory --jobs 2 lab-tree lab-packages ARGS=
@@ -263,7 +265,7 @@ bench-fleet: setup-dev ## Compare a fleet of balancers with etcd and Redis (15 m
 
 bench-sessions: setup-dev ## Compare nginx with its own hash, with Lua and Redis, and with the affinity agent
 	@$(BOOTSTRAP) apt-test
-	@$(BOOTSTRAP) apt libnginx-mod-http-lua lua-nginx-redis wrk
+	@$(BOOTSTRAP) apt lua-nginx-redis wrk
 	$(PY) -m tests.benchmarks.sessions $(ARGS)
 
 bench-keys: setup-dev ## Compare one node with etcd at 5,000,000 keys of 1 KiB (ARGS="--keys 500000")
@@ -287,6 +289,9 @@ checks: setup-dev
 	$(PY) -m tests.tools.reference --check
 	$(PY) -m tests.tools.check_lock
 	$(PY) -m pytest -q -p no:cacheprovider tests/architecture
+
+current-proxies:
+	@[ -x .deps/proxies/bin/caddy ] || { $(call conda,.deps/proxies,$(PROXIES)); }
 
 lab-tree: setup
 	@$(PY) -m tests.e2e.hosts tree

@@ -1,33 +1,37 @@
 """Options and lifecycle of the affinity agent, which `agents/runner.py` runs.
 
 One event loop serves the requests and checks the backends. The threads of each service's affinity talk to the
-cluster."""
+cluster.
+
+Requests wait while no agent runs, so a restart does as little as possible in that interval. The old process sends its
+last writes before it stops serving. The new one serves from the saved state before it has loaded anything."""
 
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import logging
-import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
 from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.config import load_services
+from rocinante.agents.affinity.backend_monitor import BackendMonitor
+from rocinante.agents.affinity.config import ServiceConfig, load_services
+from rocinante.agents.affinity.listeners import open_listeners, parse_local_address
 from rocinante.agents.affinity.metrics import AffinityMetrics
+from rocinante.agents.affinity.routing import RequestRouter
+from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
 from rocinante.agents.affinity.server import AffinityHttpHandler
-from rocinante.agents.affinity.service import AFFINITY_COUNTERS, SessionService
-from rocinante.agents.control_server import listen_tcp, listen_unix, parse_address_option
-from rocinante.agents.errors import AgentError
+from rocinante.agents.affinity.service import SessionService
+from rocinante.agents.affinity.session_store import AFFINITY_COUNTERS, AffinitySettings, SessionStore
 from rocinante.agents.runner import Agent
 from rocinante.client import Client
-from rocinante.client.aio.bridge import run_in_greenlet
-from rocinante.errors import EXIT_USAGE, ConfigError
+from rocinante.errors import ConfigError
 from rocinante.net.http1 import HttpServer
+from rocinante.net.resolver import HostResolver
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +43,7 @@ class AffinityAgentOptions:
     """Loopback addresses (IP:PORT) and paths of Unix sockets."""
     startup_wait_s: float = constants.STARTUP_WAIT_S
     cluster_wait_s: float = constants.CLUSTER_WAIT_S
+    state_directory: Path | None = None
 
 
 class AffinityAgent(Agent[Client]):
@@ -48,7 +53,7 @@ class AffinityAgent(Agent[Client]):
 
     def __init__(self, client: Client, options: AffinityAgentOptions, report: Callable[[str], None]) -> None:
         for address in options.listen:
-            _check_is_local(address)
+            parse_local_address(address)
         self._client = client
         self._previous_clients: list[Client] = []
         self._options = options
@@ -56,14 +61,19 @@ class AffinityAgent(Agent[Client]):
         self._file_signature: object = _stat_file(options.services)
         self.configs = load_services(options.services)
         self._config_problem = ""
-        self._services: dict[str, SessionService] = {}
-        self._handler = AffinityHttpHandler(self._services, self.collect_metrics)
-        self._http = HttpServer(self._handler.handle_request)
+        self._database = StateDatabase()
+        self._resolver = HostResolver()
+        self._routers: dict[str, RequestRouter] = {}
+        self._handler = AffinityHttpHandler(self._routers, self.collect_metrics)
+        self._http = HttpServer(self._handler.handle_request, fast_path=self._handler.handle_nginx_request)
         self._listeners = ExitStack()
         self._retired_counts = Counter[str]()
         self._reloads = 0
         self._started_s = time.monotonic()
-        self._next_check_s = 0.0
+
+    @property
+    def _services(self) -> list[SessionService]:
+        return [router.service for router in self._routers.values()]
 
     def request_reload(self) -> None:
         """Requests a reload of the file, even if it appears unchanged. Intended for signal handlers."""
@@ -72,55 +82,52 @@ class AffinityAgent(Agent[Client]):
     def replace_cluster(self, client: Client) -> None:
         self._previous_clients.append(self._client)
         self._client = client
-        for service in self._services.values():
-            service.configure(service.config, client)
 
     async def start(self) -> None:
-        """Loads the sessions and only then listens, so that no proxy waits for an agent that cannot respond yet."""
-        await self._apply_configs()
-        loop = asyncio.get_running_loop()
-        for address in self._options.listen:
-            listener = self._open_listener(address)
-            create_server = loop.create_unix_server if listener.family == socket.AF_UNIX else loop.create_server
-            server = await create_server(
+        """Serves at once if all services have a saved state, and otherwise after loading the sessions."""
+        if self._options.state_directory is not None:
+            self._database.open(self._options.state_directory, self._client.endpoints)
+        self._routers.update({name: self._create_router(config) for name, config in self.configs.items()})
+        is_restart = all(service.monitor.has_saved_state for service in self._services)
+        if is_restart:
+            await self._listen()
+        await asyncio.gather(*map(self._start_service, self._services))
+        if not is_restart:
+            await self._listen()
+
+    async def _listen(self) -> None:
+        for listener in open_listeners(self._options.listen, self._listeners):
+            # Also for a Unix socket, because `create_unix_server` would delete the file when it closes.
+            server = await asyncio.get_running_loop().create_server(
                 self._http.create_session, sock=listener, backlog=constants.LISTEN_BACKLOG_CONNECTIONS
             )
             self._listeners.callback(server.close)
-
-    def _open_listener(self, address: str) -> socket.socket:
-        if "/" not in address:
-            return listen_tcp(address, "--listen")
-        path = Path(address.removeprefix("unix:"))
-        listener = listen_unix(path, "--listen")
-        self._listeners.callback(path.unlink, missing_ok=True)
-        path.chmod(0o666)  # the proxy runs as another user; the directory's permissions control access
-        return listener
 
     async def run_iteration(self) -> bool:
         await asyncio.sleep(constants.TICK_S)
         if (signature := _stat_file(self._options.services)) != self._file_signature:
             self._file_signature = signature
             await self._reload()
-        services = self._services.values()
-        await asyncio.gather(*(service.hand_over() for service in services))
+        services = self._services
+        for service in services:
+            service.monitor.raise_if_failed()
+        await asyncio.gather(*(service.store.hand_over(self._get_settings(service.config)) for service in services))
         for client in list(self._previous_clients):
-            if not any(service.uses_client(client) for service in services):
+            if not any(service.store.uses_client(client) for service in services):
                 self._previous_clients.remove(client)
                 await asyncio.to_thread(client.close)
-        if time.monotonic() >= self._next_check_s:
-            await self._check_backends(services)
+        self._database.save_endpoints(self._client.endpoints)
         return True
 
-    async def _check_backends(self, services: Iterable[SessionService]) -> None:
-        self._next_check_s = time.monotonic() + constants.CHECK_INTERVAL_S
-        await asyncio.gather(*(service.check_backends() for service in services))
-
     async def stop(self, _should_abort: Callable[[], bool]) -> None:
-        """Completes the requests in progress, and closes the affinities, which sends their last writes."""
+        """Sends the last writes, completes the requests in progress, and closes the affinities."""
+        await asyncio.gather(*(service.store.flush() for service in self._services))
         self._listeners.close()
+        await self._http.drain(constants.STOP_DRAIN_S)
         await asyncio.gather(*self._handler.pending)
         self._http.close()
-        await asyncio.gather(*self._handler.pending, *(service.close() for service in self._services.values()))
+        await asyncio.gather(*self._handler.pending, *map(_close_service, self._services))
+        self._database.close()
         for client in (*self._previous_clients, self._client):
             client.close()
 
@@ -138,42 +145,59 @@ class AffinityAgent(Agent[Client]):
         self._report(f"reloaded the services {', '.join(self.configs)}")
 
     async def _apply_configs(self) -> None:
-        added = {}
-        for name, config in self.configs.items():
-            if name in self._services:
-                self._services[name].configure(config, self._client)
-            else:
-                wait_s = self._options.cluster_wait_s
-                added[name] = SessionService(config, self._client, wait_s, lambda: self._config_problem)
-        await asyncio.gather(*map(self._wait_for_sessions, added.values()))
-        await self._check_backends([*self._services.values(), *added.values()])
-        self._services.update(added)
-        for name in self._services.keys() - self.configs.keys():
-            removed = self._services.pop(name)
-            self._retired_counts += removed.count_operations()
-            await removed.close()
+        added = {
+            name: self._create_router(config) for name, config in self.configs.items() if name not in self._routers
+        }
+        kept = [service for service in self._services if service.config.name in self.configs]
+        for service in kept:
+            service.config = self.configs[service.config.name]
+        await asyncio.gather(
+            *(self._start_service(router.service) for router in added.values()),
+            *(service.monitor.start(service.config) for service in kept),
+        )
+        self._routers.update(added)
+        for name in self._routers.keys() - self.configs.keys():
+            removed = self._routers.pop(name).service
+            self._retired_counts += removed.store.count_operations()
+            await removed.store.flush()
+            await _close_service(removed)
+            await asyncio.to_thread(ServiceState(self._database, name).delete)
 
-    async def _wait_for_sessions(self, service: SessionService) -> None:
-        if not await run_in_greenlet(service.affinity.wait, self._options.startup_wait_s):
-            self._report(f"serving {service.config.name} without its stored sessions: {service.problem}")
+    def _get_settings(self, config: ServiceConfig) -> AffinitySettings:
+        return AffinitySettings(self._client, config.ttl_s)
+
+    def _create_router(self, config: ServiceConfig) -> RequestRouter:
+        def get_problem() -> str:
+            router = self._routers.get(config.name)
+            return self._config_problem or self._database.problem or (router.service.monitor.problem if router else "")
+
+        state = ServiceState(self._database, config.name)
+        store = SessionStore(config.name, self._get_settings(config), state, self._options.cluster_wait_s, get_problem)
+        return RequestRouter(SessionService(config, store, BackendMonitor(config, store, state, self._resolver)))
+
+    async def _start_service(self, service: SessionService) -> None:
+        if not await service.store.load(self._options.startup_wait_s):
+            source = "from its saved state" if service.monitor.has_saved_state else "without its stored sessions"
+            self._report(f"serving {service.config.name} {source}: {service.problem}")
+        await service.monitor.start(service.config)
 
     def collect_metrics(self) -> AffinityMetrics:
-        services = self._services.values()
+        services = self._services
         problems = (f"{service.config.name}: {problem}" for service in services if (problem := service.problem))
-        why = self._config_problem or next(problems, "")
-        counts = sum((service.count_operations() for service in services), self._retired_counts)
-        stats = [service.affinity.stats for service in services]
+        why = self._config_problem or self._database.problem or next(problems, "")
+        counts = sum((service.store.count_operations() for service in services), self._retired_counts)
+        stats = [service.store.affinity.stats for service in services]
         backends = sum(len(service.pool.listed) for service in services)
         down = sorted(
             f"{service.config.name}/{backend}"
             for service in services
             for backend in service.pool.listed.keys() - service.pool.up
         )
-        age_s = max((service.affinity.age_s for service in services), default=0.0)
+        age_s = max((service.store.affinity.age_s for service in services), default=0.0)
         return AffinityMetrics(
             ready=not why,
             why=why,
-            services=tuple(self._services),
+            services=tuple(self._routers),
             down=tuple(down),
             backends=backends,
             backends_up=backends - len(down),
@@ -187,12 +211,9 @@ class AffinityAgent(Agent[Client]):
         )
 
 
-def _check_is_local(address: str) -> None:
-    if "/" not in address:
-        host, _ = parse_address_option(address, "--listen")
-        if not ipaddress.ip_address(host).is_loopback:
-            advice = "use a loopback address or a Unix socket, because the agent does not authenticate its callers"
-            raise AgentError(f"--listen {address}: {advice}", EXIT_USAGE)
+async def _close_service(service: SessionService) -> None:
+    await service.monitor.stop()
+    await service.store.close()
 
 
 def _stat_file(path: Path) -> tuple[int, ...]:

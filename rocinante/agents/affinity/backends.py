@@ -2,10 +2,10 @@
 
 | A backend that                          | gets new sessions    | keeps its sessions          |
 | --------------------------------------- | -------------------- | --------------------------- |
-| passed its last check                   | yes                  | yes                         |
+| passed its last `rise` checks (is *up*) | yes                  | yes                         |
 | is draining                             | if no other is up    | yes                         |
-| is unchecked, or failed one check       | if none at all is up | yes                         |
-| failed `DEAD_AFTER_CHECKS`              | no                   | no                          |
+| is unchecked, or failed a recent check  | if none at all is up | yes                         |
+| failed its last `fall` checks           | no                   | no                          |
 | only another host lists (a *guest*)     | no                   | yes, unless it is dead      |
 
 While no listed backend is up, none counts as dead: the fault is probably this host's, and moving the sessions would
@@ -13,49 +13,52 @@ disrupt them at all other proxies."""
 
 from __future__ import annotations
 
-import asyncio
-import errno
 import logging
 import math
-import socket
 from collections.abc import Container, Iterable, Mapping
 from hashlib import blake2s
 from typing import Final
 
 from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.config import BackendConfig, ServiceConfig
+from rocinante.agents.affinity.config import TCP_CHECK, BackendConfig, HealthCheckConfig
+from rocinante.errors import Unavailable
 from rocinante.flows import Backend
 
 log = logging.getLogger(__name__)
 _SCORE_BYTES: Final = 6
 """Few enough that a float holds the hash exactly."""
-_LOCAL_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL)
 
 
 class BackendPool:
     """The state of a service's backends. Performs no I/O."""
 
-    def __init__(self, config: ServiceConfig) -> None:
-        self._name = config.name
-        self.listed = {backend.address: backend for backend in config.backends}
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._check = TCP_CHECK
+        self.listed: Mapping[Backend, BackendConfig] = {}
         self.guests: dict[Backend, int] = {}
         """Maps each guest to the number of consecutive checks that found no listing for it."""
         self.up: set[Backend] = set()
-        """The listed backends that passed their last check."""
         self._failures: dict[Backend, int] = {}
+        self._missing_passes: dict[Backend, int] = {}
+        """The number of checks that each backend must still pass after a failure."""
 
-    def configure(self, config: ServiceConfig) -> None:
+    def configure(self, listed: Mapping[Backend, BackendConfig], check: HealthCheckConfig) -> None:
         """Replaces the list. A removed backend becomes a guest, because other hosts may still list it."""
         known = dict.fromkeys(self.listed, 0) | self.guests
-        self.listed = {backend.address: backend for backend in config.backends}
-        self.guests = {backend: misses for backend, misses in known.items() if backend not in self.listed}
-        self.up.intersection_update(self.listed)
+        self.listed = listed
+        self._check = check
+        self.guests = {backend: misses for backend, misses in known.items() if backend not in listed}
+        self.up.intersection_update(listed)
 
     def __contains__(self, backend: Backend) -> bool:
         return backend in self.listed or backend in self.guests
 
     def keeps_sessions(self, backend: Backend) -> bool:
-        return backend in self.up or (backend in self and self._failures.get(backend, 0) < constants.DEAD_AFTER_CHECKS)
+        return backend in self.up or (backend in self and self._failures.get(backend, 0) < self._check.fall)
+
+    def gets_new_sessions(self, backend: Backend) -> bool:
+        return backend in self.up and not self.listed[backend].is_draining
 
     def record_listing(self, backend: Backend, *, exists: bool) -> None:
         """Records whether any host lists a backend."""
@@ -63,54 +66,57 @@ class BackendPool:
             self.guests[backend] = 0 if exists else self.guests[backend] + 1
             if self.guests[backend] >= constants.UNLISTED_AFTER_CHECKS:
                 del self.guests[backend]
+                self._failures.pop(backend, None)
+                self._missing_passes.pop(backend, None)
         elif exists and backend not in self.listed and len(self.guests) < constants.BACKENDS_MAX:
             self.guests[backend] = 0
 
-    def record_checks(self, results: Mapping[Backend, bool | None]) -> None:
-        """Records one round of checks. None stands for a check that could not run."""
-        self.up = {backend for backend in self.listed if results.get(backend)}
-        failures = {
-            backend: self._failures.get(backend, 0) + 1 if self.up else 0
-            for backend, has_passed in results.items()
-            if has_passed is False
+    def record_checks(self, results: Mapping[Backend, str | None]) -> None:
+        """Records one round of results of `check_backend`."""
+        for backend, cause in results.items():
+            if cause:
+                self.record_failure(backend, cause)
+            elif cause is not None:
+                self._record_pass(backend)
+        self._failures = {
+            backend: self._failures.get(backend, 0) + 1 for backend, cause in results.items() if cause and self.up
         }
-        for backend in failures.keys() - self._failures.keys():
-            log.warning("backend %s of %s does not accept connections", backend, self._name)
-        for backend in filter(results.get, self._failures):
-            log.warning("backend %s of %s accepts connections again", backend, self._name)
-        self._failures = failures
+
+    def record_failure(self, backend: Backend, cause: str) -> None:
+        """Stops sending new sessions to a backend."""
+        if backend in self:
+            if backend not in self._missing_passes:
+                log.warning("backend %s of %s failed its check: %s", backend, self._name, cause)
+            self._missing_passes[backend] = self._check.rise
+            self.up.discard(backend)
+
+    def _record_pass(self, backend: Backend) -> None:
+        if (missing := self._missing_passes.pop(backend, 0)) > 1:
+            self._missing_passes[backend] = missing - 1
+            return
+        if missing:
+            log.warning("backend %s of %s passes its check again", backend, self._name)
+        if backend in self.listed:
+            self.up.add(backend)
 
     def choose(self, seed: bytes) -> Backend:
-        """Returns the backend for a new session."""
-        return self.choose_replacement(seed, ()) or _rendezvous(seed, self.listed.values())
+        """Returns the backend for a new session. Raises Unavailable if the service has none."""
+        if not self.listed:
+            raise Unavailable(f"no host name of {self._name} has been resolved yet")
+        return self._rendezvous(seed, self.up or self.listed)
 
     def choose_replacement(self, seed: bytes, failed: Container[Backend]) -> Backend | None:
         """Returns a backend that is up and not among `failed`, if there is one."""
-        candidates = [self.listed[backend] for backend in self.up if backend not in failed]
-        return _rendezvous(seed, candidates) if candidates else None
+        candidates = [backend for backend in self.up if backend not in failed]
+        return self._rendezvous(seed, candidates) if candidates else None
 
+    def _rendezvous(self, seed: bytes, candidates: Iterable[Backend]) -> Backend:
+        """Chooses by weighted rendezvous hashing, so that agents with the same backends agree without the cluster."""
 
-def _rendezvous(seed: bytes, candidates: Iterable[BackendConfig]) -> Backend:
-    """Chooses by weighted rendezvous hashing, so that agents with the same backends agree even without the cluster."""
+        def score(backend: Backend) -> tuple[bool, float]:
+            config = self.listed[backend]
+            digest = blake2s(seed + backend.address + backend.port.to_bytes(2), digest_size=_SCORE_BYTES).digest()
+            fraction = (int.from_bytes(digest) + 0.5) / (1 << 8 * _SCORE_BYTES)
+            return not config.is_draining, -config.weight / math.log(fraction)
 
-    def score(candidate: BackendConfig) -> tuple[bool, float]:
-        address, port = candidate.address
-        digest = blake2s(seed + address + port.to_bytes(2), digest_size=_SCORE_BYTES).digest()
-        fraction = (int.from_bytes(digest) + 0.5) / (1 << 8 * _SCORE_BYTES)
-        return not candidate.is_draining, -candidate.weight / math.log(fraction)
-
-    return max(candidates, key=score).address
-
-
-async def accepts_connections(backend: Backend) -> bool | None:
-    """Returns whether a backend accepts a TCP connection, or None if this host lacks the resources to find out."""
-    host = backend.host
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    try:
-        async with asyncio.timeout(constants.CHECK_TIMEOUT_S):
-            loop = asyncio.get_running_loop()
-            transport, _ = await loop.create_connection(asyncio.Protocol, host, backend.port, family=family)
-    except OSError as error:
-        return None if error.errno in _LOCAL_ERRORS else False
-    transport.close()
-    return True
+        return max(candidates, key=score)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import yaml
 
@@ -15,20 +16,50 @@ from rocinante.client.key_types import ttl_to_exact_seconds
 from rocinante.config.load import compose_yaml_file
 from rocinante.config.parsers import ConfigDiagnostics, ConfigSection, describe_yaml_node, quote_value
 from rocinante.errors import InvalidArgument
-from rocinante.flows import Backend, FlowError, parse_endpoint, service_address
+from rocinante.flows import Backend, FlowError, parse_endpoint, session_flow
 from rocinante.flows.key import PROTOCOL_TCP, unmap_address
+from rocinante.identity import is_ip, normalize_address
 from rocinante.limits import FLOW_TTL_MS_MAX
 
 KEY_HEADER: Final = b"x-affinity-key"
 _TOKEN_PATTERN: Final = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
+_PATH_PATTERN: Final = re.compile(r"/[!-~]{0,1023}")
+_HOST_HEADER_PATTERN: Final = re.compile(r"[-\w.:\[\]]{1,260}", re.ASCII)
+_ATTRIBUTES_PATTERN: Final = re.compile(r"[A-Za-z][-\w =;/.~%]{0,511}", re.ASCII)
+_STATUS_PATTERN: Final = re.compile(r"([2-5]\d\d)(?: *- *([2-5]\d\d))?")
 _BACKEND_FORMAT: Final = "an IP address and a port, such as 10.0.0.5:8000"
+
+
+class BackendName(NamedTuple):
+    """A host name and a port. Each address of the name is a backend."""
+
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        return f"{self.host}:{self.port}"
 
 
 @dataclass(frozen=True, slots=True)
 class BackendConfig:
-    address: Backend
+    address: Backend | BackendName
     weight: int = 1
     is_draining: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class HealthCheckConfig:
+    path: str = ""
+    """The target of an HTTP request. If empty, the check only connects."""
+    host: str = ""
+    statuses: frozenset[int] = frozenset(range(200, 400))
+    interval_s: float = constants.CHECK_INTERVAL_S
+    timeout_s: float = constants.CHECK_TIMEOUT_S
+    fall: int = constants.DEAD_AFTER_CHECKS
+    rise: int = 1
+
+
+TCP_CHECK: Final = HealthCheckConfig()
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,8 +71,12 @@ class ServiceConfig:
     """The cookie that holds the key of a proxied request. If empty, `header` holds it."""
     header: bytes = KEY_HEADER
     is_learned: bool = False
-    """Whether the backends issue the keys, so that routing a request never creates a session."""
-    is_checked: bool = True
+    """Whether the backends issue the keys."""
+    is_issued: bool = False
+    """Whether the agent issues the cookie."""
+    cookie_attributes: str = ""
+    """Replaces the default attributes of a cookie that the agent issues."""
+    check: HealthCheckConfig | None = TCP_CHECK
 
 
 def load_services(path: Path) -> dict[str, ServiceConfig]:
@@ -58,7 +93,7 @@ def load_services(path: Path) -> dict[str, ServiceConfig]:
                 top.report_error("services", f"expected 1 to {constants.SERVICES_MAX} services, got {len(names)}")
             for name in names[: constants.SERVICES_MAX]:
                 try:
-                    service_address(name)
+                    session_flow(name, "key")
                 except FlowError as error:
                     section.report_error(name, f"the name {error.problem}")
                 if (service := section.get_section(name, required=True)) is not None:
@@ -83,25 +118,45 @@ def parse_backend(text: str) -> Backend:
 
 
 def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
-    section.reject_unknown_keys(["backends", "ttl", "cookie", "header", "learned", "check"])
-    backends: dict[Backend, BackendConfig] = {}
+    section.reject_unknown_keys(
+        ["backends", "ttl", "cookie", "header", "issued", "learned", "cookieAttributes", "check"]
+    )
+    backends: dict[str, BackendConfig] = {}
     for item in section.get_items("backends", maximum=constants.BACKENDS_MAX):
         if (backend := _parse_backend_item(item)) is not None:
-            if backend.address in backends:
+            if str(backend.address) in backends:
                 item.problems.add_error(item.line, item.path, f"{backend.address} is listed twice")
-            backends[backend.address] = backend
-    cookie = _parse_token(section, "cookie")
-    header = _parse_token(section, "header")
+            backends[str(backend.address)] = backend
+    cookie = _parse_text(section, "cookie", _TOKEN_PATTERN, "the name of a cookie")
+    header = _parse_text(section, "header", _TOKEN_PATTERN, "the name of a header")
+    attributes = _parse_text(section, "cookieAttributes", _ATTRIBUTES_PATTERN, "attributes such as 'Path=/; Secure'")
+    is_learned = section.get_bool("learned", default=False)
+    is_issued = section.get_bool("issued", default=False)
     if cookie and header:
         section.report_error("header", "cannot be combined with cookie")
+    if is_issued and is_learned:
+        section.report_error("issued", "cannot be combined with learned: either the agent or a backend issues the key")
+    if is_issued and section.get_node("cookie") is None:
+        section.report_error("issued", "requires cookie, with a name that the application does not use")
+    if attributes and not (is_issued or (is_learned and cookie)):
+        section.report_error("cookieAttributes", "requires an issued or learned cookie")
+    ttl_s = _parse_duration(
+        section,
+        "ttl",
+        AFFINITY_TTL_S_MIN,
+        FLOW_TTL_MS_MAX / 1000,
+        f"{AFFINITY_TTL_S_MIN:g} s to 100 years, such as 30m",
+    )
     return ServiceConfig(
         name=name,
         backends=tuple(backends.values()),
-        ttl_s=_parse_ttl(section),
-        cookie=cookie,
-        header=header.lower() or KEY_HEADER,
-        is_learned=section.get_bool("learned", default=False),
-        is_checked=section.get_bool("check", default=True),
+        ttl_s=ttl_s or constants.DEFAULT_TTL_S,
+        cookie=cookie.encode(),
+        header=header.lower().encode() or KEY_HEADER,
+        is_learned=is_learned,
+        is_issued=is_issued,
+        cookie_attributes=attributes,
+        check=_parse_check(section),
     )
 
 
@@ -110,30 +165,73 @@ def _parse_backend_item(item: ConfigSection) -> BackendConfig | None:
     node = item.get_node("address") or item.node
     weight = item.get_int("weight", 1, 1, constants.WEIGHT_MAX, "a weight") or 1
     is_draining = item.get_bool("draining", default=False)
-    try:
-        address = parse_backend(node.value if isinstance(node, yaml.ScalarNode) else "")
-    except FlowError:
-        item.problems.add_error(item.line, item.path, f"expected {_BACKEND_FORMAT}, got {describe_yaml_node(node)}")
+    if (address := _parse_address(node.value if isinstance(node, yaml.ScalarNode) else "")) is None:
+        message = f"expected a host name or {_BACKEND_FORMAT}, got {describe_yaml_node(node)}"
+        item.problems.add_error(item.line, item.path, message)
         return None
     return BackendConfig(address, weight, is_draining)
 
 
-def _parse_token(section: ConfigSection, key: str) -> bytes:
-    text = section.get_string(key, f"the name of a {key}") or ""
-    if text and not _TOKEN_PATTERN.fullmatch(text):
-        section.report_error(key, f"expected the name of a {key}, got {quote_value(text)}")
-        return b""
-    return text.encode()
+def _parse_address(text: str) -> Backend | BackendName | None:
+    with suppress(FlowError):
+        return parse_backend(text)
+    host, _, port = text.rpartition(":")
+    with suppress(ValueError):
+        if not is_ip(normalize_address(host)) and port.isdecimal() and 0 < int(port) < 1 << 16:
+            return BackendName(host.lower(), int(port))  # a trailing dot stays, because it disables the search list
+    return None
 
 
-def _parse_ttl(section: ConfigSection) -> float:
-    expected = f"a duration from {AFFINITY_TTL_S_MIN:g} s to 100 years, such as 30m"
-    if (text := section.get_string("ttl", expected)) is None:
-        return constants.DEFAULT_TTL_S
-    try:
-        ttl_s = ttl_to_exact_seconds(text)
-    except InvalidArgument:
-        ttl_s = 0.0
-    if not AFFINITY_TTL_S_MIN <= ttl_s <= FLOW_TTL_MS_MAX / 1000:
-        section.report_error("ttl", f"expected {expected}, got {quote_value(text)}")
-    return ttl_s
+def _parse_check(service: ConfigSection) -> HealthCheckConfig | None:
+    is_mapping = isinstance(service.get_node("check"), yaml.MappingNode)
+    if not is_mapping or (section := service.get_section("check")) is None:
+        return TCP_CHECK if service.get_bool("check", default=True) else None
+    section.reject_unknown_keys(["path", "host", "status", "interval", "timeout", "fall", "rise"])
+    for key in ("host", "status"):
+        if section.get_node(key) and not section.get_node("path"):
+            section.report_error(key, "requires path")
+    path = _parse_text(section, "path", _PATH_PATTERN, "a percent-encoded path such as /health")
+    statuses = section.get_values(
+        "status",
+        "a status such as 200, or a range such as 200-399",
+        _parse_statuses,
+        max_count=constants.CHECK_STATUSES_MAX,
+    )
+    bounds = constants.CHECK_DURATION_S_MIN, constants.CHECK_DURATION_S_MAX, "100ms to 1h, such as 2s"
+    timeout_s = constants.HTTP_CHECK_TIMEOUT_S if path else TCP_CHECK.timeout_s
+    fall = constants.DEAD_AFTER_HTTP_CHECKS if path else TCP_CHECK.fall
+    return HealthCheckConfig(
+        path=path,
+        host=_parse_text(section, "host", _HOST_HEADER_PATTERN, "a host name such as www.example.com"),
+        statuses=frozenset[int]().union(*statuses) or TCP_CHECK.statuses,
+        interval_s=_parse_duration(section, "interval", *bounds) or TCP_CHECK.interval_s,
+        timeout_s=_parse_duration(section, "timeout", *bounds) or timeout_s,
+        fall=section.get_int("fall", fall, 1, constants.CHECK_THRESHOLD_MAX, "a number of checks") or fall,
+        rise=section.get_int("rise", 1, 1, constants.CHECK_THRESHOLD_MAX, "a number of checks") or 1,
+    )
+
+
+def _parse_statuses(text: str) -> range:
+    match = _STATUS_PATTERN.fullmatch(text)
+    if not (match and (statuses := range(int(match[1]), int(match[2] or match[1]) + 1))):
+        raise ValueError
+    return statuses
+
+
+def _parse_text(section: ConfigSection, key: str, pattern: re.Pattern[str], expected: str) -> str:
+    text = section.get_string(key, expected) or ""
+    if text and not pattern.fullmatch(text):
+        section.report_error(key, f"expected {expected}, got {quote_value(text)}")
+        return ""
+    return text
+
+
+def _parse_duration(section: ConfigSection, key: str, min_s: float, max_s: float, bounds: str) -> float | None:
+    expected = f"a duration from {bounds}"
+    if (text := section.get_string(key, expected)) is None:
+        return None
+    with suppress(InvalidArgument):
+        if min_s <= (duration_s := ttl_to_exact_seconds(text)) <= max_s:
+            return duration_s
+    section.report_error(key, f"expected {expected}, got {quote_value(text)}")
+    return None

@@ -20,11 +20,26 @@ MIRROR_AGE_S_MAX: Final = 3.0
 """Age of the mirror above which the cluster counts as unreachable."""
 HANDOVER_WAIT_S: Final = 10.0
 """Time that an affinity gets to complete its pending writes once its successor is ready."""
+STOP_FLUSH_S: Final = 2.0
+"""Time for which a stopping agent sends its last writes while it still serves requests."""
+STOP_DRAIN_S: Final = 0.02
+"""Time in which a stopping agent still serves one request on each open connection."""
 
 CHECK_INTERVAL_S: Final = 1.0
 CHECK_TIMEOUT_S: Final = 1.0
 DEAD_AFTER_CHECKS: Final = 2
-"""Number of consecutive failed checks after which a backend loses its sessions."""
+"""Default number of consecutive failed checks after which a backend loses its sessions."""
+HTTP_CHECK_TIMEOUT_S: Final = 3.0
+DEAD_AFTER_HTTP_CHECKS: Final = 3
+"""The defaults for HTTP are more tolerant, because a busy application responds later than its kernel accepts."""
+CHECK_DURATION_S_MIN: Final = 0.1
+CHECK_DURATION_S_MAX: Final = 3600.0
+CHECK_THRESHOLD_MAX: Final = 100
+CHECK_STATUSES_MAX: Final = 32
+RESOLVE_INTERVAL_S: Final = 5.0
+RESOLVE_WAIT_S: Final = 2.0
+"""Time after which a round of DNS lookups continues without the missing results."""
+LISTING_INTERVAL_S: Final = 1.0
 UNLISTED_AFTER_CHECKS: Final = 4
 """Number of consecutive checks without a listing after which a backend loses its sessions. It covers the time that the
 other agents need to restore a listing that one of them has withdrawn."""
@@ -35,3 +50,10 @@ BACKENDS_MAX: Final = 256
 """Maximum number of a service's backends in the file, and of those that only other hosts list."""
 WEIGHT_MAX: Final = 1000
 LISTEN_BACKLOG_CONNECTIONS: Final = 4096
+FIRST_VISITS_PER_TTL: Final = 10_000
+"""Number of learned cookies that an agent stores per TTL for clients that have not shown that they return cookies."""
+
+PROXY_WAIT_S: Final = 15
+"""Default time for which a proxy waits for the agent. It covers a crash and a restart on a busy host."""
+DEFAULT_PROXY_ADDRESS: Final = "127.0.0.1:8080"
+DEFAULT_RELAY_ADDRESS: Final = "127.0.0.1:8083"

@@ -1,6 +1,9 @@
 """The HTTP interface of the affinity agent.
 
     any  /route/SERVICE[/…]   for proxies: the key is in the service's cookie or header, and may be absent
+    any  /retry/SERVICE       like /route, but replaces a backend that does not accept a connection now
+    any  /observe/SERVICE     like /route, after the response: X-Affinity-Backend sent it, and X-Affinity-Issued is its
+                              Set-Cookie or the service's header
     GET  /lookup/SERVICE      the key is in X-Affinity-Key, as for all of the following
     POST /assign/SERVICE
     POST /move/SERVICE        X-Affinity-Backend is the backend that failed
@@ -16,57 +19,77 @@ A known session is served in the event loop iteration in which its request arriv
 from __future__ import annotations
 
 import asyncio
-import secrets
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from functools import lru_cache
 from typing import Final
 
 from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.config import KEY_HEADER, ServiceConfig, parse_backend
+from rocinante.agents.affinity.config import KEY_HEADER, parse_backend
+from rocinante.agents.affinity.cookies import find_cookie
+from rocinante.agents.affinity.routing import RequestRouter
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.metrics import AgentMetrics
 from rocinante.errors import InvalidArgument, RocinanteError
-from rocinante.flows import Backend, FlowError, session_flow
-from rocinante.flows.session import pack_session_id
+from rocinante.flows import Backend, session_flow
 from rocinante.net.http1 import METRICS_CONTENT_TYPE, HttpReply, HttpRequest
 
 _BACKEND_HEADER: Final = b"x-affinity-backend"
 _METHODS: Final = {"lookup": "GET", "assign": "POST", "move": "POST", "learn": "POST", "release": "POST"}
-_UNKNOWN_PATH: Final = f"unknown path; use /ready, /metrics or /OPERATION/SERVICE with route, {', '.join(_METHODS)}"
+_PROXY_OPERATIONS: Final = ("route", "retry", "observe")
+_UNKNOWN_PATH: Final = (
+    f"unknown path; use /ready, /metrics or /OPERATION/SERVICE with {', '.join((*_PROXY_OPERATIONS, *_METHODS))}"
+)
+_NGINX_REQUEST: Final = re.compile(
+    rb"GET /route/([-.\w]++) HTTP/1\.1\r\nHost: agent\r\nX-Forwarded-Proto: https?\r\n"
+    rb"([-\w]++): ([ -~]{1,8192}+)\r\n\r\n"
+)
+"""The request that the generated nginx configuration sends."""
 
 
 class AffinityHttpHandler:
-    """Handles the agent's HTTP requests. The agent updates `services` in place."""
+    """Handles the agent's HTTP requests. The agent updates `routers` in place."""
 
-    def __init__(self, services: Mapping[str, SessionService], collect_metrics: Callable[[], AgentMetrics]) -> None:
-        self._services = services
+    def __init__(self, routers: Mapping[str, RequestRouter], collect_metrics: Callable[[], AgentMetrics]) -> None:
+        self._routers = routers
         self._collect_metrics = collect_metrics
         self.pending: set[asyncio.Future[HttpReply]] = set()
         """The responses that are waiting, at most one per connection."""
         self.requests = 0
         self.errors = 0
 
+    def handle_nginx_request(self, data: bytes) -> bytes | None:
+        """Serves nginx's request for a known session without the general parser. Returns None for anything else."""
+        if not (match := _NGINX_REQUEST.fullmatch(data)):
+            return None
+        name, header, value = match.groups()
+        if (router := self._routers.get(name.decode())) is None:
+            return None
+        config = router.service.config
+        if header != (b"cookie" if config.cookie else config.header):
+            return None
+        if (
+            backend := router.find_known(find_cookie(value, config.cookie) if config.cookie else value.strip())
+        ) is None:
+            return None
+        self.requests += 1
+        return _serialize_route_reply(backend)
+
     def handle_request(self, request: HttpRequest) -> HttpReply | asyncio.Future[HttpReply]:
         operation, _, rest = request.path[1:].partition("/")
-        if operation != "route" and operation not in _METHODS:
+        if operation not in _PROXY_OPERATIONS and operation not in _METHODS:
             return self._handle_status_request(request.path)
         self.requests += 1
-        service = self._services.get(rest.partition("/")[0] if operation == "route" else rest)
-        if service is None:
+        router = self._routers.get(rest.partition("/")[0] if operation == "route" else rest)
+        if router is None:
             return self._reject(400, "unknown service; `rocinante agent affinity status` lists the services")
-        if operation != "route":
-            if request.method != (method := _METHODS[operation]):
-                return self._reject(405, f"/{operation} requires {method}")._replace(headers=[("Allow", method)])
-            return self._defer(_run_operation(service, operation, request))
-        if not (key := _find_key(service.config, request)):
-            return _build_route_reply(service.pool.choose(secrets.token_bytes()))
-        try:
-            flow_id = pack_session_id(service.config.name, key)
-        except FlowError as error:
-            return self._reject(400, str(error))
-        if (backend := service.find_usable(flow_id)) is not None:
+        if operation == "route" and (backend := router.find_known(router.find_key(request))) is not None:
             return _build_route_reply(backend)
-        return self._defer(_await_route(service.route(session_flow(service.config.name, key))))
+        if operation in _PROXY_OPERATIONS:
+            return self._defer(_run_proxy_operation(router, operation, request))
+        if request.method != (method := _METHODS[operation]):
+            return self._reject(405, f"/{operation} requires {method}")._replace(headers=[("Allow", method)])
+        return self._defer(_run_operation(router.service, operation, request))
 
     def _handle_status_request(self, path: str) -> HttpReply:
         if path == "/metrics":
@@ -98,22 +121,32 @@ class AffinityHttpHandler:
 async def _run_operation(service: SessionService, operation: str, request: HttpRequest) -> HttpReply:
     flow = session_flow(service.config.name, _require_header(request, KEY_HEADER))
     if operation == "release":
-        await service.release(flow)
+        await service.store.release(flow)
         return HttpReply(200)
     if operation == "lookup":
         backend = await service.look_up(flow)
     elif operation == "assign":
         backend = service.find_usable(flow.key()) or await service.assign(flow)
     else:
-        named = parse_backend(_require_header(request, _BACKEND_HEADER).decode("latin-1"))
+        named = _require_backend(request)
         backend = await (service.move if operation == "move" else service.learn)(flow, named)
     if backend is None:
         return HttpReply(404, "the session has no backend\n")
     return _build_route_reply(backend)._replace(body=f"{backend}\n")
 
 
-async def _await_route(backend: Awaitable[Backend]) -> HttpReply:
-    return _build_route_reply(await backend)
+async def _run_proxy_operation(router: RequestRouter, operation: str, request: HttpRequest) -> HttpReply:
+    if operation == "observe":
+        await router.observe(request, _require_backend(request), request.headers.get(b"x-affinity-issued", b""))
+        return HttpReply(200)
+    backend, set_cookie = await router.route(request, verifies=operation == "retry")
+    reply = _build_route_reply(backend)
+    return reply._replace(headers=(*reply.headers, ("X-Affinity-Cookie", set_cookie))) if set_cookie else reply
+
+
+@lru_cache(maxsize=constants.SERVICES_MAX * constants.BACKENDS_MAX)
+def _serialize_route_reply(backend: Backend) -> bytes:
+    return f"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nX-Affinity-Backend: {backend}\r\n\r\n".encode()
 
 
 @lru_cache(maxsize=constants.SERVICES_MAX * constants.BACKENDS_MAX)
@@ -129,13 +162,5 @@ def _require_header(request: HttpRequest, name: bytes) -> bytes:
     return values[0]
 
 
-def _find_key(config: ServiceConfig, request: HttpRequest) -> bytes:
-    """Returns the key of a proxied request, or b"" if it has none."""
-    if not config.cookie:
-        return b",".join(request.header_values(config.header))  # as Envoy joins a repeated header
-    for header in request.header_values(b"cookie"):
-        for pair in header.split(b";"):
-            name, _, value = pair.partition(b"=")
-            if name.strip() == config.cookie:
-                return value.strip()
-    return b""
+def _require_backend(request: HttpRequest) -> Backend:
+    return parse_backend(_require_header(request, _BACKEND_HEADER).decode("latin-1"))

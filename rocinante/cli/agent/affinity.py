@@ -1,14 +1,16 @@
 """The `rocinante agent affinity` command, which provides sticky sessions to nginx, Envoy, Caddy and other programs. Its
-subcommands query the running agent or validate its file."""
+subcommands query the running agent, validate its file, or print the configuration of a proxy."""
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated
 
 import typer
 
 from rocinante.agents.affinity import constants
+from rocinante.cli.agent.affinity_config import DEFAULT_SERVICES_FILE, ServicesOption, print_proxy_config
 from rocinante.cli.agent.control import (
     AgentCommandGroup,
     ControlSocketOption,
@@ -29,9 +31,13 @@ app = typer.Typer(
     ),
 )
 
-DEFAULT_SERVICES_FILE: Final = Path("/etc/rocinante/services.yaml")
-
-ServicesOption = Annotated[Path, option("--services FILE", "YAML file with the services and their backends.")]
+StateOption = Annotated[
+    Path | None,
+    option(
+        "--state-dir DIR",
+        "Directory in which the sessions are kept across restarts (default $STATE_DIRECTORY, which systemd sets).",
+    ),
+]
 ListenOption = Annotated[
     list[str] | None,
     option(
@@ -43,7 +49,7 @@ WaitOption = Annotated[
     float,
     option(
         "--wait SECONDS",
-        "Maximum time to wait at startup for the stored sessions before serving requests.",
+        "Maximum time to wait at startup for the stored sessions. Those in --state-dir are served at once.",
         min=0.0,
         max=constants.STARTUP_WAIT_S_MAX,
     ),
@@ -59,6 +65,7 @@ def affinity(
     metrics: MetricsOption = "",
     wait: WaitOption = constants.STARTUP_WAIT_S,
     quiet: QuietOption = False,
+    state_dir: StateOption = None,
 ) -> None:
     """Keep each session on one backend across nginx, Envoy, Caddy and other proxies.
 
@@ -81,7 +88,13 @@ def affinity(
 
     `POST /release` deletes the session everywhere.
 
-    `/route` is `/assign` for proxies: it takes any method and the service's cookie or header, and returns no body."""
+    `/route` is `/assign` for proxies: it takes any method and the service's cookie or header, and returns no body. If
+    it returns X-Affinity-Cookie, the proxy must send that to the client as Set-Cookie.
+
+    `/retry` is `/route` after a failed connection attempt: it replaces a backend that accepts no connection.
+
+    `/observe` is `/learn` for proxies. It takes the request's cookie or header, X-Affinity-Backend, and the response's
+    Set-Cookie or session header in X-Affinity-Issued."""
     if ctx.invoked_subcommand is not None:
         return
     # Imported here because these modules are slow to load, and the subcommands only query a running agent.
@@ -89,11 +102,14 @@ def affinity(
     from rocinante.cli.agent.run import AgentRunner
 
     settings = get_settings(ctx)
+    if state_dir is None and (directories := os.environ.get("STATE_DIRECTORY")):
+        state_dir = Path(directories.partition(":")[0])
     options = AffinityAgentOptions(
         services=services,
         listen=tuple(listen or [constants.DEFAULT_LISTEN_ADDRESS]),
         startup_wait_s=wait,
         cluster_wait_s=settings.timeout_s or constants.CLUSTER_WAIT_S,
+        state_directory=state_dir,
     )
     with AgentRunner(
         settings, lambda client, _: client, "affinity", report_interval_s=constants.REPORT_INTERVAL_S, quiet=quiet
@@ -105,8 +121,9 @@ def affinity(
             f"{', '.join(settings.resolve_endpoints())}"
         )
         control = control or default_control_socket("affinity")
+        notes = [] if state_dir else ["without --state-dir, a restart during a cluster outage loses the sessions"]
         # Each service's affinity reports as a load balancer, so a report of the runner would list the agent twice.
-        runner.run(agent, title, control=control, metrics=metrics, reports_health=False)
+        runner.run(agent, title, notes, control=control, metrics=metrics, reports_health=False)
 
 
 @subcommand(app, "check", "rocinante agent affinity check services.yaml", cls=OfflineCliCommand)
@@ -114,22 +131,36 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
     """Validate a services file. Exit with status 0 if it is valid, or print one line per error and exit with status
     2.
 
-    `services` maps up to 64 names to their settings. A name has at most 16 letters, digits, `.`, `_` and `-`, and
+    `services` maps up to 64 names to their settings. A name has at most 63 letters, digits, `.`, `_` and `-`, and
     starts with a letter. The settings are:
 
     `cookie` or `header`: where a request has its key, of at most 4,096 bytes (default: the header X-Affinity-Key).
 
     `ttl`: the lifetime of a session after its last request (default 1h).
 
+    `issued`: whether the agent issues the cookie (default false).
+
     `learned`: whether the backends issue the keys (default false).
 
-    `check`: whether to connect to each backend over TCP once a second (default true).
+    `cookieAttributes`: the attributes of the agent's cookie (default `Path=/; HttpOnly; SameSite=Lax`, and `Secure`
+    with TLS).
 
-    `backends`: at most 256, each as IP:PORT or with `address`, `weight` (1 to 1,000) and `draining`."""
+    `check`: true to connect to each backend once a second (the default), false for no checks, or a mapping with `path`,
+    `host`, `status`, `interval`, `timeout`, `fall` and `rise`.
+
+    `backends`: at most 256, each as HOST:PORT or with `address`, `weight` (1 to 1,000) and `draining`."""
     from rocinante.agents.affinity.config import load_services
 
     names = list(load_services(file))
     print_result(ctx, {"valid": True, "services": names}, f"valid; services: {', '.join(names)}")
 
 
+subcommand(
+    app,
+    "config",
+    "rocinante agent affinity config nginx > /etc/nginx/conf.d/rocinante.conf",
+    "rocinante agent affinity config nginx --part server > /etc/nginx/rocinante-server.conf",
+    "rocinante agent affinity config envoy --service web --bind 192.0.2.21:80",
+    cls=OfflineCliCommand,
+)(print_proxy_config)
 add_status_commands(app, "affinity")

@@ -403,6 +403,19 @@ def test_affinity_role_deploys_unprivileged_agent(host: SystemdHost, lab: Lab, t
     host.wait(lambda: "shop" in host.sh("rocinante agent affinity status"), "the new service is loaded")
     assert host.unit_property("MainPID", unit) == pid
 
+    def list_socket_inodes() -> str:
+        return host.sh(f"ss -Hlx src /run/{unit}/http | awk '{{print $6}}'")
+
+    assert (inodes := list_socket_inodes())
+    for restart in ("restart", "kill --signal=KILL"):
+        host.sh(f"systemctl {restart} {unit}")
+        assert host.sh(f"python3 -c '{script.replace('/web', '/shop')}'").endswith("127.0.0.1:25001")
+        assert list_socket_inodes() == inodes
+    host.sh(f"echo AFFINITY_OPTIONS= >/etc/default/{unit} && systemctl restart {unit}")
+    assert (list_socket_inodes(), host.unit_property("NFileDescriptorStore", unit)) == ("", "1")
+    host.sh(f"systemctl stop {unit}")
+    assert host.sh("ss -Hlt sport 8082") == ""
+
 
 def test_uninstall_rejects_single_member_but_accepts_whole_datacenter(
     host: SystemdHost, lab: Lab, tmp_path: Path

@@ -1,18 +1,15 @@
-"""Runs backends, affinity agents, and real proxies with the configurations of docs/sessions.md."""
+"""Runs backends, affinity agents, and real proxies on the loopback interface."""
 
 from __future__ import annotations
 
 import http.client
 import json
 import re
-import secrets
 import shutil
 import socket
 import sys
-import threading
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from contextlib import ExitStack, closing
 from pathlib import Path
 from textwrap import indent
 from typing import Any, NamedTuple
@@ -20,6 +17,7 @@ from typing import Any, NamedTuple
 from rocinante.agents.control_client import send_control_request
 from rocinante.tools.bench.ratelimit_envoy import find_envoy
 from rocinante.tools.dev.process import ChildProcess
+from tests.integration.agents.affinity.apps.echo import App
 from tests.integration.agents.ratelimit.harness import NGINX_TEMP_PATHS
 from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.ports import free_port
@@ -29,6 +27,18 @@ MANUAL = ROOT / "docs" / "sessions.md"
 PROXIES = ("nginx", "envoy", "caddy")
 RECIPE_FILES = {"nginx": "sessions.conf", "envoy": "envoy.yaml", "caddy": "Caddyfile"}
 NGINX_MODULES = "/usr/lib/nginx/modules"
+RELEASED_RECIPES = Path(__file__).with_name("released_recipes")
+"""The configurations in the manual of 0.6.0."""
+INHERIT_SOCKET = """
+import os, socket, sys
+with socket.socket(socket.AF_UNIX) as manager:
+    manager.connect(sys.argv[1])
+    (listener,) = socket.recv_fds(manager, 1, 1)[1]
+os.dup2(listener, 3)
+os.close(listener)
+os.environ.update(LISTEN_PID=str(os.getpid()), LISTEN_FDS="1")
+os.execv(sys.executable, [sys.executable, *sys.argv[2:]])
+"""
 
 
 class Response(NamedTuple):
@@ -46,52 +56,13 @@ def send(
         return Response(response.status, response.read().decode(), response.headers)
 
 
-class _AppHandler(BaseHTTPRequestHandler):
-    def do_GET(self) -> None:
-        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        is_denied = self.path.startswith("/auth") and "Authorization" not in self.headers
-        self.send_response(401 if is_denied else 200)
-        self.send_header("X-Served-By", f"127.0.0.1:{self.connection.getsockname()[1]}")
-        if self.path == "/login":
-            self.send_header("Set-Cookie", "theme=dark")
-            self.send_header("Set-Cookie", f"sid={secrets.token_hex()}; HttpOnly")
-        self.end_headers()
-        with suppress(ConnectionError):
-            self.wfile.write(f"{self.command} {self.path} {len(body)}".encode())
-
-    def do_POST(self) -> None:
-        self.do_GET()
-
-    def log_message(self, *_arguments: Any) -> None:
-        pass
-
-
-class App:
-    """A backend that names itself in each response, issues a session at /login, and checks credentials at /auth."""
-
-    def __init__(self) -> None:
-        self.port = free_port()
-        self.address = f"127.0.0.1:{self.port}"
-        self.start()
-
-    def start(self) -> None:
-        self._server = ThreadingHTTPServer(("127.0.0.1", self.port), _AppHandler)
-        self._server.socket.listen(socket.SOMAXCONN)
-        self._thread = threading.Thread(target=self._server.serve_forever, args=(0.02,), name="test-app")
-        self._thread.start()
-
-    def stop(self) -> None:
-        self._server.shutdown()
-        self._server.server_close()
-        self._thread.join()
-
-
 class Server:
     """A child process that listens on a port."""
 
     def __init__(self, directory: Path, port: int, program: str, arguments: Sequence[object]) -> None:
         self.directory = directory
         self.port = port
+        self.address = f"127.0.0.1:{port}"
         self.process = ChildProcess(
             program, [*map(str, arguments)], directory / "log", shutil.which(program) or program
         )
@@ -119,6 +90,23 @@ class Proxy(Server):
 
 
 class Agent(Server):
+    held_sockets: tuple[socket.socket, socket.socket] | None = None
+    """The listener that outlives the process, as under systemd, and the socket through which the process gets it."""
+
+    def start(self) -> None:
+        self.process.start()
+        if self.held_sockets:
+            listener, manager = self.held_sockets
+            with manager.accept()[0] as connection:
+                socket.send_fds(connection, [b"1"], [listener.fileno()])
+        wait_until(self._is_listening, self.process.log.read_text)
+        send(self.port, "/ready")
+
+    def stop(self) -> None:
+        self.process.terminate()
+        assert self.process.wait(TIMEOUT_S)
+        assert self.process.exit_status == 0, self.process.log.read_text()
+
     def call(self, operation: str, key: str, backend: str = "", service: str = "web") -> Response:
         headers = {"X-Affinity-Key": key} | ({"X-Affinity-Backend": backend} if backend else {})
         return send(self.port, f"/{operation}/{service}", headers, "GET" if operation == "lookup" else "POST")
@@ -147,8 +135,11 @@ def web_service(apps: Iterable[App], **options: object) -> dict[str, Any]:
 
 
 def load_recipe(file: str, port: int = 0, agent_port: int = 0, backend_ports: Sequence[int] = ()) -> str:
-    """Returns the manual's block whose first line names `file`, with the test's addresses."""
-    (text,) = re.findall(rf"^```\w+\n((?:#|//) \S*{re.escape(file)}\n.*?)^```", MANUAL.read_text(), re.M | re.S)
+    """Returns a released recipe, or the manual's block whose first line names `file`, with the test's addresses."""
+    if (RELEASED_RECIPES / file).exists():
+        text = (RELEASED_RECIPES / file).read_text()
+    else:
+        (text,) = re.findall(rf"^```\w+\n((?:#|//) \S*{re.escape(file)}\n.*?)^```", MANUAL.read_text(), re.M | re.S)
     for number, backend_port in enumerate(backend_ports, 5):
         text = re.sub(rf"10\.0\.0\.{number}(:|, port_value: )8000", rf"127.0.0.1\g<1>{backend_port}", text)
     return re.sub(r"\b808[02]\b", lambda match: str(port if match[0] == "8080" else agent_port), text)
@@ -182,13 +173,23 @@ class Site(ExitStack):
             self.callback(app.stop)
         return apps
 
-    def start_agent(self, endpoints: Sequence[str], services: Mapping[str, Any], *options: str) -> Agent:
+    def start_agent(
+        self, endpoints: Sequence[str], services: Mapping[str, Any], *options: str, is_managed: bool = False
+    ) -> Agent:
+        """Starts an agent. `is_managed` gives it what systemd does: a state directory and a persistent listener."""
         directory, port = self.allocate()
         command = ["-m", "rocinante", "agent", "affinity", "--timeout", "20", "--wait", "60"]
         command += ["-c", ",".join(endpoints)] if endpoints else []
         command += [f"--services={directory}/services.yaml", f"--control={directory}/control"]
         command += [f"--listen={directory}/http", f"--listen=127.0.0.1:{port}", *options]
+        held_sockets = None
+        if is_managed:
+            command = ["-S", "-c", INHERIT_SOCKET, f"{directory}/manager", *command, f"--state-dir={directory}/state"]
+            listener = self.enter_context(socket.create_server(("127.0.0.1", port), backlog=socket.SOMAXCONN))
+            manager = self.enter_context(socket.create_server(f"{directory}/manager", family=socket.AF_UNIX))
+            held_sockets = listener, manager
         agent = Agent(directory, port, sys.executable, command)
+        agent.held_sockets = held_sockets
         agent.write_services(services)
         self.run(agent)
         return agent
@@ -196,7 +197,7 @@ class Site(ExitStack):
     def start_proxy(
         self, kind: str, agent: Agent, apps: Sequence[App], *, access: str = "", keeps_timeouts: bool = False
     ) -> Proxy:
-        """Starts a proxy. `access` replaces the comment that marks the place for the site's authentication."""
+        """Starts a proxy with a released recipe. `access` is the site's authentication."""
         directory, port = self.allocate()
         text = load_recipe(RECIPE_FILES[kind], port, agent.port, [app.port for app in apps])
         text, count = re.subn("# The site's .*", lambda _: access, text)
@@ -206,27 +207,38 @@ class Site(ExitStack):
         text = text if keeps_timeouts else extend_timeouts(text)
         if kind == "nginx":
             return self.start_nginx(directory, port, http=text)
-        config = directory / RECIPE_FILES[kind]
-        if kind == "envoy":
-            config.write_text(text)
-            arguments = ["-c", config, "--disable-hot-restart", "--concurrency", "1", "--log-level", "warning"]
-            proxy = Proxy(directory, port, find_envoy() or "envoy", arguments)
-        else:
-            config.write_text("{\nadmin off\ndefault_bind 127.0.0.1\n}\n" + text)
-            homes = [f"XDG_{name}_HOME={directory}" for name in ("CONFIG", "DATA")]
-            proxy = Proxy(directory, port, "env", [*homes, "caddy", "run", "--config", config])
-        self.run(proxy)
+        return (self.start_envoy if kind == "envoy" else self.start_caddy)(directory, port, text)
+
+    def start_envoy(self, directory: Path, port: int, text: str) -> Proxy:
+        config = directory / "envoy.yaml"
+        config.write_text(text)
+        arguments = ["-c", config, "--disable-hot-restart", "--concurrency", "1", "--log-level", "warning"]
+        self.run(proxy := Proxy(directory, port, find_envoy() or "envoy", arguments))
+        return proxy
+
+    def start_caddy(self, directory: Path, port: int, text: str, program: str = "caddy") -> Proxy:
+        config = directory / "Caddyfile"
+        config.write_text("{\nadmin off\nauto_https off\ndefault_bind 127.0.0.1\n}\n" + text)
+        homes = [f"XDG_{name}_HOME={directory}" for name in ("CONFIG", "DATA")]
+        self.run(proxy := Proxy(directory, port, "env", [*homes, program, "run", "--config", config]))
         return proxy
 
     def start_nginx(
-        self, directory: Path, port: int, *, http: str = "", main: str = "", modules: Sequence[str] = ()
+        self,
+        directory: Path,
+        port: int,
+        *,
+        http: str = "",
+        main: str = "",
+        modules: Sequence[str] = (),
+        program: str = "nginx",
     ) -> Proxy:
         temp_paths = "".join(f"{name}_temp_path {directory}/{name}; " for name in NGINX_TEMP_PATHS)
         (directory / "nginx.conf").write_text(
             "".join(f"load_module {NGINX_MODULES}/{name}_module.so;\n" for name in modules)
-            + f"daemon off; master_process off; pid {directory}/pid; error_log stderr warn; events {{}}\n{main}\n"
-            f"http {{ access_log off; {temp_paths}\n{http} }}\n"
+            + f"user nobody nogroup; daemon off; master_process off; pid {directory}/pid; error_log stderr warn; "
+            f"events {{}}\n{main}\nhttp {{ access_log off; {temp_paths}\n{http} }}\n"
         )
-        proxy = Proxy(directory, port, "nginx", ["-p", directory, "-e", "stderr", "-c", directory / "nginx.conf"])
+        proxy = Proxy(directory, port, program, ["-p", directory, "-e", "stderr", "-c", directory / "nginx.conf"])
         self.run(proxy)
         return proxy

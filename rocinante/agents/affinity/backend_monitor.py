@@ -1,0 +1,186 @@
+"""Keeps a service's `BackendPool` current: resolves host names, publishes and reads listings, and runs health checks.
+
+A stored backend is used only if some agent lists it for this service. Each agent therefore keeps a listing in the
+cluster for every backend in its file (flows/session.py). A backend that is being added on one host at a time is then
+valid on all of them, and one that all have removed is valid on none, whatever now runs at its address."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import islice
+
+from rocinante.agents.affinity import constants
+from rocinante.agents.affinity.backends import BackendPool
+from rocinante.agents.affinity.config import TCP_CHECK, BackendConfig, BackendName, ServiceConfig, parse_backend
+from rocinante.agents.affinity.health_check import check_backend
+from rocinante.agents.affinity.saved_state import SavedBackends, ServiceState
+from rocinante.agents.affinity.session_store import SessionStore
+from rocinante.errors import Unavailable
+from rocinante.flows import Backend, FlowError, FlowTuple
+from rocinante.flows.session import listing_flow
+from rocinante.net.resolver import HostResolver
+
+log = logging.getLogger(__name__)
+
+
+class BackendMonitor:
+    """Observes the backends of one service. It starts from the saved state, so a restart waits for no check."""
+
+    def __init__(self, config: ServiceConfig, store: SessionStore, state: ServiceState, resolver: HostResolver) -> None:
+        self._config = config
+        self._store = store
+        self._state = state
+        self._resolver = resolver
+        saved = state.load_backends()
+        self.has_saved_state = saved is not None
+        self._saved = saved
+        self._is_checked = False
+        self._addresses = dict(saved.addresses) if saved else {}
+        self._lookup_errors: dict[str, str] = {}
+        self._published: set[Backend] = set()
+        self._probes: dict[Backend, asyncio.Task[str | None]] = {}
+        self._tasks: list[asyncio.Task[None]] = []
+        self.pool = BackendPool(config.name)
+        self._list_backends()
+        self.pool.up = {backend for backend in self.pool.listed if saved and str(backend) in saved.up}
+
+    @property
+    def problem(self) -> str:
+        if self.pool.up or not self._is_checked:
+            return ""
+        if not self.pool.listed:
+            return min(self._lookup_errors.values(), default="no host name has been resolved yet")
+        check = self._config.check
+        return "no backend passes its HTTP check" if check and check.path else "no backend accepts connections"
+
+    async def start(self, config: ServiceConfig) -> None:
+        """Applies the settings, completes a first round, and continues in the background."""
+        await self.stop()
+        self._config = config
+        activities = (
+            (self._resolve_names, constants.RESOLVE_INTERVAL_S),
+            (self._update_listings, constants.LISTING_INTERVAL_S),
+            (self._check_backends, (config.check or TCP_CHECK).interval_s),
+        )
+        for activity, interval_s in activities:
+            await activity()
+            self._tasks.append(asyncio.create_task(_repeat(activity, interval_s)))
+
+    def raise_if_failed(self) -> None:
+        """Raises the exception that has ended a background task, so that the agent never serves from a frozen pool."""
+        for task in self._tasks:
+            if task.done():
+                task.result()
+
+    async def stop(self) -> None:
+        tasks = self._tasks
+        self._tasks = []
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    # --- host names
+
+    async def _resolve_names(self) -> None:
+        hosts = {item.address.host for item in self._config.backends if isinstance(item.address, BackendName)}
+        self._addresses = {host: self._addresses.get(host, []) for host in hosts}
+        errors = dict(zip(hosts, await asyncio.gather(*map(self._resolve_name, hosts)), strict=True))
+        for host, error in errors.items():
+            if error and host not in self._lookup_errors:
+                log.warning("%s; %s keeps its %d known addresses", error, self._config.name, len(self._addresses[host]))
+        self._lookup_errors = {host: error for host, error in errors.items() if error}
+        self._list_backends()
+
+    async def _resolve_name(self, host: str) -> str:
+        """Updates the addresses of a name. Returns an error message, or ""."""
+        try:
+            async with asyncio.timeout(constants.RESOLVE_WAIT_S):
+                self._addresses[host] = sorted(await self._resolver.resolve(host))
+        except OSError as error:
+            return f"cannot resolve {host}: {error.strerror or str(error) or 'timeout'}"
+        return ""
+
+    def _list_backends(self) -> None:
+        """Updates the pool. The entry of an address overrides that of a name, so that one address can be drained."""
+        items = self._config.backends
+        listed: dict[Backend, BackendConfig] = {
+            item.address: item for item in items if isinstance(item.address, Backend)
+        }
+        for item in items:
+            if isinstance(name := item.address, BackendName):
+                for address in self._addresses.get(name.host, ()):
+                    host = f"[{address}]" if ":" in address else address
+                    with suppress(FlowError):  # such as 0.0.0.0
+                        listed.setdefault(parse_backend(f"{host}:{name.port}"), item)
+        if len(listed) > constants.BACKENDS_MAX > len(self.pool.listed):
+            log.warning(
+                "%s has %d addresses: using the first %d", self._config.name, len(listed), constants.BACKENDS_MAX
+            )
+        self.pool.configure(dict(islice(listed.items(), constants.BACKENDS_MAX)), self._config.check or TCP_CHECK)
+
+    # --- listings
+
+    async def _update_listings(self) -> None:
+        name = self._config.name
+        listed = set(self.pool.listed)
+        await asyncio.gather(
+            *(self._store.release(listing_flow(name, backend)) for backend in self._published - listed),
+            *(self._store.claim(listing_flow(name, backend), backend) for backend in listed),
+        )
+        self._published = listed
+        with suppress(Unavailable):
+            for guest in list(self.pool.guests):
+                self.pool.record_listing(guest, exists=await self.find_listed(listing_flow(name, guest)) is not None)
+
+    async def find_listed(self, listing: FlowTuple) -> Backend | None:
+        """Returns the backend of a listing, if any host has published it. Raises Unavailable."""
+        if (backend := self._store.affinity.peek(listing)) is not None:
+            return backend
+        own = (backend for backend in self.pool.listed if listing_flow(self._config.name, backend) == listing)
+        return next(own, None) or await self._store.read(listing)
+
+    async def is_member(self, backend: Backend) -> bool:
+        """Returns whether any host lists a backend. Raises Unavailable."""
+        if backend not in self.pool:
+            listed = await self.find_listed(listing_flow(self._config.name, backend))
+            self.pool.record_listing(backend, exists=listed is not None)
+        return backend in self.pool
+
+    # --- health checks
+
+    async def _check_backends(self) -> None:
+        """Runs one round of checks. A backend is published before it is up, so its listing precedes its sessions."""
+        backends = self._published.union(self.pool.guests)
+        results = await asyncio.gather(*map(self._check_backend, backends))
+        self.pool.record_checks(dict(zip(backends, results, strict=True)))
+        self._is_checked = True
+        if (current := SavedBackends(dict(self._addresses), sorted(map(str, self.pool.up)))) != self._saved:
+            self._saved = current
+            self._state.save_backends(current)
+
+    async def _check_backend(self, backend: Backend) -> str | None:
+        if self._config.check is None:
+            return ""
+        item = self.pool.listed.get(backend)
+        return await check_backend(backend, self._config.check, str(item.address) if item else "")
+
+    async def accepts_connections(self, backend: Backend) -> bool:
+        """Connects to a backend now. Concurrent callers share one attempt."""
+        if (probe := self._probes.get(backend)) is None:
+            probe = self._probes[backend] = asyncio.create_task(check_backend(backend, TCP_CHECK))
+            probe.add_done_callback(lambda _: self._probes.pop(backend))
+        if cause := await probe:
+            self.pool.record_failure(backend, cause)
+        return not cause
+
+
+async def _repeat(activity: Callable[[], Awaitable[None]], interval_s: float) -> None:
+    started_s = time.monotonic()
+    while True:
+        await asyncio.sleep(started_s + interval_s - time.monotonic())
+        started_s = time.monotonic()
+        await activity()

@@ -1,0 +1,145 @@
+"""Gives the event loop access to the affinity of one service, and replaces the affinity when its settings change.
+
+Calls that can wait for the cluster run in greenlets, which suspend only their own request, for up to `wait_s` each."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from rocinante.agents.affinity import constants
+from rocinante.agents.affinity.saved_state import ServiceState
+from rocinante.client import Client
+from rocinante.client.affinity.agent_affinity import AgentAffinity
+from rocinante.client.aio.bridge import run_in_greenlet
+from rocinante.errors import RocinanteError, Unavailable
+from rocinante.flows import Backend, FlowTuple, service_address
+
+AFFINITY_COUNTERS: Final = ("claims", "reassignments", "releases", "renewals", "fallbacks", "conflicts")
+
+
+class AffinitySettings(NamedTuple):
+    """The settings that an affinity cannot change."""
+
+    client: Client
+    ttl_s: float
+
+
+class SessionStore:
+    """The stored sessions and listings of one service. `get_problem` returns a problem for the affinity's reports."""
+
+    def __init__(
+        self, name: str, settings: AffinitySettings, state: ServiceState, wait_s: float, get_problem: Callable[[], str]
+    ) -> None:
+        self._name = name
+        self._state = state
+        self._wait_s = wait_s
+        self._get_problem = get_problem
+        self._settings = settings
+        self.affinity = self._open_affinity(settings)
+        self._successor: AgentAffinity | None = None
+        self._newest_settings = settings
+        self._handover_deadline_s = math.inf
+        self._retired_counts = Counter[str]()
+        self._next_read_s = 0.0
+        self._startup_ended = asyncio.Event()
+
+    def count_operations(self) -> Counter[str]:
+        stats = self.affinity.stats
+        return self._retired_counts + Counter({name: getattr(stats, name) for name in AFFINITY_COUNTERS})
+
+    async def find(self, flow: FlowTuple) -> Backend | None:
+        """Returns a flow's backend, or None. Raises Unavailable if only the cluster could tell."""
+        try:
+            return self.affinity.get(flow) or await self.read(flow)
+        except Unavailable:
+            if self.affinity.peek(flow) is None:
+                await self._startup_ended.wait()  # the session may have begun while the agent was down
+            if (saved := self.affinity.peek(flow)) is None:
+                raise
+            return saved
+
+    async def read(self, flow: FlowTuple) -> Backend | None:
+        """Reads a flow that may be too new for the mirror. Raises Unavailable, without waiting during an outage."""
+        is_stale = not self.is_loading and self.affinity.age_s > constants.MIRROR_AGE_S_MAX + self._wait_s
+        if is_stale or time.monotonic() < self._next_read_s:
+            raise Unavailable("the cluster is unreachable")
+        try:
+            (entry,) = await run_in_greenlet(lambda: self._settings.client.flows.get([flow], timeout_s=self._wait_s))
+        except RocinanteError as error:
+            self._next_read_s = time.monotonic() + constants.READ_PAUSE_S
+            raise Unavailable(f"cannot read from the cluster: {error.message}") from None
+        return None if entry is None else entry.record.backend
+
+    async def claim(self, flow: FlowTuple, choice: Backend) -> Backend:
+        if (backend := self.affinity.get(flow)) is not None:
+            return backend
+        return await run_in_greenlet(self.affinity.get_or_assign, flow, lambda: choice)
+
+    async def replace(self, flow: FlowTuple, old: Backend, new: Backend) -> Backend:
+        return await run_in_greenlet(self.affinity.reassign, flow, old, lambda: new)
+
+    async def release(self, flow: FlowTuple) -> None:
+        await run_in_greenlet(self.affinity.release, flow)
+
+    # --- lifecycle
+
+    @property
+    def is_loading(self) -> bool:
+        return not self._startup_ended.is_set()
+
+    async def load(self, timeout_s: float) -> bool:
+        """Waits for the stored sessions, and returns whether they have arrived."""
+        try:
+            return await run_in_greenlet(self.affinity.wait, timeout_s)
+        finally:
+            self._next_read_s = 0.0
+            self._startup_ended.set()
+
+    def uses_client(self, client: Client) -> bool:
+        return client in (self._settings.client, self._newest_settings.client)
+
+    async def hand_over(self, settings: AffinitySettings) -> None:
+        """Advances the replacement of an affinity with outdated settings. It serves until its successor is ready, so a
+        reload during an outage loses no session."""
+        now_s = time.monotonic()
+        obsolete = None
+        if settings != self._newest_settings:
+            obsolete = self._successor
+            self._successor = self._open_affinity(settings)
+            self._newest_settings = settings
+            self._handover_deadline_s = math.inf
+        elif self._successor is not None and self._successor.ready:
+            self._handover_deadline_s = min(self._handover_deadline_s, now_s + constants.HANDOVER_WAIT_S)
+            if not self.affinity.stats.pending or now_s >= self._handover_deadline_s:
+                self._retired_counts = self.count_operations()
+                obsolete = self.affinity
+                self.affinity = self._successor
+                self._settings = settings
+                self._successor = None
+        if obsolete is not None:
+            await run_in_greenlet(obsolete.flush, constants.STOP_FLUSH_S)
+            await asyncio.to_thread(obsolete.close)
+
+    async def flush(self) -> None:
+        await run_in_greenlet(self.affinity.flush, constants.STOP_FLUSH_S)
+
+    async def close(self) -> None:
+        for affinity in filter(None, (self.affinity, self._successor)):
+            await asyncio.to_thread(affinity.close)
+
+    def _open_affinity(self, settings: AffinitySettings) -> AgentAffinity:
+        return AgentAffinity(
+            settings.client,
+            name=self._name,
+            ttl=settings.ttl_s,
+            timeout_s=self._wait_s,
+            address=service_address(self._name),
+            program="agent affinity",
+            get_problem=self._get_problem,
+            state_store=self._state if self._state.is_enabled else None,
+        )

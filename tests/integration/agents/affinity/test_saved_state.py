@@ -1,0 +1,138 @@
+"""Tests restarts of the agent with its state directory."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from rocinante.agents.affinity import saved_state
+from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
+from rocinante.agents.errors import AgentError
+from rocinante.client.affinity.stored import parse_stored
+from rocinante.flows import FlowRecord, pack_record, session_flow
+from tests.integration.agents.affinity.harness import send, web_service
+from tests.support.polling import wait_until
+
+NODE = ["127.0.0.1:1"]
+
+
+def learn(agent, prefix, apps):
+    sessions = {f"{prefix}{number}": apps[number % len(apps)].address for number in range(20)}
+    assert {agent.call("learn", *session).status for session in sessions.items()} == {200}
+    return sessions
+
+
+def route(agent, keys):
+    return {key: send(agent.port, "/route/web", {"Cookie": f"sid={key}"}).headers["X-Affinity-Backend"] for key in keys}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_learned", [False, True])
+def test_restart_and_crash_during_outage_lose_nothing(site, cluster, client, is_learned):
+    apps = site.start_apps(3)
+    other = site.start_agent(client.endpoints, web_service(apps))
+    sessions = learn(other, "other", apps)
+    services = web_service(apps[:2], learned=is_learned)
+    agent = site.start_agent(client.endpoints, services, "--timeout=0.5", "--wait=2", is_managed=True)
+    agent.wait_status(ready=True)
+    sessions |= learn(agent, "own", apps)
+    cluster.kill(1)
+    try:
+        agent.call("release", released := sessions.popitem()[0])
+        for stop in (agent.stop, agent.kill):
+            sessions |= learn(agent, stop.__name__, apps)
+            stop()
+            agent.start()
+            assert agent.call("lookup", released).status != 200
+            assert route(agent, sessions) == sessions
+    finally:
+        cluster.start()
+    agent.wait_status(ready=True, waiting=0)
+    wait_until(lambda: other.backends([*sessions, released], "lookup") == sessions | {released: None})
+
+
+@pytest.mark.slow
+def test_outdated_state_does_not_override_the_cluster(site, cluster, client):
+    old, new = apps = site.start_apps(2)
+    agent = site.start_agent(client.endpoints, web_service(apps, learned=True), "--timeout=2", is_managed=True)
+    released = learn(agent, "released", [old])
+    learn(agent, "stored", [old])
+    cluster.kill(1)
+    learn(agent, "unconfirmed", [old])
+    agent.kill()
+    cluster.start()
+    other = site.start_agent(client.endpoints, web_service(apps))
+    sessions = learn(other, "stored", [new]) | learn(other, "unconfirmed", [new]) | other.backends(released, "release")
+    agent.start()
+    agent.wait_status(ready=True, waiting=0)
+    assert agent.backends(sessions, "lookup") == other.backends(sessions, "lookup") == sessions
+
+
+@pytest.fixture
+def database(tmp_path):
+    database = StateDatabase()
+    database.open(tmp_path, NODE)
+    ServiceState(database, "web").save_write(b"key", b"important")
+    yield database
+    database.close()
+
+
+def damage(directory):
+    for path in (directory / "sessions").iterdir():
+        path.write_bytes(path.read_bytes().replace(b"important", b"imPortant"))
+
+
+@pytest.mark.parametrize("cause", ["checksum mismatch", "unreadable", "another cluster", "have format 1"])
+def test_unusable_state_is_set_aside_with_the_cause(database, tmp_path, caplog, monkeypatch, cause):
+    database.close()
+    if cause == "checksum mismatch":
+        damage(tmp_path)
+    elif cause == "unreadable":
+        shutil.rmtree(tmp_path / "sessions")
+        (tmp_path / "sessions").write_text("notes")
+    elif cause == "have format 1":
+        monkeypatch.setattr(saved_state, "_FORMAT", 2)
+    database.open(tmp_path, ["127.0.0.1:2"] if cause == "another cluster" else NODE)
+    assert cause in caplog.text
+    assert (ServiceState(database, "web").load_writes(), database.is_open) == ([], True)
+    assert (tmp_path / "sessions.rejected").exists()
+
+
+def test_damage_found_while_running_is_reported(database, tmp_path):
+    database.close()
+    database.open(tmp_path, [*NODE, "127.0.0.1:2"])  # moves the log into a table, and writes a new header
+    database.close()
+    damage(tmp_path)
+    database.open(tmp_path, NODE)
+    assert ServiceState(database, "web").load_writes() == []
+    assert "no longer saved" in database.problem
+
+
+def test_second_agent_cannot_share_the_directory(database, tmp_path):
+    second = StateDatabase()
+    with pytest.raises(AgentError, match="in use"):
+        second.open(tmp_path, NODE)
+    second.close()
+    assert ServiceState(database, "web").load_writes() == [(b"key", b"important")]
+
+
+def test_replacing_records_keeps_concurrent_changes_and_other_services(database):
+    def make_record(number, port):
+        return parse_stored(
+            "dc1", *pack_record(FlowRecord(session_flow("web", str(number)), backend=f"10.0.0.5:{port}"))
+        )
+
+    def load():
+        yield from (make_record(number, 2) for number in range(300))
+        state.save_records([(old[299].key, None), (old[599].key, make_record(599, 3))])
+
+    state, other = ServiceState(database, "web"), ServiceState(database, "web2")
+    old = [make_record(number, 1) for number in range(600)]
+    other.replace_records(old[:1])
+    state.replace_records(old)
+    state.replace_records(load())
+    ports = [saved and saved.backend.port for saved in (state.find_record(record.key) for record in old)]
+    assert ports == [2] * 299 + [None] * 300 + [3]
+    state.delete()
+    assert (state.find_record(old[0].key), other.find_record(old[0].key)) == (None, old[0])
