@@ -47,7 +47,9 @@ def _build_packages(arguments: argparse.Namespace) -> None:
         packages.build_previous()
     print(packages.build_from_newest(arguments.dist))
     if arguments.bad:
-        packages.build_bad()
+        packages.build_later("bad")
+    if arguments.next:
+        packages.build_later("next")
 
 
 def _run_on_host(arguments: argparse.Namespace) -> None:
@@ -82,6 +84,7 @@ def main() -> int:
         "--previous", action="store_true", help="also build the previous release from the git history"
     )
     packages_parser.add_argument("--bad", action="store_true", help="also build a package whose node cannot start")
+    packages_parser.add_argument("--next", action="store_true", help="also build a package with a higher version")
     packages_parser.set_defaults(do=_build_packages)
     up_parser = subparsers.add_parser("up", help="create a lab and wait until all hosts have booted")
     up_parser.add_argument(

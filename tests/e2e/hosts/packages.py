@@ -1,6 +1,6 @@
-"""Builds the packages that scenarios install: the current one, the previous release, and one whose node fails to start.
+"""Builds the packages that scenarios install: the current one, the previous release, and two later ones.
 
-The bad package is the current one, repacked with a higher version and with an extra line
+The next package is the current one, repacked with a higher version. The bad package also has an extra line
 that aborts node startup. Everything else in it works, as with a real bug. The package of the previous release is built
 from the git history with that release's build script."""
 
@@ -12,7 +12,7 @@ import shutil
 import sys
 import tempfile
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 from tests.e2e.hosts.names import STATE_DIR, LabError, run_command
 
@@ -80,23 +80,24 @@ def _build_release(version: str, commit: str, path: Path) -> None:
         next(Path(scratch).glob("*.deb")).rename(path)
 
 
-def build_bad() -> None:
-    """Builds rocinante_bad.deb from rocinante_now.deb, unless it is newer."""
+def build_later(name: Literal["bad", "next"]) -> None:
+    """Builds rocinante_NAME.deb from rocinante_now.deb, unless it is newer."""
     current = PACKAGE_DIR / "rocinante_now.deb"
-    bad = PACKAGE_DIR / "rocinante_bad.deb"
-    if not _is_outdated(bad, current):
+    later = PACKAGE_DIR / f"rocinante_{name}.deb"
+    if not _is_outdated(later, current):
         return
     with tempfile.TemporaryDirectory(prefix="rocinante-packages-") as scratch:
         tree = Path(scratch, "tree")
         run_command("dpkg-deb", "--raw-extract", current, tree, timeout_s=BUILD_TIMEOUT_S)
         control = tree / "DEBIAN" / "control"
-        control.write_text(re.sub(r"(?m)^Version: .*", r"\g<0>+bad", control.read_text()))
+        control.write_text(re.sub(r"(?m)^Version: .*", rf"\g<0>+{name}", control.read_text()))
         (tree / "DEBIAN" / "md5sums").unlink()
-        command = tree / _PYTHON_PACKAGE_DIR / "cli" / "node.py"
-        text = command.read_text()
-        offset = text.index("    raise SystemExit(run(config")
-        command.write_text(text[:offset] + '    raise SystemExit("this package cannot start")\n' + text[offset:])
-        _build_deb(tree, bad)
+        if name == "bad":
+            command = tree / _PYTHON_PACKAGE_DIR / "cli" / "node.py"
+            text = command.read_text()
+            offset = text.index("    raise SystemExit(run(config")
+            command.write_text(text[:offset] + '    raise SystemExit("this package cannot start")\n' + text[offset:])
+        _build_deb(tree, later)
 
 
 def _is_outdated(path: Path, source: Path) -> bool:

@@ -7,7 +7,7 @@ lab_source: "{{ lookup('ansible.builtin.env', 'MOLECULE_PROJECT_DIRECTORY') | di
 lab_tool_python: "{{ lab_source }}/.venv/bin/python"
 lab_packages: /var/lib/rocinante-lab-packages
 # A scenario that needs the previous release starts on it.
-lab_package_options: "{{ {'smoke': ['--previous'], 'upgrade': ['--previous', '--bad']}.get(lab_scenario, []) }}"
+lab_package_options: "{{ {'smoke': ['--previous'], 'sessions': ['--previous', '--next'], 'upgrade': ['--previous', '--bad']}.get(lab_scenario, []) }}"
 lab_inventories: "{{ ['one', 'recovery'] if lab_scenario == 'recovery' else [lab_scenario] }}"
 lab_report: "{{ lab_source }}/.molecule/{{ lab_scenario }}.json"
 ansible_user: admin
