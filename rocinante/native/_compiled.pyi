@@ -164,7 +164,7 @@ def evaluate_flow_writes(
     tracks_changes: bool,
     neutral_renewals: bool,
     /,
-) -> tuple[list[bytes], str, bytes, bytes, bytes, bytes] | None:
+) -> tuple[list[bytes], str, bytes, bytes, bytes, bytes, bytes] | None:
     """Evaluate the run of flow writes at the start of `commands[first:stop]` (`state/flow_write_runs.py`).
 
     A store is (origin, `RowStore.lookup_arrays`, whether it is imported, its link's `source_ms` and `local_ms`), and

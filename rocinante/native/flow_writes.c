@@ -17,6 +17,7 @@ enum { COUNT_OUTCOME = 1, UPDATE_OUTCOME = 6 };            /* tags of `encode_ou
 enum { IF_ABSENT = 1, IF_PRESENT = 2, IF_UNASSIGNED = 4 }; /* ExistenceCondition */
 enum { ROW_INLINE = 1, ROW_SUPERSEDED = 3 };               /* tables/rows.py */
 enum { DEADLINE_FIELD = 1, ALL_FIELDS = 0x1FFFF };         /* FieldMask */
+enum { SOURCE_DEFAULT, SOURCE_EXPLICIT, SOURCE_UNCHANGED }; /* tables/explicit_deadlines.py */
 enum { OPTIONS_BYTES = 39, CONDITION_HEADER_BYTES = 6, NETWORK_BYTES = 33 };
 enum { RESPONSE_RECORDS = 2, RESPONSE_APPLIED = 5, RESPONSE_PACKED = 6 }; /* UpdateFlowsResponse */
 enum { PACKED_FOUND = 1, PACKED_ORIGINS = 2, PACKED_BATCH = 3 };          /* PackedFlows */
@@ -39,7 +40,7 @@ typedef struct {
 } flow_store;
 
 typedef struct {
-    int is_update, is_renewal;
+    int is_update, is_renewal, has_explicit_deadlines;
     uint64_t deadline_ms, now_ms, hold_ms, node_start_ms;
     uint8_t existence;
     uint32_t fields;
@@ -69,6 +70,7 @@ typedef struct {
     int has_shortened_deadline;
     byte_buffer written, reassigned;
     byte_buffer ordered; /* the written records whose timestamps must win over those of linked datacenters */
+    uint8_t deadline_sources[RUN_RECORDS_MAX]; /* of the written records */
     uint8_t is_slot_used[1 << KEY_SET_BITS];
     uint64_t *key_hashes;
     /* The results of the current command. `found` has 1 + the store of each live record, or 0. */
@@ -133,6 +135,11 @@ static int parse_command(write_run *run, flow_command *command, long kind, const
     if ((!offset && kind != FLOW_PUT) || offset >= size) return 0;
     command->is_renewal = run->neutral_renewals && command->fields == DEADLINE_FIELD;
     if (command->is_renewal && command->existence & IF_ABSENT) return 0;
+    /* Any other deadline sources end the run, because no origin has the length 0xff. */
+    static const uint8_t all_explicit[] = {0xff, 0, 0, 0, 1, SOURCE_EXPLICIT};
+    command->has_explicit_deadlines =
+        size - offset > sizeof all_explicit && !memcmp(body + offset, all_explicit, sizeof all_explicit);
+    if (command->has_explicit_deadlines) offset += sizeof all_explicit;
     size_t origin_bytes = body[offset++];
     if (!origin_bytes || origin_bytes > size - offset) return 0;
     command->batch = body + offset + origin_bytes;
@@ -311,6 +318,18 @@ static int append_record(const write_run *run, byte_buffer *records, const uint8
     return 1;
 }
 
+static size_t count_written(const write_run *run) {
+    return run->written.used / ((size_t)run->layout->key_bytes + run->layout->value_bytes);
+}
+
+static uint8_t get_deadline_source(const write_run *run, const flow_command *command, live_record live,
+                                   const uint8_t *value) {
+    int writes_deadline = !live.value || !command->fields || command->fields & DEADLINE_FIELD;
+    if (command->has_explicit_deadlines && writes_deadline) return SOURCE_EXPLICIT;
+    int updates_own_row = command->is_update && live.value && live.store == run->target;
+    return updates_own_row && load_be64(value) == load_be64(live.value) ? SOURCE_UNCHANGED : SOURCE_DEFAULT;
+}
+
 /* Evaluates one record of a command. Returns 0 if the case is not supported, or with an exception set. */
 static int evaluate_record(write_run *run, const flow_command *command, uint32_t position) {
     size_t value_bytes = run->layout->value_bytes;
@@ -326,6 +345,7 @@ static int evaluate_record(write_run *run, const flow_command *command, uint32_t
         if (command->is_update && !compute_stored_value(command, previous, value, value_bytes)) return 0;
         if (values[run->target] && get_deadline_ms(value) < get_deadline_ms(values[run->target]))
             run->has_shortened_deadline = 1;
+        run->deadline_sources[count_written(run)] = get_deadline_source(run, command, live, value);
         values[run->target] = value;
         live = select_live_record(run, command, values);
         if (command->is_update && !command->is_renewal && live.value != value) return 0;
@@ -482,10 +502,11 @@ static PyObject *evaluate_run(write_run *run, PyObject *commands, Py_ssize_t fir
         return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
     }
     const flow_store *target = &run->stores[run->target];
-    return Py_BuildValue("(NNNNNN)", outcomes, PyUnicode_FromStringAndSize(target->origin, target->origin_bytes),
+    return Py_BuildValue("(NNNNNNN)", outcomes, PyUnicode_FromStringAndSize(target->origin, target->origin_bytes),
                          build_batch(run, &run->written), build_batch(run, &run->ordered),
                          build_batch(run, &run->reassigned),
-                         bytes_or_none(write_starts, sizeof *write_starts * (size_t)PyList_Size(outcomes)));
+                         bytes_or_none(write_starts, sizeof *write_starts * (size_t)PyList_Size(outcomes)),
+                         PyBytes_FromStringAndSize((const char *)run->deadline_sources, (Py_ssize_t)count_written(run)));
 }
 
 static PyObject *evaluate_flow_writes(PyObject *module, PyObject *args) {

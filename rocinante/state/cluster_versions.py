@@ -108,6 +108,8 @@ class ClusterVersion(NamedTuple):
     """Whether flow updates and deletions can carry the times of their decisions (`flow_decisions.py`)."""
     expiry_notes: bool = False
     """Whether the cluster records and imports which deletions result from an expiry (`tables/expiries.py`)."""
+    explicit_deadlines: bool = False
+    """Whether flow writes state which deadlines their writer chose (`tables/explicit_deadlines.py`)."""
 
     def supports(self, kind: CommandKind) -> bool:
         return self.number >= COMMAND_MIN_VERSIONS[kind]
@@ -132,7 +134,7 @@ _VERSION_6: Final = _VERSION_5._replace(
     monotonic_tombstones=True,
     flagged_expiries=True,
 )
-_VERSION_7: Final = _VERSION_6._replace(number=7, dated_decisions=True, expiry_notes=True)
+_VERSION_7: Final = _VERSION_6._replace(number=7, dated_decisions=True, expiry_notes=True, explicit_deadlines=True)
 _ALL_VERSIONS: Final = (
     FIRST_CLUSTER_VERSION,
     _VERSION_2,

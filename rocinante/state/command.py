@@ -59,7 +59,8 @@ class CommandKind(IntEnum):
     """Replaces a KV_DELETE or KV_TXN whose previous values (`prev_kv`) are too large for a response, so that no other
     attempt of the same request is executed later. The body is empty. Requires cluster version 3."""
     FLOW_PUT = 16
-    """Writes a batch of flows. Body: `u8 length | origin | flow batch` (`flows/batch.py`)."""
+    """Writes a batch of flows. Body: `u8 length | origin | flow batch` (`flows/batch.py`). From cluster version 7,
+    `0xff | u32 length | deadline sources` may precede it (`tables/explicit_deadlines.py`)."""
     FLOW_DELETE = 17
     """Deletes flows by key, from all origins if the origin is empty. Body: `u8 length | origin | u32 count | (u8 length
     | key)…`."""

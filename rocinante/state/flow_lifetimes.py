@@ -4,6 +4,7 @@
 | --- | --- |
 | selects `deadline_ms`, but supplies none | follows from the timeout of the resulting record |
 | does not select it, and changes the state | the same, unless the flow never expires |
+| does the same to a flow with an explicit deadline | is kept, unless the timeout of a closing state is shorter |
 | replaces the record to move the flow, and names no new state | is kept |
 
 Timeouts are a setting of each node, and the resulting state is known only when the command is applied. The command
@@ -28,6 +29,7 @@ from rocinante.flows.batch import (
     BatchInfo,
     BatchKind,
     Buffer,
+    Mask,
     RawArray,
     peek_header,
     split_batch,
@@ -50,6 +52,7 @@ _COUNTS: Final = struct.Struct(">II")
 _KEY_START: Final = struct.Struct(">HxB")
 """The zone and protocol of a flow key."""
 _STATE_MAX: Final = int(max(TcpState))
+_CLOSING_STATES: Final = range(TcpState.FIN_WAIT, TcpState.CLOSE + 1)
 _SEEN_REPLY: Final = int(FlowFlag.SEEN_REPLY)
 _CLASS_DTYPE: Final = np.dtype(">u2")
 _TIMEOUTS_DTYPE: Final = np.dtype((">u8", (len(TcpState), 2)))
@@ -101,8 +104,11 @@ class UpdateLifetimes:
             raise InvalidArgument("timeouts", "lack the class of a record")
         return cls(lacks_deadline, classes, timeouts_ms), offset + timeouts_ms.nbytes
 
-    def derive_deadline(self, fields: FieldMask, position: int, old: bytes, new: bytes, now_ms: int) -> int:
-        """Returns the deadline for the value `new`, with which the record at `position` replaces `old`."""
+    def derive_deadline(
+        self, fields: FieldMask, position: int, old: bytes, new: bytes, now_ms: int, *, is_explicit: bool
+    ) -> int:
+        """Returns the deadline for the value `new`, with which the record at `position` replaces `old`.
+        `is_explicit` describes the deadline of `old` (`tables/explicit_deadlines.py`)."""
         changes_state = new[STATE_OFFSET] != old[STATE_OFFSET]
         if not fields:
             is_move = not have_same_backend(old, new) and not (changes_state and new[STATE_OFFSET])
@@ -113,9 +119,13 @@ class UpdateLifetimes:
         else:
             changes_state |= timeout_ms != self._get_timeout_ms(position, old)
             restarts = changes_state and read_deadline_ms(old) != U64_MAX
+            if is_explicit:
+                restarts &= new[STATE_OFFSET] in _CLOSING_STATES and now_ms + timeout_ms < read_deadline_ms(old)
         return min(now_ms + timeout_ms, U64_MAX) if restarts and timeout_ms else times_ms(new)[0]
 
-    def derive_deadlines(self, fields: FieldMask, positions: I64, old: RawArray, new: RawArray, now_ms: int) -> U64:
+    def derive_deadlines(
+        self, fields: FieldMask, positions: I64, old: RawArray, new: RawArray, now_ms: int, is_explicit: Mask
+    ) -> U64:
         """Returns the deadlines for fixed-width values, as the vectorized form of `derive_deadline`."""
         before = view_value_fields(old)
         after = view_value_fields(new)
@@ -129,6 +139,8 @@ class UpdateLifetimes:
         else:
             changes_state |= timeouts_ms != self._get_timeouts_ms(positions, before)
             restarts = changes_state & (get_slot_deadlines(old) != NEVER)
+            is_shorter = add_saturating(timeouts_ms, now_ms) < get_slot_deadlines(old)
+            restarts &= ~is_explicit | (np.isin(after["tcp_state"], _CLOSING_STATES) & is_shorter)
         return np.where(restarts & (timeouts_ms != 0), add_saturating(timeouts_ms, now_ms), after["deadline_ms"])
 
     # The state machine does not validate records, so a state may be out of range.

@@ -63,7 +63,16 @@ from rocinante.state.flow_decisions import (
 )
 from rocinante.state.flow_lifetimes import UpdateLifetimes
 from rocinante.tables.events import FlowChangeEvent
-from rocinante.tables.flow_commands import decode_prefixed_bytes, decode_put, encode_prefixed_bytes
+from rocinante.tables.explicit_deadlines import (
+    EXPLICIT,
+    expand_sources,
+)
+from rocinante.tables.flow_commands import (
+    decode_deadline_sources,
+    decode_prefixed_bytes,
+    decode_put,
+    encode_prefixed_bytes,
+)
 from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkFlowLookup, BulkLookupResult, look_up_flows
 from rocinante.tables.flow_rows import StoredFlow, add_saturating, parse_batch
 from rocinante.tables.flows import FlowTables
@@ -90,6 +99,8 @@ _HASH_FACTOR: Final = np.uint64(0x9E3779B97F4A7C15)
 _FIXED_KINDS: Final = {KEY_V4_BYTES: BatchKind.V4, KEY_V6_BYTES: BatchKind.V6}
 _WIDTHS_BY_KIND: Final = {kind: (key_bytes, SLOT_BYTES[key_bytes]) for key_bytes, kind in _FIXED_KINDS.items()}
 _RECORDS_MAX, _BYTES_MAX = limits.FLOW_UPDATE_RECORDS_MAX, limits.FLOW_BATCH_BYTES_MAX
+_BatchWrite = tuple[Buffer, bytes]
+"""A batch and the sources of its deadlines (`tables/explicit_deadlines.py`)."""
 
 
 class ExistenceCondition(IntFlag):
@@ -216,9 +227,10 @@ def apply_flow_update(
             raise InvalidArgument("timeouts", "do not match the number of records")
         if update.decisions:
             check_decision_count(len(update.decisions), info.count)
+        sources = expand_sources(decode_deadline_sources(put_body, info.count), info.count)
         is_bulk = info.count >= _BULK_RECORDS_MIN and info.kind in PAIRS and not update.decisions
-        result = updater.apply_vectorized(encoded, batch, info) if is_bulk else None
-        applied, live_records = result or updater.apply_sequentially(iter_pairs(batch, info), info)
+        result = updater.apply_vectorized(encoded, batch, info, sources) if is_bulk else None
+        applied, live_records = result or updater.apply_sequentially(iter_pairs(batch, info), info, sources)
     except FlowError as error:
         raise InvalidArgument("batch", str(error)) from error
     response = pb.UpdateFlowsResponse(
@@ -246,12 +258,13 @@ class _FlowUpdater:
         self._if_present = ExistenceCondition.PRESENT in update.existence
         self._if_unassigned = ExistenceCondition.UNASSIGNED in update.existence
         self._is_renewal = tables.links.neutral_renewals and update.fields == FieldMask.DEADLINE_MS
+        self._writes_deadline = not update.fields or FieldMask.DEADLINE_MS in update.fields
         self._has_ipv6 = any(KEY_V6_BYTES in table.stores for table in tables.tables.values())
         """Whether any IPv6 store exists, in which case IPv4 flows may be stored under IPv4-mapped addresses."""
         self.changes: list[FlowChangeEvent] = []
 
     def apply_sequentially(
-        self, pairs: Iterable[tuple[bytes, bytes]], info: BatchInfo
+        self, pairs: Iterable[tuple[bytes, bytes]], info: BatchInfo, sources: bytes
     ) -> tuple[bytes, BulkLookupResult]:
         """Applies the update record by record, for any kind of batch. Returns one byte per record (1 if it was written)
         and the live records."""
@@ -262,6 +275,7 @@ class _FlowUpdater:
         live: dict[bytes, StoredFlow | None] = {}
         written: dict[bytes, bytes] = {}
         renewed: dict[bytes, bytes] = {}
+        explicit: dict[bytes, bool] = {}
         applied = bytearray()
         for position, (key, requested) in enumerate(records):
             if key not in live:
@@ -271,11 +285,16 @@ class _FlowUpdater:
                 new_value = _date_value(new_value, decisions[position], live[key], released_ms.get(key, 0))
             applied.append(new_value is not None)
             if new_value is not None:
-                value = self._compute_stored_value(position, live[key], new_value)
+                old = live[key]
+                was_explicit = explicit[key] if key in explicit else self._has_explicit_deadline(old)
+                value = self._compute_stored_value(position, old, new_value, is_explicit=was_explicit)
+                keeps_deadline = old is not None and old.value[:DEADLINE_BYTES] == value[:DEADLINE_BYTES]
+                explicit[key] = sources[position] == EXPLICIT and (old is None or self._writes_deadline)
+                explicit[key] |= was_explicit and keeps_deadline
                 is_renewed = self._is_renewal and live[key] is not None and key not in written
                 (renewed if is_renewed else written)[key] = value
                 live[key] = None if is_past(value, self._now_ms) else StoredFlow(self._origin, key, value)
-        if not self._write_batches(_encode_batches(written), _encode_batches(renewed)):
+        if not self._write_batches(_encode_batches(written, explicit), _encode_batches(renewed, explicit)):
             live = {key: self._get_live_record(key) for key in live}
         return bytes(applied), _pack_live_records(info.kind, keys, live)
 
@@ -285,6 +304,20 @@ class _FlowUpdater:
             return self._tables.get(mapped, self._now_ms, "", self._links)
         return entry
 
+    def _has_explicit_deadline(self, live: StoredFlow | None) -> bool:
+        if live is None or live.origin != self._origin:
+            return False
+        store = self._tables.tables[self._origin].stores[len(live.key)]
+        return bool(store.explicit_deadlines.read(np.array([store.find_one(live.key)]))[0])
+
+    def _mask_explicit_deadlines(self, keys: RawArray, lookup: BulkFlowLookup) -> Mask:
+        """Checks the live records, as the vectorized form of `_has_explicit_deadline`."""
+        is_explicit = np.zeros(len(keys), np.bool_)
+        if (store := self._tables.get_store(self._origin, keys.dtype.itemsize)) is not None:
+            is_own = lookup.mask_origin(self._origin)
+            is_explicit[is_own] = store.explicit_deadlines.read(store.find(keys[is_own]))
+        return is_explicit
+
     def _meets_condition(self, live: StoredFlow | None) -> bool:
         if live is None:
             return self._if_absent
@@ -293,7 +326,9 @@ class _FlowUpdater:
         condition = self._update.if_backend
         return self._if_present or (condition is not None and condition.matches(live.value))
 
-    def _compute_stored_value(self, position: int, live: StoredFlow | None, new_value: bytes) -> bytes:
+    def _compute_stored_value(
+        self, position: int, live: StoredFlow | None, new_value: bytes, *, is_explicit: bool
+    ) -> bytes:
         update = self._update
         deadline_ms, updated_ms = times_ms(new_value)
         deadline_ms = update.deadline_ms or deadline_ms
@@ -309,7 +344,9 @@ class _FlowUpdater:
             if update.fields:
                 value = merge_value(update.fields, live.value, value)
         if update.lifetimes is not None:
-            deadline_ms = update.lifetimes.derive_deadline(update.fields, position, live.value, value, self._now_ms)
+            deadline_ms = update.lifetimes.derive_deadline(
+                update.fields, position, live.value, value, self._now_ms, is_explicit=is_explicit
+            )
             value = _with_deadline(value, deadline_ms)
         if (
             0 < live_deadline_ms <= self._now_ms
@@ -327,7 +364,7 @@ class _FlowUpdater:
         return links.neutral_renewals and bool(links.imports) and not (self._update.deadline_ms or self._is_renewal)
 
     def apply_vectorized(
-        self, encoded: Buffer, batch: Buffer, info: BatchInfo
+        self, encoded: Buffer, batch: Buffer, info: BatchInfo, sources: bytes
     ) -> tuple[bytes, BulkLookupResult] | None:
         """Applies the update to fixed-width flow records with NumPy, with the same result as `apply_sequentially`.
         `batch` is the decompressed, row-wise form of `encoded`. Returns None without changing anything if the batch
@@ -351,10 +388,14 @@ class _FlowUpdater:
         if not passes.any():
             return passes.tobytes(), lookup.build_result()
         replaced, all_pass = np.flatnonzero(passes & is_live), bool(passes.all())
+        is_explicit = np.frombuffer(sources, np.bool_) & (~is_live | self._writes_deadline)
         if update.deadline_ms or replaced.size or not all_pass:
             if update.fields and not self._is_renewal and not have_same_direction(stored[replaced], slots[replaced]):
                 return None
-            slots = self._compute_stored_values(slots, replaced, stored[replaced])
+            # The previous flags do not matter if every record gets an explicit deadline, as in a renewal.
+            was_explicit = (is_explicit if is_explicit.all() else self._mask_explicit_deadlines(keys, lookup))[replaced]
+            slots = self._compute_stored_values(slots, replaced, stored[replaced], was_explicit)
+            is_explicit[replaced] |= was_explicit & (get_slot_deadlines(slots) == get_slot_deadlines(stored))[replaced]
             if self._may_keep_held_deadline() and (get_slot_deadlines(slots)[replaced] <= self._now_ms).any():
                 return None
             encoded = batch = (
@@ -362,14 +403,13 @@ class _FlowUpdater:
                 if all_pass
                 else build_fixed_width_batch(keys[passes], slots[passes])
             )
-        is_live_as_written = (
-            self._write_batches([], [encoded]) if self._is_renewal else self._write_batches([encoded], [])
-        )
+        writes = [(encoded, is_explicit[passes].tobytes())]
+        is_live_as_written = self._write_batches([], writes) if self._is_renewal else self._write_batches(writes, [])
         if is_live_as_written and all_pass and int(get_slot_deadlines(slots).min()) > self._now_ms:
             return passes.tobytes(), BulkLookupResult(passes.tobytes(), (self._origin,), bytes(batch), b"")
         return passes.tobytes(), self._look_up_live_records(keys).build_result()
 
-    def _compute_stored_values(self, new_slots: RawArray, replaced: I64, old: RawArray) -> RawArray:
+    def _compute_stored_values(self, new_slots: RawArray, replaced: I64, old: RawArray, is_explicit: Mask) -> RawArray:
         """Computes the values to store for a fixed-width batch, as the vectorized form of `_compute_stored_value`.
         `old` contains the live values of the records at the indexes `replaced`."""
         slots, update = new_slots.copy(), self._update
@@ -383,7 +423,9 @@ class _FlowUpdater:
             if update.fields:
                 new = merge_value_arrays(update.fields, old, new)
             if update.lifetimes is not None:
-                deadlines = update.lifetimes.derive_deadlines(update.fields, replaced, old, new, self._now_ms)
+                deadlines = update.lifetimes.derive_deadlines(
+                    update.fields, replaced, old, new, self._now_ms, is_explicit
+                )
                 view_value_fields(new)["deadline_ms"] = deadlines
             slots[replaced] = new
         return slots
@@ -391,16 +433,18 @@ class _FlowUpdater:
     def _look_up_live_records(self, keys: RawArray) -> BulkFlowLookup:
         return look_up_flows(self._tables.select_tables(""), keys, self._now_ms, self._links)
 
-    def _write_batches(self, decided: Sequence[Buffer], renewed: Sequence[Buffer]) -> bool:
+    def _write_batches(self, decided: Sequence[_BatchWrite], renewed: Sequence[_BatchWrite]) -> bool:
         """Writes flow batches to the table. Returns False if reads may return other records than these, because a
         timestamp had to be raised or another origin may have a longer-lived copy."""
-        batches = [parse_batch(batch) for batch in decided]
-        renewals = [parse_batch(batch) for batch in renewed]
-        self._tables.check_capacity(self._origin, batches + renewals)
-        self.changes += [write_batch(self._tables, self._origin, batch, self._now_ms) for batch in renewals]
+        batches = [(parse_batch(batch), sources) for batch, sources in decided]
+        renewals = [(parse_batch(batch), sources) for batch, sources in renewed]
+        self._tables.check_capacity(self._origin, [batch for batch, _ in batches + renewals])
+        self.changes += [
+            write_batch(self._tables, self._origin, batch, self._now_ms, sources) for batch, sources in renewals
+        ]
         is_unchanged = not renewals or len(self._tables.tables) == 1
-        for batch in batches:
-            change = flow_causal_order.write_local_batch(self._tables, self._origin, batch, self._now_ms)
+        for batch, sources in batches:
+            change = flow_causal_order.write_local_batch(self._tables, self._origin, batch, self._now_ms, sources)
             self.changes.append(change)
             is_unchanged &= change.raw_batch is batch.raw_batch
         return is_unchanged
@@ -429,17 +473,22 @@ def _may_have_duplicates(keys: RawArray) -> bool:
     return bool((hashes[1:] == hashes[:-1]).any())
 
 
-def _encode_batches(values: dict[bytes, bytes]) -> list[bytes]:
+def _encode_batches(values: dict[bytes, bytes], explicit: dict[bytes, bool]) -> list[_BatchWrite]:
     """Encodes flow records as one batch per record layout."""
     fixed: dict[BatchKind, list[bytes]] = {}
     variable: list[tuple[bytes, bytes]] = []
     for key, value in values.items():
         if len(value) == SLOT_BYTES[len(key)]:
-            fixed.setdefault(_FIXED_KINDS[len(key)], []).append(key + value)
+            fixed.setdefault(_FIXED_KINDS[len(key)], []).append(key)
         else:
             variable.append((key, value))
-    batches = [build_batch(kind, len(records), records) for kind, records in fixed.items()]
-    return [*batches, build_variable_length_batch(variable)] if variable else batches
+    batches: list[_BatchWrite] = [
+        (build_batch(kind, len(keys), [key + values[key] for key in keys]), bytes([explicit[key] for key in keys]))
+        for kind, keys in fixed.items()
+    ]
+    if variable:
+        batches.append((build_variable_length_batch(variable), bytes([explicit[key] for key, _ in variable])))
+    return batches
 
 
 def _pack_live_records(kind: BatchKind, keys: list[bytes], live: dict[bytes, StoredFlow | None]) -> BulkLookupResult:

@@ -41,6 +41,7 @@ class FlowWriteRun(NamedTuple):
     """Those of them whose timestamps may have to be raised: none without links, and no renewals."""
     reassigned: bytes
     write_starts: bytes
+    deadline_sources: bytes
 
     def can_write(self, tables: FlowTables) -> bool:
         """Returns whether `write` has the same effect as applying the commands one by one."""
@@ -54,7 +55,7 @@ class FlowWriteRun(NamedTuple):
         """Writes the records. Returns (number of records, change events)."""
         if self.batch is None:
             return 0, []
-        tables.write(self.origin, self.batch)
+        tables.write(self.origin, self.batch, self.deadline_sources)
         change = FlowChangeEvent(
             FlowChangeKind.PUT,
             self.origin,
@@ -90,9 +91,9 @@ def evaluate_run(
     )
     if result is None:
         return None
-    outcomes, origin, written, ordered, reassigned, write_starts = result
+    outcomes, origin, written, ordered, reassigned, write_starts, sources = result
     return FlowWriteRun(
-        outcomes, origin, _wrap_valid_batch(written), _wrap_valid_batch(ordered), reassigned, write_starts
+        outcomes, origin, _wrap_valid_batch(written), _wrap_valid_batch(ordered), reassigned, write_starts, sources
     )
 
 

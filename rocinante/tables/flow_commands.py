@@ -18,6 +18,9 @@ _LENGTH: Final = struct.Struct(">H")
 _NOW: Final = struct.Struct(">Q")
 _ROW_RANGE: Final = struct.Struct(">BII")
 _PENDING_LINKS_FLAG: Final = b"\x01"
+_SOURCES_MARKER: Final = b"\xff"
+"""Starts a FLOW_PUT body that has deadline sources. No origin has this length."""
+_SOURCES_OFFSET: Final = len(_SOURCES_MARKER) + _COUNT.size
 KEY_LENGTHS: Final = tuple(sorted(SLOT_BYTES))
 """Valid key lengths, in table scan order."""
 
@@ -93,8 +96,20 @@ def decode_delete(body: bytes) -> tuple[str, list[bytes]]:
 def decode_put(body: bytes | memoryview) -> tuple[str, memoryview]:
     """Decodes a FLOW_PUT body into (origin, batch). The batch may be megabytes long, so it is neither validated nor
     copied."""
-    origin, offset = decode_origin(body, 0)
+    origin, offset = decode_origin(body, _find_sources_end(body))
     return origin, memoryview(body)[offset:]
+
+
+def decode_deadline_sources(body: bytes | memoryview, record_count: int) -> bytes:
+    """Returns the deadline sources (`explicit_deadlines.py`) of a FLOW_PUT body that `decode_put` has accepted."""
+    sources = bytes(body[_SOURCES_OFFSET : _find_sources_end(body)])
+    if len(sources) not in (0, 1, record_count) or sources.strip(b"\0\1"):
+        raise InvalidArgument("deadline sources", "are invalid or do not match the number of records")
+    return sources
+
+
+def _find_sources_end(body: bytes | memoryview) -> int:
+    return _SOURCES_OFFSET + int.from_bytes(body[1:_SOURCES_OFFSET]) if body[:1] == _SOURCES_MARKER else 0
 
 
 def decode_row_range(body: bytes | memoryview, offset: int = 0) -> tuple[RowRange, int]:
@@ -131,6 +146,11 @@ def decode_delete_where(body: bytes) -> tuple[RowRange, FlowFilter]:
         return rows, decode_filter(body[end:])
     except FlowError as error:
         raise InvalidArgument(error.field, error.problem) from error
+
+
+def encode_deadline_sources(sources: bytes) -> bytes:
+    """Encodes the optional start of a FLOW_PUT body. Requires cluster version 7."""
+    return sources and _SOURCES_MARKER + _COUNT.pack(len(sources)) + sources
 
 
 def encode_put(origin: str, batch: bytes | memoryview) -> bytes:

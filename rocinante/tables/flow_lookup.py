@@ -138,6 +138,13 @@ class BulkFlowLookup:
                     newest,
                 )
 
+    def mask_origin(self, origin: str) -> NDArray[np.bool_]:
+        """Returns a mask of the keys whose live record belongs to `origin`."""
+        is_match: NDArray[np.bool_] = self._statuses % VARIABLE_RECORD_FLAG == self._origins.get(
+            origin, VARIABLE_RECORD_FLAG
+        )
+        return is_match
+
     def get_alternate_keys(self, tables: Sequence[FlowTable]) -> tuple[I64, RawArray] | None:
         """Returns (positions, alternate keys) for flows that may be stored under the other address family, or None if
         there are none.

@@ -24,6 +24,9 @@ from rocinante.flows.batch import (
 from rocinante.flows.columnar import ColumnarBatch, parse_columnar_batch
 from rocinante.flows.matching import build_search_patterns, match_records
 from rocinante.flows.record import U64_MAX
+from rocinante.tables.explicit_deadlines import (
+    ExplicitDeadlines,
+)
 from rocinante.tables.flow_commands import KEY_LENGTHS
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, ArrayAllocator, CurrentLogEntry, reserve_array
 from rocinante.tables.rows import INLINE, OVERFLOW, SUPERSEDED, RawArray, RowStore
@@ -36,7 +39,7 @@ batch may temporarily need two rows."""
 class FlowRowStore(RowStore):
     """Row store for the flows of one origin (owning datacenter) and one key length."""
 
-    __slots__ = ()
+    __slots__ = ("explicit_deadlines",)
 
     def __init__(
         self,
@@ -48,10 +51,11 @@ class FlowRowStore(RowStore):
     ) -> None:
         super().__init__(key_bytes, SLOT_BYTES[key_bytes], capacity, reserve, hash_secrets, entry)
         self.shortened_rows = []
+        self.explicit_deadlines = ExplicitDeadlines(capacity)
 
-    def put_columns(self, columns: ColumnarBatch) -> None:
-        """Writes the flows of a batch in the compressed columnar encoding."""
-        self._write(native.compiled.write_packed, columns.unpack_keys(), columns.packed)
+    def put_columns(self, columns: ColumnarBatch) -> I64:
+        """Writes the flows of a batch in the compressed columnar encoding, and returns their rows."""
+        return self._write(native.compiled.write_packed, columns.unpack_keys(), columns.packed)
 
     def encode_batches(self, rows: I64) -> list[bytes]:
         """Encodes the flows in these rows as batches: one for the fixed-size records and others for the variable-length
@@ -96,16 +100,23 @@ class FlowTable:
             store = self.stores[key_bytes] = self._store_factory(key_bytes)
         return store
 
-    def put_variable_records(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:
+    def put_variable_records(self, pairs: Sequence[tuple[bytes, bytes]], sources: bytes = b"") -> None:
         """Writes variable-length records. If a key occurs more than once, the last record wins."""
+        by_key = dict(zip((key for key, _ in pairs), sources, strict=True)) if len(sources) > 1 else {}
+
+        def select_sources(keys: Iterable[bytes]) -> bytes:
+            return bytes([by_key[key] for key in keys]) if by_key else sources
+
         for key_bytes, values in group_by_key_length(dict(pairs)).items():
             store = self.get_or_create_store(key_bytes)
             inline = {key: value for key, value in values.items() if len(value) == store.slot_bytes}
             if inline:
                 slots = np.frombuffer(b"".join(inline.values()), store.slots.dtype)
-                store.put(np.frombuffer(b"".join(inline), store.keys.dtype), slots)
+                rows = store.put(np.frombuffer(b"".join(inline), store.keys.dtype), slots)
+                store.explicit_deadlines.write(rows, select_sources(inline))
             if len(inline) < len(values):
-                store.put_overflow({key: value for key, value in values.items() if key not in inline})
+                overflow = {key: value for key, value in values.items() if key not in inline}
+                store.explicit_deadlines.write(store.put_overflow(overflow), select_sources(overflow))
 
     def get_flow(self, key: bytes) -> StoredFlow | None:
         store = self.stores.get(len(key))
@@ -121,7 +132,7 @@ class ParsedFlowBatch(NamedTuple):
     raw_batch: Buffer
     info: BatchInfo
     packed: ColumnarBatch | None
-    pairs: Iterable[tuple[bytes, bytes]] | None
+    pairs: Sequence[tuple[bytes, bytes]] | None
     """The (key, value) records of a variable-length batch."""
 
 

@@ -164,8 +164,9 @@ class FlowTables:
         if batches and origin not in self.tables and len(self.tables) >= constants.FLOW_ORIGINS_MAX:
             raise ResourceExhausted(f"origin: there are flows of {constants.FLOW_ORIGINS_MAX} origins already")
 
-    def write(self, origin: str, batch: ParsedFlowBatch) -> FlowChangeEvent:
-        """Writes a batch that passed `check_capacity` and returns the change event."""
+    def write(self, origin: str, batch: ParsedFlowBatch, sources: bytes = b"") -> FlowChangeEvent:
+        """Writes a batch that passed `check_capacity` and returns the change event. `sources` are those of its
+        deadlines (`explicit_deadlines.py`)."""
         table = self.tables.get(origin)
         if table is None:
             table = self.add_table(origin)
@@ -174,16 +175,19 @@ class FlowTables:
                 self.duplicates.add(keys, self.get_store(origin, keys.dtype.itemsize), self.get_stores())
         raw_batch, info, packed, pairs = batch
         if pairs is not None:
-            table.put_variable_records(pairs)
+            table.put_variable_records(pairs, sources)
         elif packed is not None:
-            table.get_or_create_store(packed.key_bytes).put_columns(packed)
+            store = table.get_or_create_store(packed.key_bytes)
+            store.explicit_deadlines.write(store.put_columns(packed), sources)
         elif info.count == 1:
             ((key, slot),) = iter_pairs(raw_batch, info)
-            table.get_or_create_store(len(key)).put_one(key, slot, times_ms(slot)[0])
+            store = table.get_or_create_store(len(key))
+            store.explicit_deadlines.write(store.put_one(key, slot, times_ms(slot)[0]), sources)
         else:
             key_bytes = FIXED_KINDS[info.kind]
             keys, slots = split_payload(payload(raw_batch), key_bytes)
-            table.get_or_create_store(key_bytes).put(keys, slots)
+            store = table.get_or_create_store(key_bytes)
+            store.explicit_deadlines.write(store.put(keys, slots), sources)
         for store in table.stores.values():
             if store.shortened_rows:
                 self.tombstones.add_rows(origin, store, np.unique(np.concatenate(store.shortened_rows)), self.entry)

@@ -68,10 +68,12 @@ class ReassignmentDetector:
         return look_up_flows(self._tables.select_tables(""), keys, self._now_ms, self._tables.links)
 
 
-def write_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatch, now_ms: int = 0) -> FlowChangeEvent:
+def write_batch(
+    tables: FlowTables, origin: str, batch: ParsedFlowBatch, now_ms: int = 0, sources: bytes = b""
+) -> FlowChangeEvent:
     """Writes a batch like `FlowTables.write`, and reports its reassignments if they are tracked."""
     detector = ReassignmentDetector(tables, batch, now_ms)
-    return detector.annotate(tables.write(origin, batch))
+    return detector.annotate(tables.write(origin, batch, sources))
 
 
 def have_same_backend(first: bytes, second: bytes) -> bool:

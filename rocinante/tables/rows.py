@@ -268,8 +268,8 @@ class RowStore:
             self.shortened_rows.append(np.frombuffer(shortened_rows, np.int64))
         return rows
 
-    def put_one(self, key: bytes, slot: bytes, deadline_ms: int) -> None:
-        """Writes a single flow, five times as fast as `put`, which needs about forty NumPy operations.
+    def put_one(self, key: bytes, slot: bytes, deadline_ms: int) -> int:
+        """Writes a single flow and returns its row, five times as fast as `put` with its forty NumPy operations.
 
         Do not use it to write a batch. If a key occurs twice in a batch, `put` temporarily allocates an extra row, so
         the row numbers would diverge from those on other nodes."""
@@ -291,6 +291,7 @@ class RowStore:
         if self.overflow or self.superseded_count or self.marks is not None:
             self._clear_row_metadata(np.array([row]))
         self.states[row] = INLINE
+        return row
 
     def _get_deadline(self, row: int) -> int:
         """Returns the deadline of a row, or 0 if it contains no live flow."""
@@ -310,14 +311,15 @@ class RowStore:
             self._copy_on_write(np.array([row]))
         return row
 
-    def put_overflow(self, values: Mapping[bytes, bytes]) -> None:
-        """Writes flows whose values are too large for the fixed-width value array. `values` maps keys to values."""
+    def put_overflow(self, values: Mapping[bytes, bytes]) -> I64:
+        """Writes flows whose values are too large for their slots, and returns their rows. `values` is by key."""
         prefixes = b"".join(value[: self.slot_bytes] for value in values.values())
         keys = np.frombuffer(b"".join(values), f"V{self.key_bytes}")
         rows = self._write(native.compiled.write_values, keys, np.frombuffer(prefixes, f"V{self.slot_bytes}"))
         self.states[rows] = OVERFLOW
         self.overflow.update(zip(rows.tolist(), values.values(), strict=True))
         self.overflow_bytes += sum(map(len, values.values()))
+        return rows
 
     def delete(self, rows: I64) -> None:
         """Deletes rows, which must contain a flow and must not be repeated."""

@@ -93,8 +93,8 @@ class FrozenState:
     memory until it is closed, directly or as a context manager. It can be used from any thread."""
 
     def __init__(self, state: ReplicatedState, lock: AbstractContextManager[object]) -> None:
-        """Freezes the state. The caller must hold the lock. Only the sessions, leases, free row numbers and tombstones
-        of replicated keys are copied."""
+        """Freezes the state. The caller must hold the lock. Only the sessions, leases, free row numbers, deadline flags
+        and tombstones of replicated keys are copied."""
         self.index = state.index
         self.term = state.term
         self.revision = state.store.revision
@@ -116,7 +116,9 @@ class FrozenState:
         self._sessions, self._outcomes = state.sessions.export()
         self._tables = [
             _FrozenFlowTable(
-                table.origin, [table.stores[width].freeze() for width in KEY_LENGTHS if width in table.stores]
+                table.origin,
+                [table.stores[width].freeze() for width in KEY_LENGTHS if width in table.stores],
+                {width: store.explicit_deadlines.freeze(store.used) for width, store in table.stores.items()},
             )
             for table in state.tables.select_tables("")
         ]
@@ -260,6 +262,7 @@ class FrozenState:
             yield Tag.TABLE, bytes((len(origin),)) + origin + bytes((len(table.stores),))
             for store in table.stores:
                 yield from self._encode_row_store_sections(store)
+                yield from _encode_explicit_deadlines(table.explicit_deadlines[store.key_bytes])
         for header, rows in self._sticks:
             yield Tag.STICK, header
             yield from self._encode_row_sections(rows)
@@ -327,6 +330,8 @@ class _FrozenFlowTable(NamedTuple):
 
     origin: str
     stores: list[FrozenRowView]
+    explicit_deadlines: dict[int, bytes]
+    """The bitmap of each store, by key length."""
 
 
 def encode_key_versions(
@@ -382,6 +387,11 @@ def _encode_tombstone_sections(tombstone_logs: Iterable[FrozenTombstoneLog]) -> 
     for (origin, key_bytes), since, chunks in tombstone_logs:
         for last, records in chunks or ((0, b""),):
             yield Tag.FLOW_TOMBSTONES, encode_origin(origin) + TOMBSTONES_LAYOUT.pack(key_bytes, since, last) + records
+
+
+def _encode_explicit_deadlines(bitmap: bytes) -> Iterator[_Section]:
+    for start in range(0, len(bitmap), _SECTION_BYTES):
+        yield Tag.EXPLICIT_DEADLINES, NUMBER_LAYOUT.pack(8 * start) + bitmap[start : start + _SECTION_BYTES]
 
 
 def _encode_row_chunk(chunk: RowChunk, *, with_change_indexes: bool) -> bytes:

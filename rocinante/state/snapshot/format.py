@@ -139,6 +139,8 @@ class Tag(IntEnum):
     STALE_FLAGS = 12
     """A bitmap of marked rows, most significant bit first: `u64 first row | bits`. Present only if rows are marked
     because a full sync is in progress."""
+    EXPLICIT_DEADLINES = 48
+    """A bitmap of the flow rows with explicit deadlines, laid out like STALE_FLAGS. Requires cluster version 7."""
     STICK = 19
     """The header of one stick table, in sorted order: `u32 remaining stick tables | u64 stamp | u64 cleared | u64
     written_ms | u64 used rows | u64 live rows | u16 length | definition | source`. Its rows follow in the same section

@@ -32,11 +32,12 @@ from rocinante.tables import constants as table_constants
 from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
 from rocinante.tables.duplicate_flows import DuplicateFlowCounter
 from rocinante.tables.flow_commands import KEY_LENGTHS, decode_origin, decode_prefixed_bytes
-from rocinante.tables.flow_rows import ROWS_MAX, FlowTable
+from rocinante.tables.flow_rows import ROWS_MAX, FlowRowStore, FlowTable
 from rocinante.tables.replication_history import EpochPosition, decode_history, decode_positions
 from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RowChunk, RowStore
 
-_TAGS_AFTER_META: Final = frozenset(tag for tag in Tag if tag > Tag.END) - {Tag.STALE_FLAGS, Tag.STICK}
+_ROW_FLAG_TAGS: Final = (Tag.STALE_FLAGS, Tag.EXPLICIT_DEADLINES)
+_TAGS_AFTER_META: Final = frozenset(tag for tag in Tag if tag > Tag.END) - {*_ROW_FLAG_TAGS, Tag.STICK}
 
 
 def restore_state(chunks: Iterable[bytes], source: BackendFactory = IN_MEMORY) -> ReplicatedState:
@@ -185,6 +186,7 @@ class _StateBuilder:
             Tag.ROWS: self.load_rows,
             Tag.FREE_ROWS: self.load_free_rows,
             Tag.STALE_FLAGS: self.load_stale_flags,
+            Tag.EXPLICIT_DEADLINES: self.load_explicit_deadlines,
             Tag.STICK: self.load_stick,
             Tag.END: self.load_end,
         }
@@ -192,7 +194,7 @@ class _StateBuilder:
     def add_section(self, tag: int, payload: bytes) -> None:
         if tag in _TAGS_AFTER_META:
             is_allowed = self._last_tag == Tag.META
-        elif tag == Tag.STALE_FLAGS:
+        elif tag in _ROW_FLAG_TAGS:
             is_allowed = self._last_tag in (Tag.ROWS, Tag.FREE_ROWS)
         else:
             is_allowed = tag >= self._last_tag or tag in (Tag.TABLE, Tag.STORE)
@@ -207,7 +209,7 @@ class _StateBuilder:
         if handler is None:
             raise SnapshotError(f"snapshot: unknown section tag {tag}")
         handler(payload)
-        if tag not in (*_TAGS_AFTER_META, Tag.STALE_FLAGS):
+        if tag not in (*_TAGS_AFTER_META, *_ROW_FLAG_TAGS):
             self._last_tag = Tag.STORE if tag == Tag.STICK else tag
 
     def finish(self) -> ReplicatedState:
@@ -472,6 +474,12 @@ class _StateBuilder:
         (first,) = encode.NUMBER_LAYOUT.unpack_from(payload)
         flags = np.unpackbits(np.frombuffer(payload, np.uint8, offset=encode.NUMBER_LAYOUT.size))
         self._require_row_store().load_stale_flags(first, flags.astype(np.bool_))
+
+    def load_explicit_deadlines(self, payload: bytes) -> None:
+        (first,) = encode.NUMBER_LAYOUT.unpack_from(payload)
+        if not isinstance(store := self._require_row_store(), FlowRowStore):
+            raise SnapshotError("snapshot: a stick table has explicit deadlines")
+        store.explicit_deadlines.load(first, payload[encode.NUMBER_LAYOUT.size :], store.used)
 
     def _require_row_store(self) -> RowStore:
         if self._store is None:

@@ -9,14 +9,15 @@ from types import SimpleNamespace
 import pytest
 
 from rocinante.errors import InvalidArgument
-from rocinante.flows import FlowFlag, TcpState, times_ms
+from rocinante.flows import FlowFlag, TcpState, packed, times_ms
 from rocinante.flows.batch import encode_single_batch
 from rocinante.flows.timeouts import NO_DEADLINE, TIMEOUT_NAMES, TimeoutTable
 from rocinante.server.api.handlers.flow_updates import UpdateEncoder, UpdateFlowsRequestOptions, iter_live_entries
+from rocinante.server.api.handlers.flows import encode_put_body
 from rocinante.state.command import CommandKind
 from rocinante.state.flow_lifetimes import UpdateLifetimes
 from rocinante.tables.flow_commands import encode_origin
-from tests.unit.state.harness import upgrade_driver
+from tests.unit.state.harness import snapshot_chunks, upgrade_driver
 from tests.unit.state.link_helpers import Cluster, flow, import_changes, new_cluster, put, put_changes
 
 NOW_MS = 50_000_000
@@ -27,6 +28,7 @@ OLD = "10.0.0.1:80"
 NEW = "10.0.0.2:80"
 CLOSE = {"tcp_state": TcpState.CLOSE}
 STATE = {"fields": ("tcp_state",)}
+OPEN = {"tcp_state": TcpState.SYN_RECV}
 MOVE = {"if_backend": OLD}
 
 
@@ -37,14 +39,18 @@ def records(request):
     return [flow(10 * number, 1, STORED_MS, **fields) for number in range(count)]
 
 
-def encode(cluster, records, changes, options, timeouts=TIMEOUTS):
-    """Builds the command as a node does. The requested records have no times and no state unless `changes` has them."""
-    node = SimpleNamespace(
+def make_node(cluster, timeouts=TIMEOUTS):
+    return SimpleNamespace(
         state=cluster.machine,
         now_ms=lambda: NOW_MS,
         collect_flow_timeouts=partial(UpdateLifetimes.for_batch, timeouts=timeouts),
         prepare_flows=partial(timeouts.fill_times_any_encoding, now_ms=NOW_MS, records_max=100, bytes_max=1 << 20),
     )
+
+
+def encode(cluster, records, changes, options, timeouts=TIMEOUTS):
+    """Builds the command as a node does. The requested records have no times and no state unless `changes` has them."""
+    node = make_node(cluster, timeouts)
     changes = {"updated_ms": 0, "deadline_ms": 0, "tcp_state": TcpState.NONE} | changes
     batch = encode_single_batch([replace(record, **changes) for record in records])
     return UpdateEncoder(UpdateFlowsRequestOptions(**options)).encode(node, encode_origin("dc2"), batch)
@@ -84,6 +90,52 @@ def cluster_with(records):
 )
 def test_update_derives_deadline(records, changes, options, lifetime_s):
     assert update(cluster_with(records), records, changes, options) == {NOW_MS + 1000 * lifetime_s}
+
+
+def put_as_client(cluster, records, pack=bytes):
+    batch = pack(encode_single_batch(records))
+    cluster.do(CommandKind.FLOW_PUT, encode_put_body(make_node(cluster), encode_origin("dc2"), batch))
+
+
+@pytest.mark.parametrize("source", ["deadline", "ttl", "renewal"])
+@pytest.mark.parametrize(
+    ("explicit_s", "changes", "lifetime_s"), [(30, OPEN, 30), (9000, OPEN, 9000), (30, CLOSE, 10), (5, CLOSE, 5)]
+)
+def test_explicit_lifetime_is_only_shortened_by_closing_state(records, source, explicit_s, changes, lifetime_s):
+    cluster = cluster_with(records)
+    if source == "deadline":
+        put_as_client(cluster, [replace(record, deadline_ms=NOW_MS + 1000 * explicit_s) for record in records])
+    else:
+        fields = ("deadline_ms",) if source == "renewal" else ()
+        update(cluster, records, {}, {"ttl_ms": 1000 * explicit_s, "fields": fields, "if_present": True})
+    update(cluster, records, {"mark": 1}, {"fields": ("mark",)})
+    update(cluster, records, {"backend": NEW}, MOVE)
+    cluster.machine.restore(snapshot_chunks(cluster.machine))
+    assert update(cluster, records, changes, STATE) == {NOW_MS + 1000 * lifetime_s}
+
+
+def test_default_lifetime_replaces_explicit_one_and_follows_state(records):
+    cluster = new_cluster()
+    put_as_client(cluster, records)
+    put_as_client(cluster, [replace(record, deadline_ms=0) for record in records])
+    update(cluster, records, {"deadline_ms": STORED_MS}, {"fields": ("mark",)})
+    assert update(cluster, records, OPEN, STATE) == {NOW_MS + 600_000}
+
+
+@pytest.mark.parametrize(("count", "data", "pack"), [(4, b"", bytes), (80, b"", packed), (4, b"data", bytes)])
+def test_batch_mixes_explicit_and_default_lifetimes(count, data, pack):
+    records = [flow(10 * number, 1, number % 2 * STORED_MS, application_data=data) for number in range(count)]
+    cluster = new_cluster()
+    put_as_client(cluster, records, pack)
+    assert update(cluster, records[1::2], OPEN, STATE) == {STORED_MS}
+    assert update(cluster, records[::2], OPEN, STATE) == {NOW_MS + 600_000}
+
+
+def test_cluster_version_6_treats_all_lifetimes_as_default(records):
+    cluster = Cluster()
+    upgrade_driver(cluster, 6)
+    put_as_client(cluster, records)
+    assert update(cluster, records, OPEN, STATE) == {NOW_MS + 600_000}
 
 
 def test_timeout_depends_on_zone_protocol_and_reply(records):

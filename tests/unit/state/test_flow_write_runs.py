@@ -18,7 +18,7 @@ from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.command import CommandKind, encode_command, encode_outcome
 from rocinante.state.datacenter_links.commands import encode_incarnation
 from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_flow_update
-from rocinante.tables.flow_commands import encode_flow_end, encode_put
+from rocinante.tables.flow_commands import encode_deadline_sources, encode_flow_end, encode_put
 from tests.support.native_backends import require_c_extension
 from tests.unit.state.harness import state_digest, upgrade_driver
 from tests.unit.state.link_helpers import Cluster, flow, import_changes, new_cluster, put, put_changes
@@ -69,6 +69,8 @@ class Workload:
             batch = build_fixed_width_batch(to_mapped_keys(keys), widen_values(values))
         kind = rng.choices([CommandKind.FLOW_UPDATE, CommandKind.FLOW_PUT, CommandKind.FLOW_END], [14, 4, 1])[0]
         body = encode_put(rng.choices(["dc2", "dc1", "other"], [20, 1, 1])[0], batch)
+        mixed = bytes(rng.randrange(2) for _ in records)
+        body = encode_deadline_sources(rng.choices([b"", b"\1", mixed], [10, 10, 1])[0]) + body
         if kind is CommandKind.FLOW_UPDATE:
             body = encode_flow_update(self._options(), body)
         elif kind is CommandKind.FLOW_END:

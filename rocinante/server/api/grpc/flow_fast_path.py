@@ -133,7 +133,7 @@ class PutFastPath(_FlowWriteFastPath[_PutOptions]):
         return _PutOptions(origin, request.early, request.reader) if origin else None
 
     def _build_command(self, options: _PutOptions, batch: bytes) -> bytes:
-        body = options.encoded_origin + self._node.prepare_flows(batch)
+        body = flows.encode_put_body(self._node, options.encoded_origin, batch)
         if options.is_early:
             self._publish_before_commit(options.reader, body)
         return body

@@ -15,7 +15,7 @@ from rocinante.flows.filter import BackendMatch
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.handlers.context import RequestContext, require_cluster_version
 from rocinante.server.api.handlers.flow_decisions import date_decisions
-from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX, is_cheap_to_validate, validate_write
+from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX, encode_put_body, is_cheap_to_validate, validate_write
 from rocinante.server.interfaces import NodeInterface, ProposalOutcome
 from rocinante.state.command import CommandKind
 from rocinante.state.flow_decisions import DecisionTimes
@@ -67,7 +67,7 @@ class UpdateEncoder:
         self, node: NodeInterface, encoded_origin: bytes, valid_batch: Buffer, decisions: Sequence[DecisionTimes] = ()
     ) -> bytes:
         """Returns the body of the command, at the node's current time."""
-        batch = node.prepare_flows(valid_batch)
+        put_body = encode_put_body(node, encoded_origin, valid_batch, has_ttl=self._ttl_ms > 0)
         update = self._update._replace(decisions=decisions) if decisions else self._update
         if self._derives_deadlines and node.state.cluster_version.neutral_renewals:
             lifetimes = node.collect_flow_timeouts(valid_batch)
@@ -77,7 +77,7 @@ class UpdateEncoder:
         now_ms = node.now_ms()
         links = node.state.links
         times = UPDATE_TIMES.pack(self._ttl_ms and now_ms + self._ttl_ms, now_ms, links.hold_ms, links.started_ms)
-        return b"".join((times, rules, encoded_origin, batch))
+        return b"".join((times, rules, put_body))
 
 
 _get_encoder: Final = lru_cache(maxsize=256)(UpdateEncoder)

@@ -26,12 +26,22 @@ from rocinante.identity import NAME_FORMAT, is_valid_name
 from rocinante.pb.v1.flow_pb2 import FlowDecision
 from rocinante.server.api.handlers.context import RequestContext
 from rocinante.server.api.handlers.flow_decisions import date_decisions
-from rocinante.server.interfaces import ProposalOutcome, ReadPoint
+from rocinante.server.interfaces import NodeInterface, ProposalOutcome, ReadPoint
 from rocinante.state.command import CommandKind
 from rocinante.state.delete_by_filter import FilteredFlowDeletion
 from rocinante.state.flow_decisions import encode_decisions
 from rocinante.tables.aggregation import FlowGroup
-from rocinante.tables.flow_commands import encode_delete, encode_end_where, encode_flow_end, encode_origin, encode_put
+from rocinante.tables.explicit_deadlines import (
+    ALL_EXPLICIT,
+    read_deadline_sources,
+)
+from rocinante.tables.flow_commands import (
+    encode_deadline_sources,
+    encode_delete,
+    encode_end_where,
+    encode_flow_end,
+    encode_origin,
+)
 from rocinante.tables.flow_rows import StoredFlow
 
 T = TypeVar("T")
@@ -102,7 +112,15 @@ def build_put_body(
     """Validates a batch and builds the body of its FLOW_PUT command. Returns the body and the number of records that
     have already expired."""
     valid_batch, expired_count = validate_write(ctx, batch, origin, field_name)
-    return encode_put(origin, ctx.node.prepare_flows(valid_batch)), expired_count
+    return encode_put_body(ctx.node, encode_origin(origin), valid_batch), expired_count
+
+
+def encode_put_body(node: NodeInterface, encoded_origin: bytes, valid_batch: Buffer, *, has_ttl: bool = False) -> bytes:
+    """Returns a FLOW_PUT body, with the missing times filled in. `has_ttl` makes all deadlines explicit."""
+    sources = b""
+    if node.state.cluster_version.explicit_deadlines:
+        sources = ALL_EXPLICIT if has_ttl else read_deadline_sources(valid_batch)
+    return b"".join((encode_deadline_sources(sources), encoded_origin, node.prepare_flows(valid_batch)))
 
 
 def validate_write(
