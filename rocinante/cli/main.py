@@ -63,6 +63,7 @@ SUBCOMMANDS: Final[dict[str, Subcommand]] = {
     "members": Subcommand("List, add, promote, move and remove nodes.", _CLUSTER_SECTION),
     "leader": Subcommand("Show the leader or transfer leadership.", _CLUSTER_SECTION, "members:leader_app"),
     "time": Subcommand("Show or correct the cluster time.", _CLUSTER_SECTION, "cluster_time:app"),
+    "upgrade": Subcommand("Finalize a held upgrade.", _CLUSTER_SECTION, "upgrade:app"),
     "kv": Subcommand("Put, get, delete, list and watch keys.", _CLUSTER_SECTION),
     "flow": Subcommand("Put, get, list, watch, rank and delete flows.", _CLUSTER_SECTION, "flow.commands:app"),
     "stick": Subcommand("List, get, put, watch and clear HAProxy stick tables.", _CLUSTER_SECTION, "stick_table:app"),

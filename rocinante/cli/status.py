@@ -187,6 +187,8 @@ def _print_status_table(first_status: Status, nodes: dict[str, Status | None]) -
         f"{response_count} of {len(nodes)} nodes responded"
     )
     print_health_summary(_select_best_health_status(first_status, nodes))
+    if held := next((node for node in nodes.values() if node is not None and node.upgrade_held), None):
+        print_lines(f"Upgrade held at cluster version {held.rules}: roll back, or run `rocinante upgrade finalize`")
     for node_status in nodes.values():
         # Older versions report no health summary to include these alarms.
         if node_status is not None and node_status.headline is None:

@@ -12,6 +12,7 @@ from rocinante.client.connection import Connection
 from rocinante.client.constants import CLIENT_SAVE_TIMEOUT_S
 from rocinante.client.methods import (
     ADD_MEMBER,
+    FINALIZE_UPGRADE,
     LIST_AGENTS,
     LIST_EVENTS,
     MEMBERS,
@@ -105,6 +106,12 @@ class ClusterClient:
             SET_TIME, cluster_pb2.SetTimeRequest(expected_ms=expected_ms), timeout_s
         )
         return TimeChange(response.previous_ms, response.now_ms)
+
+    def finalize_upgrade(self, *, timeout_s: float | None = None) -> int:
+        """Finalizes a held upgrade, after which the nodes cannot be rolled back, and returns the cluster version. Has
+        no effect if it is already finalized. Raises FailedPrecondition if a member is down or runs an older release."""
+        request = cluster_pb2.FinalizeUpgradeRequest()
+        return self._connection.call_non_idempotent(FINALIZE_UPGRADE, request, timeout_s).cluster_version
 
     def agents(self, *, timeout_s: float | None = None) -> tuple[AgentView, ...]:
         """Returns all agents that have reported to any node of this cluster, ordered by kind, host and location. Raises

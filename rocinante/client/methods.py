@@ -38,6 +38,9 @@ TRANSFER_LEADER: Final = ClientMethod(
     "/rocinante.v1.Cluster/TransferLeader", pb.TransferLeaderRequest, pb.TransferLeaderResponse
 )
 SET_TIME: Final = ClientMethod("/rocinante.v1.Cluster/SetTime", pb.SetTimeRequest, pb.SetTimeResponse)
+FINALIZE_UPGRADE: Final = ClientMethod(
+    "/rocinante.v1.Cluster/FinalizeUpgrade", pb.FinalizeUpgradeRequest, pb.FinalizeUpgradeResponse
+)
 OPEN_SESSION: Final = ClientMethod("/rocinante.v1.Cluster/OpenSession", pb.OpenSessionRequest, pb.OpenSessionResponse)
 CLOSE_SESSION: Final = ClientMethod(
     "/rocinante.v1.Cluster/CloseSession", pb.CloseSessionRequest, pb.CloseSessionResponse

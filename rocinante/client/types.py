@@ -272,6 +272,8 @@ class Status:
     that is None or missing is unknown."""
     now_ms: int = 0
     """The cluster time as Unix time in ms, or 0 if the node's version does not report it."""
+    upgrade_held: bool = False
+    """Whether the cluster version is held until `finalize_upgrade`, so that the nodes can still be rolled back."""
 
     @classmethod
     def from_pb(cls, status: cluster_pb2.StatusResponse) -> Status:

@@ -169,6 +169,8 @@ class NodeStatus:
     """The lineage label under which the cluster was restored from a backup, or "" if it started empty."""
     rules: int = 1
     """The cluster version, which determines how commands are applied (state/cluster_versions.py)."""
+    upgrade_held: bool = False
+    """Whether the cluster keeps an older version until the upgrade is finalized."""
     recovering: bool = False
     """Whether the node started without data and does not vote yet (server/node/consensus/recovery.py)."""
     stall: str = ""
@@ -488,6 +490,10 @@ class NodeInterface(Protocol):
     def transfer_leader(self, to: int = 0) -> Future[int]:
         """Transfers leadership to the member `to`, or to the most up-to-date voter if it is 0. The future completes
         with the new leader's ID once it has taken over."""
+
+    def finalize_upgrade(self) -> Future[int]:
+        """Raises the cluster version to the latest one, even if it is held. The future completes with the log index of
+        the change, or fails with FailedPrecondition if a member is down or runs an older release."""
 
     def set_grpc_enabled(self, enabled: bool) -> None:
         """Enables or disables gRPC. While it is disabled, the node is not ready and accepts neither Raft messages nor

@@ -47,6 +47,7 @@ UNARY: Final[dict[str, type[Message]]] = {
     "/rocinante.v1.Cluster/AddMember": cluster_pb2.AddMemberRequest,
     "/rocinante.v1.Cluster/PromoteMember": cluster_pb2.PromoteMemberRequest,
     "/rocinante.v1.Cluster/RemoveMember": cluster_pb2.RemoveMemberRequest,
+    "/rocinante.v1.Cluster/FinalizeUpgrade": cluster_pb2.FinalizeUpgradeRequest,
     "/rocinante.v1.Cluster/SetTime": cluster_pb2.SetTimeRequest,
     "/rocinante.v1.Cluster/TransferLeader": cluster_pb2.TransferLeaderRequest,
     "/rocinante.v1.Cluster/OpenSession": cluster_pb2.OpenSessionRequest,

@@ -367,6 +367,9 @@ class LocalNode:
             del self._members[member_id]
             return self._commit_config_change()
 
+    def finalize_upgrade(self) -> Future[int]:
+        raise FailedPrecondition("cannot finalize the upgrade: the cluster version of a local node is fixed")
+
     def transfer_leader(self, to: int = 0) -> Future[int]:
         with self._condition:
             self._check_available()

@@ -64,6 +64,8 @@ export class Overview {
       setText(tile.totalLabel, tile.total(status));
       tile.sparkline.draw(rates.samples.map((sample) => ({ at: sample.at, value: sample[tile.name] })), performance.now());
     }
+    byId("upgrade-held").hidden = !status.upgrade_held;
+    setText(byId("held-version"), String(status.rules));
     this.updateNodes(status, isDisconnected);
     this.updateProperties(status);
     this.updateActions(status, !isDisconnected);

@@ -382,6 +382,7 @@ class AsyncClusterClient(AsyncWrapper):
     remove = wrap_blocking(cluster.ClusterClient.remove)
     transfer = wrap_blocking(cluster.ClusterClient.transfer)
     set_time = wrap_blocking(cluster.ClusterClient.set_time)
+    finalize_upgrade = wrap_blocking(cluster.ClusterClient.finalize_upgrade)
     agents = wrap_blocking(cluster.ClusterClient.agents)
     events = wrap_blocking(cluster.ClusterClient.events)
     incidents = wrap_blocking(cluster.ClusterClient.incidents)

@@ -75,6 +75,7 @@ class Node:
         policy_store: PolicyStore | None = None,
         deps: NodeDependencies = DEFAULT_DEPENDENCIES,
         tls: TlsManager | None = None,
+        holds_upgrades: bool = False,
     ) -> None:
         env = deps.env
         self.admission = AdmissionControl(config, env)
@@ -111,6 +112,7 @@ class Node:
             policy_store=self.policy_store,
             deps=deps,
             dial=dial,
+            holds_upgrades=holds_upgrades,
         )
         self.balancers = self.replica.balancers
         self.links = self.replica.links = LinkManager(self, config, dialer, self.replica.peer_replication_link_states)
@@ -274,6 +276,9 @@ class Node:
     def transfer_leader(self, to: int = NONE) -> Future[int]:
         return self.replica.leadership.transfer_leader(to)
 
+    def finalize_upgrade(self) -> Future[int]:
+        return self.replica.finalize_upgrade()
+
     def set_grpc_enabled(self, enabled: bool) -> None:
         self.replica.switch.set_grpc_enabled(enabled)
 
@@ -336,6 +341,7 @@ class Node:
             cluster_id=self.identity.cluster_id,
             lineage=self.identity.lineage,
             rules=state.cluster_version.number,
+            upgrade_held=replica.upgrader.is_held,
             uptime_ms=int((self._monotonic() - self._started_at) * 1000),
             grpc_enabled=self.admission.enabled,
             not_ready_reason=self.admission.rejection_reason,

@@ -66,6 +66,7 @@ class Replica:
         policy_store: PolicyStore,
         deps: NodeDependencies,
         dial: DialFunction,
+        holds_upgrades: bool,
     ) -> None:
         self.id = node_config.id
         self._state = startup_state.state
@@ -113,6 +114,9 @@ class Replica:
         self._create_driver(startup_state, core, deps)
         self._create_snapshotter(startup_state, quotas, deps)
         self._create_peer_services(startup_state)
+        self.upgrader = ClusterVersionUpgrader(
+            self._state, self.transport, self.membership.get_member_name, holds_upgrades=holds_upgrades
+        )
 
     def _create_driver(self, startup_state: StartupState, core: Raft, deps: NodeDependencies) -> None:
         env, snapshots = self.env, startup_state.engine.snapshots
@@ -188,7 +192,6 @@ class Replica:
 
     def _create_peer_services(self, startup_state: StartupState) -> None:
         """Creates the gRPC service that handles requests from peers, and the controller that drains this node."""
-        self._version_upgrade = ClusterVersionUpgrader(self._state, self.transport)
         self.receiver = PeerService(
             self.driver.core,
             startup_state,
@@ -321,6 +324,7 @@ class Replica:
             last_index=core.log.last_index,
             recovering=self.recovery.active,
             rules=LATEST_CLUSTER_VERSION.number,
+            holds_upgrades=self.upgrader.holds_upgrades,
             links=self.links.encode_status(),
             watched=self.watch_hub.has_recent_watchers(self.env.monotonic()),
             counts=True,
@@ -334,7 +338,7 @@ class Replica:
         frame = pb.PeerMessage(info=info)
         for peer in self.transport.list_peer_ids():
             self.transport.send_frame(peer, frame, urgent=True)
-        self._version_upgrade.maybe_upgrade(core)
+        self.upgrader.maybe_upgrade(core)
 
     def peer_replication_link_states(self) -> dict[int, bytes]:
         """Returns the cross-datacenter replication state that each peer last reported, the leader's first. The state is
@@ -370,8 +374,16 @@ class Replica:
         return ReadPoint(self.applied.value, published.leader_contact_age_ms(self.env.monotonic(), tick_ms))
 
     def change_members(self, propose: Callable[[Raft], tuple[int, int]]) -> Future[int]:
-        """Proposes a membership change on the driver thread. The returned future resolves when this node has applied
-        the change."""
+        """Proposes a membership change. The returned future resolves when this node has applied it."""
+        return self._propose_entry(propose, "the membership change", "list the members")
+
+    def finalize_upgrade(self) -> Future[int]:
+        """Proposes the latest cluster version. The returned future resolves when this node has applied it."""
+        return self._propose_entry(self.upgrader.finalize, "the upgrade", "run `rocinante status`")
+
+    def _propose_entry(self, propose: Callable[[Raft], tuple[int, int]], change: str, check: str) -> Future[int]:
+        """Calls `propose` on the driver thread, and resolves the returned future when its entry is applied. In errors,
+        `change` names the entry and `check` tells the user how to find its outcome."""
         self.admission.admit()
         result: Future[int] = LightweightFuture()
 
@@ -380,17 +392,10 @@ class Replica:
             if applied_term == term:
                 result.set_result(index)
             elif applied_term:
-                fail_future(
-                    result, Unavailable("the membership change was not applied: another leader's entry replaced it")
-                )
+                fail_future(result, Unavailable(f"{change} was not applied: another leader's entry replaced it"))
             else:
-                fail_future(
-                    result,
-                    OutcomeUnknown(
-                        "the outcome of the membership change is unknown; list the members to check whether "
-                        "it was applied"
-                    ),
-                )
+                message = f"the outcome of {change} is unknown; {check} to check whether it was applied"
+                fail_future(result, OutcomeUnknown(message))
 
         def propose_on_driver() -> None:
             try:

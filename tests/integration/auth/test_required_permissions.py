@@ -70,7 +70,7 @@ METHODS: Final = (
     (WRITES_STICKS, "rocinante.v1.Stick", "Put Clear ClearServer"),
     (READS_STICKS, "rocinante.v1.Stick", "List Tables Watch"),
     (AUTHENTICATED, "rocinante.v1.Cluster", "Status Members ListAgents ListEvents"),
-    (OPERATOR, "rocinante.v1.Cluster", "AddMember PromoteMember RemoveMember TransferLeader SetTime"),
+    (OPERATOR, "rocinante.v1.Cluster", "AddMember PromoteMember RemoveMember TransferLeader SetTime FinalizeUpgrade"),
     (ANY_WRITER, "rocinante.v1.Cluster", "OpenSession CloseSession TellAgent"),
     (OPERATOR, "rocinante.v1.Admin", "SetGrpc Stop Snapshot Digest Save"),
     (READS_ALL_KEYS, "rocinante.v1.Admin", "Log"),
@@ -99,7 +99,7 @@ ROUTES: Final = (
         OPERATOR,
         "POST /v1/members, DELETE /v1/members/{member}, POST /v1/members/{member}/promote, "
         "POST /v1/links/{datacenter}/{action}, GET /v1/snapshot, POST /v1/admin/grpc, POST /v1/admin/stop, "
-        "POST /v1/admin/transfer, POST /v1/admin/time, POST /v1/admin/snapshot",
+        "POST /v1/admin/transfer, POST /v1/admin/time, POST /v1/admin/finalize, POST /v1/admin/snapshot",
     ),
     (
         READS_ALL_FLOWS,

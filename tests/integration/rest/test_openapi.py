@@ -159,6 +159,7 @@ SCENARIO = [
     ("GET", "/v1/events", "/v1/events?types=none", {}, 400),
     ("POST", "/v1/admin/time", "/v1/admin/time", {"json": {"expected_ms": 1}}, 409),
     ("POST", "/v1/admin/time", "/v1/admin/time", {"json": {}}, 200),
+    ("POST", "/v1/admin/finalize", "/v1/admin/finalize", {"json": {}}, 200),
     ("POST", "/v1/admin/transfer", "/v1/admin/transfer", {"json": {}}, 409),
     ("POST", "/v1/admin/transfer", "/v1/admin/transfer", {"json": {"to": "node1"}}, 200),
     ("POST", "/v1/admin/snapshot", "/v1/admin/snapshot", {"json": {}}, 200),

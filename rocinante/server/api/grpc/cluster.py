@@ -46,6 +46,7 @@ class ClusterService(GrpcService):
             "RemoveMember": RpcMethod(ADMIN, self.remove_member),
             "TransferLeader": RpcMethod(ADMIN, self.transfer_leader),
             "SetTime": RpcMethod(ADMIN, self.set_time),
+            "FinalizeUpgrade": RpcMethod(ADMIN, self.finalize_upgrade),
             "OpenSession": RpcMethod(ANY_WRITE_PERMISSION, self.open_session),
             "CloseSession": RpcMethod(ANY_WRITE_PERMISSION, self.close_session),
             "TellAgent": RpcMethod(ANY_WRITE_PERMISSION, self.report_agent, runs_without_task=True),
@@ -92,6 +93,11 @@ class ClusterService(GrpcService):
     async def set_time(self, ctx: GrpcContext, request: pb.SetTimeRequest) -> pb.SetTimeResponse:
         previous_ms, now_ms = await cluster.set_time(ctx, request.expected_ms)
         return pb.SetTimeResponse(previous_ms=previous_ms, now_ms=now_ms)
+
+    async def finalize_upgrade(
+        self, ctx: GrpcContext, _request: pb.FinalizeUpgradeRequest
+    ) -> pb.FinalizeUpgradeResponse:
+        return pb.FinalizeUpgradeResponse(cluster_version=await cluster.finalize_upgrade(ctx))
 
     async def open_session(self, ctx: GrpcContext, _request: pb.OpenSessionRequest) -> pb.OpenSessionResponse:
         session = await cluster.open_session(ctx)

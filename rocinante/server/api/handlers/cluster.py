@@ -1,5 +1,5 @@
-"""Request handlers for cluster operations: adding members, setting the cluster time, managing client sessions, listing
-events, and waiting for a write to reach a node or datacenter."""
+"""Request handlers for cluster operations: adding members, finalizing an upgrade, setting the cluster time, managing
+client sessions, listing events, and waiting for a write to reach a node or datacenter."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, TypeVar
 from rocinante.errors import FailedPrecondition, OutcomeUnknown, RocinanteError
 from rocinante.server.api.handlers.context import RequestContext, require_cluster_version
 from rocinante.server.interfaces import ClusterEvent, Incident, ProposalOutcome, SessionRequestId, build_member
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.command import CommandKind
 
 T = TypeVar("T")
@@ -25,6 +26,13 @@ async def add_member(ctx: RequestContext, address: str, port: int, *, name: str,
     InvalidArgument, AlreadyExists or FailedPrecondition."""
     member = build_member(address, port, name=name, rest=rest)
     return await ctx.run_node_mutation(lambda: ctx.node.add_member(member, voter=voter))
+
+
+async def finalize_upgrade(ctx: RequestContext) -> int:
+    """Raises the cluster version to the latest one if necessary, and returns it. Raises FailedPrecondition."""
+    if ctx.node.state.cluster_version.number < LATEST_CLUSTER_VERSION.number:
+        await ctx.run_node_mutation(ctx.node.finalize_upgrade)
+    return ctx.node.state.cluster_version.number
 
 
 async def set_time(ctx: RequestContext, expected_ms: int) -> tuple[int, int]:

@@ -83,21 +83,32 @@ async def wait_for_cluster_version(ctx: RequestContext, version: int) -> bool:
     nodes support it.
 
     A new cluster reaches its version within the first second, so this waits briefly. A cluster that is being upgraded
-    reaches it after its last node."""
+    reaches it after its last node, or when a held upgrade is finalized."""
     state = ctx.node.state
-    return state.cluster_version.number >= version or await ctx.poll_until(
-        lambda: state.cluster_version.number >= version, _CLUSTER_VERSION_WAIT_S
-    )
+    if state.cluster_version.number >= version:
+        return True
+    if ctx.node.status().upgrade_held:
+        await ctx.read(linearizable=True)  # another node may have just finalized the upgrade
+        return state.cluster_version.number >= version
+    return await ctx.poll_until(lambda: state.cluster_version.number >= version, _CLUSTER_VERSION_WAIT_S)
 
 
-async def require_cluster_version(ctx: RequestContext, kind: CommandKind, feature: str) -> None:
-    """Waits briefly for the cluster version that the command `kind` of `feature` requires. Raises FailedPrecondition if
-    a rolling upgrade is still incomplete."""
-    if not await wait_for_cluster_version(ctx, COMMAND_MIN_VERSIONS[kind]):
+async def require_cluster_version(ctx: RequestContext, required: CommandKind | int, feature: str) -> None:
+    """Waits briefly for the cluster version that `feature` needs, given as a number or as the feature's command. Raises
+    FailedPrecondition if a rolling upgrade is incomplete or held."""
+    version = COMMAND_MIN_VERSIONS[required] if isinstance(required, CommandKind) else required
+    if await wait_for_cluster_version(ctx, version):
+        return
+    status = ctx.node.status()
+    if status.upgrade_held:
         raise FailedPrecondition(
-            f"this cluster supports {feature} only when all of its nodes run a version with this feature: "
-            "upgrade the remaining nodes, or start those that are down"
+            f"this cluster supports {feature} only from cluster version {version}, and is held at version "
+            f"{status.rules}: once all nodes are upgraded, run `rocinante upgrade finalize`"
         )
+    raise FailedPrecondition(
+        f"this cluster supports {feature} only when all of its nodes run a version with this feature: "
+        "upgrade the remaining nodes, or start those that are down"
+    )
 
 
 U64_MAX: Final = 2**64 - 1

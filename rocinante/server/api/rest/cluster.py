@@ -543,6 +543,18 @@ def set_time(ctx: RestContext) -> JsonObject:
 
 
 @admin_routes(
+    "POST /v1/admin/finalize",
+    ADMIN,
+    TIMEOUT,
+    body=EMPTY_BODY,
+    responses=response_spec("The cluster version after the upgrade", "FinalizedUpgrade"),
+)
+def finalize_upgrade(ctx: RestContext) -> JsonObject:
+    """Finalizes a held upgrade, after which the nodes cannot be rolled back. Send it to the leader."""
+    return {"cluster_version": ctx.run_synchronously(cluster.finalize_upgrade(ctx))}
+
+
+@admin_routes(
     "POST /v1/admin/snapshot",
     ADMIN,
     TIMEOUT,

@@ -46,6 +46,8 @@ NODE_METRICS: Final[dict[str, tuple[MetricSpec, ...]]] = {
         ),
         _gauge("node_uptime_seconds", "Time since the node started."),
         _counter("process_written_bytes_total", "Bytes that the process has written to disk."),
+        _gauge("cluster_version", "The cluster version, which determines the features and the data format."),
+        _gauge("upgrade_held", "1 while the cluster version is held until `rocinante upgrade finalize`."),
         _gauge("stalled", "1 while requests make no progress on this node, which makes it not ready."),
         _gauge(
             "tls_authority_ends_timestamp_seconds",

@@ -128,6 +128,8 @@ def _make_sample(name: str, value: float, **labels: str) -> MetricSample:
 def _node_status_samples(status: NodeStatus) -> Iterable[MetricSample]:
     for name in ROLES:
         yield _make_sample("raft_role", status.role == name, role=name)
+    yield _make_sample("cluster_version", status.rules)
+    yield _make_sample("upgrade_held", status.upgrade_held)
     yield _make_sample("raft_term", status.term)
     yield _make_sample("raft_has_leader", status.leader != 0)
     yield _make_sample("raft_is_leader", status.role == "leader")

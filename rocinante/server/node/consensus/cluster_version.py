@@ -1,5 +1,9 @@
 """Upgrades the cluster version (state/cluster_versions.py) as soon as every member reports that it supports a newer
-one.
+one, unless a member *holds* upgrades. The cluster then keeps its version, and its nodes can be rolled back, until an
+operator *finalizes* the upgrade.
+
+The hold is a setting of each node and not replicated state, because the previous release must be able to read that
+state. One holding member is enough, since an upgrade needs the report of every member.
 
 After an upgrade, older releases are locked out in three ways: the handshake of every peer stream rejects them, they
 cannot read the upgrade's log entry, and the data directory has a newer format."""
@@ -7,7 +11,9 @@ cannot read the upgrade's log entry, and the data directory has a newer format."
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
+from rocinante.errors import FailedPrecondition, Unavailable
 from rocinante.raft.core import Raft
 from rocinante.raft.types import EntryKind, ProposalDropped, RaftRole
 from rocinante.server.peers import PeerTransport
@@ -19,13 +25,28 @@ logger = logging.getLogger(__name__)
 
 
 class ClusterVersionUpgrader:
-    """Proposes a cluster version upgrade once all members support the new version. Used only on the driver's thread."""
+    """Proposes cluster version upgrades. Except for `is_held`, it is used only on the driver's thread."""
 
-    def __init__(self, state: StateMachine, transport: PeerTransport) -> None:
+    def __init__(
+        self, state: StateMachine, transport: PeerTransport, get_name: Callable[[int], str], *, holds_upgrades: bool
+    ) -> None:
+        self.holds_upgrades = holds_upgrades
         self._state = state
         self._transport = transport
+        self._get_name = get_name
         self._pending_proposal = (0, 0)
         """The index and term of the last proposed upgrade entry, which may not be applied yet."""
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the cluster keeps an older version until the upgrade is finalized. The first version is never held,
+        because every new cluster starts with it."""
+        version = self._state.cluster_version.number
+        return FIRST_CLUSTER_VERSION.number < version < LATEST_CLUSTER_VERSION.number and self._has_holding_member()
+
+    def _has_holding_member(self) -> bool:
+        reports = map(self._transport.get_node_info, self._transport.list_peer_ids())
+        return self.holds_upgrades or any(info is not None and info.holds_upgrades for info in reports)
 
     def maybe_upgrade(self, core: Raft) -> None:
         """Updates the announced protocol version and, on the leader, proposes an upgrade if all members support one.
@@ -39,6 +60,9 @@ class ClusterVersionUpgrader:
         index, term = self._pending_proposal
         if term == core.term and index > self._state.position.index:
             return
+        # Until a new leader has applied the entries of earlier terms, an old cluster may look like a new one.
+        if self._has_holding_member() and (self._state.position.index < core.term_start_index or self.is_held):
+            return
         common_version = self._find_common_version(core)
         if common_version <= current_version:
             return
@@ -47,14 +71,37 @@ class ClusterVersionUpgrader:
         except ProposalDropped as error:
             logger.debug("upgrade to cluster version %d postponed: %s", common_version, error)
 
+    def finalize(self, core: Raft) -> tuple[int, int]:
+        """Proposes the latest cluster version in spite of a hold, and returns the entry's index and term. Raises
+        FailedPrecondition if a member is not ready for it, or Unavailable if this node is not the leader."""
+        for member, version in self._collect_peer_versions(core).items():
+            name = self._get_name(member)
+            # Followers check this too, because a leader of the previous release cannot explain the problem.
+            if 0 < version < LATEST_CLUSTER_VERSION.number:
+                raise FailedPrecondition(f"cannot finalize the upgrade: {name} runs an older release; upgrade it first")
+            if not version and core.role is RaftRole.LEADER:
+                raise FailedPrecondition(
+                    f"cannot finalize the upgrade: {name} is not connected; start it, or remove it from the cluster"
+                )
+        if core.role is not RaftRole.LEADER:
+            hint = f"send the request to {self._get_name(core.leader)}" if core.leader else "no leader is known"
+            raise Unavailable(f"only the leader can finalize the upgrade; {hint}", leader=core.leader)
+        try:
+            return core.propose(encode_cluster_version(LATEST_CLUSTER_VERSION.number), EntryKind.RULES)
+        except ProposalDropped as error:
+            raise Unavailable(f"cannot finalize the upgrade right now: {error.reason}", leader=core.leader) from error
+
     def _find_common_version(self, core: Raft) -> int:
         """Returns the newest cluster version that all members support, or 0 if any member is disconnected."""
-        common_version = LATEST_CLUSTER_VERSION.number
+        return min([LATEST_CLUSTER_VERSION.number, *self._collect_peer_versions(core).values()])
+
+    def _collect_peer_versions(self, core: Raft) -> dict[int, int]:
+        """Returns the newest cluster version that each other member supports, or 0 for one that is disconnected."""
         config = core.config
         members = config.voters | config.voters_outgoing | config.learners | config.learners_next
-        for member in members - {core.id}:
+        versions = dict.fromkeys(sorted(members - {core.id}), 0)
+        for member in versions:
             info = self._transport.get_node_info(member)
-            if info is None or not self._transport.is_connected(member):
-                return 0
-            common_version = min(common_version, info.rules or FIRST_CLUSTER_VERSION.number)
-        return common_version
+            if info is not None and self._transport.is_connected(member):
+                versions[member] = info.rules or FIRST_CLUSTER_VERSION.number
+        return versions

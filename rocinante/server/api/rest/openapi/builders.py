@@ -195,6 +195,7 @@ STATUS_JSON: Final = JsonSerializer(
         "version": (TEXT, lambda _status: __version__),
         "protocol_version": (UINT, lambda _status: PROTOCOL_VERSION),
         "rules": with_description(UINT, "The cluster version; it is upgraded once all members support the next one"),
+        "upgrade_held": with_description(BOOLEAN, "Whether the cluster version is held until the upgrade is finalized"),
         "uptime_ms": UINT,
         "peers": (list_of(schema_ref("Peer")), lambda status: [peer_to_json(peer) for peer in status.peers]),
     }

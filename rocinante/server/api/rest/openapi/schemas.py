@@ -423,6 +423,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
         )
     ),
     "TimeChange": object_schema(previous_ms=UINT, now_ms=UINT),
+    "FinalizedUpgrade": object_schema(cluster_version=UINT),
     "Transferred": object_schema(leader=ID, leader_name=TEXT, leader_endpoint=TEXT),
     "Snapshot": object_schema(
         index=UINT,
