@@ -84,7 +84,7 @@ class RocinanteTarget(Target):
         (batch,) = encode_batch(_RECORDS[:count])
         return frame_message(
             flow_pb2.UpdateFlowsRequest(
-                batch=batch, if_absent=True, if_unassigned=True, fields=["backend"], ttl_ms=TTL_MS
+                batch=batch, if_absent=True, if_unassigned=True, fields=["backend"], ttl_ms=TTL_MS, await_links=True
             )
         )
 
@@ -111,6 +111,7 @@ class RocinanteTarget(Target):
             reassignments=not is_mirror,
             heartbeats=True,
             merged=True,
+            await_links=True,
         )
         return connection, Request(
             frame_message(request), connection.encode_headers(FLOW_WATCH.path, *RESUMABLE_METADATA)
