@@ -356,29 +356,6 @@ class FlowAffinity(ClosingContext):
             self._flush_before_exit(workers)
             self._finish_reports(constants.CLIENT_CLOSE_TIMEOUT_S)
 
-    def _get_by_key(self, key: bytes) -> Backend | None:
-        """Like `get`, for a valid binary key. Saves the affinity agent building and validating a tuple."""
-        assignment = self._get_assignment(key)
-        now_s = self._now_s()
-        if assignment is None or (backend := assignment.backend) is None or now_s >= assignment.check_s:
-            return self.get(key.hex())
-        assignment.last_used_s = now_s
-        self._hits += 1
-        return backend
-
-    def _peek(self, flow: FlowTuple) -> Backend | None:
-        """Returns a flow's backend from the mirror without keeping the flow alive. For the affinity agent."""
-        if (started := self._mirror_and_workers) is None:
-            return None
-        mirror, _ = started
-        stored = mirror.find(flow.key())
-        return None if stored is None else stored.backend
-
-    def _report_as(self, program: str, get_problem: Callable[[], str]) -> None:
-        """Adds the name and the problems of the affinity agent to the reports that operators see."""
-        if self._reporter is not None:
-            self._reporter.describe_program(program, get_problem)
-
     def _touch_flow(self, key: bytes, *, may_recall: bool = False) -> FlowAssignment | None:
         if self._mirror_and_workers is None:
             self._ensure_started()
