@@ -20,6 +20,7 @@ import shutil
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import closing
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
@@ -126,12 +127,18 @@ class StateDatabase:
         return self._run(lambda: self._db.get(key, verify_checksums=True))
 
     def scan(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yields the entries below a prefix that ends with a slash, without the prefix."""
+        """Yields the entries below a prefix, without the prefix."""
         start = prefix
 
         def read_batch() -> list[tuple[bytes, bytes]]:
-            with self._db.iterator(start=start, stop=prefix[:-1] + b"0", verify_checksums=True) as entries:
-                return list(islice(entries, _BATCH_RECORDS))
+            entries: list[tuple[bytes, bytes]] = []
+            # The ordinary iterator would skip a damaged block without an error.
+            with closing(self._db.raw_iterator(verify_checksums=True)) as cursor:
+                cursor.seek(start)
+                while len(entries) < _BATCH_RECORDS and cursor.valid() and cursor.key().startswith(prefix):
+                    entries.append(cursor.item())
+                    cursor.next()
+            return entries
 
         while batch := self._run(read_batch):
             yield from ((key.removeprefix(prefix), value) for key, value in batch)

@@ -40,7 +40,7 @@ class SessionStore:
         self._wait_s = wait_s
         self._get_problem = get_problem
         self._settings = settings
-        self.affinity = self._open_affinity(settings)
+        self.affinity = self._open_affinity(settings, state if state.is_enabled else None)
         self._successor: AgentAffinity | None = None
         self._newest_settings = settings
         self._handover_deadline_s = math.inf
@@ -94,6 +94,7 @@ class SessionStore:
 
     async def load(self, timeout_s: float) -> bool:
         """Waits for the stored sessions, and returns whether they have arrived."""
+        self._startup_ended.clear()
         try:
             return await run_in_greenlet(self.affinity.wait, timeout_s)
         finally:
@@ -107,23 +108,34 @@ class SessionStore:
         """Advances the replacement of an affinity with outdated settings. It serves until its successor is ready, so a
         reload during an outage loses no session."""
         now_s = time.monotonic()
-        obsolete = None
         if settings != self._newest_settings:
             obsolete = self._successor
-            self._successor = self._open_affinity(settings)
+            self._successor = self._open_affinity(settings, None)
             self._newest_settings = settings
             self._handover_deadline_s = math.inf
+            if obsolete is not None:
+                await asyncio.to_thread(obsolete.close)
         elif self._successor is not None and self._successor.ready:
             self._handover_deadline_s = min(self._handover_deadline_s, now_s + constants.HANDOVER_WAIT_S)
+            await self.flush()
             if not self.affinity.stats.pending or now_s >= self._handover_deadline_s:
-                self._retired_counts = self.count_operations()
-                obsolete = self.affinity
-                self.affinity = self._successor
-                self._settings = settings
-                self._successor = None
-        if obsolete is not None:
-            await run_in_greenlet(obsolete.flush, constants.STOP_FLUSH_S)
-            await asyncio.to_thread(obsolete.close)
+                await self._switch_to(self._successor)
+
+    async def _switch_to(self, successor: AgentAffinity) -> None:
+        """Only one affinity at a time may use the saved state. If there is one, the successor has merely shown that the
+        new settings work, and another affinity resumes the unconfirmed writes as after a restart."""
+        self._retired_counts = self.count_operations()
+        self._settings = self._newest_settings
+        self._successor = None
+        if self._state.is_enabled:
+            obsolete = successor
+            self.affinity.close()
+            self.affinity = self._open_affinity(self._settings, self._state)
+            await self.load(constants.STARTUP_WAIT_S)
+        else:
+            obsolete = self.affinity
+            self.affinity = successor
+        await asyncio.to_thread(obsolete.close)
 
     async def flush(self) -> None:
         await run_in_greenlet(self.affinity.flush, constants.STOP_FLUSH_S)
@@ -132,7 +144,7 @@ class SessionStore:
         for affinity in filter(None, (self.affinity, self._successor)):
             await asyncio.to_thread(affinity.close)
 
-    def _open_affinity(self, settings: AffinitySettings) -> AgentAffinity:
+    def _open_affinity(self, settings: AffinitySettings, state: ServiceState | None) -> AgentAffinity:
         return AgentAffinity(
             settings.client,
             name=self._name,
@@ -141,5 +153,5 @@ class SessionStore:
             address=service_address(self._name),
             program="agent affinity",
             get_problem=self._get_problem,
-            state_store=self._state if self._state.is_enabled else None,
+            state_store=state,
         )

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import signal
 
 import pytest
 
@@ -10,9 +12,10 @@ from rocinante.agents.affinity import saved_state
 from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
 from rocinante.agents.errors import AgentError
 from rocinante.client.affinity.stored import parse_stored
-from rocinante.flows import FlowRecord, pack_record, session_flow
+from rocinante.flows import FlowRecord, encode_batch, iter_pairs, session_flow, validate_batch
 from tests.integration.agents.affinity.harness import send, web_service
 from tests.support.polling import wait_until
+from tests.support.ports import refused_endpoint
 
 NODE = ["127.0.0.1:1"]
 
@@ -69,6 +72,25 @@ def test_outdated_state_does_not_override_the_cluster(site, cluster, client):
     assert agent.backends(sessions, "lookup") == other.backends(sessions, "lookup") == sessions
 
 
+@pytest.mark.slow
+def test_reload_sends_unconfirmed_writes_through_the_new_connection(site, cluster, client, tmp_path):
+    config = tmp_path / "rocinante.yaml"
+    _, port = site.enter_context(refused_endpoint()).split(":")
+    config.write_text(cluster.config.read_text().replace(str(cluster.nodes[1].grpc), port))
+    apps = site.start_apps(3)
+    agent = site.start_agent([], web_service(apps), f"--config={config}", "--wait=0", "--timeout=1", is_managed=True)
+    sessions = learn(agent, "user", apps)
+    config.write_text(cluster.config.read_text())
+    os.kill(agent.process.pid, signal.SIGHUP)
+
+    def are_stored():
+        assert route(agent, sessions) == sessions
+        entries = client.flows.get([session_flow("web", key) for key in sessions])
+        return [entry and entry.record.backend for entry in entries] == list(sessions.values())
+
+    wait_until(are_stored, poll_s=0.2)
+
+
 @pytest.fixture
 def database(tmp_path):
     database = StateDatabase()
@@ -119,9 +141,9 @@ def test_second_agent_cannot_share_the_directory(database, tmp_path):
 
 def test_replacing_records_keeps_concurrent_changes_and_other_services(database):
     def make_record(number, port):
-        return parse_stored(
-            "dc1", *pack_record(FlowRecord(session_flow("web", str(number)), backend=f"10.0.0.5:{port}"))
-        )
+        batch = encode_batch([FlowRecord(session_flow("web", str(number)), backend=f"10.0.0.5:{port}")])
+        ((key, value),) = iter_pairs(batch, validate_batch(batch, records_max=1, bytes_max=len(batch)))
+        return parse_stored("dc1", key, value)
 
     def load():
         yield from (make_record(number, 2) for number in range(300))
