@@ -6,12 +6,25 @@ are cyclic garbage that only the collector could free."""
 from __future__ import annotations
 
 import gc
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 _GC_THRESHOLDS: Final = (2_000, 0, 2_400)
 """Garbage collector thresholds. The youngest generation is collected after every 2,000 new objects, and every second
 run also includes the previous run's survivors, so pauses last a few milliseconds. A full collection runs after 10
 million new objects, so that garbage cannot accumulate."""
+
+
+@contextmanager
+def permanent_allocations() -> Iterator[None]:
+    """Speeds up a block that creates only permanent objects, such as imports, by never scanning them."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def freeze_existing_objects() -> None:

@@ -373,6 +373,8 @@ def main() -> None:
     # The gRPC core logs to stderr in its own format, but commands and nodes report problems themselves. This variable
     # must be set before gRPC is imported.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    # Nothing uses linear algebra, but numpy would start a thread per core for it, which delays each start.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     try:
         status = run()
     except KeyboardInterrupt:

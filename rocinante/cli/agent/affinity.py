@@ -21,6 +21,7 @@ from rocinante.cli.agent.control import (
 )
 from rocinante.cli.common import OfflineCliCommand, format_examples, get_settings, print_result, subcommand
 from rocinante.cli.help import argument, option
+from rocinante.gc_tuning import permanent_allocations
 
 app = typer.Typer(
     cls=AgentCommandGroup,
@@ -98,8 +99,9 @@ def affinity(
     if ctx.invoked_subcommand is not None:
         return
     # Imported here because these modules are slow to load, and the subcommands only query a running agent.
-    from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
-    from rocinante.cli.agent.run import AgentRunner
+    with permanent_allocations():
+        from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
+        from rocinante.cli.agent.run import AgentRunner
 
     settings = get_settings(ctx)
     if state_dir is None and (directories := os.environ.get("STATE_DIRECTORY")):
