@@ -54,6 +54,12 @@ BROAD_EXCEPTS: dict[str, str] = {
     "_FlowWriteFastPath.try_accept": "request entry point: logged, returns INTERNAL",
     "rocinante/server/api/grpc/flow_fast_path.py: "
     "_FlowWriteFastPath._respond": "request entry point: logged, returns INTERNAL",
+    "rocinante/server/api/grpc/watch/broadcast.py: "
+    "WatchBroadcast._send_round": "event loop callback: logged, and all watches end",
+    "rocinante/server/api/grpc/watch/broadcast.py: "
+    "WatchBroadcast._try_send": "work for one view: logged, and its watches end",
+    "rocinante/server/api/grpc/watch/broadcast.py: "
+    "WatchBroadcast._send_to_members": "work for one watch: logged, and it ends",
     "rocinante/net/transport.py: ReceivedMessageQueue.deliver_direct": "re-raised in the waiting task",
     "rocinante/server/api/grpc/server.py: GrpcServer._serve": "thread entry point: passed to the caller of `start`",
 }

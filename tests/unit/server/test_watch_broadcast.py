@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rocinante.errors import OutOfRange
+from rocinante.errors import OutOfRange, Unavailable
 from rocinante.pb.v1 import stick_pb2 as pb
 from rocinante.ratelimit import COUNTS_TABLE
 from rocinante.server.api.grpc import constants
@@ -57,10 +57,10 @@ class Node:
         shared = SimpleNamespace(now_s=asyncio.get_running_loop().time, node=SimpleNamespace(state=StateMachine()))
         self.broadcast = broadcast.WatchBroadcast(shared)
 
-    def join(self, reader="", from_index=0):
+    def join(self, reader="", from_index=0, view_class=StickTableView):
         member = broadcast.BroadcastMember(RecordingCall(), reader)
         source = self.hub.watch(from_index, self.index)
-        view = StickTableView(COUNTS_TABLE.name, cleared=False)
+        view = view_class(COUNTS_TABLE.name, cleared=False)
         has_joined = self.broadcast.join(member, view, source, reported_index=source.index, heartbeats=False)
         source.close()
         return member if has_joined else None
@@ -192,3 +192,43 @@ async def test_writer_does_not_receive_own_uncommitted_entries(monkeypatch):
     assert own.call.batches == [b"of an older client"]
     assert [member.call.batches for member in others] == 2 * [[b"mine", b"of an older client"]]
     assert len(yields) == 2
+
+
+def run_out_of_memory(*_arguments, **_options):
+    raise MemoryError
+
+
+@pytest.mark.parametrize("step", ["is_slow_to_encode", "encode_changes", "encode_uncommitted", "try_write"])
+@on_event_loop
+async def test_error_in_one_watch_ends_only_that_watch(step, caplog):
+    node = Node()
+    if step == "try_write":
+        failing = node.join()
+        failing.call.try_write = run_out_of_memory
+    else:
+        failing = node.join(view_class=type("FailingView", (StickTableView,), {step: run_out_of_memory}))
+    other = node.join()
+    node.commit()
+    node.start_write(b"early")
+    node.commit()
+    await asyncio.sleep(0)
+    assert (other.call.batches, other.error) == ([b"4", b"early", b"5"], None)
+    assert failing.call.batches == ([b"4"] if step == "encode_uncommitted" else [])
+    assert failing.group is None
+    assert isinstance(failing.error, Unavailable)
+    assert "MemoryError" in caplog.text
+
+
+@on_event_loop
+async def test_error_in_the_shared_cursor_ends_its_watches_without_a_gap(monkeypatch):
+    node = Node()
+    member = node.join()
+    node.commit()
+    with monkeypatch.context() as patch:
+        patch.setattr(broadcast, "EntryRun", lambda source: run_out_of_memory(source.get(0.0)))
+        await asyncio.sleep(0)
+    resumed = node.join(from_index=3)
+    node.commit()
+    await asyncio.sleep(0)
+    assert isinstance(member.error, Unavailable)
+    assert (member.call.batches, resumed.call.batches) == ([], [b"4", b"5"])

@@ -3,7 +3,8 @@ with that view receives the same bytes.
 
 Invariant: each member has been sent, or has in its backlog, exactly the changes up to its group's position. A watch may
 therefore join only if it is not behind the broadcast, and it continues from that position when it leaves. The broadcast
-never waits for a client: it releases a member whose backlog is full.
+never waits for a client: it releases a member whose backlog is full. An unexpected error ends the watches that it
+could leave with a gap, and no others. Their clients resume from the last index that they received.
 
 **Uncommitted changes** can reach the members before the commit, which involves two disks and several threads. Writers
 opt in with `PutSticksRequest.early` or `PutFlowsRequest.early`, in these cases:
@@ -22,12 +23,13 @@ may be published again after it was committed."""
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from rocinante.errors import RocinanteError
+from rocinante.errors import RocinanteError, Unavailable
 from rocinante.net.scheduler import yield_cpu
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcSharedResources, TransportCall
@@ -36,6 +38,7 @@ from rocinante.server.api.grpc.watch.pacing import RoundPacer
 from rocinante.server.api.grpc.watch.view import EntryRun, ResponseBody, WatchView
 from rocinante.server.interfaces import NodeWatch
 
+logger = logging.getLogger(__name__)
 U = TypeVar("U")
 _QUEUED_OVERHEAD_BYTES: Final = 256
 
@@ -154,6 +157,13 @@ class WatchBroadcast(Generic[U]):
                 member.error = None if group.key.ahead_index else error  # its own cursor may still be valid
                 self.release(member)
 
+    def _fail_members(self, members: Iterable[BroadcastMember], error: Exception) -> None:
+        """Ends watches after an unexpected error."""
+        logger.error("failed to send changes, ending the affected watches", exc_info=error)
+        for member in list(members):
+            member.error = Unavailable(f"the node failed to send changes ({type(error).__name__}): resume the watch")
+            self.release(member)
+
     # --- sending
 
     def send_heartbeat(self, heartbeat: bytes) -> None:
@@ -166,16 +176,21 @@ class WatchBroadcast(Generic[U]):
         if self._pacer.is_requested and not self._send_round():
             return  # it would overtake committed changes
         was_sent = False
-        for key, group in self._groups.items():
-            readers = [member for member in group.members if not (reader and member.reader == reader)]
-            if readers and (parts := key.view.encode_uncommitted(change)):
-                response = ResponseBody(max(self._index, key.ahead_index), parts).serialize(self._shared.node)
-                for member in readers:
-                    if member.backlog_bytes <= constants.WATCH_BACKLOG_BYTES_MAX:
-                        member.send(response, is_urgent=True)
-                was_sent = True
+        for group in list(self._groups.values()):
+            was_sent |= self._try_send(group, self._send_uncommitted_to_group, change, reader)
         if was_sent:
             yield_cpu()
+
+    def _send_uncommitted_to_group(self, group: _ViewGroup, change: U, reader: str) -> bool:
+        readers = [
+            member
+            for member in group.members
+            if not (reader and member.reader == reader) and member.backlog_bytes <= constants.WATCH_BACKLOG_BYTES_MAX
+        ]
+        if not readers or not (parts := group.key.view.encode_uncommitted(change)):
+            return False
+        self._send_to_members(readers, ResponseBody(max(self._index, group.key.ahead_index), parts), is_urgent=True)
+        return True
 
     def _send_round(self, heartbeat: bytes = b"") -> bool:
         """Sends pending changes to all members, and a heartbeat if one is given. Returns False if more may be
@@ -183,16 +198,20 @@ class WatchBroadcast(Generic[U]):
         if self._source is None:
             return True
         try:
-            run = EntryRun(self._source)
+            return self._send_run(EntryRun(self._source), heartbeat)
         except RocinanteError as error:
             self._release_all(error)
-            return True
+        except Exception as error:  # noqa: BLE001  (the shared cursor may have skipped changes)
+            self._fail_members((member for group in self._groups.values() for member in group.members), error)
+        return True
+
+    def _send_run(self, run: EntryRun, heartbeat: bytes) -> bool:
         if run.is_full:
             self._pacer.request_round()
         sends = 0
         overloaded: list[BroadcastMember] = []
-        for group in self._groups.values():
-            if self._send_to_group(group, run, heartbeat):
+        for group in list(self._groups.values()):
+            if self._try_send(group, self._send_to_group, run, heartbeat):
                 sends += len(group.members)
                 overloaded += [m for m in group.members if m.backlog_bytes > constants.WATCH_BACKLOG_BYTES_MAX]
         self._advance_to(run.last_index)
@@ -229,10 +248,24 @@ class WatchBroadcast(Generic[U]):
             group.reported_s = self._shared.now_s()
         self._schedule_progress(group, last_index)
         for body in bodies:
-            response = body.serialize(self._shared.node)
-            for member in group.members:
-                member.send(response)
+            self._send_to_members(list(group.members), body)
         return is_offloaded or bool(bodies)
+
+    def _try_send(self, group: _ViewGroup, send: Callable[..., bool], *arguments: object) -> bool:
+        """Returns the result of `send`, or ends the group's watches if it fails."""
+        try:
+            return send(group, *arguments)
+        except Exception as error:  # noqa: BLE001  (the other groups must still get these changes)
+            self._fail_members(group.members, error)
+            return False
+
+    def _send_to_members(self, members: list[BroadcastMember], body: ResponseBody, *, is_urgent: bool = False) -> None:
+        response = body.serialize(self._shared.node)
+        for member in members:
+            try:
+                member.send(response, is_urgent=is_urgent)
+            except Exception as error:  # noqa: BLE001  (the other members must still get this response)
+                self._fail_members((member,), error)
 
     def _encode_on_worker(self, group: _ViewGroup, run: EntryRun, after_index: int) -> None:
         responses = (body.serialize(self._shared.node) for body in group.key.view.encode_changes(run, after_index))
