@@ -80,7 +80,7 @@ artifact:
       # locations, the latest changes and recently read keys. 1 MiB to 1024 GiB.
       cacheBytes: 402653184
       # Below this much free disk space (0 to 1024 GiB, in bytes; 0: disabled), or below 1,000 free inodes, the node
-      # raises an alarm and gives up leadership. If no other node can take over, writes are rejected.
+      # raises an alarm. Writes are rejected unless a majority of the voters is running and has more space.
       diskReserveBytes: 536870912
 
     # Limits on a node's pending requests. Requests beyond them are rejected (RESOURCE_EXHAUSTED, HTTP 429), never

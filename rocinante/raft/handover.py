@@ -7,6 +7,8 @@ A leader cannot serve if its disk has stalled, which it detects itself (`leader.
   any impairment.
 - The cluster keeps a leader: an impaired leader without a successor stays, because it still serves reads and
   deletions. An impaired follower only postpones its campaign (`NodeState.defers_campaign`).
+- A leader that is low on disk space stays unless voters with more space form a quorum. Its successor could not accept
+  more writes without filling a disk that the quorum needs.
 - Safety is not affected: impairments decide who campaigns and when, but never how a node votes."""
 
 from __future__ import annotations
@@ -31,6 +33,11 @@ class SuccessorSelector:
         self._elapsed_timeouts = 0
         self._retry_at: dict[int, int] = {}
         """For each peer that was tried, the value of `_elapsed_timeouts` from which it may be tried again."""
+
+    @property
+    def is_new_leadership(self) -> bool:
+        """Whether the leader's first election timeout is still running."""
+        return not self._elapsed_timeouts
 
     def on_election_timeout(self) -> None:
         self._elapsed_timeouts += 1

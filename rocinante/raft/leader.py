@@ -19,7 +19,7 @@ from .leader_rotation import LeaderRotation, RotationAction
 from .membership import decode_config, encode_change, leave_joint, next_config
 from .node_state import NodeState, RoleState
 from .progress import PeerProgress, PeerProgressState
-from .quorum import joint_commit_index
+from .quorum import VoteResult, joint_commit_index, tally_joint_votes
 from .read_index import ReadIndexQueue
 from .replication import ReplicationTracker
 from .types import (
@@ -28,6 +28,7 @@ from .types import (
     ConfigTransition,
     EntryKind,
     FatalInconsistency,
+    Impairment,
     InvalidChange,
     MembershipConfig,
     Message,
@@ -150,6 +151,9 @@ class LeaderState(RoleState):
         disk can report progress."""
         if self.transferee != NONE or self.rotation.in_progress:
             return
+        is_low_on_space = self.node.impairment >= Impairment.NO_WRITES
+        if is_low_on_space and not is_disk_stalled and self.node.id in self.find_quorum_impairments():
+            return
         peers = self.replication.peers
         # A healthy voter that is down must not rule out one that responds.
         voters = [
@@ -161,6 +165,22 @@ class LeaderState(RoleState):
             self.node.disk_stalled |= is_disk_stalled
             self.successors.record_attempt(peer)
             self.transfer_leadership(peer)
+
+    def find_quorum_impairments(self) -> dict[int, Impairment]:
+        node = self.node
+        if not (node.impairment or any(node.peer_impairments.values())):
+            return {}
+        # A new leader cannot tell yet which voters are down.
+        levels = {
+            voter: node.get_impairment(voter)
+            for voter in node.config.voters | node.config.voters_outgoing
+            if voter == node.id or self.successors.is_new_leadership or self.replication.peers[voter].is_active
+        }
+        for limit in Impairment:
+            votes = {voter: level <= limit for voter, level in levels.items()}
+            if tally_joint_votes(node.config, votes) is VoteResult.WON:
+                return {voter: level for voter, level in levels.items() if Impairment.HEALTHY < level <= limit}
+        return {}
 
     def _tick_leader_rotation(self) -> None:
         log = self.node.log

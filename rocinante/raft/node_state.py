@@ -108,6 +108,11 @@ class RoleState(ABC):
         them can wait until the next tick. 0 means that every response must be processed immediately."""
         return 0
 
+    def find_quorum_impairments(self) -> dict[int, Impairment]:
+        """Returns the impaired voters on which a leader's commits depend: none if the healthy voters that respond form
+        a quorum, and otherwise the least impaired ones that complete it. Returns none in the other roles."""
+        return {}
+
     @property
     def all_caught_up(self) -> bool:
         """Whether this node is the leader and every peer has its complete log.

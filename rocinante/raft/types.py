@@ -39,7 +39,9 @@ class Impairment(IntEnum):
     NO_CLIENTS = 1
     """The node cannot serve its own clients, but writes through other nodes succeed."""
     NO_WRITES = 2
-    """As the leader, the node would reject the writes of all nodes."""
+    """The node is low on disk space. As the leader, it would reject the writes of all nodes, except for deletions."""
+    NO_DELETES = 3
+    """The node has no disk space for deletions either. Release 0.6 reads this as `NO_WRITES`."""
 
 
 class EntryKind(IntEnum):

@@ -182,7 +182,7 @@ ALERT_DEFINITIONS: Final = {
         _IMPACT_REQUESTS_FAIL, _TOP_COMMAND, Alarm.NOT_SERVING, resolved_text="{subject} is serving requests again"),
     "disk-full": AlertDefinition(
         BAD, "free up disk space on that host, but do not delete anything in a data directory", "a-full-disk",
-        "{subject} exits when its disk is full. Writes fail if no node with free space can be the leader.", "df -h",
+        "{subject} exits when its disk is full. Writes fail unless a majority of the voters has free space.", "df -h",
         Alarm.DISK_FULL),
     "log-conflict": AlertDefinition(
         BAD, "stop {subject}, move its data directory aside and keep it, then restart the node", "a-conflicting-log",

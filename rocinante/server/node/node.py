@@ -142,7 +142,7 @@ class Node:
     def _run_periodic_checks(self) -> None:
         """Checks the quotas and updates the monitor. Runs on the `housekeeping` thread about once per second."""
         self._quotas.refresh_usage()
-        self.replica.impairment = classify_alarms(self._collect_alarms())
+        self.replica.impairment = max(classify_alarms(self._collect_alarms()), self._quotas.disk_impairment)
         self.monitor.run_checks_if_due(self._monitored_state_fingerprint())
 
     def _monitored_state_fingerprint(self) -> object:

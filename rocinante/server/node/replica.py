@@ -76,6 +76,7 @@ class Replica:
         env = deps.env
         core = create_raft_core(startup_state, self.id, deps.raft_options(admission.config), env.rng)
         self.admission = admission
+        self._quotas = quotas
         quotas.is_follower = lambda: admission.leader not in (NONE, self.id)
         clock.peer_offsets = self._peer_clock_offsets
         self.on_time_initialized: Callable[[], None] = lambda: None
@@ -269,6 +270,8 @@ class Replica:
             self._state.links.started_ms = self._clock.first_sync_ms
             self.on_time_initialized()
         self.admission.leader = status.leader
+        impairments = self.driver.core.role_state.find_quorum_impairments()
+        self._quotas.set_quorum_impairments(impairments, self.membership.get_member_name)
         self.leadership.check_pending_transfers(status.leader, published.published_at)
         self.switch.update_accept_policy(status.leader, published.published_at)
         self.links.update_leadership(is_leader=status.role is RaftRole.LEADER)

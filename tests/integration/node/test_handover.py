@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -51,12 +52,12 @@ def put(cluster: Cluster, number: int) -> RestResponse:
 
 def wait_put_status(cluster: Cluster, status: int) -> None:
     cluster.wait_until(
-        lambda: all(put(cluster, number).status == status for number in cluster.nodes),
+        lambda: all(put(cluster, number).status == status for number in cluster.running()),
         f"writes through every node get status {status}",
     )
 
 
-def test_writes_continue_while_any_node_has_disk_space(tmp_path: Path) -> None:
+def test_writes_continue_while_a_majority_has_disk_space(tmp_path: Path) -> None:
     with Cluster(tmp_path, timers=FAST_TIMERS) as cluster:
         cluster.start()
         cluster.wait_voting()
@@ -80,12 +81,45 @@ def test_writes_continue_while_any_node_has_disk_space(tmp_path: Path) -> None:
             assert cluster.get(number, "kept") == "v"
             assert send_rest(cluster, number, "DELETE", "/v1/kv/key").status == 200
 
-        set_disk_full(cluster, first, is_full=False)
+        second = cluster.wait_leader()
+        set_disk_full(cluster, *other_nodes(cluster, second), is_full=False)
         wait_put_status(cluster, 200)
-        assert cluster.wait_leader() == first
+        assert cluster.wait_leader() != second
 
 
-def test_leader_hands_over_to_the_older_node_that_has_space(tmp_path: Path) -> None:
+def has_stable_put_status(cluster: Cluster, status: int) -> bool:
+    """Returns whether writes through all nodes get `status` for longer than a handover would take to begin."""
+    end_s = time.monotonic() + 1.5
+    while all(put(cluster, number).status == status for number in cluster.running()):
+        if time.monotonic() > end_s:
+            return True
+    return False
+
+
+@pytest.mark.parametrize("states", ["low-healthy-down", "low-healthy-low", "healthy-low-low", "down-healthy-low"])
+def test_cluster_without_a_majority_with_disk_space_serves_reads_and_deletions(tmp_path: Path, states: str) -> None:
+    """The first node is the leader. The unit tests of the quotas cover all combinations."""
+    low, down = ([n for n, state in enumerate(states.split("-"), 1) if state == wanted] for wanted in ("low", "down"))
+    with Cluster(tmp_path, timers=FAST_TIMERS) as cluster:
+        cluster.start()
+        cluster.wait_voting()
+        make_leader(cluster, 1)
+        for number in cluster.nodes:
+            cluster.put(1, f"kept{number}", "v")
+        for number in down:
+            cluster.kill(number)
+        set_disk_full(cluster, *low)
+        cluster.wait_until(lambda: has_stable_put_status(cluster, 429), "writes are rejected")
+        for number in cluster.running():
+            assert "nearly full" in put(cluster, number).error[1]
+            assert cluster.get(number, f"kept{number}") == "v"
+            assert send_rest(cluster, number, "DELETE", f"/v1/kv/kept{number}").status == 200
+            assert cluster.get(number, f"kept{number}") is None
+        set_disk_full(cluster, low[-1], is_full=False)
+        wait_put_status(cluster, 200)
+
+
+def test_leader_hands_over_to_older_nodes_once_they_have_space(tmp_path: Path) -> None:
     with Cluster(tmp_path, timers=FAST_TIMERS) as cluster:
         for number in (2, 3):
             select_version(cluster, number, extract_release("0.5.0"))
@@ -96,7 +130,9 @@ def test_leader_hands_over_to_the_older_node_that_has_space(tmp_path: Path) -> N
         cluster.wait_until(lambda: "node2: the disk is nearly full" in str(cluster.status(1)), "node1 knows the alarm")
         assert "low on disk space" in send_rest(cluster, 1, "POST", "/v1/admin/transfer", {"to": "node2"}).error[1]
         set_disk_full(cluster, 1)
-        assert cluster.wait_leader(other_than=1) == 3
+        cluster.wait_until(lambda: has_stable_put_status(cluster, 429), "writes are rejected")
+        set_disk_full(cluster, 2, is_full=False)
+        cluster.wait_leader(other_than=1)
         assert put(cluster, 1).status == 200
 
 

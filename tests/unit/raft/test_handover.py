@@ -12,7 +12,7 @@ from rocinante.raft.options import LeaderRotationPolicy, RaftOptions
 from rocinante.raft.types import Impairment, Message, MessageType
 from tests.unit.raft.harness import InMemoryCluster
 
-HEALTHY, NO_CLIENTS, NO_WRITES = Impairment
+HEALTHY, NO_CLIENTS, NO_WRITES, NO_DELETES = Impairment
 ELECTION_TICKS: Final = 10
 
 
@@ -39,13 +39,38 @@ def test_leadership_moves_at_most_once_to_least_impaired_node(levels: tuple[Impa
     cluster = create_cluster(*levels)
     cluster.tick(5 * ELECTION_TICKS)
     assert cluster.leader is not None
-    assert cluster.leader.raft.impairment == min(levels)
-    assert cluster.leader.raft.term == (1 if levels[0] == min(levels) else 2)
+    is_disk_needed = NO_WRITES <= levels[0] <= max(levels[1:])
+    expected = levels[0] if is_disk_needed else min(levels)
+    assert cluster.leader.raft.impairment == expected
+    assert cluster.leader.raft.term == (1 if levels[0] == expected else 2)
+
+
+@pytest.mark.parametrize(
+    ("levels", "down", "needed"),
+    [
+        ((HEALTHY, HEALTHY, NO_WRITES), (), {}),
+        ((HEALTHY, HEALTHY, NO_WRITES), (2,), {3: NO_WRITES}),
+        ((NO_WRITES, HEALTHY, HEALTHY), (3,), {1: NO_WRITES}),
+        ((HEALTHY, NO_WRITES, NO_DELETES), (), {2: NO_WRITES}),
+        ((HEALTHY, NO_WRITES, NO_DELETES), (2,), {3: NO_DELETES}),
+        ((HEALTHY, HEALTHY, HEALTHY, HEALTHY, NO_WRITES), (2,), {}),
+        ((HEALTHY, HEALTHY, HEALTHY, HEALTHY, NO_WRITES), (2, 3), {5: NO_WRITES}),
+    ],
+)
+def test_leader_finds_the_impaired_voters_that_its_quorum_needs(levels, down, needed) -> None:
+    cluster = create_cluster(*[HEALTHY] * len(levels))
+    for number in down:
+        cluster.network.isolate(number, tuple(cluster.nodes.keys() - {number}))
+    cluster.tick(2 * ELECTION_TICKS)
+    impair(cluster, *levels)
+    cluster.tick(5 * ELECTION_TICKS)
+    assert list_leaders(cluster) == [1]
+    assert cluster.nodes[1].raft.role_state.find_quorum_impairments() == needed
 
 
 def test_first_node_to_recover_takes_over_and_stays() -> None:
-    cluster = create_cluster(NO_WRITES, NO_WRITES, NO_WRITES)
-    for levels in ((NO_WRITES, NO_WRITES, HEALTHY), (HEALTHY, HEALTHY, HEALTHY)):
+    cluster = create_cluster(NO_CLIENTS, NO_CLIENTS, NO_CLIENTS)
+    for levels in ((NO_CLIENTS, NO_CLIENTS, HEALTHY), (HEALTHY, HEALTHY, HEALTHY)):
         impair(cluster, *levels)
         cluster.tick(3 * ELECTION_TICKS)
         assert list_leaders(cluster) == [1, 3]
@@ -61,7 +86,7 @@ def test_impaired_follower_leaves_election_to_healthy_one(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_impaired_node_with_newest_log_is_elected_and_hands_over(seed: int) -> None:
-    cluster = create_cluster(HEALTHY, NO_WRITES, HEALTHY, seed=seed)
+    cluster = create_cluster(HEALTHY, NO_CLIENTS, HEALTHY, seed=seed)
     cluster.network.isolate(1, (3,))
     index, _ = cluster.nodes[1].raft.propose(b"committed")
     cluster.stabilize()
@@ -79,8 +104,8 @@ def test_impaired_nodes_elect_a_leader_when_the_healthy_one_is_down() -> None:
 
 
 def test_unresponsive_healthy_voter_does_not_prevent_handover() -> None:
-    cluster = create_cluster(NO_WRITES, HEALTHY, NO_CLIENTS)
-    cluster.network.isolate(2, (1, 3))
+    cluster = create_cluster(NO_WRITES, HEALTHY, NO_CLIENTS, NO_CLIENTS, NO_CLIENTS)
+    cluster.network.isolate(2, (1, 3, 4, 5))
     cluster.tick(4 * ELECTION_TICKS)
     assert list_leaders(cluster) == [1, 3]
 
@@ -101,7 +126,7 @@ def test_failed_handover_tries_each_voter_and_then_pauses() -> None:
 
 def test_impaired_node_passes_on_leadership_that_it_is_given() -> None:
     """A leader of an older release ignores impairments."""
-    cluster = create_cluster(HEALTHY, NO_WRITES, NO_WRITES)
+    cluster = create_cluster(HEALTHY, NO_WRITES, NO_CLIENTS)
     cluster.nodes[1].raft.transfer_leadership(2)
     cluster.tick(5 * ELECTION_TICKS)
     assert list_leaders(cluster) == [1, 2, 1]

@@ -40,4 +40,4 @@ def read_peer_impairment(info: pb.NodeInfo) -> Impairment:
 
 def describe_impairment(impairment: Impairment) -> str:
     """Returns the predicate of a sentence about an impaired node."""
-    return "is low on disk space" if impairment is Impairment.NO_WRITES else "has an invalid certificate"
+    return "is low on disk space" if impairment >= Impairment.NO_WRITES else "has an invalid certificate"

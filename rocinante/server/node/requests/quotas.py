@@ -2,13 +2,17 @@
 
 Only commands that need more space are rejected. Deletes, compactions, expiry and reads continue, so that an operator
 can free space. A put that shrinks a value is also rejected, because the old value stays in the history until the next
-compaction."""
+compaction.
+
+A follower stores every entry, and exits when its disk is full. The leader therefore enforces the disk reserve for
+itself and for the followers that its quorum needs."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
-from typing import Final
+from collections.abc import Callable, Iterable, Mapping
+from itertools import starmap
+from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -19,6 +23,7 @@ from rocinante.flows import PAIRS, BatchKind, FlowError, unpacked_bytes
 from rocinante.flows.batch import peek_header
 from rocinante.native.fallback.batches import COMPRESSION_RATIO_MAX
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.raft.types import Impairment
 from rocinante.server.node import constants
 from rocinante.server.node.requests.admission import AdmissionControl
 from rocinante.state import command
@@ -64,6 +69,16 @@ _FLOW_ALARMS: Final = (Alarm.FLOWS_FULL, Alarm.FLOWS_NEARLY_FULL)
 _STICK_ALARMS: Final = (Alarm.STICKS_FULL, Alarm.STICKS_NEARLY_FULL)
 
 
+class _DiskLimit(NamedTuple):
+    """Which commands are rejected for lack of disk space, and why. Stricter limits sort last."""
+
+    level: Impairment = Impairment.HEALTHY
+    reason: str = ""
+
+
+_NO_DISK_LIMIT: Final = _DiskLimit()
+
+
 class QuotaManager:
     """Tracks disk, key and flow usage, raises alarms, and rejects commands that exceed a quota. `refresh` runs about
     once per second, and the other methods use its result."""
@@ -72,10 +87,8 @@ class QuotaManager:
         self._admission = admission
         self._engine = engine
         self._state = state
-        self._disk_rejection = ""
-        """Reason why commands that need disk space are rejected, or "" if they are accepted."""
-        self._is_disk_full = False
-        """Whether the disk is so full that all commands are rejected."""
+        self._own_disk_limit = _NO_DISK_LIMIT
+        self._quorum_disk_limit = _NO_DISK_LIMIT
         self._rejections: dict[CommandKind, str] = {}
         self.request_snapshot: Callable[[], None] = lambda: None
         """Callback that takes a snapshot, after which the space of compacted keys is released. Set by the replica."""
@@ -90,16 +103,37 @@ class QuotaManager:
         self.log_bytes = engine.log.size_bytes()
         """Cached size of the log files, which is too slow to compute for every status request."""
 
+    @property
+    def disk_impairment(self) -> Impairment:
+        """The impairment that results from this node's free disk space."""
+        return self._own_disk_limit.level
+
+    def set_quorum_impairments(self, impairments: Mapping[int, Impairment], get_name: Callable[[int], str]) -> None:
+        """Limits writes according to the impaired voters that this node, as the leader, needs for its quorum."""
+        level = max(impairments.values(), default=Impairment.HEALTHY)
+        if level < Impairment.NO_WRITES:
+            self._quorum_disk_limit = _NO_DISK_LIMIT
+            return
+        names = ", ".join(sorted(get_name(voter) for voter in impairments if impairments[voter] is level))
+        reason = f"{Alarm.DISK_FULL} on {names}, and the other running voters are not a majority"
+        self._quorum_disk_limit = _DiskLimit(level, f"{reason}; {_describe_rejected_writes(level)}")
+
+    def _find_disk_rejection(self, commands: Iterable[tuple[int, bytes | memoryview]]) -> str:
+        """Returns the reason why the leader has to reject one of the commands for lack of disk space, or ""."""
+        level, reason = max(self._own_disk_limit, self._quorum_disk_limit)
+        is_exempt = level is Impairment.NO_WRITES and all(starmap(self.is_exempt_from_quota, commands))
+        return "" if is_exempt else reason
+
     def check_command(self, kind: CommandKind, body: bytes) -> None:
         """Raises `ResourceExhausted` if a quota currently rejects the command."""
         if kind is CommandKind.AS_OF:
             _, inner_kind, inner_body = command.unwrap_auth_revision(body)
             kind, body = CommandKind(inner_kind), bytes(inner_body)
-        # Only the leader's disk decides. A follower stores every entry, whichever node has accepted it.
-        is_disk_limited = bool(self._disk_rejection) and not self.is_follower()
-        rejection = self._disk_rejection if is_disk_limited else self._rejections.get(kind, "")
-        if rejection and not (is_disk_limited and self._is_disk_full) and self.is_exempt_from_quota(kind, body):
-            return
+        rejection = ""
+        if (self._own_disk_limit.level or self._quorum_disk_limit.level) and not self.is_follower():
+            rejection = self._find_disk_rejection([(kind, body)])
+        if not rejection and kind in self._rejections and not self.is_exempt_from_quota(kind, body):
+            rejection = self._rejections.get(kind, "")
         if not rejection and kind in _FLOW_WRITE_KINDS:
             self._flow_budget_bytes -= len(body)
             if self._flow_budget_bytes < 0:
@@ -109,14 +143,9 @@ class QuotaManager:
             raise ResourceExhausted(rejection)
 
     def check_forwarded_commands(self, commands: Iterable[bytes]) -> str:
-        """Returns the reason why this node's disk cannot accept commands forwarded by another node, or "" if it can."""
-        if self._disk_rejection:
-            parsed = map(command.decode_command, commands)
-            if self._is_disk_full or not all(
-                self.is_exempt_from_quota(decoded.kind, decoded.body) for decoded in parsed
-            ):
-                return self._disk_rejection
-        return ""
+        """Returns the reason why there is no disk space for commands forwarded by another node, or "" if there is."""
+        parsed = map(command.decode_command, commands)
+        return self._find_disk_rejection((decoded.kind, decoded.body) for decoded in parsed)
 
     def is_exempt_from_quota(self, kind: int, body: bytes | memoryview) -> bool:
         """Returns whether a command, such as a deletion, is accepted even when storage is full."""
@@ -174,9 +203,9 @@ class QuotaManager:
     def refresh_usage(self) -> None:
         alarms: list[str] = []
         rejections: dict[CommandKind, str] = {}
-        disk_alarm = self._check_disk_quota()
-        if disk_alarm:
-            alarms.append(disk_alarm)
+        disk_limit = self._check_disk_quota()
+        if disk_limit.reason:
+            alarms.append(disk_limit.reason)
         if active := sorted({rpc_pb2.AlarmType.Name(alarm) for _, alarm in self._state.etcd_alarms}):
             alarms.append(f"{Alarm.ETCD_ALARM} {' and '.join(active)}: key writes are rejected")
         sizes = self._state.sizes()
@@ -201,7 +230,8 @@ class QuotaManager:
         if alarms and self._state.compaction_awaits_snapshot:
             self.request_snapshot()
         self._update_alarms(tuple(alarms))
-        self._disk_rejection, self._rejections = disk_alarm, rejections
+        self._own_disk_limit = disk_limit
+        self._rejections = rejections
         free_records = min(flows.max_records - records, (flows.max_bytes - size) // _FLOW_BYTES_MAX)
         self._flow_budget_bytes = free_records * _RECORD_BYTES_MIN // COMPRESSION_RATIO_MAX // _FLOW_CAPACITY_SHARES
 
@@ -213,22 +243,23 @@ class QuotaManager:
             return constants.SNAPSHOT_LOG_RATIO_LOW_SPACE
         return constants.SNAPSHOT_LOG_RATIO
 
-    def _check_disk_quota(self) -> str:
+    def _check_disk_quota(self) -> _DiskLimit:
         free_bytes, reserve = self._engine.disk_free_bytes(), self._admission.config.storage.disk_reserve_bytes
         self._available_bytes = None if free_bytes is None else free_bytes - reserve
-        self._is_disk_full = free_bytes is not None and free_bytes < min(_HARD_RESERVE_BYTES, reserve // 2)
         if free_bytes is None or not reserve:
-            return ""
+            return _NO_DISK_LIMIT
+        is_full = free_bytes < min(_HARD_RESERVE_BYTES, reserve // 2)
         usage = f"{free_bytes >> 20} MiB free, {reserve >> 20} MiB reserved"
         if free_bytes >= reserve:
             inodes, total_inodes = self._engine.disk_inodes() or (constants.INODES_RESERVED, 0)
             reserve = min(constants.INODES_RESERVED, total_inodes // 10)
-            self._is_disk_full = inodes < reserve // 2
             if inodes >= reserve:
-                return ""
+                return _NO_DISK_LIMIT
+            is_full = inodes < reserve // 2
             usage = f"{inodes} inodes free, {reserve} reserved"
-        deletes_note = "including deletes" if self._is_disk_full else "except for deletes"
-        return f"{Alarm.DISK_FULL} ({usage}); while this node is the leader, writes are rejected, {deletes_note}"
+        level = Impairment.NO_DELETES if is_full else Impairment.NO_WRITES
+        condition = "while this node is the leader or is needed for a majority"
+        return _DiskLimit(level, f"{Alarm.DISK_FULL} ({usage}); {condition}, {_describe_rejected_writes(level)}")
 
     def _update_alarms(self, alarms: tuple[str, ...]) -> None:
         """Stores the current alarms and logs each one when it first appears. Later changes to its numbers are not
@@ -240,6 +271,10 @@ class QuotaManager:
         if self.alarms and not alarms:
             logger.warning("alarm cleared: usage is within all quotas again")
         self.alarms = alarms
+
+
+def _describe_rejected_writes(level: Impairment) -> str:
+    return f"writes are rejected, {'including' if level is Impairment.NO_DELETES else 'except for'} deletes"
 
 
 def _alarm_key(alarm: str) -> str | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import product
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ from rocinante.config.model import IngressLimits
 from rocinante.errors import ResourceExhausted
 from rocinante.flows import packed
 from rocinante.pb.etcd import rpc_pb2 as pb
+from rocinante.raft.types import Impairment
 from rocinante.server.node import constants as node_constants
 from rocinante.server.node.requests.admission import AdmissionControl
 from rocinante.server.node.requests.quotas import QuotaManager
@@ -24,6 +26,7 @@ from rocinante.storage import NodeStorage
 from rocinante.storage.engine import MemoryLog, MemorySnapshotStore
 from rocinante.tables.flow_commands import encode_put
 from rocinante.tools.bench.payloads import BatchGenerator, FlowKind
+from tests.unit.raft.harness import InMemoryCluster
 
 CONFIG = ClusterConfig("test", (NodeConfig("node1", "127.0.0.1", 35001, 8001),))
 RESERVE_BYTES = CONFIG.storage.disk_reserve_bytes
@@ -161,3 +164,41 @@ def test_max_log_to_state_size_ratio_depends_on_free_disk_space(monkeypatch: pyt
     monkeypatch.setattr(MemoryLog, "entry_cache_bytes", 64)
     assert log_ratio(None) == log_ratio(RESERVE_BYTES + limits.MIB) == node_constants.SNAPSHOT_LOG_RATIO
     assert log_ratio(RESERVE_BYTES + limits.MIB - 1) == node_constants.SNAPSHOT_LOG_RATIO_LOW_SPACE
+
+
+@pytest.mark.parametrize("follower", Impairment)
+@pytest.mark.parametrize(
+    ("free_bytes", "own"),
+    [(RESERVE_BYTES, Impairment.HEALTHY), (RESERVE_BYTES - 1, Impairment.NO_WRITES), (1, Impairment.NO_DELETES)],
+)
+def test_leader_applies_the_limit_of_the_fullest_disk_in_its_quorum(free_bytes, own, follower) -> None:
+    quotas = make_quotas(free_bytes=free_bytes)
+    quotas.set_quorum_impairments({2: follower}, str)
+    assert quotas.disk_impairment is own
+    for kind in (CommandKind.KV_PUT, CommandKind.FLOW_PUT, CommandKind.STICK_PUT, CommandKind.LINK_IMPORT):
+        assert is_accepted(quotas, kind) == (max(own, follower) < Impairment.NO_WRITES)
+    assert is_accepted(quotas, CommandKind.FLOW_DELETE) == (max(own, follower) < Impairment.NO_DELETES)
+
+
+@pytest.mark.parametrize("states", list(product(("healthy", "low", "down"), repeat=3)), ids="-".join)
+def test_cluster_accepts_growing_writes_only_if_a_majority_has_space(states) -> None:
+    quotas = {n: make_quotas(free_bytes=RESERVE_BYTES - (state == "low")) for n, state in enumerate(states, 1)}
+    cluster = InMemoryCluster(range(1, 4))
+    cluster.elect(1)
+    for number, node in cluster.nodes.items():
+        node.raft.impairment = quotas[number].disk_impairment
+        node.raft.peer_impairments = {peer: quotas[peer].disk_impairment for peer in quotas}
+        if states[number - 1] == "down":
+            cluster.network.isolate(number, tuple(quotas.keys() - {number}))
+    cluster.tick(100)
+    leader = cluster.leader
+    if states.count("down") >= 2:
+        assert leader is None
+        return
+    leader_quotas = quotas[leader.id]
+    leader_quotas.set_quorum_impairments(leader.raft.role_state.find_quorum_impairments(), str)
+    assert is_accepted(leader_quotas, CommandKind.FLOW_PUT) == (states.count("healthy") >= 2)
+    assert is_accepted(leader_quotas, CommandKind.FLOW_DELETE)
+    index, _ = leader.raft.propose(b"deletion")
+    cluster.stabilize()
+    assert leader.machine.data == [(index, b"deletion")]
