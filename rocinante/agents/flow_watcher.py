@@ -34,8 +34,10 @@ class FlowChangeSource(Pollable, Protocol):
 
     is_live: bool
     """Whether the full sync has completed and changes are arriving as they happen."""
-    problem: str
-    """The reason why `is_live` is False."""
+
+    @property
+    def problem(self) -> str:
+        """The reason why `is_live` is False, or why a live watch may be stale."""
 
     def read_changes(self, limit: int) -> Iterator[FlowChange]:
         """Yields up to `limit` received changes, in order."""
@@ -54,8 +56,12 @@ class ClusterFlowWatcher:
         self._thread = threading.Thread(target=self._run_watch_loop, name="flow-watch", daemon=True)
         self.is_live = False
         """Whether the full sync has completed and changes are arriving as they happen."""
-        self.problem = ""
-        """The reason why `is_live` is False."""
+        self._error = ""
+
+    @property
+    def problem(self) -> str:
+        """The reason why `is_live` is False, or why a live watch may be stale."""
+        return self._watch.problem if self.is_live and self._watch is not None else self._error
 
     def start(self) -> None:
         self._thread.start()
@@ -98,14 +104,14 @@ class ClusterFlowWatcher:
                 self._watch = self._open_watch()
                 for change in self._watch:
                     self.is_live = self.is_live or change.kind is EventKind.SYNCED
-                    self.problem = ""
+                    self._error = ""
                     self._enqueue_change(change)
             except RocinanteError as error:
-                if not self.problem:
+                if not self._error:
                     log.warning(
                         "the flow watch failed, keeping the flows already received and retrying: %s", error.message
                     )
-                self.problem = error.message
+                self._error = error.message
             self.is_live = False
             self._stopped.wait(WATCH_RETRY_DELAY_S)
 

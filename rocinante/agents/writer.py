@@ -23,6 +23,7 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from rocinante.agents.constants import AGENT_BATCHES_MAX, AGENT_RETRY_PAUSE_S, AGENT_RETRY_PAUSE_S_MAX
 from rocinante.client import Client, FlowChange, FlowLookupResult, FlowSelection, PutFlowsResult
+from rocinante.client.log_watch import MonitoredWatch
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord
 from rocinante.limits import CLIENT_TIMEOUT_S
@@ -67,6 +68,10 @@ class FlowCluster(Protocol):
 class FlowChangeStream(Protocol):
     """A closable stream of changes to the cluster's flows."""
 
+    @property
+    def problem(self) -> str:
+        """The reason why the stream may be stale although it has not failed, or ""."""
+
     def __iter__(self) -> Iterator[FlowChange]:
         """Yields each change, and raises `RocinanteError` if the watch fails."""
 
@@ -102,9 +107,10 @@ class ClientFlowCluster:
         return self._open_watch()
 
     def _open_watch(self, selection: FlowSelection | None = None) -> FlowChangeStream:
-        return self._client.flows.watch(
+        watch = self._client.flows.watch(
             selection, snapshot=True, batches=True, uncommitted=self.uses_uncommitted, timeout_s=CLIENT_TIMEOUT_S
         )
+        return MonitoredWatch(watch)
 
     def close(self) -> None:
         try:

@@ -112,6 +112,15 @@ MIRROR_OVERFLOW_CHECKS_MAX: Final = 15
 """Number of checks (an hour) after which a mirror reloads anyway, because its records may have become smaller."""
 MIRROR_HEARTBEAT_TIMEOUT_S: Final = 2.0
 """Time without a heartbeat from its node after which a flow mirror polls."""
+MIRROR_STALE_AGE_S: Final = 2.5
+"""Age above which a mirror reports a problem."""
+LAG_CHECK_INTERVAL_RANGE_S: Final = (1.3, 1.9)
+"""Bounds of the random time after a heartbeat or a check at which a stream's node is checked. They exceed the longest
+interval between heartbeats."""
+LAG_CHECK_TIMEOUT_S: Final = 0.6
+"""Time in which a node must confirm that it is up to date."""
+LAG_CHECK_TIMEOUT_S_MAX: Final = 2.0
+"""The same while no node is that fast. A watch reports a problem once its checks have failed for this long."""
 MIRROR_TAKEOVER_POLL_S: Final = 0.25
 """Interval at which a process that reads a shared mirror checks whether the process that updates it has exited."""
 MIRROR_UPDATE_PAUSE_S_MAX: Final = 0.1

@@ -16,17 +16,18 @@ import time
 from abc import abstractmethod
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from rocinante.client.connection import Connection
-from rocinante.client.flow_messages import FLOW_WATCH, entry_from_pb
+from rocinante.client.flow_messages import FLOW_GET, FLOW_WATCH, entry_from_pb
 from rocinante.client.key_types import EventKind
+from rocinante.client.lag_monitor import LagMonitor, LagProbe
 from rocinante.client.methods import ClientMethod
 from rocinante.client.streams import RESUMABLE_METADATA, ReplayCursor, ResumableWatch
 from rocinante.client.transport import ClientResponseStream
 from rocinante.client.types import FlowChange
 from rocinante.errors import Internal, InvalidArgument, OutOfRange
-from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
+from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, FlowTuple
 from rocinante.pb.v1 import flow_pb2
 
 if TYPE_CHECKING:
@@ -38,6 +39,9 @@ R = TypeVar("R", bound="flow_pb2.WatchFlowsResponse | stick_pb2.WatchSticksRespo
 _EVENTS: Final = flow_pb2.WatchFlowsResponse.EVENTS
 _SNAPSHOT_DONE: Final = flow_pb2.WatchFlowsResponse.SNAPSHOT_DONE
 _FELL_BEHIND: Final = flow_pb2.WatchFlowsResponse.FELL_BEHIND
+FLOW_INDEX_REQUEST: Final = flow_pb2.GetFlowsRequest(packed_keys=FlowTuple(0, 0, bytes(4), 0, bytes(4), 0).key())
+"""A lookup of a nonexistent flow, used only to obtain the log index from the response."""
+FLOW_LAG_PROBE: Final = LagProbe(FLOW_GET, FLOW_INDEX_REQUEST)
 LEADER_MOVE_INTERVAL_S: Final = 5.0
 """Minimum interval between two moves of a watch to a new leader."""
 
@@ -49,6 +53,7 @@ class LogWatch(ResumableWatch[C, R]):
     slow or disconnected for too long. It raises Unavailable if no node is reachable within `timeout_s`."""
 
     _method: ClientMethod[Any, R]
+    _lag_probe: LagProbe
     _tried_leader = ""
     """The leader that the watch last tried to move to. It is reset once the watch reads from that node."""
     _last_move_s = float("-inf")
@@ -158,7 +163,12 @@ class LogWatch(ResumableWatch[C, R]):
         leader, now_s = self._connection.router.leader, time.monotonic()
         if leader == self.endpoint:
             self._tried_leader = ""
-        elif leader in ("", self._tried_leader) or not self._index or self._needs_snapshot:
+        elif (
+            leader in ("", self._tried_leader)
+            or not self._index
+            or self._needs_snapshot
+            or (self.stream.lag_monitor is not None and self.stream.lag_monitor.avoided_node == leader)
+        ):
             return
         elif now_s - self._last_move_s >= LEADER_MOVE_INTERVAL_S:
             self._tried_leader, self._last_move_s = leader, now_s
@@ -175,6 +185,30 @@ class LogWatch(ResumableWatch[C, R]):
         """Yields the changes in a response that have not been delivered yet."""
 
 
+class MonitoredWatch(Generic[C]):
+    """An agent's watch, which leaves lagging nodes and reports when it is stale."""
+
+    def __init__(self, watch: LogWatch[C, Any]) -> None:
+        self._watch = watch
+        self._monitor = monitor_watch_lag(watch)
+
+    def __iter__(self) -> Iterator[C]:
+        return self._watch
+
+    @property
+    def problem(self) -> str:
+        """The reason why the watch may be stale, or ""."""
+        return self._monitor.problem
+
+    def close(self) -> None:
+        self._watch.close()
+
+
+def monitor_watch_lag(watch: LogWatch[Any, Any]) -> LagMonitor:
+    """Makes a watch that has not started yet leave lagging nodes."""
+    return watch.stream.monitor_lag(watch._lag_probe, lambda: watch._needs_snapshot)
+
+
 class FlowWatch(LogWatch[FlowChange, flow_pb2.WatchFlowsResponse]):
     """An iterator over the changes of the flow table, in log order.
 
@@ -189,6 +223,7 @@ class FlowWatch(LogWatch[FlowChange, flow_pb2.WatchFlowsResponse]):
     fails, nothing follows, so the consumer must drop the change after a timeout."""
 
     _method = FLOW_WATCH
+    _lag_probe = FLOW_LAG_PROBE
 
     def __init__(
         self,

@@ -23,8 +23,16 @@ import numpy as np
 from rocinante.client.blocking_primitives import run_blocking
 from rocinante.client.connection import Connection
 from rocinante.client.key_types import EventKind
+from rocinante.client.log_watch import monitor_watch_lag
 from rocinante.client.mirror.base import StreamingMirror
-from rocinante.client.stick_tables import STICK_LIST, STICK_PUT, StickChange, StickTableClient, StickWatch
+from rocinante.client.stick_tables import (
+    STICK_INDEX_REQUEST,
+    STICK_LIST,
+    STICK_PUT,
+    StickChange,
+    StickTableClient,
+    StickWatch,
+)
 from rocinante.errors import ResourceExhausted, RocinanteError, Unavailable
 from rocinante.pb.v1 import stick_pb2
 from rocinante.ratelimit import (
@@ -68,8 +76,6 @@ _CLOSE_TIMEOUT_S: Final = 1.0
 _DAY_S: Final = 86_400.0
 _LONG_WINDOW_KEY_PREFIX: Final = (constants.ENTRY_TTL_MS_MAX // 1000 + 1).to_bytes(4)
 """Keys that compare greater than this belong to windows that exceed the maximum lifetime of an entry."""
-_PROBE_REQUEST: Final = stick_pb2.ListSticksRequest(table="rocinante/none", limit=1)
-"""A list request that matches no entry. It is used because its response carries the cluster time and the log index."""
 
 
 class CountPublishUrgency(IntEnum):
@@ -137,7 +143,7 @@ class RateLimitCountWatcher(StreamingMirror[None]):
         """Returns the cluster's current log index and synchronizes the window clock. Also moves the watch to the leader
         if possible, because the leader learns of commits first."""
         sent_ms = self._clock.monotonic_ms()
-        response = self._connection.read(STICK_LIST, _PROBE_REQUEST, timeout_s or _TICK_S, is_once=is_once)
+        response = self._connection.read(STICK_LIST, STICK_INDEX_REQUEST, timeout_s or _TICK_S, is_once=is_once)
         self._clock.observe_cluster_time(response.now_ms, sent_ms, self._clock.monotonic_ms())
         if self.watch is not None:
             self.watch.move_to_leader()
@@ -152,16 +158,19 @@ class RateLimitCountWatcher(StreamingMirror[None]):
         self.watch = watch = StickTableClient(self._connection).watch(
             COUNTS_TABLE.name, snapshot=True, batches=True, cleared=True, uncommitted=True, timeout_s=timeout_s
         )
+        monitor_watch_lag(watch)
         snapshot_counts: RemoteCounts | None = None
         own_counts: dict[tuple[int, bytes], int] = {}
         for changes in self._iter_messages(watch.stream, watch.iter_responses()):
             for change in changes:
                 if change.kind is EventKind.RESET:
+                    self._needs_full_load = True
                     snapshot_counts, own_counts = self._counts.create_remote_counts(), {}
                 elif change.kind is EventKind.SYNCED and snapshot_counts is not None:
                     self._counts.replace_remote_counts(snapshot_counts)
                     snapshot_counts = None
                     self._verify_own_counts(self._counts.find_mismatches(own_counts))
+                    self._needs_full_load = False
                     self._mark_loaded(watch.index, started_s)
                 elif change.table == COUNTS_TABLE:  # a later version may define a different table with the same name
                     self._apply_change(change, snapshot_counts, own_counts)

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from rocinante.client.connection import Connection
 from rocinante.client.constants import CLIENT_LIST_PAGE_RECORDS
 from rocinante.client.key_types import EventKind
+from rocinante.client.lag_monitor import LagProbe
 from rocinante.client.log_watch import LogWatch
 from rocinante.client.methods import ClientMethod
 from rocinante.client.replication_wait import check_barrier_target, wait_applied
@@ -37,6 +38,8 @@ STICK_CLEAR: Final = ClientMethod(
 STICK_CLEAR_SERVER: Final = ClientMethod(
     "/rocinante.v1.Stick/ClearServer", stick_pb2.ClearServerRequest, stick_pb2.ClearServerResponse
 )
+STICK_INDEX_REQUEST: Final = stick_pb2.ListSticksRequest(table="rocinante/none", limit=1)
+"""A list request that matches no entry. It is used because its response carries the cluster time and the log index."""
 STICK_WATCH: Final = ClientMethod(
     "/rocinante.v1.Stick/Watch", stick_pb2.WatchSticksRequest, stick_pb2.WatchSticksResponse
 )
@@ -221,6 +224,7 @@ class StickWatch(LogWatch[StickChange, stick_pb2.WatchSticksResponse]):
     A change with `is_uncommitted` is delivered again after the commit. If the write fails, nothing follows."""
 
     _method = STICK_WATCH
+    _lag_probe = LagProbe(STICK_LIST, STICK_INDEX_REQUEST)
 
     def __init__(
         self,

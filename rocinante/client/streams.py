@@ -15,13 +15,15 @@ import math
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
+from contextlib import nullcontext
 from typing import Final, Generic, Self, TypeVar
 
 from google.protobuf.message import Message
 
 from rocinante.client import atfork
 from rocinante.client.connection import Connection
+from rocinante.client.lag_monitor import LagMonitor, LagProbe
 from rocinante.client.retry import (
     CLIENT_CLOSED_MESSAGE,
     AttemptFailed,
@@ -81,6 +83,9 @@ class ResumableStream(Generic[R]):
         """Whether the stream has been without a node for longer than the client's timeout."""
         self._is_moving = False
         """Whether the call was canceled only to move the stream to another node."""
+        self._next_endpoint = ""
+        """The node to which the stream is moving, if it is a particular one."""
+        self.lag_monitor: LagMonitor | None = None
         self._is_inherited = False
         atfork.register_fork_reset(self)
 
@@ -118,6 +123,16 @@ class ResumableStream(Generic[R]):
         self._is_moving = True
         self.restart()
 
+    def move_to_node(self, endpoint: str) -> None:
+        """Moves the stream immediately to the given node."""
+        self._next_endpoint = endpoint
+        self.move_to_preferred_node()
+
+    def monitor_lag(self, probe: LagProbe, is_loading: Callable[[], bool] = lambda: False) -> LagMonitor:
+        """Makes the stream leave nodes that lag behind the cluster. Call it before the stream is read."""
+        self.lag_monitor = LagMonitor(self._connection, self, probe, is_loading)
+        return self.lag_monitor
+
     def reject_node(self, error: RocinanteError) -> None:
         """Abandons the current node because its last message shows that it cannot serve the reader. Each other node is
         tried once, and if none can serve it, the stream ends with `error`."""
@@ -135,7 +150,8 @@ class ResumableStream(Generic[R]):
         self._rejection = None
         self._rejected_nodes.clear()
         try:
-            yield from self._read_with_retries()
+            with self.lag_monitor.running() if self.lag_monitor else nullcontext():
+                yield from self._read_with_retries()
         except RocinanteError:
             if not self.is_closed():
                 raise
@@ -146,11 +162,7 @@ class ResumableStream(Generic[R]):
         while not self.is_closed():
             if self._is_waiting:
                 deadline = None
-            # discover the other members now, so that they are known if this node fails
-            self._connection.discover(
-                deadline or self._connection.caller.deadline(), needs_members=self._prefers_follower
-            )
-            endpoint = self._pick_endpoint()
+            endpoint = self._pick_endpoint(deadline)
             started_s = math.inf
             try:
                 call = self._start_call(endpoint)
@@ -182,13 +194,21 @@ class ResumableStream(Generic[R]):
             deadline = deadline or self._connection.caller.deadline(self._timeout_s)
             self._handle_failure(endpoint, failed, backoff, deadline)
 
-    def _pick_endpoint(self) -> str:
+    def pick_node(self, excluded: Collection[str]) -> str | None:
+        """Returns the best node for this stream that is not excluded, if there is one."""
         router = self._connection.router
-        pick = router.pick_follower if self._prefers_follower else router.pick_endpoint
-        if endpoint := pick(self._rejected_nodes | self._tried_nodes):
+        return router.pick_follower(excluded) if self._prefers_follower else router.pick_endpoint(excluded)
+
+    def _pick_endpoint(self, deadline: Deadline | None) -> str:
+        if target := self._next_endpoint:
+            self._next_endpoint = ""
+            return target
+        # discover the other members now, so that they are known if this node fails
+        self._connection.discover(deadline or self._connection.caller.deadline(), needs_members=self._prefers_follower)
+        if endpoint := self.pick_node(self._rejected_nodes | self._tried_nodes):
             return endpoint
         self._tried_nodes.clear()
-        return pick(self._rejected_nodes) or router.seeds[0]
+        return self.pick_node(self._rejected_nodes) or self._connection.router.seeds[0]
 
     def _start_call(self, endpoint: str) -> Iterator[R]:
         self._is_moving, self.endpoint = False, endpoint

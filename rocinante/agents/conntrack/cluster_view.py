@@ -86,6 +86,10 @@ class _FilteredWatch:
     def __init__(self, watch: FlowChangeStream, transform: Callable[[FlowChange], FlowChange | None]) -> None:
         self._watch, self._transform = watch, transform
 
+    @property
+    def problem(self) -> str:
+        return self._watch.problem
+
     def __iter__(self) -> Iterator[FlowChange]:
         for change in self._watch:
             if (transformed := self._transform(change)) is not None:

@@ -252,7 +252,7 @@ class Gateway:
         """Saves the state for the next agent process on this host."""
         if self._state_store is None or not self._has_scanned:
             return
-        if self._watcher.is_live and not self._probe.is_unresponsive(self._monotonic()):
+        if self._watcher.is_live and not (self._watcher.problem or self._probe.is_unresponsive(self._monotonic())):
             self._synced_until_ms = self._local_flows.now_ms - int(1000 * constants.WATCH_LAG_S_MAX)
         has_all = self._local_flows.role.installs_flows and self._local_flows.role.ends_flows
         has_all = has_all and not (self._flow_installer.is_installing or self._flow_installer.has_failed_installs)
@@ -360,6 +360,8 @@ class Gateway:
             return f"the cluster is unavailable: {self._watcher.problem}"
         if self._probe.is_unresponsive(self._monotonic()):
             return "the cluster is not responding"
+        if problem := self._watcher.problem:
+            return problem
         if not self._has_scanned:  # nothing is written or installed before the first scan
             return "the first scan of the conntrack table has not finished"
         return ""

@@ -15,7 +15,8 @@ import numpy as np
 
 from rocinante.agents.haproxy import constants
 from rocinante.client import Client, EventKind
-from rocinante.client.stick_tables import StickChange, StickWatch
+from rocinante.client.log_watch import MonitoredWatch
+from rocinante.client.stick_tables import StickChange
 from rocinante.errors import RocinanteError
 from rocinante.limits import CLIENT_TIMEOUT_S
 from rocinante.net.scheduler import yield_cpu
@@ -84,6 +85,10 @@ class StickTableCluster(Protocol):
     def start_watch(self, listener: ChangeListener) -> None:
         """Delivers all tables and then every change to `listener` until `close` is called. Reconnects automatically."""
 
+    @property
+    def watch_problem(self) -> str:
+        """The reason why the watch may be stale although it has not failed, or ""."""
+
     def close(self) -> None: ...
 
 
@@ -100,7 +105,7 @@ class ClientStickTableCluster:
         self._client, self._timeout_s = client, timeout_s
         self._write_executor = ThreadPoolExecutor(constants.CONCURRENT_WRITES_MAX, thread_name_prefix="haproxy-write")
         self._stopped = threading.Event()
-        self._watch: StickWatch | None = None
+        self._watch: MonitoredWatch[StickChange] | None = None
         self._thread: threading.Thread | None = None
 
     def put(self, batch: StickWriteBatch) -> Future[None]:
@@ -123,12 +128,17 @@ class ClientStickTableCluster:
         self._thread = threading.Thread(target=self._run_watch, args=(listener,), name="haproxy-watch", daemon=True)
         self._thread.start()
 
+    @property
+    def watch_problem(self) -> str:
+        return "" if self._watch is None else self._watch.problem
+
     def _run_watch(self, listener: ChangeListener) -> None:
         while not self._stopped.is_set():
             try:
-                self._watch = self._client.sticks.watch(
+                watch = self._client.sticks.watch(
                     snapshot=True, batches=True, cleared=True, uncommitted=True, timeout_s=CLIENT_TIMEOUT_S
                 )
+                self._watch = MonitoredWatch(watch)
                 for change in self._watch:
                     if change.table is None or not change.table.name.startswith(_INTERNAL_TABLE_PREFIX):
                         listener(_to_table_change(change))

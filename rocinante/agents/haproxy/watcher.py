@@ -71,9 +71,13 @@ class StickTableWatcher:
         self._last_sum_s = 0.0
         self.has_all_tables = False
         """Whether the agent has loaded all of the cluster's tables. It keeps them if the watch is lost."""
-        self.problem = "the cluster has not responded yet"
+        self._watch_error = "the cluster has not responded yet"
+
+    @property
+    def problem(self) -> str:
         """Reason why the agent is not receiving the cluster's changes, or "" if it is receiving them and has all
         tables."""
+        return self._watch_error or ("" if self._cluster is None else self._cluster.watch_problem)
 
     def start_watch(self, cluster: StickTableCluster) -> None:
         """Starts watching `cluster` in place of the previous connection."""
@@ -107,9 +111,9 @@ class StickTableWatcher:
         elif change.kind is EventKind.DELETE:
             self._apply_table_clear(change, now_ms)
         elif change.kind is None:
-            if not self.problem:
+            if not self._watch_error:
                 log.warning("lost the watch on the cluster; HAProxy keeps its entries: %s", change.problem)
-            self.problem = change.problem
+            self._watch_error = change.problem
             return
         elif change.kind is EventKind.RESET:
             for replica in self._tables:
@@ -117,7 +121,7 @@ class StickTableWatcher:
         else:
             for replica in self._tables:
                 replica.finish_reload(now_ms)
-            self.has_all_tables, self.problem = True, ""
+            self.has_all_tables, self._watch_error = True, ""
             self._warning_log.reset()
         self._schedule_updates()
 

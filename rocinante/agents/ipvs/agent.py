@@ -293,7 +293,7 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
             return self._watcher.problem or "loading the cluster's connections"
         if self._writer.is_cluster_full:
             return "the cluster's flow table is full: raise flows.max"
-        return ""
+        return self._watcher.problem
 
     @property
     def _is_replicated(self) -> bool:
@@ -319,7 +319,7 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
         """Returns the reason why the kernel may lack connections of the cluster, or "" if it has them all."""
         if self._injector.problem:
             return f"{self._injector.problem}: {_format_setup_hint()}"
-        if not self._is_synced or self._probe.is_unresponsive(time.monotonic()):
+        if not self._is_synced or self._watcher.problem or self._probe.is_unresponsive(time.monotonic()):
             return self._find_cluster_problem()
         if not self._is_restored:
             return "scanning the kernel's table" if self._scan else "installing the cluster's connections"

@@ -1,7 +1,8 @@
 """Base classes for mirrors: local copies of part of the cluster state that background threads keep up to date.
 
 Reads never wait for the network. The `mirror` thread consumes the change stream until the mirror is closed, and fails
-over to another node if one dies. While the whole cluster is unavailable, the mirror keeps its data and its age grows.
+over to another node if one dies or lags (`lag_monitor.py`). While the whole cluster is unavailable, the mirror keeps
+its data and its age grows.
 
 The age does not depend on synchronized clocks. It comes from linearizable reads of the cluster's index: once the mirror
 reaches that index, it contains everything that existed when the read started. A node makes these reads for all its flow
@@ -99,7 +100,8 @@ class BaseMirror(ABC):
     @property
     @abstractmethod
     def problem(self) -> RocinanteError | None:
-        """The error that currently prevents updates to the mirror, or None if it is being updated."""
+        """The error that currently prevents updates to the mirror, or None if it is up to date. A mirror whose
+        `age_s` exceeds 2.5 s always has one."""
 
     @property
     @abstractmethod
@@ -160,6 +162,16 @@ def make_timeout_error(
     state = "is still not loaded" if reached is None else f"has not reached position {target} (currently at {reached})"
     cause = f": {problem.message}" if problem is not None else ""
     return Unavailable(f"the mirror {state} after {round(timeout_s, 2):g} s{cause}")
+
+
+def find_staleness_error(age_s: float) -> RocinanteError | None:
+    """Returns the problem of a loaded mirror with the given age, or None if it is recent enough."""
+    if not constants.MIRROR_STALE_AGE_S < age_s < math.inf:
+        return None
+    return Unavailable(
+        f"the mirror may be more than {constants.MIRROR_STALE_AGE_S:g} s behind the cluster: "
+        "check the load of the nodes, the network and this process"
+    )
 
 
 class StreamingMirror(BaseMirror, Generic[T]):
@@ -306,6 +318,13 @@ class StreamingMirror(BaseMirror, Generic[T]):
 
     @property
     def problem(self) -> RocinanteError | None:
+        is_running = self._is_loaded and self._thread is not None and not self.closed
+        return self._update_error or (
+            find_staleness_error(time.monotonic() - self._fresh_as_of_s) if is_running else None
+        )
+
+    @property
+    def _update_error(self) -> RocinanteError | None:
         return (
             self._poll_error or self._stream_error
             if isinstance(self._stream_error, TRANSIENT_ERRORS)
@@ -466,6 +485,8 @@ class StreamingMirror(BaseMirror, Generic[T]):
         """Records the result of a poll that the stream's node made, and postpones this mirror's own."""
         self._poll_due_s = time.monotonic() + constants.MIRROR_HEARTBEAT_TIMEOUT_S
         self._poll_error = None
+        if self._stream is not None and self._stream.lag_monitor is not None:
+            self._stream.lag_monitor.record_heartbeat(requested_s)
         self._record_cluster_position(position, requested_s)
 
     def _resume_polling(self) -> None:

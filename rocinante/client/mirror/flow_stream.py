@@ -21,6 +21,7 @@ from rocinante.client.flow_messages import (
     selection_to_pb,
 )
 from rocinante.client.key_types import EventKind
+from rocinante.client.log_watch import FLOW_INDEX_REQUEST, FLOW_LAG_PROBE
 from rocinante.client.mirror.base import StreamingMirror, UnavailableTable
 from rocinante.client.mirror.newest_records import NewestRecordFilter
 from rocinante.client.mirror.node_clock import NodeClock
@@ -29,15 +30,13 @@ from rocinante.client.streams import RESUMABLE_METADATA, ResumableStream
 from rocinante.client.transport import ClientResponseStream
 from rocinante.client.types import FlowChange
 from rocinante.errors import OutOfRange, RocinanteError
-from rocinante.flows import PAIRS, FlowTuple, payload
+from rocinante.flows import PAIRS, payload
 from rocinante.flows.batch import build_batch, peek_header
 from rocinante.formats.flow_messages import filter_from_message
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tables.events import FlowKeyBuffer
 
 _WATCH_STATE: Final = flow_pb2.WatchFlowsResponse.State
-_INDEX_PROBE_REQUEST: Final = flow_pb2.GetFlowsRequest(packed_keys=FlowTuple(0, 0, bytes(4), 0, bytes(4), 0).key())
-"""A lookup of a nonexistent flow, used only to obtain the log index from the response."""
 _RELOAD_FRACTION: Final = 0.9
 """After an overflow, the table must shrink to this fraction of the flows that did not fit."""
 FlowChangeList = list[FlowChange]
@@ -180,7 +179,7 @@ class StreamingFlowMirror(StreamingMirror[T]):
     # --- `mirror` thread
 
     def _fetch_cluster_position(self, timeout_s: float | None = None, *, is_once: bool = False) -> int:
-        return self._connection.read(FLOW_GET, _INDEX_PROBE_REQUEST, timeout_s, is_once=is_once).index
+        return self._connection.read(FLOW_GET, FLOW_INDEX_REQUEST, timeout_s, is_once=is_once).index
 
     def _open_stream(self, endpoint: str) -> ClientResponseStream[flow_pb2.WatchFlowsResponse]:
         self._partial_events = []
@@ -213,6 +212,7 @@ class StreamingFlowMirror(StreamingMirror[T]):
         stream: ResumableStream[flow_pb2.WatchFlowsResponse] = ResumableStream(
             self._connection, self._open_stream, timeout_s, prefers_follower=True
         )
+        stream.monitor_lag(FLOW_LAG_PROBE, lambda: self._needs_full_load and self._request.snapshot)
         try:
             for response in self._iter_messages(stream, stream.messages()):
                 if response.history_changed:

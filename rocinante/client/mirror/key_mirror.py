@@ -35,6 +35,7 @@ from rocinante.client.key_types import (
     to_bytes,
 )
 from rocinante.client.kv_watch import KvReadApi, KvWatch
+from rocinante.client.lag_monitor import LagProbe
 from rocinante.client.mirror.base import StreamingMirror, get_write_position
 from rocinante.errors import FailedPrecondition, InvalidArgument, OutOfRange
 from rocinante.pb.etcd import rpc_pb2
@@ -187,6 +188,7 @@ class KeyMirror(StreamingMirror[_KeyTable]):
         self._watch = watch = self._kv.watch(
             self._prefix, prefix=True, from_revision=keys.revision + 1, timeout_s=self._connection.caller.timeout_s
         )
+        watch.stream.monitor_lag(LagProbe(KV_RANGE, _REVISION_PROBE_REQUEST))
         events: list[KvEvent] = []
         try:
             for new_events in self._iter_messages(watch.stream, watch.iter_responses()):

@@ -316,6 +316,10 @@ class FakeStickBackend:
         else:
             self._schedule(0.2, lambda: self._commit(future, write, since_s))
 
+    @property
+    def watch_problem(self) -> str:
+        return ""
+
     def start_watch(self, listener: ChangeListener) -> None:
         self._listener = listener
         self._site.subscribers.append(self)

@@ -37,6 +37,7 @@ from rocinante.client.mirror.base import (
     TRANSIENT_ERRORS,
     ForkedTableProxy,
     UnavailableTable,
+    find_staleness_error,
     make_timeout_error,
     validate_bytes_max,
 )
@@ -238,7 +239,7 @@ class SharedMirrorUpdater(StreamingFlowMirror[SharedTableWriter]):
         super()._advance_position(position)
 
     def _on_status_change(self) -> None:
-        self._files.head.publish_status(self._fresh_as_of_s, self.problem)
+        self._files.head.publish_status(self._fresh_as_of_s, self._update_error)
 
     def _consume_stream(self) -> None:
         try:
@@ -393,7 +394,7 @@ class SharedFlowMirror(FlowMirror):
 
     @property
     def problem(self) -> RocinanteError | None:
-        return self._header.error
+        return self._header.error or (None if self.closed else find_staleness_error(self.age_s))
 
     def _wait_for_position(self, index: int, timeout_s: float | None) -> int:
         deadline = self._connection.caller.deadline(timeout_s)

@@ -105,6 +105,10 @@ class MemoryCluster:
         for queue in self._queues:
             queue.put(change)
 
+    @property
+    def watch_problem(self) -> str:
+        return ""
+
     def start_watch(self, listener: ChangeListener) -> None:
         queue: SimpleQueue[WatchedTableChange | None] = SimpleQueue()
         with self._lock:

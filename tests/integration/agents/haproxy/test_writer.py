@@ -36,6 +36,10 @@ class ManualWriter(StickTableWriter):
         self.seen_stamps.update(dict.fromkeys(batch.keys, batch.seen_stamp))
         return self.response
 
+    @property
+    def watch_problem(self) -> str:
+        return ""
+
     def start_watch(self, listener: ChangeListener) -> None:
         """Does nothing, because tests deliver changes explicitly."""
 
