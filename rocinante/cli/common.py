@@ -40,6 +40,7 @@ from rocinante.limits import CLIENT_TIMEOUT_S, CLIENT_TIMEOUT_S_MAX
 
 if TYPE_CHECKING:
     from rocinante.client import Client
+    from rocinante.config import ClusterConfig
 
 
 CLUSTER_ENV_VAR: Final = "ROCINANTE_CLUSTER"
@@ -125,6 +126,7 @@ class CliSettings:
             self._load_node_token(config.auth.token_file)
             if config.tls.files is not None and not config.tls.plain:
                 os.environ.setdefault(CACERT_ENV_VAR, str(config.tls.authority))
+                _use_node_certificate_if_required(config)
             return tuple(format_endpoint(node.address, node.port) for node in config.controllers)
         return parse_endpoints(None)
 
@@ -492,3 +494,11 @@ def error_hint(error: errors.RocinanteError) -> str:
     if type(error) is errors.AlreadyExists:  # a duplicate member; the subclass for files has its own hint
         return "see `rocinante members`"
     return ""
+
+
+def _use_node_certificate_if_required(config: ClusterConfig) -> None:
+    """Lets commands on a node's host present its certificate, if the cluster requires one and the user gave none."""
+    files = {CERT_ENV_VAR: str(config.tls.certificate), KEY_ENV_VAR: str(config.tls.key)}
+    is_available = all(not os.environ.get(name) and os.access(path, os.R_OK) for name, path in files.items())
+    if config.requires_client_certificates and is_available:
+        os.environ.update(files)

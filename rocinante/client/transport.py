@@ -83,7 +83,7 @@ def classify_grpc_status(
     return classify_node_error(code, text)
 
 
-def describe_connect_error(error: OSError, *, has_certificate: bool) -> str:
+def describe_connect_error(error: OSError, *, has_certificate: bool, uses_tls: bool = False) -> str:
     """Returns a human-readable explanation of a failure to connect to a node."""
     text = "cannot connect" + (f" ({error.strerror or error})" if str(error) else "")
     if isinstance(error, NonGrpcServerError):
@@ -104,6 +104,8 @@ def describe_connect_error(error: OSError, *, has_certificate: bool) -> str:
         text = "the connection was reset" if error.errno == errno.ECONNRESET else "the connection was closed"
         if has_certificate:
             text += ": check that the node accepts the client certificate (--cert)"
+        elif uses_tls:
+            text += ": a cluster that uses grpcio requires a client certificate (--cert)"
     return text
 
 
@@ -312,7 +314,7 @@ class GrpcClientTransport:
             if isinstance(error, TimeoutError) and not self._has_other_connection(endpoint):
                 self._adapt_connect_timeout(endpoint, timeout_s)
             has_certificate = self._tls is not None and self._tls.certificate is not None
-            reason = describe_connect_error(error, has_certificate=has_certificate)
+            reason = describe_connect_error(error, has_certificate=has_certificate, uses_tls=self._tls is not None)
             raise AttemptFailed(Unavailable(reason), RetryAction.TRY_OTHER_NODE, node_down=True) from error
         self._adapt_connect_timeout(endpoint, time.monotonic() - started_s)
         return channel

@@ -256,7 +256,9 @@ def _parse_cluster_config(root: ConfigSection) -> model.ClusterConfig | None:
     validation.check_datacenter_links(cluster, sections["links"], datacenter, [remote.name for remote in datacenters])
     if cluster.problems.errors or name is None or datacenter is None:
         return None
-    return model.ClusterConfig(name, controllers, datacenter, cleanup, datacenters, **sections)
+    config = model.ClusterConfig(name, controllers, datacenter, cleanup, datacenters, **sections)
+    validation.warn_required_client_certificates(cluster, config)
+    return config
 
 
 def _parse_options_section(cluster: ConfigSection, key: str, options_class: type) -> Any:

@@ -307,6 +307,16 @@ class ClusterConfig:
     tls: TlsOptions = TlsOptions()
     links: DatacenterLinkOptions = DatacenterLinkOptions()
 
+    @property
+    def has_peers(self) -> bool:
+        """Whether a node exchanges data with other nodes, in this datacenter or in a linked one."""
+        return len(self.controllers) > 1 or bool(self.datacenters)
+
+    @property
+    def requires_client_certificates(self) -> bool:
+        """Whether every gRPC client needs a certificate, because grpcio cannot request one from other nodes only."""
+        return self.grpc.transport is GrpcTransport.GRPCIO and self.tls.files is not None and self.has_peers
+
     def cluster_id(self, lineage: str = "") -> int:
         """Returns the cluster ID, derived from the cluster and datacenter names. `lineage` is an identifier that
         distinguishes clusters restored from a backup under the same name (identity.py)."""

@@ -109,6 +109,16 @@ def check_tls(cluster: ConfigSection, options: model.TlsOptions, grpc: model.Grp
         )
 
 
+def warn_required_client_certificates(cluster: ConfigSection, config: model.ClusterConfig) -> None:
+    if config.requires_client_certificates:
+        cluster.problems.warn(
+            cluster.key_line("grpc"),
+            cluster.key_path("grpc"),
+            "with grpcio and TLS, every gRPC client needs a certificate (--cert and --key): "
+            "create them with `rocinante certificate client NAME`, or use transport: lean",
+        )
+
+
 def warn_missing_wwwroots(problems: ConfigDiagnostics, missing: dict[str, tuple[int, str]]) -> None:
     """Warns once for each missing `wwwroot` directory, even if several nodes use it."""
     for root, (line, path) in missing.items():

@@ -326,6 +326,7 @@ class NodeDaemon:
             policy_store=self.policy_store,
             use_builtin_transport=self.config.grpc.transport is GrpcTransport.LEAN,
             tls=self.tls,
+            has_peers=self.config.has_peers or len(node.members()[0]) > 1,
             accept_policy=AcceptPolicy.DEFER,
             thread_name="driver",
         )

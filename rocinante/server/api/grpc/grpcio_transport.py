@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -59,16 +59,16 @@ def channel_options() -> list[tuple[str, int]]:
     ]
 
 
-def _build_credentials(tls: TlsManager) -> Any:
+def _build_credentials(tls: TlsManager, *, requires_certificates: bool) -> Any:
     """Returns server credentials that fetch the current certificate for each connection. grpcio cannot make client
-    certificates optional, so it does not request any."""
+    certificates optional, so it requests them from every client or from none."""
 
     def current_certificate_config() -> Any:
         parts = tls.parts
-        return grpc.ssl_server_certificate_configuration([(parts.key, parts.certificate)])
+        return grpc.ssl_server_certificate_configuration([(parts.key, parts.certificate)], parts.authority)
 
     return grpc.dynamic_ssl_server_credentials(
-        current_certificate_config(), current_certificate_config, require_client_authentication=False
+        current_certificate_config(), current_certificate_config, require_client_authentication=requires_certificates
     )
 
 
@@ -76,14 +76,18 @@ class _GrpcioCall(RecordingCall):
     """A call received through grpcio, which can only send complete messages. `send_outcome` sends its response and
     status."""
 
-    certificate_names: Sequence[str] = ()
-    """Always empty, because the grpcio transport does not request client certificates."""
-
     def __init__(self, path: str, context: Any) -> None:
         remaining_s = context.time_remaining()
         deadline_s = None if remaining_s is None else asyncio.get_running_loop().time() + remaining_s
         super().__init__(path, tuple(context.invocation_metadata() or ()), deadline_s)
         self._context = context
+
+    @cached_property
+    def certificate_names(self) -> Sequence[str]:
+        """The common name and then the subject alternative names of the client's verified certificate, if any."""
+        properties = self._context.auth_context()
+        names = (*properties.get("x509_common_name", ()), *properties.get("x509_subject_alternative_name", ()))
+        return tuple(dict.fromkeys(name.decode(errors="replace") for name in names))
 
     @property
     def address(self) -> str:
@@ -136,8 +140,11 @@ class _GrpcioHandler(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has 
 class GrpcioServer:
     """A gRPC server based on the grpcio library. Used on its event loop only."""
 
-    def __init__(self, router: GrpcRouter, *, calls_max: int, tls: TlsManager | None = None) -> None:
+    def __init__(
+        self, router: GrpcRouter, *, calls_max: int, tls: TlsManager | None = None, has_peers: bool = False
+    ) -> None:
         self._tls = tls
+        self._has_peers = has_peers
         # The logger is shared, so reuse one filter instance.
         logging.getLogger(GRPC_LOGGER_NAME).addFilter(_CANCELLATION_FILTER)
         self._server = grpc.aio.server(
@@ -157,7 +164,8 @@ class GrpcioServer:
                 bound_port = self._server.add_insecure_port(format_listen_address(host, port))
             else:
                 bound_port = self._server.add_secure_port(
-                    format_listen_address(host, port), _build_credentials(self._tls)
+                    format_listen_address(host, port),
+                    _build_credentials(self._tls, requires_certificates=self._has_peers),
                 )
         except RuntimeError:
             bound_port = 0

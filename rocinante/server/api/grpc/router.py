@@ -43,7 +43,8 @@ PeerHandlers = Mapping[str, Callable[[AsyncIterator[bytes]], Awaitable[Message |
 response, and may raise `CallFailed`."""
 _NODE_PERMISSIONS: Final = frozenset((PEER, LINK))
 _NO_CERTIFICATE_MESSAGE: Final = (
-    "this method is for nodes and requires a client certificate signed by the CA (tls.certificate)"
+    "this method is for nodes and requires a client certificate signed by the CA (tls.certificate); "
+    "a single node that uses grpcio must be restarted when it gets its first peer or link"
 )
 
 

@@ -101,6 +101,7 @@ class GrpcServer:
         concurrent_rpcs_max: int = CALLS_MAX,
         use_builtin_transport: bool = True,
         tls: TlsManager | None = None,
+        has_peers: bool = False,
         accept_policy: AcceptPolicy = AcceptPolicy.ACCEPT,
         thread_name: str = "grpc",
     ) -> None:
@@ -108,7 +109,8 @@ class GrpcServer:
 
         `host` is one or more IP addresses, and `port` 0 picks a free port. `peer_handlers` are the methods that other
         nodes call. If `use_builtin_transport` is false, the server uses grpcio. `accept_policy` applies to third-party
-        clients until `set_accept_policy` changes it."""
+        clients until `set_accept_policy` changes it. `has_peers` says whether other nodes will connect. They must
+        present TLS certificates, which grpcio then requires from every client."""
         self.host = host
         self.port = port
         self._hosts = (host,) if isinstance(host, str) else tuple(host)
@@ -119,6 +121,7 @@ class GrpcServer:
         self._concurrent_rpcs_max = concurrent_rpcs_max
         self._use_builtin_transport = use_builtin_transport
         self._tls = tls
+        self._has_peers = has_peers
         self._accept_policy = accept_policy
         self._thread_name = thread_name
         self._http: Http1Handler | None = None
@@ -294,5 +297,5 @@ class GrpcServer:
             )
             server.accept_policy = self._accept_policy
         else:
-            server = GrpcioServer(router, calls_max=self._concurrent_rpcs_max, tls=self._tls)
+            server = GrpcioServer(router, calls_max=self._concurrent_rpcs_max, tls=self._tls, has_peers=self._has_peers)
         return _ServerRuntime(loop, server, router, shared, health, loop.create_future())
