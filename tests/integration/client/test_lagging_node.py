@@ -20,14 +20,12 @@ from rocinante.flows import FlowRecord
 from rocinante.stick_tables import TYPES, Column, KeyType, StickTable
 from rocinante.stick_tables.batch import StickEntry
 from tests.integration.agents.haproxy.processes import AgentRunner
-from tests.integration.agents.ipvs.test_agent import new_director
 from tests.integration.client.servers import WAIT_TIMEOUT_S
 from tests.sim.conntrack.gateway_pair import FAST_OPTIONS, get_metrics, start_gateway_pair
 from tests.sim.conntrack.kernel.table import KernelSettings
 from tests.support.forwarder import Network
 from tests.support.polling import wait_until
 
-__all__ = ["new_director"]
 pytestmark = pytest.mark.slow
 
 FLOW = "tcp 192.0.2.1:0 > 198.51.100.7:443"
@@ -186,14 +184,11 @@ def test_watch_returns_to_a_lagging_leader_only_after_it_has_recovered(three_nod
         wait_until(is_on_leader_after_write)
 
 
-def test_ipvs_and_haproxy_agents_report_a_stale_watch(three_nodes, new_director, monkeypatch):
-    director = new_director().start(three_nodes.endpoints[0]).wait(healthy=True)
+def test_haproxy_agent_reports_a_stale_watch(three_nodes, monkeypatch):
     with AgentRunner(ClientStickTableCluster(Client(three_nodes.endpoints), WAIT_TIMEOUT_S)) as haproxy:
         with monkeypatch.context() as patch:
             patch.setattr(lag_monitor.LagMonitor, "problem", "stale")
-            director.wait(ready=False, problem="stale")
             wait_until(lambda: (haproxy.metrics.ready, haproxy.metrics.why) == (False, "stale"))
-        director.wait(healthy=True).stop()
         wait_until(lambda: haproxy.metrics.ready)
 
 
@@ -202,5 +197,5 @@ def test_standby_gateway_reports_a_stale_watch():
     standby = injector.hosts[1]
     scheduler.run_until(3.0)
     assert get_metrics(standby).ready
-    standby.client.problem = "stale"
+    standby.agent.client.problem = "stale"
     assert (get_metrics(standby).ready, get_metrics(standby).why) == (False, "stale")

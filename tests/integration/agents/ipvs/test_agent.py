@@ -364,3 +364,11 @@ def test_commands_name_fix_for_wrong_use(
     ):
         result = cli("-c", flow_server.endpoint, "agent", "ipvs", *arguments)
         assert (result.status, message in result.err) == (status, True), result
+
+
+def test_director_reports_a_stale_watch(flow_server: FlowServer, new_director: NewDirector) -> None:
+    director = new_director().start(flow_server.endpoint).wait(healthy=True)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("rocinante.client.lag_monitor.LagMonitor.problem", "stale")
+        director.wait(ready=False, problem="stale")
+    director.wait(healthy=True).stop()
