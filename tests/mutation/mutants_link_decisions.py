@@ -141,7 +141,13 @@ LINK_DECISIONS: Final = (
         "G1",
         "small updates bypass the gate",
         ("server/api/grpc/flow_fast_path.py", "if options.awaits_links:", "if False:"),
-        test=f"{_WRITE_TESTS}::test_gate_rejects_only_requests_that_await_links",
+        test="tests/integration/grpc/test_flow_fast_path.py::test_gate_rejects_small_update_that_awaits_links",
+    ),
+    rule_mutant(
+        "G1",
+        "reports from before an outage open the gate",
+        ("server/datacenter_links/manager.py", " if peer.term == status.term", ""),
+        test=f"{_GATE_TESTS}::test_node_adopts_only_reports_of_current_term",
     ),
     rule_mutant(
         "G1",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.errors import ResourceExhausted
+from rocinante.errors import ResourceExhausted, Unavailable
 from rocinante.flows.batch import encode_single_batch
 from rocinante.pb.v1 import cluster_pb2
 from rocinante.pb.v1 import flow_pb2 as pb
@@ -62,3 +62,16 @@ def test_invalid_request_with_valid_batch_names_its_field(grpc_client, node, suf
     assert code == "INVALID_ARGUMENT"
     assert field in text
     assert node.state.count_flow_records() == 0
+
+
+def test_gate_rejects_small_update_that_awaits_links(grpc_client, node):
+    request = pb.UpdateFlowsRequest(batch=BATCH, await_links=True)
+    assert grpc_client.call(UPDATE, request, pb.UpdateFlowsResponse).records == 1
+    node.links.gate_error = Unavailable("catching up")
+    assert grpc_client.expect_error(UPDATE, request)[:2] == ("UNAVAILABLE", "catching up")
+    assert grpc_client.call(UPDATE, pb.UpdateFlowsRequest(batch=BATCH), pb.UpdateFlowsResponse).records == 1
+
+
+def test_decisions_of_small_update_are_checked(grpc_client):
+    request = pb.UpdateFlowsRequest(batch=BATCH, decisions=[{"decided_ms": 1}])
+    assert grpc_client.call(UPDATE, request, pb.UpdateFlowsResponse).decisions_checked

@@ -29,7 +29,7 @@ def running_sites(count: int = 2) -> Iterator[Fleet]:
 def reconnect(fleet: Fleet) -> None:
     fleet.set_partitioned(False)
     fleet.scheduler.run_until(fleet.scheduler.now + 60, fleet.is_replicating)
-    fleet.run(15)
+    fleet.run(6)
     assert fleet.is_replicating()
 
 

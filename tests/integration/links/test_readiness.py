@@ -3,12 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from rocinante.formats.datacenter_links import LinkState, LinkView
+from rocinante.formats.dataclass_convert import dataclass_to_message
+from rocinante.pb.v1.link_pb2 import LinkStatus, ListLinksResponse
 from rocinante.server.datacenter_links.catch_up import CatchUpTracker
+from rocinante.server.datacenter_links.dialer import LinkDialer
+from rocinante.server.datacenter_links.manager import LinkManager
+from tests.integration.client.affinity_helpers import A, B, make_flow, stored_backend
 from tests.integration.links import sample_config
+from tests.integration.links.fake_source import SynchronousNode
+from tests.integration.links.sites import TIMERS, wait_equal
+from tests.integration.node.helpers import send_rest
+from tests.support.datacenters import Datacenters
 
 DC2 = LinkView("dc2", "dc2")
 LIVE = replace(DC2, state=LinkState.LIVE)
@@ -85,3 +97,42 @@ def test_suspended_node_closes_gate_before_its_next_update() -> None:
     tracker = CatchUpTracker()
     tracker.update(0, CONFIG, has_leader=True, is_current=True, views=[LIVE], peer_views=())
     assert (tracker.list_awaited(1, CONFIG), tracker.list_awaited(60, CONFIG)) == ([], ["dc2"])
+
+
+@pytest.mark.parametrize("report_term", [4, 5])
+def test_node_adopts_only_reports_of_current_term(report_term: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    report = ListLinksResponse(links=[dataclass_to_message(LinkStatus, replace(LIVE, arrived=True))])
+    leader = SimpleNamespace(member=SimpleNamespace(id=2), connected=True, term=report_term, applied=0)
+    with SynchronousNode() as node:
+        monkeypatch.setattr(node, "status", lambda: SimpleNamespace(leader=2, term=5, applied=9, peers=[leader]))
+        manager = LinkManager(node, CONFIG, LinkDialer(dial=Mock()), lambda: {2: report.SerializeToString()})
+        manager.register_subscriber("dc2", 1)  # refreshes the status
+        assert [view.arrived for view in manager.link_statuses()] == [report_term == 5]
+
+
+@pytest.mark.slow
+def test_cluster_that_regains_quorum_waits_for_link_and_moves_no_client(tmp_path: Path) -> None:
+    with Datacenters(tmp_path, nodes=2, timers=TIMERS) as sites:
+        sites.start()
+        sites.wait_links()
+        dc1 = sites["dc1"]
+
+        def get_readiness() -> set[int]:
+            return {send_rest(dc1, number, "GET", "/readyz?links").status for number in dc1.nodes}
+
+        first = sites.clients("dc1").flows.affinity(timeout_s=0.1)
+        second = sites.clients("dc2").flows.affinity(timeout_s=30)
+        wait_equal(get_readiness, {200}, "ready links")
+        dc1.kill(2)
+        sites.partition("dc1", "dc2")
+        assert first.get_or_assign(make_flow(0), lambda: A) == A
+        assert second.get_or_assign(make_flow(0), lambda: B) == B
+        wait_equal(lambda: sites.links("dc1")["dc2"]["arrived"], False, "the survivor has noticed the outage")
+        dc1.start(2)
+        dc1.wait_leader()
+        dc1.wait_applied()
+        assert get_readiness() == {503}
+        sites.heal()
+        wait_equal(get_readiness, {200}, "ready links")
+        wait_equal(lambda: (first.stats.pending, first.get(make_flow(0))), (0, B), "the later assignment")
+        assert [stored_backend(sites.clients(name), 0) for name in sites] == [B, B]

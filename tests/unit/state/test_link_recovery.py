@@ -251,3 +251,11 @@ def test_recovering_source_cannot_undo_what_it_has_lost():
     writes = put_changes(flow(1, 10), flow(2, 30), flow(3, 10))
     import_changes(holder, writes, source_state=LinkSourceState(is_recovering=True))
     assert visible_timestamps(holder) == {1: 20, 2: 30}
+
+
+def test_recovery_reports_overdue_records_as_expired():
+    local = restored_cluster(flow(1, 1, 100), flow(2, 1, 900))
+    local.do(CommandKind.CLOCK, (500).to_bytes(8))
+    recover(local, AHEAD)
+    causes = {key: change.is_expired for change in local.changes_since(0, "dc2") for key in change.keys}
+    assert causes == {flow(1).key: True, flow(2).key: False}
