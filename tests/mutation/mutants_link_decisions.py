@@ -73,6 +73,12 @@ LINK_DECISIONS: Final = (
     ),
     rule_mutant(
         "W3",
+        "a guess is stamped with its last use",
+        (_HANDLER, "chosen_ms[position] + skew_ms", "U64_MAX"),
+        test=f"{_WRITE_TESTS}::test_guess_in_use_loses_to_write_back_of_later_assignment",
+    ),
+    rule_mutant(
+        "W3",
         "a paused link backdates guesses",
         (_HANDLER, "view.state is not LinkState.PAUSED", "True"),
         test=f"{_WRITE_TESTS}::test_guess_is_not_backdated_for_paused_link",

@@ -54,7 +54,9 @@ class SiteClient:
     def call(self, method, request):
         def send():
             try:
-                return self._host.network.call(method, request, SimpleNamespace(endpoint="", timeout_s=5, ref=None))
+                return self._host.network.call(
+                    method, request, SimpleNamespace(endpoint=ENDPOINTS[0], timeout_s=5, ref=None)
+                )
             except AttemptFailed as failure:
                 return failure.error
 
@@ -64,9 +66,9 @@ class SiteClient:
             raise result
         return result
 
-    def write(self, backend: str, ttl_s: int = 600, **decision) -> bool:
+    def write(self, backend: str, ttl_s: int = 600, updated_ms: int = 0, **decision) -> bool:
         """Writes the flow without a condition, and returns whether that was applied."""
-        (batch,) = encode_batch([FlowRecord(FLOW, backend=backend)])
+        (batch,) = encode_batch([FlowRecord(FLOW, backend=backend, updated_ms=updated_ms)])
         request = pb.UpdateFlowsRequest(batch=batch, ttl_ms=ttl_s * 1000, decisions=[decision] if decision else [])
         response = self.call(FLOW_UPDATE, request)
         assert response.decisions_checked == bool(decision)

@@ -107,6 +107,13 @@ def test_guess_loses_to_earlier_assignment_that_has_not_arrived(fleet, dc1, dc2,
     assert stored_backends(fleet) == [A, A]
 
 
+def test_guess_in_use_loses_to_write_back_of_later_assignment(fleet, dc1):
+    guessed_ms, confirmed_ms, used_ms = (decide(fleet) for _ in range(3))
+    assert dc1.write(A, updated_ms=guessed_ms, decided_ms=used_ms, guessed=True)
+    assert dc1.write(B, known_ms=confirmed_ms)
+    assert stored_backends(fleet) == [B, B]
+
+
 def test_guess_is_not_backdated_for_paused_link(fleet, dc1):
     fleet.sites[0].control_link("dc2", LinkAction.PAUSE)
     fleet.run(5)

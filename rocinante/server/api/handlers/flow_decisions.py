@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rocinante.errors import InvalidArgument
+from rocinante.flows import iter_pairs, times_ms, unpacked
+from rocinante.flows.batch import BatchInfo, BatchKind, Buffer, peek_header
 from rocinante.flows.record import U64_MAX
 from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1.flow_pb2 import FlowDecision
@@ -13,22 +15,32 @@ from rocinante.state.flow_decisions import DecisionTimes, check_decision_count, 
 from rocinante.tables.datacenter_links import LinkImportState
 
 
-def date_decisions(node: NodeInterface, decisions: Sequence[FlowDecision], flow_count: int) -> list[DecisionTimes]:
+def date_decisions(
+    node: NodeInterface, decisions: Sequence[FlowDecision], flow_count: int, valid_batch: Buffer = b""
+) -> list[DecisionTimes]:
     """Returns the times of each flow, or none if the request has no decisions or the cluster version does not support
-    them. Raises InvalidArgument."""
+    them. `valid_batch` has the records of a write. Raises InvalidArgument."""
     if not decisions:
         return []
     check_decision_count(len(decisions), flow_count)
     now_ms = node.now_ms()
     skew_ms = node.state.links.max_skew_ms
     complete_ms = _get_complete_until_ms(node)
+    chosen_ms = _read_timestamps(valid_batch) if valid_batch else [0] * flow_count
     times = []
     for position, decision in enumerate(decisions):
         if not (decision.decided_ms or decision.known_ms):
             raise InvalidArgument(f"decisions[{position}]", "must have decided_ms or known_ms")
         decided_ms = decision.decided_ms and min(decision.decided_ms, now_ms) + skew_ms
-        times.append(date_decision(decided_ms, decision.known_ms, complete_ms if decision.guessed else U64_MAX))
+        guessed_ms = min(complete_ms, chosen_ms[position] + skew_ms) if chosen_ms[position] else complete_ms
+        times.append(date_decision(decided_ms, decision.known_ms, guessed_ms if decision.guessed else U64_MAX))
     return times if node.state.cluster_version.dated_decisions else []
+
+
+def _read_timestamps(valid_batch: Buffer) -> list[int]:
+    batch = unpacked(valid_batch)
+    kind, count = peek_header(batch)
+    return [times_ms(value)[1] for _, value in iter_pairs(batch, BatchInfo(BatchKind(kind), count))]
 
 
 def _get_complete_until_ms(node: NodeInterface) -> int:

@@ -146,7 +146,9 @@ def _build_update_body(
     valid_batch, _ = validate_write(ctx, batch, origin, field_name)
     count = peek_header(valid_batch).count
     check_flow_count(count, field_name)
-    return encoder.encode(ctx.node, encode_origin(origin), valid_batch, date_decisions(ctx.node, decisions, count))
+    return encoder.encode(
+        ctx.node, encode_origin(origin), valid_batch, date_decisions(ctx.node, decisions, count, valid_batch)
+    )
 
 
 def _parse_update_options(options: UpdateFlowsRequestOptions) -> FlowUpdateOptions:
