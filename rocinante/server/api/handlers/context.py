@@ -93,10 +93,10 @@ async def wait_for_cluster_version(ctx: RequestContext, version: int) -> bool:
     return await ctx.poll_until(lambda: state.cluster_version.number >= version, _CLUSTER_VERSION_WAIT_S)
 
 
-async def require_cluster_version(ctx: RequestContext, required: CommandKind | int, feature: str) -> None:
-    """Waits briefly for the cluster version that `feature` needs, given as a number or as the feature's command. Raises
-    FailedPrecondition if a rolling upgrade is incomplete or held."""
-    version = COMMAND_MIN_VERSIONS[required] if isinstance(required, CommandKind) else required
+async def require_cluster_version(ctx: RequestContext, kind: CommandKind, feature: str) -> None:
+    """Waits briefly for the cluster version that the command `kind` of `feature` requires. Raises FailedPrecondition if
+    a rolling upgrade is incomplete or held."""
+    version = COMMAND_MIN_VERSIONS[kind]
     if await wait_for_cluster_version(ctx, version):
         return
     status = ctx.node.status()
