@@ -33,6 +33,13 @@
         tasks_from: stage
       when: install_due
 
+    # Only finalizing removes the hold, so that a later run without the option cannot end it by accident.
+    - name: Hold the upgrade if requested
+      ansible.builtin.include_role:
+        name: install
+        tasks_from: hold
+      when: install_hold | bool
+
 - name: Copy the package to the hosts that run only agents
   hosts:
     - ~(rocinante|gateways|directors|load_balancers|rate_limits|sticky_sessions|sniffers)$
@@ -70,3 +77,24 @@
   ansible.builtin.import_playbook: agents.yml
   vars:
     agent_update_token: false
+
+# After the agents, so that a rollback is still possible if one of them fails.
+- name: Finalize or report a held upgrade
+  hosts: rocinante
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  max_fail_percentage: 0
+  tasks:
+    - name: Finalize the upgrade if requested
+      ansible.builtin.include_role:
+        name: install
+        tasks_from: finalize
+      when: rocinante_finalize_upgrade | default(false) | bool
+
+    - name: Report the hold
+      ansible.builtin.debug:
+        msg: >-
+          The upgrade of {{ rocinante_datacenter }} is held at cluster version {{ gate_rules }}. Run upgrade.yml with the previous package to
+          roll back, or with -e rocinante_finalize_upgrade=true to finalize it.
+      when: gate_held and install_compared.rc != 0 and not rocinante_finalize_upgrade | default(false) | bool

@@ -74,8 +74,8 @@ exec chroot root sh -c 'echo ready; exec cat'
 def build_package(
     directory: Path, version: str, *, name: str = "rocinante", fault: str = "", releases: tuple[str, ...] = ()
 ) -> Path:
-    """Builds a stub Debian package. `fault` selects what fails: `start`, `serve`, `depends`, or a maintainer script by
-    name."""
+    """Builds a stub Debian package. `fault` selects what fails: `start`, `serve`, `depends`, `config`, or a maintainer
+    script by name."""
     tree = directory / f"tree-{name}-{version}-{fault}"
     command = FAKE_ROCINANTE.replace("VERSION", version).replace("NODE_STATUS", "1" if fault == "start" else "0")
     control = f"Package: {name}\nVersion: {version}\nArchitecture: amd64\nMaintainer: none\nDescription: none\n"
@@ -87,6 +87,8 @@ def build_package(
         "DEBIAN/preinst": f"#!/bin/sh\nexit {int(fault == 'preinst')}\n",
         "DEBIAN/postinst": f"#!/bin/sh\n[ ! -e /run/test/postinst-fails ] && exit {int(fault == 'postinst')}\n",
         "etc/default/rocinante": "",
+        "opt/rocinante/bin/python3": f'#!/bin/sh\n[ "{fault}" != config ] || ! echo "$5: unknown key" >&2\n',
+        "opt/rocinante/lib/python3.11/site-packages/rocinante.pth": "/opt/rocinante/lib/python3\n",
         "opt/rocinante/lib/python3/rocinante/version.py": "DATA_FORMAT: Final = 7\n",
         "usr/bin/rocinante": command.replace("SERVES", "false" if fault == "serve" else "true"),
         "usr/share/doc/rocinante/CHANGELOG.md.gz": "",

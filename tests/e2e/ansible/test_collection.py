@@ -159,7 +159,10 @@ def test_local_tasks_override_inventory_become() -> None:
     ],
 )
 def test_node_playbook_ends_with_agents(name: str) -> None:
-    assert load_yaml("playbooks", f"{name}.yml")[-1]["ansible.builtin.import_playbook"] == "agents.yml"
+    plays = load_yaml("playbooks", f"{name}.yml")
+    if name == "upgrade":  # a failed agent must stop the run while a rollback is still possible
+        assert plays.pop()["name"] == "Finalize or report a held upgrade"
+    assert plays[-1]["ansible.builtin.import_playbook"] == "agents.yml"
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)

@@ -195,6 +195,14 @@ def test_upgrade_rejects_skipped_release(node: OverlayHost, version: str, peers:
     assert "changed=0" in output
 
 
+def test_rollback_rejects_unreadable_configuration_before_stopping_node(node: OverlayHost) -> None:
+    node.sh("mkdir -p /etc/rocinante; touch /etc/rocinante/rocinante.yaml")
+    status, output = run_upgrade(node, build_package(node.directory, "0.3.0", fault="config"))
+    assert status != 0
+    assert "with 0.3.0: /etc/rocinante/rocinante.yaml: unknown key" in last_error(output), output
+    assert "Stop the node" not in output
+
+
 def test_upgrade_rejects_unmet_dependency_before_stopping_node(node: OverlayHost) -> None:
     status, output = run_upgrade(node, build_package(node.directory, NEW_VERSION, fault="depends"))
     assert (status != 0, "python3 (>= 99)" in output, node.sh("cat /run/test/log")) == (True, True, ""), output

@@ -1,5 +1,5 @@
 ---
-- name: Verify that the cluster lists all agents as ready, with the current version
+- name: Verify that the cluster lists all agents as ready, with the expected version
   ansible.builtin.command:
     argv: [rocinante, agent, list, --output, json]
   register: agents_listed
@@ -10,4 +10,5 @@
   delay: 1
   changed_when: false
   vars:
-    agents_version: "{{ lookup('ansible.builtin.pipe', 'dpkg-deb --field ' ~ lab_packages ~ '/rocinante_now.deb Version') }}"
+    agents_version: >-
+      {{ lookup('ansible.builtin.pipe', 'dpkg-deb --field ' ~ lab_packages ~ '/rocinante_' ~ agents_package | default('now') ~ '.deb Version') }}

@@ -7,7 +7,9 @@ scenario:
     - create
     - converge
     - verify rollback.yml
+    - verify hold.yml
     - verify upgrade.yml
+    - verify finalize.yml
     - verify
     - verify failover.yml
     - verify tokens.yml

@@ -13,6 +13,8 @@ facts_known:
   - rocinante_backups
   - rocinante_cluster
   - rocinante_datacenter
+  - rocinante_finalize_upgrade
+  - rocinante_hold_upgrades
   - rocinante_listen
   - rocinante_name
   - rocinante_package

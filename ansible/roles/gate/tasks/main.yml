@@ -25,5 +25,6 @@
 - name: Record the leader and the cluster version
   ansible.builtin.set_fact:
     gate_rules: "{{ gate_responding | map(attribute='rules') | max }}"
+    gate_held: "{{ gate_responding | map(attribute='upgrade_held', default=false) | select | list | length > 0 }}"
     gate_members: "{{ gate_all | map(attribute='name') | list }}"
     gate_leader: "{{ gate_leaders | map(attribute='name') | first }}"

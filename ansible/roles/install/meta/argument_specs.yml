@@ -39,6 +39,14 @@ argument_specs:
         type: int
         default: 300
         description: How long to wait for another process to release dpkg's lock, in seconds.
+      install_hold:
+        type: bool
+        default: "{{ rocinante_hold_upgrades | default(false) }}"
+        description: Whether the node holds the cluster version after an upgrade, so that it can be rolled back.
+      install_finalize:
+        type: bool
+        default: "{{ rocinante_finalize_upgrade | default(false) }}"
+        description: Whether this run finalizes a held upgrade. C(plan) then rejects an older package.
   missing:
     short_description: Installs the package on a host that runs only agents
     description: If the host has another version, it keeps it, and C(install_mismatch) describes the difference.
@@ -51,7 +59,9 @@ argument_specs:
     options: *options
   stage:
     short_description: Copies the package to the host, and rejects it if its dependencies cannot be met
-    description: Run after C(plan) and before any node stops. The host keeps this package and the installed one.
+    description:
+      - Run after C(plan) and before any node stops. The host keeps this package and the installed one.
+      - An older package must also accept the host's configuration files.
     options: *options
   upgrade:
     short_description: Waits for dpkg's lock, stops the node, installs the package, starts the node
@@ -60,4 +70,12 @@ argument_specs:
   revert:
     short_description: Reinstalls the previous package after a failed upgrade, and starts the node
     description: The new package is kept if the cluster version was upgraded, because the previous release cannot read that data.
+    options: *options
+  hold:
+    short_description: Makes the node hold upgrades from its next start
+    description: The hold stays on the host until C(finalize) removes it.
+    options: *options
+  finalize:
+    short_description: Finalizes a held upgrade, once for each datacenter
+    description: Fails unless all members are healthy and run the new release.
     options: *options

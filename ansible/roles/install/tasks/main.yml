@@ -21,3 +21,7 @@
 - name: Install the package
   ansible.builtin.import_tasks: package.yml
   when: not install_is_complete
+
+- name: Hold upgrades
+  ansible.builtin.include_tasks: hold.yml
+  when: install_hold | bool

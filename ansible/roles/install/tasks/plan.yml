@@ -2,6 +2,13 @@
 - name: Compare the package with the installed version
   ansible.builtin.import_tasks: versions.yml
 
+- name: Verify that a run that finalizes the upgrade does not roll it back
+  ansible.builtin.fail:
+    msg: >-
+      Nothing was done. {{ inventory_hostname }} has {{ install_version }}, and {{ install_label }} is {{ install_new_version }}, which is
+      older. To finalize the upgrade, set rocinante_package to the package that the nodes run
+  when: install_finalize | bool and install_is_older
+
 - name: Read the data format of an older package
   ansible.builtin.shell:
     cmd: >-

@@ -10,6 +10,22 @@
   changed_when: false
   when: not ansible_check_mode
 
+- name: Check the configuration files with an older package
+  ansible.builtin.command:
+    argv: [sh, -c, "{{ lookup('ansible.builtin.file', 'check_older_release.sh') }}", sh, "{{ install_file }}"]
+    expand_argument_vars: false
+  register: install_older_check
+  changed_when: false
+  failed_when: false
+  when: install_is_older and not ansible_check_mode
+
+- name: Verify that the older package accepts the configuration files
+  ansible.builtin.fail:
+    msg: >-
+      No node or agent was stopped. The configuration of {{ inventory_hostname }} did not pass the check with {{ install_new_version }}:
+      {{ install_older_check.stderr }}. Remove the settings that only {{ install_version }} knows, then run this again
+  when: install_older_check.rc | default(0) != 0
+
 - name: Find the packages of earlier upgrades
   ansible.builtin.find:
     paths: "{{ install_directory }}"

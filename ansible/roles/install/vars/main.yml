@@ -21,6 +21,7 @@ install_is_older: "{{ install_compared.rc == 0 }}"
 # Named by version, so that the previous package remains available for a rollback.
 install_file: "{{ install_directory }}/rocinante_{{ install_new_version }}.deb"
 install_previous_file: "{{ install_directory }}/rocinante_{{ install_before }}.deb"
+install_hold_file: /etc/systemd/system/rocinante@.service.d/hold-upgrades.conf
 
 # The versions that the new one replaces or has to work with: the installed one, and those that run in the datacenter.
 install_current_versions: >-

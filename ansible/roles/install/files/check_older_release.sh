@@ -1,0 +1,27 @@
+#!/bin/sh
+# Checks that an older release accepts this host's configuration files: check_older_release.sh PACKAGE
+# Prints that release's errors, and exits with 1 if there are any.
+set -eu
+
+package=$1
+tree=$(mktemp --directory "$(dirname "$package")/check.XXXXXX")
+trap 'rm -rf "$tree"' EXIT
+dpkg-deb --extract "$package" "$tree"
+# The package's virtual environment refers to its libraries by an absolute path.
+sed --in-place "s|^/|$tree/|" "$tree"/opt/rocinante/lib/python3.*/site-packages/rocinante.pth
+
+status=0
+check() {
+    file=/etc/rocinante/$1
+    shift
+    # A file that the installed release rejects too is no reason to prevent a rollback.
+    if [ -e "$file" ] && rocinante "$@" check "$file" >/dev/null 2>&1; then
+        "$tree/opt/rocinante/bin/python3" -I "$tree/usr/bin/rocinante" "$@" check "$file" >/dev/null || status=1
+    fi
+}
+
+check rocinante.yaml config
+check access.yaml access
+check services.yaml agent affinity
+check limits.yaml agent ratelimit
+exit $status
