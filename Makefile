@@ -31,7 +31,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test previous-tests current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -212,6 +212,9 @@ systemd-test: setup-dev ## Test the Debian package and the units on a systemd ho
 
 collection-lint: setup-dev ## Run ansible-lint
 	cd ansible && PATH="$(CURDIR)/.venv/bin:$$PATH" python -P ../tests/tools/lint_collection.py -q $(ARGS) </dev/null
+
+previous-tests: setup-dev ## Run the previous release's client, REST and CLI tests against this code
+	$(PY) -m pytest -p no:cacheprovider -m "slow or extended" tests/compatibility/test_previous_suite.py $(ARGS)
 
 collection-test: setup-dev ## Test the Ansible playbooks without hosts
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/ansible $(ARGS)

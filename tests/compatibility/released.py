@@ -26,6 +26,9 @@ COMMITS: Final = {
     "0.6.0": "f14024905bcf2094e98772703ab8279a6a817d41",
 }
 """Maps each release to the commit that it was built from, oldest first."""
+PREVIOUS_RELEASE: Final = list(COMMITS)[-1]
+CLUSTER_VERSIONS: Final = {"0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6}
+"""Maps each release to the highest cluster version that it supports."""
 _CACHE_DIR: Final = ROOT / ".pytest_cache" / "d" / "releases"
 
 
@@ -35,21 +38,26 @@ def extract_release(version: str) -> Path:
     target_dir = _CACHE_DIR / COMMITS[version]
     if target_dir.exists():
         return target_dir
-    archive = ["git", "-C", str(ROOT), "archive", COMMITS[version], "rocinante", "www"]
-    result = subprocess.run(archive, capture_output=True, check=False)
-    if result.returncode:
-        pytest.skip(f"release {version} is not in the Git history (shallow clone, or not a Git repository)")
     _CACHE_DIR.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=_CACHE_DIR) as directory:
         staging_dir = Path(directory, "software")
-        with tarfile.open(fileobj=BytesIO(result.stdout)) as files:
-            extract_archive(files, staging_dir)
+        export_release(version, staging_dir, "rocinante", "www")
         compileall.compile_dir(staging_dir, quiet=1)
         try:
             staging_dir.rename(target_dir)
         except OSError:  # another process extracted it first
             assert target_dir.exists()
     return target_dir
+
+
+def export_release(version: str, target_dir: Path, *pathspecs: str) -> None:
+    """Writes the files of a release that match the Git pathspecs. Skips the test if the Git history is unavailable."""
+    archive = ["git", "-C", str(ROOT), "archive", COMMITS[version], *pathspecs]
+    result = subprocess.run(archive, capture_output=True, check=False)
+    if result.returncode:
+        pytest.skip(f"release {version} is not in the Git history (shallow clone, or not a Git repository)")
+    with tarfile.open(fileobj=BytesIO(result.stdout)) as files:
+        extract_archive(files, target_dir)
 
 
 def extract_archive(files: tarfile.TarFile, target_dir: Path) -> None:

@@ -1,4 +1,5 @@
-"""Tests that clients and agents of 0.5.0 and of this version work with the nodes of both, and through an upgrade."""
+"""Tests that clients and agents of the previous release and of this version work with the nodes of both, and through an
+upgrade."""
 
 from __future__ import annotations
 
@@ -7,25 +8,22 @@ import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Final
 
 import pytest
 
 from rocinante import __version__
 from rocinante.client import Client, FlowSelection
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
-from tests.compatibility.released import extract_release
+from tests.compatibility.released import CLUSTER_VERSIONS, PREVIOUS_RELEASE, extract_release
 from tests.integration.agents.haproxy.processes import ADDRESS, STICKY_CONFIG, LoadBalancer, create_backend_servers
 from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
-from tests.support.node_versions import select_version
+from tests.support.node_versions import restart_with_version, select_version
 from tests.support.ports import free_port
 from tests.support.tools import ROOT, requires
 from tests.unit.agents.sniffer.packets import ethernet_frame, write_pcap
 
 pytestmark = pytest.mark.slow
-
-RELEASE: Final = "0.5.0"
 
 
 def start_python(stack: ExitStack, tree: Path, *arguments: str) -> subprocess.Popen[str]:
@@ -41,25 +39,23 @@ def start_python(stack: ExitStack, tree: Path, *arguments: str) -> subprocess.Po
 def start_old_cluster(stack: ExitStack, directory: Path, nodes: int) -> Cluster:
     cluster = stack.enter_context(Cluster(directory, nodes, timers=FAST_TIMERS))
     for number in cluster.nodes:
-        select_version(cluster, number, extract_release(RELEASE))
+        select_version(cluster, number, extract_release(PREVIOUS_RELEASE))
     cluster.start()
-    cluster.wait_cluster_version(5)
+    cluster.wait_cluster_version(CLUSTER_VERSIONS[PREVIOUS_RELEASE])
     return cluster
 
 
 def upgrade_node(cluster: Cluster, number: int) -> None:
-    assert cluster.stop(number) == 0
-    select_version(cluster, number, None)
-    cluster.start(number)
+    restart_with_version(cluster, number, None)
     if number == len(cluster.nodes):
         cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
 
 
-@pytest.mark.parametrize("version", [RELEASE, __version__], ids=["old", "new"])
+@pytest.mark.parametrize("version", [PREVIOUS_RELEASE, __version__], ids=["old", "new"])
 def test_affinities_and_mirrors_work_through_rolling_upgrade(tmp_path: Path, version: str) -> None:
     with ExitStack() as stack:
         cluster = start_old_cluster(stack, tmp_path, 3)
-        tree = extract_release(RELEASE) if version == RELEASE else ROOT
+        tree = extract_release(PREVIOUS_RELEASE) if version == PREVIOUS_RELEASE else ROOT
         script = str(Path(__file__).with_name("client_scenario.py"))
 
         def start_client() -> subprocess.Popen[str]:
@@ -92,7 +88,7 @@ def test_old_and_new_agents_share_state_before_and_after_upgrade(tmp_path: Path)
         stack.callback(backends.stop)
         backends.start()
         balancers: dict[Path, LoadBalancer] = {}
-        for name, tree in (("old", extract_release(RELEASE)), ("new", ROOT)):
+        for name, tree in (("old", extract_release(PREVIOUS_RELEASE)), ("new", ROOT)):
             port = free_port()
             start_python(
                 stack,

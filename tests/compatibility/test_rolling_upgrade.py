@@ -14,20 +14,18 @@ from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, LATEST_CLUST
 from rocinante.stick_tables import KeyType, StickTable
 from rocinante.stick_tables.batch import StickEntry
 from rocinante.storage.directory import SEGMENTS_FORMAT
-from tests.compatibility.released import extract_release
+from tests.compatibility.released import CLUSTER_VERSIONS, extract_release
 from tests.integration.node.helpers import FAST_TIMERS, ConcurrentWriters, make_leader, wait_log
 from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters
 from tests.support.link_data import make_flow
-from tests.support.node_versions import select_version
+from tests.support.node_versions import restart_with_version, select_version
 
 pytestmark = pytest.mark.slow
 
 LARGE_VALUE = "v" * (FIRST_CLUSTER_VERSION.value_bytes_max + 1)
 LONG_LEASE_ID = 1_000
 """ID of a lease that outlives the upgrade."""
-CLUSTER_VERSIONS = {"0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6}
-"""Maps each release to the highest cluster version that it supports."""
 
 
 def assert_rejects_sticks(cluster: Cluster, number: int) -> None:
@@ -89,9 +87,7 @@ def test_rolling_upgrade_with_rollback_keeps_data(tmp_path: Path, version: str) 
         with ConcurrentWriters(cluster, 3, prefix="roll") as writers:
             for number, release_dir in ((1, None), (2, None), (2, old_release), (2, None), (3, None)):
                 assert cluster.status(3)["rules"] == CLUSTER_VERSIONS[version], "rollback must still be possible"
-                assert cluster.stop(number) == 0
-                select_version(cluster, number, release_dir)
-                cluster.start(number)
+                restart_with_version(cluster, number, release_dir)
                 writers.wait_more(10)
                 for member in (1, 2, 3):
                     written += 1
@@ -117,9 +113,7 @@ def test_new_features_wait_for_last_upgraded_node(tmp_path: Path, release: Path)
         for number in (1, 2, 3):
             with ConcurrentWriters(cluster, 3, prefix=f"roll{number}") as writers:
                 writers.wait_more(10)
-                assert cluster.stop(number) == 0
-                select_version(cluster, number, None)
-                cluster.start(number)
+                restart_with_version(cluster, number, None)
                 writers.wait_more(10)
             writers.check()  # also checks that the states are equal
             if number < 3:
@@ -175,9 +169,7 @@ def test_links_wait_until_cluster_is_fully_upgraded(tmp_path: Path, release: Pat
         )
         mixed.wait_equal_digests()
 
-        assert mixed.stop(2) == 0
-        select_version(mixed, 2, None)
-        mixed.start(2)
+        restart_with_version(mixed, 2, None)
         mixed.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
         datacenters.wait_links()
         for name, other in (("dc1", "dc2"), ("dc2", "dc1")):

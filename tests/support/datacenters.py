@@ -49,7 +49,7 @@ class Datacenters:
         self,
         directory: Path,
         names: tuple[str, ...] = ("dc1", "dc2"),
-        nodes: int = 3,
+        nodes: int | Mapping[str, int] = 3,
         *,
         timers: Mapping[str, int] = TIMERS,
         links: Mapping[str, object] | None = None,
@@ -61,7 +61,7 @@ class Datacenters:
         self._clusters: Final = {
             name: Cluster(
                 directory / name,
-                nodes,
+                nodes if isinstance(nodes, int) else nodes[name],
                 environment=environment,
                 datacenter=name,
                 **{**shared, **(own or {}).get(name, {})},

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Final
 
 from tests.support.cluster import Cluster
+
+HOLD_UPGRADES: Final = {"ROCINANTE_HOLD_UPGRADES": "yes"}
+"""The environment of a node that holds the cluster version."""
 
 
 def select_version(cluster: Cluster, number: int, source_dir: Path | None) -> None:
@@ -12,3 +16,10 @@ def select_version(cluster: Cluster, number: int, source_dir: Path | None) -> No
     `None`."""
     # PYTHONSAFEPATH prevents imports from the working directory of the tests.
     cluster.nodes[number].environment = {"PYTHONPATH": str(source_dir), "PYTHONSAFEPATH": "1"} if source_dir else {}
+
+
+def restart_with_version(cluster: Cluster, number: int, source_dir: Path | None) -> None:
+    """Stops a node gracefully, and starts it with the software that `select_version` selects."""
+    assert cluster.stop(number) == 0
+    select_version(cluster, number, source_dir)
+    cluster.start(number)

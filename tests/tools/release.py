@@ -40,6 +40,7 @@ SUITES: Final = {
     "lower-bounds": "make lower-bounds",
     "systemd-test": "make systemd-test",
     "distributions": "make distributions",
+    "previous-tests": "make previous-tests",
     "collection-test": "make collection-test",
     "molecule": "make molecule",
     "failure-test": "make failure-test ARGS='--sample 2 --seed {seed}'",

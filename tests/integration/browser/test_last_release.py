@@ -11,11 +11,12 @@ import pytest
 import yaml
 from selenium import webdriver
 
+from rocinante.client import Client
 from tests.compatibility.released import extract_release
 from tests.integration.browser.demo_node import WWW_DIR
 from tests.support.browser import Browser
 from tests.support.cluster import Cluster
-from tests.support.node_versions import select_version
+from tests.support.node_versions import HOLD_UPGRADES, restart_with_version, select_version
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
@@ -64,4 +65,20 @@ def test_views_degrade_gracefully_on_older_releases(
             page.wait_text(element_id, text)
             page.wait_text("health", health_summary)
         assert page.console_errors("404") == []
+        chromium.get("about:blank")
+
+
+def test_overview_shows_held_upgrade_until_finalized(chromium: webdriver.Chrome, tmp_path: Path) -> None:
+    with Cluster(tmp_path, nodes=1, environment=HOLD_UPGRADES) as cluster, Client(cluster.endpoints()) as client:
+        select_version(cluster, 1, extract_release("0.6.0"))
+        cluster.start()
+        cluster.wait_cluster_version(6)
+        restart_with_version(cluster, 1, None)
+        page = Browser(chromium, cluster.url(1))
+        chromium.get(page.url)
+        page.wait_text("upgrade-held", "held at cluster version 6")
+        notice = chromium.find_element("id", "upgrade-held")
+        assert "rocinante upgrade finalize" in notice.text
+        client.cluster.finalize_upgrade()
+        cluster.wait_until(lambda: not notice.is_displayed(), "the notice is hidden")
         chromium.get("about:blank")
