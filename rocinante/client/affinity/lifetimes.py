@@ -28,6 +28,8 @@ class LifetimePolicy:
         self.sweep_interval_s = _SWEEP_INTERVAL_TTLS * ttl_s
         self.lead_s = min(_LEAD_TTLS * ttl_s, 2 * constants.AFFINITY_TICK_S)
         """How long before a renewal is owed a lookup schedules it."""
+        self.check_before_s = ttl_s + self.lead_s
+        """The remaining lifetime at which that is."""
 
     def get_lifetime_s(self, assignment: FlowAssignment, now_s: float, *, is_shared: bool = False) -> float:
         """Returns the lifetime for a write. A delayed one gets only the rest, unless other processes use the record."""

@@ -1,6 +1,6 @@
 """The flows that an affinity holds, with their lock, queues and eviction. Performs no network I/O.
 
-Every change of state goes through `apply`, which asks `transitions.step` and derives the rest from the new state: the
+Every change of state is decided by `transitions.step`. The table derives the rest from the new state: the
 backend of lock-free lookups, the queues, the waiting callers and the saved write.
 
 Thread-safe. Lookups read `assignments` without the lock."""
@@ -152,7 +152,8 @@ class AssignmentTable:
         with self.lock:
             assignment = self.assignments.get(key)
             if assignment is None:
-                assignment = self._load_from_mirror(key, now_s)
+                if (assignment := self._load_from_mirror(key, now_s)) is not None and now_s < assignment.check_s:
+                    return assignment
             elif self._has_lapsed(assignment, now_s):
                 self.apply(assignment, Event(On.IDLE, now_s))
                 return None
@@ -457,7 +458,7 @@ class AssignmentTable:
         state = assignment.state
         lifetimes = self.lifetimes
         if isinstance(state, Confirmed):
-            assignment.check_s = assignment.expires_s - lifetimes.ttl_s - lifetimes.lead_s
+            assignment.check_s = assignment.expires_s - lifetimes.check_before_s
             if now_s >= assignment.check_s and lifetimes.is_renewal_owed(assignment, now_s):
                 self.mark_urgent(assignment, now_s)
         else:
@@ -499,7 +500,13 @@ class AssignmentTable:
         stored = self.find_in_mirror(key)
         if stored is None or self.recent_releases.covers(stored, now_s):
             return None
-        return self.insert_record(On.NEWER, stored, self.stream_index, now_s)
+        # Most first lookups end here. A new entry has no queue, waiter or saved write for `apply` to update.
+        state = step(_UNKNOWN, Event(On.NEWER, now_s, stored)).state
+        assignment = FlowAssignment(key, stored.is_reversed, state, now_s, state.backend, index=self.stream_index)
+        assignment.expires_s = self.cluster_time.to_monotonic_s(stored.deadline_ms)
+        assignment.check_s = assignment.expires_s - self.lifetimes.check_before_s
+        self._insert(assignment)
+        return assignment
 
     def _insert(self, assignment: FlowAssignment) -> None:
         if len(self.assignments) >= self.flows_max:

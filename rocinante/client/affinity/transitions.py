@@ -67,7 +67,7 @@ def _adopt(state: State, event: Event) -> Step:
     record = event.record
     assert record is not None
     confirmed = Confirmed(record.backend, record.updated_ms, record.origin)
-    if state.backend in (record.backend, None) or is_awaited(state):
+    if state.backend is None or is_awaited(state) or state.backend == record.backend:
         return Step(confirmed)
     if isinstance(state, Confirmed):
         return Step(confirmed, event.reason)
