@@ -9,6 +9,7 @@ from rocinante.client import constants
 from rocinante.client.affinity.affinity import FlowAffinity
 from rocinante.client.affinity.reporter import AffinityReporter
 from rocinante.client.affinity.state_store import AffinityStateStore
+from rocinante.client.affinity.states import Pending, Released
 from rocinante.client.affinity.view import AffinityMirror
 from rocinante.client.affinity.workers import AffinityWorkers
 from rocinante.client.flow_messages import FlowSelection
@@ -69,6 +70,8 @@ class AgentAffinity(FlowAffinity):
     def peek(self, flow: FlowTuple) -> Backend | None:
         """Returns a flow's backend without keeping the flow alive. Never blocks."""
         key = flow.key()
+        if (held := self._get_assignment(key)) is not None and isinstance(state := held.state, Pending | Released):
+            return state.backend  # the mirror and the saved records lack this decision
         stored = self._table.find_saved(key) or self._table.find_in_mirror(key)
         return None if stored is None else stored.backend
 
