@@ -47,8 +47,12 @@ class RecentReleases:
 
     def covers(self, stored: StoredAssignment, now_s: float) -> bool:
         """Returns whether a record is a released one that a loss of data has brought back."""
+        return now_s < self._enforced_until_s and self.includes(stored)
+
+    def includes(self, stored: StoredAssignment) -> bool:
+        """Returns whether this process has recently released a record, or a later one of its flow."""
         release = self._releases.get(stored.key)
-        return release is not None and now_s < self._enforced_until_s and stored.updated_ms <= release.updated_ms
+        return release is not None and stored.updated_ms <= release.updated_ms
 
     def collect_due_keys(self, now_s: float) -> list[bytes]:
         """Returns the flows to read. No stream reports a write-back to a process without a mirror."""

@@ -338,7 +338,8 @@ class AssignmentReconciler:
             is_past = now_s >= assignment.expires_s
             kind = classify_absence(_get_cause(assignment), is_past_deadline=is_past, has_mirror=table.has_mirror)
             return Event(kind, now_s)
-        if table.recent_releases.covers(stored, now_s) and isinstance(state, Pending):
+        # A write can reach a restored cluster before the stream has noticed the restore.
+        if table.recent_releases.includes(stored) and isinstance(state, Pending):
             return Event(On.OLDER, now_s, stored)
         kind = classify_record(state, stored, table.cluster_time)
         if kind is not On.SAME and isinstance(state, Confirmed):
