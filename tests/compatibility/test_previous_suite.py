@@ -28,6 +28,9 @@ EXCLUDED: Final[dict[str, str]] = {
     "integration/rest/test_openapi.py::test_conformance_scenario_covers_every_documented_operation": (
         "fails for every new route"
     ),
+    "integration/rest/test_real_node.py::test_node_metrics_match_reference_and_have_help_texts": (
+        "fails for every new metric; test_released.py checks the released ones"
+    ),
 }
 """Maps each excluded file or test, relative to `tests`, to the reason. Empty the list after a release."""
 
