@@ -15,34 +15,47 @@ from typing import Final
 from rocinante.agents.conntrack.record_conversion import encode_records
 from rocinante.agents.writer import ClientFlowCluster, FlowChangeStream
 from rocinante.client import Client, FlowChange, FlowLookupResult, FlowSelection, PutFlowsResult
+from rocinante.client.catch_up import wait_for_linked_flows
 from rocinante.flows import BatchKind, FlowError, FlowRecord
 from rocinante.flows.batch import FRAME_HEADER, HEADER_BYTES, PAIRS, iter_pairs, peek_header, validate_batch
 from rocinante.flows.key import GROUP_ZONES
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
 
+_LINK_CHECK_TIMEOUT_S: Final = 3.0
+"""Short, because an agent that stops waits for the check to end."""
 _ZONE_BYTES: Final = 2
 _GROUP_ZONE_HIGH_BYTE_MIN: Final = GROUP_ZONES[0] >> 8
 """Lowest value of the high byte of a zone that is reserved for groups."""
 
 
-class UngroupedGatewayConnection(ClientFlowCluster):
+class _GatewayConnection(ClientFlowCluster):
+    uses_uncommitted = True
+    _group_zone = 0
+    _has_watched = False
+
+    def _open_watch(self, selection: FlowSelection | None = None) -> FlowChangeStream:
+        """Opens a watch. After an outage, the gateway writes its backlog once it has the snapshot, so that must include
+        what other datacenters have decided since."""
+        if self._has_watched:
+            wait_for_linked_flows(self._client, self._group_zone, _LINK_CHECK_TIMEOUT_S)
+        self._has_watched = True
+        return super()._open_watch(selection)
+
+
+class UngroupedGatewayConnection(_GatewayConnection):
     """Cluster connection of a gateway that is not in a gateway group (a set of gateways that share flows only with each
     other). Its watch hides the flows of all such groups."""
-
-    uses_uncommitted = True
 
     def watch(self) -> FlowChangeStream:
         return _FilteredWatch(super().watch(), _hide_gateway_group_flows)
 
 
-class GatewayGroupConnection(ClientFlowCluster):
+class GatewayGroupConnection(_GatewayConnection):
     """Cluster connection of a gateway in a gateway group: a set of gateways that share flows only with each other.
 
     `group_zone` is the zone of the group's flows in the cluster (flows/key.py), and `kernel_zone` is their conntrack
     zone in the local kernel."""
-
-    uses_uncommitted = True
 
     def __init__(self, client: Client, timeout_s: float, group_zone: int, kernel_zone: int) -> None:
         super().__init__(client, timeout_s)

@@ -324,15 +324,22 @@ class DirtyFlows:
             candidates = (flow for flow in candidates if flow.written_ms == -1 and flow.is_created_after(0))
         if only_stored:
             candidates = (flow for flow in candidates if self._has_cluster_record(flow))
-        taken = list(islice(candidates, limit))
-        for flow in taken:
-            self._ended.pop(flow.key, None)
+        taken = []
+        for flow in list(islice(candidates, limit)):
+            if self._ended.pop(flow.key, None) is flow and self._is_outdated_end(flow):
+                continue
+            taken.append(flow)
             after_ms = flow.written_ms
             if self._dirty.pop(flow.key, None) and (remote_value := self._remote_flows.get_live(flow.key)) is not None:
                 flow.value = merge_remote_record(flow.value, remote_value)
                 after_ms = max(after_ms, times_ms(remote_value)[1])
             flow.prepare_write(self.now_ms, after_ms)
         yield from encode_batches(taken)
+
+    def _is_outdated_end(self, flow: LocalFlow) -> bool:
+        """Returns whether another gateway has written a flow since the end that waits to be written here."""
+        remote_value = self._remote_flows.get_live(flow.key)
+        return remote_value is not None and times_ms(remote_value)[1] > times_ms(flow.value)[0] + _CLOCK_TOLERANCE_MS
 
     def _has_cluster_record(self, flow: LocalFlow) -> bool:
         """Returns whether the cluster has a record of the flow from any gateway."""

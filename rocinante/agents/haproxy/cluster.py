@@ -6,17 +6,19 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import numpy as np
 
 from rocinante.agents.haproxy import constants
 from rocinante.client import Client, EventKind
+from rocinante.client.catch_up import read_linked_sticks
 from rocinante.client.log_watch import MonitoredWatch
-from rocinante.client.stick_tables import StickChange
+from rocinante.client.stick_tables import FoundStick, StickChange
 from rocinante.errors import RocinanteError
 from rocinante.limits import CLIENT_TIMEOUT_S
 from rocinante.net.scheduler import yield_cpu
@@ -71,16 +73,25 @@ class StickWriteBatch:
         return not self.source and len(self.keys) <= constants.UNCOMMITTED_ENTRIES_MAX
 
 
+class AgedEntry(NamedTuple):
+    data: bytes
+    age_ms: int
+    """Time since a HAProxy wrote the entry."""
+
+
 ChangeListener = Callable[[WatchedTableChange], None]
 """Callback that receives changes on a client thread. It blocks that thread while the agent's queue is full."""
 
 
 class StickTableCluster(Protocol):
-    """Cluster operations that the HAProxy agent needs. `put` and `start_watch` never raise; the futures fail with
+    """Cluster operations that the HAProxy agent needs. They never raise; the futures fail with
     RocinanteError."""
 
     def put(self, batch: StickWriteBatch, /) -> Future[None]:
         """Writes a batch of entries and returns a future that resolves when they are committed."""
+
+    def read_entries(self, table: StickTable, keys: Sequence[bytes], /) -> Future[dict[bytes, AgedEntry]]:
+        """Reads the shared entries that exist. After an outage, they include the writes of linked datacenters."""
 
     def start_watch(self, listener: ChangeListener) -> None:
         """Delivers all tables and then every change to `listener` until `close` is called. Reconnects automatically."""
@@ -124,6 +135,15 @@ class ClientStickTableCluster:
         yield_cpu()  # let the write thread run, because other load balancers are waiting for this batch
         return future
 
+    def read_entries(self, table: StickTable, keys: Sequence[bytes]) -> Future[dict[bytes, AgedEntry]]:
+        def read_newest() -> dict[bytes, AgedEntry]:
+            entries = read_linked_sticks(self._client, table, keys, self._timeout_s)
+            writes = sorted((time.monotonic() - _get_age_ms(entry) / 1000, entry.key, entry.data) for entry in entries)
+            now_s = time.monotonic()
+            return {key: AgedEntry(data, int((now_s - written_s) * 1000)) for written_s, key, data in writes}
+
+        return self._write_executor.submit(read_newest)
+
     def start_watch(self, listener: ChangeListener) -> None:
         self._thread = threading.Thread(target=self._run_watch, args=(listener,), name="haproxy-watch", daemon=True)
         self._thread.start()
@@ -155,6 +175,13 @@ class ClientStickTableCluster:
         self._client.close()
         if self._thread is not None:
             self._thread.join()
+
+
+def _get_age_ms(entry: FoundStick) -> int:
+    """Returns the time since HAProxy wrote an entry. If the write was delayed, only its shorter TTL shows that."""
+    if entry.left_ms is None:
+        return entry.age_ms
+    return max((entry.table.expire_ms or constants.FALLBACK_TTL_MS) - entry.left_ms, 0)
 
 
 def _to_table_change(change: StickChange) -> WatchedTableChange:

@@ -85,6 +85,8 @@ SUM_BATCH_ENTRIES: Final = 500
 QUEUED_CHANGES_MAX: Final = 64
 """Maximum number of cluster changes queued for the event loop. Above this, the watch stops reading."""
 TICK_S: Final = 0.25
+DELAYED_WRITE_S: Final = 2.0
+"""Time in the queue after which an entry is compared with the cluster's, if a write has failed or was this slow."""
 WRITE_RETRY_DELAY_S: Final = 0.5
 """Delay before a batch that the cluster did not accept is retried."""
 STARTUP_WAIT_S: Final = 15.0

@@ -5,6 +5,9 @@ While a batch is in flight, the next one collects the latest state of each entry
 and an older state of an entry never overtakes a newer one. A batch that the cluster does not accept is kept and
 retried. HAProxy receives no acknowledgement until the commit, so it retains the updates as well.
 
+The cluster stamps an entry when it commits, so a *delayed* batch would override what other load balancers wrote during
+an outage. Its entries are therefore first compared with the cluster's, and written with the rest of their TTL.
+
 A batch contains the entries of a single HAProxy. The agent also receives every change from the cluster's watch and
 sends it to all HAProxy instances except the one that wrote it (see `StickTableWriter.identify_change_author`)."""
 
@@ -22,17 +25,20 @@ from typing import Final
 
 from rocinante import error_fragments
 from rocinante.agents.haproxy import constants
-from rocinante.agents.haproxy.cluster import StickTableCluster, StickWriteBatch
+from rocinante.agents.haproxy.cluster import AgedEntry, StickTableCluster, StickWriteBatch
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
 from rocinante.agents.haproxy.packed_entries import merge_entries, pack_entries
 from rocinante.agents.haproxy.peer import HaproxyPeer, UpdateAckSender, build_writer_name
+from rocinante.agents.haproxy.resync_conflicts import NEWER_THRESHOLD_MS
 from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.agents.writer import WriteTotals
-from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError, Unavailable
+from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.stick_tables import StickTable
 from rocinante.stick_tables.packed_bytes import PackedBytes
 
 log = logging.getLogger(__name__)
+_REPLACED_MESSAGE: Final = "the cluster connection was replaced"
+_PUSH_TIME_TOLERANCE_S: Final = 0.25
 _WATCH_DELAY_MAX_S: Final = constants.COMMIT_TIMEOUT_MS / 1000
 """Time after a write's response within which the watch reports its change, if it ever does. If the table is reloaded in
 between, the reload contains the change instead."""
@@ -60,6 +66,10 @@ class PendingUpdateBatch:
     clear_stamp: int = 0
     """Version stamp of the last clear of the table or of these keys that the HAProxy had received, or 0 if there is
     none."""
+    pushed_s: float = 0.0
+    """Time at which the batch was queued."""
+    later_pushes_s: dict[bytes, float] = field(default_factory=dict)
+    """The times of the entries that were merged into the batch noticeably later."""
     size_bytes: int = field(init=False)
     """Size of the batch's entries in bytes."""
 
@@ -85,10 +95,16 @@ class PendingUpdateBatch:
             for key in later.entries:
                 self.ttls_ms.pop(key, None)
             self.ttls_ms.update(later.ttls_ms)
+        if later.pushed_s - self.pushed_s > _PUSH_TIME_TOLERANCE_S:
+            self.later_pushes_s.update(dict.fromkeys(later.entries, later.pushed_s))
         if self.concurrent_keys or later.concurrent_keys:
             self.concurrent_keys = self.concurrent_keys - later.entries.keys() | later.concurrent_keys
         self.update_id, self.size_bytes = later.update_id, self.size_bytes + later.size_bytes
         return True
+
+    def get_age_ms(self, key: bytes, now_s: float) -> int:
+        """Returns the time since an entry was pushed."""
+        return int((now_s - self.later_pushes_s.get(key, self.pushed_s)) * 1000)
 
     def split(self, keys: Set[bytes], seen_stamp: int) -> tuple[PendingUpdateBatch, PendingUpdateBatch]:
         """Splits the batch in two: the entries that are not in `keys`, and those that are.
@@ -98,6 +114,7 @@ class PendingUpdateBatch:
         remaining, selected = (
             replace(
                 self,
+                later_pushes_s=dict(self.later_pushes_s),
                 entries={key: data for key, data in self.entries.items() if (key in keys) == is_selected},
                 ttls_ms={key: ttl_ms for key, ttl_ms in self.ttls_ms.items() if (key in keys) == is_selected},
                 concurrent_keys={key for key in self.concurrent_keys if (key in keys) == is_selected},
@@ -254,11 +271,16 @@ class StickTableWriter:
         own changes."""
         self._logged_rejections: set[str] = set()
         """Rejection reasons that have already been logged."""
+        self._stalled_until_s = -inf
+        """The end of the last request that failed or was slow. A batch that was queued before it can be delayed."""
+        self._stalled_entries: dict[bytes, bytes] = {}
+        """The entries of such writes. They may have committed late, which does not make them newer than the queue."""
         self._task: asyncio.Task[None] | None = None
 
     def add(self, batch: PendingUpdateBatch) -> None:
         """Merges a batch into a queued batch from the same HAProxy, or appends it to the queue. Entries can overtake
         those of other HAProxy instances, but an older state of an entry never overtakes a newer one."""
+        batch.pushed_s = self._writers.now_s()
         if self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._drain_queue())
         for queued in reversed(self._queue):
@@ -282,6 +304,8 @@ class StickTableWriter:
         while self._queue:
             batch = self._in_flight = self._queue.pop(0)
             self._cleared_keys.clear()
+            if batch.pushed_s > self._stalled_until_s:
+                self._stalled_entries.clear()
             await self._write_batch(batch)
             self._in_flight = None
             self._adjust_pending_count(-len(batch.entries))
@@ -290,6 +314,7 @@ class StickTableWriter:
             # Resume reading immediately, because HAProxy closes a connection that stalls for 5 s.
             if self._writers.pending_count <= constants.PENDING_ENTRIES_MAX:
                 self._writers.set_reading(True)
+        self._stalled_entries.clear()
         self._task = None
 
     async def _write_batch(self, batch: PendingUpdateBatch) -> None:
@@ -299,6 +324,8 @@ class StickTableWriter:
         chunks = [batch.entries]
         while chunks:
             entries = chunks.pop()
+            if entries and self._is_delayed(batch):
+                entries = await self._drop_outdated_entries(batch, entries)
             if self._cleared_keys:
                 entries = {key: data for key, data in entries.items() if key not in self._cleared_keys}
             if not entries:  # the batch may exist only to acknowledge an update in order
@@ -309,6 +336,8 @@ class StickTableWriter:
             write = self._submit_write(batch, entries)
             error = await write.result
             write.expires_at_s = writers.now_s() + _WATCH_DELAY_MAX_S
+            if self._note_stall(write.sent_s, error):
+                self._stalled_entries.update(entries)
             if (
                 isinstance(error, RocinanteError)
                 and not isinstance(error, InvalidArgument)
@@ -337,6 +366,57 @@ class StickTableWriter:
                 totals.rejected += 1
                 self._log_rejection(error.message)
 
+    def _is_delayed(self, batch: PendingUpdateBatch) -> bool:
+        """Returns whether an outage has held back a batch of a table that other load balancers also write."""
+        is_old = self._writers.now_s() - batch.pushed_s > constants.DELAYED_WRITE_S
+        return is_old and batch.pushed_s <= self._stalled_until_s and not self._source
+
+    async def _drop_outdated_entries(
+        self, batch: PendingUpdateBatch, entries: Mapping[bytes, bytes]
+    ) -> Mapping[bytes, bytes]:
+        """Returns the entries that no other writer has replaced since they were pushed. The watch sends HAProxy the
+        replacements of the others."""
+        stored = await self._read_entries(list(entries))
+        now_s = self._writers.now_s()
+        outdated_keys = {
+            key
+            for key, (data, age_ms) in stored.items()
+            if age_ms + NEWER_THRESHOLD_MS < batch.get_age_ms(key, now_s) and data != self._stalled_entries.get(key)
+        }
+        return {key: data for key, data in entries.items() if key not in outdated_keys}
+
+    async def _read_entries(self, keys: list[bytes]) -> dict[bytes, AgedEntry]:
+        """Reads entries from the cluster, retrying until it responds."""
+        writers = self._writers
+        while True:
+            sent_s = writers.now_s()
+            read = asyncio.wrap_future(writers.cluster.read_entries(self.table, keys))
+            await asyncio.wait([read])
+            error = Unavailable(_REPLACED_MESSAGE) if read.cancelled() else read.exception()
+            self._note_stall(sent_s, error)
+            if not isinstance(error, RocinanteError):
+                writers.record_response()
+                return read.result()
+            writers.record_response(error.message)
+            await asyncio.sleep(constants.WRITE_RETRY_DELAY_S)
+
+    def _note_stall(self, sent_s: float, error: BaseException | None) -> bool:
+        """Records the end of a request, and returns whether it has failed or was slow."""
+        now_s = self._writers.now_s()
+        has_stalled = isinstance(error, Unavailable | OutcomeUnknown) or now_s - sent_s > constants.DELAYED_WRITE_S
+        if has_stalled:
+            self._stalled_until_s = now_s
+        return has_stalled
+
+    def _list_ttls_ms(self, batch: PendingUpdateBatch, keys: Sequence[bytes]) -> Sequence[int | None] | None:
+        full_ms = self.table.expire_ms or constants.FALLBACK_TTL_MS
+        if self._is_delayed(batch):
+            now_s = self._writers.now_s()
+            return [max(batch.ttls_ms.get(key, full_ms) - batch.get_age_ms(key, now_s), 1) for key in keys]
+        if not self.table.expire_ms:
+            return [full_ms] * len(keys)
+        return list(map(batch.ttls_ms.get, keys)) if batch.ttls_ms else None
+
     def _submit_write(self, batch: PendingUpdateBatch, entries: Mapping[bytes, bytes]) -> _WriteAwaitingWatch:
         loop, now_s = asyncio.get_running_loop(), self._writers.now_s()
         keys, data = pack_entries(entries)
@@ -352,12 +432,10 @@ class StickTableWriter:
             write.sent_s = now_s
             write.result = loop.create_future()
             write.expires_at_s = inf
-        ttls_ms: list[int | None] | None = list(map(batch.ttls_ms.get, keys)) if batch.ttls_ms else None
-        if not self.table.expire_ms:
-            ttls_ms = [constants.FALLBACK_TTL_MS] * len(keys)
+        ttls_ms = self._list_ttls_ms(batch, keys)
 
         def on_write_done(future: Future[None]) -> None:  # may run on any thread
-            error = Unavailable("the cluster connection was replaced") if future.cancelled() else future.exception()
+            error = Unavailable(_REPLACED_MESSAGE) if future.cancelled() else future.exception()
             with suppress(RuntimeError):  # the event loop is closed
                 loop.call_soon_threadsafe(write.resolve, error)
 

@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x18rocinante/v1/stick.proto\x12\x0crocinante.v1\"\x90\x01\n\nStickBatch\x12\x12\n\ndefinition\x18\x01 \x01(\x0c\x12\x0e\n\x06source\x18\x02 \x01(\t\x12\r\n\x05\x62\x61tch\x18\x03 \x01(\x0c\x12\x0e\n\x06writer\x18\x04 \x01(\t\x12\r\n\x05stamp\x18\x05 \x01(\x04\x12\x12\n\ndatacenter\x18\x06 \x01(\t\x12\r\n\x05index\x18\x07 \x01(\x04\x12\r\n\x05\x65\x61rly\x18\x08 \x01(\x08\"\x82\x01\n\x10PutSticksRequest\x12\r\n\x05\x62\x61tch\x18\x01 \x01(\x0c\x12\x12\n\ndefinition\x18\x02 \x01(\x0c\x12\x0e\n\x06source\x18\x03 \x01(\t\x12\x0e\n\x06writer\x18\x04 \x01(\t\x12\x0c\n\x04seen\x18\x05 \x01(\x04\x12\r\n\x05\x65\x61rly\x18\x06 \x01(\x08\x12\x0e\n\x06reader\x18\x07 \x01(\t\"C\n\x11PutSticksResponse\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07\x65ntries\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x04\"\xa2\x01\n\x11ListSticksRequest\x12\r\n\x05table\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x0f\n\x07one_key\x18\x03 \x01(\x08\x12\x0e\n\x06source\x18\x04 \x01(\t\x12\x12\n\none_source\x18\x05 \x01(\x08\x12\r\n\x05limit\x18\x06 \x01(\r\x12\x0e\n\x06\x63ursor\x18\x07 \x01(\x0c\x12\r\n\x05stale\x18\x08 \x01(\x08\x12\x0e\n\x06server\x18\t \x01(\t\"\x8e\x01\n\x12ListSticksResponse\x12)\n\x07\x62\x61tches\x18\x01 \x03(\x0b\x32\x18.rocinante.v1.StickBatch\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\x0c\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0e\n\x06\x61ge_ms\x18\x04 \x01(\x04\x12\x0e\n\x06leader\x18\x05 \x01(\x04\x12\x0e\n\x06now_ms\x18\x06 \x01(\x04\"2\n\x12StickTablesRequest\x12\r\n\x05table\x18\x01 \x01(\t\x12\r\n\x05stale\x18\x02 \x01(\x08\"\xd3\x01\n\x13StickTablesResponse\x12\x37\n\x06tables\x18\x01 \x03(\x0b\x32\'.rocinante.v1.StickTablesResponse.Table\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x04\x1a\x64\n\x05Table\x12\x12\n\ndefinition\x18\x01 \x01(\x0c\x12\x0e\n\x06source\x18\x02 \x01(\t\x12\x0f\n\x07\x65ntries\x18\x03 \x01(\x04\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x12\n\nwritten_ms\x18\x05 \x01(\x04\"e\n\x12\x43learSticksRequest\x12\r\n\x05table\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x0f\n\x07one_key\x18\x03 \x01(\x08\x12\x0e\n\x06source\x18\x04 \x01(\t\x12\x12\n\none_source\x18\x05 \x01(\x08\"E\n\x13\x43learSticksResponse\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07\x63leared\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x04\"g\n\x12\x43learServerRequest\x12\r\n\x05table\x18\x01 \x01(\t\x12\x0e\n\x06server\x18\x02 \x01(\t\x12\x0e\n\x06source\x18\x03 \x01(\t\x12\x12\n\none_source\x18\x04 \x01(\x08\x12\x0e\n\x06\x63ursor\x18\x05 \x01(\x0c\"U\n\x13\x43learServerResponse\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07\x63leared\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x04\x12\x0e\n\x06\x63ursor\x18\x04 \x01(\x0c\"\x8a\x01\n\x12WatchSticksRequest\x12\r\n\x05table\x18\x01 \x01(\t\x12\x12\n\nfrom_index\x18\x02 \x01(\x04\x12\x10\n\x08snapshot\x18\x03 \x01(\x08\x12\x0f\n\x07\x63leared\x18\x04 \x01(\x08\x12\r\n\x05\x65\x61rly\x18\x05 \x01(\x08\x12\x0e\n\x06reader\x18\x06 \x01(\t\x12\x0f\n\x07history\x18\x07 \x01(\x0c\"\xf8\x01\n\x13WatchSticksResponse\x12\x36\n\x05state\x18\x01 \x01(\x0e\x32\'.rocinante.v1.WatchSticksResponse.State\x12\r\n\x05index\x18\x02 \x01(\x04\x12)\n\x07\x62\x61tches\x18\x03 \x03(\x0b\x32\x18.rocinante.v1.StickBatch\x12\x0f\n\x07history\x18\x05 \x01(\x0c\x12\x17\n\x0fhistory_changed\x18\x06 \x01(\x08\"E\n\x05State\x12\n\n\x06\x45VENTS\x10\x00\x12\x0c\n\x08SNAPSHOT\x10\x01\x12\x11\n\rSNAPSHOT_DONE\x10\x02\x12\x0f\n\x0b\x46\x45LL_BEHIND\x10\x03\x32\xdb\x03\n\x05Stick\x12\x46\n\x03Put\x12\x1e.rocinante.v1.PutSticksRequest\x1a\x1f.rocinante.v1.PutSticksResponse\x12I\n\x04List\x12\x1f.rocinante.v1.ListSticksRequest\x1a .rocinante.v1.ListSticksResponse\x12M\n\x06Tables\x12 .rocinante.v1.StickTablesRequest\x1a!.rocinante.v1.StickTablesResponse\x12L\n\x05\x43lear\x12 .rocinante.v1.ClearSticksRequest\x1a!.rocinante.v1.ClearSticksResponse\x12R\n\x0b\x43learServer\x12 .rocinante.v1.ClearServerRequest\x1a!.rocinante.v1.ClearServerResponse\x12N\n\x05Watch\x12 .rocinante.v1.WatchSticksRequest\x1a!.rocinante.v1.WatchSticksResponse0\x01\x42\nZ\x08./flowpbb\x06proto3')
+DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x18rocinante/v1/stick.proto\x12\x0crocinante.v1\"\x90\x01\n\nStickBatch\x12\x12\n\ndefinition\x18\x01 \x01(\x0c\x12\x0e\n\x06source\x18\x02 \x01(\t\x12\r\n\x05\x62\x61tch\x18\x03 \x01(\x0c\x12\x0e\n\x06writer\x18\x04 \x01(\t\x12\r\n\x05stamp\x18\x05 \x01(\x04\x12\x12\n\ndatacenter\x18\x06 \x01(\t\x12\r\n\x05index\x18\x07 \x01(\x04\x12\r\n\x05\x65\x61rly\x18\x08 \x01(\x08\"\x82\x01\n\x10PutSticksRequest\x12\r\n\x05\x62\x61tch\x18\x01 \x01(\x0c\x12\x12\n\ndefinition\x18\x02 \x01(\x0c\x12\x0e\n\x06source\x18\x03 \x01(\t\x12\x0e\n\x06writer\x18\x04 \x01(\t\x12\x0c\n\x04seen\x18\x05 \x01(\x04\x12\r\n\x05\x65\x61rly\x18\x06 \x01(\x08\x12\x0e\n\x06reader\x18\x07 \x01(\t\"C\n\x11PutSticksResponse\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07\x65ntries\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x04\"\xd7\x01\n\x11ListSticksRequest\x12\r\n\x05table\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x0f\n\x07one_key\x18\x03 \x01(\x08\x12\x0e\n\x06source\x18\x04 \x01(\t\x12\x12\n\none_source\x18\x05 \x01(\x08\x12\r\n\x05limit\x18\x06 \x01(\r\x12\x0e\n\x06\x63ursor\x18\x07 \x01(\x0c\x12\r\n\x05stale\x18\x08 \x01(\x08\x12\x0e\n\x06server\x18\t \x01(\t\x12\x0c\n\x04keys\x18\n \x03(\x0c\x12\x10\n\x08key_type\x18\x0b \x01(\r\x12\x13\n\x0b\x61wait_links\x18\x0c \x01(\x08\"\x8e\x01\n\x12ListSticksResponse\x12)\n\x07\x62\x61tches\x18\x01 \x03(\x0b\x32\x18.rocinante.v1.StickBatch\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\x0c\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0e\n\x06\x61ge_ms\x18\x04 \x01(\x04\x12\x0e\n\x06leader\x18\x05 \x01(\x04\x12\x0e\n\x06now_ms\x18\x06 \x01(\x04\"2\n\x12StickTablesRequest\x12\r\n\x05table\x18\x01 \x01(\t\x12\r\n\x05stale\x18\x02 \x01(\x08\"\xd3\x01\n\x13StickTablesResponse\x12\x37\n\x06tables\x18\x01 \x03(\x0b\x32\'.rocinante.v1.StickTablesResponse.Table\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x04\x1a\x64\n\x05Table\x12\x12\n\ndefinition\x18\x01 \x01(\x0c\x12\x0e\n\x06source\x18\x02 \x01(\t\x12\x0f\n\x07\x65ntries\x18\x03 \x01(\x04\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x12\n\nwritten_ms\x18\x05 \x01(\x04\"e\n\x12\x43learSticksRequest\x12\r\n\x05table\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x0f\n\x07one_key\x18\x03 \x01(\x08\x12\x0e\n\x06source\x18\x04 \x01(\t\x12\x12\n\none_source\x18\x05 \x01(\x08\"E\n\x13\x43learSticksResponse\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07\x63leared\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x04\"g\n\x12\x43learServerRequest\x12\r\n\x05table\x18\x01 \x01(\t\x12\x0e\n\x06server\x18\x02 \x01(\t\x12\x0e\n\x06source\x18\x03 \x01(\t\x12\x12\n\none_source\x18\x04 \x01(\x08\x12\x0e\n\x06\x63ursor\x18\x05 \x01(\x0c\"U\n\x13\x43learServerResponse\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07\x63leared\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x04\x12\x0e\n\x06\x63ursor\x18\x04 \x01(\x0c\"\x8a\x01\n\x12WatchSticksRequest\x12\r\n\x05table\x18\x01 \x01(\t\x12\x12\n\nfrom_index\x18\x02 \x01(\x04\x12\x10\n\x08snapshot\x18\x03 \x01(\x08\x12\x0f\n\x07\x63leared\x18\x04 \x01(\x08\x12\r\n\x05\x65\x61rly\x18\x05 \x01(\x08\x12\x0e\n\x06reader\x18\x06 \x01(\t\x12\x0f\n\x07history\x18\x07 \x01(\x0c\"\xf8\x01\n\x13WatchSticksResponse\x12\x36\n\x05state\x18\x01 \x01(\x0e\x32\'.rocinante.v1.WatchSticksResponse.State\x12\r\n\x05index\x18\x02 \x01(\x04\x12)\n\x07\x62\x61tches\x18\x03 \x03(\x0b\x32\x18.rocinante.v1.StickBatch\x12\x0f\n\x07history\x18\x05 \x01(\x0c\x12\x17\n\x0fhistory_changed\x18\x06 \x01(\x08\"E\n\x05State\x12\n\n\x06\x45VENTS\x10\x00\x12\x0c\n\x08SNAPSHOT\x10\x01\x12\x11\n\rSNAPSHOT_DONE\x10\x02\x12\x0f\n\x0b\x46\x45LL_BEHIND\x10\x03\x32\xdb\x03\n\x05Stick\x12\x46\n\x03Put\x12\x1e.rocinante.v1.PutSticksRequest\x1a\x1f.rocinante.v1.PutSticksResponse\x12I\n\x04List\x12\x1f.rocinante.v1.ListSticksRequest\x1a .rocinante.v1.ListSticksResponse\x12M\n\x06Tables\x12 .rocinante.v1.StickTablesRequest\x1a!.rocinante.v1.StickTablesResponse\x12L\n\x05\x43lear\x12 .rocinante.v1.ClearSticksRequest\x1a!.rocinante.v1.ClearSticksResponse\x12R\n\x0b\x43learServer\x12 .rocinante.v1.ClearServerRequest\x1a!.rocinante.v1.ClearServerResponse\x12N\n\x05Watch\x12 .rocinante.v1.WatchSticksRequest\x1a!.rocinante.v1.WatchSticksResponse0\x01\x42\nZ\x08./flowpbb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -30,29 +30,29 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PUTSTICKSRESPONSE']._serialized_start=322
   _globals['_PUTSTICKSRESPONSE']._serialized_end=389
   _globals['_LISTSTICKSREQUEST']._serialized_start=392
-  _globals['_LISTSTICKSREQUEST']._serialized_end=554
-  _globals['_LISTSTICKSRESPONSE']._serialized_start=557
-  _globals['_LISTSTICKSRESPONSE']._serialized_end=699
-  _globals['_STICKTABLESREQUEST']._serialized_start=701
-  _globals['_STICKTABLESREQUEST']._serialized_end=751
-  _globals['_STICKTABLESRESPONSE']._serialized_start=754
-  _globals['_STICKTABLESRESPONSE']._serialized_end=965
-  _globals['_STICKTABLESRESPONSE_TABLE']._serialized_start=865
-  _globals['_STICKTABLESRESPONSE_TABLE']._serialized_end=965
-  _globals['_CLEARSTICKSREQUEST']._serialized_start=967
-  _globals['_CLEARSTICKSREQUEST']._serialized_end=1068
-  _globals['_CLEARSTICKSRESPONSE']._serialized_start=1070
-  _globals['_CLEARSTICKSRESPONSE']._serialized_end=1139
-  _globals['_CLEARSERVERREQUEST']._serialized_start=1141
-  _globals['_CLEARSERVERREQUEST']._serialized_end=1244
-  _globals['_CLEARSERVERRESPONSE']._serialized_start=1246
-  _globals['_CLEARSERVERRESPONSE']._serialized_end=1331
-  _globals['_WATCHSTICKSREQUEST']._serialized_start=1334
-  _globals['_WATCHSTICKSREQUEST']._serialized_end=1472
-  _globals['_WATCHSTICKSRESPONSE']._serialized_start=1475
-  _globals['_WATCHSTICKSRESPONSE']._serialized_end=1723
-  _globals['_WATCHSTICKSRESPONSE_STATE']._serialized_start=1654
-  _globals['_WATCHSTICKSRESPONSE_STATE']._serialized_end=1723
-  _globals['_STICK']._serialized_start=1726
-  _globals['_STICK']._serialized_end=2201
+  _globals['_LISTSTICKSREQUEST']._serialized_end=607
+  _globals['_LISTSTICKSRESPONSE']._serialized_start=610
+  _globals['_LISTSTICKSRESPONSE']._serialized_end=752
+  _globals['_STICKTABLESREQUEST']._serialized_start=754
+  _globals['_STICKTABLESREQUEST']._serialized_end=804
+  _globals['_STICKTABLESRESPONSE']._serialized_start=807
+  _globals['_STICKTABLESRESPONSE']._serialized_end=1018
+  _globals['_STICKTABLESRESPONSE_TABLE']._serialized_start=918
+  _globals['_STICKTABLESRESPONSE_TABLE']._serialized_end=1018
+  _globals['_CLEARSTICKSREQUEST']._serialized_start=1020
+  _globals['_CLEARSTICKSREQUEST']._serialized_end=1121
+  _globals['_CLEARSTICKSRESPONSE']._serialized_start=1123
+  _globals['_CLEARSTICKSRESPONSE']._serialized_end=1192
+  _globals['_CLEARSERVERREQUEST']._serialized_start=1194
+  _globals['_CLEARSERVERREQUEST']._serialized_end=1297
+  _globals['_CLEARSERVERRESPONSE']._serialized_start=1299
+  _globals['_CLEARSERVERRESPONSE']._serialized_end=1384
+  _globals['_WATCHSTICKSREQUEST']._serialized_start=1387
+  _globals['_WATCHSTICKSREQUEST']._serialized_end=1525
+  _globals['_WATCHSTICKSRESPONSE']._serialized_start=1528
+  _globals['_WATCHSTICKSRESPONSE']._serialized_end=1776
+  _globals['_WATCHSTICKSRESPONSE_STATE']._serialized_start=1707
+  _globals['_WATCHSTICKSRESPONSE_STATE']._serialized_end=1776
+  _globals['_STICK']._serialized_start=1779
+  _globals['_STICK']._serialized_end=2254
 # @@protoc_insertion_point(module_scope)

@@ -56,7 +56,7 @@ class PutSticksResponse(_message.Message):
     def __init__(self, index: _Optional[int] = ..., entries: _Optional[int] = ..., leader: _Optional[int] = ...) -> None: ...
 
 class ListSticksRequest(_message.Message):
-    __slots__ = ("table", "key", "one_key", "source", "one_source", "limit", "cursor", "stale", "server")
+    __slots__ = ("table", "key", "one_key", "source", "one_source", "limit", "cursor", "stale", "server", "keys", "key_type", "await_links")
     TABLE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     ONE_KEY_FIELD_NUMBER: _ClassVar[int]
@@ -66,6 +66,9 @@ class ListSticksRequest(_message.Message):
     CURSOR_FIELD_NUMBER: _ClassVar[int]
     STALE_FIELD_NUMBER: _ClassVar[int]
     SERVER_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    KEY_TYPE_FIELD_NUMBER: _ClassVar[int]
+    AWAIT_LINKS_FIELD_NUMBER: _ClassVar[int]
     table: str
     key: str
     one_key: bool
@@ -75,7 +78,10 @@ class ListSticksRequest(_message.Message):
     cursor: bytes
     stale: bool
     server: str
-    def __init__(self, table: _Optional[str] = ..., key: _Optional[str] = ..., one_key: _Optional[bool] = ..., source: _Optional[str] = ..., one_source: _Optional[bool] = ..., limit: _Optional[int] = ..., cursor: _Optional[bytes] = ..., stale: _Optional[bool] = ..., server: _Optional[str] = ...) -> None: ...
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    key_type: int
+    await_links: bool
+    def __init__(self, table: _Optional[str] = ..., key: _Optional[str] = ..., one_key: _Optional[bool] = ..., source: _Optional[str] = ..., one_source: _Optional[bool] = ..., limit: _Optional[int] = ..., cursor: _Optional[bytes] = ..., stale: _Optional[bool] = ..., server: _Optional[str] = ..., keys: _Optional[_Iterable[bytes]] = ..., key_type: _Optional[int] = ..., await_links: _Optional[bool] = ...) -> None: ...
 
 class ListSticksResponse(_message.Message):
     __slots__ = ("batches", "cursor", "index", "age_ms", "leader", "now_ms")

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
-from rocinante.agents.haproxy.cluster import ChangeListener, StickWriteBatch, WatchedTableChange
+from rocinante.agents.haproxy.cluster import AgedEntry, ChangeListener, StickWriteBatch, WatchedTableChange
 from rocinante.agents.haproxy.constants import FALLBACK_TTL_MS, WATCH_RETRY_DELAY_S
 from rocinante.client import EventKind
 from rocinante.errors import Unavailable
@@ -277,6 +277,27 @@ class FakeStickBackend:
             self._pick_delay_s(),
             lambda: self._propose(future, write, started_s, change if batch.is_forwarded_uncommitted else None),
         )
+        return future
+
+    def read_entries(self, table: StickTable, keys: Sequence[bytes]) -> Future[dict[bytes, AgedEntry]]:
+        future: Future[dict[bytes, AgedEntry]] = Future()
+
+        def read() -> None:
+            if self._is_closed or self._site.is_unavailable or self.is_partitioned:
+                future.set_exception(Unavailable("no node responded"))
+                return
+            rows = self._site.tables.get((table, ""), {})
+            now_s = self._scheduler.now
+            ttl_ms = table.expire_ms or FALLBACK_TTL_MS
+            future.set_result(
+                {
+                    key: AgedEntry(row.data, ttl_ms - int((row.expires_s - now_s) * 1_000))
+                    for key in keys
+                    if (row := rows.get(key)) and row.data is not None and row.expires_s > now_s
+                }
+            )
+
+        self._schedule(self._pick_delay_s(), read)
         return future
 
     def _propose(

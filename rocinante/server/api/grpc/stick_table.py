@@ -75,6 +75,12 @@ class StickTableService(GrpcService):
         limit = request.limit or constants.STICK_LIST_ENTRIES_DEFAULT
         if limit > constants.STICK_LIST_ENTRIES_MAX:
             raise InvalidArgument("limit", f"must be at most {constants.STICK_LIST_ENTRIES_MAX}, not {limit}")
+        if len(request.keys) > limit:
+            raise InvalidArgument("keys", f"must be at most {limit} (the limit), not {len(request.keys)}")
+        if request.keys and (request.one_key or request.server or request.cursor):
+            raise InvalidArgument("keys", "cannot be combined with key, server or cursor")
+        if request.await_links:
+            self._node.links.check_caught_up()
         point = await ctx.read(linearizable=not request.stale)
         source = request.source if request.one_source else None
         server = request.server or None
@@ -83,6 +89,9 @@ class StickTableService(GrpcService):
             cursor, now_ms = b"", self._node.now_ms()
             if request.one_key:
                 changes = stick_tables.find_by_key(self._state, request.table, request.key, source, now_ms)
+            elif request.keys:
+                keys = [(request.key_type, key) for key in request.keys]
+                changes = stick_tables.find_by_typed_keys(self._state, request.table, keys, source, now_ms)
             else:
                 listing = self._state.list_stick_entries(request.table, source, limit, request.cursor, now_ms, server)
                 changes, cursor = listing

@@ -91,7 +91,14 @@ def build_put_body(
 def find_by_key(state: StateMachine, name: str, key: str, source: str | None, now_ms: int) -> list[StickTableChange]:
     """Returns the entries for a key in the tables called `name`, or in all tables if it is "". A `source` of None
     selects all sources."""
-    changes = state.get_stick_entries(name, _candidate_keys(state, name, key), now_ms)
+    return find_by_typed_keys(state, name, _candidate_keys(state, name, key), source, now_ms)
+
+
+def find_by_typed_keys(
+    state: StateMachine, name: str, keys: Sequence[tuple[int, bytes]], source: str | None, now_ms: int
+) -> list[StickTableChange]:
+    """Like `find_by_key`, for binary keys with their key types."""
+    changes = state.get_stick_entries(name, keys, now_ms)
     return [change for change in changes if source in (None, change.source)]
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from queue import SimpleQueue
 
-from rocinante.agents.haproxy.cluster import ChangeListener, StickWriteBatch, WatchedTableChange
+from rocinante.agents.haproxy.cluster import AgedEntry, ChangeListener, StickWriteBatch, WatchedTableChange
 from rocinante.client import EventKind
 from rocinante.errors import RocinanteError, Unavailable
 from rocinante.stick_tables import StickTable
@@ -52,6 +52,18 @@ class MemoryCluster:
             threading.Thread(target=self._write_when_enabled, args=(future, change), daemon=True).start()
         else:
             self._write(future, change)
+        return future
+
+    def read_entries(self, table: StickTable, keys: Sequence[bytes]) -> Future[dict[bytes, AgedEntry]]:
+        future: Future[dict[bytes, AgedEntry]] = Future()
+        if self.reject_error is not None:
+            future.set_exception(self.reject_error)
+            return future
+        with self._lock:
+            stored = self.tables.get((table, ""), {})
+            found = {key: stored[key] for key in keys if key in stored}
+        now_s = time.monotonic()
+        future.set_result({key: AgedEntry(data, int((now_s - at_s) * 1000)) for key, (data, at_s) in found.items()})
         return future
 
     def _write_when_enabled(self, future: Future[None], change: WatchedTableChange) -> None:

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from functools import wraps
 
-from rocinante.agents.haproxy.cluster import ChangeListener, StickWriteBatch
+from rocinante.agents.haproxy.cluster import AgedEntry, ChangeListener, StickWriteBatch
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
 from rocinante.agents.haproxy.peer import HaproxyPeer, strip_agent_suffix
 from rocinante.agents.haproxy.writer import PendingUpdateBatch, StickTableWriter, StickWriterGroup
 from rocinante.state.stick_tables.rows import next_clear_stamp
+from rocinante.stick_tables import StickTable
 from tests.integration.agents.haproxy.fake_peer import COUNTERS
 
 KEY_1, KEY_2, KEY_3 = b"\0\0\0\1", b"\0\0\0\2", b"\0\0\0\3"
@@ -26,7 +27,12 @@ class ManualWriter(StickTableWriter):
     it was written with."""
 
     def __init__(self) -> None:
-        super().__init__(COUNTERS, "", StickWriterGroup(self, DeduplicatingLogger(), lambda: 0.0, lambda _: None))
+        super().__init__(
+            COUNTERS, "", StickWriterGroup(self, DeduplicatingLogger(), lambda: self.now_s, lambda _: None)
+        )
+        self.now_s = 0.0
+        self.stored: dict[bytes, AgedEntry] = {}
+        self.ttls_ms: Sequence[int | None] | None = None
         self.last_batch: tuple[list[bytes], list[bytes], str] = ([], [], "")
         self.seen_stamps: dict[bytes, int] = {}
         self.response = Future[None]()
@@ -34,11 +40,17 @@ class ManualWriter(StickTableWriter):
     def put(self, batch: StickWriteBatch, /) -> Future[None]:
         self.last_batch, self.response = (list(batch.keys), list(batch.data), batch.writer), Future()
         self.seen_stamps.update(dict.fromkeys(batch.keys, batch.seen_stamp))
+        self.ttls_ms = batch.ttls_ms
         return self.response
 
     @property
     def watch_problem(self) -> str:
         return ""
+
+    def read_entries(self, table: StickTable, keys: Sequence[bytes], /) -> Future[dict[bytes, AgedEntry]]:
+        result = Future[dict[bytes, AgedEntry]]()
+        result.set_result({key: self.stored[key] for key in keys if key in self.stored})
+        return result
 
     def start_watch(self, listener: ChangeListener) -> None:
         """Does nothing, because tests deliver changes explicitly."""
@@ -180,3 +192,18 @@ async def test_counting_peer_is_sent_only_final_state() -> None:
     assert writer.identify_change_author(*writer.last_batch) == (peer, set()), (
         "this update was pushed after all writes of other peers"
     )
+
+
+@run_in_event_loop
+async def test_delayed_entry_yields_only_to_later_write_of_another_writer() -> None:
+    writer, peer = ManualWriter(), HaproxyPeer("lb1", "1")
+    await writer.run_loop(PendingUpdateBatch(peer, {KEY_1: b"\1"}))
+    writer.add(PendingUpdateBatch(peer, {KEY_1: b"\2", KEY_2: b"\2", KEY_3: b"\2"}))
+    writer.now_s = 6.0
+    writer.add(PendingUpdateBatch(peer, {KEY_3: b"\4"}))
+    writer.now_s = 9.0
+    writer.stored = {KEY_1: AgedEntry(b"\1", 0), KEY_2: AgedEntry(b"\3", 5_000), KEY_3: AgedEntry(b"\3", 5_000)}
+    await writer.complete_write()
+    await writer.run_loop()
+    assert writer.last_batch[:2] == ([KEY_1, KEY_3], [b"\2", b"\4"])
+    assert writer.ttls_ms == [COUNTERS.expire_ms - 9_000, COUNTERS.expire_ms - 3_000]

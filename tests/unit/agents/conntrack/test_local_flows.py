@@ -107,6 +107,21 @@ def test_flow_expiry_is_published_only_by_gateway_that_last_wrote_it() -> None:
     assert len(second.remote_flows) == 0
 
 
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_delayed_end_spares_flow_that_another_gateway_has_written_since(has_moved: bool) -> None:
+    first, second = FakeGateway(), FakeGateway()
+    first.local_flows.on_entry(entry())
+    first.flush()
+    first.local_flows.on_destroy(entry(timeout_s=0))
+    second.local_flows.now_ms += 30_000
+    second.local_flows.on_entry(entry())
+    first.local_flows.now_ms += 60_000
+    if has_moved:
+        first.receive(*second.flush())
+    assert [record.deadline_ms for record in first.flush()] == ([] if has_moved else [NOW])
+    assert first.local_flows.pending_count == 0
+
+
 def test_flow_ended_before_first_write_is_skipped() -> None:
     gateway = FakeGateway()
     gateway.local_flows.on_entry(entry())

@@ -79,6 +79,25 @@ def test_older_record_with_raised_timestamp_does_not_overwrite_local_entry(
 
 
 @KINDS
+@pytest.mark.parametrize("is_link_first", [False, True])
+def test_backlog_of_outage_yields_to_later_record(director: Director, entry: KernelEntry, is_link_first: bool) -> None:
+    remote = Director()
+    queued = director.report(entry)
+    for each in (director, remote):
+        each.run(10)
+    later = remote.report(entry._replace(server=SERVER_B))
+    for each in (director, remote):
+        each.run(10)
+    if not is_link_first:
+        assert director.write() == [queued], "a delayed record keeps its timestamp"
+        remote.receive(queued)
+    director.receive(later)
+    for each in (director, remote):
+        each.run(10)
+    assert (director.write(), director.server(entry), remote.server(entry)) == ([], SERVER_B, SERVER_B)
+
+
+@KINDS
 @pytest.mark.parametrize("is_local", [False, True])
 def test_newer_record_moves_entry_to_its_server(director: Director, entry: KernelEntry, is_local: bool) -> None:
     if is_local:
