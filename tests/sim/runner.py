@@ -187,8 +187,11 @@ def build_parser(name: str, description: str | None = None, *, processes: int = 
     return parser
 
 
-def run_from_args(name: str, run: SeedRunner, args: argparse.Namespace) -> int:
-    """Runs the seeds selected on the command line, prints the results and returns the exit status."""
+def run_from_args(
+    name: str, run: SeedRunner, args: argparse.Namespace, check_total: Callable[[RunResult], bool] = lambda _: True
+) -> int:
+    """Runs the seeds selected on the command line, prints the results and returns the exit status. `check_total` can
+    reject the sum of the results."""
     if args.seed is not None:
         try:
             print(run(args.seed, verbose=True))
@@ -206,7 +209,7 @@ def run_from_args(name: str, run: SeedRunner, args: argparse.Namespace) -> int:
         on_result=_print_failures,
     )
     print_summary(name, total)
-    return 1 if total.failures else 0
+    return 0 if check_total(total) and not total.failures else 1
 
 
 def main(name: str, run: SeedRunner) -> int:

@@ -1,11 +1,15 @@
-"""`python -m tests.sim.affinity`: runs affinity scenarios. The options are those of `tests/sim/runner.py`."""
+"""`python -m tests.sim.affinity`: runs affinity scenarios, with the options of `tests/sim/runner.py`."""
 
 from __future__ import annotations
 
 import sys
+from functools import partial
 
-from tests.sim.affinity.scenario import run
-from tests.sim.runner import main
+from tests.sim.affinity.suite import SCENARIOS, report_unchecked_share, run
+from tests.sim.runner import build_parser, run_from_args
 
 if __name__ == "__main__":
-    sys.exit(main("affinity", run))
+    parser = build_parser("affinity")
+    parser.add_argument("--scenario", choices=SCENARIOS, help="default: mixed for even seeds, outage for odd ones")
+    args = parser.parse_args()
+    sys.exit(run_from_args("affinity", partial(run, scenario=args.scenario), args, report_unchecked_share))

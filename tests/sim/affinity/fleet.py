@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from ipaddress import IPv4Address
+from types import SimpleNamespace
 from typing import Any, Final
+from unittest import mock
 
 from rocinante.client import AffinityConflict, FlowAffinity, FlowSelection, constants
 from rocinante.client.affinity import affinity, workers
+from rocinante.client.affinity.agent_affinity import AgentAffinity
 from rocinante.client.connection import Connection
 from rocinante.client.flows import FlowTableClient
 from rocinante.client.mirror import base
@@ -15,6 +19,7 @@ from rocinante.flows import FlowTuple
 from rocinante.runtime_env import RuntimeEnv
 from tests.sim.affinity.process import Process, simulated_threads
 from tests.sim.affinity.site import ServingSite
+from tests.sim.affinity.state_store import MemoryStateStore
 from tests.sim.affinity.transport import ENDPOINTS, SimTransport
 from tests.sim.cluster.wan import Wan
 from tests.sim.failover.plan import Disk, Plan
@@ -24,10 +29,11 @@ READY_TIMEOUT_S: Final = 3.0
 BATCH_RECORDS: Final = 8
 """Replaces the affinity's batch size, so that a few flows make a backlog."""
 START_S_MAX: Final = 60.0
+SERVICE_ADDRESS: Final = IPv4Address("198.51.100.7")
 
 
 def client_flow(number: int) -> FlowTuple:
-    return FlowTuple(0, 6, (0x6440_0000 + number).to_bytes(4), 0, bytes((198, 51, 100, 7)), 443)
+    return FlowTuple(0, 6, (0x6440_0000 + number).to_bytes(4), 0, SERVICE_ADDRESS.packed, 443)
 
 
 class _SimConnection(Connection):
@@ -43,13 +49,16 @@ class _SimConnection(Connection):
 class Balancer:
     """A host that runs one load balancer process at a time."""
 
-    def __init__(self, scheduler: Scheduler, name: str, site: ServingSite, **options: Any) -> None:
+    def __init__(
+        self, scheduler: Scheduler, name: str, site: ServingSite, *, is_agent: bool = False, **options: Any
+    ) -> None:
         self.name = name
         self.site = site
         self.network = SimTransport(scheduler, site)
         self.process = Process(scheduler)
         self.conflicts: list[AffinityConflict] = []
         self.clock_error_ms = 0
+        self.state_store = MemoryStateStore() if is_agent else None
         self.affinity: FlowAffinity
         self._options = {
             "ttl": 600,
@@ -66,12 +75,28 @@ class Balancer:
         env = RuntimeEnv(lambda: scheduler.now, lambda: scheduler.wall_ms() + self.clock_error_ms, scheduler.random)
 
         def start_affinity() -> bool:
-            connection = _SimConnection(self.network)
-            flows = FlowTableClient(connection)
-            self.affinity = FlowAffinity(flows, connection, FlowSelection(port=443), env=env, **self._options)
+            self.affinity = self._create_affinity(env)
             return self.affinity.wait(READY_TIMEOUT_S)
 
         return self.process.call(start_affinity)
+
+    def _create_affinity(self, env: RuntimeEnv) -> FlowAffinity:
+        connection = _SimConnection(self.network)
+        flows = FlowTableClient(connection)
+        if self.state_store is None:
+            return FlowAffinity(flows, connection, FlowSelection(port=443), env=env, **self._options)
+        client: Any = SimpleNamespace(flows=flows)
+        return AgentAffinity(
+            client,
+            name="web",
+            ttl=self._options["ttl"],
+            timeout_s=self._options["timeout_s"],
+            address=str(SERVICE_ADDRESS),
+            program="agent",
+            get_problem=str,
+            state_store=self.state_store,
+            env=env,
+        )
 
     def stop(self, *, is_graceful: bool = False) -> None:
         if is_graceful:
@@ -97,7 +122,7 @@ class Balancer:
 class Fleet:
     """One site, or several that are linked in a mesh, with their load balancers."""
 
-    def __init__(self, scheduler: Scheduler, site_count: int) -> None:
+    def __init__(self, scheduler: Scheduler, site_count: int, first_site_nodes: int = 1) -> None:
         self.scheduler = scheduler
         names = tuple(f"dc{number + 1}" for number in range(site_count))
         topology = Plan(
@@ -115,7 +140,11 @@ class Fleet:
         )
         self.wan = Wan(scheduler)
         self.wan.loss = 0.0  # the oracle assumes a bound on the lag of a healthy link
-        self.sites = [ServingSite(scheduler, self.wan, name, topology) for name in names]
+        self._healthy_delay_s = self.wan.delay_s
+        self.sites = [
+            ServingSite(scheduler, self.wan, name, topology, first_site_nodes if name == names[0] else 1)
+            for name in names
+        ]
         self.balancers: list[Balancer] = []
 
     @contextmanager
@@ -127,7 +156,7 @@ class Fleet:
 
         with simulated_threads(scheduler) as patch:
             patch.setattr(constants, "AFFINITY_BATCH_RECORDS", BATCH_RECORDS)
-            patch.setattr(affinity, "AffinityReporter", lambda *_, **_options: None)
+            patch.setattr(affinity, "AffinityReporter", lambda *_, **_options: mock.Mock())
             for module in (workers, base):
                 patch.setattr(module.logger, "exception", fail)
             for site in self.sites:
@@ -149,7 +178,8 @@ class Fleet:
 
     def is_replicating(self) -> bool:
         """Returns whether all sites run, and all their links are live."""
-        if self.wan.partitioned or not all(site.accepts_claims for site in self.sites):
+        is_slow = self.wan.delay_s > self._healthy_delay_s or any(site.slow_origin for site in self.sites)
+        if is_slow or self.wan.partitioned or not all(site.accepts_claims for site in self.sites):
             return False
         return len(self.sites) == 1 or all(site.is_ready and not site.link_alerts() for site in self.sites)
 
@@ -157,16 +187,25 @@ class Fleet:
         names = [site.name for site in self.sites]
         self.wan.partitioned = {(one, other) for one in names for other in names if is_partitioned and one != other}
 
+    def set_link_delay(self, delay_s: float | None) -> None:
+        """Sets the one-way delay between the sites, or restores it for None."""
+        self.wan.delay_s = delay_s or self._healthy_delay_s
+
     def crash_site(self, site: ServingSite) -> None:
-        site.crash()
+        self.crash_nodes(site, range(site.node_count))
+
+    def crash_nodes(self, site: ServingSite, nodes: Collection[int]) -> None:
+        for node in nodes:
+            site.crash_node(node)
         for balancer in self.balancers:
-            if balancer.site is site:
-                balancer.network.close()
+            for call in list(balancer.network.calls):
+                if balancer.site is site and call.node in nodes:
+                    call.cancel()
 
     def restart_site(self, site: ServingSite, disk: Disk, log_index: int = 0) -> None:
         """Starts a site, which the load balancers reach once its log has passed `log_index`."""
         site.replace_disk(disk)
-        site.is_reachable = False
+        site.is_reachable = site.node_count > 1
         site.start()
         self.scheduler.run_until(self.scheduler.now + START_S_MAX, lambda: site.is_serving)
         while site.log_index <= log_index:

@@ -20,7 +20,14 @@ from tests.sim.scheduler import Scheduler, SimulationFailure
 T = TypeVar("T")
 CALL_S_MAX: Final = 30.0
 _POLL_S: Final = 0.005
-_CLIENT_MODULES: Final = ("affinity.workers", "connection", "mirror.base", "mirror.flow_stream", "streams")
+_CLIENT_MODULES: Final = (
+    "affinity.workers",
+    "connection",
+    "lag_monitor",
+    "mirror.base",
+    "mirror.flow_stream",
+    "streams",
+)
 """The modules that start threads or read the system clock."""
 
 

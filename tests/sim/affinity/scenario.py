@@ -5,18 +5,18 @@ from __future__ import annotations
 import itertools
 import logging
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from random import Random
 from typing import Final
 
 from tests.sim.affinity.fleet import BATCH_RECORDS, Balancer, Fleet
-from tests.sim.affinity.oracle import HOP_S, ClientOracle, ClientState
+from tests.sim.affinity.oracle import AGREEMENT_S, ClientOracle, ClientState
+from tests.sim.affinity.site import ServingSite
 from tests.sim.failover.plan import Disk
-from tests.sim.runner import RunResult, Simulation
+from tests.sim.runner import Simulation
 from tests.sim.scheduler import SimulationFailure
 
 STEP_S: Final = 0.5
-CLIENTS: Final = 8
 BACKEND_HOSTS: Final = 3
 CONVERGENCE_S_MAX: Final = 90.0
 Fault = Iterator[float]
@@ -25,19 +25,18 @@ Fault = Iterator[float]
 
 class AffinityScenario(Simulation):
     subject_pattern = re.compile(r"\bclient\d+\b")
+    client_count = 8
 
     def __init__(self, seed: int, *, verbose: bool = False) -> None:
         super().__init__(seed, verbose=verbose)
         random = self._random = Random(f"affinity {seed}")
-        self._ttl_s = random.choice((12, 18, 600))
-        fleet = self._fleet = Fleet(self.scheduler, random.choice((1, 2)))
-        for site in range(len(fleet.sites)):
-            has_dead_node = random.random() < 0.5
-            for _ in range(3 if len(fleet.sites) == 1 else 2):
-                (options,) = random.choices([{"mirror": True}, {"mirror": False}, {"bytes_max": 1}], (5, 4, 1))
-                fleet.add_balancer(site, ttl=self._ttl_s, **options).network.has_dead_node = has_dead_node
-        self._oracle = ClientOracle(fleet, CLIENTS, self._ttl_s)
-        self._homes = [random.choice(fleet.balancers) for _ in range(CLIENTS)]
+        fleet = self._fleet = self._create_fleet(random)
+        self._oracle = ClientOracle(fleet, self.client_count, self._ttl_s)
+        self._homes = [random.choice(fleet.balancers) for _ in range(self.client_count)]
+        self._connectivity = self._oracle.connectivity
+        self._roaming_share = 0.5
+        """The probability that a request arrives at a random load balancer."""
+        self._release_share = 0.1
         self._serials = itertools.count(10)
         self._hosts = [f"10.0.0.{number + 1}" for number in range(BACKEND_HOSTS)]
         """The backend hosts that get new clients."""
@@ -46,9 +45,21 @@ class AffinityScenario(Simulation):
         self._is_site_at_risk = False
         """Whether a site is yet to return with an older disk, which may hold a full table."""
 
+    def _create_fleet(self, random: Random) -> Fleet:
+        self._ttl_s = random.choice((12, 18, 600))
+        fleet = Fleet(self.scheduler, random.choice((1, 2)))
+        kinds = [{"mirror": True}, {"is_agent": True}, {"mirror": False}, {"bytes_max": 1}]
+        for site in range(len(fleet.sites)):
+            has_dead_node = random.random() < 0.5
+            for _ in range(3 if len(fleet.sites) == 1 else 2):
+                (options,) = random.choices(kinds, (4, 1, 4, 1))
+                fleet.add_balancer(site, ttl=self._ttl_s, **options).network.has_dead_node = has_dead_node
+        return fleet
+
     def describe(self) -> list[str]:
         return [f"ttl {self._ttl_s} s"] + [
-            f"{lb.name}: {lb.site.name}, mirror {lb.affinity.is_mirroring}, dead node {lb.network.has_dead_node}"
+            f"{lb.name}: {lb.site.name}, mirror {lb.affinity.is_mirroring}, agent {lb.state_store is not None}, "
+            f"dead node {lb.network.has_dead_node}"
             for lb in self._fleet.balancers
             if hasattr(lb, "affinity")
         ]
@@ -64,8 +75,7 @@ class AffinityScenario(Simulation):
             self._run_faults()
             self._check_agreement()
 
-    def _run_faults(self) -> None:
-        random = self._random
+    def _select_faults(self) -> Iterable[Fault]:
         kinds = [
             (self._restart_balancer, 0.5),
             (self._restart_balancer, 0.2),
@@ -77,7 +87,10 @@ class AffinityScenario(Simulation):
             (self._fill_table, 0.25),
             (self._lose_site, 0.5),
         ]
-        due_s = {kind(): self.scheduler.now + random.uniform(1, 6) for kind, share in kinds if random.random() < share}
+        return (kind() for kind, share in kinds if self._random.random() < share)
+
+    def _run_faults(self) -> None:
+        due_s = {fault: self.scheduler.now + self._random.uniform(1, 6) for fault in self._select_faults()}
         while due_s:
             for fault in [fault for fault, at_s in due_s.items() if at_s <= self.scheduler.now]:
                 if (delay_s := next(fault, None)) is None:
@@ -90,7 +103,7 @@ class AffinityScenario(Simulation):
 
     def _check_agreement(self) -> None:
         deadline_s = self.scheduler.now + CONVERGENCE_S_MAX
-        while self._oracle.calm_s < 0:
+        while self._connectivity.calm_s < 0:
             if self.scheduler.now > deadline_s:
                 raise SimulationFailure(f"[link unhealthy] {[site.link_alerts() for site in self._fleet.sites]}")
             if self._random.random() < 0.5:
@@ -107,18 +120,18 @@ class AffinityScenario(Simulation):
                 raise SimulationFailure(f"[diverged] client{client.number}: {backends}")
 
     def _settle(self) -> None:
-        for _ in range(round(3 * HOP_S / STEP_S) + 1):
+        for _ in range(round(AGREEMENT_S / STEP_S) + 1):
             self._step()
 
     def _step(self) -> None:
         self._fleet.run(STEP_S)
         for site in self._fleet.sites:
             # A deletion has no effect on flows that were still crossing a link, so these can fill the table again.
-            if not self._oracle.is_full and site.has_fillers():
-                self._oracle.is_full = True
+            if not self._connectivity.is_full and site.has_fillers():
+                self._connectivity.is_full = True
                 self._oracle.observe()
                 site.free_table()
-                self._oracle.is_full = False
+                self._connectivity.is_full = False
         self._oracle.observe()
 
     def _record(self, event: str, subject: str = "") -> None:
@@ -134,42 +147,51 @@ class AffinityScenario(Simulation):
     def _send_random_request(self) -> None:
         random = self._random
         client = random.choice(self._oracle.clients)
-        if random.random() < 0.5:
+        if random.random() < self._roaming_share:
             self._homes[client.number] = random.choice(self._fleet.balancers)
         balancer = self._homes[client.number]
         self._visit(client, balancer)
-        if random.random() < 0.1:
+        if random.random() < self._release_share:
             self._release(client, balancer)
 
     def _release(self, client: ClientState, balancer: Balancer) -> None:
+        called_s = self.scheduler.now
         balancer.release(client.number)
         self.scheduler.record_trace(f"{balancer.name}: released client{client.number}")
-        self._oracle.on_change(client, balancer, None)
+        self._oracle.on_release(client, balancer, called_s)
 
-    def _visit(self, client: ClientState, balancer: Balancer) -> str:
-        choice = self._choose()
+    def _visit(self, client: ClientState, balancer: Balancer, choice: str | None = None) -> str:
+        choice = choice or self._choose()
+        called_s = self.scheduler.now
         backend = balancer.assign(client.number, choice)
         self.scheduler.record_trace(
             f"{balancer.name}: client{client.number} > {backend}{' (new)' * (backend == choice)}"
         )
-        self._oracle.on_lookup(client, balancer, backend, choice)
+        self._oracle.on_lookup(client, balancer, backend, choice, called_s)
         while backend.partition(":")[0] in self._failed_hosts:
-            backend = balancer.reassign(client.number, backend, self._choose())
+            choice = self._choose()
+            called_s = self.scheduler.now
+            backend = balancer.reassign(client.number, backend, choice)
             self.scheduler.record_trace(f"{balancer.name}: moved client{client.number} > {backend}")
-            self._oracle.on_change(client, balancer, backend)
+            self._oracle.on_move(client, balancer, backend, choice, called_s)
         return backend
 
     # --- faults
 
     def _restart_balancer(self) -> Fault:
         yield self._random.choice((0, 4))
-        balancer = self._random.choice(self._fleet.balancers)
+        self._restart(self._random.choice(self._fleet.balancers))
+
+    def _restart(self, balancer: Balancer) -> None:
         is_graceful = self._random.random() < 0.5
-        self._record("balancer restart" if is_graceful else "balancer crash", balancer.name)
+        program = "balancer" if balancer.state_store is None else "agent"
+        self._record(f"{program} {'restart' if is_graceful else 'crash'}", balancer.name)
         self._oracle.on_balancer_stopped(balancer, is_graceful=is_graceful)
         balancer.stop(is_graceful=is_graceful)
-        balancer.start()
+        is_ready = balancer.start()
         self._oracle.observe()
+        if is_ready and balancer.state_store is None and not self._connectivity.is_in_service(balancer.site):
+            raise SimulationFailure(f"[ready early] {balancer.name} is ready before {balancer.site.name} has caught up")
         self._visit(self._random.choice(self._oracle.clients), balancer)
 
     def _cut_balancer(self) -> Fault:
@@ -220,11 +242,11 @@ class AffinityScenario(Simulation):
         while not balancer.site.is_serving:
             yield STEP_S
         self._record("full table", balancer.name)
-        self._oracle.is_full = True
+        self._connectivity.is_full = True
         balancer.site.fill_table()
         yield 1
         for number in range(2 * BATCH_RECORDS):
-            balancer.assign(CLIENTS + number, self._choose())
+            balancer.assign(self.client_count + number, self._choose())
         client = self._random.choice(self._oracle.clients)
         self._visit(client, balancer)
         self._release(client, balancer)
@@ -237,7 +259,7 @@ class AffinityScenario(Simulation):
         for site in self._fleet.sites:
             site.free_table()
         self.scheduler.record_trace("the table has space")
-        self._oracle.is_full = False
+        self._connectivity.is_full = False
 
     def _lose_site(self) -> Fault:
         site = self._random.choice(self._fleet.sites)
@@ -248,18 +270,16 @@ class AffinityScenario(Simulation):
         self.scheduler.record_trace(f"{site.name} is saved")
         self._visit(self._oracle.clients[0], self._random.choice(self._fleet.balancers))  # usually a new client
         yield self._random.choice((1, 4))
-        self._record(f"site lost, disk {disk}", site.name)
         lost_index = site.log_index
-        self._fleet.crash_site(site)
-        if disk is not Disk.UNCHANGED:
-            self._oracle.on_data_lost(site, None if disk is Disk.EMPTY else saved_s)
+        self._crash_site(site, disk, saved_s)
         yield self._random.choice((0, 2))
         # Other writers may take the new log past the positions of the mirrors before these reconnect.
         self._fleet.restart_site(site, disk, self._random.choice((0, lost_index, lost_index)))
         self.scheduler.record_trace(f"{site.name} is back")
         self._is_site_at_risk = False
 
-
-def run(seed: int, *, verbose: bool = False) -> RunResult:
-    """Runs the scenario of one seed. Raises `SimulationFailure` if an invariant is violated."""
-    return AffinityScenario(seed, verbose=verbose).run()
+    def _crash_site(self, site: ServingSite, disk: Disk, saved_s: float) -> None:
+        self._record(f"site lost, disk {disk}", site.name)
+        self._fleet.crash_site(site)
+        if disk is not Disk.UNCHANGED:
+            self._oracle.on_data_lost(site, None if disk is Disk.EMPTY else saved_s)

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from collections.abc import Awaitable, Callable
+from functools import lru_cache, partial
+from typing import Any, Final, NamedTuple, TypeVar
 from unittest import mock
 
+from rocinante.client.affinity.stored import parse_stored
 from rocinante.flows import FlowRecord
+from rocinante.formats.datacenter_links import LinkState
+from rocinante.pb.v1.link_pb2 import PullRequest
 from rocinante.server.api.grpc import call as grpc_call
 from rocinante.server.api.grpc.cluster import ClusterService
 from rocinante.server.api.grpc.flow import FlowService
@@ -15,11 +19,17 @@ from rocinante.server.api.grpc.futures import FutureBridge
 from rocinante.server.api.grpc.metrics import GrpcServerMetrics
 from rocinante.server.api.grpc.router import GrpcRouter
 from rocinante.server.auth.policy_store import PolicyStore
+from rocinante.server.node.node import Node
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
-from tests.sim.failover.plan import FLOWS_MAX
+from tests.sim.cluster.host import Host
+from tests.sim.cluster.wan import PULL_PATH, Wan, WanStream
+from tests.sim.failover.plan import FLOWS_MAX, Plan
 from tests.sim.failover.site import Site
+from tests.sim.scheduler import EPOCH_NS, Scheduler
 
 T = TypeVar("T")
+_LAG_TOLERANCE_S: Final = 2.0
+_SLOW_ORIGIN_DELAY_S: Final = 4.0
 _FILLERS: Final = [FlowRecord(f"tcp 203.0.113.1:{1000 + number} > 203.0.113.2:9") for number in range(FLOWS_MAX)]
 
 
@@ -29,13 +39,34 @@ class _InlineResources(grpc_call.GrpcSharedResources):
         return work(*arguments)
 
 
+class SiteRecord(NamedTuple):
+    """A flow's record, with times on the scheduler's clock."""
+
+    backend: str
+    updated_s: float
+    deadline_s: float
+
+
+@lru_cache(maxsize=256)
+def _parse_record(key: bytes, value: bytes) -> SiteRecord:
+    stored = parse_stored("", key, value)
+    assert stored is not None
+    epoch_s = EPOCH_NS / 1e9
+    return SiteRecord(str(stored.backend), stored.updated_ms / 1000 - epoch_s, stored.deadline_ms / 1000 - epoch_s)
+
+
 class ServingSite(Site):
-    is_reachable = True
-    _router: GrpcRouter | None = None
+    def __init__(self, scheduler: Scheduler, wan: Wan, name: str, plan: Plan, node_count: int) -> None:
+        super().__init__(scheduler, wan, name, plan, node_count)
+        self.node_count = node_count
+        self.is_reachable = True
+        self.slow_origin = ""
+        """The site whose flows this one sends only after a delay, as if there were many."""
+        self._routers: dict[Host, GrpcRouter] = {}
 
     @property
     def is_serving(self) -> bool:
-        return self._host.up and self._host.is_leader
+        return self._host.is_leader and 2 * sum(host.up for host in self._hosts) > self.node_count
 
     @property
     def accepts_claims(self) -> bool:
@@ -46,22 +77,52 @@ class ServingSite(Site):
     def log_index(self) -> int:
         return self._host.node.state.position.index
 
-    def start(self) -> None:
-        self._router = None
-        super().start()
+    def has_caught_up(self, since_s: float) -> bool:
+        """Returns whether every link is live, and has delivered what its source had written at `since_s`."""
+        lag_ms_max = (self._scheduler.now - since_s + _LAG_TOLERANCE_S) * 1000
+        links = self.links() if self._host.config.datacenters else ()
+        return all(link.state is LinkState.LIVE and link.lag_ms <= lag_ms_max for link in links)
 
-    def serve(self, call: Any, request: bytes) -> asyncio.Task[None]:
-        """Starts to serve a `TransportCall`."""
+    def find_record(self, key: bytes) -> SiteRecord | None:
+        value = self.get_flows([key]).get(key)
+        return None if value is None else _parse_record(key, value)
+
+    def start(self) -> None:
+        stopped = [host for host in self._hosts if not host.up]
+        super().start()
+        for host in stopped:
+            self._routers.pop(host, None)
+            if host.config.datacenters:
+                host.serve_link = partial(self._serve_link, host.serve_link)
+
+    async def _serve_link(self, serve: Callable[[WanStream], Awaitable[None]], stream: WanStream) -> None:
+        if self.slow_origin and stream.path == PULL_PATH:
+            request = await stream.requests.peek()
+            if isinstance(request, bytes) and PullRequest.FromString(request).origin == self.slow_origin:
+                stream.responses.stall_after_next_s = _SLOW_ORIGIN_DELAY_S
+        await serve(stream)
+
+    def crash_node(self, node: int) -> None:
+        host = self._hosts[node]
+        self._scheduler.run_now(host, "crash", host.crash)
+
+    def accepts_connections(self, node: int) -> bool:
+        return self.is_reachable and (self.is_serving if self.node_count == 1 else self._hosts[node].up)
+
+    def serve(self, node: int, call: Any, request: bytes) -> asyncio.Task[None]:
+        """Starts to serve a `TransportCall` on one node."""
+        host = self._hosts[node]
 
         async def dispatch() -> None:
-            router = self._router = self._router or self._create_router()
+            router = self._routers[host] = self._routers.get(host) or self._create_router(host.node)
             await router.dispatch(router.routes[call.path], call, request)
 
-        return self._host.loop.create_task(dispatch())
+        return host.loop.create_task(dispatch())
 
     def discard_event_history(self) -> None:
         """Makes disconnected watchers fall behind, as heavy traffic would."""
-        self._host.node.replica.watch_hub.reset(self.log_index)
+        for host in self._hosts:
+            host.node.replica.watch_hub.reset(host.node.state.position.index)
 
     def fill_table(self) -> None:
         """Fills the flow table with the flows of another service."""
@@ -75,9 +136,8 @@ class ServingSite(Site):
     def free_table(self) -> None:
         self.delete_flows([record.key for record in _FILLERS])
 
-    def _create_router(self) -> GrpcRouter:
+    def _create_router(self, node: Node) -> GrpcRouter:
         loop = asyncio.get_running_loop()
-        node = self._host.node
         leader = grpc_call.LeaderStatusCache(node, loop.time)
         with mock.patch.object(grpc_call, "EagerExecutor", dict):  # starts no threads
             shared = _InlineResources(node, FutureBridge(loop), leader, GrpcServerMetrics(), PolicyStore())

@@ -2,34 +2,47 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
-from tests.sim.affinity.scenario import run
+from tests.sim.affinity.oracle import BOUND_LOOKUPS
+from tests.sim.affinity.suite import UNCHECKED_SHARE_MAX, get_unchecked_share, run
 from tests.sim.failover.plan import Disk
-from tests.sim.runner import run_seeds
+from tests.sim.runner import RunResult, run_seeds
 
 pytestmark = pytest.mark.slow
 
 MUTANT_SEEDS = (1, 8, 26, 76, 11, 21, 31, 58, 88, 71, 104)
-"""At least two of these find each mutant in tests/mutation/mutants_affinity.py."""
-REGRESSION_SEEDS = (95, 570, 1013, 1368, 2410, 2996)
+"""These find each mutant in tests/mutation/mutants_affinity.py."""
+REGRESSION_SEEDS = (95, 174, 202, 232, 570, 1013, 1368, 2410, 2996, 100004)
 SEEDS = (*MUTANT_SEEDS, *REGRESSION_SEEDS, *range(2, 8))
+OUTAGE_SEEDS = (3, 7, 11, 13, 15, 49, 121, 191, 359, 411)
 EVENTS = (
+    "agent crash",
+    "agent restart",
     "backend drained",
     "backend failure",
     "balancer crash",
     "balancer cut off",
     "balancer restart",
     "full table",
+    "new session on the same backend",
+    "outage longer than the TTL",
     "partition",
+    "quorum lost",
     "stream gap",
+    *(f"return, link {link}" for link in ("late", "slow", "staggered", "down")),
     *(f"site lost, disk {disk}" for disk in Disk),
 )
 
 
 def test_clients_keep_their_backends() -> None:
-    total = run_seeds(run, SEEDS, repeat_seeds=SEEDS[-2:], failures_max=1)
-    assert not total.failures, "\n".join(total.failures.values())
+    total = RunResult()
+    for scenario, seeds in (("mixed", SEEDS), ("outage", OUTAGE_SEEDS)):
+        total.add(run_seeds(partial(run, scenario=scenario), seeds, repeat_seeds=seeds[-2:], failures_max=1))
+        assert not total.failures, "\n".join((f"--scenario {scenario}", *total.failures.values()))
     assert [event for event in EVENTS if not total.counts[f"event: {event}"]] == []
-    checked = [total.counts["checked: with mirror"], total.counts["checked: without mirror"]]
-    assert min(checked) > total.counts["lookups"] / 5, "the documented limits must not excuse most lookups"
+    bound = [total.counts[f"{BOUND_LOOKUPS}, {mode} mirror"] for mode in ("with", "without")]
+    assert min(bound) > total.counts["lookups"] / 5, "the documented limits must not excuse most lookups"
+    assert get_unchecked_share(total) < UNCHECKED_SHARE_MAX

@@ -1,4 +1,4 @@
-"""Replaces the client's gRPC connections. A site's one node has three addresses, which the client takes for members."""
+"""Replaces the client's gRPC connections. A site has three addresses, even if they all lead to one node."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.sim.scheduler import Scheduler
 
 _MEMBERS: Final = [cluster_pb2.Member(address=f"192.0.2.{201 + n}", port=35001, leader=not n) for n in range(3)]
 ENDPOINTS: Final = [f"{member.address}:{member.port}" for member in _MEMBERS]
-"""The first is the leader's."""
+"""The client takes the first for the leader's."""
 
 
 class SimCall(RecordingCall):
@@ -38,6 +38,7 @@ class SimCall(RecordingCall):
 
     def __init__(self, transport: SimTransport, method: ClientMethod[Any, Any], metadata: Any, delay_s: float) -> None:
         super().__init__(method.path, metadata, None)
+        self.node: int
         self.task: asyncio.Task[None]
         self._transport = transport
         self._method = method
@@ -113,7 +114,8 @@ class SimTransport:
         self.router.record_leader(ENDPOINTS[0])
         if method is MEMBERS:
             return cluster_pb2.MembersResponse(members=_MEMBERS)
-        call = self._start(method, request, attempt.ref.metadata() if attempt.ref else (), self.response_delay_s)
+        metadata = attempt.ref.metadata() if attempt.ref else ()
+        call = self._start(attempt.endpoint, method, request, metadata, self.response_delay_s)
         try:
             return call.__next__(attempt.timeout_s)
         finally:
@@ -134,7 +136,7 @@ class SimTransport:
         request = copy(request)
         for name in self.ignored_watch_fields:
             request.ClearField(name)
-        return self._start(method, request, metadata, self._stream_delay_s)
+        return self._start(endpoint, method, request, metadata, self._stream_delay_s)
 
     def is_reachable(self, endpoint: str, timeout_s: float) -> bool:
         try:
@@ -152,14 +154,20 @@ class SimTransport:
 
     def _connect(self, endpoint: str, timeout_s: float) -> None:
         is_dead = self.has_dead_node and endpoint == ENDPOINTS[-1]
-        if is_dead or self.is_cut or not (self._site.is_serving and self._site.is_reachable):
+        if is_dead or self.is_cut or not self._site.accepts_connections(self._find_node(endpoint)):
             if is_dead or self.is_cut:
                 sleep(min(timeout_s, CLIENT_CONNECT_TIMEOUT_S))
             raise AttemptFailed(Unavailable("cannot connect"), RetryAction.TRY_OTHER_NODE, node_down=True)
 
-    def _start(self, method: ClientMethod[Any, Any], request: Any, metadata: Any, delay_s: float) -> SimCall:
+    def _find_node(self, endpoint: str) -> int:
+        return ENDPOINTS.index(endpoint) % self._site.node_count
+
+    def _start(
+        self, endpoint: str, method: ClientMethod[Any, Any], request: Any, metadata: Any, delay_s: float
+    ) -> SimCall:
         self.requests[method.path.rpartition("/")[2]] += 1
         call = SimCall(self, method, metadata, delay_s)
-        call.task = self._site.serve(call, request.SerializeToString())
+        call.node = self._find_node(endpoint)
+        call.task = self._site.serve(call.node, call, request.SerializeToString())
         self.calls.append(call)
         return call

@@ -90,6 +90,8 @@ class StreamPipe:
         self._reader: asyncio.Future[None] | None = None
         self._writer: asyncio.Future[None] | None = None
         self._abort_status: StreamStatus | None = None
+        self.stall_after_next_s = 0.0
+        """Time for which nothing is delivered after the next message."""
         self.reverse: StreamPipe | None = None
         """The opposite direction, which closes when this one does."""
 
@@ -113,6 +115,8 @@ class StreamPipe:
         # Preserve order, as TCP does.
         self._last_delivery_at = max(self._last_delivery_at, self._scheduler.now + self._wan.delay())
         self._scheduler.schedule(self._last_delivery_at - self._scheduler.now, None, "stream", self._deliver_next)
+        self._last_delivery_at += self.stall_after_next_s
+        self.stall_after_next_s = 0.0
 
     def _deliver_next(self) -> None:
         if self._wan.is_partitioned(self._source, self._target):
@@ -129,11 +133,15 @@ class StreamPipe:
         if self._reader is not None and not self._reader.done():
             self._reader.set_result(None)
 
-    async def read(self) -> bytes | StreamStatus:
+    async def peek(self) -> bytes | StreamStatus:
+        """Waits for the next item, and returns it without consuming it."""
         while not self._received:
             self._reader = self._target.loop.create_future()
             await self._reader
-        if isinstance(self._received[0], StreamStatus):
+        return self._received[0]
+
+    async def read(self) -> bytes | StreamStatus:
+        if isinstance(await self.peek(), StreamStatus):
             return self._received[0]  # keep the status, so that later reads return it too
         self._scheduler.schedule(self._wan.delay(), self._source, "stream", self._wake_writer)
         return self._received.popleft()

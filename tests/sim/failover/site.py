@@ -1,4 +1,4 @@
-"""A datacenter with one real node, accessed only through the operations that are available to clients and operators."""
+"""A datacenter of real nodes, accessed only through the operations that are available to clients and operators."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from rocinante.stick_tables import TYPES, Column, KeyType, StickEntry, StickTabl
 from rocinante.stick_tables.batch import decode_stick_columns, encode_entries
 from tests.sim.cluster.disk import SimStorage
 from tests.sim.cluster.host import Host
-from tests.sim.cluster.network import Network
+from tests.sim.cluster.network import Network, NetworkRates
 from tests.sim.cluster.params import HostLatencies
 from tests.sim.cluster.restore import RESTORE_SKIP, create_backup
 from tests.sim.cluster.wan import Wan
@@ -49,6 +49,7 @@ KEY_PREFIX: Final = "shared/"
 STICK_TABLE: Final = StickTable("sessions", KeyType.INT, 4, 0, (Column(TYPES[4]),))
 TIMERS: Final = TimerOptions(tick_ms=250, heartbeat_ms=250, election_ms=1_000)
 LATENCIES: Final = HostLatencies(disk_max=0.002, apply_max=0.0005, apply_queue_probability=0.0)
+LAN: Final = NetworkRates(delay_min=0.0002, delay_max=0.001, loss=0.0, duplication=0.0, in_order=True)
 REQUEST_TIMEOUT_S: Final = 10.0
 CONFIRM_TIMEOUT_S: Final = 3.0
 POLL_S: Final = 0.004
@@ -69,14 +70,15 @@ def _make_stub_oracle() -> Any:
     )
 
 
-def _make_node_config(name: str) -> NodeConfig:
-    return NodeConfig(name, f"10.{name.removeprefix('dc')}.0.1", 35001, 8001)
+def _make_node_config(name: str, number: int = 1) -> NodeConfig:
+    node_name = name if number == 1 else f"{name}-{number}"
+    return NodeConfig(node_name, f"10.{name.removeprefix('dc')}.0.{number}", 35001, 8001)
 
 
-def _make_cluster_config(name: str, plan: Plan, link_options: dict[str, Any]) -> ClusterConfig:
+def _make_cluster_config(name: str, plan: Plan, node_count: int, link_options: dict[str, Any]) -> ClusterConfig:
     config = ClusterConfig(
         name="failover",
-        controllers=(_make_node_config(name),),
+        controllers=tuple(_make_node_config(name, number + 1) for number in range(node_count)),
         datacenter=name,
         datacenters=tuple(
             DatacenterConfig(other, (_make_node_config(other).endpoint,)) for other in plan.sites if other != name
@@ -105,21 +107,33 @@ class FakeRequestContext:
 
 class Site:
     """One simulated datacenter. A write runs the simulation until the node responds, and raises an error if it is
-    rejected."""
+    rejected. Only a site with one node can be crashed as a whole, or get another disk."""
 
-    def __init__(self, scheduler: Scheduler, wan: Wan, name: str, plan: Plan, **link_options: int) -> None:
+    def __init__(
+        self, scheduler: Scheduler, wan: Wan, name: str, plan: Plan, node_count: int = 1, **link_options: int
+    ) -> None:
         self.name, self._scheduler = name, scheduler
-        config = _make_cluster_config(name, plan, link_options)
-        host = self._host = Host(
-            scheduler, Network(scheduler), _make_stub_oracle(), config, config.controllers[0], LATENCIES
-        )
-        host.deps = replace(host.deps, create_state=StateMachine)
-        host.wan, host.clock_rate = wan, 1.0
-        host.wall_offset_ns += plan.clock_offsets_s[name] * 1_000_000_000
-        host.storage = self._create_empty_disk()
-        wan.hosts[host.node_config.endpoint] = host
+        config = _make_cluster_config(name, plan, node_count, link_options)
+        network = Network(scheduler)
+        network.rates = LAN
+        oracle = _make_stub_oracle()
+        self._hosts = [Host(scheduler, network, oracle, config, node, LATENCIES) for node in config.controllers]
+        for host in self._hosts:
+            host.deps = replace(host.deps, create_state=StateMachine)
+            host.wan, host.clock_rate = wan, 1.0
+            host.wall_offset_ns += plan.clock_offsets_s[name] * 1_000_000_000
+            host.storage = self._create_empty_disk()
+            wan.hosts[host.node_config.endpoint] = host
         self._disk_copy: SimStorage
         self._backup = b""
+
+    @property
+    def _host(self) -> Host:
+        """The leader, or else the first node."""
+        for host in self._hosts[1:]:
+            if host.is_leader:
+                return host
+        return self._hosts[0]
 
     # --- operator actions
 
@@ -134,7 +148,8 @@ class Site:
         return self._host.is_leader and self._host.node.state.links.tracks_changes
 
     def start(self) -> None:
-        self._host.start()
+        for host in self._hosts:
+            host.restart()
 
     def crash(self) -> None:
         self._scheduler.run_now(self._host, "crash", self._host.crash)

@@ -1,0 +1,30 @@
+"""The saved state of an affinity agent, which outlives its simulated process."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from rocinante.client.affinity.stored import StoredAssignment
+
+
+class MemoryStateStore:
+    """Implements `AffinityStateStore`."""
+
+    def __init__(self) -> None:
+        self._writes: dict[bytes, bytes | None] = {}
+        self._records: dict[bytes, StoredAssignment | None] = {}
+
+    def load_writes(self) -> Iterable[tuple[bytes, bytes]]:
+        return [(key, data) for key, data in self._writes.items() if data is not None]
+
+    def save_write(self, key: bytes, data: bytes | None) -> None:
+        self._writes[key] = data
+
+    def save_records(self, changes: Iterable[tuple[bytes, StoredAssignment | None]]) -> None:
+        self._records.update(changes)
+
+    def replace_records(self, records: Iterable[StoredAssignment]) -> None:
+        self._records = {record.key: record for record in records}
+
+    def find_record(self, key: bytes) -> StoredAssignment | None:
+        return self._records.get(key)
