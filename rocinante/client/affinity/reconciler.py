@@ -15,7 +15,7 @@ from rocinante.client.affinity.assignment import ChangeCause, ChangeNotice, Conf
 from rocinante.client.affinity.events import Event, On
 from rocinante.client.affinity.lifetimes import DEADLINE_TOLERANCE_S
 from rocinante.client.affinity.observations import classify_absence, classify_record, is_outdated, looks_revived
-from rocinante.client.affinity.requests import BatchResponse, QueuedRelease, WriteKind
+from rocinante.client.affinity.requests import BatchResponse, QueuedRelease, QueuedWrite, WriteKind
 from rocinante.client.affinity.states import (
     BackendWrite,
     Confirmed,
@@ -90,18 +90,20 @@ class AssignmentReconciler:
                         assignment.notice = ChangeNotice(index, ChangeCause.DELETION)
                         self._process_notice(assignment)
 
-    def on_written(self, response: BatchResponse, kind: WriteKind, *, may_create: bool) -> None:
+    def on_written(
+        self, writes: Sequence[QueuedWrite], response: BatchResponse, kind: WriteKind, *, may_create: bool
+    ) -> None:
         """Applies the response to claims, moves or write-backs."""
         table = self.table
         now_s = self._now_s()
         index = response.log_index
         with table.lock:
-            for assignment, stored, applied in response.outcomes():
+            for (assignment, sent), stored, applied in zip(writes, response.records, response.applied, strict=True):
                 state = assignment.state
                 if stored is not None and applied:
                     self._datacenter = stored.origin
-                    table.counters["write_backs"] += isinstance(state, Restoring)
-                table.counters["claims"] += stored is not None and not isinstance(state, Moving)
+                    table.counters["write_backs"] += isinstance(sent, Restoring)
+                table.counters["claims"] += stored is not None and not isinstance(sent, Moving)
                 if not table.is_current(assignment):
                     self._on_obsolete_write(assignment, stored if applied else None, index)
                 elif not isinstance(state, BackendWrite):  # the mirror was faster

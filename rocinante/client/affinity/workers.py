@@ -242,7 +242,7 @@ class AffinityWorkers:
                 return
             create = False
             response = self._requests.write(group, kind, create=False)
-        self._reconciler.on_written(response, kind, may_create=create)
+        self._reconciler.on_written(group, response, kind, may_create=create)
 
     # --- `affinity-renew` thread
 
