@@ -1,4 +1,4 @@
-"""Mutants that make a client lose its backend. Each is a fault of 0.5.0, which the affinity simulation must find."""
+"""Mutants that make a client lose its backend. The affinity simulation or a scripted situation must find each."""
 
 from __future__ import annotations
 
@@ -11,6 +11,12 @@ _SIMULATION: Final = "tests/sim/affinity/test_affinity.py::test_clients_keep_the
 
 def _affinity_mutant(name: str, *patches: tuple[str, str, str]) -> Mutant:
     return agent_mutant("affinity", f"affinity: {name}", "found here", *patches, script=_SIMULATION)
+
+
+def _situation_mutant(name: str, module: str, old: str, new: str, test: str) -> Mutant:
+    patch = (f"client/affinity/{module}.py", old, new)
+    script = f"tests/sim/affinity/test_situations.py::{test}"
+    return agent_mutant("affinity", f"affinity rule: {name}", "found here", patch, script=script)
 
 
 AFFINITY: Final = (
@@ -39,5 +45,89 @@ AFFINITY: Final = (
             "if assignment.awaits_space or (self._rejected and not isinstance(assignment.state, Claim)):",
         ),
         ("client/affinity/write_queue.py", "last=not assignment.state.known_ms", "last=True"),
+    ),
+    _situation_mutant(
+        "a retry sends a delayed write without its time",
+        "requests",
+        "raise WriteDelayedError",
+        "pass",
+        "test_delayed_writes_spare_later_sessions_on_same_backend",
+    ),
+    _situation_mutant(
+        "a decision is dated by an unchecked clock",
+        "requests",
+        "if not self._cluster_time.is_observed:",
+        "if False:",
+        "test_delayed_move_is_dropped_after_later_release",
+    ),
+    _situation_mutant(
+        "a guess outranks an assignment that has not arrived",
+        "requests",
+        "guessed=True",
+        "guessed=False",
+        "test_returning_datacenter_moves_no_client",
+    ),
+    _situation_mutant(
+        "a delayed release counts from its arrival",
+        "requests",
+        "request.decisions.add(decided_ms=decided_ms, known_ms=release.known_ms)",
+        "pass",
+        "test_returning_datacenter_moves_no_client",
+    ),
+    _situation_mutant(
+        "a balancer is ready before the links",
+        "view",
+        "await_links = True",
+        "await_links = False",
+        "test_returning_datacenter_moves_no_client",
+    ),
+    _situation_mutant(
+        "a refused write is retried",
+        "reconciler",
+        "may_create and response.are_decisions_checked",
+        "False",
+        "test_delayed_move_is_dropped_after_later_release",
+    ),
+    _situation_mutant(
+        "an expiry is taken for a release",
+        "view",
+        " or change.is_expired",
+        "",
+        "test_flow_with_records_in_two_datacenters_survives_expiry_in_use",
+    ),
+    _situation_mutant(
+        "a shortened lifetime is ignored",
+        "reconciler",
+        " and not is_shortened",
+        "",
+        "test_affinity_notices_shortened_lifetime",
+    ),
+    _situation_mutant(
+        "idle balancers probe with writes",
+        "workers",
+        "partial(self._requests.read, [target])",
+        "partial(self._requests.probe, target)",
+        "test_idle_degraded_affinity_writes_nothing_while_responses_are_slow",
+    ),
+    _situation_mutant(
+        "a saved record revives a released session",
+        "table",
+        "ChangeNotice(0, ChangeCause.GAP)",
+        "ChangeNotice(0, ChangeCause.EXPIRY)",
+        "test_saved_record_neither_overrides_cluster_nor_revives_session",
+    ),
+    _situation_mutant(
+        "use during an outage is not saved",
+        "table",
+        "self._saved_writes.on_used(assignment, now_s)",
+        "pass",
+        "test_sessions_in_use_survive_restart_after_outage_longer_than_ttl",
+    ),
+    _situation_mutant(
+        "a guess loses to a released record from a backup",
+        "reconciler",
+        "includes(stored)",
+        "covers(stored, now_s)",
+        "test_guess_after_release_replaces_record_from_backup",
     ),
 )

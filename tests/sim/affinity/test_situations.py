@@ -6,14 +6,17 @@ import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from rocinante.client.affinity.requests import AffinityRequests
 from rocinante.client.affinity.stored import parse_stored
 from rocinante.errors import ResourceExhausted, Unavailable
 from rocinante.flows import FlowRecord
 from tests.integration.client.affinity_helpers import A, B, C
 from tests.sim.affinity.fleet import Balancer, Fleet, client_flow
+from tests.sim.affinity.process import sleep
 from tests.sim.failover.plan import Disk
 from tests.sim.scheduler import Scheduler, activate_scheduler
 
@@ -315,3 +318,251 @@ def test_release_during_outage_outlasts_write_back_by_another_balancer(fleet: Fl
     second.set_cut(False)
     fleet.run(6)
     assert known(second, 3) == [stored(fleet, client) for client in range(3)] == [None, A, A]
+
+
+# --- delayed writes
+
+
+@BOTH_MODES
+@pytest.mark.parametrize("clock_error_ms", [0, 3_600_000])
+def test_delayed_writes_spare_later_sessions_on_same_backend(fleet: Fleet, mirror: bool, clock_error_ms: int) -> None:
+    other = start(fleet)
+    balancer = fleet.add_balancer(mirror=mirror)
+    balancer.clock_error_ms = clock_error_ms
+    for client in range(4):
+        other.assign(client, A)
+    balancer.start()
+    balancer.set_cut(True)
+    for client in (0, 1):
+        balancer.reassign(client, A, B)
+    for client in (2, 3):
+        balancer.release(client)
+    fleet.run(0.5)
+    for client in (0, 2):
+        other.release(client)
+        other.assign(client, A)
+    balancer.network.blocks_streams = True
+    balancer.set_cut(False)
+    fleet.run(5)
+    assert [stored(fleet, client) for client in range(4)] == [A, B, A, None]
+    assert (known(balancer, 2), balancer.affinity.stats.pending) == ([A, B], 0)
+
+
+@BOTH_MODES
+@pytest.mark.parametrize("link_delay_s", [4, 40], ids=["late link", "link later than the wait"])
+def test_returning_datacenter_moves_no_client(linked: Fleet, mirror: bool, link_delay_s: int) -> None:
+    balancer, remote = (start(linked, site, mirror=mirror) for site in range(2))
+    for client in range(2):
+        balancer.assign(client, A)
+    linked.run(1)
+    linked.crash_site(linked.sites[0])
+    linked.run(1)
+    remote.assign(3, C)
+    linked.run(1)
+    balancer.reassign(0, A, B)
+    balancer.release(1)
+    assert [balancer.assign(client, B) for client in (2, 3)] == [B, B]
+    linked.run(1)
+    remote.reassign(0, A, C)
+    remote.release(1)
+    assert [remote.assign(client, C) for client in (1, 2)] == [C, C]
+    linked.set_partitioned(True)
+    linked.restart_site(linked.sites[0], Disk.UNCHANGED)
+    assert not linked.add_balancer(mirror=mirror).start()
+    linked.run(link_delay_s)
+    linked.set_partitioned(False)
+    linked.run(15)
+    assert known(remote, 4) == [balancer.assign(client, A) for client in range(4)] == [C] * 4
+    assert not remote.conflicts
+
+
+@BOTH_MODES
+def test_guess_after_release_replaces_record_from_backup(fleet: Fleet, mirror: bool) -> None:
+    balancer = start(fleet, mirror=mirror)
+    balancer.assign(0, A)
+    fleet.run(1)
+    fleet.sites[0].save(Disk.BACKUP)
+    balancer.reassign(0, A, B)
+    balancer.network.blocks_streams = True
+    fleet.crash_site(fleet.sites[0])
+    balancer.release(0)
+    assert balancer.assign(0, C) == C
+    fleet.restart_site(fleet.sites[0], Disk.BACKUP)
+    fleet.run(5)
+    assert (stored(fleet, 0), known(balancer, 1)) == (C, [C])
+
+
+def test_delayed_move_is_dropped_after_later_release(linked: Fleet) -> None:
+    other = start(linked)
+    other.assign(0, A)
+    balancer = linked.add_balancer()
+    balancer.clock_error_ms = 3_600_000  # no response has corrected it before the move
+    assert balancer.start()
+    balancer.set_cut(True)
+    balancer.reassign(0, A, B)
+    other.release(0)
+    balancer.set_cut(False)
+    linked.run(5)
+    assert (stored(linked, 0), known(balancer, 1), balancer.affinity.stats.pending) == (None, [None], 0)
+
+
+@BOTH_MODES
+def test_flow_with_records_in_two_datacenters_survives_expiry_in_use(linked: Fleet, mirror: bool) -> None:
+    balancer = start(linked, ttl=4, mirror=mirror)
+    start(linked, 1).assign(0, A)
+    linked.run(1)
+    balancer.reassign(0, A, B)
+    with mock.patch.object(AffinityRequests, "renew", side_effect=Unavailable("no renewals")):
+        deadline_s = linked.scheduler.now + 10
+        while not balancer.affinity.stats.write_backs:
+            assert linked.scheduler.now < deadline_s
+            linked.run(0.5)
+            assert known(balancer, 1) == [B]
+    linked.run(1)
+    assert stored(linked, 0, 1) == B
+
+
+@BOTH_MODES
+def test_affinity_notices_shortened_lifetime(fleet: Fleet, mirror: bool) -> None:
+    balancer, other = (start(fleet, mirror=mirror) for _ in range(2))
+    balancer.assign(0, A)
+    fleet.run(1)
+    fleet.sites[0].put_flows([FlowRecord(client_flow(0), backend=A, deadline_ms=fleet.scheduler.wall_ms() + 1000)])
+    fleet.run(3)
+    assert other.assign(0, B) == balancer.assign(0, C)
+
+
+def test_idle_degraded_affinity_writes_nothing_while_responses_are_slow(fleet: Fleet) -> None:
+    balancer = start(fleet)
+    balancer.network.response_delay_s = 0.6
+    balancer.assign(0, A)
+    fleet.run(5)
+    balancer.network.requests.clear()
+    fleet.run(20)
+    assert balancer.network.requests["Update"] == 0
+    assert balancer.network.requests["Get"] <= 20
+
+
+def test_idle_degraded_affinity_backs_off_while_only_writes_are_slow(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    probe = AffinityRequests.probe
+    monkeypatch.setattr(AffinityRequests, "probe", lambda *arguments: (probe(*arguments), sleep(0.6)))
+    balancer = start(fleet)
+    balancer.network.response_delay_s = 0.6
+    balancer.assign(0, A)
+    fleet.run(3)
+    balancer.network.response_delay_s = 0.001
+    balancer.network.requests.clear()
+    fleet.run(40)
+    assert 3 <= balancer.network.requests["Update"] <= 9
+
+
+# --- an agent's saved state
+
+
+def restart(agent: Balancer) -> None:
+    agent.stop()
+    agent.start()
+
+
+def saved_writes(agent: Balancer) -> dict[bytes, bytes]:
+    assert agent.state_store is not None
+    return dict(agent.state_store.load_writes())
+
+
+def test_agent_killed_during_outage_resumes_sessions_and_writes(fleet: Fleet) -> None:
+    other = start(fleet)
+    other.assign(0, A)
+    agent = start(fleet, is_agent=True)
+    other.assign(1, A)
+    for client in range(2, 7):
+        agent.assign(client, A)
+    assert not saved_writes(agent)
+    agent.set_cut(True)
+    agent.reassign(2, A, B)
+    for client in (3, 4, 5):
+        agent.release(client)
+    assert [agent.assign(client, B) for client in (4, 7, 8)] == [B] * 3
+    fleet.run(1)
+    other.release(5)
+    assert [other.assign(5, A), other.assign(8, C)] == [A, C]
+    restart(agent)
+    assert [agent.affinity.peek(client_flow(client)) for client in (1, 2, 3)] == [A, B, None]
+    assert [agent.assign(client, C) for client in (0, 1, 2, 4, 6, 7)] == [A, A, B, B, A, B]
+    agent.set_cut(False)
+    fleet.run(6)
+    assert known(agent, 9) == [stored(fleet, client) for client in range(9)] == [A, A, B, None, B, A, A, B, C]
+    assert not saved_writes(agent)
+
+
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_saved_record_neither_overrides_cluster_nor_revives_session(fleet: Fleet, is_reachable: bool) -> None:
+    other, agent = start(fleet), start(fleet, is_agent=True)
+    for client in range(2):
+        agent.assign(client, A)
+    agent.stop()
+    other.reassign(0, A, B)
+    other.release(1)
+    agent.network.blocks_streams = True
+    agent.set_cut(not is_reachable)
+    assert not agent.start()
+    assert [agent.assign(client, C) for client in range(2)] == ([B, C] if is_reachable else [A, A])
+    agent.set_cut(False)
+    agent.network.blocks_streams = False
+    fleet.run(8)
+    assert known(agent, 2) == [stored(fleet, 0), stored(fleet, 1)] == [B, C if is_reachable else None]
+
+
+def test_sessions_in_use_survive_restart_after_outage_longer_than_ttl(fleet: Fleet) -> None:
+    agent = start(fleet, is_agent=True, ttl=8)
+    for client in (0, 2):
+        agent.assign(client, A)
+    agent.set_cut(True)
+    for client in (1, 3):
+        agent.assign(client, B)
+    for _ in range(20):
+        fleet.run(1)
+        assert known(agent, 2) == [A, B]
+    agent.set_cut(False)
+    restart(agent)
+    fleet.run(2)
+    assert [stored(fleet, client) for client in range(4)] == [A, B, None, None]
+    assert not saved_writes(agent)
+
+
+def test_agent_drops_damaged_and_expired_writes(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "rocinante.client.affinity")
+    agent = start(fleet, is_agent=True, ttl=4)
+    agent.set_cut(True)
+    agent.assign(0, A)
+    agent.stop()
+    (valid,) = saved_writes(agent).values()
+    damaged = [
+        b"",
+        b"\xff",
+        b"[]",
+        valid[:-1],
+        valid.replace(b'"version":1', b'"version":2'),
+        valid.replace(b"10.", b"x"),
+    ]
+    for client, data in enumerate(damaged, 1):
+        agent.state_store.save_write(client_flow(client).key(), data)
+    agent.state_store.save_write(b"key", valid)
+    fleet.run(6)
+    agent.start()
+    assert (agent.affinity.stats.flows, saved_writes(agent)) == (0, {})
+    assert "dropped 7 saved writes that are damaged" in caplog.text
+    assert "dropped 1 saved writes whose flows have expired" in caplog.text
+
+
+def test_flushed_agent_closes_without_waiting_for_cluster(fleet: Fleet) -> None:
+    agent = start(fleet, is_agent=True)
+    agent.set_cut(True)
+    agent.assign(0, A)
+    agent.process.call(lambda: agent.affinity.flush(0.2))
+    agent.assign(1, B)
+    started_s = fleet.scheduler.now
+    agent.stop(is_graceful=True)
+    assert fleet.scheduler.now - started_s < 0.05
+    assert len(saved_writes(agent)) == 2
