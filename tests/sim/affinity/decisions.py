@@ -50,7 +50,7 @@ class Decision:
     has_expired: bool = False
     """Whether the record may have expired at a site, which leaves room for any other assignment."""
     is_undone: bool = False
-    """Whether a loss of data may have undone this release."""
+    """Whether a loss of data or an expiry may have undone this release."""
     awaits_repetition: bool = False
     """Whether this release was made during a repair, so that a write-back undoes it until it is repeated."""
     retired_s: float = math.inf

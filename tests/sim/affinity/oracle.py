@@ -127,6 +127,9 @@ class ClientOracle:
             self._discard_saved_records(client)
         for decision in client.decisions:
             decision.awaits_repetition &= self._is_repairing
+            is_queued_release = decision.is_queued and decision.backend is None and not decision.is_undone
+            if is_queued_release and any(other.has_expired for other in decision.replaces):
+                self._undo_release(client, decision, "released after the record expired")
             if self.connectivity.may_write(decision.balancer):
                 decision.is_queued = False
             elif decision.is_queued:
