@@ -7,7 +7,7 @@ from typing import Final
 from rocinante.client.affinity.assignment import ChangeCause, FlowAssignment
 from rocinante.client.affinity.clock import ClusterTimeEstimate
 from rocinante.client.affinity.events import On
-from rocinante.client.affinity.states import Moving, Releasing, Restoring, State
+from rocinante.client.affinity.states import Confirmed, Moving, Releasing, Restoring, State
 from rocinante.client.affinity.stored import StoredAssignment
 
 _EXPIRED_RAISE_MS_MAX: Final = 10
@@ -31,14 +31,19 @@ def classify_absence(cause: ChangeCause, *, is_past_deadline: bool, has_mirror: 
     return On.EXPIRED if cause is ChangeCause.EXPIRY or is_past_deadline or not has_mirror else On.VANISHED
 
 
-def is_outdated(assignment: FlowAssignment, stored: StoredAssignment | None, index: int, now_s: float) -> bool:
+def is_outdated(
+    assignment: FlowAssignment, stored: StoredAssignment | None, index: int, now_s: float, *, has_mirror: bool
+) -> bool:
     """Returns whether to discard the result of a read or a renewal.
 
     It can come from a restored cluster before the stream has noticed the restore. It must not erase what this process
-    will have to write back, so an earlier decision counts only once the stream has reported a change."""
-    if (notice := assignment.notice) is not None:
-        return index < max(assignment.index, notice.log_index)
+    will have to write back, so an earlier decision counts only once the stream has reported a later change."""
     state = assignment.state
+    if (notice := assignment.notice) is not None:
+        is_covered = notice.cause is ChangeCause.UNSPECIFIED and notice.log_index <= assignment.index
+        is_own_write = is_covered and isinstance(state, Confirmed) and not has_mirror
+        if not is_own_write:
+            return index < max(assignment.index, notice.log_index)
     is_earlier = stored is not None and stored.updated_ms < state.known_ms and stored.backend != state.backend
     return index < assignment.index or (is_earlier and now_s < assignment.expires_s)
 

@@ -153,7 +153,7 @@ class AssignmentReconciler:
                 return
             for assignment, stored, _ in response.outcomes():
                 is_readable = isinstance(assignment.state, Readable) and table.is_current(assignment)
-                if not is_readable or is_outdated(assignment, stored, index, now_s):
+                if not is_readable or is_outdated(assignment, stored, index, now_s, has_mirror=table.has_mirror):
                     continue
                 event = self._classify(assignment, stored, now_s)
                 if is_read:  # a retried write returns its first result with a later index, so it proves less
