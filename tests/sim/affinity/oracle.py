@@ -79,7 +79,13 @@ class ClientOracle:
 
     def list_permitted(self, client: ClientState, balancer: Balancer) -> list[Decision]:
         visible = [decision for decision in client.decisions if self._may_know(balancer, decision)]
-        return select_permitted(visible, [decision for decision in visible if self._knows(balancer, decision)])
+        permitted = select_permitted(visible, [decision for decision in visible if self._knows(balancer, decision)])
+        if not (self.connectivity.has_space or balancer.affinity.is_mirroring):
+            # Only the response to a claim shows another claim, and a rejected one is repeated when there is space.
+            held = [decision for decision in visible if self._holds(decision, balancer)]
+            rejected = [each for each in select_permitted(held, held) if each.backend and not each.is_confirmed]
+            permitted += [each for each in rejected if each not in permitted]
+        return permitted
 
     def _is_agreed(self, client: ClientState) -> bool:
         return min(self.connectivity.calm_s, self._scheduler.now - client.changed_s) >= AGREEMENT_S
