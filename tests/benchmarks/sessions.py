@@ -8,9 +8,9 @@ The agent is then restarted with many sessions, while clients measure their slow
 from __future__ import annotations
 
 import argparse
-import http.client
 import random
 import re
+import socket
 import statistics
 import subprocess
 import tempfile
@@ -19,7 +19,7 @@ import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -118,11 +118,15 @@ def store_sessions(client: Client, ports: Sequence[int], count: int) -> dict[str
 
 
 def use_all_sessions(agent: Agent, sessions: Mapping[str, str]) -> None:
-    with closing(http.client.HTTPConnection("127.0.0.1", agent.port)) as connection:
-        for key, backend in sessions.items():
-            connection.request("GET", "/route/web", headers={"Cookie": f"sid={key}"})
-            with connection.getresponse() as response:
-                assert response.headers["X-Affinity-Backend"] == backend
+    items = list(sessions.items())
+    with socket.create_connection(("127.0.0.1", agent.port)) as connection, connection.makefile() as responses:
+        backends = (line.split()[1] for line in responses if line.startswith("X-Affinity-Backend"))
+        for start in range(0, len(items), 100):
+            keys, expected = zip(*items[start : start + 100], strict=True)
+            connection.sendall(
+                "".join(f"GET /route/web HTTP/1.1\r\nCookie: sid={key}\r\n\r\n" for key in keys).encode()
+            )
+            assert tuple(islice(backends, len(keys))) == expected
 
 
 def measure_restart(proxy: Proxy, agent: Agent, sessions: Mapping[str, str]) -> float:

@@ -141,7 +141,7 @@ def test_second_agent_cannot_share_the_directory(database, tmp_path):
 
 def test_replacing_records_keeps_concurrent_changes_and_other_services(database):
     def make_record(number, port):
-        batch = encode_batch([FlowRecord(session_flow("web", str(number)), backend=f"10.0.0.5:{port}")])
+        (batch,) = encode_batch([FlowRecord(session_flow("web", str(number)), backend=f"10.0.0.5:{port}")])
         ((key, value),) = iter_pairs(batch, validate_batch(batch, records_max=1, bytes_max=len(batch)))
         return parse_stored("dc1", key, value)
 
