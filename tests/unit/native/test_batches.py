@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import cast
 
 import numpy as np
@@ -21,7 +22,9 @@ from rocinante.flows.timeouts import TIMEOUT_NAMES, TimeoutTable
 from rocinante.server.api.handlers.context import RequestContext
 from rocinante.server.api.handlers.flows import build_put_body
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
-from rocinante.tables.flow_commands import encode_put
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
+from rocinante.tables.explicit_deadlines import ALL_EXPLICIT
+from rocinante.tables.flow_commands import encode_deadline_sources, encode_put
 from tests.support.native_backends import compare_backends
 from tests.unit.flows.random_batches import random_batch
 from tests.unit.flows.strategies import flow_records
@@ -71,12 +74,17 @@ class FakeRequestContext:
 
     principal, datacenter = UNRESTRICTED_PRINCIPAL, "dc1"
     timeouts = TimeoutTable(dict.fromkeys(TIMEOUT_NAMES, 60))
+    state = SimpleNamespace(cluster_version=LATEST_CLUSTER_VERSION)
 
     def __init__(self) -> None:
         self.node = self
 
     def prepare_flows(self, batch: bytes) -> Buffer:
         return self.timeouts.fill_times_any_encoding(batch, 1_000, records_max=65_536, bytes_max=1 << 23)
+
+
+def encode_explicit_put(batch: bytes) -> bytes:
+    return encode_deadline_sources(ALL_EXPLICIT) + encode_put("dc1", batch)
 
 
 @given(flows=st.lists(flow_records(), min_size=1, max_size=4), has_times=st.booleans(), data=st.data())
@@ -86,7 +94,7 @@ def test_complete_batch_is_accepted_unchanged(flows: list[FlowRecord], has_times
     with_times = [replace(flow, deadline_ms=flow.deadline_ms or 5, updated_ms=flow.updated_ms or 4) for flow in flows]
     for batch in encode_batch(with_times if has_times else flows):
         accepted = compare_backends(lambda batch=batch: build_put_body(ctx, batch, "dc1", "batch"))
-        assert not (has_times and native.compiled.is_valid_fixed(batch)) or accepted == (encode_put("dc1", batch), 0)
+        assert not (has_times and native.compiled.is_valid_fixed(batch)) or accepted == (encode_explicit_put(batch), 0)
         mutated = bytearray(batch)
         for offset in data.draw(st.lists(st.integers(0, len(batch) - 1), max_size=2)):
             mutated[offset] ^= 1 << data.draw(st.integers(0, 7))
@@ -152,4 +160,4 @@ def test_mapped_flows_are_stored_as_ipv4() -> None:
     mapped = build_fixed_width_batch(to_mapped_keys(keys), widen_values(values))
     assert compare_backends(
         lambda: build_put_body(cast("RequestContext", FakeRequestContext()), mapped, "dc1", "batch")
-    ) == (encode_put("dc1", batch), 0)
+    ) == (encode_explicit_put(batch), 0)

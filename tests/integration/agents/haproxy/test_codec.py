@@ -269,6 +269,8 @@ class FakeWatch:
     def __init__(self, *changes: StickChange) -> None:
         self._changes, self._closed = changes, threading.Event()
         self.close = self._closed.set
+        self.stream = SimpleNamespace(monitor_lag=lambda *_: SimpleNamespace(problem=""))
+        self._lag_probe = None
 
     def __iter__(self) -> Iterator[StickChange]:
         yield from self._changes
