@@ -19,7 +19,8 @@ SERVICE_ADDRESS: Final = "10.99.77.7"
 FIRST_CLIENT_ADDRESS: Final = 0x6400_0000
 FIRST_PORT: Final = 443
 BACKEND: Final = Backend(bytes((10, 0, 0, 5)), 8443)
-TTL_MS: Final = 600_000
+TTL_MS: Final = 900_000
+"""The lifetime that an affinity with the default TTL writes. It would renew a shorter one at its first lookup."""
 TIMEOUT_S: Final = 60.0
 _DATA: Final = 0
 _HEADERS: Final = 1

@@ -101,7 +101,7 @@ def test_generator_sends_requests_of_real_affinity(
         target.client.flows.delete([make_flow(1)])
         with (
             Client(real.endpoint, discover=False) as client,
-            client.flows.affinity(ttl=400, timeout_s=30, **options) as affinity,  # records live for 600 s
+            client.flows.affinity(timeout_s=30, **options) as affinity,
         ):
             assert affinity.wait(30)
             affinity.get_or_assign(make_flow(1), lambda: BACKEND)
