@@ -551,6 +551,7 @@ def set_time(ctx: RestContext) -> JsonObject:
 )
 def finalize_upgrade(ctx: RestContext) -> JsonObject:
     """Finalizes a held upgrade, after which the nodes cannot be rolled back. Send it to the leader."""
+    ctx.timeout_s()  # rejects an invalid timeout even if nothing is left to do
     return {"cluster_version": ctx.run_synchronously(cluster.finalize_upgrade(ctx))}
 
 
