@@ -193,7 +193,7 @@ class MonitoredWatch(Generic[C]):
         self._monitor = monitor_watch_lag(watch)
 
     def __iter__(self) -> Iterator[C]:
-        return self._watch
+        return iter(self._watch)
 
     @property
     def problem(self) -> str:
