@@ -11,6 +11,12 @@ PROTOCOL_VERSION_NEWEST: Final = PROTOCOL_VERSION + 6
 """The newest peer protocol version that a node accepts. Nodes of the next release send nothing that this one cannot
 understand, but later releases may. At cluster version N, nodes use protocol N + 1
 (`server/node/consensus/cluster_version.py`), so releases that do not support that cluster version reject it."""
+LATEST_VERSION_FEATURES: Final = (
+    "keeping explicit lifetimes in state updates",
+    "rejecting outdated writes of balancers",
+    "telling expiries from releases across links",
+)
+"""The features of the latest cluster version, which are inactive while an upgrade is held."""
 DATA_FORMAT: Final = 9
 """The newest data directory format that a node can open."""
 DATA_FORMAT_OLDEST: Final = 2

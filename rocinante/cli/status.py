@@ -40,6 +40,7 @@ from rocinante.formats.dataclass_convert import dataclass_to_dict
 from rocinante.formats.health import HealthLevel, event_to_json
 from rocinante.identity import format_id
 from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S, LOG_LINES_MAX
+from rocinante.version import LATEST_VERSION_FEATURES
 
 if TYPE_CHECKING:
     from rocinante.client import Client, PeerStatus, Status
@@ -188,7 +189,10 @@ def _print_status_table(first_status: Status, nodes: dict[str, Status | None]) -
     )
     print_health_summary(_select_best_health_status(first_status, nodes))
     if held := next((node for node in nodes.values() if node is not None and node.upgrade_held), None):
-        print_lines(f"Upgrade held at cluster version {held.rules}: roll back, or run `rocinante upgrade finalize`")
+        print_lines(
+            f"Upgrade held at cluster version {held.rules}: roll back, or run `rocinante upgrade finalize`",
+            f"  Inactive until then: {'; '.join(LATEST_VERSION_FEATURES)}",
+        )
     for node_status in nodes.values():
         # Older versions report no health summary to include these alarms.
         if node_status is not None and node_status.headline is None:

@@ -157,6 +157,7 @@ def test_one_follower_holds_upgrade_until_all_members_can_finalize(tmp_path: Pat
         assert_stays_held(cluster)
         status = run_cli("status", "-c", cluster.endpoint(1)).stdout
         assert f"Upgrade held at cluster version {HELD}: roll back, or run `rocinante upgrade finalize`" in status
+        assert "Inactive until then: keeping explicit lifetimes" in status
         assert get_metrics(cluster, 1).items() >= {"upgrade_held": 1, "cluster_version": HELD}.items()
 
         assert cluster.stop(2) == 0
