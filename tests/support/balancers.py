@@ -9,7 +9,9 @@ from rocinante.formats.agents import BALANCER_KIND, AgentView
 from rocinante.pb.v1.cluster_pb2 import TellAgentRequest
 
 
-def make_report(number: int, *, ends: bool = False, **fields: Any) -> TellAgentRequest:
+def make_report(
+    number: int, *, ends: bool = False, ends_with_connection: bool = False, **fields: Any
+) -> TellAgentRequest:
     """Returns the report of a ready balancer "web" that has been running on the host `lbNUMBER` for a day."""
     defaults = {
         "name": "web",
@@ -18,4 +20,6 @@ def make_report(number: int, *, ends: bool = False, **fields: Any) -> TellAgentR
         "up_ms": 86_400_000,
         "about": "flows in use: 0",
     }
-    return build_agent_report(AgentView(BALANCER_KIND, instance=number, **(defaults | fields)), ends=ends)
+    request = build_agent_report(AgentView(BALANCER_KIND, instance=number, **(defaults | fields)), ends=ends)
+    request.ends_with_connection = ends_with_connection
+    return request

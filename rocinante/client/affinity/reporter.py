@@ -61,6 +61,8 @@ class AffinityReporter:
         self._pid = os.getpid()
         self._place = f"pid {self._pid}"
         self._get_program_problem: Callable[[], str] = str
+        self._ends_with_connection = True
+        """Whether SIGTERM may end the process without a last report, because an affinity has no signal handler."""
         self._instance = secrets.randbits(64) or 1
         self._started_s = time.monotonic()
         self._conflict_samples: deque[tuple[float, int]] = deque()
@@ -73,7 +75,9 @@ class AffinityReporter:
         self._thread.start()
 
     def describe_program(self, name: str, get_problem: Callable[[], str]) -> None:
-        """Names the program that owns the affinity. `get_problem` is called on the reporter's thread."""
+        """Names the program that owns the affinity. It must close the affinity on SIGTERM, because any other exit
+        counts as a crash. `get_problem` is called on the reporter's thread."""
+        self._ends_with_connection = False
         self._place = f"{name}, pid {self._pid}"
         self._get_program_problem = get_problem
 
@@ -101,6 +105,7 @@ class AffinityReporter:
         """Tries each node until one accepts the report. Returns False if all reject it, because they run 0.5.0 or the
         token may not write."""
         request = build_agent_report(self._build_view(), ends=ends)
+        request.ends_with_connection = self._ends_with_connection
         router = self._connection.router
         tried: list[str] = []
         rejections = 0

@@ -268,14 +268,16 @@ class Agent(_message.Message):
     def __init__(self, instance: _Optional[int] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., place: _Optional[str] = ..., version: _Optional[str] = ..., ready: _Optional[bool] = ..., problem: _Optional[str] = ..., about: _Optional[str] = ..., coverage: _Optional[float] = ..., waiting: _Optional[int] = ..., lag_ms: _Optional[int] = ..., up_ms: _Optional[int] = ..., heard_ms: _Optional[int] = ..., name: _Optional[str] = ..., claims: _Optional[int] = ..., fallbacks: _Optional[int] = ..., conflicts: _Optional[int] = ..., recent_conflicts: _Optional[int] = ...) -> None: ...
 
 class TellAgentRequest(_message.Message):
-    __slots__ = ("agent", "ends", "balancer")
+    __slots__ = ("agent", "ends", "balancer", "ends_with_connection")
     AGENT_FIELD_NUMBER: _ClassVar[int]
     ENDS_FIELD_NUMBER: _ClassVar[int]
     BALANCER_FIELD_NUMBER: _ClassVar[int]
+    ENDS_WITH_CONNECTION_FIELD_NUMBER: _ClassVar[int]
     agent: Agent
     ends: bool
     balancer: Agent
-    def __init__(self, agent: _Optional[_Union[Agent, _Mapping]] = ..., ends: _Optional[bool] = ..., balancer: _Optional[_Union[Agent, _Mapping]] = ...) -> None: ...
+    ends_with_connection: bool
+    def __init__(self, agent: _Optional[_Union[Agent, _Mapping]] = ..., ends: _Optional[bool] = ..., balancer: _Optional[_Union[Agent, _Mapping]] = ..., ends_with_connection: _Optional[bool] = ...) -> None: ...
 
 class BalancerRelay(_message.Message):
     __slots__ = ("sequence", "reports", "ages_ms")

@@ -6,8 +6,8 @@ the reports to its peers in one batch per second (`NodeInfo.balancers`). Every n
 A balancer that stops reporting is listed as silent, unless that is no evidence of a fault:
 
 - It closed. Its entry remains as a tombstone, because an earlier report may still arrive through another node.
-- Its host closed the connection of its last report, so the process has ended. An affinity has no signal handler that
-  could report a SIGTERM. If the process still runs, its next report lists it again.
+- It has no signal handler that could report a SIGTERM (`ends_with_connection`), and its host closed the connection of
+  its last report. If the process still runs, its next report lists it again.
 - A new process with its name started on its host after its last report. Each new process replaces only one.
 - This node missed a batch since its last report, which may have said that it closed."""
 
@@ -49,7 +49,7 @@ class _Entry:
     may_have_closed: bool = False
     has_replaced_another: bool = False
     direct_report: _DirectReport | None = None
-    """Set if the balancer sent its last report to this node."""
+    """Set if the balancer ends with its connection, and sent its last report to this node."""
 
     @property
     def started_s(self) -> float:
@@ -90,7 +90,8 @@ class BalancerRegistry:
         `has_exited` returns whether the balancer has closed the connection. It is None if the transport cannot tell."""
         now_s = self._clock()
         with self._lock:
-            self._store(request, now_s, None if request.ends else _DirectReport(request, has_exited))
+            watches_connection = request.ends_with_connection and not request.ends
+            self._store(request, now_s, _DirectReport(request, has_exited) if watches_connection else None)
             self._queue_for_peers(request, now_s)
 
     def _queue_for_peers(self, request: pb.TellAgentRequest, now_s: float) -> None:

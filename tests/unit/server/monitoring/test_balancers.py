@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -147,7 +148,7 @@ def test_invalid_reports_are_rejected(nodes: Nodes) -> None:
 
 
 def test_closed_connection_removes_balancer_until_its_next_report(nodes: Nodes) -> None:
-    nodes.first.record_report(make_report(1, up_ms=1_000), lambda: True)
+    nodes.first.record_report(make_report(1, up_ms=1_000, ends_with_connection=True), lambda: True)
     nodes.advance(1)
     assert nodes.first.list_reports() == nodes.peer.list_reports() == []
     nodes.report(1, up_ms=2_000)
@@ -156,7 +157,16 @@ def test_closed_connection_removes_balancer_until_its_next_report(nodes: Nodes) 
 
 
 def test_silence_raises_no_alert_if_transport_hides_connections(nodes: Nodes) -> None:
-    nodes.first.record_report(make_report(1), None)
+    nodes.first.record_report(make_report(1, ends_with_connection=True), None)
     nodes.advance(20)
     assert len(nodes.peer.list_reports()) == 1
     assert not any(nodes.alerts() for _ in range(60))
+
+
+@pytest.mark.parametrize("has_exited", [lambda: True, None], ids=["builtin", "grpcio"])
+def test_crash_raises_alert_if_balancer_reports_its_exits(nodes: Nodes, has_exited: Callable[[], bool] | None) -> None:
+    """The affinity agent and the balancers of 0.6.0 send a last report on SIGTERM."""
+    nodes.first.record_report(make_report(1), has_exited)
+    nodes.advance(40)
+    assert [view.state for view in nodes.peer.list_reports()] == ["silent"]
+    assert nodes.alerts()
