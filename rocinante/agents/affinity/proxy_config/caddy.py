@@ -27,6 +27,12 @@ _COMMON: Final = ConfigTemplate("""\
 #
 # Caddy runs your basicauth or forward_auth first. To use a service only in a `handle` block, import
 # rocinante_%name:route there, and rocinante_%name:errors in the site block.
+#
+# A site with its own handle_errors imports rocinante_%name:route, and begins its handler like this:
+#
+#     handle_errors {
+#         route {
+#             import rocinante_%name:recover
 
 (rocinante:agent) {
     to %agent
@@ -95,8 +101,8 @@ _SERVICE: Final = ConfigTemplate(r"""
     }
 }
 
-(rocinante_%name:errors) {
-    handle_errors {
+(rocinante_%name:recover) {
+    route {
         @no_agent vars rocinante_step %name:agent
         route @no_agent {
 %without_agent        }
@@ -109,6 +115,12 @@ _SERVICE: Final = ConfigTemplate(r"""
             vars rocinante_operation retry
             import rocinante_%name:attempt
         }
+    }
+}
+
+(rocinante_%name:errors) {
+    handle_errors {
+        import rocinante_%name:recover
     }
 }
 

@@ -45,10 +45,11 @@ def start_generated(
     *,
     options: Sequence[str] = (),
     access: str = "",
+    recipe: str = "",
     tls: Path | None = None,
 ) -> Proxy:
     """Starts a site for one service. `kind` may have the prefix `current-`, `access` is the site's authentication, and
-    `tls` is the path of a certificate and a key, without the suffix."""
+    `tls` is the path of a certificate and a key, without the suffix. `recipe` names another site of the manual."""
     directory, port = site.allocate()
     services = agent.directory / "services.yaml"
     name = kind.removeprefix("current-")
@@ -60,7 +61,7 @@ def start_generated(
         text = generate(services, *arguments, f"--service={service}", f"--bind=127.0.0.1:{port}")
         text = re.sub("# The site's transport_socket.*", _format_envoy_tls(tls) if tls else "", text)
         return site.start_envoy(directory, port, _insert_access(text, access))
-    text = _insert_access(load_recipe("site.conf" if name == "nginx" else "caddy/Caddyfile"), access)
+    text = _insert_access(load_recipe(recipe or ("site.conf" if name == "nginx" else "caddy/Caddyfile")), access)
     text = text.replace("rocinante_web", f"rocinante_{service}").replace(f"/etc/{name}", str(directory))
     if name == "caddy":
         (directory / "rocinante.caddy").write_text(snippets := generate(services, *arguments))

@@ -168,3 +168,15 @@ def test_invalid_file_is_reported_and_services_are_replaced(site: Site, client: 
     agent.reload({"shop": web_service(apps)["web"]})
     assert [agent.call("assign", "ann", service=name).status for name in ("web", "shop")] == [400, 200]
     wait_until(lambda: list_reports() == [("shop", False)], poll_s=0.2)
+
+
+def test_sessions_keep_their_backends_when_service_becomes_learned(site: Site, client: Client) -> None:
+    """The manual recommends this change after the upgrade from 0.6.0."""
+    first, second = site.start_apps(2)
+    agent = site.start_agent(client.endpoints, web_service([first]))
+    keys = [f"key{number}" for number in range(20)]
+    agent.backends(keys)
+    agent.reload(web_service([first, second], learned=True))
+    wait_until(lambda: agent.status()["backends_up"] == 2)
+    responses = [send(agent.port, "/route/web", {"Cookie": f"sid={key}"}) for key in keys]
+    assert {response.headers["X-Affinity-Backend"] for response in responses} == {first.address}

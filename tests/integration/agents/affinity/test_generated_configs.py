@@ -150,6 +150,54 @@ def test_site_stays_closed_and_guesses_only_on_request(site, client, tmp_path, k
     assert "/strict" not in app.paths + private.paths
 
 
+def start_slow_login(pool, app, user, port):
+    """Returns the future response of a login that the backend has received."""
+    app.paths.clear()
+    app.may_continue.clear()
+    login = pool.submit(user.open, port, "/slow-login", "name=ann")
+    wait_until(lambda: "/slow-login" in app.paths)
+    return login
+
+
+@pytest.mark.parametrize("kind", PROXIES)
+def test_session_is_learned_if_agent_crashes_during_login(site, client, kind):
+    (app,) = site.start_apps(1)
+    agent = site.start_agent(client.endpoints, web_service([app], learned=True), is_managed=True)
+    user = Browser()
+    with ThreadPoolExecutor(1) as pool:
+        login = start_slow_login(pool, app, user, start_generated(site, kind, agent).port)
+        agent.kill()
+        app.may_continue.set()
+        agent.start()
+        assert login.result()[:2] == (200, "POST /slow-login 8")
+    assert agent.call("lookup", user.cookies["sid"]).text == f"{app.address}\n"
+
+
+@pytest.mark.parametrize(("kind", "status"), [("nginx", 200), ("envoy", 200), ("caddy", 502)])
+def test_login_is_not_repeated_if_agent_stays_down(site, client, kind, status):
+    (app,) = site.start_apps(1)
+    agent = site.start_agent(client.endpoints, web_service([app], learned=True))
+    port = start_generated(site, kind, agent, options=["--fallback", "--agent-timeout=1"]).port
+    with ThreadPoolExecutor(1) as pool:
+        login = start_slow_login(pool, app, Browser(), port)
+        agent.kill()
+        app.may_continue.set()
+        assert login.result().status == status
+    assert app.paths == ["/slow-login"]
+
+
+@pytest.mark.parametrize("kind", ["caddy", "current-caddy"])
+def test_caddy_site_keeps_its_error_page_and_the_retry(site, client, kind):
+    dead, other = site.start_apps(2)
+    backends = [dead.address, {"address": other.address, "draining": True}]
+    agent = site.start_agent(client.endpoints, web_service([], backends=backends, check=RARE_CHECKS, issued=True))
+    port = start_generated(site, kind, agent, recipe="Caddyfile.errors").port
+    user = Browser()
+    assert user.open(port, "/crash")[:2] == (500, "Please try again later.")
+    dead.stop()
+    assert user.open(port).headers["X-Served-By"] == other.address
+
+
 def test_nginx_accepts_several_services_with_unusual_names(tmp_path):
     services = tmp_path / "services.yaml"
     backends = "['[2001:db8:1111:2222:3333:4444:5555:6666]:65535', 'localhost:1']"

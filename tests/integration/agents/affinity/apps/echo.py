@@ -45,7 +45,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._send_head(200, {"Content-Length": DOWNLOAD_MIB << 20})
             self.wfile.writelines([bytes(1 << 20)] * DOWNLOAD_MIB)
         else:
-            if self.path == "/poll":
+            if self.path in ("/poll", "/slow-login"):
                 self.app.may_continue.wait(TIMEOUT_S)
             body = f"{self.command} {self.path} {size}".encode()
             is_denied = self.path.startswith("/auth") and "Authorization" not in self.headers
@@ -67,7 +67,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_response(status)
         for name, value in (headers | {"X-Served-By": self.app.address, "X-Host": self.headers["Host"]}).items():
             self.send_header(name, value)
-        if self.path in ("/login", "/events", "/download", "/socket"):
+        if self.path in ("/login", "/slow-login", "/events", "/download", "/socket"):
             self.send_header("Set-Cookie", "theme=dark; Expires=Fri, 01 Jan 2100 00:00:00 GMT")
             self.send_header("Set-Cookie", f"sid={secrets.token_hex()}; HttpOnly")
         self.end_headers()
@@ -86,7 +86,7 @@ class App:
         self.paths: list[str] = []
         self.connections: set[socket.socket] = set()
         self.may_continue = threading.Event()
-        """Completes the responses to /events and /poll."""
+        """Completes the responses to /events, /poll and /slow-login."""
         self.start()
 
     def start(self) -> None:
