@@ -18,16 +18,22 @@ from rocinante.tables.rows import SUPERSEDED, RawArray, RowStore
 
 
 def apply_flow_expire(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChangeEvent]]:
-    """Applies a FLOW_EXPIRE command, and notes the expiries that have left a tombstone."""
+    """Applies a FLOW_EXPIRE command, and notes the expiries that a link may send as deletions: those that have left a
+    tombstone, or whose timestamp now hides another origin's record."""
     count, changes = tables.expire(body)
     if not count or not changes[0].removal_times:
         return count, changes
     expiry, *deletions = changes
     keys, updated_ms = _read_ends(expiry)
-    has_tombstone = np.zeros(len(keys), np.bool_)
+    is_recorded = np.zeros(len(keys), np.bool_)
     for _, positions, ended_ms in tables.tombstones.find(keys, max(0, int(updated_ms.min()) - 1), lambda _origin: True):
-        has_tombstone[positions] |= ended_ms == updated_ms[positions]
-    note_expiries(tables, keys[has_tombstone], updated_ms[has_tombstone])
+        is_recorded[positions] |= ended_ms == updated_ms[positions]
+    for store in tables.get_stores():
+        if store.superseded_count and store.key_bytes == keys.dtype.itemsize:
+            rows = store.find(keys)
+            positions = np.flatnonzero(rows >= 0)
+            is_recorded[positions] |= store.get_updated_ms(rows[positions]) == updated_ms[positions]
+    note_expiries(tables, keys[is_recorded], updated_ms[is_recorded])
     return count, [expiry, *(deletion._replace(is_expired=True) for deletion in deletions)]
 
 

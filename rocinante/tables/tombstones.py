@@ -30,6 +30,7 @@ TombstoneLogId = tuple[str, int]
 """Identifier of a tombstone log: (origin, key length)."""
 _EXPIRY_NOTES: Final = "@expired"
 """Replaces the origin in the names of the logs that hold expiry notes (`expiries.py`). No datacenter has this name."""
+_TIMESTAMP_BYTES: Final = 8
 
 
 @cache
@@ -88,13 +89,40 @@ class _TombstoneLog:
         chunk_number, offset = max(self._indexed_position, (self.discarded_chunks, 0))
         for position in range(chunk_number - self.discarded_chunks, len(self.chunks)):
             chunk = self.chunks[position].records
-            records = np.frombuffer(bytes(chunk[offset:]), _get_record_dtype(key_bytes))
+            records = self._parse_records(bytes(chunk[offset:]), key_bytes)
             if records.size:
                 slots = np.empty(len(records), _INDEX_SLOT_DTYPE)
                 slots["last_piece"], slots["updated_ms"] = self.discarded_chunks + position, records["updated_ms"]
                 self._index.put(np.ascontiguousarray(records["key"]), slots.view(f"V{_INDEX_SLOT_DTYPE.itemsize}"))
             self._indexed_position, offset = (self.discarded_chunks + position, len(chunk)), 0
         return self._index
+
+    def _parse_records(self, data: bytes, key_bytes: int) -> RawArray:
+        return np.frombuffer(data, _get_record_dtype(key_bytes))
+
+
+class _ExpiryNoteLog(_TombstoneLog):
+    """The expiry notes of one key length. Several records of a flow can expire, in any order, and each can explain
+    another origin's tombstone. The index therefore has a row for every note, with the timestamp in its key."""
+
+    __slots__ = ()
+
+    def _parse_records(self, data: bytes, key_bytes: int) -> RawArray:
+        records = np.frombuffer(data, _get_record_dtype(key_bytes - _TIMESTAMP_BYTES))
+        indexed = np.zeros(len(records), _get_record_dtype(key_bytes))
+        indexed["key"] = _append_timestamps(records["key"], records["updated_ms"])
+        return indexed
+
+
+def _append_timestamps(keys: RawArray, times: RawArray) -> RawArray:
+    pairs = np.empty(len(keys), [("key", keys.dtype), ("updated_ms", ">u8")])
+    pairs["key"] = keys
+    pairs["updated_ms"] = times
+    return pairs.view(f"V{pairs.itemsize}")
+
+
+def _create_log(name: TombstoneLogId, since: int) -> _TombstoneLog:
+    return _ExpiryNoteLog(since) if name[0] == _EXPIRY_NOTES else _TombstoneLog(since)
 
 
 class TombstonePage(NamedTuple):
@@ -164,12 +192,12 @@ class Tombstones:
             self._append(_EXPIRY_NOTES, keys[is_new], updated_ms[is_new], entry, flow_count)
 
     def mask_expiries(self, keys: RawArray, ended_ms: RawArray) -> Mask:
-        """Returns a mask of the deletions whose timestamp is that of their flow's last expiry note."""
+        """Returns a mask of the deletions whose timestamp is that of an expiry note of their flow."""
         is_expiry = np.zeros(len(keys), np.bool_)
         log = self._logs.get((_EXPIRY_NOTES, keys.dtype.itemsize))
         if log is not None and log.newest_ms >= int(ended_ms.min()):
-            positions, expired_ms = log.find(keys)
-            is_expiry[positions] = expired_ms == ended_ms[positions]
+            positions, _ = log.find(_append_timestamps(keys, ended_ms))
+            is_expiry[positions] = True
         return is_expiry
 
     def _append(self, origin: str, keys: RawArray, times: RawArray, entry: CurrentLogEntry, flow_count: int) -> None:
@@ -178,7 +206,7 @@ class Tombstones:
         if log is None:
             if len(self._logs) >= constants.TOMBSTONE_LOGS_MAX:  # discard all logs rather than guess which are obsolete
                 self._logs, self.since = {}, entry.index
-            log = self._logs[name] = _TombstoneLog(0)
+            log = self._logs[name] = _create_log(name, 0)
         records = np.empty(len(keys), _get_record_dtype(keys.dtype.itemsize))
         records["key"] = keys
         records["updated_ms"] = times
@@ -249,7 +277,7 @@ class Tombstones:
 
     def load(self, name: TombstoneLogId, since: int, chunks: Iterable[tuple[int, bytes]]) -> None:
         """Appends chunks from a snapshot to a tombstone log, after those already loaded. Raises ValueError."""
-        log = self._logs.setdefault(name, _TombstoneLog(since))
+        log = self._logs.setdefault(name, _create_log(name, since))
         for last, records in chunks:
             count, remainder = divmod(len(records), _get_record_dtype(name[1]).itemsize)
             if remainder or not count or log.since != since or last < (log.chunks[-1].last if log.chunks else since):

@@ -128,8 +128,14 @@ LINK_DECISIONS: Final = (
     rule_mutant(
         "E4",
         "a note covers other deletions of its flow",
-        ("tables/tombstones.py", "expired_ms == ended_ms[positions]", "True"),
-        test=f"{_EXPIRY_TESTS}::test_release_of_later_session_is_not_an_expiry",
+        ("tables/tombstones.py", 'pairs["updated_ms"] = times', 'pairs["updated_ms"] = 0'),
+        test=f"{_EXPIRY_TESTS}::test_deletion_between_two_expiries_is_a_release",
+    ),
+    rule_mutant(
+        "E4",
+        "an expiry without a tombstone releases a superseded record",
+        (_EXPIRIES, "if store.superseded_count and", "if False and"),
+        test=f"{_EXPIRY_TESTS}::test_expiry_is_noted_if_it_only_raises_timestamp_of_superseded_record",
     ),
     rule_mutant(
         "E4",

@@ -31,6 +31,14 @@ DELETIONS, _ = encode_link_flow_changes(coalesce_flow_changes(delete_changes(flo
 WITH_NOTE = insert_expiry_notes(DELETIONS, lambda _keys, ended_ms: ended_ms == 20)
 
 
+def encode_deletion(ended_ms):
+    return encode_link_flow_changes(coalesce_flow_changes(delete_changes(flow(1, ended_ms))))[0]
+
+
+def note_all(deletions):
+    return insert_expiry_notes(deletions, lambda _keys, ended_ms: ended_ms > 0)
+
+
 def read_causes(cluster):
     """Returns for each flow that the last entry deleted whether it had expired."""
     deletions = [change for change in cluster.history[-1].flows if change.kind is FlowChangeKind.DELETE]
@@ -49,10 +57,38 @@ def test_imported_deletions_are_split_by_cause_and_relayed_after_restart():
 
 def test_release_of_later_session_is_not_an_expiry():
     cluster = linked_cluster()
-    import_changes(cluster, insert_expiry_notes(DELETIONS, lambda _keys, ended_ms: ended_ms > 0))
+    import_changes(cluster, note_all(DELETIONS))
     put(cluster, "dc2", flow(1, 21))
     import_changes(cluster, delete_changes(flow(1, 25)))
     assert read_causes(cluster) == {FIRST: False}
+
+
+def test_every_expiry_of_flow_stays_noted_in_any_order():
+    cluster = linked_cluster()
+    deletions = [encode_deletion(ended_ms) for ended_ms in (30, 20, 40)]
+    noted = list(map(note_all, deletions))
+    for changes in noted:
+        import_changes(cluster, changes)
+    restarted = StateMachine()
+    restarted.restore(snapshot_chunks(cluster.machine))
+    for machine in (cluster.machine, restarted):
+        assert list(map(machine.add_expiry_notes, deletions)) == noted
+
+
+def test_deletion_between_two_expiries_is_a_release():
+    cluster = linked_cluster()
+    for ended_ms in (20, 40):
+        import_changes(cluster, note_all(encode_deletion(ended_ms)))
+    assert cluster.machine.add_expiry_notes(encode_deletion(30)) == encode_deletion(30)
+
+
+def test_expiry_is_noted_if_it_only_raises_timestamp_of_superseded_record():
+    cluster = linked_cluster()
+    import_changes(cluster, put_changes(flow(1, 10)))
+    for updated_ms, deadline_ms in ((20, 100), (30, 200)):
+        put(cluster, "dc2", flow(1, updated_ms, deadline_ms))
+        expire_flows(cluster, "dc2", deadline_ms)
+    assert cluster.machine.add_expiry_notes(encode_deletion(30)) == note_all(encode_deletion(30))
 
 
 def test_sweep_reports_overdue_records_as_expired():
