@@ -185,7 +185,9 @@ class ResumableStream(Generic[R]):
                 failed = error
             if self.is_closed():
                 return
-            if self._is_moving:
+            # After a rejection, a node that the stream leaves has had its try. Otherwise, moves away from a dead node
+            # could keep the round from ending.
+            if self._is_moving and self._rejection is None:
                 continue
             if time.monotonic() - started_s > _HEALTHY_AFTER_S:
                 backoff = deadline = None
