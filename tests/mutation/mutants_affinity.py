@@ -130,4 +130,11 @@ AFFINITY: Final = (
         "covers(stored, now_s)",
         "test_guess_after_release_replaces_record_from_backup",
     ),
+    _situation_mutant(
+        "a backdated guess loses to the session that its balancer released",
+        "requests",
+        "self._table.recent_releases.get_released_ms(assignment.key)",
+        "0",
+        "test_guess_after_release_outranks_write_back_while_link_is_down",
+    ),
 )

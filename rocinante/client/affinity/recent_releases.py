@@ -35,6 +35,11 @@ class RecentReleases:
         """Forgets the release of a flow that is in use again, even if it got its old record back."""
         self._releases.pop(key, None)
 
+    def get_released_ms(self, key: bytes) -> int:
+        """Returns the timestamp of the record that this process has recently released, or 0."""
+        release = self._releases.get(key)
+        return 0 if release is None else release.updated_ms
+
     def on_progress(self, now_s: float) -> None:
         """Forgets the releases that the stream has had time to deliver to all connected load balancers."""
         if now_s >= self._enforced_until_s:

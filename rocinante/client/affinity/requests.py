@@ -111,7 +111,8 @@ class AffinityRequests:
             return self._update(request, group, records, kind.lifetime_s, before_attempt=self._check_callers_wait)
         if not self._cluster_time.is_observed:  # this host's clock may be wrong
             self.read(group[:1])
-        request.decisions.extend(self._describe_decision(*write) for write in writes)
+        with self._table.lock:
+            request.decisions.extend(self._describe_decision(*write) for write in writes)
         records = [
             FlowRecord(assignment.flow, backend=state.backend, updated_ms=self._get_timestamp_ms(state))
             for assignment, state in writes
@@ -141,7 +142,9 @@ class AffinityRequests:
             decided_ms = _ON_ARRIVAL_MS
         else:  # a use after another process's release starts a new session
             decided_ms = self._cluster_time.to_cluster_ms(assignment.last_used_s)
-        return FlowDecision(decided_ms=decided_ms, known_ms=state.known_ms, guessed=True)
+        # However far a guess is backdated, it must outrank a write-back of the session that this process has ended.
+        known_ms = max(state.known_ms, self._table.recent_releases.get_released_ms(assignment.key))
+        return FlowDecision(decided_ms=decided_ms, known_ms=known_ms, guessed=True)
 
     def _get_timestamp_ms(self, state: BackendWrite) -> int:
         """Returns the timestamp of a delayed write for a cluster that ignores `decisions`."""

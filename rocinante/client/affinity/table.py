@@ -103,6 +103,8 @@ class AssignmentTable:
             with self.lock:
                 self._insert(assignment)
                 self._on_state_changed(assignment, _UNKNOWN, self._now_s())
+                if (release := get_pending_release(assignment.state)) and release.known_ms:
+                    self.recent_releases.add(assignment.key, release.known_ms, self._now_s())
 
     @property
     def has_mirror(self) -> bool:

@@ -10,11 +10,13 @@ from unittest import mock
 
 import pytest
 
+from rocinante.client import constants
 from rocinante.client.affinity.requests import AffinityRequests
 from rocinante.client.affinity.stored import parse_stored
 from rocinante.errors import ResourceExhausted, Unavailable
 from rocinante.flows import FlowRecord
 from tests.integration.client.affinity_helpers import A, B, C
+from tests.sim.affinity.connectivity import LINK_WAIT_S
 from tests.sim.affinity.fleet import Balancer, Fleet, client_flow
 from tests.sim.affinity.process import sleep
 from tests.sim.failover.plan import Disk
@@ -100,6 +102,21 @@ def test_affinity_catches_up_after_gap_in_stream(fleet: Fleet, mirror: bool) -> 
     fleet.run(5)
     assert known(balancer, 3) == [B, None, A]
     assert (stored(fleet, 1), reasons(balancer)) == (None, ["moved"])
+
+
+def test_mirror_reloads_after_gap_although_it_moves_away_from_dead_node(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(constants, "LAG_CHECK_INTERVAL_RANGE_S", (0.1, 0.1))  # a move precedes each connect timeout
+    balancer = start(fleet)
+    balancer.assign(0, A)
+    balancer.set_cut(True)
+    fleet.sites[0].put_flows([FlowRecord(client_flow(0), backend=B)])
+    fleet.sites[0].discard_event_history()
+    balancer.network.has_dead_node = True
+    balancer.set_cut(False)
+    fleet.run(5)
+    assert known(balancer, 1) == [B]
 
 
 @BOTH_MODES
@@ -390,6 +407,24 @@ def test_guess_after_release_replaces_record_from_backup(fleet: Fleet, mirror: b
     fleet.restart_site(fleet.sites[0], Disk.BACKUP)
     fleet.run(5)
     assert (stored(fleet, 0), known(balancer, 1)) == (C, [C])
+
+
+@pytest.mark.parametrize("restarts", [False, True], ids=["running", "restarted"])
+def test_guess_after_release_outranks_write_back_while_link_is_down(linked: Fleet, restarts: bool) -> None:
+    agent, other = start(linked, is_agent=True), start(linked, mirror=False)
+    assert agent.assign(0, A) == other.assign(0, B)
+    other.set_cut(True)
+    linked.crash_site(linked.sites[0])
+    agent.release(0)
+    assert agent.assign(0, C) == C
+    if restarts:
+        restart(agent)
+    linked.set_partitioned(True)
+    linked.restart_site(linked.sites[0], Disk.EMPTY)
+    linked.run(LINK_WAIT_S + 3)
+    other.set_cut(False)
+    linked.run(5)
+    assert [stored(linked, 0), *known(agent, 1), *known(other, 1)] == [C] * 3
 
 
 def test_delayed_move_is_dropped_after_later_release(linked: Fleet) -> None:
