@@ -81,7 +81,9 @@ class Decision:
         return is_later or self in other.yields_to
 
 
-def select_permitted(candidates: Iterable[Decision], known: list[Decision]) -> list[Decision]:
+def select_permitted(
+    candidates: Iterable[Decision], known: list[Decision], *, has_tombstones: bool = True
+) -> list[Decision]:
     """Returns the candidates that a load balancer may follow if it has the `known` decisions."""
     permitted = list(candidates)
     for decision in known:
@@ -94,5 +96,7 @@ def select_permitted(candidates: Iterable[Decision], known: list[Decision]) -> l
         ]
     if any(other.backend is None for other in permitted):
         return permitted  # no record may be left to reject a late claim
-    stored = [decision for decision in known if not decision.has_expired]
+    stored = {decision for decision in known if not decision.has_expired}
+    if not has_tombstones:  # a released record rejects nothing, and a guess that follows it is not stored yet
+        stored = stored.difference(*(decision.find_replaced() for decision in known if decision.backend is None))
     return [other for other in permitted if not any(decision.outranks(other) for decision in stored)]
