@@ -25,6 +25,7 @@ class Connectivity:
         self._disconnected_s = dict.fromkeys(fleet.balancers, -math.inf)
         self._unlinked_s = -math.inf
         self._full_s = -math.inf
+        self._minority_leader_s = dict.fromkeys(fleet.sites, -math.inf)
         self._down_s = dict.fromkeys(fleet.sites, -math.inf)
         """The last times at which each fault was present."""
         self._must_wait: set[ServingSite] = set()
@@ -39,6 +40,8 @@ class Connectivity:
         is_replicating = fleet.is_replicating()
         for site in fleet.sites:
             if not site.is_serving:
+                if site.has_leader:
+                    self._minority_leader_s[site] = now_s
                 self._down_s[site] = now_s
                 self._must_wait.add(site)
                 self._may_wait.add(site)
@@ -89,6 +92,10 @@ class Connectivity:
 
     def may_write(self, balancer: Balancer) -> bool:
         return not balancer.network.is_cut and self.is_in_service(balancer.site)
+
+    def reaches_leader_without_quorum(self, balancer: Balancer, called_s: float) -> bool:
+        """Returns whether a call may have reached a leader that had yet to notice the loss of its quorum."""
+        return not balancer.network.is_cut and self._minority_leader_s[balancer.site] >= called_s
 
     def will_catch_up(self, site: ServingSite) -> bool:
         """Returns whether a site will import the other sites' flows before it accepts its next write."""

@@ -45,6 +45,8 @@ class Decision:
     is_confirmed: bool = False
     is_queued: bool = False
     """Whether the decision cannot have left its load balancer yet."""
+    may_be_logged: bool = False
+    """Whether a leader without a quorum may have appended it. The site then commits it when it returns."""
     yields_to: list[Decision] = field(default_factory=list)
     """The assignments that override this guess by rule 3."""
     has_expired: bool = False

@@ -75,7 +75,8 @@ class ClientOracle:
 
     def _may_know(self, balancer: Balancer, decision: Decision) -> bool:
         is_separated = self.connectivity.is_separated(decision.balancer, balancer, decision.decided_s)
-        return decision.balancer is balancer or not (decision.is_queued or is_separated)
+        is_withheld = decision.is_queued and not decision.may_be_logged
+        return decision.balancer is balancer or not (is_withheld or is_separated)
 
     def list_permitted(self, client: ClientState, balancer: Balancer) -> list[Decision]:
         visible = [decision for decision in client.decisions if self._may_know(balancer, decision)]
@@ -337,6 +338,7 @@ class ClientOracle:
 
     def _decide(self, client: ClientState, decision: Decision) -> Decision:
         decision.is_queued = True
+        decision.may_be_logged = self.connectivity.reaches_leader_without_quorum(decision.balancer, decision.decided_s)
         client.decisions.append(decision)
         client.changed_s = self._scheduler.now
         self._use(client, decision.balancer, decision, decision.decided_s)

@@ -69,6 +69,10 @@ class ServingSite(Site):
         return self._host.is_leader and 2 * sum(host.up for host in self._hosts) > self.node_count
 
     @property
+    def has_leader(self) -> bool:
+        return any(host.up and host.is_leader for host in self._hosts)
+
+    @property
     def accepts_claims(self) -> bool:
         """False for a moment after the start with an empty disk."""
         return self.is_serving and self._host.node.state.cluster_version.number == LATEST_CLUSTER_VERSION.number
