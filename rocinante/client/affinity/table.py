@@ -502,8 +502,9 @@ class AssignmentTable:
         stored = self.find_in_mirror(key)
         if stored is None or self.recent_releases.covers(stored, now_s):
             return None
-        # Most first lookups end here. A new entry has no queue, waiter or saved write for `apply` to update.
-        state = step(_UNKNOWN, Event(On.NEWER, now_s, stored)).state
+        # Most first lookups end here, so the step from Unknown by NEWER is inlined. A new entry has no queue, waiter or
+        # saved write for `apply` to update.
+        state = Confirmed(stored.backend, stored.updated_ms, stored.origin)
         assignment = FlowAssignment(key, stored.is_reversed, state, now_s, state.backend, index=self.stream_index)
         assignment.expires_s = self.cluster_time.to_monotonic_s(stored.deadline_ms)
         assignment.check_s = assignment.expires_s - self.lifetimes.check_before_s

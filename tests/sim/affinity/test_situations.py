@@ -11,8 +11,11 @@ from unittest import mock
 import pytest
 
 from rocinante.client import constants
+from rocinante.client.affinity.events import Event, On
 from rocinante.client.affinity.requests import AffinityRequests
+from rocinante.client.affinity.states import Unknown
 from rocinante.client.affinity.stored import parse_stored
+from rocinante.client.affinity.transitions import step
 from rocinante.errors import ResourceExhausted, Unavailable
 from rocinante.flows import FlowRecord
 from tests.integration.client.affinity_helpers import A, B, C
@@ -128,6 +131,27 @@ def test_affinity_adopts_flow_that_expired_and_was_claimed_anew(fleet: Fleet, mi
     fleet.run(0.1)
     assert first.assign(0, C) == winner
     assert mirror or winner == B  # a mirror holds the record until the leader removes it
+
+
+@BOTH_MODES
+def test_lookup_of_known_flow_takes_no_lock_even_during_outage(fleet: Fleet, mirror: bool) -> None:
+    balancer = start(fleet, mirror=mirror)
+    for client in range(2):
+        balancer.assign(client, A)
+    balancer.set_cut(True)
+    balancer.reassign(1, A, B)
+    balancer.assign(2, C)
+    with mock.patch.object(balancer.affinity._table, "lock", None):
+        assert known(balancer, 3) == [A, B, C]
+
+
+def test_first_lookup_of_mirrored_flow_follows_transition_table(fleet: Fleet) -> None:
+    balancer = start(fleet)
+    start(fleet).assign(0, A)
+    fleet.run(1)
+    assert known(balancer, 1) == [A]
+    table, key = balancer.affinity._table, client_flow(0).key()
+    assert table.assignments[key].state == step(Unknown(), Event(On.NEWER, 0, table.find_in_mirror(key))).state
 
 
 @BOTH_MODES
