@@ -295,6 +295,23 @@ def test_write_back_yields_to_other_datacenter(linked: Fleet, mirror: bool, is_l
 
 
 @BOTH_MODES
+def test_write_back_spares_new_session_that_has_not_arrived(linked: Fleet, mirror: bool) -> None:
+    balancer, remote = (start(linked, site, mirror=mirror) for site in range(2))
+    balancer.assign(0, A)
+    linked.run(1)
+    linked.crash_site(linked.sites[0])
+    balancer.set_cut(True)
+    remote.release(0)
+    remote.assign(0, B)
+    linked.sites[1].slow_origin = "dc2"  # the wiped datacenter recovers its tombstone before the new session arrives
+    linked.restart_site(linked.sites[0], Disk.EMPTY)
+    linked.run(1)
+    balancer.set_cut(False)
+    linked.run(12)
+    assert [stored(linked, 0), stored(linked, 0, 1), *known(remote, 1), balancer.assign(0, C)] == [B] * 4
+
+
+@BOTH_MODES
 def test_concurrent_claims_in_two_datacenters_conflict_but_moves_do_not(linked: Fleet, mirror: bool) -> None:
     first, second = (start(linked, site, mirror=mirror) for site in range(2))
     linked.set_partitioned(True)
