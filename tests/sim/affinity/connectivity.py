@@ -32,12 +32,14 @@ class Connectivity:
         """The sites that are down, or that must still wait for their links."""
         self._may_wait: set[ServingSite] = set()
         self._isolated_since_s: dict[Balancer, float] = {}
+        self._down_since_s: dict[ServingSite, float] = {}
         self._partitioned_since_s = math.inf
 
     def observe(self) -> None:
         fleet = self._fleet
         now_s = self._scheduler.now
         is_replicating = fleet.is_replicating()
+        self._down_since_s = {site: self._down_since_s.get(site, now_s) for site in fleet.sites if not site.is_serving}
         for site in fleet.sites:
             if not site.is_serving:
                 if site.has_leader:
@@ -56,6 +58,9 @@ class Connectivity:
                 self._disconnected_s[balancer] = now_s
             if balancer.network.is_cut or not balancer.site.is_serving:
                 self._isolated_since_s.setdefault(balancer, now_s)
+                if not balancer.network.is_cut and balancer.site.node_count > 1:
+                    # The remaining node streams what the site had committed while the load balancer was cut off.
+                    self._isolated_since_s[balancer] = self._down_since_s[balancer.site]
             else:
                 self._isolated_since_s.pop(balancer, None)
         is_partitioned = fleet.wan.partitioned or not all(site.is_serving for site in fleet.sites)
