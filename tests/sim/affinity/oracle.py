@@ -166,7 +166,8 @@ class ClientOracle:
                 decision.stored_s.pop(site, None)
             if holding is None:
                 continue
-            until_s = record.deadline_s if record else holding.until_s
+            has_lapsed = decision is not stored and holding.until_s <= now_s  # during a call that blocked for long
+            until_s = record.deadline_s if record and not has_lapsed else holding.until_s
             decision.holders[site] = Holding(holding.since_s, until_s)
             if until_s < now_s + EXPIRY_MARGIN_S and not self._awaits_renewal(client, site, until_s):
                 del decision.holders[site]
