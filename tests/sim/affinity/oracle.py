@@ -174,7 +174,15 @@ class ClientOracle:
                 if not decision.has_expired:
                     self._note_limit(client, decision, "expired")
                     client.changed_s = now_s
+                    self._hide_releases(client, decision)
                 decision.has_expired = True
+
+    def _hide_releases(self, client: ClientState, expired: Decision) -> None:
+        """Accepts that the expiry of a session replaces the tombstone of the release before it."""
+        for release in expired.replaces:
+            is_missed = release in client.decisions and not release.holders.keys() >= set(self._fleet.balancers)
+            if release.backend is None and is_missed and not release.is_undone:
+                self._undo_release(client, release, "tombstone replaced by the expiry of the next session")
 
     def _awaits_renewal(self, client: ClientState, site: ServingSite, until_s: float) -> bool:
         """Returns whether a record that is about to expire must be renewed. Fails if it is too late for that."""
