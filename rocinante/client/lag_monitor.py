@@ -39,6 +39,7 @@ class MovableStream(Protocol):
     """The part of `ResumableStream` that the monitor uses."""
 
     endpoint: str
+    messages_received: int
 
     def is_closed(self) -> bool: ...
 
@@ -53,11 +54,13 @@ class LagMonitor:
     def __init__(
         self, connection: Connection, stream: MovableStream, probe: LagProbe, is_loading: Callable[[], bool]
     ) -> None:
-        """Creates the monitor. It pauses while `is_loading` returns True, because a move would restart a snapshot."""
+        """Creates the monitor. It pauses while `is_loading` returns True and messages keep arriving, because a move
+        would restart the snapshot."""
         self._connection = connection
         self._stream = stream
         self._probe = probe
         self._is_loading = is_loading
+        self._messages_seen = 0
         self._timeout_s = constants.LAG_CHECK_TIMEOUT_S
         self._checked_s = -math.inf
         """The start of the last check, or the time of the last heartbeat."""
@@ -105,7 +108,7 @@ class LagMonitor:
     def _check_node(self) -> None:
         started_s = time.monotonic()
         endpoint = self._stream.endpoint
-        if not endpoint or self._is_loading() or self._is_current(endpoint, if_rejected=True):
+        if not endpoint or self._is_snapshot_arriving() or self._is_current(endpoint, if_rejected=True):
             self._failing_since_s = math.inf
             if (leader := self._connection.router.leader) and leader == self.avoided_node and self._is_current(leader):
                 self.avoided_node = ""
@@ -115,10 +118,16 @@ class LagMonitor:
             self._timeout_s = constants.LAG_CHECK_TIMEOUT_S_MAX  # all nodes may be distant or busy
             return
         self._failing_since_s = math.inf
-        if self._stream.endpoint == endpoint and not self._is_loading():
+        if self._stream.endpoint == endpoint and not self._is_snapshot_arriving():
             logger.info("moving the watch to %s, because %s lags behind the cluster", replacement, endpoint)
             self.avoided_node = endpoint
             self._stream.move_to_node(replacement)
+
+    def _is_snapshot_arriving(self) -> bool:
+        """Returns whether a part of a snapshot has arrived since the previous call."""
+        seen = self._messages_seen
+        self._messages_seen = self._stream.messages_received
+        return self._messages_seen != seen and self._is_loading()
 
     def _find_replacement(self, endpoint: str) -> str | None:
         tried = {endpoint}

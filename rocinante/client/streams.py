@@ -86,6 +86,7 @@ class ResumableStream(Generic[R]):
         self._next_endpoint = ""
         """The node to which the stream is moving, if it is a particular one."""
         self.lag_monitor: LagMonitor | None = None
+        self.messages_received = 0
         self._is_inherited = False
         atfork.register_fork_reset(self)
 
@@ -172,6 +173,7 @@ class ResumableStream(Generic[R]):
                         logger.info("watch resumed on %s", endpoint)
                     self._has_started = True
                     self._is_waiting = False
+                    self.messages_received += 1
                     rejection = self._rejection
                     yield message
                     if self._rejection is not rejection:

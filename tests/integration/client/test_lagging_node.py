@@ -145,6 +145,26 @@ def test_idle_mirrors_leave_a_lagging_node_at_different_times(three_nodes, list_
         assert all(mirror.wait(written) and len(mirror) == 1 for mirror in mirrors)
 
 
+def test_mirror_leaves_a_node_that_does_not_send_its_snapshot(three_nodes, list_moves, monkeypatch):
+    router = three_nodes.grpc[1].running.router
+    admit = router.admit
+    ignored = []
+
+    def ignore_reads(call):
+        return ignored.append(call.path) if call.path.endswith(("/Get", "/Watch")) else admit(call)
+
+    monkeypatch.setattr(router, "admit", ignore_reads)
+    with closing(Network()) as network, ExitStack() as stack:
+        lagging, current = (network.forward(port) for port in three_nodes.grpc_ports[1:])
+        client = stack.enter_context(Client([f"127.0.0.1:{f.port}" for f in (lagging, current)], discover=False))
+        network.cut([current])
+        affinity = client.flows.affinity()
+        wait_until(lambda: "/rocinante.v1.Flow/Watch" in ignored)
+        network.open([current])
+        assert affinity.wait(WAIT_TIMEOUT_S)
+        assert list_moves()
+
+
 def test_mirror_with_a_blocked_callback_reports_a_problem_and_keeps_its_node(three_nodes, list_moves, monkeypatch):
     monkeypatch.setattr(constants, "LAG_CHECK_TIMEOUT_S", WAIT_TIMEOUT_S)
     is_blocked, may_continue = threading.Event(), threading.Event()
