@@ -8,9 +8,11 @@ ansible:
   executor:
     backend: ansible-playbook
   env:
+    # Its ansible-playbook runs in the lab's network namespace.
+    PATH: ${MOLECULE_PROJECT_DIRECTORY}/../tests/e2e/hosts/bin:${PATH}
     ANSIBLE_ROLES_PATH: ${MOLECULE_PROJECT_DIRECTORY}/roles
     ANSIBLE_CALLBACK_PLUGINS: ${MOLECULE_PROJECT_DIRECTORY}/../tests/e2e/hosts/plugins
-    # These wrappers enter the lab's network and use its keys. As inventory variables they would be templated for every
+    # These wrappers use the lab's keys. As inventory variables they would be templated for every
     # task.
     ANSIBLE_SSH_EXECUTABLE: /var/lib/rocinante-lab/m${MOLECULE_SCENARIO_NAME}/ssh
     ANSIBLE_SCP_EXECUTABLE: /var/lib/rocinante-lab/m${MOLECULE_SCENARIO_NAME}/scp

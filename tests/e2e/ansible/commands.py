@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import yaml
 
+from tests.e2e.hosts.lab import SSH_VARIABLES, Lab
 from tests.support.tools import ROOT
 
 COLLECTION: Final = ROOT / "ansible"
@@ -41,10 +42,15 @@ RENDER_PLAYBOOK: Final = """\
 """
 
 
-def run_ansible(directory: Path, *command: str) -> subprocess.CompletedProcess[str]:
-    """Runs an Ansible command in the collection directory, with its home, cache and temporary files in `directory`."""
+def run_ansible(
+    directory: Path, *command: str, lab: Lab | None = None, cwd: Path = COLLECTION
+) -> subprocess.CompletedProcess[str]:
+    """Runs an Ansible command with its home, cache and temporary files in `directory`. It runs in the network of `lab`,
+    and without one it cannot connect to any host."""
     environment = {
         **os.environ,
+        **(lab.ansible_environment if lab else dict.fromkeys(SSH_VARIABLES, str(Path(__file__).with_name("no_ssh")))),
+        "ANSIBLE_CONFIG": str(COLLECTION / "ansible.cfg"),
         "PATH": f"{BIN}:{os.environ['PATH']}",
         "ANSIBLE_HOME": str(directory / "ansible"),
         "ANSIBLE_LOCAL_TEMP": str(directory / "tmp"),
@@ -57,8 +63,10 @@ def run_ansible(directory: Path, *command: str) -> subprocess.CompletedProcess[s
         "LC_ALL": "C.UTF-8",
         "PYTHONPATH": str(ROOT),
     }
+    if lab:
+        command = (*lab.prefix, *command)
     return subprocess.run(
-        command, cwd=COLLECTION, env=environment, capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False
+        command, cwd=cwd, env=environment, capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False
     )
 
 

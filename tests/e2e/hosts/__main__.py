@@ -61,8 +61,10 @@ def _run_on_host(arguments: argparse.Namespace) -> None:
 
 
 def _set_power(arguments: argparse.Namespace) -> None:
-    machine = lab.find(arguments.lab).machine(arguments.host)
+    running_lab = lab.find(arguments.lab)
+    machine = running_lab.machine(arguments.host)
     if arguments.subcommand == "off":
+        running_lab.disconnect()
         machine.stop()
     else:
         machine.start()

@@ -44,6 +44,7 @@ FIRST_HOST_OCTET: Final = 11
 ROUTER: Final = "router"
 KILL_TIMEOUT_S: Final = 20.0
 BYTECODE_AGE_MAX_S: Final = 30 * 86400
+SSH_VARIABLES: Final = {f"ANSIBLE_{program.upper()}_EXECUTABLE": program for program in ("ssh", "scp", "sftp")}
 TWO_DATACENTERS: Final = {"dc1": ["dc1a", "dc1b", "dc1c"], "dc2": ["dc2a", "dc2b", "dc2c"]}
 
 
@@ -83,6 +84,11 @@ class Lab:
     def ssh(self) -> Path:
         """The path of an `ssh` wrapper that uses this lab's network, client key and known host keys."""
         return self.directory / "ssh"
+
+    @property
+    def ansible_environment(self) -> dict[str, str]:
+        """The variables with which Ansible uses this lab's keys. Run it with `prefix`."""
+        return {variable: str(self.directory / program) for variable, program in SSH_VARIABLES.items()}
 
     def up(self) -> None:
         """Creates the network and the hosts, and waits until every host has booted."""

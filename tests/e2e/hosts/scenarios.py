@@ -2,7 +2,7 @@
 
 The scenarios are in ansible/extensions/molecule. Each has its own hosts and a timeout, so several can run concurrently
 (`--jobs`). Molecule only warns about a missing playbook, so its recap is also parsed, and a missing playbook fails the
-scenario. The hosts are removed at the end, and leftover resources count as a failure."""
+scenario. The hosts are removed at the end, also after Ctrl-C, and leftover resources count as a failure."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import signal
 import subprocess
 import sys
 import textwrap
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -28,6 +29,7 @@ COLLECTION: Final = ROOT / "ansible"
 SCENARIO_DIR: Final = COLLECTION / "extensions" / "molecule"
 LOG_DIR: Final = ROOT / ".molecule"
 TIMEOUT_S: Final = 2400.0
+POLL_INTERVAL_S: Final = 0.2
 FAILURE_LINES_MAX: Final = 60
 FAILURE_COLUMNS_MAX: Final = 400
 _MISSING_PATTERN: Final = re.compile(r"missing[=: ]+(\d+)", re.IGNORECASE)
@@ -78,8 +80,23 @@ def last_failed_task(output: str) -> str:
     return "\n".join(line[:FAILURE_COLUMNS_MAX] for line in lines)
 
 
-def run_scenario(name: str, molecule: Path, timeout_s: float, *, keep: bool) -> ScenarioResult:
+def wait_for_molecule(process: subprocess.Popen[bytes], timeout_s: float, interrupted: threading.Event) -> str:
+    """Waits until molecule exits, or kills it. Returns the reason for killing it, or ""."""
+    deadline_s = time.monotonic() + timeout_s
+    while process.poll() is None:
+        if interrupted.wait(POLL_INTERVAL_S) or time.monotonic() > deadline_s:
+            os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+            return "interrupted" if interrupted.is_set() else f"timed out after {timeout_s:.0f} s"
+    return ""
+
+
+def run_scenario(
+    name: str, molecule: Path, timeout_s: float, interrupted: threading.Event, *, keep: bool
+) -> ScenarioResult:
     """Runs one scenario from the creation of its hosts to their removal."""
+    if interrupted.is_set():
+        return ScenarioResult(name, 0.0, "not started", "", "")
     start = time.monotonic()
     log, report = LOG_DIR / f"{name}.log", LOG_DIR / f"{name}.json"
     report.unlink(missing_ok=True)
@@ -91,7 +108,6 @@ def run_scenario(name: str, molecule: Path, timeout_s: float, *, keep: bool) -> 
         "ANSIBLE_FORCE_COLOR": "0",
         "NO_COLOR": "1",
     }
-    error = ""
     if keep:  # --destroy=never also skips the first destroy step, which resets the state of an earlier run
         # This run has its own log, because its recap reports the optional playbooks that no scenario has as missing.
         with (LOG_DIR / f"{name}-destroy.log").open("w") as file:
@@ -102,23 +118,13 @@ def run_scenario(name: str, molecule: Path, timeout_s: float, *, keep: bool) -> 
             [molecule, "test", "--scenario-name", name, "--destroy", "never" if keep else "always"],
             cwd=COLLECTION, env=environment, stdin=subprocess.DEVNULL, stdout=file, stderr=file, start_new_session=True,
         )  # fmt: skip
-        try:
-            status = process.wait(timeout_s)
-        except subprocess.TimeoutExpired:
-            error = f"timed out after {timeout_s:.0f} s"
-            os.killpg(process.pid, signal.SIGKILL)
-            status = process.wait()
-        except BaseException:
-            os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
-            lab.remove(lab_name(name))
-            raise
+        error = wait_for_molecule(process, timeout_s, interrupted)
     output = log.read_text()
-    error = error or find_run_error(status, output)
+    error = error or find_run_error(process.returncode, output)
     leftovers = lab.list_resources(lab_name(name))
     if leftovers and not error and not keep:
         error = f"the destroy step left resources behind: {', '.join(leftovers)}"
-    if leftovers and not (keep and error):
+    if interrupted.is_set() or (leftovers and not (keep and error)):
         lab.remove(lab_name(name))
     load_report = load.format_report(json.loads(report.read_text())) if report.exists() else ""
     if not error:
@@ -149,11 +155,14 @@ def main() -> int:
     except LabError as error:
         print(f"error: {error}", file=sys.stderr)
         return 1
+    interrupted = threading.Event()  # only the main thread receives signals
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(signum, lambda *_: interrupted.set())
     with ThreadPoolExecutor(arguments.jobs) as pool:
         outcomes = list(
             pool.map(
                 lambda name: _print_result(
-                    run_scenario(name, arguments.molecule, arguments.timeout, keep=arguments.keep)
+                    run_scenario(name, arguments.molecule, arguments.timeout, interrupted, keep=arguments.keep)
                 ),
                 selected,
             )

@@ -56,8 +56,6 @@ def _node(host: SystemdHost) -> None:
 def run_playbook(lab: Lab, directory: Path, playbook: Path | str, **variables: object) -> str:
     """Runs a playbook as a non-root login user and returns its output."""
     host_vars = {
-        f"ansible_{program}_executable": str(lab.directory / program) for program in ("ssh", "scp", "sftp")
-    } | {
         "ansible_host": lab.machine("dc1a").address,
         "ansible_user": "admin",
         "ansible_become": True,
@@ -71,7 +69,7 @@ def run_playbook(lab: Lab, directory: Path, playbook: Path | str, **variables: o
     inventory = directory / "hosts.yml"
     inventory.write_text(yaml.safe_dump({"rocinante": {"hosts": {"node1": host_vars}}}))
     command = (str(BIN / "ansible-playbook"), "-vvv", "-i", str(inventory), "-e", json.dumps(variables), str(playbook))
-    result = run_ansible(directory, *command)
+    result = run_ansible(directory, *command, lab=lab)
     return result.stdout + result.stderr
 
 

@@ -361,12 +361,10 @@ def test_unit_waits_for_disk_and_takes_ownership(host: SystemdHost) -> None:
     assert host.sh("stat -c %U /srv/disk /srv/disk/lost+found").split() == ["rocinante", "root"]
 
 
-def get_host_variables(host: SystemdHost, lab: Lab) -> dict[str, str]:
+def get_host_variables(host: SystemdHost) -> dict[str, str]:
     return {
         "ansible_host": host.machine.address,
         "ansible_user": "admin",
-        "ansible_ssh_executable": str(lab.ssh),
-        "ansible_ssh_transfer_method": "piped",  # sftp and scp would run outside the lab's network namespace
         "ansible_ssh_args": "-o ControlMaster=no",
         "ansible_python_interpreter": "/usr/bin/python3",
         "rocinante_datacenter": "dc1",
@@ -376,14 +374,14 @@ def get_host_variables(host: SystemdHost, lab: Lab) -> dict[str, str]:
 def test_affinity_role_deploys_unprivileged_agent(host: SystemdHost, lab: Lab, tmp_path: Path) -> None:
     unit = "rocinante-affinity"
     services = tmp_path / "services.yaml"
-    variables = get_host_variables(host, lab)
+    variables = get_host_variables(host)
     variables |= {"affinity_services": str(services), "affinity_listen": f"/run/{unit}/http"}
-    (tmp_path / "hosts.json").write_text(json.dumps({"sticky_sessions": {"hosts": {"dc1a": variables}}}))
+    (tmp_path / "hosts.json").write_text(json.dumps({"rocinante_sticky_sessions": {"hosts": {"dc1a": variables}}}))
     command = (str(BIN / "ansible-playbook"), "-i", str(tmp_path / "hosts.json"), "playbooks/sticky_sessions.yml")
 
     def deploy(service: str) -> str:
         services.write_text(f"services: {{{service}: {{backends: ['127.0.0.1:25001']}}}}")
-        result = run_ansible(tmp_path, *command)
+        result = run_ansible(tmp_path, *command, lab=lab)
         return result.stdout + result.stderr
 
     host.sh(f"systemctl start {UNIT}")
@@ -420,14 +418,14 @@ def test_affinity_role_deploys_unprivileged_agent(host: SystemdHost, lab: Lab, t
 def test_uninstall_rejects_single_member_but_accepts_whole_datacenter(
     host: SystemdHost, lab: Lab, tmp_path: Path
 ) -> None:
-    variables = get_host_variables(host, lab)
+    variables = get_host_variables(host)
     (tmp_path / "hosts.json").write_text(json.dumps({"rocinante": {"hosts": {"dc1a": variables}}}))
     command = (str(BIN / "ansible-playbook"), "-i", str(tmp_path / "hosts.json"), "playbooks/uninstall.yml", "-e")
     host.sh("systemctl enable --now rocinante-haproxy")
-    result = run_ansible(tmp_path, *command, "uninstall_confirm=dc1a")
+    result = run_ansible(tmp_path, *command, "uninstall_confirm=dc1a", lab=lab)
     assert "dc1a is still a member of dc1" in " ".join(result.stdout.split()), result.stdout + result.stderr
     assert host.unit_property("ActiveState") == "active"
-    result = run_ansible(tmp_path, *command, "uninstall_confirm=dc1")
+    result = run_ansible(tmp_path, *command, "uninstall_confirm=dc1", lab=lab)
     assert result.returncode == 0, result.stdout + result.stderr
     leftovers = host.sh(
         "find /etc /opt /run /usr -xdev -name '*rocinante*' ! -name '*.mount'; pgrep -ax rocinante || true"

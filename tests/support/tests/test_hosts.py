@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import re
+import signal
+import subprocess
+import sys
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +15,7 @@ import pytest
 from tests.e2e.hosts import lab, scenarios
 from tests.e2e.hosts.load import NodeMonitor
 from tests.e2e.hosts.scenarios import last_failed_task, run_scenario
+from tests.support.polling import wait_until
 
 
 def make_status(uptime_s: float, role: str = "follower", ready: bool = True) -> dict[str, Any]:
@@ -68,5 +74,34 @@ def test_scenario_fails_only_if_its_own_sequence_lacks_a_playbook(
     monkeypatch.setattr(scenarios, "ROOT", tmp_path)
     monkeypatch.setattr(scenarios, "LOG_DIR", tmp_path)
     monkeypatch.setattr(lab, "list_resources", lambda name: [])
-    result = run_scenario("example", molecule, 60.0, keep=keep)
+    result = run_scenario("example", molecule, 60.0, threading.Event(), keep=keep)
     assert result.error == ("a playbook in the test sequence is missing; see example.log" if missing else "")
+
+
+INTERRUPTED_RUN = """
+import sys
+from pathlib import Path
+from tests.e2e.hosts import scenarios
+scenarios.ROOT = scenarios.LOG_DIR = Path(sys.argv.pop())
+scenarios.ensure_tree = scenarios.packages.use_package = lambda *_: None
+scenarios.lab.list_resources = lambda _: []
+scenarios.lab.remove = lambda name: print("removed", name)
+sys.exit(scenarios.main())
+"""
+
+
+@pytest.mark.slow
+def test_ctrl_c_stops_the_running_scenario_and_removes_its_lab(tmp_path: Path) -> None:
+    molecule = tmp_path / "molecule"
+    molecule.write_text(f"#!/bin/sh\necho $$ >{tmp_path}/new; mv {tmp_path}/new {tmp_path}/pid; exec sleep 600\n")
+    molecule.chmod(0o755)
+    arguments = ["smoke", "default", "--package=none", f"--molecule={molecule}", "--timeout=60", tmp_path]
+    with subprocess.Popen(
+        [sys.executable, "-c", INTERRUPTED_RUN, *arguments], stdout=subprocess.PIPE, text=True
+    ) as run:
+        wait_until((tmp_path / "pid").exists)
+        run.send_signal(signal.SIGINT)
+        output = " ".join(run.communicate()[0].split())
+    assert run.returncode == 1
+    assert re.match(r"removed msmoke smoke \d+ s interrupted; see smoke.log default 0 s not started", output)
+    assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists()

@@ -67,7 +67,6 @@ class LabCluster:
             "ansible_ssh_transfer_method": "piped",
             "ansible_control_path_dir": str(self.lab.directory / "control"),
             "ansible_python_interpreter": "/usr/bin/python3",
-            **{f"ansible_{name}_executable": str(self.lab.directory / name) for name in ("ssh", "scp", "sftp")},
         }
         group = {
             "vars": {"rocinante_datacenter": DATACENTER},
@@ -81,6 +80,7 @@ class LabCluster:
         """Runs a command in the collection directory, with the lab's inventory as the default."""
         environment = {
             **os.environ,
+            **self.lab.ansible_environment,
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "ANSIBLE_INVENTORY": str(self.inventory),
             "ANSIBLE_CALLBACK_PLUGINS": str(Path(__file__).parents[1] / "plugins"),
@@ -88,7 +88,7 @@ class LabCluster:
             "PYTHONUNBUFFERED": "",
             "LC_ALL": "C.UTF-8",
         }
-        return runs.run_with_injection(command, COLLECTION, environment, directory, case)
+        return runs.run_with_injection([*self.lab.prefix, *command], COLLECTION, environment, directory, case)
 
     def restore_checkpoint(self, checkpoint: str, hosts: tuple[str, ...]) -> None:
         """Boots `hosts` from a checkpoint and leaves the other hosts powered off."""

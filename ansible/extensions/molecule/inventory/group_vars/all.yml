@@ -10,7 +10,11 @@ lab_packages: /var/lib/rocinante-lab-packages
 lab_package_options: "{{ {'smoke': ['--previous'], 'sessions': ['--previous', '--next'], 'upgrade': ['--previous', '--bad']}.get(lab_scenario, []) }}"
 lab_inventories: "{{ ['one', 'recovery'] if lab_scenario == 'recovery' else [lab_scenario] }}"
 lab_report: "{{ lab_source }}/.molecule/{{ lab_scenario }}.json"
-ansible_user: admin
+lab_namespace: /run/netns/rocl-{{ lab_name }}-operator
+# Every connection needs the user, so outside the lab Ansible fails before it sends a packet.
+ansible_user: >-
+  {{ 'admin' if inventory_hostname == 'localhost' or lab_namespace is exists and lab_namespace is same_file('/proc/self/ns/net')
+     else undef('this inventory works only in the network namespace of its lab: use molecule') }}
 ansible_python_interpreter: /usr/bin/python3
 ansible_ssh_transfer_method: piped
 rocinante_backups: "{{ lab_directory }}/backups"
