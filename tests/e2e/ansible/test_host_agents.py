@@ -45,7 +45,7 @@ class FakeHost:
         return {
             "systemctl": f"MainPID={self.pid}\nExecMainStartTimestampMonotonic={int(self.started_s * 1e6)}",
             "dpkg-query": "0.6.0~dev0.202601010000",
-            "rocinante": json.dumps({"agents": [self.report]}),
+            "rocinante": json.dumps({"agents": [self.report], "down": ["web/192.0.2.5:80"]}),
             "ip": json.dumps([{"ifname": name, "addr_info": [{"local": address}]} for name, address in addresses]),
         }[program]
 
@@ -125,3 +125,25 @@ def test_affinity_agent_is_checked_by_newest_report_of_each_service(host: FakeHo
     api = web | {"name": "api", "ready": False}
     others = [web | {"heard_ms": 9000}, web | {"place": "agent affinity, pid 6"}, host.report | {"place": ""}]
     assert host.script.select_reports(host.script.Unit("rocinante-affinity", 7, 0), [web, api, *others]) == [web, api]
+
+
+@pytest.mark.parametrize(
+    ("problem", "is_fatal"),
+    [
+        ("no backend accepts connections", False),
+        ("no backend passes its HTTP check", False),
+        ("cannot resolve app.example.net: timeout", False),
+        ("it is loading the flows", True),
+    ],
+)
+def test_dead_backends_get_a_warning_with_the_service(host, capsys, problem, is_fatal):
+    (host.script.ROOT / "run/systemd/units/invocation:rocinante-ipvs.service").unlink()
+    host.write("run/systemd/units/invocation:rocinante-affinity.service")
+    host.report |= {"kind": "balancer", "place": "agent affinity, pid 7", "name": "staging"}
+    host.report |= {"ready": False, "problem": problem}
+    if is_fatal:
+        with pytest.raises(host.script.AgentProblem, match=f"not ready for the service staging: {problem}"):
+            host.script.verify(0, 0)
+    else:
+        host.script.verify(0, 0)
+        assert capsys.readouterr().out == f"service web: cannot use 192.0.2.5:80\nservice staging: {problem}\n"

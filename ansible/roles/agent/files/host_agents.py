@@ -2,7 +2,8 @@
 
     inspect [VIRTUAL_ADDRESS ...]    prints the state of the host as JSON
     apply                            restarts or reloads the outdated agents, and prints what it did
-    verify SINCE_S TIMEOUT_S         waits until the cluster has a healthy report of each agent from after SINCE_S
+    verify SINCE_S TIMEOUT_S         waits until the cluster has a healthy report of each agent from after SINCE_S, and
+                                     prints a line for each service with dead backends
 
 What an agent needs is derived from the host, never from what the current run changed, so the next run completes an
 interrupted one. All times are seconds of the monotonic clock, which systemd uses too.
@@ -34,6 +35,8 @@ RELOAD_DELAY_S: Final = 1.0
 """Time after SIGHUP in which an agent may still report through its previous connection."""
 _BOOT_TIME_S: Final = -time.monotonic() + time.time()
 _AGENT_UNIT: Final = re.compile(r"rocinante-(affinity|conntrack|haproxy|ipvs|ratelimit|sniffer@.+)")
+_BACKEND_PROBLEM: Final = re.compile(r"no backend |no host name |cannot resolve ")
+"""The problems that an affinity agent reports if only its application has failed."""
 _CREDENTIAL_OPTION: Final = re.compile(r"\0(--(?:config|token-file|cacert|cert|key))[=\0]([^\0]+)")
 
 
@@ -159,6 +162,7 @@ def inspect(virtual_addresses: list[str]) -> dict[str, object]:
         "unverified": any(unit.marker("unverified").exists() for unit in units),
         "active": bool(units) and holds_virtual_address(virtual_addresses),
         "has_node": any(name.startswith("rocinante@") for name in list_services()),
+        "has_package": (ROOT / PACKAGE).exists(),
         "config": read_text(CONFIG),
         "authority": read_text(AUTHORITY),
         "accepted_tokens": digests(read_tokens("etc/rocinante/tokens")),
@@ -195,8 +199,9 @@ def select_reports(unit: Unit, reports: list[dict[str, Any]]) -> list[dict[str, 
     return sorted(reports, key=lambda report: abs(report["up_ms"] + report["heard_ms"] - uptime_ms))[:1]
 
 
-def check_agent(unit: Unit, since_s: float, package_version: str) -> None:
-    """Raises AgentProblem unless the cluster has a healthy report that this process sent after `since_s`.
+def check_agent(unit: Unit, since_s: float, package_version: str) -> dict[str, str]:
+    """Raises AgentProblem unless the cluster has a healthy report that this process sent after `since_s`. Returns the
+    problem of each service that has no working backend, which is no fault of the agent.
 
     The agent's own /ready is no proof, because an agent keeps serving without the cluster. The query uses the agent's
     credentials, so it also shows that the agent can open a new connection."""
@@ -210,11 +215,28 @@ def check_agent(unit: Unit, since_s: float, package_version: str) -> None:
     reports = select_reports(unit, json.loads(output)["agents"])
     if not reports or any(queried_s - report["heard_ms"] / 1000 < since_s for report in reports):
         raise AgentProblem("the cluster has no recent report from it")
+    dead_services = {}
     for report in reports:
-        if not report["ready"]:
-            raise AgentProblem(f"it is not ready: {report['problem']}")
+        if not report["ready"] and unit.kind == "affinity" and _BACKEND_PROBLEM.match(report["problem"]):
+            dead_services[report["name"]] = report["problem"]
+        elif not report["ready"]:
+            service = f" for the service {report['name']}" if unit.kind == "affinity" else ""
+            raise AgentProblem(f"it is not ready{service}: {report['problem']}")
         if not re.match(re.escape(report["version"].replace(".dev", "dev")) + r"\b", package_version.replace("~", "")):
             raise AgentProblem(f"it runs {report['version']}, but {package_version} is installed")
+    return dead_services
+
+
+def find_dead_backends() -> dict[str, str]:
+    """Returns a description of the dead backends of each service. It is empty if the control socket is elsewhere."""
+    try:
+        down = json.loads(run("rocinante", "agent", "affinity", "status", "--output=json"))["down"]
+    except AgentProblem:
+        return {}
+    backends: dict[str, list[str]] = {}
+    for service, _, backend in (name.partition("/") for name in down):
+        backends.setdefault(service, []).append(backend)
+    return {service: f"cannot use {', '.join(names)}" for service, names in backends.items()}
 
 
 def verify(since_s: float, timeout_s: float) -> None:
@@ -226,12 +248,16 @@ def verify(since_s: float, timeout_s: float) -> None:
             if unit.name in verified:
                 continue
             try:
-                check_agent(unit, since_s, run("dpkg-query", "--show", "--showformat=${Version}", "rocinante"))
+                version = run("dpkg-query", "--show", "--showformat=${Version}", "rocinante")
+                dead_services = check_agent(unit, since_s, version)
             except AgentProblem as problem:
                 problems.append(f"{unit.name}: {problem} (journalctl -u {unit.name})")
             else:
                 verified.add(unit.name)
                 unit.marker("unverified").unlink(missing_ok=True)
+                if unit.kind == "affinity":
+                    for service, cause in (find_dead_backends() | dead_services).items():
+                        print(f"service {service}: {cause}")
         if not problems:
             return
         if time.monotonic() >= deadline_s:

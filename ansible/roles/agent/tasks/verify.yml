@@ -16,3 +16,8 @@
   vars:
     agent_problem: >-
       {{ agent_verified.stderr | default(agent_verified.msg, true) if agent_verified.rc | default(1) != 0 else install_mismatch | default('') }}
+
+- name: Warn about dead backends
+  ansible.builtin.debug:
+    msg: "WARNING: The agent of {{ inventory_hostname }} works, but not all backends do: {{ agent_verified.stdout_lines | join('; ') }}"
+  when: agent_verified.stdout | default('') | length > 0
