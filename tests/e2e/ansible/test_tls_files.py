@@ -209,3 +209,26 @@ def test_install_replaces_files_atomically(
             break
     assert old in outcomes
     assert outcomes[-1] == new
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("target", ["collection", "operator"])
+@pytest.mark.parametrize("missed_steps", [1, 2])
+def test_host_that_missed_a_rotation_gets_only_the_new_ca(site, pki, target, missed_steps):
+    leaked = certificates.parse_certificates(site.files().authority.read_text(), "")
+    if target == "operator":
+        site.provided = pki.issue("node")
+    if missed_steps == 1:
+        site.rotate(False)
+    hosts = dict(site.hosts)
+    del site.hosts["b"]
+    site.rotate(False)
+    site.rotate(True)
+    site.hosts = hosts
+    with pytest.raises(TlsPlanError, match="missed the end of the last rotation"):
+        site.rotate(False)
+    assert site.deploy() == set(TLS_FILE_NAMES)
+    site.assert_connected()
+    trusted = certificates.parse_certificates(site.files("b").authority.read_text(), "")
+    assert certificates.missing_from(trusted, leaked) == leaked
+    assert site.deploy() == set()

@@ -85,7 +85,8 @@ class TlsSite:
         for host in self.hosts:
             self.run("check_rotation", host)
         steps = [(action, host) for action in ("certify", "trust") for host in self.hosts]
-        for step in [*steps, ("finish_rotation", "a")] if clients_know else [("prepare_rotation", "a"), *steps[2:]]:
+        trust_steps = steps[len(self.hosts) :]
+        for step in [*steps, ("finish_rotation", "a")] if clients_know else [("prepare_rotation", "a"), *trust_steps]:
             self.run(*step)
             yield
 

@@ -5,6 +5,8 @@ command line names, and prints a JSON object: `error`, or the result of the acti
 
 The CA directory contains `authority.crt` (all CAs that nodes and clients trust) and `authority.key`, and during a
 rotation `next.crt` and `next.key`. With the operator's own CA only a rotation uses it, for `authority.crt`.
+`retired.crt` has the CAs that rotations have removed. A host that still trusts one was down at the time, and gets new
+files as if it had none.
 
 Two invariants keep the nodes connected. Every host already trusts a certificate before it is installed anywhere, and
 only the last step of a rotation removes a CA from a host.
@@ -79,13 +81,19 @@ class Plan:
         self.related = {name: host for name, host in request["hosts"].items() if _share_authority(own, host)}
         self.host = Host.parse(own["files"])
         hosts = {name: Host.parse(host["files"]) for name, host in self.related.items()}
-        trusting = {name: host for name, host in hosts.items() if host.has_authority}
+        self._retired_path = self.directory / "retired.crt"
+        self.retired = _parse_or_empty(self._retired_path.read_text()) if self._retired_path.exists() else []
+        trusting = {name: host for name, host in hosts.items() if host.has_authority and not self._is_behind(host)}
         # A host that is being added may have files from an earlier membership.
         self.trusting = {name: host for name, host in trusting.items() if name != request["joining"]} or trusting
         self.days = _parse_days(request["days"])
         self.extra_names = _parse_names(request["names"], "rocinante_tls_names")
         self.required_names = [*_parse_names([request["address"]], "rocinante_address"), *self.extra_names]
         self._validate_settings(own)
+
+    def _is_behind(self, host: Host) -> bool:
+        """Returns whether a rotation has finished without the host."""
+        return pki.missing_from(self.retired, host.trusted) != host.trusted
 
     def _validate_settings(self, own: dict[str, Any]) -> None:
         if self.provided and not {"authority", "certificate", "key"} <= set(self.provided):
@@ -170,6 +178,8 @@ class Plan:
         """Validates everything that the requested step of a rotation needs."""
         if not self.host.trusted:
             raise TlsError(f"the host has no CA in {HOST_AUTHORITY} that could be replaced. Run site.yml first")
+        if self._is_behind(self.host):
+            raise TlsError("the host missed the end of the last rotation, and trusts a removed CA. Run site.yml first")
         if self._bundle_path.exists():
             if self.provided and Path(self.provided["authority"]["path"]).resolve() == self._bundle_path.resolve():
                 raise TlsError(f"a rotation overwrites {self._bundle_path}. Keep rocinante_tls_authority elsewhere")
@@ -192,6 +202,8 @@ class Plan:
     def prepare_rotation(self) -> Result:
         """Creates the next CA if necessary, and writes authority.crt with the current CAs and the next one."""
         created = not self.provided and self._create_authority("next")
+        if self.retired:  # the operator may return to an earlier CA
+            self._write("retired.crt", pki.to_pem(pki.missing_from(self._next(), self.retired)))
         present = [each for host in self.trusting.values() for each in host.trusted]
         bundle = dict.fromkeys([*(present or self._read_certificates("authority.crt")), *self._next()])
         return {"changed": self._write("authority.crt", pki.to_pem(bundle)) or created}
@@ -221,6 +233,9 @@ class Plan:
 
     def finish_rotation(self) -> Result:
         """Makes the next CA the current one. next.crt is removed last, so that an interrupted run can be repeated."""
+        if self._bundle_path.exists():
+            known = dict.fromkeys([*self.retired, *self._read_certificates("authority.crt")])
+            self._write("retired.crt", pki.to_pem(pki.missing_from(self._next(), list(known))))
         changed = self._write("authority.crt", pki.to_pem(self._next()))
         if self.provided:
             return {"changed": changed}
