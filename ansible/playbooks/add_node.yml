@@ -1,5 +1,8 @@
 ---
 # The host must already be in the inventory:  ansible-playbook playbooks/add_node.yml -e membership_host=dc1d
+- name: Check the inventory
+  ansible.builtin.import_playbook: inventory.yml
+
 - name: Run the preflight checks
   hosts: rocinante
   become: true

@@ -1,12 +1,16 @@
 ---
 # Brings the deployed agents up to date, and verifies them. The playbooks that change nodes import it, and may narrow
-# its hosts with the pattern agent_scope. A regular expression selects the groups, because most inventories lack some.
+# its hosts with the pattern agent_scope.
+- name: Check the inventory
+  ansible.builtin.import_playbook: inventory.yml
+
 - name: Update the files of the agents
   hosts: &hosts
-    - ~(rocinante|gateways|directors|load_balancers|rate_limits|sticky_sessions|sniffers)$
+    - "{{ facts_hosts_pattern }}"
     - "{{ agent_scope | default('&all') }}"
   become: true
   gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:
@@ -45,6 +49,7 @@
   hosts: *hosts
   become: true
   gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:

@@ -1,4 +1,7 @@
 ---
+- name: Check the inventory
+  ansible.builtin.import_playbook: inventory.yml
+
 # Without any_errors_fatal: a host that is down or fails must not prevent a backup from the others.
 - name: Back up each datacenter to the control machine
   hosts: rocinante

@@ -1,8 +1,12 @@
 ---
+- name: Check the inventory
+  ansible.builtin.import_playbook: inventory.yml
+
 - name: Find the active directors
-  hosts: directors
+  hosts: "{{ agent_group | default(facts_group_prefix ~ 'directors') }}"
   become: true
   gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:
@@ -17,9 +21,12 @@
         tasks_from: order
 
 - name: Deploy IPVS directors with connection failover
-  hosts: "{{ hostvars['localhost'].agent_queue | default([]) + ['&directors'] }}"
+  hosts: >-
+    {{ '!all' if agent_group | default('') == '!all'
+       else hostvars['localhost'].agent_queue | default([]) + ['&' ~ agent_group | default(facts_group_prefix ~ 'directors')] }}
   become: true
   gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
   serial: 1
   any_errors_fatal: true
   max_fail_percentage: 0

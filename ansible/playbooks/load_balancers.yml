@@ -1,8 +1,12 @@
 ---
+- name: Check the inventory
+  ansible.builtin.import_playbook: inventory.yml
+
 - name: Deploy the HAProxy stick table agent
-  hosts: load_balancers
+  hosts: "{{ agent_group | default(facts_group_prefix ~ 'load_balancers') }}"
   become: true
   gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
   serial: 1
   any_errors_fatal: true
   max_fail_percentage: 0

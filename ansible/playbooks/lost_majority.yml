@@ -3,6 +3,9 @@
 # Creates a new cluster from the surviving data on the hosts now in the inventory, so replace or remove the lost hosts
 # first. Requires confirmation, because writes that only the lost nodes stored are lost:
 #   ansible-playbook playbooks/lost_majority.yml -e backup_confirm=dc1
+- name: Check the inventory
+  ansible.builtin.import_playbook: inventory.yml
+
 - name: Verify the confirmation
   hosts: rocinante
   become: true
@@ -32,6 +35,8 @@
     - name: Gather cluster facts
       ansible.builtin.import_role:
         name: facts
+      vars:
+        facts_writes_config: true
 
     - name: Verify that the play includes all nodes of the datacenter
       ansible.builtin.assert:
@@ -95,8 +100,9 @@
         tasks_from: schedule
 
 - name: Exclude the agents of the other datacenters, which may be down
-  hosts: ~(rocinante|gateways|directors|load_balancers|rate_limits|sticky_sessions|sniffers)$
+  hosts: "{{ facts_hosts_pattern }}"
   gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
   tasks:
     - name: Select the hosts of the confirmed datacenter
       ansible.builtin.group_by:

@@ -1,6 +1,9 @@
 ---
 # The host must still be in the inventory:  ansible-playbook playbooks/remove_node.yml -e membership_host=dc1d
 # It may be unreachable. Remove it from the inventory afterwards.
+- name: Check the inventory
+  ansible.builtin.import_playbook: inventory.yml
+
 - name: Run the preflight checks
   hosts: rocinante:!{{ membership_host | default('none', true) }}
   become: true

@@ -1,4 +1,7 @@
 ---
+- name: Check the inventory
+  ansible.builtin.import_playbook: inventory.yml
+
 - name: Run the preflight checks
   hosts: rocinante
   become: true

@@ -1,6 +1,9 @@
 ---
 # Requires confirmation, because it replaces all data of a datacenter:
 #   ansible-playbook playbooks/restore.yml -e backup_confirm=dc1 -e backup_file=$PWD/backups/NAME.snap
+- name: Check the inventory
+  ansible.builtin.import_playbook: inventory.yml
+
 - name: Select the datacenter to restore
   hosts: rocinante
   become: true
@@ -52,8 +55,9 @@
         tasks_from: wait
 
 - name: Exclude the agents of the other datacenters, which may be down
-  hosts: ~(rocinante|gateways|directors|load_balancers|rate_limits|sticky_sessions|sniffers)$
+  hosts: "{{ facts_hosts_pattern }}"
   gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
   tasks:
     - name: Select the hosts of the confirmed datacenter
       ansible.builtin.group_by:

@@ -1,4 +1,7 @@
 ---
+- name: Check the inventory
+  ansible.builtin.import_playbook: inventory.yml
+
 - name: Run the preflight checks
   hosts: rocinante
   become: true
@@ -23,9 +26,13 @@
         name: configure
         tasks_from: next_known
 
-    - name: Verify that the cluster is healthy
-      ansible.builtin.import_role:
+    - name: Verify that a majority serves
+      ansible.builtin.include_role:
         name: gate
+      vars:
+        gate_majority: true
+        gate_allow_alarms: true
+        gate_except: "{{ facts_absent }}"
 
     - name: Queue the nodes for the rolling update
       ansible.builtin.import_role:
@@ -60,6 +67,7 @@
   roles:
     - role: roll
       vars:
+        roll_degraded: true
         roll_role: configure
         roll_tasks: certify
         roll_what: CA rotation
@@ -76,6 +84,7 @@
   roles:
     - role: roll
       vars:
+        roll_degraded: true
         roll_role: configure
         roll_tasks: believe
         roll_what: CA rotation
@@ -111,3 +120,13 @@
   ansible.builtin.import_playbook: agents.yml
   vars:
     agent_update_token: false
+
+- name: Verify the result
+  hosts: rocinante
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Name the hosts that were left out
+      ansible.builtin.import_role:
+        name: facts
+        tasks_from: left_out

@@ -1,4 +1,7 @@
 ---
+- name: Check the inventory
+  ansible.builtin.import_playbook: inventory.yml
+
 - name: Run the preflight checks
   hosts: rocinante
   become: true
@@ -18,9 +21,13 @@
         facts_common: rocinante_tokens
         facts_playbook: playbooks/rotate_secrets.yml
 
-    - name: Verify that the cluster is healthy
-      ansible.builtin.import_role:
+    - name: Verify that a majority serves
+      ansible.builtin.include_role:
         name: gate
+      vars:
+        gate_majority: true
+        gate_allow_alarms: true
+        gate_except: "{{ facts_absent }}"
 
     - name: Queue the nodes for the rolling update
       ansible.builtin.import_role:
@@ -30,9 +37,10 @@
         roll_hand_over: false
 
 - name: Verify that the agents keep their access
-  hosts: ~(rocinante|gateways|directors|load_balancers|rate_limits|sticky_sessions|sniffers)$
+  hosts: "{{ facts_hosts_pattern }}"
   become: true
   gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:
@@ -57,6 +65,7 @@
   roles:
     - role: roll
       vars:
+        roll_degraded: true
         roll_role: configure
         roll_tasks: accept
         roll_what: token rotation
@@ -72,6 +81,7 @@
   roles:
     - role: roll
       vars:
+        roll_degraded: true
         roll_role: configure
         roll_tasks: present
         roll_what: token rotation
@@ -90,6 +100,7 @@
   roles:
     - role: roll
       vars:
+        roll_degraded: true
         roll_role: configure
         roll_tasks: drop
         roll_what: token rotation
@@ -99,3 +110,19 @@
   ansible.builtin.import_playbook: agents.yml
   vars:
     agent_update_token: false
+
+- name: Verify the result
+  hosts: rocinante
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Name the hosts that were left out
+      ansible.builtin.import_role:
+        name: facts
+        tasks_from: left_out
+
+    - name: Verify the access tokens
+      ansible.builtin.import_role:
+        name: configure
+        tasks_from: verify_access
+      when: not ansible_check_mode

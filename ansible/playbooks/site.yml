@@ -1,14 +1,24 @@
 ---
+- name: Check the inventory
+  ansible.builtin.import_playbook: inventory.yml
+
 - name: Run the preflight checks on all hosts
   hosts: rocinante
   become: true
   gather_facts: false
   any_errors_fatal: true
   max_fail_percentage: 0
+  pre_tasks:
+    # First, because the other checks need a supported system.
+    - name: Check the distribution and the architecture
+      ansible.builtin.import_role:
+        name: preflight
+        tasks_from: platform
   roles:
     - role: facts
       vars:
         facts_all_hosts: true
+        facts_may_start_over: true
     - preflight
   tasks:
     - name: Verify that no new host joins a running cluster
@@ -25,7 +35,7 @@
       ansible.builtin.include_role:
         name: configure
         tasks_from: check_restart
-      when: facts_peers | length < 3
+      when: facts_peers | length < 3 and not facts_identity.leftovers
 
     - name: Validate the backup schedule settings
       ansible.builtin.import_role:
@@ -38,6 +48,13 @@
   gather_facts: false
   any_errors_fatal: true
   max_fail_percentage: 0
+  vars_files: [../roles/facts/vars/main.yml]
+  pre_tasks:
+    - name: Remove a failed first deployment
+      ansible.builtin.include_role:
+        name: membership
+        tasks_from: start_over
+      when: facts_identity.leftovers | length > 0
   roles:
     - install
     - role: configure
@@ -50,25 +67,48 @@
   gather_facts: false
   any_errors_fatal: true
   max_fail_percentage: 0
+  vars_files: [../roles/facts/vars/main.yml]
   tasks:
     - name: Check the health and determine the restart order
       when: not ansible_check_mode
       block:
-        - name: Wait until the cluster is healthy
-          ansible.builtin.include_role:
-            name: gate
-
-        - name: Reload datacenters, links and permissions
+        # Before the health check, so that no fault of the cluster delays a revocation.
+        - name: Reload tokens, permissions, datacenters and links
           ansible.builtin.include_role:
             name: configure
             tasks_from: reload
-          when: not configure_restart_needed
+          when: configure_running.stdout_lines[:1] == ['active'] and (configure_staged or not configure_restart_needed)
+
+        # Its settings may be the reason, and it has no vote that the cluster could miss.
+        - name: Apply the settings of a node that has never joined
+          when: configure_restart_needed and facts_identity.is_new
+          block:
+            - name: Restart the node
+              ansible.builtin.include_role:
+                name: configure
+                tasks_from: activate
+
+            - name: Record the restart
+              ansible.builtin.set_fact:
+                configure_restart_needed: false
+
+        - name: Wait until the cluster is healthy
+          ansible.builtin.include_role:
+            name: gate
+          vars:
+            gate_except: "{{ facts_unreachable }}"
+
+        - name: Reload a node that was still starting
+          ansible.builtin.include_role:
+            name: configure
+            tasks_from: reload
+          when: configure_running.stdout_lines[:1] in [['activating'], ['reloading']] and not configure_restart_needed
 
         - name: Remove configuration files left by a failed run
           ansible.builtin.include_role:
             name: configure
             tasks_from: clean
-          when: not configure_restart_needed and configure_running.stdout is search('[.](next|previous)$', multiline=true)
+          when: not configure_restart_needed and (configure_staged or configure_running.stdout is search('[.](next|previous)$', multiline=true))
 
         - name: Queue the nodes that run with outdated settings
           ansible.builtin.include_role:
@@ -165,10 +205,11 @@
 
 - name: Check the package of the hosts that run only agents
   hosts:
-    - ~(rocinante|gateways|directors|load_balancers|rate_limits|sticky_sessions|sniffers)$
+    - "{{ facts_hosts_pattern }}"
     - "!rocinante"
   become: true
   gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:
@@ -177,5 +218,64 @@
         name: agent
         tasks_from: plan
 
+- name: Select the agents whose settings this playbook applies
+  hosts: "{{ facts_hosts_pattern }}"
+  become: true
+  gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
+  any_errors_fatal: true
+  max_fail_percentage: 0
+  tasks:
+    - name: Select the agents of the host
+      ansible.builtin.include_role:
+        name: agent
+        tasks_from: select
+      when: group_names | intersect(facts_agent_groups) | length > 0
+
+- name: Configure the gateways
+  ansible.builtin.import_playbook: gateways.yml
+  vars:
+    agent_group: "{{ 'agent_selected_gateways' if 'agent_selected_gateways' in groups else '!all' }}"
+
+- name: Configure the directors
+  ansible.builtin.import_playbook: directors.yml
+  vars:
+    agent_group: "{{ 'agent_selected_directors' if 'agent_selected_directors' in groups else '!all' }}"
+
+- name: Configure the HAProxy agents
+  ansible.builtin.import_playbook: load_balancers.yml
+  vars:
+    agent_group: "{{ 'agent_selected_load_balancers' if 'agent_selected_load_balancers' in groups else '!all' }}"
+
+- name: Configure the rate limit agents
+  ansible.builtin.import_playbook: rate_limits.yml
+  vars:
+    agent_group: "{{ 'agent_selected_rate_limits' if 'agent_selected_rate_limits' in groups else '!all' }}"
+
+- name: Configure the affinity agents
+  ansible.builtin.import_playbook: sticky_sessions.yml
+  vars:
+    agent_group: "{{ 'agent_selected_sticky_sessions' if 'agent_selected_sticky_sessions' in groups else '!all' }}"
+
 - name: Update the agents
   ansible.builtin.import_playbook: agents.yml
+
+- name: Configure Prometheus
+  ansible.builtin.import_playbook: prometheus.yml
+  vars:
+    scrape_only_prefixed: true
+
+- name: Verify the result
+  hosts: rocinante
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Name the hosts that were left out
+      ansible.builtin.import_role:
+        name: facts
+        tasks_from: left_out
+
+    - name: Verify the access tokens
+      ansible.builtin.import_role:
+        name: configure
+        tasks_from: verify_access

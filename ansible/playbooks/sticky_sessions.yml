@@ -1,8 +1,12 @@
 ---
+- name: Check the inventory
+  ansible.builtin.import_playbook: inventory.yml
+
 - name: Deploy the affinity agent
-  hosts: sticky_sessions
+  hosts: "{{ agent_group | default(facts_group_prefix ~ 'sticky_sessions') }}"
   become: true
   gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
   serial: 1
   any_errors_fatal: true
   max_fail_percentage: 0

@@ -1,6 +1,9 @@
 ---
 # Retired hosts, or whole datacenters:  ansible-playbook playbooks/uninstall.yml -e uninstall_confirm=dc1d,dc2
 # Data and backups are kept unless -e uninstall_data=true and -e uninstall_backups=true are set.
+- name: Check the inventory
+  ansible.builtin.import_playbook: inventory.yml
+
 - name: Select the hosts
   hosts: all
   gather_facts: false

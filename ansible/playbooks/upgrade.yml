@@ -1,4 +1,7 @@
 ---
+- name: Check the inventory
+  ansible.builtin.import_playbook: inventory.yml
+
 - name: Run the preflight checks
   hosts: rocinante
   become: true
@@ -42,10 +45,11 @@
 
 - name: Copy the package to the hosts that run only agents
   hosts:
-    - ~(rocinante|gateways|directors|load_balancers|rate_limits|sticky_sessions|sniffers)$
+    - "{{ facts_hosts_pattern }}"
     - "!rocinante"
   become: true
   gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:

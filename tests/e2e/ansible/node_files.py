@@ -14,11 +14,13 @@ from rocinante.server.node.persistence.data_directory import resolve_data_direct
 ADDRESSES: Final = {"a": "127.0.0.1", "b": "fd00::2", "c": "c.example.net"}
 
 
-def write_config(root: Path, cluster: str = "shop", port: int = 7400, names: str = "ab") -> None:
+def write_config(
+    root: Path, cluster: str = "shop", port: int = 7400, names: str = "ab", header: str = "", **settings: object
+) -> None:
     nodes = [{"name": name, "address": ADDRESSES[name], "port": port, "rest": 7401} for name in names]
-    content = {"artifact": {"cluster": {"name": cluster, "datacenter": "dc1", "controllers": nodes}}}
+    content = {"artifact": {"cluster": {"name": cluster, "datacenter": "dc1", "controllers": nodes, **settings}}}
     (root / "etc").mkdir(parents=True, exist_ok=True)
-    (root / "etc/rocinante.yaml").write_text(yaml.safe_dump(content))
+    (root / "etc/rocinante.yaml").write_text(header + yaml.safe_dump(content))
 
 
 def create_data_directory(root: Path, name: str, cluster: str = "shop") -> Path:

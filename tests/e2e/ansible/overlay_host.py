@@ -154,7 +154,12 @@ class OverlayHost:
         else:
             file = self.directory / "play.yml"
             file.write_text(yaml.safe_dump(playbook))
-        extra = json.dumps({"ansible_python_interpreter": "/usr/bin/python3", "gate_patience_s": 0} | variables)
+        defaults = {
+            "ansible_python_interpreter": "/usr/bin/python3",
+            "gate_patience_s": 0,
+            "preflight_platform_checked": True,  # this host's systemd is a fake
+        }
+        extra = json.dumps(defaults | variables)
         command = [str(BIN / "ansible-playbook"), "-i", "/run/test/hosts.yml", "-e", extra, *options, str(file)]
         result = subprocess.run(
             [*self._prefix, *command], stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False

@@ -160,9 +160,15 @@ def test_local_tasks_override_inventory_become() -> None:
 )
 def test_node_playbook_ends_with_agents(name: str) -> None:
     plays = load_yaml("playbooks", f"{name}.yml")
-    if name == "upgrade":  # a failed agent must stop the run while a rollback is still possible
-        assert plays.pop()["name"] == "Finalize or report a held upgrade"
+    # Finalizing comes later, because a failed agent must stop the run while a rollback is still possible.
+    while plays[-1]["name"] in ("Finalize or report a held upgrade", "Verify the result", "Configure Prometheus"):
+        plays.pop()
     assert plays[-1]["ansible.builtin.import_playbook"] == "agents.yml"
+
+
+@pytest.mark.parametrize("name", sorted(set(PLAYBOOKS) - {"inventory.yml"}))
+def test_playbook_begins_with_the_inventory_check(name: str) -> None:
+    assert load_yaml("playbooks", name)[0]["ansible.builtin.import_playbook"] == "inventory.yml"
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
@@ -181,6 +187,7 @@ def test_known_variable_list_is_complete() -> None:
     files = [path for subdir in ("roles", "playbooks") for path in COLLECTION.glob(f"{subdir}/**/*") if path.is_file()]
     used = {name for path in files for name in re.findall(r"\brocinante_[a-z_]+", path.read_text())}
     groups_and_files = {"rocinante_roll", "rocinante_restore_", "rocinante_restore_True", "rocinante_"}
+    groups_and_files.add("rocinante_prometheus")
     prefixed = set(load_yaml("roles", "facts", "vars", "main.yml")["facts_prefixed"])
     assert used - groups_and_files - prefixed == known
     for role in ("agent", "affinity", "balancer", "director", "gateway", "ratelimit"):
@@ -194,7 +201,10 @@ def test_example_inventory_renders_valid_configurations(tmp_path: Path) -> None:
     rendered_hosts = {"dc1": ("dc1a", "dc1b"), "dc2": ("dc2a",)}  # three of six hosts, since each takes seconds
     dns_host_vars = {"rocinante_address": "DC1a.Example.Net."}
     (tmp_path / "more.yml").write_text(yaml.safe_dump({"rocinante": {"hosts": {"dc1a": dns_host_vars}}}))
-    addresses = {f"dc{number}": [f"10.81.{number}.{10 + position}" for position in (1, 2, 3)] for number in (1, 2)}
+    addresses = {
+        datacenter: [f"{network}.{10 + position}" for position in (1, 2, 3)]
+        for datacenter, network in (("dc1", "192.0.2"), ("dc2", "198.51.100"))
+    }
     addresses["dc1"][0] = "dc1a.example.net"
     limit = ",".join(host for hosts in rendered_hosts.values() for host in hosts)
     result = render_configs(tmp_path, "-i", str(tmp_path / "more.yml"), "--limit", limit)
@@ -222,9 +232,9 @@ def test_example_inventory_renders_valid_configurations(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["rotate_secrets", "rotate_authority"])
 def test_rotation_verifies_all_nodes_are_in_play_before_health_check(name: str) -> None:
-    tasks = [task["name"] for task in load_yaml("playbooks", f"{name}.yml")[0]["tasks"]]
+    tasks = [task["name"] for task in load_yaml("playbooks", f"{name}.yml")[1]["tasks"]]
     assert tasks.index("Verify that the play includes all affected nodes") < tasks.index(
-        "Verify that the cluster is healthy"
+        "Verify that a majority serves"
     )
 
 

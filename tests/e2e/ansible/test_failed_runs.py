@@ -46,7 +46,7 @@ echo "{\\"nodes\\": [$(node a follower $own), $(node b leader true), $(node c fo
 def run_plays(root: Path, plays: list[dict[str, Any]], variables: dict[str, Any], *options: str) -> tuple[int, str]:
     """Runs plays on the hosts a, b and c, and returns the exit status and the output."""
     (root / "bin").mkdir(exist_ok=True)
-    for name, script in {"systemctl": FAKE_SYSTEMCTL, "rocinante": FAKE_ROCINANTE}.items():
+    for name, script in {"systemctl": FAKE_SYSTEMCTL, "rocinante": FAKE_ROCINANTE, "getent": "#!/bin/sh\n"}.items():
         (root / "bin" / name).write_text(script)
         (root / "bin" / name).chmod(0o755)
     group_vars = {"rocinante_cluster": "shop", "rocinante_datacenter": "dc1", "ansible_connection": "local"}
@@ -62,6 +62,14 @@ def run_plays(root: Path, plays: list[dict[str, Any]], variables: dict[str, Any]
     command = ("ansible-playbook", "-i", str(root / "hosts.yml"), "-e", INTERPRETER_OPTION, "-e", extra, *options)
     result = run_ansible(root, "env", f"PATH={root}/bin:{BIN}:{os.environ['PATH']}", *command, str(root / "play.yml"))
     return result.returncode, " ".join((result.stdout + result.stderr).split())
+
+
+def load_validation_play() -> dict[str, Any]:
+    """Returns the play of site.yml that validates the inventory, without the checks of the host's system."""
+    play = load_yaml("playbooks", "site.yml")[1]
+    play["roles"].remove("preflight")
+    del play["pre_tasks"]
+    return play
 
 
 @pytest.mark.parametrize(
@@ -80,9 +88,7 @@ def test_site_playbook_validates_before_any_change(
     for name in "ab":
         write_config(tmp_path / name)
         create_data_directory(tmp_path / name, name)
-    first_play = load_yaml("playbooks", "site.yml")[0]
-    first_play["roles"].remove("preflight")
-    status, output = run_plays(tmp_path, [first_play], variables, *options.split())
+    status, output = run_plays(tmp_path, [load_validation_play()], variables, *options.split())
     assert (status != 0) == bool(message), output
     assert message in output
     assert "changed=0" in output
@@ -99,9 +105,7 @@ def test_site_playbook_with_limit_rejects_new_host_if_peer_unreachable(
     (tmp_path / "ssh").chmod(0o755)
     (tmp_path / "host_vars").mkdir()
     (tmp_path / "host_vars/a.yml").write_text(f"ansible_connection: ssh\nansible_ssh_executable: {tmp_path}/ssh\n")
-    first_play = load_yaml("playbooks", "site.yml")[0]
-    first_play["roles"].remove("preflight")
-    status, output = run_plays(tmp_path, [first_play], {}, f"--limit={limit}")
+    status, output = run_plays(tmp_path, [load_validation_play()], {}, f"--limit={limit}")
     assert '"unreachable": true' in output
     assert (status != 0) == bool(message), output
     assert message in output

@@ -4,6 +4,7 @@ aside."""
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -173,3 +174,52 @@ def test_mounted_data_directory_is_archived_on_same_disk(tmp_path: Path, has_dat
     remaining = {path.name for path in disk.iterdir()}
     assert remaining == ({"LOCK", "before-1", "lost+found"} if has_data else {"lost+found"})
     assert (read_identity(disk / "before-1") is not None) == has_data
+
+
+def deploy_without_forming(root: Path) -> None:
+    for name in "ab":
+        write_config(root / name, header="# Written by Ansible\n")
+        (create_data_directory(root / name, name) / "CATCHING-UP").touch()
+
+
+def test_cluster_that_never_formed_accepts_any_correction(tmp_path: Path) -> None:
+    deploy_without_forming(tmp_path)
+    results = compare_identities(*(make_node(tmp_path, name, port=7500, may_start_over=True) for name in "abc"))
+    assert [result["problems"] for result in results.values()] == [[], [], []]
+    assert results["a"]["leftovers"] == {"units": ["a"], "directories": [str(tmp_path / "a/data/a")]}
+    assert results["c"]["leftovers"] == {}
+
+
+@pytest.mark.parametrize("peer", ["voted", "unreachable", "limited_out", "manual", "memory"])
+def test_deployment_does_not_start_over_if_a_peer_may_have_data(tmp_path: Path, peer: str) -> None:
+    deploy_without_forming(tmp_path)
+    if peer == "voted":
+        (tmp_path / "b/data/b/CATCHING-UP").unlink()
+    elif peer == "manual":
+        write_config(tmp_path / "b")
+    elif peer == "memory":
+        write_config(tmp_path / "b", header="# Written by Ansible\n", storage={"engine": "memory"})
+    flags = {peer: True} if peer in ("unreachable", "limited_out") else {}
+    first = make_node(tmp_path, "a", port=7500, may_start_over=True)
+    result = compare_identities(first, make_node(tmp_path, "b", may_start_over=True, **flags))["a"]
+    assert result["leftovers"] == {}
+    assert "set rocinante_port to 7400" in result["problems"][0]
+
+
+def test_only_a_host_that_the_latest_rotation_left_out_takes_its_tokens(hosts: Path) -> None:
+    def write_tokens(name: str, left_out: str, time_s: int) -> None:
+        (hosts / name / "etc/tokens").write_text(f"# left out: {left_out}\nsecret-0123456789abcdef\n")
+        os.utime(hosts / name / "etc/tokens", (time_s, time_s))
+
+    def find_sources() -> list[str]:
+        nodes = [make_node(hosts, name) for name in "ab"]
+        assert "secret" not in str(nodes)
+        return [result["token_source"] for result in compare_identities(*nodes).values()]
+
+    write_tokens("b", "", 100)
+    write_tokens("a", "c", 200)
+    assert find_sources() == ["", ""]
+    write_tokens("a", "b c", 200)
+    assert find_sources() == ["", "a"]
+    write_tokens("b", "a", 300)
+    assert find_sources() == ["b", ""]

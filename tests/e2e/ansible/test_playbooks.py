@@ -95,6 +95,8 @@ def test_secret_rotation_rejects_host_limit_that_disconnects_nodes(
         "-e",
         INTERPRETER_OPTION,
         *extra,
+        "-e",
+        "ansible_connection=local",
         "--limit",
         limit,
     )
@@ -159,7 +161,7 @@ FACTS_PLAYBOOK: Final = """\
         (
             {"rocinante_address": "fd00::{{ ansible_host.split('.')[2:] | join(':') }}"},
             False,
-            '"facts_endpoints": "[fd00::1:11]:35001,[fd00::1:12]:35001,[fd00::1:13]:35001"',
+            '"facts_endpoints": "[fd00::2:11]:35001,[fd00::2:12]:35001,[fd00::2:13]:35001"',
         ),
     ],
 )
@@ -280,7 +282,7 @@ def test_membership_check_rejects_new_host_of_running_cluster(
     limit: str, status: int, rejected: bool, tmp_path: Path
 ) -> None:
     """This also applies if the run is limited to the new host. If no cluster responds, the hosts bootstrap one."""
-    members = json.dumps({"members": [{"endpoint": "10.81.1.11:35001"}]})
+    members = json.dumps({"members": [{"endpoint": "192.0.2.11:35001"}]})
     programs = tmp_path / "programs"
     programs.mkdir()
     for name, script in {
@@ -325,6 +327,32 @@ def test_health_gate_reports_unhealthy_nodes(tmp_path: Path) -> None:
     assert f"no response from dc1c; alarms: dc1b: {alarm} (site.yml renews certificates)" in output
 
 
+@pytest.mark.parametrize(
+    ("down", "absent", "message"),
+    [
+        ([], [], '"gate_down": []'),
+        (["dc1c"], [], '"gate_down": [ "dc1c" ]'),
+        (["dc1b", "dc1c"], [], "only 1 of 3 nodes serve"),
+        (["dc1c"], ["dc1b"], "only 1 of 3 nodes serve"),
+    ],
+)
+def test_rotation_gate_needs_a_majority_within_the_run(tmp_path, down, absent, message):
+    """A node that serves but cannot be changed will be disconnected, so it does not count."""
+    node = {"leader": 1, "term": 2, "applied": 9, "commit": 9, "rules": 3, "alarms": ["the disk is almost full"]}
+    nodes = [
+        {"name": name, "answered": False}
+        if name in down
+        else node | {"name": name, "answered": True, "role": "leader" if name == "dc1a" else "follower"}
+        for name in ("dc1a", "dc1b", "dc1c")
+    ]
+    (tmp_path / "rocinante").write_text(f"#!/bin/sh\necho '{json.dumps({'nodes': nodes})}'\n")
+    (tmp_path / "rocinante").chmod(0o755)
+    options = json.dumps({"gate_majority": True, "gate_allow_alarms": True, "gate_except": absent})
+    playbook = GATE_PLAYBOOK + "    - ansible.builtin.debug: {var: gate_down}\n"
+    result = run_playbook(playbook, tmp_path, "-e", options, programs=tmp_path)
+    assert message in " ".join(result.stdout.split())
+
+
 def test_inventory_become_does_not_run_sudo_on_control_machine(tmp_path: Path) -> None:
     node = {"rocinante_cluster": "shop", "rocinante_datacenter": "dc1", "ansible_become": False, "rocinante_own": 1}
     (tmp_path / "hosts.yml").write_text(yaml.safe_dump({"rocinante": {"hosts": {"a": node}}}))
@@ -338,7 +366,7 @@ def test_inventory_become_does_not_run_sudo_on_control_machine(tmp_path: Path) -
 
 @pytest.mark.parametrize(("limit", "left_out"), [("all", []), ("dc1", ["lb"]), ("!lb", ["lb"]), ("@FILE", [])])
 def test_agent_hosts_outside_limit_are_detected(tmp_path: Path, limit: str, left_out: list[str]) -> None:
-    (tmp_path / "agents.yml").write_text("rate_limits: {hosts: {lb: {}}}")
+    (tmp_path / "agents.yml").write_text("rocinante_rate_limits: {hosts: {lb: {}}}")
     (tmp_path / "limit").write_text("dc1a\nlb\n")
     check = {"assert": {"that": f"facts_agents_left_out == {left_out}"}}
     (tmp_path / "play.yml").write_text(
@@ -364,4 +392,4 @@ def test_agent_configuration_lists_inventory_nodes_except_removed_one(tmp_path: 
     result = run_ansible(tmp_path, "ansible-playbook", *options, f"{tmp_path}/play.yml")
     assert result.returncode == 0, result.stdout + result.stderr
     nodes = load_config(tmp_path / "rocinante.yaml")[0].controllers
-    assert [node.endpoint for node in nodes] == ["10.81.1.11:35001", "10.81.1.13:35001"]
+    assert [node.endpoint for node in nodes] == ["192.0.2.11:35001", "192.0.2.13:35001"]

@@ -3,18 +3,27 @@
   ansible.builtin.import_role:
     name: agent
 
+- name: Find the services file
+  ansible.builtin.include_role:
+    name: facts
+    tasks_from: locate
+  vars:
+    facts_locate_variable: rocinante_affinity_services
+    facts_locate_path: "{{ affinity_services }}"
+    facts_locate_directories: ["{{ ansible_parent_role_paths[0] }}/files", "{{ ansible_parent_role_paths[0] }}", "{{ playbook_dir }}/files"]
+
 - name: Validate the services file in check mode
   ansible.builtin.include_role:
     name: facts
     tasks_from: valid
   vars:
     facts_valid_command: [rocinante, agent, affinity, check]
-    facts_valid_text: "{{ lookup('ansible.builtin.file', affinity_services) }}"
+    facts_valid_text: "{{ lookup('ansible.builtin.file', facts_located) }}"
   when: ansible_check_mode
 
 - name: Validate and write the services file
   ansible.builtin.copy:
-    src: "{{ affinity_services }}"
+    src: "{{ facts_located }}"
     dest: /etc/rocinante/services.yaml
     owner: root
     group: root

@@ -13,8 +13,8 @@
   check_mode: false
   vars:
     agent_addresses: >-
-      {{ (gateway_addresses | default([]) if 'gateways' in group_names else [])
-         + (director_addresses | default([]) if 'directors' in group_names else []) }}
+      {{ (gateway_addresses | default([]) if facts_group_prefix ~ 'gateways' in group_names else [])
+         + (director_addresses | default([]) if facts_group_prefix ~ 'directors' in group_names else []) }}
 
 - name: Record the state of the agents
   ansible.builtin.set_fact:

@@ -6,6 +6,12 @@
 - name: Prepare a host without a node
   when: not agent_has_node
   block:
+    - name: Check the distribution and the architecture before the first installation
+      ansible.builtin.include_role:
+        name: preflight
+        tasks_from: platform
+      when: not agent_state.has_package and preflight_platform_checked is undefined
+
     - name: Select the package
       ansible.builtin.include_tasks: package.yml
 
@@ -36,6 +42,15 @@
       {{ inventory_hostname }} to one of their datacenters
     quiet: true
 
+- name: Read the files of the host's node
+  ansible.builtin.include_tasks: source.yml
+  when: agent_has_node and agent_token | length > 0
+
 - name: Install the access token
   ansible.builtin.include_tasks: token.yml
-  when: agent_cluster.stat.exists
+  when: agent_cluster.stat.exists and not (agent_token | length > 0 and agent_token_is_early)
+
+- name: Report a token that the nodes do not accept yet
+  ansible.builtin.debug:
+    msg: "WARNING: The nodes do not accept the new agent token of {{ inventory_hostname }} yet. playbooks/rotate_secrets.yml installs it."
+  when: agent_token | length > 0 and agent_token_is_early

@@ -23,3 +23,13 @@ agent_inventory_tokens: "{{ hostvars[(agent_peers + [inventory_hostname])[0]].ro
 # A new node token is in the inventory before rotate_secrets.yml makes the nodes accept it.
 agent_token_is_early: >-
   {{ agent_source | length > 0 and agent_token in agent_inventory_tokens and agent_token | hash('sha256') not in agent_source.accepted_tokens }}
+agent_kinds:
+  - {group: gateways, role: gateway, unit: rocinante-conntrack}
+  - {group: directors, role: director, unit: rocinante-ipvs}
+  - {group: load_balancers, role: balancer, unit: rocinante-haproxy}
+  - {group: rate_limits, role: ratelimit, unit: rocinante-ratelimit}
+  - {group: sticky_sessions, role: affinity, unit: rocinante-affinity}
+agent_host_kinds: >-
+  {{ agent_kinds | selectattr('group', 'in', group_names | intersect(facts_agent_groups) | map('regex_replace', '^rocinante_', '') | list) | list }}
+# The options of the agents' roles that are set for this host, without the prefix.
+agent_inventory_options: "{{ facts_prefixed | map('regex_replace', '^rocinante_', '') | select('in', hostvars[inventory_hostname]) | list }}"

@@ -1,4 +1,14 @@
 ---
+- name: Find a backup with a relative path
+  ansible.builtin.include_role:
+    name: facts
+    tasks_from: locate
+  vars:
+    facts_locate_variable: backup_file
+    facts_locate_path: "{{ backup_file }}"
+    facts_locate_directories: ["{{ ansible_parent_role_paths[0] }}/files", "{{ ansible_parent_role_paths[0] }}", "{{ playbook_dir }}/files"]
+  when: backup_file is not abs
+
 - name: Read the header of the file
   ansible.builtin.command:
     argv: [sh, -c, 'head -c 4096 "$1" | tr -cd "[:print:]"', read, "{{ backup_path }}"]
@@ -16,7 +26,7 @@
   ansible.builtin.fail:
     msg: >-
       {{ backup_header.stderr or backup_file ~ ' is not a complete backup of Rocinante' }}.
-      Set backup_file to the full path of a backup on the control machine
+      Set backup_file to the path of a backup on the control machine
   when: backup_file_bytes | string | length == 0
 
 - name: Verify that the backup is from this datacenter

@@ -22,7 +22,7 @@ backup_unsaved: >-
   {{ backup_hosts | rejectattr('rocinante_datacenter', 'in', saved) | list }}
 
 # --- restore
-backup_path: "{{ query('ansible.builtin.first_found', backup_file, skip=true, errors='ignore') | first | default(backup_file) }}"
+backup_path: "{{ backup_file if backup_file is abs else facts_located }}"
 backup_file_cluster: "{{ backup_header.stdout | regex_findall('\"cluster\": \"([^\"]*)\"') | join }}"
 backup_file_datacenter: "{{ backup_header.stdout | regex_findall('\"datacenter\": \"([^\"]*)\"') | join }}"
 backup_file_bytes: "{{ backup_header.stdout | regex_findall('^ROCINANTE-SNAPSHOT .*\"bytes\": ([0-9]+)') | join }}"

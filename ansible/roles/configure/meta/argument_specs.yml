@@ -115,7 +115,11 @@ argument_specs:
     options: *options
   reload:
     short_description: Reloads the links and the other datacenters from the configuration file
-    description: Run after C(main), once the node is ready.
+    description: Run after C(main). A node that is down is not started.
+    options: *options
+  verify_access:
+    short_description: Verifies that the node has the inventory's tokens, and rejects a missing or revoked one
+    description: Run at the end of a playbook.
     options: *options
   tls_only:
     short_description: Disables plaintext on a node that uses TLS

@@ -15,9 +15,7 @@
     mode: "0644"
   when: configure_tls | string | lower == 'true'
 
-# Reload even if the file is unchanged: an earlier run may have aborted between the write and the reload.
 - name: Reload the node
-  ansible.builtin.systemd_service:
-    name: "rocinante@{{ facts_node.name }}"
-    state: reloaded
-  changed_when: ansible_check_mode or configure_tls_result.files | length > 0
+  ansible.builtin.import_tasks: reload.yml
+  vars:
+    configure_reload_changes: "{{ ansible_check_mode or configure_tls_result.files | length > 0 }}"

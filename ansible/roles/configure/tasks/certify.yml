@@ -6,7 +6,6 @@
   when: not ansible_check_mode
 
 - name: Reload the node
-  ansible.builtin.systemd_service:
-    name: "rocinante@{{ facts_node.name }}"
-    state: reloaded
-  changed_when: ansible_check_mode or configure_tls_result.files | length > 0
+  ansible.builtin.import_tasks: reload.yml
+  vars:
+    configure_reload_changes: "{{ ansible_check_mode or configure_tls_result.files | length > 0 }}"

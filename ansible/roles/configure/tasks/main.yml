@@ -35,10 +35,9 @@
   # Skipped in check mode, because the group does not exist until the package is installed.
   when: (configure_join | bool or not configure_tokens_file.stat.exists) and not ansible_check_mode
 
-- name: Report tokens that differ from the inventory
-  ansible.builtin.debug:
-    msg: The access tokens of {{ inventory_hostname }} differ from the inventory. Run playbooks/rotate_secrets.yml to change them.
-  when: configure_tokens_file.stat.exists and configure_tokens_found != configure_tokens and not configure_join | bool
+- name: Catch up with a token rotation that left this host out
+  ansible.builtin.include_tasks: catch_up.yml
+  when: facts_identity.token_source | default('') | length > 0 and not configure_is_new
 
 - name: Validate the access file in check mode
   ansible.builtin.include_role:

@@ -1,7 +1,9 @@
 ---
-# Reload even if the file is unchanged: an earlier run may have aborted between the write and the reload.
-- name: Reload the node
-  ansible.builtin.systemd_service:
-    name: "rocinante@{{ facts_node.name }}"
-    state: reloaded
-  changed_when: configure_written is changed or configure_access_written is changed
+# Reload even if the files are unchanged: an earlier run may have aborted between the write and the reload. A node that
+# is down reads them when it starts.
+- name: Reload the node if it is running # noqa: command-instead-of-module  (the module would start it)
+  ansible.builtin.command:
+    argv: [systemctl, try-reload-or-restart, "rocinante@{{ facts_node.name }}"]
+  changed_when: >-
+    configure_reload_changes | bool if configure_reload_changes is defined
+    else configure_written is changed or configure_access_written is changed

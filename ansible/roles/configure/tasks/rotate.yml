@@ -2,9 +2,15 @@
 - name: Read the installed access tokens
   ansible.builtin.import_tasks: tokens.yml
 
+- name: Record the tokens that this rotation revokes
+  ansible.builtin.set_fact:
+    configure_revoked: "{{ configure_tokens_found | difference(configure_tokens) }}"
+  no_log: true
+
+# The comment tells site.yml which hosts may take these tokens without a rotation (facts/files/read_identity.py).
 - name: Write the tokens for this rotation step
   ansible.builtin.copy:
-    content: "{{ configure_rotated[configure_step] | unique | join('\n') }}\n"
+    content: "{{ (configure_left_out_comment + configure_rotated[configure_step] | unique) | join('\n') }}\n"
     dest: /etc/rocinante/tokens
     owner: root
     group: rocinante
@@ -12,9 +18,7 @@
   register: configure_rotation
   no_log: true
 
-# Reload even if the file is unchanged: an earlier run may have aborted between the write and the reload.
 - name: Reload the node
-  ansible.builtin.systemd_service:
-    name: "rocinante@{{ facts_node.name }}"
-    state: reloaded
-  changed_when: configure_rotation is changed
+  ansible.builtin.import_tasks: reload.yml
+  vars:
+    configure_reload_changes: "{{ configure_rotation is changed }}"

@@ -5,6 +5,7 @@ configure_rotated:
   accept: "{{ configure_tokens_found + configure_tokens }}"
   present: "{{ configure_tokens + configure_tokens_found }}"
   drop: "{{ configure_tokens }}"
+configure_left_out_comment: "{{ ['# left out: ' ~ facts_absent | join(' ')] if facts_absent | default([]) else [] }}"
 configure_controllers: >-
   {{ facts_peers | map('dict2items') | map('selectattr', 'key', 'in', ['name', 'address', 'port', 'rest', 'listen'])
      | map('items2dict') | list }}
@@ -42,15 +43,20 @@ configure_tls_request:
   address: "{{ facts_node.address }}"
   names: "{{ configure_tls_names }}"
   days: "{{ configure_tls_days }}"
-  directory: "{{ configure_tls_directory }}"
+  # A new directory with a relative path is created beside the playbook.
+  directory: >-
+    {{ [playbook_dir, inventory_dir, '.' | realpath] | product([configure_tls_directory | expanduser]) | map('path_join')
+       | select('directory') | first | default(configure_tls_directory) }}
   clients_know: "{{ configure_clients_know | bool }}"
   joining: "{{ inventory_hostname if configure_join | bool else membership_host | default('') }}"
   provided: >-
     {%- set files = {} -%}
     {%- for kind, given in [('authority', configure_tls_authority), ('certificate', configure_tls_certificate),
                             ('key', configure_tls_key), ('chain', configure_tls_chain)] if given -%}
-    {%- set path = [inventory_dir, given | expanduser] | path_join -%}
-    {%- set _ = files.update({kind: {'path': path, 'content': lookup('ansible.builtin.file', path, errors='ignore')}}) -%}
+    {%- set places = [inventory_dir, '.' | realpath] | product([given | expanduser]) | map('path_join') | unique | list -%}
+    {%- set path = places | select('exists') | first | default('') -%}
+    {%- set content = lookup('ansible.builtin.file', path, errors='ignore') if path else none -%}
+    {%- set _ = files.update({kind: {'path': path or places | join(' or '), 'content': content}}) -%}
     {%- endfor -%}
     {{ files }}
   hosts: >-
@@ -93,3 +99,10 @@ configure_yaml_checked:
     cluster: >-
       {{ configure_yaml_cluster | dict2items | rejectattr('key', 'in', ['auth', 'tls']) | items2dict
          | combine(configure_settings, recursive=true) }}
+# For tasks/verify_access.yml. A request may be accepted if rocinante_access lists its caller, with no more than those rights.
+configure_is_open: "{{ 'anonymous' in configure_tokens_found }}"
+configure_rest_address: "{{ facts_node.endpoint.rpartition(':')[0] }}:{{ facts_node.rest }}"
+configure_login_callers: "{{ configure_access | selectattr('name', 'equalto', configure_login.json.name | default('')) | list }}"
+configure_login_is_listed: >-
+  {{ configure_login_callers | length > 0
+     and ('admin' not in configure_login.json.rights or 'admin' in configure_login_callers | map(attribute='may') | flatten) }}

@@ -1,4 +1,9 @@
 ---
+- name: Apply the prefixed inventory variables
+  ansible.builtin.import_role:
+    name: facts
+    tasks_from: prefixed
+
 - name: Verify that the addresses and the virtual servers are set together
   ansible.builtin.assert:
     that: (director_addresses | length > 0) == (director_virtual_servers | length > 0)
@@ -7,8 +12,10 @@
 
 - name: Verify that only one role writes keepalived's configuration
   ansible.builtin.assert:
-    that: director_addresses | length == 0 or 'gateways' not in group_names
-    fail_msg: "{{ inventory_hostname }} is also in the group gateways, whose role writes keepalived's configuration: unset director_addresses"
+    that: director_addresses | length == 0 or facts_group_prefix ~ 'gateways' not in group_names
+    fail_msg: >-
+      {{ inventory_hostname }} is also in the group {{ facts_group_prefix }}gateways, whose role writes keepalived's configuration:
+      unset director_addresses
     quiet: true
 
 - name: Prepare the host for an agent

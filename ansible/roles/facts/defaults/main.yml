@@ -4,3 +4,5 @@ facts_group: rocinante
 facts_compare: true
 facts_all_hosts: false
 facts_joining: ""
+facts_writes_config: "{{ facts_all_hosts }}"
+facts_may_start_over: false

@@ -22,6 +22,7 @@ REMEDIES: Final = {
     "rocinante_datacenter": "To move a host to another datacenter, run remove_node.yml, change the inventory, "
     "and run add_node.yml",
 }
+MANAGED_HEADER: Final = "# Written by Ansible"
 NODE_REMEDY: Final = "To change it, run remove_node.yml with the old value, then add_node.yml with the new one"
 
 
@@ -52,6 +53,10 @@ class Node:
         report = json.loads(entry["report"] or "{}")
         self.units: list[str] = report.get("units", [])
         self.directories: list[dict[str, Any]] = report.get("directories", [])
+        self.tokens_written_s: float = report.get("tokens", {}).get("written_s", 0)
+        self.left_out: list[str] = report.get("tokens", {}).get("left_out", [])
+        """The hosts that the last token rotation on this host left out."""
+        self.is_managed: bool = (report.get("yaml") or MANAGED_HEADER).startswith(MANAGED_HEADER)
         self.configured: dict[str, Any] = {}
         self.controllers: dict[str, tuple[str, int]] = {}
         with suppress(yaml.YAMLError, KeyError, TypeError, ValueError):  # the next run replaces a damaged file
@@ -62,6 +67,7 @@ class Node:
             self.configured = cluster
         self.joins: bool = entry["joins"]
         self.limited_out: bool = entry["limited_out"]
+        self.may_start_over: bool = entry.get("may_start_over", False)
 
     def has_name_of(self, directory: dict[str, Any]) -> bool:
         names = (self.name, f"{directory['cluster']}-{self.name}", f"{self.name}-{self.id}")
@@ -179,7 +185,39 @@ def bootstrap_blocker(node: Node, nodes: list[Node], data: dict[str, dict[str, A
     return ""
 
 
+def may_have_state(node: Node, nodes: list[Node]) -> bool:
+    """Returns whether a node may hold state of a cluster that has formed."""
+    if node.unreachable or not node.is_managed or node.configured.get("storage", {}).get("engine") == "memory":
+        return True
+    data = find_data(node, nodes)
+    return any(not each["is_new"] for each in node.directories if each["in_place"] or each is data)
+
+
+def forget_unformed_clusters(nodes: list[Node]) -> dict[str, dict[str, list[str]]]:
+    """Discards what the hosts have stored about failed first deployments. Returns what each host must remove."""
+    kept = {
+        node.datacenter for node in nodes if not node.may_start_over or node.limited_out or may_have_state(node, nodes)
+    }
+    leftovers = {}
+    for node in nodes:
+        if node.datacenter not in kept and (node.configured or node.tokens_written_s):
+            paths = [each["path"] for each in node.directories if each["is_new"] and each["in_place"]]
+            leftovers[node.host] = {"units": node.units, "directories": paths}
+            node.units = []
+            node.directories = []
+            node.configured = {}
+            node.controllers = {}
+    return leftovers
+
+
+def find_token_source(node: Node, nodes: list[Node]) -> str:
+    """Returns the host with the tokens of the last rotation that left a node out, or "" if it has missed none."""
+    sources = [each for each in nodes if node.host in each.left_out and each.tokens_written_s > node.tokens_written_s]
+    return max(sources, key=lambda each: each.tokens_written_s).host if sources else ""
+
+
 def compare(nodes: list[Node]) -> dict[str, dict[str, Any]]:
+    leftovers = forget_unformed_clusters(nodes)
     # Ignore the stored identity of a retired host if it is being added again or is excluded from the run.
     retired = [node for node in nodes if (node.joins or node.limited_out) and not node.units]
     data = {
@@ -201,6 +239,9 @@ def compare(nodes: list[Node]) -> dict[str, dict[str, Any]]:
             "problems": problems,
             "directories": [each["path"] for each in node.directories if node.owns(each)],
             "doubt": bootstrap_blocker(node, nodes, data),
+            "is_new": node.host in data and data[node.host]["is_new"],
+            "leftovers": leftovers.get(node.host, {}),
+            "token_source": find_token_source(node, nodes),
         }
     return results
 

@@ -10,6 +10,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+LEFT_OUT_PREFIX = "# left out: "
+
 
 def read_text(path: Path) -> str:
     """Returns the content of a file; "" if it is missing or not readable."""
@@ -39,9 +41,20 @@ def read_directory(path: Path) -> dict[str, Any] | None:
             "node": str(identity["node"]),
             # A directory that was moved aside still records its earlier name.
             "in_place": read_text(path / "PLACE").rstrip("\n") == path.name,
+            # The node started without data, and has not yet met a majority or caught up with a leader.
+            "is_new": (path / "CATCHING-UP").exists(),
         }
     except (ValueError, KeyError, TypeError):
         return None
+
+
+def read_token_file(path: Path) -> dict[str, Any]:
+    """Returns when the tokens were written, and the hosts that their rotation left out. Never returns a token."""
+    header = next((line for line in read_text(path).splitlines() if line.startswith(LEFT_OUT_PREFIX)), "")
+    return {
+        "written_s": path.stat().st_mtime if path.exists() else 0,
+        "left_out": header[len(LEFT_OUT_PREFIX) :].split(),
+    }
 
 
 def list_units() -> list[str]:
@@ -58,6 +71,7 @@ def main() -> None:
         "yaml": read_text(configuration / "rocinante.yaml"),
         "directories": [found for path in list_directory(data) if (found := read_directory(path))],
         "units": list_units(),
+        "tokens": read_token_file(configuration / "tokens"),
     }
     print(json.dumps(report))
 

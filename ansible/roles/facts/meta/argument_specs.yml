@@ -29,6 +29,39 @@ argument_specs:
         type: str
         default: ""
         description: A host that is being added. Its stored identity is ignored, unless a node is enabled or running on it.
+      facts_writes_config:
+        type: bool
+        default: "{{ facts_all_hosts }}"
+        description: >-
+          Whether the run writes the node's configuration. If the node's name resolves to a loopback address on its own
+          host, C(listen) then gets the addresses to which the other nodes resolve it.
+      facts_may_start_over:
+        type: bool
+        default: false
+        description: >-
+          Whether the stored identities are ignored in a datacenter whose cluster has never formed. The run must then
+          include the membership role's C(start_over).
+  inventory:
+    short_description: Rejects the unedited example inventory, and reports agent groups without the prefix
+    description: Contacts no host.
+    options: {}
+  locate:
+    short_description: Finds a file on the control machine, and sets C(facts_located) to its absolute path
+    description: A relative path may be beside the playbook, beside the inventory or in the working directory.
+    options:
+      facts_locate_path:
+        type: str
+        required: true
+        description: The path as the user gave it.
+      facts_locate_variable:
+        type: str
+        required: true
+        description: The variable to name in the error message.
+      facts_locate_directories:
+        type: list
+        elements: str
+        required: true
+        description: Directories to search first.
   asker:
     short_description: Selects the host that runs commands against the cluster of its datacenter
     description:
@@ -50,7 +83,9 @@ argument_specs:
         description: The content of the file.
   whole:
     short_description: Verifies that the run includes all nodes that must change together
-    description: Run after C(main) and before any change.
+    description:
+      - Run after C(main) and before any change.
+      - Hosts that do not respond may be excluded from the run. Sets C(facts_absent) to them.
     options:
       facts_common:
         type: str
@@ -62,3 +97,7 @@ argument_specs:
         type: str
         required: true
         description: The playbook to name in the error message.
+  left_out:
+    short_description: Names the nodes and the hosts of agents that the run has left out
+    description: Run after C(main), at the end of a playbook.
+    options: {}

@@ -80,3 +80,7 @@
 - name: Compare the inventory with the hosts
   ansible.builtin.import_tasks: identity.yml
   when: facts_compare | bool
+
+- name: Determine the addresses on which a node with a host name listens
+  ansible.builtin.include_tasks: listen.yml
+  when: facts_writes_config | bool and facts_has_name and 'listen' not in facts_node

@@ -59,10 +59,29 @@ facts_prefixed:
   - rocinante_ratelimit_limits
   - rocinante_ratelimit_listen
   - rocinante_ratelimit_options
+# The inventory groups of the agents. Their names have a prefix if the inventory defines any such group. The playbooks
+# load this file to select their hosts.
+facts_agent_kinds: [gateways, directors, load_balancers, rate_limits, sticky_sessions, sniffers]
+facts_group_prefix: "{{ 'rocinante_' if facts_agent_kinds | map('regex_replace', '^', 'rocinante_') | select('in', groups) | list else '' }}"
+facts_agent_groups: "{{ facts_agent_kinds | map('regex_replace', '^', facts_group_prefix) | select('in', groups) | list }}"
+facts_hosts_pattern: "{{ (['rocinante'] | select('in', groups) | list + facts_agent_groups) | join(',') or '!all' }}"
 # The hosts that may run agents and have no node.
-facts_agent_hosts: >-
-  {{ ['gateways', 'directors', 'load_balancers', 'rate_limits', 'sticky_sessions', 'sniffers'] | select('in', groups) | map('extract', groups)
-     | flatten | difference(groups[facts_group]) | sort }}
+facts_agent_hosts: "{{ facts_agent_groups | map('extract', groups) | flatten | difference(groups[facts_group]) | sort }}"
+# The hosts that still have the example's addresses, which RFC 5737 reserves for documentation.
+facts_example_hosts: >-
+  {%- set found = [] -%}
+  {%- for host in ansible_play_hosts_all -%}
+  {%- set variables = hostvars[host] -%}
+  {%- if variables.ansible_host | default('') | string is match('(192[.]0[.]2|198[.]51[.]100)[.]')
+         and 'example' in [variables.rocinante_cluster | default(''), variables.inventory_dir | default('', true) | basename] -%}
+  {%- set _ = found.append(host) -%}
+  {%- endif -%}
+  {%- endfor -%}
+  {{ found }}
+# Where a relative path may be.
+facts_locate_places: >-
+  {{ (facts_locate_directories + [playbook_dir, inventory_dir | default(playbook_dir, true), '.' | realpath])
+     | product([facts_locate_path | expanduser]) | map('path_join') | unique | list }}
 facts_unknown: >-
   {{ groups[facts_group] | map('extract', hostvars) | map('list') | flatten | unique
      | select('match', 'rocinante_') | difference(facts_known + facts_prefixed) | sort }}
@@ -97,6 +116,7 @@ facts_reports: >-
         'report': read.stdout if read.rc | default(1) == 0 else '',
         'unreachable': read | length > 0 and read.rc | default(1) != 0,
         'joins': node.host == facts_joining,
+        'may_start_over': facts_may_start_over | bool,
         'limited_out': node.host not in ansible_play_hosts_all})) -%}
   {%- endfor -%}
   {{ found }}
@@ -108,3 +128,13 @@ facts_limit_hosts: >-
   {%- set _ = patterns.extend(lookup('ansible.builtin.file', path).split() if entry.startswith('@') else [entry]) -%}
   {%- endfor -%}
   {{ query('ansible.builtin.inventory_hostnames', patterns | join(',')) }}
+# For tasks/listen.yml.
+facts_loopback: "127[.]|::1$"
+facts_own_addresses: "{{ (facts_resolved.stdout_lines + [''])[0].split() }}"
+facts_public_addresses: >-
+  {{ facts_resolved_elsewhere.results | map(attribute='stdout', default='') | map('split') | flatten
+     | intersect((facts_resolved.stdout_lines + ['', ''])[1].split()) | sort }}
+# The comparison's result for this host, and the nodes outside this run that did not respond.
+facts_identity: "{{ (facts_compared.stdout | default('{}') | from_json)[inventory_hostname] | default({}) }}"
+facts_unreachable: >-
+  {{ facts_stored_elsewhere.results | default([]) | selectattr('unreachable', 'defined') | selectattr('unreachable') | map(attribute='item') | list }}

@@ -22,4 +22,14 @@ argument_specs:
         type: list
         elements: str
         default: []
-        description: Hosts to ignore, because they are being added or removed.
+        description: Hosts to ignore, because they are being added or removed, or are down.
+      gate_allow_alarms:
+        type: bool
+        default: false
+        description: Whether a datacenter with alarms counts as healthy. For changes that restart no node.
+      gate_majority:
+        type: bool
+        default: false
+        description: >-
+          Whether nodes that do not serve are ignored too, provided that a majority remains. Sets C(gate_down) to the
+          ignored hosts, for C(gate_except) of later checks.

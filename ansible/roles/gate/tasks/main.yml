@@ -28,3 +28,4 @@
     gate_held: "{{ gate_responding | map(attribute='upgrade_held', default=false) | select | list | length > 0 }}"
     gate_members: "{{ gate_all | map(attribute='name') | list }}"
     gate_leader: "{{ gate_leaders | map(attribute='name') | first }}"
+    gate_down: "{{ gate_ignored | unique | list if gate_majority else gate_down | default([]) }}"

@@ -1,9 +1,13 @@
 ---
-gate_peers: "{{ facts_peers | rejectattr('host', 'in', gate_except) | list }}"
-gate_endpoints: "{{ gate_peers | map(attribute='endpoint') | join(',') }}"
+gate_endpoints: "{{ facts_peers | rejectattr('host', 'in', gate_except) | map(attribute='endpoint') | join(',') }}"
+gate_serving: >-
+  {{ gate_all | selectattr('answered') | rejectattr('role', 'equalto', 'not_ready') | selectattr('leader') | map(attribute='name') | list }}
+gate_ignored: >-
+  {{ gate_except + (facts_peers | rejectattr('name', 'in', gate_serving) | map(attribute='host') | list if gate_majority else []) }}
+gate_peers: "{{ facts_peers | rejectattr('host', 'in', gate_ignored) | list }}"
 gate_all: "{{ (gate_status.stdout | default('{}', true) | from_json).nodes | default([]) }}"
 gate_nodes: >-
-  {{ gate_all | rejectattr('name', 'in', facts_peers | selectattr('host', 'in', gate_except) | map(attribute='name')) | list }}
+  {{ gate_all | rejectattr('name', 'in', facts_peers | selectattr('host', 'in', gate_ignored) | map(attribute='name')) | list }}
 gate_unresponsive: "{{ gate_nodes | rejectattr('answered') | map(attribute='name') | list }}"
 gate_responding: "{{ gate_nodes | selectattr('answered') | list }}"
 # An ignored node may still be the leader until it is removed.
@@ -35,6 +39,9 @@ gate_problems: >-
         else [])
      + (['alarms: ' ~ gate_alarms | join('; ')
          ~ (' (site.yml renews certificates)' if gate_alarms | select('search', 'the certificate ends') else '')]
-        if gate_alarms else [])
+        if gate_alarms and not gate_allow_alarms else [])
+     + (['only ' ~ gate_peers | length ~ ' of ' ~ facts_peers | length ~ ' nodes serve and are in this run. If a host has returned after a'
+         ~ ' rotation left it out, run site.yml first']
+        if gate_majority and gate_peers | length * 2 <= facts_peers | length else [])
      + (['a cluster of ' ~ gate_nodes | length ~ ' cannot lose a node without losing its quorum']
         if gate_spare and gate_nodes | length < 3 else []) }}

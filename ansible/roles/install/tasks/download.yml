@@ -40,7 +40,7 @@
 
     - name: Read the signing key of the repository
       ansible.builtin.stat:
-        path: "{{ install_apt_key }}"
+        path: "{{ install_apt_key if install_apt_key is abs else install_located }}"
         follow: true
         checksum_algorithm: sha256
       register: install_key

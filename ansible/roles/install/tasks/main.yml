@@ -5,7 +5,7 @@
 - name: Verify that the installed version matches the package
   ansible.builtin.assert:
     that:
-      - not install_is_present or install_version == install_new_version
+      - not install_is_present or install_version == install_new_version or install_is_unused
     fail_msg: >-
       {{ inventory_hostname }} has {{ install_version }}, and {{ install_label }} is {{ install_new_version }}, which is
       {{ install_is_older | ternary(install_hint_older, install_hint_newer) }}
@@ -16,11 +16,11 @@
 
 - name: Copy the package to the host
   ansible.builtin.import_tasks: copy.yml
-  when: not install_is_complete
+  when: install_is_other
 
 - name: Install the package
   ansible.builtin.import_tasks: package.yml
-  when: not install_is_complete
+  when: install_is_other
 
 - name: Hold upgrades
   ansible.builtin.include_tasks: hold.yml

@@ -7,7 +7,8 @@ install_download_name: >-
      else 'apt-' ~ [install_apt_source, install_key.stat.checksum, install_apt_version, install_apt_architecture] | join(' ') | hash('sha256') }}
 # The .deb on the control machine.
 install_local_file: >-
-  {{ install_package if install_source == 'file' else install_download_directory | expanduser ~ '/' ~ install_download_name ~ '.deb' }}
+  {{ (install_package if install_package is abs else install_located) if install_source == 'file'
+     else install_download_directory | expanduser ~ '/' ~ install_download_name ~ '.deb' }}
 install_label: "{{ install_package | basename }}"
 
 # dpkg-query prints STATE/VERSION of the installed package.
@@ -78,3 +79,5 @@ install_cluster_versions: >-
 install_cluster_upgraded: "{{ install_cluster_versions | select('gt', install_cluster_version_before | int) | list | length > 0 }}"
 install_is_replaced: "{{ install_after.stdout != 'installed/' ~ install_before }}"
 install_can_revert: "{{ install_previous.stat.exists and not install_cluster_upgraded }}"
+# A failed first deployment may have installed the wrong package.
+install_is_unused: "{{ facts_identity.leftovers | default({}) | length > 0 }}"

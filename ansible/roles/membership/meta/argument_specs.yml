@@ -18,3 +18,7 @@ argument_specs:
       The host may be unreachable. Fails if the other nodes are unhealthy, or would not form a majority of the remaining
       members.
     options: *options
+  start_over:
+    short_description: Removes what a failed first deployment has left on the host
+    description: Run if the facts role has found that the datacenter's cluster never formed.
+    options: {}

@@ -7,7 +7,7 @@ membership_delegate: >-
   {{ (membership_others | map(attribute='host') | map('extract', hostvars) | selectattr('facts_asker', 'defined') | first).facts_asker }}
 membership_known: "{{ (membership_found.stdout | from_json).members | selectattr('endpoint', 'equalto', facts_node.endpoint) | list }}"
 membership_is_voter: "{{ membership_known | rejectattr('learner') | length > 0 }}"
-membership_identity: "{{ (facts_compared.stdout | default('{}') | from_json)[inventory_hostname] | default({}) }}"
+membership_identity: "{{ facts_identity | default({}) }}"
 # The node would also find its data under an earlier name.
 membership_directories: "{{ (['/var/lib/rocinante/' ~ facts_node.name] + membership_identity.directories | default([])) | unique }}"
 membership_lists: >-

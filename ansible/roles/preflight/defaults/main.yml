@@ -5,3 +5,4 @@ preflight_supported:
   - Debian 12
   - Debian 13
   - Ubuntu 24
+preflight_architectures: [x86_64]

@@ -1,17 +1,7 @@
 ---
-- name: Gather host facts
-  ansible.builtin.setup:
-    gather_subset: ["!all", "!min", distribution, network, hardware, python, service_mgr]
-
-- name: Verify that the operating system is supported
-  ansible.builtin.assert:
-    that:
-      - ansible_facts.distribution ~ ' ' ~ ansible_facts.distribution_major_version in preflight_supported
-      - ansible_facts.service_mgr == 'systemd'
-    fail_msg: >-
-      {{ ansible_facts.distribution }} {{ ansible_facts.distribution_version }} with {{ ansible_facts.service_mgr }}:
-      the supported systems are {{ preflight_supported | join(', ') }}, with systemd
-    quiet: true
+- name: Check the distribution and the architecture
+  ansible.builtin.import_tasks: platform.yml
+  when: preflight_platform_checked is undefined
 
 - name: Verify that the host has the address in the inventory
   ansible.builtin.assert:

@@ -1,4 +1,5 @@
 ---
+preflight_facts: ["!all", "!min", distribution, network, hardware, platform, python, service_mgr]
 # The data will be on the file system of the deepest existing directory of its path.
 preflight_script: |
   directory=$1

@@ -3,18 +3,27 @@
   ansible.builtin.import_role:
     name: agent
 
+- name: Find the limits file
+  ansible.builtin.include_role:
+    name: facts
+    tasks_from: locate
+  vars:
+    facts_locate_variable: rocinante_ratelimit_limits
+    facts_locate_path: "{{ ratelimit_limits }}"
+    facts_locate_directories: ["{{ ansible_parent_role_paths[0] }}/files", "{{ ansible_parent_role_paths[0] }}", "{{ playbook_dir }}/files"]
+
 - name: Validate the limits file in check mode
   ansible.builtin.include_role:
     name: facts
     tasks_from: valid
   vars:
     facts_valid_command: [rocinante, agent, ratelimit, check]
-    facts_valid_text: "{{ lookup('ansible.builtin.file', ratelimit_limits) }}"
+    facts_valid_text: "{{ lookup('ansible.builtin.file', facts_located) }}"
   when: ansible_check_mode
 
 - name: Validate and write the limits file
   ansible.builtin.copy:
-    src: "{{ ratelimit_limits }}"
+    src: "{{ facts_located }}"
     dest: /etc/rocinante/limits.yaml
     owner: root
     group: root

@@ -6,3 +6,4 @@ roll_hand_over: true
 roll_wanted: true
 roll_revert: ""
 roll_note: ""
+roll_degraded: false

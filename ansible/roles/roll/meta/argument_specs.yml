@@ -21,6 +21,12 @@ argument_specs:
         type: str
         default: restart
         description: The name of the action in messages.
+      roll_degraded:
+        type: bool
+        default: false
+        description: >-
+          Whether the health checks ignore alarms, and the nodes that were down at an earlier check with C(gate_majority).
+          For changes that restart no node.
       roll_hand_over:
         type: bool
         default: true

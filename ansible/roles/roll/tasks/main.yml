@@ -5,6 +5,8 @@
       ansible.builtin.include_role:
         name: gate
       vars:
+        gate_except: "{{ gate_down if roll_degraded else [] }}"
+        gate_allow_alarms: "{{ roll_degraded }}"
         gate_spare: "{{ roll_hand_over and not rocinante_allow_downtime | default(false) | bool }}"
 
     - name: Transfer leadership
@@ -31,6 +33,9 @@
     - name: Wait until the datacenter is healthy again
       ansible.builtin.include_role:
         name: gate
+      vars:
+        gate_except: "{{ gate_down if roll_degraded else [] }}"
+        gate_allow_alarms: "{{ roll_degraded }}"
 
     - name: Record that the node needs no recovery
       ansible.builtin.set_fact:

@@ -1,4 +1,9 @@
 ---
+- name: Load the names of the agents' groups
+  ansible.builtin.import_role:
+    name: facts
+    tasks_from: prefixed
+
 - name: Verify that the run includes a node
   ansible.builtin.fail:
     msg: Nothing was done. The run includes no host of the group rocinante. Add at least one to --limit.
