@@ -19,6 +19,6 @@
       - --report={{ lab_report }}
     chdir: "{{ lab_source }}"
   environment: "{{ writers_environment | default({}) }}"
-  async: 1500
+  async: 1900
   poll: 0
   changed_when: true
