@@ -5,7 +5,9 @@ Example: python balancer.py 8080 10.0.0.5:80 10.0.0.6:80. Set ROCINANTE_CLUSTER 
 A client moves only after another backend has accepted its connection or, over UDP, has replied. The list of backends
 applies to new clients, so instances can have different lists during a rollout. A dead UDP backend is detected only
 through ICMP. For UDP on a multihomed host, listen on the address that clients use. A client that is idle for 10 minutes
-can get another backend for its next connection."""
+can get another backend for its next connection.
+
+The balancer follows `rocinante backend drain`, `disable` and `enable`, as the service that --name gives."""
 
 import argparse
 import asyncio
@@ -31,22 +33,36 @@ class Balancer:
     """`backends` get the new clients. A known client keeps its backend while that works, even if it is not listed: it
     may be draining, or another instance may have a newer list."""
 
-    def __init__(self, affinity, service, backends):
+    def __init__(self, affinity, status, service, backends):
         self.affinity = affinity
+        self.status = status
         self.service = str(service)
         self.backends = backends
-        self.choose = itertools.cycle(backends).__next__
+        self.rotation = itertools.cycle(backends)
         self.tcp_tasks = set()  # asyncio would garbage-collect the task of a half-closed connection
         self.udp_sessions = {}  # client → (queue, task), least recently used first
 
     def replacement(self, failed):
-        """Returns the next backend that has not failed, or None."""
-        return next((backend for _ in self.backends if (backend := self.choose()) not in failed), None)
+        """Returns the next backend that may get new clients and has not failed, or None."""
+        candidates = itertools.islice(self.rotation, len(self.backends))
+        return next((item for item in candidates if item not in failed and self.status.gets_new_sessions(item)), None)
+
+    def choose(self):
+        if (backend := self.replacement(())) is None:
+            raise ConnectionAbortedError("all backends are drained, disabled or down")
+        return backend
+
+    async def look_up(self, flow):
+        """Returns the flow's backend. Moves the flow if that is disabled, or the agents agree that it is down."""
+        backend = await self.affinity.get_or_assign(flow, self.choose)
+        if self.status.keeps_sessions(backend):
+            return backend
+        return await self.affinity.reassign(flow, failed=backend, choose=self.choose)
 
     async def connect(self, flow):
         """Connects to the flow's backend. Moves the flow only after a replacement has accepted the connection, so that
         an instance that reaches no backend moves no client."""
-        backend = assigned = await self.affinity.get_or_assign(flow, self.choose)
+        backend = assigned = await self.look_up(flow)
         failed = set()
         while backend:
             try:
@@ -112,7 +128,10 @@ class Balancer:
         flow = FlowTuple.from_text("udp", client, self.service)
         failed = set()
         data = await queue.get()
-        assigned = await self.affinity.get_or_assign(flow, self.choose)
+        try:
+            assigned = await self.look_up(flow)
+        except ConnectionAbortedError:
+            return
         while backend := self.replacement(failed) if assigned in failed else assigned:
             try:
                 with udp_socket(backend) as upstream:
@@ -123,7 +142,7 @@ class Balancer:
                             upstream.send(data)
                             async with asyncio.timeout(UDP_IDLE_S):
                                 data = await queue.get()
-                            assigned = await self.affinity.get_or_assign(flow, self.choose)
+                            assigned = await self.look_up(flow)
                         replies.cancel()
             except* ConnectionRefusedError:  # ICMP port unreachable: send the last datagram to another backend
                 failed.add(backend)
@@ -141,13 +160,17 @@ def endpoint(text):
     return Backend(*parse_endpoint(f"0.0.0.0:{text}" if text.isdecimal() else text, "endpoint", socket.IPPROTO_TCP))
 
 
-async def main(listen, backends, drain, service, timeout):
+async def main(listen, backends, drain, service, name, timeout):
     service = service or listen
-    async with aio.Client() as client, client.flows.affinity(port=service.port, timeout_s=timeout) as affinity:
-        balancer = Balancer(affinity, service, [backend for backend in backends if backend not in drain])
+    async with (
+        aio.Client() as client,
+        client.flows.affinity(port=service.port, timeout_s=timeout) as affinity,
+        client.backends.track(name or f"port{service.port}", backends) as status,
+    ):
+        balancer = Balancer(affinity, status, service, [backend for backend in backends if backend not in drain])
         with udp_socket(listen) as listener:
             listener.bind((listen.host, listen.port))
-            if not await affinity.wait(READY_TIMEOUT_S):
+            if not all(await asyncio.gather(affinity.wait(READY_TIMEOUT_S), status.wait(READY_TIMEOUT_S))):
                 print(f"starting without the stored backends: {affinity.problem or 'still loading'}", file=sys.stderr)
             async with await asyncio.start_server(balancer.proxy_tcp, listen.host, listen.port):
                 print(f"listening on {listen}, TCP and UDP", flush=True)
@@ -162,6 +185,7 @@ if __name__ == "__main__":
         "--drain", type=endpoint, action="append", default=[], help="a backend that gets no new clients"
     )
     parser.add_argument("--service", type=endpoint, help="IP:PORT that all instances share (default: listen)")
+    parser.add_argument("--name", help="the service's name in `rocinante backend list` (default: port80 for port 80)")
     parser.add_argument("--timeout", type=float, default=0.5, help="seconds to wait for the cluster (default: 0.5)")
     options = parser.parse_args()
     if options.service and len(options.service.address) > len(options.listen.address):

@@ -66,6 +66,7 @@ SUBCOMMANDS: Final[dict[str, Subcommand]] = {
     "upgrade": Subcommand("Finalize a held upgrade.", _CLUSTER_SECTION, "upgrade:app"),
     "kv": Subcommand("Put, get, delete, list and watch keys.", _CLUSTER_SECTION),
     "flow": Subcommand("Put, get, list, watch, rank and delete flows.", _CLUSTER_SECTION, "flow.commands:app"),
+    "backend": Subcommand("List, drain, disable and enable backends.", _CLUSTER_SECTION),
     "stick": Subcommand("List, get, put, watch and clear HAProxy stick tables.", _CLUSTER_SECTION, "stick_table:app"),
     "limit": Subcommand("Show rate-limited clients and reset their counters.", _CLUSTER_SECTION, "rate_limit:app"),
     "link": Subcommand("Show and manage links to other datacenters.", _CLUSTER_SECTION, "datacenter_link:app"),
@@ -96,7 +97,7 @@ _COMMAND_SUGGESTIONS: Final = {
 
 
 _WEB_VIEW_COMMANDS: Final = {
-    "backends": ("flow count",),
+    "backends": ("backend list", "flow count"),
     "services": ("flow count --by destination",),
     "clients": ("flow count --by source",),
     **dict.fromkeys(("find", "search"), ("flow list ADDRESS", "stick get ADDRESS")),

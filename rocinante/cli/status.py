@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict
@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from rocinante.cli.backend import find_dead_backends, print_dead_backends
 from rocinante.cli.common import CACERT_ENV_VAR, CliSettings, get_settings, limit_option, print_result, subcommand
 from rocinante.cli.diagnostics import find_responding_node
 from rocinante.cli.help import option
@@ -44,6 +45,7 @@ from rocinante.version import LATEST_VERSION_FEATURES
 
 if TYPE_CHECKING:
     from rocinante.client import Client, PeerStatus, Status
+    from rocinante.formats.backends import BackendStatus
     from rocinante.formats.health import Alert, ClusterEvent, Incident
 
 
@@ -79,10 +81,12 @@ def show_status(
 ) -> None:
     """Show problems with nodes, links and agents, each with a suggested fix, followed by the status of each node.
 
-    The exit status is 3 if no leader is known or no node responds.
+    The exit status is 3 if no leader is known or no node responds. Backends that are down are named too, but affect
+    neither the cluster's health nor the exit status.
 
-    JSON output: `{cluster, datacenter, leader, leader_endpoint, term, asked, nodes}`. A node that responded has
-    `answered: true` and the fields of `GET /v1/status`; any other has `answered: false` and its peers' view of it."""
+    JSON output: `{cluster, datacenter, leader, leader_endpoint, term, asked, nodes, backends_down}`. A node that
+    responded has `answered: true` and the fields of `GET /v1/status`; any other has `answered: false` and its peers'
+    view of it."""
     cli_settings = get_settings(ctx)
     with cli_settings.connect() as client:
         if watch:
@@ -90,6 +94,7 @@ def show_status(
                 lambda: partial(
                     _print_status,
                     *_fetch_cluster_status(client, cli_settings),
+                    find_dead_backends(client),
                     as_json=cli_settings.is_json_or_yaml,
                     is_streaming=True,
                 ),
@@ -98,13 +103,15 @@ def show_status(
             )
             return
         first_status, nodes = _fetch_cluster_status(client, cli_settings)
+        dead = find_dead_backends(client)
     health_source = _select_best_health_status(first_status, nodes)
     is_healthy = health_source.headline is not None and health_source.headline.level is HealthLevel.GOOD
     if check and not cli_settings.is_json_or_yaml:
         if not is_healthy:
             print_health_summary(health_source)
+        print_dead_backends(dead)
     else:
-        _print_status(first_status, nodes, as_json=cli_settings.is_json_or_yaml)
+        _print_status(first_status, nodes, dead, as_json=cli_settings.is_json_or_yaml)
     if not (first_status.leader or any(node is not None and node.leader for node in nodes.values())):
         print_error(
             f"no leader is known to {first_status.name}: a majority of the {len(nodes)} nodes must be running and able "
@@ -121,12 +128,18 @@ def _fetch_cluster_status(client: Client, cli_settings: CliSettings) -> tuple[St
 
 
 def _print_status(
-    first_status: Status, nodes: dict[str, Status | None], *, as_json: bool, is_streaming: bool = False
+    first_status: Status,
+    nodes: dict[str, Status | None],
+    dead: Sequence[tuple[str, BackendStatus]],
+    *,
+    as_json: bool,
+    is_streaming: bool = False,
 ) -> None:
     if as_json:
-        print_json(_cluster_status_to_json(first_status, nodes), line=is_streaming)
+        backends_down = [{"service": service, "address": backend.address} for service, backend in dead]
+        print_json(_cluster_status_to_json(first_status, nodes) | {"backends_down": backends_down}, line=is_streaming)
     else:
-        _print_status_table(first_status, nodes)
+        _print_status_table(first_status, nodes, dead)
 
 
 def _query_all_members(client: Client, first_status: Status) -> dict[str, Status | None]:
@@ -177,7 +190,9 @@ def _cluster_status_to_json(first_status: Status, nodes: dict[str, Status | None
     }
 
 
-def _print_status_table(first_status: Status, nodes: dict[str, Status | None]) -> None:
+def _print_status_table(
+    first_status: Status, nodes: dict[str, Status | None], dead: Sequence[tuple[str, BackendStatus]]
+) -> None:
     response_count = sum(node_status is not None for node_status in nodes.values())
     leader = next(
         (n.name for n in nodes.values() if n is not None and n.id == first_status.leader), first_status.leader_endpoint
@@ -188,6 +203,7 @@ def _print_status_table(first_status: Status, nodes: dict[str, Status | None]) -
         f"{response_count} of {len(nodes)} nodes responded"
     )
     print_health_summary(_select_best_health_status(first_status, nodes))
+    print_dead_backends(dead)
     if held := next((node for node in nodes.values() if node is not None and node.upgrade_held), None):
         print_lines(
             f"Upgrade held at cluster version {held.rules}: roll back, or run `rocinante upgrade finalize`",

@@ -11,6 +11,7 @@ from rocinante.client.client import Client
 if TYPE_CHECKING:
     from rocinante.client.affinity.affinity import FlowAffinity
     from rocinante.client.affinity.assignment import AffinityConflict, AffinityStats, ConflictReason
+    from rocinante.client.backends.tracker import BackendTracker
     from rocinante.client.flow_lookup import FlowLookupResult, FlowsFound
     from rocinante.client.flow_messages import FlowSelection
     from rocinante.client.flow_updates import FlowOutcome, FlowOutcomes
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from rocinante.client.writer.pending import BatchReport, WriterCounters
     from rocinante.client.writer.writer import FlowWriter
     from rocinante.formats.agents import AgentState, AgentView
+    from rocinante.formats.backends import BackendFailure, BackendHealth, BackendState, BackendStatus, ServiceStatus
     from rocinante.formats.datacenter_links import (
         KeyConflict,
         KeyConflicts,
@@ -41,18 +43,21 @@ if TYPE_CHECKING:
     )
 
 __all__ = [
-    "AffinityConflict", "AffinityStats", "AgentState", "AgentView", "BatchReport", "Client", "ConflictReason",
-    "CutFlowsResult", "Decision", "DeleteFlowsResult", "DeleteProgress", "DeleteResult", "EventKind", "FlowAffinity",
-    "FlowChange", "FlowCount", "FlowCounts", "FlowEntry", "FlowLookupResult", "FlowMirror", "FlowOutcome",
-    "FlowOutcomes", "FlowPage", "FlowSelection", "FlowWatch", "FlowWriter", "FlowsFound", "FoundStick", "KeyConflict",
-    "KeyConflicts", "KeyMirror", "KeyValue", "KeyWrite", "KvEvent", "KvWatch", "LinkAction", "LinkActionResult",
-    "LinkDone", "LinkState", "LinkView", "LogEntry", "Member", "Members", "MirroredFlow", "PeerStatus",
-    "PutFlowsResult", "PutResult", "RangeResult", "RestClient", "SnapshotResult", "SortTarget", "StateDigest", "Status",
-    "StickChange", "StickPage", "StickTableInfo", "StickWatch", "TimeChange", "Txn", "TxnResult", "WriterCounters",
+    "AffinityConflict", "AffinityStats", "AgentState", "AgentView", "BackendFailure", "BackendHealth", "BackendState",
+    "BackendStatus", "BackendTracker", "BatchReport", "Client", "ConflictReason", "CutFlowsResult", "Decision",
+    "DeleteFlowsResult", "DeleteProgress", "DeleteResult", "EventKind", "FlowAffinity", "FlowChange", "FlowCount",
+    "FlowCounts", "FlowEntry", "FlowLookupResult", "FlowMirror", "FlowOutcome", "FlowOutcomes", "FlowPage",
+    "FlowSelection", "FlowWatch", "FlowWriter", "FlowsFound", "FoundStick", "KeyConflict", "KeyConflicts", "KeyMirror",
+    "KeyValue", "KeyWrite", "KvEvent", "KvWatch", "LinkAction", "LinkActionResult", "LinkDone", "LinkState", "LinkView",
+    "LogEntry", "Member", "Members", "MirroredFlow", "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult",
+    "RestClient", "ServiceStatus", "SnapshotResult", "SortTarget", "StateDigest", "Status", "StickChange", "StickPage",
+    "StickTableInfo", "StickWatch", "TimeChange", "Txn", "TxnResult", "WriterCounters",
 ]  # fmt: skip
 
 _LAZY_EXPORTS: Final = {
     "formats.agents": "AgentState AgentView",
+    "formats.backends": "BackendFailure BackendHealth BackendState BackendStatus ServiceStatus",
+    "client.backends.tracker": "BackendTracker",
     "client.affinity.affinity": "FlowAffinity",
     "client.affinity.assignment": "AffinityConflict AffinityStats ConflictReason",
     "client.flow_lookup": "FlowLookupResult FlowsFound",

@@ -24,6 +24,7 @@ from rocinante.client.connection import ClosingContext, Connection, Options
 from rocinante.client.kv import KvClient
 
 if TYPE_CHECKING:
+    from rocinante.client.backends.api import BackendClient
     from rocinante.client.cluster import AdminClient, ClusterClient
     from rocinante.client.flows import FlowTableClient
     from rocinante.client.rate_limits import RateLimitClient
@@ -152,6 +153,13 @@ class Client(CommonClient):
         from rocinante.client.flows import FlowTableClient
 
         return FlowTableClient(self._connection)
+
+    @_LazySubclient
+    def backends(self) -> BackendClient:
+        """The API for the state and health of the application's backends."""
+        from rocinante.client.backends.api import BackendClient
+
+        return BackendClient(self._connection)
 
     @_LazySubclient
     def sticks(self) -> StickTableClient:

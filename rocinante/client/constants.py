@@ -150,3 +150,22 @@ AFFINITY_REPORT_REJECTED_S: Final = 120.0
 AFFINITY_REPORT_LAG_S_MAX: Final = 30.0
 """A balancer whose copy is older reports that it is not ready."""
 AFFINITY_REPORT_PROBLEM_CHARS_MAX: Final = 200
+
+# --- the status of backends
+BACKEND_STATUS_POLL_S: Final = 1.0
+BACKEND_STATUS_AGE_S_MAX: Final = 3.0
+"""Age of the mirrored status records above which the cluster counts as unreachable."""
+BACKEND_STATUS_PAUSE_FACTOR: Final = 4
+"""After evaluating the votes, a balancer pauses for this multiple of the time taken, which bounds its CPU usage."""
+BACKEND_RECONNECT_WAIT_S: Final = 3.0
+"""Additional time that the other observers get to answer after an outage of the cluster."""
+BACKEND_REPORT_PAUSE_S: Final = 0.05
+"""Minimum time between two reports, so that the results of one round of checks share a write."""
+BACKEND_VOTES_RECHECK_S: Final = 10.0
+BACKEND_RETRY_S: Final = 0.5
+BACKEND_REPORT_S: Final = 60.0
+"""Lifetime of a report."""
+BACKEND_PERSISTENT_REPORT_S: Final = 900.0
+"""Lifetime of a report that the balancer's next process replaces."""
+BACKEND_RESTART_S: Final = 20.0
+"""Time for which such a report outlives a clean exit."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Unpack
 
+from rocinante.client.backends.api import CommonBackends
 from rocinante.client.client import CommonClient
 from rocinante.client.cluster import ClusterClient
 from rocinante.client.connection import Connection, Options
@@ -265,6 +266,7 @@ class RestClient(CommonClient):
         self._connection = RestConnection(base_urls, **options)
         self.kv = RestKv(self._connection)
         self.flows = RestFlows(self._connection)
+        self.backends = CommonBackends(self._connection)
 
     def status(self, *, timeout_s: float | None = None) -> dict[str, Any]:
         """Returns the status of the node that responds, including the status of its peers (`GET /v1/status`). Works

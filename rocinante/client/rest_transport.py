@@ -21,6 +21,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
 
+from google.protobuf.json_format import MessageToDict, ParseDict
+
 from rocinante.client.constants import CLIENT_REST_BODY_BYTES_MAX, CLIENT_REST_CONNECTIONS_MAX
 from rocinante.client.flow_messages import entry_from_json
 from rocinante.client.methods import ClientMethod
@@ -44,7 +46,7 @@ from rocinante.identity import format_id, parse_id
 from rocinante.limits import REQUEST_TIMEOUT_S_MAX
 from rocinante.net.tls import TlsFiles, create_client_context
 from rocinante.net.tokens import bearer_header
-from rocinante.pb.v1 import cluster_pb2, flow_pb2, link_pb2
+from rocinante.pb.v1 import backend_pb2, cluster_pb2, flow_pb2, link_pb2
 from rocinante.tables.aggregation import ORDERS
 
 try:
@@ -175,6 +177,27 @@ def translate_request(request: Any) -> tuple[RestRequest, Callable[[Any], Any]]:
             return http_request, lambda body: _counts_from_json(
                 body, by_backend=request.by_backend, by_state=request.by_tcp_state
             )
+    return _translate_backend_request(request)
+
+
+def _translate_backend_request(request: Any) -> tuple[RestRequest, Callable[[Any], Any]]:
+    path = "/v1/backends/status"
+    match request:
+        case backend_pb2.ListBackendsRequest():
+            query = build_query(
+                service=request.service,
+                address=request.address,
+                skip_sessions=request.skip_sessions,
+                consistency=request.stale and "stale",
+            )
+            return RestRequest("GET", path, query), lambda body: ParseDict(
+                body, backend_pb2.ListBackendsResponse(), ignore_unknown_fields=True
+            )
+        case backend_pb2.SetBackendStateRequest():
+            content = json.dumps(MessageToDict(request)).encode()
+            return RestRequest(
+                "POST", path, body=content, content_type=JSON
+            ), lambda body: backend_pb2.SetBackendStateResponse(services=body["services"])
     return _translate_dc_link_request(request)
 
 

@@ -12,11 +12,15 @@ key, which is often a credential. The mapping is a stored format: docs/internals
 www/js/session-flow.js repeat it.
 
 A *listing* records that some affinity agent has a backend in its file. Its key is the backend, and its source port is
-1, so that no session key can produce it."""
+1, so that no session key can produce it.
+
+*Status records* (formats/backend_records.py) have further source ports. The first bit of their destination is set, so
+that a mirror of the service's sessions does not receive them."""
 
 from __future__ import annotations
 
 import re
+from enum import IntEnum
 from functools import lru_cache
 from hashlib import sha256
 from typing import Final, NamedTuple
@@ -33,10 +37,20 @@ SESSION_KEY_BYTES_MAX: Final = 4096
 _ADDRESS_BYTES: Final = 16
 _HASH_PREFIX: Final = b"\xff"
 _DISPLAYED_HASH_BYTES: Final = 6
-_LISTING_PORT: Final = 1
+LISTING_PORT: Final = 1
+_STATUS_BIT: Final = 0x80
+_SESSION_KEY_PREFIX: Final = SESSION_ZONE.to_bytes(2) + bytes((FAMILY_V6, SESSION_PROTOCOL))
 _SERVICE_PATTERN: Final = re.compile(r"[A-Za-z][A-Za-z0-9._-]{0,62}")
 _STORED_NAME_PATTERN: Final = re.compile(r"[A-Za-z]([A-Za-z0-9._-]{0,15}|[A-Za-z0-9._-]{7}~[0-9a-f]{7})")
 _ABBREVIATED_CHARACTERS: Final = 8
+
+
+class StatusKind(IntEnum):
+    """The source port of a status record."""
+
+    INTENT = 2
+    VOTES = 3
+    REPORT = 4
 
 
 def session_flow(service: str, key: str | bytes) -> FlowTuple:
@@ -72,15 +86,32 @@ def listing_flow(service: str, backend: Backend) -> FlowTuple:
 
 def listing_flow_by_hash(service: str, source: bytes) -> FlowTuple:
     """Returns the listing with this source address."""
-    return FlowTuple(SESSION_ZONE, SESSION_PROTOCOL, source, _LISTING_PORT, _pack_service(service), 0)
+    return FlowTuple(SESSION_ZONE, SESSION_PROTOCOL, source, LISTING_PORT, _pack_service(service), 0)
+
+
+def status_flow(service: str, kind: StatusKind, name: str) -> FlowTuple:
+    """Returns the flow of a status record. A long service name may be abbreviated. Raises FlowError."""
+    stored = abbreviate_service(service)
+    destination = bytes([ord(stored[0]) | _STATUS_BIT]) + stored[1:].encode().ljust(_ADDRESS_BYTES - 1, b"\0")
+    return FlowTuple(SESSION_ZONE, SESSION_PROTOCOL, _hash_key(stored, name), int(kind), destination, 0)
+
+
+def is_status_key(key: bytes) -> bool:
+    """Returns whether a binary flow key is that of a status record."""
+    return key.startswith(_SESSION_KEY_PREFIX) and int.from_bytes(key[-2:]) > LISTING_PORT
+
+
+def abbreviate_service(service: str) -> str:
+    """Returns the name under which a service is stored. Raises FlowError."""
+    if isinstance(service, str) and _STORED_NAME_PATTERN.fullmatch(service):
+        return service
+    return _pack_service(service).rstrip(b"\0").decode()
 
 
 def service_address(service: str) -> str:
     """Returns the `address` filter that selects the sessions of a service. A long name may be abbreviated as in
     flow listings. Raises FlowError."""
-    if isinstance(service, str) and _STORED_NAME_PATTERN.fullmatch(service):
-        return format_address(service.encode().ljust(_ADDRESS_BYTES, b"\0"))
-    return format_address(_pack_service(service))
+    return format_address(abbreviate_service(service).encode().ljust(_ADDRESS_BYTES, b"\0"))
 
 
 @lru_cache(maxsize=256)
@@ -102,15 +133,18 @@ class FlowLabels(NamedTuple):
 
 
 def label_session(flow: FlowTuple) -> FlowLabels | None:
-    """Returns the labels of a session or listing in either direction, or None for any other flow."""
+    """Returns the labels of a session, listing or status record in either direction, or None for any other flow."""
     if flow.protocol != SESSION_PROTOCOL or len(flow.source) != _ADDRESS_BYTES:
         return None
     if not flow.source.startswith(_HASH_PREFIX):
         flow = flow.turned()
     service = flow.destination.rstrip(b"\0").decode("latin-1")
+    kind = "listing" if flow.source_port == LISTING_PORT else "session"
+    if service and flow.source_port > LISTING_PORT and ord(service[0]) & _STATUS_BIT:
+        service = chr(ord(service[0]) ^ _STATUS_BIT) + service[1:]
+        kind = "status"
     if not (flow.source.startswith(_HASH_PREFIX) and _STORED_NAME_PATTERN.fullmatch(service)):
         return None
-    kind = "listing" if flow.source_port == _LISTING_PORT else "session"
     return FlowLabels(kind, f"#{flow.source[1 : 1 + _DISPLAYED_HASH_BYTES].hex()}", service)
 
 

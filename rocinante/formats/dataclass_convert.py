@@ -48,6 +48,7 @@ def _convert_field(field_type: Any, message: Message, name: str) -> Any:
     if type(None) in get_args(field_type):
         return value if message.HasField(name) else None
     if get_origin(field_type) is tuple:
-        return tuple(message_to_dataclass(get_args(field_type)[0], item) for item in value)
+        item_type = get_args(field_type)[0]
+        return tuple(message_to_dataclass(item_type, item) if isinstance(item, Message) else item for item in value)
     is_nested = is_dataclass(field_type)
     return message_to_dataclass(field_type, value) if is_nested else field_type(value)

@@ -173,7 +173,10 @@ def metrics_to_message(node: int, values: Mapping[str, float | None]) -> pb.Node
 BUSIEST_BACKEND: Final = "busiest-backend"
 """The kind of event that is recorded when a different backend becomes the one with the most flows."""
 BACKEND_GROWN: Final = "backend-grown"
-FLOW_DATA_KINDS: Final = frozenset({BUSIEST_BACKEND, BACKEND_GROWN})
+BACKEND_DOWN: Final = "backend-down"
+BACKEND_STATE: Final = "backend-state"
+"""The kind of event that is recorded when an operator drains, disables or enables a backend."""
+FLOW_DATA_KINDS: Final = frozenset({BUSIEST_BACKEND, BACKEND_GROWN, BACKEND_DOWN, BACKEND_STATE})
 """Kinds of events and alerts that are visible only to callers with permission to read all flows."""
 
 

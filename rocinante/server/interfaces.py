@@ -15,13 +15,14 @@ from typing import Any, NamedTuple, Protocol
 from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.formats.agents import AgentView
+from rocinante.formats.backends import ServiceStatus
 from rocinante.formats.datacenter_links import KeyConflicts as KeyConflicts
 from rocinante.formats.datacenter_links import LinkAction as LinkAction
 from rocinante.formats.datacenter_links import LinkActionResult as LinkActionResult
 from rocinante.formats.datacenter_links import LinkState as LinkState
 from rocinante.formats.datacenter_links import LinkView as LinkView
 from rocinante.formats.health import ClusterEvent as ClusterEvent
-from rocinante.formats.health import HealthSummary, MetricSeries, TrafficAnomalyReport, TrafficSummary
+from rocinante.formats.health import HealthLevel, HealthSummary, MetricSeries, TrafficAnomalyReport, TrafficSummary
 from rocinante.formats.health import Incident as Incident
 from rocinante.identity import format_endpoint, normalize_address, server_id
 from rocinante.pb.v1.cluster_pb2 import TellAgentRequest
@@ -341,8 +342,30 @@ class AgentRegistryInterface(Protocol):
     def list_reports(self) -> tuple[AgentView, ...]: ...
 
 
+class BackendDirectoryInterface(Protocol):
+    """The status of the application's backends, derived from this node's flows."""
+
+    @property
+    def latest(self) -> Sequence[ServiceStatus]:
+        """The result of the last periodic check, with session counts that are up to a minute old."""
+
+    def list_services(
+        self, service: str = "", address: str = "", *, counts_sessions: bool = False
+    ) -> list[ServiceStatus]:
+        """Returns the services, optionally only one or only one backend of each. Scans the flows. Raises FlowError."""
+
+    def explain_stranding(self, service: str, address: str) -> str:
+        """Returns who would have no usable backend without this one, or ""."""
+
+
 class ClusterMonitorInterface(Protocol):
     """The interface to this node's view of the cluster's health. No method requires consensus or waits."""
+
+    @property
+    def backends(self) -> BackendDirectoryInterface: ...
+
+    def queue_event(self, kind: str, text: str, level: HealthLevel = HealthLevel.INFO, subject: str = "") -> None:
+        """Records an event of this node."""
 
     def health_summary(self, *, with_flows: bool = True) -> HealthSummary:
         """Returns all problems of nodes, datacenter links and agents, with a one-line summary. `with_flows` includes

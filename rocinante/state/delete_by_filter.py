@@ -79,7 +79,8 @@ class FilteredFlowDeletion:
             yield encode_delete_where(rows, flow_filter)
             return
         port = flow_filter.backend.port
-        for address in sorted({group.address for group in self.state.count_flow_groups_in_range(flow_filter, rows)}):
+        groups = self.state.count_flow_groups_in_range(flow_filter, rows, with_listings=True)
+        for address in sorted({group.address for group in groups}):
             yield encode_delete_where(rows, replace(flow_filter, backend=BackendMatch(address, port)))
 
     def _advance_cursor(self) -> None:

@@ -189,10 +189,10 @@ class FlowReadMixin:
         )
 
     def count_flow_groups_in_range(
-        self, flow_filter: FlowFilter, rows: RowRange, now_ms: int = 0
+        self, flow_filter: FlowFilter, rows: RowRange, now_ms: int = 0, *, with_listings: bool = False
     ) -> Counter[FlowGroup]:
         """Counts the matching flows in a row range by backend and TCP state."""
-        return self._call_locked(count_by_group, rows, flow_filter, now_ms)
+        return self._call_locked(count_by_group, rows, flow_filter, now_ms, with_listings=with_listings)
 
     def count_flows_by_group(self, flow_filter: FlowFilter, now_ms: int) -> Counter[FlowGroup]:
         """Counts all matching flows by backend and TCP state. A flow stored under several linked origins counts once.

@@ -27,6 +27,7 @@ from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
 from rocinante.agents.affinity.server import AffinityHttpHandler
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.affinity.session_store import AFFINITY_COUNTERS, AffinitySettings, SessionStore
+from rocinante.agents.instance import derive_instance
 from rocinante.agents.runner import Agent
 from rocinante.client import Client
 from rocinante.errors import ConfigError
@@ -63,6 +64,7 @@ class AffinityAgent(Agent[Client]):
         self._config_problem = ""
         self._database = StateDatabase()
         self._resolver = HostResolver()
+        self._instance = derive_instance(client, options.listen)
         self._routers: dict[str, RequestRouter] = {}
         self._handler = AffinityHttpHandler(self._routers, self.collect_metrics)
         self._http = HttpServer(self._handler.handle_request, fast_path=self._handler.handle_nginx_request)
@@ -173,7 +175,8 @@ class AffinityAgent(Agent[Client]):
 
         state = ServiceState(self._database, config.name)
         store = SessionStore(config.name, self._get_settings(config), state, self._options.cluster_wait_s, get_problem)
-        return RequestRouter(SessionService(config, store, BackendMonitor(config, store, state, self._resolver)))
+        monitor = BackendMonitor(config, store, state, self._resolver, self._instance)
+        return RequestRouter(SessionService(config, store, monitor))
 
     async def _start_service(self, service: SessionService) -> None:
         if not await service.store.load(self._options.startup_wait_s):

@@ -16,8 +16,8 @@ from rocinante.client.key_types import ttl_to_exact_seconds
 from rocinante.config.load import compose_yaml_file
 from rocinante.config.parsers import ConfigDiagnostics, ConfigSection, describe_yaml_node, quote_value
 from rocinante.errors import InvalidArgument
-from rocinante.flows import Backend, FlowError, parse_endpoint, session_flow
-from rocinante.flows.key import PROTOCOL_TCP, unmap_address
+from rocinante.flows import Backend, FlowError, session_flow
+from rocinante.formats.backend_records import parse_backend_address
 from rocinante.identity import is_ip, normalize_address
 from rocinante.limits import FLOW_TTL_MS_MAX
 
@@ -77,6 +77,8 @@ class ServiceConfig:
     cookie_attributes: str = ""
     """Replaces the default attributes of a cookie that the agent issues."""
     check: HealthCheckConfig | None = TCP_CHECK
+    has_failover: bool = False
+    """Whether new sessions may use the backends of other hosts while none in the file is usable."""
 
 
 def load_services(path: Path) -> dict[str, ServiceConfig]:
@@ -105,21 +107,9 @@ def load_services(path: Path) -> dict[str, ServiceConfig]:
     return services
 
 
-def parse_backend(text: str) -> Backend:
-    """Parses IP:PORT. Raises FlowError, whose message omits the text in case it is a misplaced key."""
-    error = FlowError("backend", f"must be {_BACKEND_FORMAT}")
-    try:
-        address, port = parse_endpoint(text, "backend", PROTOCOL_TCP)
-    except FlowError:
-        raise error from None
-    if not port or not any(address):
-        raise error
-    return Backend(unmap_address(address), port)
-
-
 def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
     section.reject_unknown_keys(
-        ["backends", "ttl", "cookie", "header", "issued", "learned", "cookieAttributes", "check"]
+        ["backends", "ttl", "cookie", "header", "issued", "learned", "cookieAttributes", "check", "failover"]
     )
     backends: dict[str, BackendConfig] = {}
     for item in section.get_items("backends", maximum=constants.BACKENDS_MAX):
@@ -157,6 +147,7 @@ def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
         is_issued=is_issued,
         cookie_attributes=attributes,
         check=_parse_check(section),
+        has_failover=section.get_bool("failover", default=False),
     )
 
 
@@ -174,7 +165,7 @@ def _parse_backend_item(item: ConfigSection) -> BackendConfig | None:
 
 def _parse_address(text: str) -> Backend | BackendName | None:
     with suppress(FlowError):
-        return parse_backend(text)
+        return parse_backend_address(text)
     host, _, port = text.rpartition(":")
     with suppress(ValueError):
         if not is_ip(normalize_address(host)) and port.isdecimal() and 0 < int(port) < 1 << 16:

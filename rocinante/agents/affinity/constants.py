@@ -43,9 +43,19 @@ LISTING_INTERVAL_S: Final = 1.0
 UNLISTED_AFTER_CHECKS: Final = 4
 """Number of consecutive checks without a listing after which a backend loses its sessions. It covers the time that the
 other agents need to restore a listing that one of them has withdrawn."""
+STATES_WAIT_S: Final = 2.0
+"""Time for which a starting agent that has reached the cluster waits for the operator's states."""
+VERDICT_MARGIN_S: Final = 0.5
+"""Time for this host's vote to be stored, by which a request's wait for the other observers is extended."""
+SUBSTITUTE_AFTER_S: Final = 30.0
+"""Time after which an agent without a cluster stops sending requests to a backend that is dead for it."""
+UNSTORED_SESSION_S: Final = 5.0
+"""Time for which a drain waits for a session that a response in progress, or a delayed write, may still store."""
+WITHDRAW_WAIT_S: Final = 0.05
+STANDBY_INTERVAL_S: Final = 5.0
 
 SERVICES_MAX: Final = 64
-"""Each service has its own affinity, with a watch and four threads."""
+"""Each service has two watches and eleven threads, for its affinity and for the status of its backends."""
 BACKENDS_MAX: Final = 256
 """Maximum number of a service's backends in the file, and of those that only other hosts list."""
 WEIGHT_MAX: Final = 1000

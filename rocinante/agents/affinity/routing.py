@@ -71,10 +71,15 @@ class RequestRouter:
                 is_new = stored is None
         backend = stored or service.pool.choose(flow.source)
         if verifies and not await service.monitor.accepts_connections(backend):
-            backend = await (service.move(flow, backend) if stored else service.find_replacement(flow.source, backend))
+            if stored:
+                return RoutingDecision(await service.replace_refused(flow, backend))
+            backend = await service.find_replacement(flow.source, backend)
         # Half of the limit is a margin for the requests in progress, whose responses will carry no route cookie.
         if is_new and (service.config.is_issued or self._count_first_visits() > constants.FIRST_VISITS_PER_TTL / 2):
+            service.monitor.status.await_session(backend, service.config.ttl_s)
             return RoutingDecision(backend, self._format_set_cookie(request, backend))
+        if is_new and service.config.is_learned:
+            service.monitor.status.await_session(backend, constants.UNSTORED_SESSION_S)
         return RoutingDecision(backend)
 
     async def observe(self, request: HttpRequest, backend: Backend, response_header: bytes) -> None:

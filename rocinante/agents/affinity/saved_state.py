@@ -45,6 +45,9 @@ class SavedBackends(NamedTuple):
     addresses: dict[str, list[str]]
     """The last addresses of each host name."""
     up: list[str]
+    closed: Collection[str] = ()
+    disabled: Collection[str] = ()
+    awaited: Collection[str] = ()
 
 
 class StateDatabase:

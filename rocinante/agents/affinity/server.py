@@ -25,13 +25,14 @@ from functools import lru_cache
 from typing import Final
 
 from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.config import KEY_HEADER, parse_backend
+from rocinante.agents.affinity.config import KEY_HEADER
 from rocinante.agents.affinity.cookies import find_cookie
 from rocinante.agents.affinity.routing import RequestRouter
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.metrics import AgentMetrics
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import Backend, session_flow
+from rocinante.formats.backend_records import parse_backend_address
 from rocinante.net.http1 import METRICS_CONTENT_TYPE, HttpReply, HttpRequest
 
 _BACKEND_HEADER: Final = b"x-affinity-backend"
@@ -163,4 +164,4 @@ def _require_header(request: HttpRequest, name: bytes) -> bytes:
 
 
 def _require_backend(request: HttpRequest) -> Backend:
-    return parse_backend(_require_header(request, _BACKEND_HEADER).decode("latin-1"))
+    return parse_backend_address(_require_header(request, _BACKEND_HEADER).decode("latin-1"))

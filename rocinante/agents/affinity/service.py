@@ -7,6 +7,7 @@ from contextlib import suppress
 from rocinante.agents.affinity.backend_monitor import BackendMonitor
 from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.session_store import SessionStore
+from rocinante.agents.affinity.shared_status import Verdict
 from rocinante.errors import InvalidArgument, Unavailable
 from rocinante.flows import Backend, FlowTuple
 
@@ -41,7 +42,8 @@ class SessionService:
         if preferred is None and self.store.is_loading:
             with suppress(Unavailable):
                 preferred = await self.store.find(flow)
-        return await self._ensure_usable(flow, await self.store.claim(flow, preferred or self.pool.choose(flow.source)))
+        choice = preferred or self.store.affinity.get(flow) or self.pool.choose(flow.source)
+        return await self._ensure_usable(flow, await self.store.claim(flow, choice))
 
     async def move(self, flow: FlowTuple, failed: Backend) -> Backend:
         """Moves a session if it is still on `failed`. Raises Unavailable if no other backend works."""
@@ -49,6 +51,18 @@ class SessionService:
             return current
         choice = await self.find_replacement(flow.source, failed)
         return await self._ensure_usable(flow, await self.store.replace(flow, failed, choice))
+
+    async def replace_refused(self, flow: FlowTuple, failed: Backend) -> Backend:
+        """Moves a session whose backend accepts no connection from this host, if the other observers agree. Raises
+        Unavailable otherwise, because even one request to a substitute can end the login."""
+        match await self.monitor.status.judge(failed):
+            case Verdict.MOVE:
+                return await self.move(flow, failed)
+            case Verdict.SUBSTITUTE:
+                return await self.find_replacement(flow.source, failed)
+        if failed not in self.pool.failures:
+            return failed
+        raise Unavailable(f"{failed} accepts no connection from this host, but most observers do not report it down")
 
     async def find_replacement(self, seed: bytes, failed: Backend) -> Backend:
         """Returns another backend that works now, which the last check cannot tell. Raises Unavailable."""
@@ -68,16 +82,21 @@ class SessionService:
         return await self._ensure_usable(flow, await self.store.replace(flow, current, issuer))
 
     async def _ensure_usable(self, flow: FlowTuple, backend: Backend) -> Backend:
-        """Returns the stored backend, or moves the session if that is dead or not of this service. If neither is safe,
-        returns a substitute and leaves the record alone."""
+        """Returns the stored backend, or moves the session if that is down, disabled or not of this service. If neither
+        is safe, returns a substitute and leaves the record alone."""
         with suppress(Unavailable):
-            if await self._keeps_sessions(backend):
+            if (verdict := await self._judge(backend)) is Verdict.KEEP:
                 return backend
-            if (choice := self.pool.choose_replacement(flow.source, (backend,))) is not None:
+            if (choice := self.pool.choose_replacement(flow.source, (backend,))) is None:
+                if backend in self.pool and backend not in self.pool.disabled:
+                    return backend
+            elif verdict is Verdict.MOVE:
                 backend = await self.store.replace(flow, backend, choice)
-                if await self._keeps_sessions(backend):
+                if await self._judge(backend) is Verdict.KEEP:
                     return backend
         return self.pool.choose(flow.source)
 
-    async def _keeps_sessions(self, backend: Backend) -> bool:
-        return await self.monitor.is_member(backend) and self.pool.keeps_sessions(backend)
+    async def _judge(self, backend: Backend) -> Verdict:
+        if backend in self.pool.disabled or not await self.monitor.is_member(backend):
+            return Verdict.MOVE
+        return Verdict.KEEP if self.pool.keeps_sessions(backend) else await self.monitor.status.judge(backend)

@@ -48,6 +48,10 @@ class SessionStore:
         self._next_read_s = 0.0
         self._startup_ended = asyncio.Event()
 
+    @property
+    def client(self) -> Client:
+        return self._settings.client
+
     def count_operations(self) -> Counter[str]:
         stats = self.affinity.stats
         return self._retired_counts + Counter({name: getattr(stats, name) for name in AFFINITY_COUNTERS})

@@ -11,7 +11,8 @@ from pathlib import Path
 from rocinante.agents.control_server import parse_address_option
 from rocinante.agents.errors import AgentError
 from rocinante.agents.haproxy import constants
-from rocinante.agents.haproxy.cluster import StickTableCluster
+from rocinante.agents.haproxy.agent_check import AgentCheckServer
+from rocinante.agents.haproxy.cluster import ClientStickTableCluster, StickTableCluster
 from rocinante.agents.haproxy.metrics import HaproxyMetrics
 from rocinante.agents.haproxy.peer import get_local_location
 from rocinante.agents.haproxy.replicator import StickReplicator
@@ -46,9 +47,14 @@ class HaproxyAgent(Agent[StickTableCluster]):
     socket."""
 
     def __init__(
-        self, cluster: StickTableCluster, options: HaproxyAgentOptions, state_store: AgentStateStorage | None = None
+        self,
+        cluster: StickTableCluster,
+        options: HaproxyAgentOptions,
+        state_store: AgentStateStorage | None = None,
+        agent_check: AgentCheckServer | None = None,
     ) -> None:
         self._cluster, self._options = cluster, options
+        self._agent_check = agent_check
         self._state_store = state_store or (
             JsonStateFile(options.control.with_suffix(".state")) if options.control else None
         )
@@ -85,22 +91,30 @@ class HaproxyAgent(Agent[StickTableCluster]):
             raise AgentError(f"--listen {options.listen}: {error.strerror or error}") from None
         for listener in self._server.sockets:
             enable_keepalive(listener)
+        if self._agent_check is not None:
+            await self._agent_check.start()
 
     async def run_iteration(self) -> bool:
         if self._previous_cluster is not None:
             await asyncio.get_running_loop().run_in_executor(None, self._previous_cluster.close)
             self._previous_cluster = None
         self._replicator.tick()
+        if self._agent_check is not None:
+            await self._agent_check.tick()
         await asyncio.sleep(constants.TICK_S)
         return True
 
     def replace_cluster(self, cluster: StickTableCluster) -> None:
         self._replicator.replace_cluster(cluster)
+        if self._agent_check is not None and isinstance(cluster, ClientStickTableCluster):
+            self._agent_check.replace_client(cluster.client)
         self._previous_cluster, self._cluster = self._cluster, cluster
 
     async def stop(self, should_abort: Callable[[], bool]) -> None:
         """Flushes the pending entries to the cluster and closes all connections."""
         try:
+            if self._agent_check is not None:
+                await self._agent_check.stop()
             if self._server is not None:
                 self._server.close()
                 await self._replicator.drain(constants.FINAL_FLUSH_S, should_abort)

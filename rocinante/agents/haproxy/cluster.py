@@ -113,7 +113,7 @@ class ClientStickTableCluster:
     one batch, including all retries."""
 
     def __init__(self, client: Client, timeout_s: float) -> None:
-        self._client, self._timeout_s = client, timeout_s
+        self.client, self._timeout_s = client, timeout_s
         self._write_executor = ThreadPoolExecutor(constants.CONCURRENT_WRITES_MAX, thread_name_prefix="haproxy-write")
         self._stopped = threading.Event()
         self._watch: MonitoredWatch[StickChange] | None = None
@@ -121,7 +121,7 @@ class ClientStickTableCluster:
 
     def put(self, batch: StickWriteBatch) -> Future[None]:
         def put_entries() -> None:
-            self._client.sticks.put(
+            self.client.sticks.put(
                 batch.table,
                 encode_pairs(batch.keys, batch.data, batch.ttls_ms),
                 source=batch.source,
@@ -137,7 +137,7 @@ class ClientStickTableCluster:
 
     def read_entries(self, table: StickTable, keys: Sequence[bytes]) -> Future[dict[bytes, AgedEntry]]:
         def read_newest() -> dict[bytes, AgedEntry]:
-            entries = read_linked_sticks(self._client, table, keys, self._timeout_s)
+            entries = read_linked_sticks(self.client, table, keys, self._timeout_s)
             writes = sorted((time.monotonic() - _get_age_ms(entry) / 1000, entry.key, entry.data) for entry in entries)
             now_s = time.monotonic()
             return {key: AgedEntry(data, int((now_s - written_s) * 1000)) for written_s, key, data in writes}
@@ -155,7 +155,7 @@ class ClientStickTableCluster:
     def _run_watch(self, listener: ChangeListener) -> None:
         while not self._stopped.is_set():
             try:
-                watch = self._client.sticks.watch(
+                watch = self.client.sticks.watch(
                     snapshot=True, batches=True, cleared=True, uncommitted=True, timeout_s=CLIENT_TIMEOUT_S
                 )
                 self._watch = MonitoredWatch(watch)
@@ -172,7 +172,7 @@ class ClientStickTableCluster:
         if self._watch is not None:
             self._watch.close()
         self._write_executor.shutdown(wait=False, cancel_futures=True)
-        self._client.close()
+        self.client.close()
         if self._thread is not None:
             self._thread.join()
 

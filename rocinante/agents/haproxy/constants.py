@@ -122,3 +122,12 @@ READ_BUDGET_BYTES: Final = 32 * 1024
 """Number of bytes that the agent reads from one HAProxy before it serves the next one."""
 NAME_BYTES_MAX: Final = 200
 """Maximum length of a HAProxy's peer name. The cluster stores the name together with the process ID."""
+
+# --- agent-check
+AGENT_CHECK_TIMEOUT_S: Final = 1.0
+AGENT_CHECK_IDLE_S: Final = 60.0
+"""Time after which a server that HAProxy no longer asks about is forgotten."""
+AGENT_CHECK_PUBLISH_S: Final = 0.2
+AGENT_CHECK_SERVICES_MAX: Final = 64
+AGENT_CHECK_SERVERS_MAX: Final = 1024
+WITHDRAW_WAIT_S: Final = 0.5

@@ -150,6 +150,9 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
     `check`: true to connect to each backend once a second (the default), false for no checks, or a mapping with `path`,
     `host`, `status`, `interval`, `timeout`, `fall` and `rise`.
 
+    `failover`: whether new sessions use the backends that other hosts list, such as those of another datacenter, while
+    none in this file is usable (default false).
+
     `backends`: at most 256, each as HOST:PORT or with `address`, `weight` (1 to 1,000) and `draining`."""
     from rocinante.agents.affinity.config import load_services
 

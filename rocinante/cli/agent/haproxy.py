@@ -53,6 +53,13 @@ SumsOption = Annotated[
         "May be repeated.",
     ),
 ]
+AgentCheckOption = Annotated[
+    str,
+    option(
+        "--agent-check IP:PORT",
+        "Respond to HAProxy's agent-check on this address, so that it follows `rocinante backend` (default: off).",
+    ),
+]
 WaitOption = Annotated[
     float,
     option(
@@ -74,6 +81,7 @@ def haproxy(
     metrics: MetricsOption = "",
     wait: WaitOption = STARTUP_WAIT_S,
     quiet: QuietOption = False,
+    agent_check: AgentCheckOption = "",
 ) -> None:
     """Share HAProxy stick tables between load balancers and preserve them across HAProxy restarts.
 
@@ -84,6 +92,7 @@ def haproxy(
         return
     # Imported here because these modules are slow to load, and the subcommands only query a running agent.
     from rocinante.agents.haproxy.agent import HaproxyAgent, HaproxyAgentOptions
+    from rocinante.agents.haproxy.agent_check import AgentCheckServer
     from rocinante.agents.haproxy.cluster import ClientStickTableCluster
     from rocinante.cli.agent.run import AgentRunner
 
@@ -99,8 +108,10 @@ def haproxy(
             f"sharing the stick tables of HAProxy peers on {listen} through "
             f"{', '.join(cli_settings.resolve_endpoints())}"
         )
+        cluster = runner.open_cluster_connection()
+        responder = AgentCheckServer(cluster.client, agent_check) if agent_check else None
         runner.run(
-            HaproxyAgent(runner.open_cluster_connection(), options), title, control=options.control, metrics=metrics
+            HaproxyAgent(cluster, options, agent_check=responder), title, control=options.control, metrics=metrics
         )
 
 

@@ -13,9 +13,10 @@ the item."""
 from __future__ import annotations
 
 from rocinante.client.aio.bridge import FlowWatch, KvWatch, StickWatch
-from rocinante.client.aio.client import Client, FlowAffinity, FlowMirror, FlowWriter, KeyMirror, Txn
+from rocinante.client.aio.client import BackendTracker, Client, FlowAffinity, FlowMirror, FlowWriter, KeyMirror, Txn
 
 __all__ = [
+    "BackendTracker",
     "Client",
     "FlowAffinity",
     "FlowMirror",

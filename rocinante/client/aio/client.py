@@ -40,6 +40,8 @@ from rocinante.client.aio.bridge import (
     wrap_nonblocking,
     wrap_property,
 )
+from rocinante.client.backends import api as backends
+from rocinante.client.backends import tracker
 from rocinante.client.blocking_primitives import wait_for_result
 from rocinante.client.connection import Options
 from rocinante.client.flow_lookup import FlowLookupResult
@@ -446,6 +448,24 @@ class AsyncLimits(AsyncWrapper):
         self._wrapped.front_end = name
 
 
+class BackendTracker(AsyncContextWrapper):
+    """Asynchronous version of `rocinante.client.BackendTracker`. Lookups are local and need no `await`."""
+
+    gets_new_sessions = wrap_nonblocking(tracker.BackendTracker.gets_new_sessions)
+    keeps_sessions = wrap_nonblocking(tracker.BackendTracker.keeps_sessions)
+    set_backends = wrap_nonblocking(tracker.BackendTracker.set_backends)
+    wait = wrap_blocking(tracker.BackendTracker.wait)
+    close = wrap_blocking(tracker.BackendTracker.close)
+
+
+class AsyncBackends(AsyncWrapper):
+    """Asynchronous API for the application's backends (`client.backends`)."""
+
+    list = wrap_blocking(backends.BackendClient.list)
+    set_state = wrap_blocking(backends.BackendClient.set_state)
+    track = wrap_factory(BackendTracker, backends.BackendClient.track)
+
+
 class Client(AsyncContextWrapper):
     """Asynchronous version of `rocinante.client.Client`, with the same arguments. Use it from a single event loop."""
 
@@ -467,6 +487,10 @@ class Client(AsyncContextWrapper):
     @cached_property
     def flows(self) -> AsyncFlows:
         return AsyncFlows(_FlowsWithAsyncMirror(self._wrapped._connection))
+
+    @cached_property
+    def backends(self) -> AsyncBackends:
+        return AsyncBackends(self._wrapped.backends)
 
     @cached_property
     def sticks(self) -> AsyncSticks:

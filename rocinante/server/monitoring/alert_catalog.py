@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from rocinante import error_fragments
 from rocinante.error_fragments import Alarm
-from rocinante.formats.health import BACKEND_GROWN, Alert, HealthLevel
+from rocinante.formats.health import BACKEND_DOWN, BACKEND_GROWN, Alert, HealthLevel
 from rocinante.identity import format_endpoint
 from rocinante.server.interfaces import NodeStatus
 
@@ -98,6 +98,10 @@ ALERT_DEFINITIONS: Final = {
     "behind": AlertDefinition(
         WARN, "check the node's disk and CPU; after a restart, wait for it to catch up", "rocinantefollowerbehind",
         f"{_SERVICE_AVAILABLE} Reads from {{subject}} are delayed or stale.", _TOP_COMMAND),
+    BACKEND_DOWN: AlertDefinition(
+        WARN, "restart the application, or disable the backend", "rocinantebackenddown",
+        "Its sessions move to other backends.", "{cluster} backend list",
+        resolved_text="backend {subject} is no longer reported down"),
     BACKEND_GROWN: AlertDefinition(
         WARN, "block or rate-limit the clients that open these connections", "rocinantebackendgrown",
         "{subject} may become overloaded and respond slowly.", "{cluster} flow list --backend {subject}"),

@@ -71,6 +71,19 @@ BALANCER_NOT_READY_S: Final = 60.0
 BALANCER_RELAY_BYTES_MAX: Final = 256 * KIB
 """Maximum size of the reports that a node relays at a time, which is about 2,500 of them."""
 
+# --- backends
+BACKEND_FAILURES_LISTED_MAX: Final = 10
+UNCONFIRMED_LISTED_MAX: Final = 20
+BACKEND_LINK_LAG_MS_MAX: Final = 5_000
+"""Lag above which a drain cannot be confirmed for a datacenter, because its newest sessions are unknown."""
+BACKEND_REFRESH_TIME_SHARE: Final = 0.005
+"""Fraction of its time that a node spends on the periodic scan for status records, which grows with the flow table."""
+BACKEND_REFRESH_PAUSE_S_MAX: Final = 10.0
+SESSION_HISTORY_INTERVAL_S: Final = 60.0
+SESSION_HISTORY_POINTS: Final = 60
+SESSION_HISTORY_ROWS_MAX: Final = 4_000_000
+"""Size of the flow table above which sessions are counted only on request, because the scan would delay the checks."""
+
 # --- events
 EVENTS_MAX: Final = 5_000
 """Maximum number of events that a node keeps, across all nodes. The oldest are dropped first."""

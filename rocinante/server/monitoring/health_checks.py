@@ -21,6 +21,7 @@ from rocinante.formats.agents import AgentState, AgentView
 from rocinante.formats.balancers import describe_balancer, select_balancers
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.formats.health import (
+    BACKEND_DOWN,
     BACKEND_GROWN,
     Alert,
     GrowthContributor,
@@ -441,7 +442,8 @@ def _join_names(names: Iterable[str]) -> str:
 
 
 RESOLVE_DELAY_MS: Final = dict.fromkeys(
-    ("link-down", "link-behind", "link-out-down", "link-out-behind", "link-clock-skew"), constants.LINK_RESOLVE_DELAY_MS
+    ("link-down", "link-behind", "link-out-down", "link-out-behind", "link-clock-skew", BACKEND_DOWN),
+    constants.LINK_RESOLVE_DELAY_MS,
 )
 """How long an alert must be absent before it is resolved, by kind. Other kinds are resolved immediately."""
 

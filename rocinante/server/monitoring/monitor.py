@@ -21,6 +21,7 @@ from typing import Final
 from rocinante.formats.agents import AgentState
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.formats.health import (
+    BACKEND_DOWN,
     BUSIEST_BACKEND,
     FLOW_DATA_KINDS,
     Alert,
@@ -38,6 +39,7 @@ from rocinante.server.interfaces import NodeInterface, NodeStatus
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.alert_catalog import create_alert
 from rocinante.server.monitoring.anomalies import AnomalyDetector, BackendSurge
+from rocinante.server.monitoring.backends import BackendDirectory
 from rocinante.server.monitoring.event_log import EventLog, StartupEventBuffer, deduplicate_events, replace_file
 from rocinante.server.monitoring.health_checks import (
     DISK_FAILED,
@@ -93,8 +95,9 @@ class ClusterMonitor:
         self._history = MetricsHistory()
         self._traffic = TrafficSampler(node.state, node.now_ms, env.monotonic)
         self._anomalies = AnomalyDetector(self._traffic, env.monotonic)
+        self.backends = BackendDirectory(node, env.monotonic)
         self._own_tracker, self._external_tracker = AlertTracker(), AlertTracker()
-        self._queued_events: deque[tuple[str, HealthLevel, str]] = deque()
+        self._queued_events: deque[tuple[str, HealthLevel, str, str]] = deque()
         """Events queued by other threads, which the next check records."""
         self._timeline_cache: dict[bool, tuple[object, Sequence[ClusterEvent], IncidentTimeline]] = {}
         """Cached result of `_get_timeline`, with a key that identifies the events it was built from."""
@@ -165,9 +168,9 @@ class ClusterMonitor:
         # Assume that peers without a report have no events.
         self._build_report([failure_alert], peer_reports or {self._node_id: HealthReport()})
 
-    def queue_event(self, kind: str, text: str, level: HealthLevel = HealthLevel.INFO) -> None:
+    def queue_event(self, kind: str, text: str, level: HealthLevel = HealthLevel.INFO, subject: str = "") -> None:
         """Queues an event of this node for recording. Thread-safe and very cheap."""
-        self._queued_events.append((kind, level, text))
+        self._queued_events.append((kind, level, text, subject))
 
     # --- periodic checks
 
@@ -214,6 +217,7 @@ class ClusterMonitor:
         self._record_queued_events()
         self._record_status_changes(status, counts)
         own_alerts = self._evaluate_own_alerts(status, now_ms)
+        self.backends.refresh()
         self._track_alerts(status, own_alerts, now_ms)
         self._traffic.evict_idle_samples()
         busiest = self._anomalies.check_if_due(status.flows, self._last_busiest_backend)
@@ -369,6 +373,7 @@ class ClusterMonitor:
             (alert for alert in own_alerts if should_record_alert(alert, status.uptime_ms)), now_ms
         )
         external_alerts = self._check_links_and_agents(status, now_ms) + check_backend_surges(self._anomalies.surges)
+        external_alerts += self.backends.alerts  # they make events, but are no concern of the cluster's health
         external_transitions = self._external_tracker.update(external_alerts, now_ms)
         if status.leader == status.id:
             transitions += external_transitions
@@ -495,7 +500,8 @@ class ClusterMonitor:
         external_alerts = [
             self._external_tracker.with_start_time(alert) for alert in self._check_links_and_agents(status, now_ms)
         ]
-        external_alerts += self._external_tracker.recently_cleared_alerts(external_alerts)
+        cleared_alerts = self._external_tracker.recently_cleared_alerts(external_alerts)
+        external_alerts += [alert for alert in cleared_alerts if alert.kind != BACKEND_DOWN]
         all_alerts = merge_alerts(status, own_alerts, external_alerts, self._get_peer_reports(status), now_ms)
         return build_health_summary(
             status, tuple(alert for alert in all_alerts if with_flows or alert.kind not in FLOW_DATA_KINDS)
@@ -522,6 +528,8 @@ class ClusterMonitor:
     def incidents(self, since_ms: int, limit: int, *, with_flows: bool = True) -> Sequence[Incident]:
         _, incidents = self._get_timeline(with_flows)
         active_alerts = self.health_summary(with_flows=with_flows).concerns
+        if with_flows:
+            active_alerts += tuple(map(self._external_tracker.with_start_time, self.backends.alerts))
         matching = [
             incident
             for incident in incidents.list_incidents(active_alerts)

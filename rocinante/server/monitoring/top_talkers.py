@@ -312,6 +312,7 @@ def _build_traffic_view(
         current.columns[by], return_index=True, return_inverse=True, return_counts=True
     )
     is_exact = current.stratum_rows == 1
+    flows = len(current) if is_exact else flows
     scale = 1.0 if is_exact else flows / max(1, len(current))
     rates = np.bincount(groups, flow_rates, len(group_ids)) * scale if flow_rates is not None else None
     states = np.bincount(

@@ -178,6 +178,25 @@ class StickTableReads:
             scanned += stop - first
         return StickEntryPage(changes, cursor)
 
+    def count_stick_entries_of_server(self, name: str, server: str, now_ms: int) -> int | None:
+        """Returns how many entries of the tables named `name` stick to a server, or None if no such table stores
+        server names. Raises StickError."""
+        with self.lock:
+            stores = [
+                store
+                for store in self._state.sticks.find_by_name(name)
+                if any(column.type.name == "server_key" for column in store.table.columns)
+            ]
+        count = 0
+        for store in stores:
+            for first in range(0, store.rows.used, constants.PAGE_ENTRIES):
+                with self.lock:
+                    rows = store.rows
+                    row_ids = rows.find_live(first, max(first, min(first + constants.PAGE_ENTRIES, rows.used)))
+                    row_ids = row_ids[rows.get_deadlines(row_ids) > np.uint64(now_ms)]
+                    count += len(filter_rows_by_server(rows, row_ids, server))
+        return count if stores else None
+
     def find_expired_stick_ranges(self, now_ms: int, rows_max: int) -> Sequence[ExpiredRowRange]:
         """Returns the expired stick table rows to remove with `STICK_EXPIRE` commands, in ranges of `rows_max` rows."""
         expired: list[ExpiredRowRange] = []

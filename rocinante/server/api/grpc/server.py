@@ -29,6 +29,7 @@ from rocinante.net.protocol_detect import AcceptPolicy
 from rocinante.net.server import AsyncGrpcServer, Http1Handler
 from rocinante.net.tls import TlsManager
 from rocinante.server.api.grpc import constants
+from rocinante.server.api.grpc.backends import BackendService
 from rocinante.server.api.grpc.call import GrpcSharedResources, LeaderStatusCache
 from rocinante.server.api.grpc.cluster import AdminService, ClusterService
 from rocinante.server.api.grpc.datacenter_link import DatacenterLinkService
@@ -63,6 +64,7 @@ _SERVICE_CLASSES: Final = (
     AdminService,
     DatacenterLinkService,
     StickTableService,
+    BackendService,
 )
 SERVICES: Final = tuple(dict.fromkeys(service.descriptor.full_name for service in _SERVICE_CLASSES))
 """The full names of the client-facing services. The methods that peers call are registered through `peer_handlers`."""

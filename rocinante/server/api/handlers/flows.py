@@ -21,6 +21,7 @@ from rocinante.flows.columnar import column_min, is_columnar
 from rocinante.flows.extensions import build_cut_batch
 from rocinante.flows.key import unmap_key
 from rocinante.flows.matching import zones_in_batch, zones_in_keys
+from rocinante.flows.session import SESSION_ZONE, is_status_key
 from rocinante.formats import flow_messages
 from rocinante.identity import NAME_FORMAT, is_valid_name
 from rocinante.pb.v1.flow_pb2 import FlowDecision
@@ -211,7 +212,7 @@ async def list_page(
     fill_s: float = 0.0,
 ) -> T:
     """Lists one page of the flows that match a filter, in insertion order. Keeps filling a short page for at most
-    `fill_s` seconds."""
+    `fill_s` seconds. Includes the status records of backends only if the filter names their zone."""
     ctx.principal.check_zone(flow_filter.zone)
     point = await ctx.read(linearizable=linearizable)
 
@@ -223,7 +224,9 @@ async def list_page(
         next_cursor, index = cursor, point.index
         for _ in range(_PAGES_MAX):
             state_page = state.list_flows(flow_filter, limit - len(flows), next_cursor, now_ms)
-            flows += state_page.flows
+            flows += [
+                flow for flow in state_page.flows if flow_filter.zone == SESSION_ZONE or not is_status_key(flow.key)
+            ]
             next_cursor, index = state_page.cursor, max(index, state_page.index)
             if not next_cursor or len(flows) >= limit or monotonic() >= deadline_s:
                 break

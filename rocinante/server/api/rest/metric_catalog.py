@@ -264,6 +264,15 @@ NODE_METRICS: Final[dict[str, tuple[MetricSpec, ...]]] = {
         ),
     ),
     "Load balancers": (
+        _gauge(
+            "backend_down",
+            "1 if most observers report a backend down. `state` is the operator's.",
+            "backend",
+            "service",
+            "state",
+        ),
+        _gauge("backend_failing_observers", "Agents whose last check of a backend failed.", "backend", "service"),
+        _gauge("backend_sessions", "Sessions of a backend, counted once a minute.", "backend", "service"),
         _gauge("backend_growth", "Largest growth factor of a backend's flows over the previous hour; 0 if below 10."),
         _counter("balancer_claims_total", "Claims of all balancers."),
         _counter("balancer_conflicts_total", "Flows for which a balancer used another backend than the others."),

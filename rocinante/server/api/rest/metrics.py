@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -30,6 +31,7 @@ from prometheus_client.metrics_core import (
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
+from rocinante.formats.backends import BackendHealth, ServiceStatus
 from rocinante.formats.balancers import DEFAULT_NAME, group_balancers, summarize_group
 from rocinante.identity import format_id
 from rocinante.pb.etcd import rpc_pb2
@@ -44,6 +46,8 @@ from rocinante.version import __version__
 routes = RouteGroup("health")
 _METRICS_CONTENT: Final = {kind: {"schema": STRING} for kind in ("text/plain", "application/openmetrics-text")}
 ROLES: Final = ("not_ready", "follower", "candidate", "leader")
+_BACKENDS_MAX: Final = 2_000
+"""Maximum number of backends with metrics of their own."""
 _HISTOGRAM: Final = re.compile(r"(.+)_(bucket|sum|count)")
 
 
@@ -107,6 +111,7 @@ class NodeCollector(Collector):
             *_node_status_samples(status),
             *_link_samples(node.links.link_statuses()),
             *_balancer_samples(node.balancers),
+            *_backend_samples(node.monitor.backends.latest),
             growth,
             queue_depth,
         ]
@@ -170,6 +175,16 @@ def _balancer_samples(registry: BalancerRegistryInterface) -> Iterable[MetricSam
             yield _make_sample("balancers", getattr(group, state), group=group.name, state=state)
         yield _make_sample("balancer_lag_seconds", group.lag_ms / 1000, group=group.name)
         yield _make_sample("balancer_recent_conflicts", group.recent_conflicts, group=group.name)
+
+
+def _backend_samples(services: Iterable[ServiceStatus]) -> Iterable[MetricSample]:
+    backends = ((service.name, backend) for service in services for backend in service.backends)
+    for name, backend in islice(backends, _BACKENDS_MAX):
+        labels = {"service": name, "backend": backend.address}
+        yield _make_sample("backend_down", backend.health is BackendHealth.DOWN, **labels, state=backend.state)
+        yield _make_sample("backend_failing_observers", backend.failing, **labels)
+        if backend.sessions is not None:
+            yield _make_sample("backend_sessions", backend.sessions, **labels)
 
 
 def _build_families(samples: Iterable[MetricSample], prefix: str) -> Iterable[Metric]:

@@ -369,6 +369,7 @@ _ROUTE_MODULES: Final = [
     "cluster",
     "kv",
     "flows",
+    "backends",
     "stick_tables",
     "events",
 ]

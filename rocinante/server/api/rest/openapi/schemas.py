@@ -7,6 +7,7 @@ from typing import Final
 
 from rocinante.flows import TcpState
 from rocinante.formats.agents import AgentState, AgentView
+from rocinante.formats.backends import BackendState, ServiceStatus
 from rocinante.formats.balancers import BalancerGroup
 from rocinante.formats.datacenter_links import LinkView, to_camel_case
 from rocinante.formats.flow_json import COUNTER_FIELDS, FLAG_NAMES
@@ -155,6 +156,19 @@ _MONITORING_SCHEMAS: Final[dict[str, Schema]] = {
     ),
     "Services": object_schema(**_TRAFFIC_FIELDS),
     "Change": schema_for_type(TrafficAnomaly),
+    "ServiceStatuses": object_schema(
+        services=list_of(object_schema(**field_schemas(ServiceStatus))), now_ms=_UNIX_TIME
+    ),
+    "BackendStateRequest": object_schema(
+        address=with_description(TEXT, "IP:PORT"),
+        state=TEXT | {"enum": [*BackendState]},
+        service=optional_field(with_description(TEXT, "By default, each service that has this backend")),
+        reason=optional_field(with_description(TEXT, "At most 200 characters")),
+        force=optional_field(
+            with_description(BOOLEAN, "Accept the last usable backend, and with `service` an unknown address")
+        ),
+    ),
+    "BackendStateChange": object_schema(services=list_of(TEXT)),
     "Changes": object_schema(
         **field_schemas(TrafficAnomalyReport)
         | {

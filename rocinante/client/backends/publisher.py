@@ -1,0 +1,134 @@
+"""Writes a balancer's report on one service when it changes, and repeats it as a sign of life."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import socket
+import threading
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final
+
+from rocinante.client import constants
+from rocinante.client.affinity.reporter import seconds_until_report
+from rocinante.client.connection import Connection
+from rocinante.client.flows import FlowTableClient
+from rocinante.errors import OutcomeUnknown, RocinanteError, Unavailable
+from rocinante.flows import FlowRecord
+from rocinante.flows.session import StatusKind
+from rocinante.formats.backend_records import BalancerReport, encode_report, extract_votes
+from rocinante.formats.backend_votes import BackendEntry
+
+logger = logging.getLogger(__name__)
+_HOST_CHARACTERS_MAX: Final = 64
+
+
+class StatusPublisher:
+    """Runs the thread `backend-report`. With `is_persistent`, the next process on this host has the same `instance`, so
+    the report outlives a crash for much longer, and bridges a restart."""
+
+    def __init__(
+        self, connection: Connection, service: str, kind: str, instance: int, *, is_persistent: bool = False
+    ) -> None:
+        self._connection = connection
+        self._flows = FlowTableClient(connection)
+        host = socket.gethostname()[:_HOST_CHARACTERS_MAX]
+        self._header = BalancerReport(instance, 0, {}, service, kind, host, os.getpid())
+        self._is_persistent = is_persistent
+        self._report: BalancerReport | None = None
+        self._written_votes: BalancerReport | None = None
+        self._votes_written_s = -math.inf
+        self._records: dict[StatusKind, list[FlowRecord]] = {StatusKind.VOTES: [], StatusKind.REPORT: []}
+        self._changed = threading.Event()
+        self._stopped = threading.Event()
+        self._withdraws = False
+        self.problem = ""
+        """Why the last write failed, or ""."""
+        self._thread = threading.Thread(target=self._run, name="backend-report", daemon=True)
+        self._thread.start()
+
+    def publish(
+        self,
+        entries: Mapping[str, BackendEntry],
+        intents_digest: int,
+        *,
+        check_timeout_s: float = 0.0,
+        has_failover: bool = False,
+    ) -> None:
+        """Replaces the report. Never blocks. A balancer with `check_timeout_s` is an observer."""
+        report = self._header._replace(
+            entries=entries,
+            intents_digest=intents_digest,
+            check_timeout_ms=math.ceil(1000 * check_timeout_s),
+            has_failover=has_failover,
+        )
+        if report != self._report:
+            self._report = report
+            self._changed.set()
+
+    def restore(self) -> None:
+        """Writes the records again, because the cluster may have lost them."""
+        self._written_votes = None
+        if self._report is not None:
+            self._changed.set()
+
+    def close(self, wait_s: float, *, withdraws: bool = True) -> None:
+        """Stops the thread. With `withdraws`, waits up to `wait_s` until the cluster knows of the exit."""
+        self._withdraws = withdraws
+        self._stopped.set()
+        self._changed.set()
+        if withdraws and not self.problem:
+            self._thread.join(wait_s)
+
+    def _run(self) -> None:
+        lifetime_s = constants.BACKEND_PERSISTENT_REPORT_S if self._is_persistent else constants.BACKEND_REPORT_S
+        repeat_s = 0.0
+        while True:
+            self._changed.wait(None if self._report is None else max(0.0, repeat_s - time.monotonic()))
+            self._changed.clear()
+            if self._stopped.is_set() or self._connection.caller.closed or self._report is None:
+                break
+            is_repetition = time.monotonic() >= repeat_s
+            try:
+                self._write(self._report, lifetime_s, is_repetition=is_repetition)
+            except RocinanteError as error:
+                if not (self.problem or self._stopped.is_set()):
+                    logger.warning("cannot report the backends of %s: %s", self._header.service, error.message)
+                self.problem = error.message
+                self._written_votes = None
+                repeat_s = 0.0
+                is_outage = isinstance(error, Unavailable | OutcomeUnknown)
+                self._stopped.wait(constants.BACKEND_RETRY_S if is_outage else constants.AFFINITY_REPORT_INTERVAL_S)
+            else:
+                self.problem = ""
+                if is_repetition:
+                    repeat_s = time.monotonic() + seconds_until_report(self._header.instance)
+                self._stopped.wait(constants.BACKEND_REPORT_PAUSE_S)
+        if self._withdraws and self._report is not None:
+            with suppress(RocinanteError):
+                self._withdraw(self._report)
+
+    def _write(self, report: BalancerReport, lifetime_s: float, *, is_repetition: bool = False) -> None:
+        """Votes go to every balancer, so empty ones are repeated only to keep their record from expiring."""
+        votes = extract_votes(report)
+        now_s = time.monotonic()
+        is_due = is_repetition and (bool(votes.entries) or now_s - self._votes_written_s > lifetime_s / 3)
+        records = self._encode(StatusKind.REPORT, report)
+        if (is_due or votes != self._written_votes) and (report.check_timeout_ms or self._records[StatusKind.VOTES]):
+            self._votes_written_s = now_s
+            records = records + self._encode(StatusKind.VOTES, votes)
+        self._flows.put(records, ttl=lifetime_s, timeout_s=constants.AFFINITY_REQUEST_TIMEOUT_S)
+        self._written_votes = votes
+
+    def _encode(self, kind: StatusKind, report: BalancerReport) -> list[FlowRecord]:
+        self._records[kind] = encode_report(self._header.service, kind, report, len(self._records[kind]))
+        return self._records[kind]
+
+    def _withdraw(self, report: BalancerReport) -> None:
+        if self._is_persistent:
+            self._write(report._replace(check_timeout_ms=0), constants.BACKEND_RESTART_S)
+        elif flows := [record.original for records in self._records.values() for record in records]:
+            self._flows.delete(flows, timeout_s=constants.CLIENT_CLOSE_TIMEOUT_S)

@@ -1,0 +1,117 @@
+"""The local lookup with which a Python balancer follows drains and the agents' health checks."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import threading
+from collections.abc import Iterable
+from concurrent.futures import Future
+from concurrent.futures import TimeoutError as FutureTimeoutError
+from contextlib import suppress
+from functools import lru_cache
+
+from rocinante.client import atfork, constants
+from rocinante.client.affinity.arguments import parse_backend
+from rocinante.client.backends.follower import ServiceView, StatusFollower
+from rocinante.client.backends.publisher import StatusPublisher
+from rocinante.client.blocking_primitives import run_blocking, wait_for_result
+from rocinante.client.connection import ClosingContext, Connection
+from rocinante.client.shutdown import register_exit_hook
+from rocinante.errors import InvalidArgument
+from rocinante.flows import Backend
+from rocinante.flows.session import abbreviate_service
+from rocinante.formats.backend_records import PYTHON_BALANCER
+from rocinante.formats.backend_votes import BackendEntry
+from rocinante.formats.backends import BackendState
+
+
+class BackendTracker(ClosingContext):
+    """A local copy of the states of a service's backends. Created by `client.backends.track`.
+
+    Lookups are thread-safe and never block. Until the copy is loaded, every backend counts as enabled. During an outage
+    of the cluster, the states keep their last values and no backend counts as down. A forked child registers as a
+    balancer of its own at its first lookup."""
+
+    def __init__(self, connection: Connection, service: str, backends: Iterable[Backend | str]) -> None:
+        abbreviate_service(service)
+        self._connection = connection
+        self._service = service
+        self._view = ServiceView()
+        self._is_closed = False
+        self.after_fork()
+        self.set_backends(backends)
+        self._start()
+        atfork.register_fork_reset(self)
+        connection.writers.add(self)
+
+    def after_fork(self) -> None:
+        """Resets the state in a forked child, which keeps the parent's view until it has loaded its own."""
+        self._pid = os.getpid()
+        self._lock = threading.RLock()
+        self._loaded: Future[None] = Future()
+        self._workers: tuple[StatusFollower, StatusPublisher] | None = None
+
+    def _start(self) -> None:
+        with self._lock:
+            if self._workers is None and not self._is_closed:
+                instance = secrets.randbits(64) or 1
+                follower = StatusFollower(self._connection, self._service, instance, self._apply_view)
+                self._workers = follower, StatusPublisher(self._connection, self._service, PYTHON_BALANCER, instance)
+                follower.start()
+                register_exit_hook(self, handles_sigterm=False)
+
+    def _apply_view(self) -> None:
+        with self._lock:
+            if self._workers is not None and (view := self._workers[0].view).is_loaded:
+                self._view = view
+                self._workers[1].publish(self._entries, view.intents_digest)
+                if not self._loaded.done():
+                    self._loaded.set_result(None)
+
+    def set_backends(self, backends: Iterable[Backend | str]) -> None:
+        """Replaces the list of this balancer's backends. Raises InvalidArgument."""
+        if isinstance(backends, str | Backend):
+            raise InvalidArgument("backends", "must be a list of backends")
+        self._entries = dict.fromkeys(map(_format_backend, backends), BackendEntry())
+        self._apply_view()
+
+    def wait(self, timeout_s: float | None = None) -> bool:
+        """Waits until the states are loaded, by default for the client's timeout, and returns whether they are."""
+        self._start()
+        if timeout_s != 0:
+            with suppress(FutureTimeoutError):
+                wait_for_result(self._loaded, self._connection.caller.deadline(timeout_s).timeout_s)
+        return self._loaded.done()
+
+    def gets_new_sessions(self, backend: Backend | str) -> bool:
+        """Returns whether `choose` may pick a backend: it is enabled, and not down."""
+        return self.keeps_sessions(backend) and _format_backend(backend) not in self._view.states
+
+    def keeps_sessions(self, backend: Backend | str) -> bool:
+        """Returns False if a backend is disabled or down, in which case its flows should be reassigned."""
+        if self._workers is None:
+            self._start()
+        address = _format_backend(backend)
+        view = self._view
+        return view.states.get(address) is not BackendState.DISABLED and not (view.is_current and address in view.down)
+
+    def close(self) -> None:
+        """Unregisters this balancer, and stops the threads. Idempotent."""
+        with self._lock:
+            workers = None if self._is_closed else self._workers
+            self._is_closed = True
+        if workers is not None:
+            follower, publisher = workers
+            follower.close()
+            run_blocking(lambda: publisher.close(constants.CLIENT_CLOSE_TIMEOUT_S))
+
+    def finish(self) -> None:
+        """Closes the tracker when its process exits."""
+        if os.getpid() == self._pid:
+            self.close()
+
+
+@lru_cache(maxsize=4096)
+def _format_backend(backend: Backend | str) -> str:
+    return str(parse_backend(backend))

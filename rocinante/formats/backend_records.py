@@ -1,0 +1,163 @@
+"""Encodes the status records of a service. They are flows, so links replicate them and balancers can mirror them.
+
+| Kind   | One per                | Holds                                                 | Read by             |
+| ------ | ---------------------- | ----------------------------------------------------- | ------------------- |
+| intent | drained or disabled    | the operator's decision. It never expires             | nodes and balancers |
+| votes  | balancer that checks   | its failures, and its answers to those of the others  | balancers           |
+| report | balancer               | all its backends, and the intents that it has applied | nodes               |
+
+Votes are an extract of the report, so that little is sent to every balancer. Both are split into parts that fit into a
+record, each of which is valid alone."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from rocinante.flows import Backend, FlowError, FlowRecord, parse_endpoint
+from rocinante.flows.key import PROTOCOL_TCP, unmap_address
+from rocinante.flows.session import StatusKind, status_flow
+from rocinante.flows.timeouts import NO_DEADLINE
+from rocinante.formats.backend_votes import BackendEntry, Vote
+from rocinante.formats.backends import BackendState
+from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX
+from rocinante.pb.v1 import backend_pb2 as pb
+
+AFFINITY_AGENT: Final = "affinity agent"
+HAPROXY_AGENT: Final = "HAProxy agent"
+PYTHON_BALANCER: Final = "Python balancer"
+_ENTRY_OVERHEAD_BYTES: Final = 3
+_PART_SKEW_MS_MAX: Final = 1_000
+"""The parts of one write can have different times, because links may raise the time of each record."""
+_DECODED_PARTS_MAX: Final = 2048
+
+
+class BackendIntent(NamedTuple):
+    service: str
+    address: str
+    state: BackendState
+    reason: str = ""
+    changed_by: str = ""
+    changed_ms: int = 0
+
+
+class BalancerReport(NamedTuple):
+    """What one balancer says about one service."""
+
+    instance: int
+    check_timeout_ms: int
+    """0 for a balancer that is not an observer."""
+    entries: Mapping[str, BackendEntry]
+    service: str = ""
+    kind: str = ""
+    host: str = ""
+    pid: int = 0
+    intents_digest: int = 0
+    has_failover: bool = False
+
+
+def parse_backend_address(text: str, field: str = "backend") -> Backend:
+    """Parses IP:PORT. Raises FlowError, whose message omits the text in case it is a misplaced session key."""
+    error = FlowError(field, "must be an IP address and a port, such as 10.0.0.5:8000")
+    try:
+        address, port = parse_endpoint(text, field, PROTOCOL_TCP)
+    except FlowError:
+        raise error from None
+    if not port or not any(address):
+        raise error
+    return Backend(unmap_address(address), port)
+
+
+def encode_intent(intent: BackendIntent) -> FlowRecord:
+    flow = status_flow(intent.service, StatusKind.INTENT, intent.address)
+    data = pb.BackendIntent(**intent._asdict()).SerializeToString()
+    return FlowRecord(flow, deadline_ms=NO_DEADLINE, application_data=data)
+
+
+def decode_intent(data: bytes) -> BackendIntent | None:
+    """Returns None for data that is malformed, or has a state of a later release."""
+    try:
+        message = pb.BackendIntent.FromString(data)
+        address = str(parse_backend_address(message.address))
+        state = BackendState(message.state)
+    except (DecodeError, FlowError, ValueError):
+        return None
+    return BackendIntent(message.service, address, state, message.reason, message.changed_by, message.changed_ms)
+
+
+def digest_intents(intents: Iterable[BackendIntent]) -> int:
+    """Returns the checksum by which a balancer confirms the states that it applies."""
+    return zlib.crc32(" ".join(sorted(f"{intent.address}={intent.state}" for intent in intents)).encode())
+
+
+def extract_votes(report: BalancerReport) -> BalancerReport:
+    """Returns the part of a report that other balancers need."""
+    votes = {
+        address: BackendEntry(entry.vote, entry.is_guest)
+        for address, entry in report.entries.items()
+        if entry.vote > Vote.UP
+    }
+    return BalancerReport(report.instance, report.check_timeout_ms, votes)
+
+
+def encode_report(service: str, kind: StatusKind, report: BalancerReport, parts_min: int) -> list[FlowRecord]:
+    """Returns the records of a report. Empty parts up to `parts_min` overwrite those of a longer predecessor."""
+    parts = list(_split_report(report))
+    parts += [*_split_report(report._replace(entries={}))] * (parts_min - len(parts))
+    return [
+        FlowRecord(status_flow(service, kind, f"{report.instance:x}/{number}"), application_data=data)
+        for number, data in enumerate(parts)
+    ]
+
+
+def _split_report(report: BalancerReport) -> Iterator[bytes]:
+    message = pb.BalancerReport(**report._replace(entries={})._asdict() | {"entries": None})
+    header_bytes = size = message.ByteSize()
+    for address, entry in report.entries.items():
+        item = pb.BalancerReport.Entry(address=address, **entry._asdict())
+        item_bytes = item.ByteSize() + _ENTRY_OVERHEAD_BYTES
+        if size + item_bytes > FLOW_APPLICATION_DATA_BYTES_MAX:
+            yield message.SerializeToString()
+            del message.entries[:]
+            size = header_bytes
+        message.entries.append(item)
+        size += item_bytes
+    yield message.SerializeToString()
+
+
+@lru_cache(maxsize=_DECODED_PARTS_MAX)  # most records are unchanged repetitions
+def decode_report(data: bytes) -> BalancerReport | None:
+    """Decodes one part of a report. Returns None for malformed data."""
+    try:
+        message = pb.BalancerReport.FromString(data)
+    except DecodeError:
+        return None
+    entries = {
+        item.address: BackendEntry(
+            item.vote,
+            item.is_guest,
+            item.is_draining,
+            item.awaits_sessions,
+            item.since_ms,
+            item.cause,
+            tuple(item.stick_servers),
+        )
+        for item in message.entries
+    }
+    fields = {name: getattr(message, name) for name in BalancerReport._fields} | {"entries": entries}
+    return BalancerReport(**fields) if message.instance else None
+
+
+def merge_report_parts(parts: Iterable[tuple[int, BalancerReport]]) -> dict[int, tuple[int, BalancerReport]]:
+    """Combines (update time, part) pairs to one pair per balancer. A part that is much older than the newest one was
+    left behind by a previous process."""
+    merged: dict[int, tuple[int, BalancerReport]] = {}
+    for updated_ms, part in sorted(parts, key=lambda pair: -pair[0]):
+        newest_ms, report = merged.setdefault(part.instance, (updated_ms, part))
+        if report is not part and newest_ms - updated_ms <= _PART_SKEW_MS_MAX and part.entries:
+            merged[part.instance] = newest_ms, report._replace(entries={**part.entries, **report.entries})
+    return merged

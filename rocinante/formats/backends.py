@@ -1,0 +1,83 @@
+"""The status of services and their backends, as the API returns it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Annotated
+
+
+class BackendState(StrEnum):
+    """The operator's intent for a backend."""
+
+    ENABLED = "enabled"
+    DRAINING = "draining"
+    """It keeps its sessions, and gets no new ones."""
+    DISABLED = "disabled"
+    """Its sessions move at their next request."""
+
+
+class BackendHealth(StrEnum):
+    """The combined result of the agents' checks of a backend."""
+
+    UP = "up"
+    SUSPECT = "suspect"
+    """Some observers report a failure, but too few or too briefly for its sessions to move."""
+    DOWN = "down"
+    UNCHECKED = "unchecked"
+
+
+@dataclass(frozen=True, slots=True)
+class BackendFailure:
+    """One agent's report that a backend fails its check."""
+
+    balancer: str
+    since_ms: Annotated[int, "Time of the first failed check (Unix ms)"]
+    cause: str
+
+
+@dataclass(frozen=True, slots=True)
+class BackendStatus:
+    """The state, health and sessions of one backend of a service."""
+
+    address: str
+    state: BackendState
+    reason: Annotated[str, "The operator's reason for the state"]
+    changed_by: str
+    changed_ms: Annotated[int, "Time at which it was drained or disabled (Unix ms); 0 if it is enabled"]
+    draining_in_file: Annotated[bool, "Whether every balancer that lists it has `draining: true`"]
+    datacenters: Annotated[tuple[str, ...], "The datacenters in which a balancer lists it"]
+    health: BackendHealth
+    observers: Annotated[int, "Number of agents that check it"]
+    failing: Annotated[int, "Number of observers whose last check failed"]
+    failures: Annotated[tuple[BackendFailure, ...], "The ten oldest of these failures"]
+    sessions: Annotated[int | None, "Its sessions, flows and stick entries; null if unknown"] = None
+    session_history: Annotated[tuple[int, ...], "One count per minute for up to an hour, oldest first"] = ()
+    waiting_for: Annotated[tuple[str, ...], "What is left of a drain, apart from the sessions and `unconfirmed`"] = ()
+    safe_to_stop: Annotated[bool, "Whether all balancers have seen its drain, and no session remains"] = False
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether it can take new sessions."""
+        return self.state is BackendState.ENABLED and not self.draining_in_file and self.health != BackendHealth.DOWN
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceStatus:
+    """A service and its backends."""
+
+    name: str
+    balancers: Annotated[int, "Number of balancers that follow the states of its backends"]
+    unconfirmed: Annotated[
+        tuple[str, ...], "The balancers and datacenters that may not know these states, each with the cause"
+    ]
+    backends: tuple[BackendStatus, ...]
+
+
+def describe_failures(backend: BackendStatus) -> str:
+    """Returns who reports a backend as failing, and why. The backend must have a failure."""
+    first = backend.failures[0]
+    others = f" and {backend.failing - 1} more" if backend.failing > 1 else ""
+    return (
+        f"{backend.failing} of {backend.observers} observers report a failure ({first.balancer}{others}: {first.cause})"
+    )

@@ -1,0 +1,158 @@
+from google.protobuf.internal import containers as _containers
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class ListBackendsRequest(_message.Message):
+    __slots__ = ("service", "address", "skip_sessions", "stale")
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    SKIP_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    STALE_FIELD_NUMBER: _ClassVar[int]
+    service: str
+    address: str
+    skip_sessions: bool
+    stale: bool
+    def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., skip_sessions: _Optional[bool] = ..., stale: _Optional[bool] = ...) -> None: ...
+
+class ListBackendsResponse(_message.Message):
+    __slots__ = ("services",)
+    SERVICES_FIELD_NUMBER: _ClassVar[int]
+    services: _containers.RepeatedCompositeFieldContainer[ServiceStatus]
+    def __init__(self, services: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ...) -> None: ...
+
+class ServiceStatus(_message.Message):
+    __slots__ = ("name", "balancers", "unconfirmed", "backends")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    BALANCERS_FIELD_NUMBER: _ClassVar[int]
+    UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    BACKENDS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    balancers: int
+    unconfirmed: _containers.RepeatedScalarFieldContainer[str]
+    backends: _containers.RepeatedCompositeFieldContainer[BackendStatus]
+    def __init__(self, name: _Optional[str] = ..., balancers: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., backends: _Optional[_Iterable[_Union[BackendStatus, _Mapping]]] = ...) -> None: ...
+
+class BackendStatus(_message.Message):
+    __slots__ = ("address", "state", "reason", "changed_by", "changed_ms", "draining_in_file", "datacenters", "health", "observers", "failing", "failures", "sessions", "session_history", "waiting_for", "safe_to_stop")
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_BY_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_MS_FIELD_NUMBER: _ClassVar[int]
+    DRAINING_IN_FILE_FIELD_NUMBER: _ClassVar[int]
+    DATACENTERS_FIELD_NUMBER: _ClassVar[int]
+    HEALTH_FIELD_NUMBER: _ClassVar[int]
+    OBSERVERS_FIELD_NUMBER: _ClassVar[int]
+    FAILING_FIELD_NUMBER: _ClassVar[int]
+    FAILURES_FIELD_NUMBER: _ClassVar[int]
+    SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    SESSION_HISTORY_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FOR_FIELD_NUMBER: _ClassVar[int]
+    SAFE_TO_STOP_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    state: str
+    reason: str
+    changed_by: str
+    changed_ms: int
+    draining_in_file: bool
+    datacenters: _containers.RepeatedScalarFieldContainer[str]
+    health: str
+    observers: int
+    failing: int
+    failures: _containers.RepeatedCompositeFieldContainer[BackendFailure]
+    sessions: int
+    session_history: _containers.RepeatedScalarFieldContainer[int]
+    waiting_for: _containers.RepeatedScalarFieldContainer[str]
+    safe_to_stop: bool
+    def __init__(self, address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., draining_in_file: _Optional[bool] = ..., datacenters: _Optional[_Iterable[str]] = ..., health: _Optional[str] = ..., observers: _Optional[int] = ..., failing: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[BackendFailure, _Mapping]]] = ..., sessions: _Optional[int] = ..., session_history: _Optional[_Iterable[int]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., safe_to_stop: _Optional[bool] = ...) -> None: ...
+
+class BackendFailure(_message.Message):
+    __slots__ = ("balancer", "since_ms", "cause")
+    BALANCER_FIELD_NUMBER: _ClassVar[int]
+    SINCE_MS_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    balancer: str
+    since_ms: int
+    cause: str
+    def __init__(self, balancer: _Optional[str] = ..., since_ms: _Optional[int] = ..., cause: _Optional[str] = ...) -> None: ...
+
+class SetBackendStateRequest(_message.Message):
+    __slots__ = ("address", "state", "service", "reason", "force")
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    state: str
+    service: str
+    reason: str
+    force: bool
+    def __init__(self, address: _Optional[str] = ..., state: _Optional[str] = ..., service: _Optional[str] = ..., reason: _Optional[str] = ..., force: _Optional[bool] = ...) -> None: ...
+
+class SetBackendStateResponse(_message.Message):
+    __slots__ = ("services",)
+    SERVICES_FIELD_NUMBER: _ClassVar[int]
+    services: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, services: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class BackendIntent(_message.Message):
+    __slots__ = ("service", "address", "state", "reason", "changed_by", "changed_ms")
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_BY_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_MS_FIELD_NUMBER: _ClassVar[int]
+    service: str
+    address: str
+    state: str
+    reason: str
+    changed_by: str
+    changed_ms: int
+    def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ...) -> None: ...
+
+class BalancerReport(_message.Message):
+    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover")
+    class Entry(_message.Message):
+        __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers")
+        ADDRESS_FIELD_NUMBER: _ClassVar[int]
+        VOTE_FIELD_NUMBER: _ClassVar[int]
+        IS_GUEST_FIELD_NUMBER: _ClassVar[int]
+        IS_DRAINING_FIELD_NUMBER: _ClassVar[int]
+        AWAITS_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+        SINCE_MS_FIELD_NUMBER: _ClassVar[int]
+        CAUSE_FIELD_NUMBER: _ClassVar[int]
+        STICK_SERVERS_FIELD_NUMBER: _ClassVar[int]
+        address: str
+        vote: int
+        is_guest: bool
+        is_draining: bool
+        awaits_sessions: bool
+        since_ms: int
+        cause: str
+        stick_servers: _containers.RepeatedScalarFieldContainer[str]
+        def __init__(self, address: _Optional[str] = ..., vote: _Optional[int] = ..., is_guest: _Optional[bool] = ..., is_draining: _Optional[bool] = ..., awaits_sessions: _Optional[bool] = ..., since_ms: _Optional[int] = ..., cause: _Optional[str] = ..., stick_servers: _Optional[_Iterable[str]] = ...) -> None: ...
+    INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    CHECK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    PID_FIELD_NUMBER: _ClassVar[int]
+    INTENTS_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    HAS_FAILOVER_FIELD_NUMBER: _ClassVar[int]
+    instance: int
+    check_timeout_ms: int
+    entries: _containers.RepeatedCompositeFieldContainer[BalancerReport.Entry]
+    service: str
+    kind: str
+    host: str
+    pid: int
+    intents_digest: int
+    has_failover: bool
+    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ...) -> None: ...

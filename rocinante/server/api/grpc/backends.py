@@ -1,0 +1,34 @@
+"""The rocinante.v1.Backend service."""
+
+from __future__ import annotations
+
+from rocinante.formats.dataclass_convert import dataclass_to_message
+from rocinante.pb.v1 import backend_pb2 as pb
+from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod
+from rocinante.server.api.handlers import backends
+from rocinante.server.auth.permissions import READ_FLOWS, WRITE_FLOWS
+
+
+class BackendService(GrpcService):
+    descriptor = pb.DESCRIPTOR.services_by_name["Backend"]
+
+    def methods(self) -> dict[str, RpcMethod]:
+        return {"List": RpcMethod(READ_FLOWS, self.list_services), "SetState": RpcMethod(WRITE_FLOWS, self.set_state)}
+
+    async def list_services(self, ctx: GrpcContext, request: pb.ListBackendsRequest) -> pb.ListBackendsResponse:
+        services = await backends.list_services(
+            ctx,
+            request.service,
+            request.address,
+            counts_sessions=not request.skip_sessions,
+            linearizable=not request.stale,
+        )
+        return await ctx.offload(
+            lambda: pb.ListBackendsResponse(
+                services=[dataclass_to_message(pb.ServiceStatus, item) for item in services]
+            )
+        )
+
+    async def set_state(self, ctx: GrpcContext, request: pb.SetBackendStateRequest) -> pb.SetBackendStateResponse:
+        fields = {field.name: getattr(request, field.name) for field in request.DESCRIPTOR.fields}
+        return pb.SetBackendStateResponse(services=await backends.set_state(ctx, **fields))

@@ -1,0 +1,61 @@
+"""REST routes for the state and health of the application's backends."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from rocinante.formats.dataclass_convert import dataclass_to_dict
+from rocinante.server.api.handlers import backends
+from rocinante.server.api.rest.context import RestContext
+from rocinante.server.api.rest.http import JsonObject
+from rocinante.server.api.rest.routing import (
+    LINEARIZABLE,
+    SESSION,
+    JsonBody,
+    RouteGroup,
+    flag_param,
+    response_spec,
+    text_param,
+)
+from rocinante.server.auth.permissions import READ_FLOWS, WRITE_FLOWS
+
+routes = RouteGroup("flows")
+SERVICE: Final = text_param("service", "List only this service")
+ADDRESS: Final = text_param("address", "List only the backend with this IP:PORT")
+SKIP_SESSIONS: Final = flag_param("skip_sessions", "Omit the session counts, which take a scan of the flows")
+STATE_BODY: Final = JsonBody(
+    "BackendStateRequest", {"address": "10.0.0.5:8000", "state": "draining", "service": "web", "force": True}
+)
+
+
+@routes(
+    "GET /v1/backends/status",
+    READ_FLOWS,
+    SERVICE,
+    ADDRESS,
+    SKIP_SESSIONS,
+    LINEARIZABLE,
+    responses=response_spec("The services, sorted by name", "ServiceStatuses"),
+)
+def list_backend_status(ctx: RestContext) -> JsonObject:
+    """Lists the backends of each service with their state, health and sessions."""
+    services = ctx.run_synchronously(
+        backends.list_services(
+            ctx, ctx[SERVICE], ctx[ADDRESS], counts_sessions=not ctx[SKIP_SESSIONS], linearizable=ctx[LINEARIZABLE]
+        )
+    )
+    return {"services": [dataclass_to_dict(service) for service in services], "now_ms": ctx.node.now_ms()}
+
+
+@routes(
+    "POST /v1/backends/status",
+    WRITE_FLOWS,
+    SESSION,
+    body=STATE_BODY,
+    responses=response_spec("The services in which the state was set", "BackendStateChange"),
+    errors=(404,),
+)
+def set_backend_state(ctx: RestContext) -> JsonObject:
+    """Drains, disables or enables a backend."""
+    ctx.audit_subject = ", ".join(f"{name}: {value}" for name, value in ctx.fields.items())
+    return {"services": ctx.run_synchronously(backends.set_state(ctx, **ctx.fields))}
