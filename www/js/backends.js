@@ -1,6 +1,7 @@
-// Backends view: the top backends or services by flow count, with their current traffic and top clients. Each row links
-// to its flows.
+// Backends view: the status of each service's backends, and the top backends or services by flow count, with their
+// current traffic and top clients. Each row links to its flows.
 import { get } from "./api.js";
+import { BackendStatusPanel } from "./backend-status.js";
 import { byId, h, setAttribute, setClass, setText } from "./dom.js";
 import { formatAge, formatBytes, formatCompact, formatCount, formatPercent, stateName } from "./format.js";
 import { KeyedList } from "./keyed-list.js";
@@ -16,6 +17,7 @@ const formatByteRate = (value) => (value === null ? "measuring…" : `${formatBy
 export class BackendsView extends PollingView {
   constructor(router) {
     super();
+    this.status = new BackendStatusPanel(byId("backend-status"), () => this.load());
     this.kind = "backends";
     this.order = "flows";
     this.buttons = Object.entries(KINDS).map(([kind, text]) => h("button", { type: "button", onclick: () => router.go(this.url({ kind })) }, text));
@@ -46,7 +48,7 @@ export class BackendsView extends PollingView {
     const { kind } = this;
     const message = byId("backends-empty");
     try {
-      const result = await get(`/v1/${kind}`);
+      const [result] = await Promise.all([get(`/v1/${kind}`), this.status.load()]);
       if (!this.isOpen || kind !== this.kind) return;
       this.show(result);
     } catch (error) {

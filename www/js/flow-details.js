@@ -22,7 +22,7 @@ function flowProperties(flow) {
   const session = sessionLabels(flow);
   if (!session) return properties;
   const { Backend, Updated, Deadline, Origin, ID } = properties;
-  const Type = session.protocol === "session" ? "session" : "listing: an affinity agent has this backend in its file";
+  const Type = { listing: "listing: an affinity agent has this backend in its file", status: "status: a backend's state, or a balancer's report" }[session.protocol] ?? "session";
   return { Type, Service: session.destination, "Hash of the key": session.source, Backend, Updated, Deadline, Origin, ID };
 }
 
