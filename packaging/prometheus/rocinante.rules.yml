@@ -197,6 +197,14 @@ groups:
         annotations:
           summary: '{{ $labels.name }} of {{ $labels.cluster }}/{{ $labels.datacenter }} canceled {{ $value | humanize }} slow watches in 15 minutes'
           runbook_url: docs/alerts.md#rocinantewatcherstooslow
+      - alert: RocinanteBackendDown
+        expr: >-
+          max by (cluster, datacenter, service, backend) (rocinante_backend_down{state="enabled"} * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Backend {{ $labels.backend }} of {{ $labels.service }} is down, as seen from {{ $labels.cluster }}/{{ $labels.datacenter }}'
+          runbook_url: docs/alerts.md#rocinantebackenddown
       - alert: RocinanteBalancersDisagree
         expr: >-
           max by (cluster, datacenter, group) (rocinante_balancer_recent_conflicts * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 0

@@ -61,16 +61,19 @@ def generate_traffic(cluster: Cluster) -> None:
         flow = FlowTuple.from_text("tcp", "192.0.2.1:1", "192.0.2.2:2")
         client.flows.put([FlowRecord(flow, updated_ms=time.time_ns() // 1_000_000)])
         list(client.flows.list())
+        client.backends.set_state("10.0.0.5:80", "draining", service="web", force=True)
 
 
 @pytest.fixture(scope="module")
 def scraped(cluster: Cluster) -> dict[int, str]:
     """Returns the /metrics output of each node, by node number."""
-    metrics = {}
-    for number in (1, 2, 3):
+
+    def scrape(number: int) -> str:
         with urllib.request.urlopen(f"{cluster.url(number)}/metrics", timeout=30) as response:
-            metrics[number] = response.read().decode()
-    return metrics
+            return response.read().decode()
+
+    cluster.wait_until(lambda: all("backend_down{" in scrape(n) for n in cluster.nodes), "the backend has metrics")
+    return {number: scrape(number) for number in cluster.nodes}
 
 
 @pytest.mark.slow
@@ -187,6 +190,15 @@ ALERT_CASES: Final[dict[str, tuple[list[tuple[str, str]], list[tuple[str, str]]]
         ]
         for method in ("etcdserverpb.KV/Put", "etcdserverpb.Watch/Watch")
     ),  # type: ignore[dict-item]
+    "RocinanteBackendDown": alert_case(
+        "rocinante_backend_down",
+        "1x90",
+        "0x90",
+        make_series("rocinante_backend_down", "1x90", service="web", backend="10.0.0.6:80", state="draining"),
+        service="web",
+        backend="10.0.0.5:80",
+        state="enabled",
+    ),
     "RocinanteBalancersDisagree": alert_case("rocinante_balancer_recent_conflicts", "1x90", "0x90", group="web"),
     "RocinanteBalancersNotReady": alert_case(
         "rocinante_balancers",
