@@ -25,6 +25,9 @@ EXCLUDED: Final[dict[str, str]] = {
     "unit/flows/test_session.py::test_invalid_input_is_rejected_without_being_quoted[1]": (
         "service names of more than 16 characters are now accepted"
     ),
+    "integration/cli/test_usage.py::test_usage_error_prints_one_line_exits_2[backends]": (
+        "the hint now also names `rocinante backend list`"
+    ),
     "integration/rest/test_openapi.py::test_conformance_scenario_covers_every_documented_operation": (
         "fails for every new route"
     ),

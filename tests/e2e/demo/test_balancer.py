@@ -106,6 +106,25 @@ def test_draining_backend_keeps_its_clients_and_gets_no_new_ones(site: BalancerS
     assert {client.request(new.port) for client in site.make_clients(6)[3:]} == {"b"}
 
 
+def test_balancer_follows_drain_and_disable(site: BalancerSite) -> None:
+    (balancer,) = site.start_balancers("ab")
+    assert site.request_all(balancer) == "ababab"
+    site.wait_stored("ababab")
+    with Client(site.cluster.endpoints) as client:
+
+        def set_state(state: str) -> None:
+            assert client.backends.set_state(site.backends["a"].endpoint, state) == ("port80",)
+            wait_until("the balancer confirms the state", lambda: not client.backends.list()[0].unconfirmed)
+
+        wait_until("the balancer reports its backends", client.backends.list)
+        set_state("draining")
+        assert [backend.sessions for backend in client.backends.list()[0].backends] == [3, 3]
+        assert site.request_all(balancer) == "ababab"
+        assert {user.request(balancer.port) for user in site.make_clients(6)[3:]} == {"b"}
+        set_state("disabled")
+        assert site.request_all(balancer) == "bbbbbb"
+
+
 def test_clients_keep_backend_when_all_backends_refuse_for_a_moment(site: BalancerSite) -> None:
     (balancer,) = site.start_balancers("abc")
     assert site.request_all(balancer) == "abcabc"

@@ -19,7 +19,7 @@ from rocinante.formats.flow_json import record_to_json
 from rocinante.formats.flow_messages import record_to_message
 from rocinante.net.tokens import bearer_header, bearer_metadata
 from rocinante.pb.etcd import rpc_pb2 as etcd
-from rocinante.pb.v1 import admin_pb2, cluster_pb2, flow_pb2
+from rocinante.pb.v1 import admin_pb2, backend_pb2, cluster_pb2, flow_pb2
 from rocinante.server.api.grpc.router import _describe_change
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
@@ -68,6 +68,12 @@ CALLS = [
         cluster_pb2.AddMemberRequest(address="192.0.2.1", port=1),
         "address: 192.0.2.1, port: 1",
     ),
+    (
+        "writes flows",
+        "rocinante.v1.Backend/SetState",
+        backend_pb2.SetBackendStateRequest(address="10.0.0.5:80", state="draining", service="web", force=True),
+        "address: 10.0.0.5:80, state: draining, service: web, force: True",
+    ),
     ("operator", "rocinante.v1.Admin/Log", admin_pb2.LogRequest(), None),
     ("writes /a/", "etcdserverpb.Maintenance/Alarm", etcd.AlarmRequest(action="ACTIVATE", alarm="NOSPACE"), None),
     (
@@ -97,7 +103,7 @@ def test_grpc_writes_are_audited(
     records = read_audit_records(policy_store, tmp_path / "audit")
     expected = [(caller, method, what) for caller, method, _, what in CALLS if what is not None]
     assert [(line["by"], line["did"], line["what"]) for line in records] == expected
-    assert [line["count"] for line in records] == [1, 1, 2, 1, 1, 1, 2]
+    assert [line["count"] for line in records] == [1, 1, 2, 1, 1, 1, 1, 2]
     assert {line["from"].partition(":")[0] for line in records} == {"127.0.0.1"}
     assert {line["outcome"] for line in records} == {"OK"}
     assert records[0]["right"] == "keys: write /a/"
@@ -116,6 +122,8 @@ def test_rest_writes_are_audited(
         assert http.post("/v1/flows", json=flows).status_code == 200
         assert http.get("/v1/flows").status_code == 200
         assert http.delete("/v1/flows?zone=2").status_code == 200
+        drain = {"address": "10.0.0.5:80", "state": "draining", "service": "web", "force": True}
+        assert http.post("/v1/backends/status", json=drain).status_code == 200
         with caplog.at_level(logging.INFO):
             policy_store.audit.configure(to_log=True, file=tmp_path / "audit")
             assert http.post("/v1/admin/stop", json={}).status_code == 202
@@ -125,6 +133,7 @@ def test_rest_writes_are_audited(
         ("PUT /v1/kv/{key}", "/v1/kv/\\xffk", 1),
         ("POST /v1/flows", "/v1/flows", 3),
         ("DELETE /v1/flows", "/v1/flows?zone=2", 1),
+        ("POST /v1/backends/status", "address: 10.0.0.5:80, state: draining, service: web, force: True", 1),
         ("POST /v1/admin/stop", "/v1/admin/stop", 1),
     ]
     assert {(line["by"], line["shown_by"], line["right"]) for line in records} == {("token 1", "token", "admin")}

@@ -15,7 +15,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 
 from rocinante.net.tokens import bearer_header, bearer_metadata
 from rocinante.pb.etcd import election_pb2, lock_pb2, rpc_pb2
-from rocinante.pb.v1 import admin_pb2, cluster_pb2, flow_pb2, link_pb2, stick_pb2
+from rocinante.pb.v1 import admin_pb2, backend_pb2, cluster_pb2, flow_pb2, link_pb2, stick_pb2
 from rocinante.server.api.grpc.server import SERVICES, GrpcServer
 from rocinante.server.api.rest import RestServer
 from rocinante.server.api.rest.routing import all_routes
@@ -67,6 +67,8 @@ METHODS: Final = (
     (READS_FLOWS, "rocinante.v1.Flow", "Get"),
     (READS_ALL_FLOWS, "rocinante.v1.Flow", "List Count Rank Watch"),
     (AUTHENTICATED, "rocinante.v1.Flow", "WaitApplied"),
+    (READS_ALL_FLOWS, "rocinante.v1.Backend", "List"),
+    (WRITES_FLOWS - {"writes zone 7"}, "rocinante.v1.Backend", "SetState"),
     (WRITES_STICKS, "rocinante.v1.Stick", "Put Clear ClearServer"),
     (READS_STICKS, "rocinante.v1.Stick", "List Tables Watch"),
     (AUTHENTICATED, "rocinante.v1.Cluster", "Status Members ListAgents ListEvents"),
@@ -103,14 +105,15 @@ ROUTES: Final = (
     ),
     (
         READS_ALL_FLOWS,
-        "GET /v1/backends, GET /v1/services, GET /v1/history/changes, GET /v1/flows, GET /v1/flows/count",
+        "GET /v1/backends, GET /v1/services, GET /v1/history/changes, GET /v1/flows, GET /v1/flows/count, "
+        "GET /v1/backends/status",
     ),
     (READS_ALL_KEYS, "GET /v1/links/conflicts, GET /v1/log, GET /v1/committed, GET /v1/kv"),
     (READS_KEYS, "GET /v1/kv/{key}"),
     (WRITES_KEYS, "PUT /v1/kv/{key}, DELETE /v1/kv/{key}"),
     (READS_STICKS, "GET /v1/limits, GET /v1/stick, GET /v1/stick/{table}"),
     (WRITES_STICKS, "DELETE /v1/limits, DELETE /v1/stick/{table}"),
-    (WRITES_FLOWS, "POST /v1/flows, PATCH /v1/flows, DELETE /v1/flows/{id}"),
+    (WRITES_FLOWS, "POST /v1/flows, PATCH /v1/flows, DELETE /v1/flows/{id}, POST /v1/backends/status"),
     (WRITES_FLOWS - {"writes zone 7"}, "DELETE /v1/flows, POST /v1/flows/cut"),
     (READS_FLOWS, "GET /v1/flows/{id}"),
     (ANY_WRITER, "POST /v1/sessions, DELETE /v1/sessions/{session}"),
@@ -186,7 +189,7 @@ def call_status(channel: Any, path: str, token: str) -> str:
 @cache
 def declared_methods() -> set[str]:
     """Returns the paths of all methods that the proto files declare for the served services."""
-    files = (rpc_pb2, lock_pb2, election_pb2, admin_pb2, cluster_pb2, flow_pb2, link_pb2, stick_pb2)
+    files = (rpc_pb2, lock_pb2, election_pb2, admin_pb2, backend_pb2, cluster_pb2, flow_pb2, link_pb2, stick_pb2)
     services: list[ServiceDescriptor] = [
         service for file in files for service in file.DESCRIPTOR.services_by_name.values()
     ]

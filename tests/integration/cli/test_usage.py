@@ -48,7 +48,7 @@ USAGE_ERRORS = [
     (["kv", "watch", ""], "key: is empty"),
     (["get", "greeting"], "did you mean `rocinante kv get` or `rocinante flow get` or `rocinante stick get`?"),
     (["endpoint", "status"], "did you mean 'status'?"),
-    (["backends"], "did you mean `rocinante flow count`?"),
+    (["backends"], "did you mean `rocinante backend list` or `rocinante flow count`?"),
     (["services"], "did you mean `rocinante flow count --by destination`?"),
     (["find", "192.0.2.1"], "did you mean `rocinante flow list ADDRESS` or `rocinante stick get ADDRESS`?"),
     (["flow", "list", "--by", "source"], "unknown option '--by'; see"),

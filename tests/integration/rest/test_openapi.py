@@ -86,6 +86,7 @@ def validate_against_schema(value: Any, schema: dict[str, Any]) -> None:
     jsonschema.Draft202012Validator(root_schema).validate(value)
 
 
+DRAIN = {"address": "10.0.0.5:8000", "state": "draining", "service": "web"}
 SCENARIO = [
     # method, route, concrete path, request arguments, status
     ("GET", "/livez", "/livez?verbose", {}, 200),
@@ -174,6 +175,9 @@ SCENARIO = [
     ("GET", "/v1/agents/summary", "/v1/agents/summary?search=web", {}, 200),
     ("GET", "/v1/agents", "/v1/agents", {}, 200),
     ("GET", "/v1/backends", "/v1/backends", {}, 200),
+    ("POST", "/v1/backends/status", "/v1/backends/status", {"json": DRAIN}, 404),
+    ("POST", "/v1/backends/status", "/v1/backends/status", {"json": DRAIN | {"force": True}}, 200),
+    ("GET", "/v1/backends/status", "/v1/backends/status?service=web", {}, 200),
     ("GET", "/v1/services", "/v1/services", {}, 200),
     ("GET", "/v1/history/changes", "/v1/history/changes", {}, 200),
     ("GET", "/v1/history", "/v1/history?seconds=600&figure=flows&figure=processor", {}, 200),

@@ -50,6 +50,8 @@ def test_node_metrics_match_reference_and_have_help_texts(cluster: Cluster) -> N
     with Client(cluster.endpoint(leader), discover=False) as caller, make_http_client(cluster, leader) as http:
         caller.kv.put("k", "1")
         http.put("/v1/kv/k", content=b"1")
+        caller.backends.set_state("10.0.0.5:80", "draining", service="web", force=True)
+        cluster.wait_until(lambda: "backend_sessions{" in http.get("/metrics").text, "the backend has metrics")
         text = http.get("/metrics").text
     families = list(text_string_to_metric_families(text))
     assert len(families) > 60

@@ -2,28 +2,33 @@
 
 from __future__ import annotations
 
+import asyncio
 import http.client
 import json
 import re
 import shutil
 import socket
 import sys
+import threading
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from textwrap import indent
 from typing import Any, NamedTuple
 
+from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
 from rocinante.agents.control_client import send_control_request
+from rocinante.client import Client
 from rocinante.tools.bench.ratelimit_envoy import find_envoy
 from rocinante.tools.dev.process import ChildProcess
 from tests.integration.agents.affinity.apps.echo import App
+from tests.integration.agents.haproxy.processes import LoadBalancer
 from tests.integration.agents.ratelimit.harness import NGINX_TEMP_PATHS
 from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.ports import free_port
 from tests.support.tools import ROOT
 
-MANUAL = ROOT / "docs" / "sessions.md"
+MANUALS = [ROOT / "docs" / name for name in ("sessions.md", "backends.md")]
 PROXIES = ("nginx", "envoy", "caddy")
 RECIPE_FILES = {"nginx": "sessions.conf", "envoy": "envoy.yaml", "caddy": "Caddyfile"}
 NGINX_MODULES = "/usr/lib/nginx/modules"
@@ -134,12 +139,33 @@ def web_service(apps: Iterable[App], **options: object) -> dict[str, Any]:
     return {"web": {"cookie": "sid", "backends": [app.address for app in apps], **options}}
 
 
+@contextmanager
+def run_agent(client, directory, services):
+    """Yields the port of an agent that runs in the test's process."""
+    port = free_port()
+    (directory / "services.yaml").write_text(json.dumps({"services": services}))
+    options = AffinityAgentOptions(directory / "services.yaml", (f"127.0.0.1:{port}",), TIMEOUT_S, TIMEOUT_S, directory)
+    agent = AffinityAgent(Client(client.endpoints), options, print)
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        runner.run(agent.start())
+        loop = runner.get_loop()
+        thread = threading.Thread(target=loop.run_forever, name="test-agent")
+        thread.start()
+        try:
+            yield port
+        finally:
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
+            runner.run(agent.stop(lambda: False))
+
+
 def load_recipe(file: str, port: int = 0, agent_port: int = 0, backend_ports: Sequence[int] = ()) -> str:
     """Returns a released recipe, or the manual's block whose first line names `file`, with the test's addresses."""
     if (RELEASED_RECIPES / file).exists():
         text = (RELEASED_RECIPES / file).read_text()
     else:
-        (text,) = re.findall(rf"^```\w+\n((?:#|//) \S*{re.escape(file)}\n.*?)^```", MANUAL.read_text(), re.M | re.S)
+        manuals = "".join(path.read_text() for path in MANUALS)
+        (text,) = re.findall(rf"^```\w+\n((?:#|//) \S*{re.escape(file)}\n.*?)^```", manuals, re.M | re.S)
     for number, backend_port in enumerate(backend_ports, 5):
         text = re.sub(rf"10\.0\.0\.{number}(:|, port_value: )8000", rf"127.0.0.1\g<1>{backend_port}", text)
     return re.sub(r"\b808[02]\b", lambda match: str(port if match[0] == "8080" else agent_port), text)
@@ -193,6 +219,28 @@ class Site(ExitStack):
         agent.write_services(services)
         self.run(agent)
         return agent
+
+    def start_haproxy_agent(self, endpoints: Sequence[str]) -> tuple[Server, int]:
+        """Returns the agent, whose `port` serves agent checks, and the port for its peers."""
+        directory, port = self.allocate()
+        peer_port = free_port()
+        command = ["-m", "rocinante", "-c", ",".join(endpoints), "agent", "haproxy", f"--control={directory}/control"]
+        command += [f"--listen=127.0.0.1:{peer_port}", f"--agent-check=127.0.0.1:{port}"]
+        self.run(agent := Server(directory, port, sys.executable, command))
+        return agent, peer_port
+
+    def start_haproxy(
+        self, agent: Server, peer_port: int, backend_ports: Sequence[int], service: str = "web", ttl: str = "30m"
+    ) -> LoadBalancer:
+        """Starts HAProxy with the manual's configuration."""
+        directory, _ = self.allocate()
+        text = load_recipe("haproxy.cfg", backend_ports=backend_ports)
+        text = text.replace("35011", str(agent.port), 1).replace('"web ', f'"{service} ').replace("30m", ttl)
+        frontend = "frontend web\n  bind {address}:{port}\n  default_backend app\n"
+        haproxy = LoadBalancer(directory, f"lb{peer_port}", peer_port, frontend + text, {})
+        self.callback(haproxy.stop)
+        haproxy.start()
+        return haproxy
 
     def start_proxy(
         self, kind: str, agent: Agent, apps: Sequence[App], *, access: str = "", keeps_timeouts: bool = False

@@ -1,7 +1,7 @@
 """Tests that users of PHP, MCP and Socket.IO keep their sessions through faults in two datacenters.
 
 nginx and Envoy run in dc1, and Caddy in dc2. Each has its own agent. The agents have different weights, so that they
-cannot agree by hashing."""
+cannot agree by hashing. For the deployment, each datacenter also has an HAProxy."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.integration.agents.affinity.deployment import SHOP, Deployment
 from tests.integration.agents.affinity.generated import needs_proxies
 from tests.integration.agents.affinity.logins import PHP_SERVICES, REALTIME_SERVICES, Users, start_php, start_realtime
 from tests.integration.links.sites import linked_sites, preserve_disk, start_cluster
 from tests.support.polling import wait_until
 from tests.support.tools import requires
 
-pytestmark = [pytest.mark.slow, needs_proxies, requires("php"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, needs_proxies, requires("php", "haproxy"), pytest.mark.timeout(900)]
 DATACENTERS = {"nginx": "dc1", "envoy": "dc1", "caddy": "dc2"}
 
 
@@ -25,6 +26,7 @@ class Scenario:
         self.sites = site.enter_context(linked_sites(directory))
         self.php = [start_php(site) for _ in range(3)]
         self.realtime = [start_realtime(site) for _ in range(2)]
+        self.deployment = Deployment(site)
         self.agents = {
             kind: site.start_agent(
                 self.sites[name].endpoints(), self.list_services(kind), "--timeout=3", "--wait=5", is_managed=True
@@ -41,9 +43,9 @@ class Scenario:
 
         php = {"backends": list_backends(self.php), "check": {"path": "/", "timeout": "30s"}}
         realtime = {"backends": list_backends(self.realtime)}
-        return {name: key | php for name, key in PHP_SERVICES.items()} | {
-            name: key | realtime for name, key in REALTIME_SERVICES.items()
-        }
+        services = {name: key | php for name, key in PHP_SERVICES.items()}
+        services |= {name: key | realtime for name, key in REALTIME_SERVICES.items()}
+        return services | {"shop": SHOP | php | {"backends": list_backends(self.deployment.servers)}}
 
     def wait_until_shared(self, browsers):
         """Waits for the link's lag, within which a user must not change datacenters."""
@@ -142,4 +144,5 @@ def test_only_users_of_a_dead_backend_are_logged_out(site, tmp_path):
     for disk in ("unchanged", "empty", "backup"):
         scenario.lose_and_restore_datacenter(disk)
     scenario.kill_backend()
+    scenario.deployment.replace_backends(scenario.sites, scenario.agents)
     scenario.users.assert_logged_in()

@@ -2,45 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
-import json
 import socket
-import threading
-from contextlib import contextmanager
 
 import pytest
 
 from rocinante.agents.affinity import constants, cookies
-from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
 from rocinante.agents.affinity.cookies import RouteCookie, find_set_cookie
-from rocinante.client import Client
 from rocinante.flows import Backend
 from rocinante.flows.session import listing_flow
-from tests.integration.agents.affinity.harness import send, web_service
+from tests.integration.agents.affinity.harness import run_agent, send, web_service
 from tests.support.polling import TIMEOUT_S, wait_until
-from tests.support.ports import free_port
 
 pytestmark = pytest.mark.slow
-
-
-@contextmanager
-def run_agent(client, directory, services):
-    """Yields the port of a running agent."""
-    port = free_port()
-    (directory / "services.yaml").write_text(json.dumps({"services": services}))
-    options = AffinityAgentOptions(directory / "services.yaml", (f"127.0.0.1:{port}",), TIMEOUT_S, TIMEOUT_S, directory)
-    agent = AffinityAgent(Client(client.endpoints), options, print)
-    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
-        runner.run(agent.start())
-        loop = runner.get_loop()
-        thread = threading.Thread(target=loop.run_forever, name="test-agent")
-        thread.start()
-        try:
-            yield port
-        finally:
-            loop.call_soon_threadsafe(loop.stop)
-            thread.join()
-            runner.run(agent.stop(lambda: False))
 
 
 def route(port, cookie=""):
