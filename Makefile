@@ -266,6 +266,9 @@ bench-fleet: setup-dev ## Compare a fleet of balancers with etcd and Redis (15 m
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.fleet $(ARGS)
 
+bench-backends: setup-dev ## Measure drains and shared health checks with 200 simulated agents
+	$(PY) -m tests.benchmarks.backends $(ARGS)
+
 bench-sessions: setup-dev ## Compare nginx with its own hash, with Lua and Redis, and with the affinity agent
 	@$(BOOTSTRAP) apt-test
 	@$(BOOTSTRAP) apt lua-nginx-redis wrk
