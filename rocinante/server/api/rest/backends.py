@@ -10,7 +10,7 @@ from rocinante.server.api.rest.context import RestContext
 from rocinante.server.api.rest.http import JsonObject
 from rocinante.server.api.rest.routing import (
     LINEARIZABLE,
-    SESSION,
+    TIMEOUT,
     JsonBody,
     RouteGroup,
     flag_param,
@@ -50,7 +50,7 @@ def list_backend_status(ctx: RestContext) -> JsonObject:
 @routes(
     "POST /v1/backends/status",
     WRITE_FLOWS,
-    SESSION,
+    TIMEOUT,
     body=STATE_BODY,
     responses=response_spec("The services in which the state was set", "BackendStateChange"),
     errors=(404,),
