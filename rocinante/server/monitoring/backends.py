@@ -50,7 +50,7 @@ from rocinante.tables.flow_rows import StoredFlow
 _RECORDS: Final = FlowFilter(
     zone=SESSION_ZONE,
     protocols=frozenset({SESSION_PROTOCOL}),
-    ports=frozenset({LISTING_PORT, StatusKind.INTENT, StatusKind.REPORT}),
+    ports=frozenset({LISTING_PORT, *StatusKind}),
 )
 _OTHER_FLOWS: Final = FlowFilter(protocols=frozenset(range(256)) - {SESSION_PROTOCOL})
 
@@ -65,6 +65,8 @@ class BackendDirectory:
         self._refresh_due_s = -math.inf
         self._history: dict[tuple[str, str], tuple[int, ...]] = {}
         self.latest: Sequence[ServiceStatus] = ()
+        self.record_count = 0
+        """The number of listings and status records at the last scan."""
         self.alerts: list[Alert] = []
         """One for each enabled backend that is down."""
 
@@ -136,10 +138,13 @@ class BackendDirectory:
 
     def _scan(self) -> Iterator[StoredFlow]:
         cursor = b""
+        keys = set()
         while True:
             page = self._node.state.list_flows(_RECORDS, FLOW_LIST_RECORDS_MAX, cursor, self._node.now_ms())
+            keys.update(flow.key for flow in page.flows)
             yield from page.flows
             if not (cursor := page.cursor):
+                self.record_count = len(keys)
                 return
 
     def _read_records(self, service: str) -> list[ServiceRecords]:

@@ -334,7 +334,7 @@ class Node:
             first_index=status.first_index,
             revision=state.revision,
             keys=state.keys_count(),
-            flows=state.count_visible_flows(),
+            flows=max(0, state.count_visible_flows() - self.monitor.backends.record_count),
             storage=self.engine.name,
             cluster=self.config.name,
             datacenter=self.config.datacenter,
