@@ -119,7 +119,8 @@ class StatusFollower:
         due_s = math.inf
         while not self._mirror.closed:
             has_changed = self._changed.wait(min(constants.BACKEND_STATUS_POLL_S, max(0.0, due_s - time.monotonic())))
-            self._changed.clear()
+            if has_changed:  # otherwise this could erase a change that arrived just after the timeout
+                self._changed.clear()
             started_s = time.monotonic()
             is_current = self._mirror.age_s < constants.BACKEND_STATUS_AGE_S_MAX
             view = self.view._replace(is_current=is_current)

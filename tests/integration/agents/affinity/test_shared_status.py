@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import socket
-from contextlib import ExitStack
+import threading
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -12,6 +13,7 @@ from rocinante.agents.affinity import backend_monitor, constants
 from rocinante.agents.affinity.health_check import check_backend
 from rocinante.cli.main import run
 from rocinante.client import Client, RestClient
+from rocinante.client.backends.follower import StatusFollower
 from rocinante.errors import EXIT_CONDITION, EXIT_FAILED, EXIT_USAGE
 from rocinante.flows import FlowRecord, session_flow
 from tests.integration.agents.affinity.browser import Browser
@@ -305,3 +307,22 @@ def test_balancer_without_tracker_is_shown_as_not_following(client):
             assert tracker.wait()
             assert (tracker.gets_new_sessions("10.0.0.5:80"), tracker.keeps_sessions("10.0.0.5:80")) == (False, True)
             wait_until(lambda: client.backends.list("web")[0].backends[0].safe_to_stop)
+
+
+class LateEvent(threading.Event):
+    """Reports every notification that arrives during a wait as if it had just missed the timeout."""
+
+    def wait(self, timeout=None):
+        was_set = self.is_set()
+        super().wait(timeout)
+        return was_set
+
+
+def test_drain_that_arrives_as_a_wait_times_out_is_applied(client):
+    with closing(StatusFollower(client._connection, "late", 1, lambda: None)) as follower:
+        follower._changed = LateEvent()
+        follower.start()
+        wait_until(lambda: follower.view.is_current)
+        client.backends.set_state("192.0.2.5:80", "draining", service="late", force=True)
+        wait_until(lambda: follower.view.states == {"192.0.2.5:80": "draining"})
+        client.backends.set_state("192.0.2.5:80", "enabled", service="late")
