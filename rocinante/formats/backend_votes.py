@@ -1,7 +1,7 @@
 """Decides from the observers' votes whether a backend is down. Nodes and balancers share this rule.
 
-An observer has no standing vote for a healthy backend. When one reports a failure, the others check at once and answer.
-One that has not answered counts against the failure for a short time, and is then considered silent. A host that dies
+An observer has no standing vote for a healthy backend. After a reported failure, the others check at once and respond.
+One that has not responded counts against the failure for a short time, and is then considered silent. A host that dies
 together with its backend therefore delays the verdict by seconds, although its reports expire much later."""
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-ANSWER_WAIT_MS: Final = 2_000
-"""Time that observers get to answer a reported failure, in addition to the timeout of their check."""
+RESPONSE_WAIT_MS: Final = 2_000
+"""Time that observers get to respond to a reported failure, in addition to the timeout of their check."""
 REPORT_SILENT_MS: Final = 30_000
 """Age at which a report no longer counts. Balancers repeat theirs every 9 s, and likewise any votes."""
 
@@ -21,7 +21,7 @@ class Vote(IntEnum):
 
     UNCHECKED = 0
     UP = 1
-    """Its last check passed, and it knows of no reported failure. This is not an answer."""
+    """Its last check passed, and it knows of no reported failure. This is not a response."""
     ABSTAINING = 2
     """It has seen the reported failure, but does not check this backend."""
     PASSING = 3
@@ -46,22 +46,22 @@ class BackendEntry(NamedTuple):
     """HAProxy's names for it, each as TABLE/SERVER, or "" if one is unknown."""
 
 
-NO_ANSWER: Final = BackendEntry()
+NO_RESPONSE: Final = BackendEntry()
 
 
 def is_agreed_down(entries: Iterable[BackendEntry], *, is_waiting: bool) -> bool:
     """Returns whether most live observers agree that a backend is down. `entries` has one item per observer, and
-    `is_waiting` says whether they still have time to answer.
+    `is_waiting` says whether they still have time to respond.
 
-    A guest's failure counts only if no observer that lists the backend answers, because a firewall between datacenters
+    A guest's failure counts only if no observer that lists the backend responds, because a firewall between datacenters
     may hide a healthy backend from all guests."""
-    failing = failing_guests = passing = unanswered = 0
-    is_dead = has_listed_answer = False
+    failing = failing_guests = passing = awaited = 0
+    is_dead = has_listed_response = False
     for entry in entries:
         if entry.vote <= Vote.UP:
-            unanswered += is_waiting
+            awaited += is_waiting
         elif entry.vote != Vote.ABSTAINING:
-            has_listed_answer |= not entry.is_guest
+            has_listed_response |= not entry.is_guest
             is_dead |= entry.vote == Vote.DEAD
             if entry.vote == Vote.PASSING:
                 passing += 1
@@ -69,6 +69,6 @@ def is_agreed_down(entries: Iterable[BackendEntry], *, is_waiting: bool) -> bool
                 failing_guests += 1
             else:
                 failing += 1
-    if not (has_listed_answer or unanswered):
+    if not (has_listed_response or awaited):
         failing = failing_guests
-    return is_dead and failing > passing + unanswered
+    return is_dead and failing > passing + awaited

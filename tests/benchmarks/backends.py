@@ -56,12 +56,12 @@ class SimulatedAgent:
         self.flapping: frozenset[Backend] = frozenset()
         self.applied_s = 0.0
         instance = random.getrandbits(63) + 1
-        self.status = SharedStatus(ServiceConfig(SERVICE, ()), self.pool, instance, self._answer, self._record_states)
+        self.status = SharedStatus(ServiceConfig(SERVICE, ()), self.pool, instance, self._respond, self._record_states)
 
     def _check(self, backend: Backend) -> str:
         return "connection refused" if backend in self.flapping and time.monotonic() // FLAP_S % 2 else ""
 
-    def _answer(self, backend: Backend) -> None:
+    def _respond(self, backend: Backend) -> None:
         if cause := self._check(backend):
             self.pool.record_failure(backend, cause)
         else:

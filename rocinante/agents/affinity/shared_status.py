@@ -28,7 +28,7 @@ class Verdict(Enum):
     KEEP = auto()
     MOVE = auto()
     SUBSTITUTE = auto()
-    """Nobody can be asked. Requests go to another backend, and the records stay as they are."""
+    """No other observer is reachable. Requests go to another backend, and the records stay as they are."""
 
 
 class SharedStatus:
@@ -156,7 +156,7 @@ class SharedStatus:
         self.awaited_until_s[backend] = max(time.monotonic() + duration_s, self.awaited_until_s.get(backend, 0.0))
 
     async def judge(self, backend: Backend) -> Verdict:
-        """Returns the verdict on a backend that this host has found dead. Waits while the others may still answer."""
+        """Returns the verdict on a backend that this host has found dead. Waits while the others may still respond."""
         failure = self._pool.failures.get(backend)
         if failure is None or failure.dead_since_s is None:
             return Verdict.KEEP
@@ -165,18 +165,18 @@ class SharedStatus:
         def is_agreed() -> bool:
             return self._view.is_alone or address in self._view.down
 
-        if self._can_ask:
-            deadline_s = failure.dead_since_s + self._view.answer_wait_s + constants.VERDICT_MARGIN_S
+        if self._reaches_observers:
+            deadline_s = failure.dead_since_s + self._view.response_wait_s + constants.VERDICT_MARGIN_S
             await self._wait_for_view(is_agreed, deadline_s)
         if self._pool.failures.get(backend) is not failure:
             return Verdict.KEEP
         if is_agreed():
             return Verdict.MOVE
         is_lasting = time.monotonic() - failure.dead_since_s >= constants.SUBSTITUTE_AFTER_S
-        return Verdict.SUBSTITUTE if is_lasting and not self._can_ask else Verdict.KEEP
+        return Verdict.SUBSTITUTE if is_lasting and not self._reaches_observers else Verdict.KEEP
 
     @property
-    def _can_ask(self) -> bool:
+    def _reaches_observers(self) -> bool:
         if self._workers is None:
             return False
         follower, publisher = self._workers

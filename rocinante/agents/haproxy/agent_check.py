@@ -100,7 +100,7 @@ class _ServiceResponder:
 
 
 class AgentCheckServer:
-    """Serves `agent-check` on `listen`. A service is followed for as long as HAProxy asks about it."""
+    """Serves `agent-check` on `listen`. A service is followed for as long as HAProxy checks it."""
 
     def __init__(self, client: Client, listen: str) -> None:
         self._client = client

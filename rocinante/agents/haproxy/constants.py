@@ -126,7 +126,7 @@ NAME_BYTES_MAX: Final = 200
 # --- agent-check
 AGENT_CHECK_TIMEOUT_S: Final = 1.0
 AGENT_CHECK_IDLE_S: Final = 60.0
-"""Time after which a server that HAProxy no longer asks about is forgotten."""
+"""Time after which a server that HAProxy no longer checks is forgotten."""
 AGENT_CHECK_PUBLISH_S: Final = 0.2
 AGENT_CHECK_SERVICES_MAX: Final = 64
 AGENT_CHECK_SERVERS_MAX: Final = 1024

@@ -29,7 +29,7 @@ from rocinante.formats.backend_records import (
     digest_intents,
     merge_report_parts,
 )
-from rocinante.formats.backend_votes import ANSWER_WAIT_MS, NO_ANSWER, REPORT_SILENT_MS, Vote, is_agreed_down
+from rocinante.formats.backend_votes import NO_RESPONSE, REPORT_SILENT_MS, RESPONSE_WAIT_MS, Vote, is_agreed_down
 from rocinante.formats.backends import BackendState
 from rocinante.pb.v1 import flow_pb2
 
@@ -50,7 +50,7 @@ class ServiceView(NamedTuple):
     """Whether the service has no other observer."""
     is_listed: bool = False
     """Whether the cluster has this balancer's votes."""
-    answer_wait_s: float = ANSWER_WAIT_MS / 1000
+    response_wait_s: float = RESPONSE_WAIT_MS / 1000
 
 
 def _unpack_entries(entries: Iterable[Any]) -> Iterator[tuple[bytes, bytes]]:
@@ -160,17 +160,17 @@ class StatusFollower:
                 if entry.vote >= Vote.FAILING:
                     reported[address] += entry.vote * (report.instance != self._instance)
         self._is_quiet = not reported and self._instance in observers and len(observers) > 1
-        wait_s = (ANSWER_WAIT_MS + max((report.check_timeout_ms for _, report in parts), default=0)) / 1000
+        wait_s = (RESPONSE_WAIT_MS + max((report.check_timeout_ms for _, report in parts), default=0)) / 1000
         self._first_reported_s = {address: self._first_reported_s.get(address, now_s) for address in reported}
         # After an outage, the other observers need time to reconnect, and the cluster may have lost their records.
         settled_s = self._reconnected_s + wait_s + constants.BACKEND_RECONNECT_WAIT_S
         deadlines_s = {address: max(first_s + wait_s, settled_s) for address, first_s in self._first_reported_s.items()}
-        absent = [NO_ANSWER] * (len(observers) - len(live) + (now_s < settled_s))
+        absent = [NO_RESPONSE] * (len(observers) - len(live) + (now_s < settled_s))
         down = frozenset(
             address
             for address, deadline_s in deadlines_s.items()
             if is_agreed_down(
-                [*absent, *(report.entries.get(address, NO_ANSWER) for report in live)],
+                [*absent, *(report.entries.get(address, NO_RESPONSE) for report in live)],
                 is_waiting=now_s < deadline_s or not is_current,
             )
         )
@@ -183,7 +183,7 @@ class StatusFollower:
             reported=dict(+reported),
             is_alone=observers.keys() <= {self._instance} and (now_s >= settled_s or self.view.is_alone),
             is_listed=self._instance in observers,
-            answer_wait_s=wait_s,
+            response_wait_s=wait_s,
         )
         recheck_s = now_s + constants.BACKEND_VOTES_RECHECK_S if reported else math.inf  # a voter may fall silent
         return view, min(

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from rocinante.formats.agents import AgentState, AgentView
 from rocinante.formats.backend_records import BackendIntent, BalancerReport, digest_intents
-from rocinante.formats.backend_votes import ANSWER_WAIT_MS, NO_ANSWER, REPORT_SILENT_MS, Vote, is_agreed_down
+from rocinante.formats.backend_votes import NO_RESPONSE, REPORT_SILENT_MS, RESPONSE_WAIT_MS, Vote, is_agreed_down
 from rocinante.formats.backends import BackendFailure, BackendHealth, BackendState, BackendStatus
 from rocinante.formats.balancers import describe_balancer
 from rocinante.formats.datacenter_links import LinkState, LinkView
@@ -58,7 +58,7 @@ def _describe_backend(
     records: ServiceRecords, address: str, listers: Sequence[Balancer], observers: Sequence[Balancer], now_ms: int
 ) -> BackendStatus:
     intent = records.intents.get(address) or BackendIntent(records.name, address, BackendState.ENABLED)
-    entries = [observer.report.entries.get(address, NO_ANSWER) for observer in observers]
+    entries = [observer.report.entries.get(address, NO_RESPONSE) for observer in observers]
     checking = sum(entry.vote not in (Vote.UNCHECKED, Vote.ABSTAINING) for entry in entries)
     failures = [
         BackendFailure(str(observer), entry.since_ms, entry.cause)
@@ -68,7 +68,7 @@ def _describe_backend(
     failures.sort(key=lambda failure: failure.since_ms)
     health = BackendHealth.UP if checking else BackendHealth.UNCHECKED
     if failures:
-        wait_ms = ANSWER_WAIT_MS + max(observer.report.check_timeout_ms for observer in observers)
+        wait_ms = RESPONSE_WAIT_MS + max(observer.report.check_timeout_ms for observer in observers)
         is_down = is_agreed_down(entries, is_waiting=now_ms < failures[0].since_ms + wait_ms)
         health = BackendHealth.DOWN if is_down else BackendHealth.SUSPECT
     datacenters = {lister.datacenter for lister in listers} or {records.listings.get(address, "")} - {""}

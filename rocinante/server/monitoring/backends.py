@@ -31,7 +31,7 @@ from rocinante.formats.backend_records import (
     decode_report,
     merge_report_parts,
 )
-from rocinante.formats.backend_votes import NO_ANSWER
+from rocinante.formats.backend_votes import NO_RESPONSE
 from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, ServiceStatus, describe_failures
 from rocinante.formats.health import BACKEND_DOWN, Alert
 from rocinante.limits import FLOW_LIST_RECORDS_MAX
@@ -183,7 +183,7 @@ class BackendDirectory:
         count_flows: Callable[[str], Counter[str]],
         is_confirmed: bool,
     ) -> BackendStatus:
-        entries = [(item, item.report.entries.get(backend.address, NO_ANSWER)) for item in records.balancers]
+        entries = [(item, item.report.entries.get(backend.address, NO_RESPONSE)) for item in records.balancers]
         sessions = count_flows(records.name)[backend.address]
         if any(balancer.report.kind == PYTHON_BALANCER for balancer in records.balancers):
             sessions += count_flows("")[backend.address]

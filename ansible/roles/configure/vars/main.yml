@@ -43,7 +43,7 @@ configure_tls_request:
   address: "{{ facts_node.address }}"
   names: "{{ configure_tls_names }}"
   days: "{{ configure_tls_days }}"
-  # A new directory with a relative path is created beside the playbook.
+  # A new directory with a relative path is created next to the playbook.
   directory: >-
     {{ [playbook_dir, inventory_dir, '.' | realpath] | product([configure_tls_directory | expanduser]) | map('path_join')
        | select('directory') | first | default(configure_tls_directory) }}

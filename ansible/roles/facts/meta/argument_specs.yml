@@ -47,7 +47,7 @@ argument_specs:
     options: {}
   locate:
     short_description: Finds a file on the control machine, and sets C(facts_located) to its absolute path
-    description: A relative path may be beside the playbook, beside the inventory or in the working directory.
+    description: A relative path may be next to the playbook, next to the inventory or in the working directory.
     options:
       facts_locate_path:
         type: str
