@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ssl
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +12,7 @@ from rocinante.client import Client
 from rocinante.config import load_config
 from rocinante.errors import Unavailable
 from rocinante.flows import FlowRecord
+from rocinante.server.api.grpc import grpcio_transport
 from tests.integration.node.helpers import FAST_TIMERS, configure_tls, run_cli
 from tests.support.ca import CertificateAuthority
 from tests.support.cluster import Cluster
@@ -80,3 +82,13 @@ def test_single_grpcio_node_serves_clients_without_certificates(tmp_path: Path) 
         with Client(cluster.endpoints(), cacert=authority.path) as client:
             client.kv.put("key", "v")
             assert client.kv.get("key").value == b"v"
+
+
+def test_grpcio_gets_a_new_configuration_only_after_a_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    """grpcio can crash if it replaces the configuration during a burst of connections."""
+    monkeypatch.setattr(grpcio_transport.grpc, "dynamic_ssl_server_credentials", lambda _, fetch, **__: fetch)
+    tls = SimpleNamespace(parts=SimpleNamespace(key=b"key", certificate=b"first", authority=b"ca"))
+    fetch = grpcio_transport._build_credentials(tls, requires_certificates=True)
+    assert fetch() is None
+    tls.parts = SimpleNamespace(key=b"key", certificate=b"second", authority=b"ca")
+    assert [fetch() is None for _ in range(2)] == [False, True]

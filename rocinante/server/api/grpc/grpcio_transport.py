@@ -63,12 +63,18 @@ def _build_credentials(tls: TlsManager, *, requires_certificates: bool) -> Any:
     """Returns server credentials that fetch the current certificate for each connection. grpcio cannot make client
     certificates optional, so it requests them from every client or from none."""
 
-    def current_certificate_config() -> Any:
-        parts = tls.parts
+    loaded = None
+
+    def fetch_changed_config() -> Any:
+        # For each configuration, grpcio frees the previous one, and crashes if another handshake is about to use that.
+        nonlocal loaded
+        if (parts := tls.parts) == loaded:
+            return None
+        loaded = parts
         return grpc.ssl_server_certificate_configuration([(parts.key, parts.certificate)], parts.authority)
 
     return grpc.dynamic_ssl_server_credentials(
-        current_certificate_config(), current_certificate_config, require_client_authentication=requires_certificates
+        fetch_changed_config(), fetch_changed_config, require_client_authentication=requires_certificates
     )
 
 
