@@ -40,7 +40,8 @@ def run_schemathesis(url: str, directory: Path, *options: str, second_url: str =
     command = [
         str(COMMAND), "--config-file", str(HERE / "schemathesis.toml"), "run", f"{url}/openapi.json", "--checks", "all",
         "--max-examples", str(EXAMPLES * max(FACTOR, 1)), *seeding, "--no-color", "--continue-on-failure",
-        "--request-timeout", "60", "--suppress-health-check", "all", "--no-shrink", "--workers", "2",
+        "--request-timeout", "60", "--suppress-health-check", "all", "--no-shrink",
+        "--workers", "1",  # before Python 3.11.5, two threads that call ast.parse can fail with SystemError
         *(part for path in EXCLUDED_PATHS for part in ("--exclude-path", path)), *options,
     ]  # fmt: skip
     environment = os.environ | {
