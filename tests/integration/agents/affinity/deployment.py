@@ -12,6 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from rocinante.client import Client
+from rocinante.flows.session import SESSION_ZONE, StatusKind
+from rocinante.formats.backend_records import decode_report
 from tests.integration.agents.affinity.browser import Browser
 from tests.integration.agents.affinity.generated import start_generated
 from tests.integration.agents.affinity.harness import Site, load_recipe
@@ -24,6 +26,13 @@ THINK_TIME_S = 0.2
 REQUESTS_PER_VISIT = 20
 """A visit outlasts the script's commands, so a restart that does not wait for the sessions logs users out."""
 RESTART_APP = 'restart_app() { echo "restart $1"; read -r _; }\n'
+
+
+def count_complete_reports(client: Client, addresses: set[str]) -> int:
+    """Returns the number of balancers that have reported all of these backends."""
+    entries = client.flows.list(zone=SESSION_ZONE, port=int(StatusKind.REPORT))
+    reports = [decode_report(entry.record.application_data) for entry in entries]
+    return len({report.instance for report in reports if report.entries.keys() >= addresses})
 
 
 class Deployment:
@@ -45,7 +54,8 @@ class Deployment:
         routes *= 3
         addresses = {server.address for server in self.servers}
         with Client(sites["dc1"].endpoints()) as client, ThreadPoolExecutor(len(routes)) as pool:
-            wait_until(lambda: client.backends.list("shop")[0].balancers == len(agents) + len(haproxies), poll_s=0.2)
+            # HAProxy names its servers one by one. Until it has, a drain could look like that of its last backend.
+            wait_until(lambda: count_complete_reports(client, addresses) == len(agents) + len(haproxies), poll_s=0.2)
             visitors = [pool.submit(self._keep_visiting, route) for route in routes]
             try:
                 wait_until(lambda: self.logins.keys() == addresses, "logins at all backends")
