@@ -138,7 +138,7 @@ class BackendDirectory:
 
     def _scan(self) -> Iterator[StoredFlow]:
         cursor = b""
-        keys = set()
+        keys: set[bytes] = set()
         while True:
             page = self._node.state.list_flows(_RECORDS, FLOW_LIST_RECORDS_MAX, cursor, self._node.now_ms())
             keys.update(flow.key for flow in page.flows)
