@@ -3,7 +3,7 @@
 | Kind   | One per                | Holds                                                 | Read by             |
 | ------ | ---------------------- | ----------------------------------------------------- | ------------------- |
 | intent | drained or disabled    | the operator's decision. It never expires             | nodes and balancers |
-| votes  | balancer that checks   | its failures, and its responses to those of the others  | balancers           |
+| votes  | balancer that checks   | its failures, and its responses to the others         | balancers           |
 | report | balancer               | all its backends, and the intents that it has applied | nodes               |
 
 Votes are an extract of the report, so that little is sent to every balancer. Both are split into parts that fit into a

@@ -215,7 +215,7 @@ class BackendMonitor:
             self._state.save_backends(current)
 
     def _check_reported(self, backend: Backend) -> None:
-        self._start_extra_check(backend, self._check_reported)
+        self._start_extra_check(backend, self._vote_on_report)
 
     def _start_extra_check(
         self, backend: Backend, check: Callable[[Backend], Coroutine[None, None, None]]
@@ -230,7 +230,7 @@ class BackendMonitor:
         del self._extra_checks[backend]
         self.status.publish()
 
-    async def _check_reported(self, backend: Backend) -> None:
+    async def _vote_on_report(self, backend: Backend) -> None:
         cause = await (self._check_backend(backend) if self._config.check else check_backend(backend, TCP_CHECK))
         if cause:
             self.pool.record_failure(backend, cause)
