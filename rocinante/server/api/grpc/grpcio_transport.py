@@ -17,7 +17,7 @@ from rocinante.net import constants
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.listen import create_listening_socket, format_listen_address
 from rocinante.net.protocol_detect import AcceptPolicy
-from rocinante.net.tls import TlsManager
+from rocinante.net.tls import TlsFileContents, TlsManager
 from rocinante.server.api.grpc.local_transport import RecordingCall
 from rocinante.server.api.grpc.router import GrpcRouter
 
@@ -63,7 +63,7 @@ def _build_credentials(tls: TlsManager, *, requires_certificates: bool) -> Any:
     """Returns server credentials that fetch the current certificate for each connection. grpcio cannot make client
     certificates optional, so it requests them from every client or from none."""
 
-    loaded = None
+    loaded: TlsFileContents | None = None
 
     def fetch_changed_config() -> Any:
         # For each configuration, grpcio frees the previous one, and crashes if another handshake is about to use that.
