@@ -133,7 +133,7 @@ class UpdateFlowsRequest(_message.Message):
     def __init__(self, batch: _Optional[bytes] = ..., flows: _Optional[_Iterable[_Union[FlowRecord, _Mapping]]] = ..., origin: _Optional[str] = ..., if_absent: _Optional[bool] = ..., if_present: _Optional[bool] = ..., if_backend: _Optional[str] = ..., fields: _Optional[_Iterable[str]] = ..., ttl_ms: _Optional[int] = ..., if_unassigned: _Optional[bool] = ..., await_links: _Optional[bool] = ..., decisions: _Optional[_Iterable[_Union[FlowDecision, _Mapping]]] = ...) -> None: ...
 
 class UpdateFlowsResponse(_message.Message):
-    __slots__ = ("index", "records", "leader", "results", "applied", "packed", "decisions_checked")
+    __slots__ = ("index", "records", "leader", "results", "applied", "packed", "decisions_checked", "history")
     class Result(_message.Message):
         __slots__ = ("applied", "flow")
         APPLIED_FIELD_NUMBER: _ClassVar[int]
@@ -148,6 +148,7 @@ class UpdateFlowsResponse(_message.Message):
     APPLIED_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     DECISIONS_CHECKED_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
     index: int
     records: int
     leader: int
@@ -155,7 +156,45 @@ class UpdateFlowsResponse(_message.Message):
     applied: bytes
     packed: PackedFlows
     decisions_checked: bool
-    def __init__(self, index: _Optional[int] = ..., records: _Optional[int] = ..., leader: _Optional[int] = ..., results: _Optional[_Iterable[_Union[UpdateFlowsResponse.Result, _Mapping]]] = ..., applied: _Optional[bytes] = ..., packed: _Optional[_Union[PackedFlows, _Mapping]] = ..., decisions_checked: _Optional[bool] = ...) -> None: ...
+    history: bytes
+    def __init__(self, index: _Optional[int] = ..., records: _Optional[int] = ..., leader: _Optional[int] = ..., results: _Optional[_Iterable[_Union[UpdateFlowsResponse.Result, _Mapping]]] = ..., applied: _Optional[bytes] = ..., packed: _Optional[_Union[PackedFlows, _Mapping]] = ..., decisions_checked: _Optional[bool] = ..., history: _Optional[bytes] = ...) -> None: ...
+
+class WriteFlowsRequest(_message.Message):
+    __slots__ = ("session", "seq", "ack", "timeout_ms", "update", "delete")
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    SEQ_FIELD_NUMBER: _ClassVar[int]
+    ACK_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    UPDATE_FIELD_NUMBER: _ClassVar[int]
+    DELETE_FIELD_NUMBER: _ClassVar[int]
+    session: int
+    seq: int
+    ack: int
+    timeout_ms: int
+    update: UpdateFlowsRequest
+    delete: DeleteFlowsRequest
+    def __init__(self, session: _Optional[int] = ..., seq: _Optional[int] = ..., ack: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., update: _Optional[_Union[UpdateFlowsRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteFlowsRequest, _Mapping]] = ...) -> None: ...
+
+class WriteFlowsResponse(_message.Message):
+    __slots__ = ("seq", "update", "delete", "error", "leader_endpoint")
+    class Error(_message.Message):
+        __slots__ = ("code", "message")
+        CODE_FIELD_NUMBER: _ClassVar[int]
+        MESSAGE_FIELD_NUMBER: _ClassVar[int]
+        code: int
+        message: str
+        def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ...) -> None: ...
+    SEQ_FIELD_NUMBER: _ClassVar[int]
+    UPDATE_FIELD_NUMBER: _ClassVar[int]
+    DELETE_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    LEADER_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
+    seq: int
+    update: UpdateFlowsResponse
+    delete: DeleteFlowsResponse
+    error: WriteFlowsResponse.Error
+    leader_endpoint: str
+    def __init__(self, seq: _Optional[int] = ..., update: _Optional[_Union[UpdateFlowsResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteFlowsResponse, _Mapping]] = ..., error: _Optional[_Union[WriteFlowsResponse.Error, _Mapping]] = ..., leader_endpoint: _Optional[str] = ...) -> None: ...
 
 class GetFlowsRequest(_message.Message):
     __slots__ = ("tuples", "keys", "consistency", "packed_keys", "await_links")
@@ -345,20 +384,22 @@ class DeleteFlowsRequest(_message.Message):
     def __init__(self, tuples: _Optional[_Iterable[_Union[Tuple, _Mapping]]] = ..., keys: _Optional[_Iterable[bytes]] = ..., origin: _Optional[str] = ..., filter: _Optional[_Union[FlowFilter, _Mapping]] = ..., all: _Optional[bool] = ..., cursor: _Optional[bytes] = ..., await_links: _Optional[bool] = ..., decisions: _Optional[_Iterable[_Union[FlowDecision, _Mapping]]] = ...) -> None: ...
 
 class DeleteFlowsResponse(_message.Message):
-    __slots__ = ("index", "deleted", "leader", "cursor", "looked_at", "places")
+    __slots__ = ("index", "deleted", "leader", "cursor", "looked_at", "places", "history")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     DELETED_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     CURSOR_FIELD_NUMBER: _ClassVar[int]
     LOOKED_AT_FIELD_NUMBER: _ClassVar[int]
     PLACES_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
     index: int
     deleted: int
     leader: int
     cursor: bytes
     looked_at: int
     places: int
-    def __init__(self, index: _Optional[int] = ..., deleted: _Optional[int] = ..., leader: _Optional[int] = ..., cursor: _Optional[bytes] = ..., looked_at: _Optional[int] = ..., places: _Optional[int] = ...) -> None: ...
+    history: bytes
+    def __init__(self, index: _Optional[int] = ..., deleted: _Optional[int] = ..., leader: _Optional[int] = ..., cursor: _Optional[bytes] = ..., looked_at: _Optional[int] = ..., places: _Optional[int] = ..., history: _Optional[bytes] = ...) -> None: ...
 
 class WatchFlowsRequest(_message.Message):
     __slots__ = ("from_index", "filter", "snapshot", "batches", "pieces", "early", "reader", "reassignments", "heartbeats", "merged", "history", "await_links")

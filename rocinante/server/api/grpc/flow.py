@@ -116,6 +116,7 @@ class FlowService(GrpcService):
             decisions=request.decisions,
         )
         response.leader = self._status().leader
+        response.history = self._state.history_token(response.index)
         if encoded_batch:
             return response
         is_small = len(request.flows) <= flows.INLINE_FLOWS_MAX
@@ -243,8 +244,12 @@ class FlowService(GrpcService):
             outcome = await flows.delete(
                 ctx, _collect_flow_keys(request), origin=request.origin, decisions=request.decisions
             )
-            deleted = flows.affected_count(outcome)
-            return pb.DeleteFlowsResponse(index=outcome.index, deleted=deleted, leader=self._status().leader)
+            return pb.DeleteFlowsResponse(
+                index=outcome.index,
+                deleted=flows.affected_count(outcome),
+                leader=self._status().leader,
+                history=self._state.history_token(outcome.index),
+            )
         if request.tuples or request.keys:
             raise InvalidArgument("filter", "specify either filter or tuples and keys, not both")
         if request.decisions:
@@ -308,6 +313,7 @@ def _expand_update_response(response: pb.UpdateFlowsResponse) -> bytes:
         records=response.records,
         leader=response.leader,
         decisions_checked=response.decisions_checked,
+        history=response.history,
     )
     parts = [header.SerializeToString()]
     for applied, marker in zip(response.applied, packed.found, strict=True):

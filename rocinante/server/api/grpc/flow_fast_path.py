@@ -170,4 +170,5 @@ class UpdateFastPath(_FlowWriteFastPath[_UpdateOptions]):
     def _encode_response(self, outcome: ProposalOutcome, leader: int) -> bytes:
         response = flow_updates.get_response(outcome)
         response.leader = leader
+        response.history = self._node.state.history_token(outcome.index)
         return response.SerializeToString()
