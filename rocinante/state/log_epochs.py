@@ -26,6 +26,7 @@ _HASHED_BYTES_MAX: Final = 256
 _HASHED_FIELDS: Final = struct.Struct(">QQQQ")
 _EPOCH: Final = struct.Struct(">QQQB")
 _TOKEN: Final = struct.Struct(">QQ")
+"""Affinities compare tokens (`client/affinity/response_history.py`), so this layout must not change."""
 
 
 class EpochTrigger(IntEnum):

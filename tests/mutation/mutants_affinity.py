@@ -13,9 +13,9 @@ def _affinity_mutant(name: str, *patches: tuple[str, str, str]) -> Mutant:
     return agent_mutant("affinity", f"affinity: {name}", "found here", *patches, script=_SIMULATION)
 
 
-def _situation_mutant(name: str, module: str, old: str, new: str, test: str) -> Mutant:
+def _situation_mutant(name: str, module: str, old: str, new: str, test: str, file: str = "situations") -> Mutant:
     patch = (f"client/affinity/{module}.py", old, new)
-    script = f"tests/sim/affinity/test_situations.py::{test}"
+    script = f"tests/sim/affinity/test_{file}.py::{test}"
     return agent_mutant("affinity", f"affinity rule: {name}", "found here", patch, script=script)
 
 
@@ -136,5 +136,29 @@ AFFINITY: Final = (
         "self._table.recent_releases.get_released_ms(assignment.key)",
         "0",
         "test_guess_after_release_outranks_write_back_while_link_is_down",
+    ),
+    _situation_mutant(
+        "a rollback ahead of the stream goes unnoticed",
+        "view",
+        "if response.index and ",
+        "if False and ",
+        "test_affinity_repeats_decision_that_its_stream_never_saw",
+        file="rollback",
+    ),
+    _situation_mutant(
+        "a rollback of a read goes unnoticed",
+        "requests",
+        "bytes(len(group)), response.index, response.history",
+        "bytes(len(group)), response.index, b''",
+        "test_affinity_writes_back_move_that_it_has_only_read",
+        file="rollback",
+    ),
+    _situation_mutant(
+        "a rollback lets an earlier release end a new session",
+        "reconciler",
+        "notice.log_index < assignment.index",
+        "False",
+        "test_affinity_writes_back_new_session_if_stream_saw_only_the_release",
+        file="rollback",
     ),
 )

@@ -15,6 +15,7 @@ _WRITE_TESTS: Final = "tests/integration/links/test_delayed_writes.py"
 _GATE_TESTS: Final = "tests/integration/links/test_readiness.py"
 _EXPIRY_TESTS: Final = "tests/unit/state/test_expiries.py"
 _STREAM_TESTS: Final = "tests/unit/state/test_reassignments.py"
+_HISTORY_TESTS: Final = "tests/unit/client/affinity/test_response_history.py"
 
 LINK_DECISIONS: Final = (
     rule_mutant(
@@ -112,6 +113,12 @@ LINK_DECISIONS: Final = (
         "a deadline in the past is not reported",
         ("tables/reassignments.py", "moved[ended.key] = ended.value", "pass"),
         test=f"{_STREAM_TESTS}::test_shortened_lifetime_is_reported_if_flow_has_backend",
+    ),
+    rule_mutant(
+        "W6",
+        "a resumed stream does not verify the responses ahead of it",
+        ("client/affinity/response_history.py", "self._is_new_stream and not is_passed", "False"),
+        test=f"{_HISTORY_TESTS}::test_lost_response_is_reported_once_despite_later_responses",
     ),
     rule_mutant(
         "E4",

@@ -15,7 +15,8 @@ from rocinante.client.affinity.assignment import ChangeCause, ChangeNotice, Conf
 from rocinante.client.affinity.events import Event, On
 from rocinante.client.affinity.lifetimes import DEADLINE_TOLERANCE_S
 from rocinante.client.affinity.observations import classify_absence, classify_record, is_outdated, looks_revived
-from rocinante.client.affinity.requests import BatchResponse, QueuedRelease, QueuedWrite, WriteKind
+from rocinante.client.affinity.requests import BatchResponse, QueuedRelease, QueuedWrite, ReleaseResponse, WriteKind
+from rocinante.client.affinity.response_history import ResponseHistory
 from rocinante.client.affinity.states import (
     BackendWrite,
     Confirmed,
@@ -50,6 +51,7 @@ class StreamHistory(Enum):
 class AssignmentReconciler:
     def __init__(self, table: AssignmentTable, env: RuntimeEnv) -> None:
         self.table = table
+        self.response_history = ResponseHistory()
         self._now_s = env.monotonic
         self._rng = env.rng
         self._datacenter = ""
@@ -73,11 +75,13 @@ class AssignmentReconciler:
 
     # --- called by the workers
 
-    def on_released(self, releases: Sequence[QueuedRelease], index: int) -> None:
-        """Records that the cluster has processed these releases at the given log index."""
+    def on_released(self, releases: Sequence[QueuedRelease], response: ReleaseResponse) -> None:
+        """Records that the cluster has processed these releases."""
         table = self.table
         now_s = self._now_s()
+        index = response.log_index
         with table.lock:
+            self.response_history.add(response.history)
             for sent_assignment, sent in releases:
                 self._save_record(sent_assignment.key, None)
                 if (assignment := table.assignments.get(sent_assignment.key)) is None:
@@ -98,6 +102,7 @@ class AssignmentReconciler:
         now_s = self._now_s()
         index = response.log_index
         with table.lock:
+            self.response_history.add(response.history)
             for (assignment, sent), stored, applied in zip(writes, response.records, response.applied, strict=True):
                 state = assignment.state
                 if stored is not None and applied:
@@ -151,6 +156,7 @@ class AssignmentReconciler:
             table.counters["renewals"] += response.applied.count(1)
             if index < (stream_index if is_read else stream_index + 1):
                 return
+            self.response_history.add(response.history)
             for assignment, stored, _ in response.outcomes():
                 is_readable = isinstance(assignment.state, Readable) and table.is_current(assignment)
                 if not is_readable or is_outdated(assignment, stored, index, now_s, has_mirror=table.has_mirror):
@@ -270,6 +276,9 @@ class AssignmentReconciler:
         for chunk in chunks:
             with table.lock:
                 for assignment in filter(table.is_current, chunk):
+                    notice = assignment.notice
+                    if notice and notice.log_index < assignment.index and isinstance(assignment.state, Confirmed):
+                        assignment.notice = None  # the release of an earlier session does not explain an absence
                     # A flow that was already missing from the old history may have been released.
                     was_missing = isinstance(assignment.state, Missing | Dormant) and assignment.index <= previous_index
                     if history is StreamHistory.LOST and not was_missing:

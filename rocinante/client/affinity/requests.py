@@ -45,6 +45,13 @@ class WriteKind(NamedTuple):
     awaits_space: bool
 
 
+class ReleaseResponse(NamedTuple):
+    """The position at which the cluster has processed several releases."""
+
+    log_index: int
+    history: bytes
+
+
 class BatchResponse(NamedTuple):
     """The cluster's response to a read or write of several flows."""
 
@@ -53,6 +60,7 @@ class BatchResponse(NamedTuple):
     applied: bytes
     """One byte per flow, which is 1 if it was written."""
     log_index: int
+    history: bytes
     are_decisions_checked: bool = False
     """Whether the cluster has compared the times of delayed writes, which needs cluster version 7."""
 
@@ -76,18 +84,19 @@ class AffinityRequests:
         if response.now_ms:
             self._cluster_time.observe(response.now_ms / 1000, sent_s, self._now_s())
         records = parse_lookup(FlowLookupResult(response.packed, response.index, 0))
-        return BatchResponse(group, records, bytes(len(group)), response.index)
+        return BatchResponse(group, records, bytes(len(group)), response.index, response.history)
 
-    def delete(self, releases: Sequence[QueuedRelease]) -> int:
-        """Deletes flows whose callers wait, and returns the log index. Raises WriteDelayedError."""
+    def delete(self, releases: Sequence[QueuedRelease]) -> ReleaseResponse:
+        """Deletes flows whose callers wait. Raises WriteDelayedError."""
         request = DeleteFlowsRequest(keys=[assignment.key for assignment, _ in releases], await_links=True)
-        return self._connection.write_unless_rejected(
+        response = self._connection.write_unless_rejected(
             FLOW_DELETE, request, AFFINITY_REQUEST_TIMEOUT_S, FLOW_QUOTA, self._check_callers_wait
-        ).index
+        )
+        return ReleaseResponse(response.index, response.history)
 
-    def delete_delayed(self, releases: Sequence[QueuedRelease]) -> int:
-        """Deletes the flows that have not been assigned again since their release, and returns the log index. They are
-        read first, because no cluster compares their backends, and one before version 7 does not compare times."""
+    def delete_delayed(self, releases: Sequence[QueuedRelease]) -> ReleaseResponse:
+        """Deletes the flows that have not been assigned again since their release. They are read first, because no
+        cluster compares their backends, and one before version 7 does not compare times."""
         found = self.read([assignment for assignment, _ in releases])
         request = DeleteFlowsRequest(await_links=True)
         for (assignment, release), stored in zip(releases, found.records, strict=True):
@@ -96,8 +105,9 @@ class AffinityRequests:
                 request.keys.append(assignment.key)
                 request.decisions.add(decided_ms=decided_ms, known_ms=release.known_ms)
         if not request.keys:
-            return found.log_index
-        return self._connection.write(FLOW_DELETE, request, AFFINITY_REQUEST_TIMEOUT_S).index
+            return ReleaseResponse(found.log_index, found.history)
+        response = self._connection.write(FLOW_DELETE, request, AFFINITY_REQUEST_TIMEOUT_S)
+        return ReleaseResponse(response.index, response.history)
 
     def write(self, writes: Sequence[QueuedWrite], kind: WriteKind, *, create: bool) -> BatchResponse:
         """Claims backends, or moves the flows off `kind.expected`. Existing records without a backend, such as those
@@ -171,4 +181,4 @@ class AffinityRequests:
         applied = response.applied
         if response.records and (written := stored[applied.index(1)]) is not None:
             self._cluster_time.observe(written.deadline_ms / 1000 - lifetime_s, sent_s, self._now_s())
-        return BatchResponse(group, stored, applied, response.index, response.decisions_checked)
+        return BatchResponse(group, stored, applied, response.index, response.history, response.decisions_checked)

@@ -10,7 +10,7 @@ from rocinante.client.affinity.assignment import ChangeCause, ChangeNotice
 from rocinante.client.affinity.reconciler import AssignmentReconciler, StreamHistory
 from rocinante.client.affinity.stored import StoredAssignment, parse_stored
 from rocinante.client.connection import Connection
-from rocinante.client.flow_messages import FlowSelection
+from rocinante.client.flow_messages import FLOW_WAIT_APPLIED, FlowSelection
 from rocinante.client.key_types import EventKind
 from rocinante.client.mirror.flow_mirror import LocalFlowMirror
 from rocinante.client.mirror.table import MirrorTable
@@ -86,7 +86,21 @@ class AffinityMirror(LocalFlowMirror):
 
     def _open_stream(self, endpoint: str) -> ClientResponseStream[flow_pb2.WatchFlowsResponse]:
         self._request.await_links = True
+        self._reconciler.response_history.on_stream_opened()
         return super()._open_stream(endpoint)
+
+    def _handle_response(self, response: flow_pb2.WatchFlowsResponse) -> None:
+        if response.index and self._reconciler.response_history.detect_loss(response.history, self._is_lost):
+            self.history_changes += 1
+            if self._loading_table is None:
+                raise OutOfRange("the cluster has lost writes that it had confirmed")
+        super()._handle_response(response)
+
+    def _is_lost(self, token: bytes) -> bool:
+        """Asks the stream's node whether its log lacks a position. Raises RocinanteError."""
+        assert self._stream is not None
+        request = flow_pb2.WaitAppliedRequest(history=token)
+        return self._connection.query_node(FLOW_WAIT_APPLIED, request, self._stream.endpoint).history_changed
 
     def _create_table(self) -> MirrorTable:
         if self.is_mirroring:

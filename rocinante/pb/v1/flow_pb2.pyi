@@ -211,7 +211,7 @@ class GetFlowsRequest(_message.Message):
     def __init__(self, tuples: _Optional[_Iterable[_Union[Tuple, _Mapping]]] = ..., keys: _Optional[_Iterable[bytes]] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., packed_keys: _Optional[bytes] = ..., await_links: _Optional[bool] = ...) -> None: ...
 
 class GetFlowsResponse(_message.Message):
-    __slots__ = ("results", "index", "age_ms", "leader", "packed", "now_ms")
+    __slots__ = ("results", "index", "age_ms", "leader", "packed", "now_ms", "history")
     class Found(_message.Message):
         __slots__ = ("found", "flow")
         FOUND_FIELD_NUMBER: _ClassVar[int]
@@ -225,13 +225,15 @@ class GetFlowsResponse(_message.Message):
     LEADER_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     NOW_MS_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[GetFlowsResponse.Found]
     index: int
     age_ms: int
     leader: int
     packed: PackedFlows
     now_ms: int
-    def __init__(self, results: _Optional[_Iterable[_Union[GetFlowsResponse.Found, _Mapping]]] = ..., index: _Optional[int] = ..., age_ms: _Optional[int] = ..., leader: _Optional[int] = ..., packed: _Optional[_Union[PackedFlows, _Mapping]] = ..., now_ms: _Optional[int] = ...) -> None: ...
+    history: bytes
+    def __init__(self, results: _Optional[_Iterable[_Union[GetFlowsResponse.Found, _Mapping]]] = ..., index: _Optional[int] = ..., age_ms: _Optional[int] = ..., leader: _Optional[int] = ..., packed: _Optional[_Union[PackedFlows, _Mapping]] = ..., now_ms: _Optional[int] = ..., history: _Optional[bytes] = ...) -> None: ...
 
 class PackedFlows(_message.Message):
     __slots__ = ("found", "origins", "batch", "variable")

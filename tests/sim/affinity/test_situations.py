@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
 from unittest import mock
 
 import pytest
@@ -14,7 +12,6 @@ from rocinante.client import constants
 from rocinante.client.affinity.events import Event, On
 from rocinante.client.affinity.requests import AffinityRequests
 from rocinante.client.affinity.states import Unknown
-from rocinante.client.affinity.stored import parse_stored
 from rocinante.client.affinity.transitions import step
 from rocinante.errors import ResourceExhausted, Unavailable
 from rocinante.flows import FlowRecord
@@ -22,18 +19,11 @@ from tests.integration.client.affinity_helpers import A, B, C
 from tests.sim.affinity.connectivity import LINK_WAIT_S
 from tests.sim.affinity.fleet import Balancer, Fleet, client_flow
 from tests.sim.affinity.process import sleep
+from tests.sim.affinity.situations import known, running_fleet, start, stored
 from tests.sim.failover.plan import Disk
-from tests.sim.scheduler import Scheduler, activate_scheduler
 
 pytestmark = pytest.mark.slow
 BOTH_MODES = pytest.mark.parametrize("mirror", [True, False], ids=["mirror", "no mirror"])
-
-
-@contextmanager
-def running_fleet(site_count: int) -> Iterator[Fleet]:
-    scheduler = Scheduler(1)
-    with activate_scheduler(scheduler), (fleet := Fleet(scheduler, site_count)).running():
-        yield fleet
 
 
 @pytest.fixture
@@ -46,22 +36,6 @@ def fleet() -> Iterator[Fleet]:
 def linked() -> Iterator[Fleet]:
     with running_fleet(2) as fleet:
         yield fleet
-
-
-def start(fleet: Fleet, site: int = 0, **options: Any) -> Balancer:
-    balancer = fleet.add_balancer(site, **options)
-    assert balancer.start()
-    return balancer
-
-
-def stored(fleet: Fleet, client: int, site: int = 0) -> str | None:
-    key = client_flow(client).key()
-    value = fleet.sites[site].get_flows([key]).get(key)
-    return value and str(parse_stored("", key, value).backend)
-
-
-def known(balancer: Balancer, count: int) -> list[object]:
-    return [balancer.affinity.get(client_flow(client)) for client in range(count)]
 
 
 def reasons(balancer: Balancer) -> list[str]:

@@ -181,6 +181,7 @@ class FlowService(GrpcService):
             found, origins, batch, variable = self._state.lookup_packed_flows(keys, now_ms)
             packed = pb.PackedFlows(found=found, origins=origins, batch=batch, variable=variable)
             response = pb.GetFlowsResponse(packed=packed, leader=leader, now_ms=now_ms, **_read_position_fields(point))
+            response.history = self._state.history_token(self._state.position.index)
             return response.SerializeToString()
 
         return (

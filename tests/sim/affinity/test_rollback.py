@@ -1,0 +1,121 @@
+"""Tests rollbacks that keep the position of a balancer's stream, and lose what only responses have confirmed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from rocinante.client.affinity.arguments import parse_backend
+from rocinante.flows import FlowRecord
+from tests.integration.client.affinity_helpers import A, B, C
+from tests.sim.affinity.fleet import Balancer, Fleet, client_flow
+from tests.sim.affinity.situations import known, running_fleet, start, stored
+from tests.sim.failover.plan import Disk
+
+pytestmark = pytest.mark.slow
+_KINDS = {"mirror": {"mirror": True}, "no mirror": {"mirror": False}, "agent": {"is_agent": True}}
+
+
+@pytest.fixture
+def fleet() -> Iterator[Fleet]:
+    with running_fleet(1) as fleet:
+        yield fleet
+
+
+@pytest.fixture(params=_KINDS)
+def balancer(fleet: Fleet, request: pytest.FixtureRequest) -> Balancer:
+    balancer = start(fleet, **_KINDS[request.param])
+    balancer.assign(0, A)
+    fleet.run(2)
+    return balancer
+
+
+def stop_stream_and_save(fleet: Fleet, balancer: Balancer) -> None:
+    balancer.network.blocks_streams = True
+    balancer.network.close()
+    fleet.sites[0].save(Disk.OLDER_COPY)
+
+
+def restart(fleet: Fleet, disk: Disk = Disk.OLDER_COPY, log_index: int = 0) -> None:
+    fleet.crash_site(fleet.sites[0])
+    fleet.run(6)
+    fleet.restart_site(fleet.sites[0], disk, log_index)
+
+
+def resume_stream(fleet: Fleet, balancer: Balancer) -> None:
+    balancer.network.blocks_streams = False
+    fleet.run(8)
+
+
+@pytest.mark.parametrize("writes_first", [False, True], ids=["stream first", "write first"])
+@pytest.mark.parametrize("decision", ["claim", "move", "release", "new session"])
+def test_affinity_repeats_decision_that_its_stream_never_saw(
+    fleet: Fleet, balancer: Balancer, decision: str, writes_first: bool
+) -> None:
+    stop_stream_and_save(fleet, balancer)
+    if decision in ("release", "new session"):
+        balancer.release(0)
+    if decision == "move":
+        balancer.reassign(0, A, B)
+    elif decision != "release":
+        balancer.assign(1 if decision == "claim" else 0, B)
+    expected = {"claim": [A, B], "release": [None, None]}.get(decision, [B, None])
+    assert [stored(fleet, 0), stored(fleet, 1)] == expected
+    restart(fleet, log_index=fleet.sites[0].log_index if writes_first else 0)
+    if writes_first:
+        balancer.assign(2, C)
+        fleet.run(2)
+        assert stored(fleet, 2) == C
+    assert [stored(fleet, 0), stored(fleet, 1)] == [A, None]
+    resume_stream(fleet, balancer)
+    assert [stored(fleet, 0), stored(fleet, 1)] == known(balancer, 2) == expected
+    assert not balancer.conflicts
+
+
+def test_affinity_writes_back_new_session_if_stream_saw_only_the_release(fleet: Fleet, balancer: Balancer) -> None:
+    balancer.network.response_delay_s = 0.2
+    table = balancer.affinity._table
+    flow = client_flow(0)
+    backend = parse_backend(B)
+    # As if two threads had called, so that the claim is queued before the stream reports the release.
+    balancer.process.call(lambda: (table.release(flow.key()), table.assign_backend(flow.key(), flow, backend, None)))
+    fleet.run(0.15)
+    assert stored(fleet, 0) is None
+    stop_stream_and_save(fleet, balancer)
+    fleet.run(2)
+    assert stored(fleet, 0) == B
+    restart(fleet)
+    resume_stream(fleet, balancer)
+    assert [stored(fleet, 0)] == known(balancer, 1) == [B]
+
+
+def test_affinity_writes_back_move_that_it_has_only_read(fleet: Fleet) -> None:
+    balancer = start(fleet, ttl=60, mirror=False)
+    balancer.assign(0, A)
+    fleet.run(40)
+    stop_stream_and_save(fleet, balancer)
+    fleet.sites[0].put_flows([FlowRecord(client_flow(0), backend=B)])
+    assert known(balancer, 1) == [A]  # the record is read before its renewal
+    fleet.run(1)
+    assert (known(balancer, 1), balancer.affinity.stats.renewals) == ([B], 0)
+    restart(fleet)
+    resume_stream(fleet, balancer)
+    assert [stored(fleet, 0)] == known(balancer, 1) == [B]
+
+
+def test_affinity_writes_nothing_back_after_restart_with_intact_disk(fleet: Fleet, balancer: Balancer) -> None:
+    stop_stream_and_save(fleet, balancer)
+    balancer.assign(1, B)
+    restart(fleet, Disk.UNCHANGED)
+    fleet.sites[0].delete_flows([client_flow(0).key()])
+    resume_stream(fleet, balancer)
+    assert (known(balancer, 2), balancer.affinity.stats.write_backs) == ([None, B], 0)
+
+
+def test_claims_need_no_history_check_while_stream_is_connected(fleet: Fleet, balancer: Balancer) -> None:
+    balancer.network.requests.clear()
+    for client in range(20):
+        balancer.assign(client, A)
+        fleet.run(0.1)
+    assert balancer.network.requests["WaitApplied"] == 0
