@@ -33,7 +33,7 @@ WORKLOADS: Final = {
 class SecuredCluster(RocinanteCluster):
     """A cluster with TLS and token authentication. `client_args` holds the options that its clients need."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, tree: Path | None = None) -> None:
         directory.mkdir()
         ca = CertificateAuthority(directory)
         files = ca.files("node")
@@ -43,10 +43,11 @@ class SecuredCluster(RocinanteCluster):
         access.write_text(yaml.safe_dump({"callers": [{"name": "writer", "token": hash_token(TOKEN), "may": "admin"}]}))
         tls = {"authority": str(files.authority), "certificate": str(files.certificate), "key": str(files.key)}
         auth = {"tokenFile": str(tokens), "accessFile": str(access)}
-        super().__init__(directory / "nodes", name="with TLS and auth", tls=tls, auth=auth)
+        super().__init__(directory / "nodes", name="with TLS and auth", tree=tree, tls=tls, auth=auth)
         for node in self.cluster.nodes.values():
             node.tls = create_client_context(ca.files("me", addresses=()))
             node.headers = {"Authorization": f"Bearer {TOKEN}"}
+        self.ca_path = ca.path
         self.client_args = ("--cacert", str(ca.path), "--token-file", str(tokens))
 
 

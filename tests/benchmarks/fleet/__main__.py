@@ -1,15 +1,32 @@
 """Measures a fleet of load balancers on Rocinante, etcd and Redis: `python -m tests.benchmarks.fleet [SCENARIO ...]`.
 
-    mirror     the highest rate of new flows with 200 mirroring balancers
-    filter     the same with one common filter (Rocinante only)
-    filters    the same with 20 different filters (Rocinante only)
-    no-mirror  the highest rate with 1,000 balancers that use `mirror=False`
-    claim-cpu  node CPU for one of 16 concurrent claims
-    idle       node CPU for 1,000 idle mirroring balancers (Rocinante only)
-    start      200 balancers start together with 1,000,000 flows, during claims (Rocinante only)
+    mirror              the highest rate of new flows with 200 mirroring balancers
+    no-mirror           the highest rate with 1,000 balancers that use `mirror=False`
+    mirror-release      `mirror` with every flow released (not etcd)
+    no-mirror-release   `no-mirror` with every flow released (not etcd)
+    claim-cpu           CPU time for one of 16 concurrent claims
+    release-cpu         the same for a claim and its release (not etcd)
+
+These run only on Rocinante:
+
+    tls                 `mirror-release` with TLS and tokens
+    filter              `mirror` with one common filter
+    filters             `mirror` with 20 different filters
+    mirror-overload     elections at twice the rate of `mirror-release`, and the time to recover
+    no-mirror-overload  the same for `no-mirror-release`
+    lone-claim          the latency of one claim at a time, with the real client
+    idle                node CPU for 1,000 idle mirroring balancers
+    start               200 balancers start together with 1,000,000 flows, during claims
+
+Besides etcd and redis, the systems are:
+
+    rocinante           the write stream with direct frames, as the Python client uses it
+    data-frames         the write stream with standard DATA frames, as generated stubs use it
+    unary               one call per request
+    baseline            the source tree in --baseline, with one call per request
 
 docs/internals/benchmarks.md describes the method.
-For profiling: `mirror --systems rocinante --rounds 1 --rate 5000`."""
+For profiling: `mirror --systems rocinante --rounds 1 --rate 20000 --seconds 3`."""
 
 from __future__ import annotations
 
@@ -33,19 +50,31 @@ from rocinante.version import __version__
 from tests.benchmarks.fleet.balancers import FleetShape, Metrics, Watches
 from tests.benchmarks.fleet.generator import BALANCERS_MAX, FleetFailure
 from tests.benchmarks.fleet.scenarios import (
+    FULL_PROBE_S,
     RunPlan,
     format_metrics,
     measure_claim_cpu,
     measure_idle_cpu,
+    measure_lone_claim,
+    measure_overload,
     measure_rate,
     measure_start,
 )
+from tests.benchmarks.fleet.search import PRECISION
 from tests.benchmarks.fleet.targets import EtcdTarget, RedisTarget, RocinanteTarget, Target
 from tests.benchmarks.fleet.verifier import REAL_AFFINITIES
+from tests.benchmarks.fleet.wire import Protocol
 from tests.benchmarks.harness import comma_separated, create_parser
 from tests.support.seeds import SEED
 
-SYSTEMS: Final = ("rocinante", "etcd", "redis")
+_PROTOCOLS: Final = {
+    "rocinante": Protocol.DIRECT_FRAMES,
+    "data-frames": Protocol.DATA_FRAMES,
+    "unary": Protocol.UNARY,
+    "baseline": Protocol.UNARY,
+}
+_RELEASING_SYSTEMS: Final = (*_PROTOCOLS, "redis")
+SYSTEMS: Final = (*_RELEASING_SYSTEMS, "etcd")
 Results = dict[str, dict[str, list[Metrics]]]
 """The runs of each scenario and system."""
 
@@ -53,16 +82,30 @@ Results = dict[str, dict[str, list[Metrics]]]
 class Scenario(NamedTuple):
     measure: Callable[[RunPlan], Metrics]
     shape: FleetShape
-    systems: Sequence[str] = ("rocinante",)
-    seconds: float = 2.0
+    systems: Sequence[str] = tuple(_PROTOCOLS)
+    seconds: float = FULL_PROBE_S
+    is_secured: bool = False
+    compared_with: str = ""
+    """The scenario of which this one is a variant."""
 
 
+_MIRROR_RELEASE: Final = FleetShape(200, has_releases=True)
+_NO_MIRROR_RELEASE: Final = FleetShape(1_000, Watches.REASSIGNMENTS, has_releases=True)
 SCENARIOS: Final = {
     "mirror": Scenario(measure_rate, FleetShape(200), SYSTEMS),
-    "filter": Scenario(measure_rate, FleetShape(200, filters=1)),
-    "filters": Scenario(measure_rate, FleetShape(200, filters=20)),
     "no-mirror": Scenario(measure_rate, FleetShape(1_000, Watches.REASSIGNMENTS), SYSTEMS),
-    "claim-cpu": Scenario(measure_claim_cpu, FleetShape(16, Watches.NONE), SYSTEMS),
+    "mirror-release": Scenario(measure_rate, _MIRROR_RELEASE, _RELEASING_SYSTEMS),
+    "no-mirror-release": Scenario(measure_rate, _NO_MIRROR_RELEASE, _RELEASING_SYSTEMS),
+    "claim-cpu": Scenario(measure_claim_cpu, FleetShape(16, Watches.NONE), SYSTEMS, 2.0),
+    "release-cpu": Scenario(
+        measure_claim_cpu, FleetShape(16, Watches.NONE, has_releases=True), _RELEASING_SYSTEMS, 2.0
+    ),
+    "tls": Scenario(measure_rate, _MIRROR_RELEASE, is_secured=True, compared_with="mirror-release"),
+    "filter": Scenario(measure_rate, FleetShape(200, filters=1), compared_with="mirror"),
+    "filters": Scenario(measure_rate, FleetShape(200, filters=20), compared_with="mirror"),
+    "mirror-overload": Scenario(measure_overload, _MIRROR_RELEASE, seconds=10.0),
+    "no-mirror-overload": Scenario(measure_overload, _NO_MIRROR_RELEASE, seconds=10.0),
+    "lone-claim": Scenario(measure_lone_claim, FleetShape(1), ("rocinante", "baseline"), 3.0),
     "idle": Scenario(measure_idle_cpu, FleetShape(1_000), seconds=18.0),  # two reports of each balancer
     "start": Scenario(measure_start, FleetShape(200), seconds=120.0),
 }
@@ -71,57 +114,75 @@ SCENARIOS: Final = {
 def parse_options() -> argparse.Namespace:
     parser = create_parser(__doc__, 3)
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", default=list(SCENARIOS), help="default: all")
-    parser.add_argument("--systems", type=comma_separated(), default=SYSTEMS, help=f"default: {','.join(SYSTEMS)}")
+    parser.add_argument(
+        "--systems", type=comma_separated(), default="rocinante,etcd,redis", help="default: %(default)s"
+    )
     parser.add_argument("--tree", type=Path, help="run the Rocinante nodes from this source tree")
+    parser.add_argument("--baseline", type=Path, help="also measure this source tree, as the system `baseline`")
     parser.add_argument("--balancers", type=int, help="size of the fleet")
-    parser.add_argument("--rate", type=int, help="offer this many new flows per second, instead of searching")
-    parser.add_argument("--seconds", type=float, help="duration of a probe (default: 2; idle: 18; start: at most 120)")
+    parser.add_argument("--rate", type=int, help="use this many new flows per second, instead of searching")
+    parser.add_argument(
+        "--precision", type=float, default=PRECISION, help="ratio between the rates of a search (default: %(default)s)"
+    )
+    parser.add_argument("--seconds", type=float, help="duration of the load (default: 20 for a rate)")
     parser.add_argument("--flows", type=int, default=1_000_000, help="size of the table in `start`")
     options = parser.parse_args()
+    if options.baseline:
+        options.systems.append("baseline")
+    elif "baseline" in options.systems:
+        parser.error("the system `baseline` needs --baseline")
+    if not options.precision >= 1.02:
+        parser.error("--precision must be at least 1.02")
     for names, choices in ((options.scenarios, SCENARIOS), (options.systems, SYSTEMS)):
         if unknown := set(names) - set(choices):
             parser.error(f"{min(unknown)!r} is not one of {', '.join(choices)}")
     if not any(set(SCENARIOS[name].systems) & set(options.systems) for name in options.scenarios):
-        parser.error("these scenarios run only on rocinante")
+        parser.error("these scenarios run on none of these systems")
     for name in ("rounds", "rate", "seconds", "flows"):
         if (value := getattr(options, name)) is not None and not value > 0:
             parser.error(f"--{name} must be positive")
     if options.balancers is not None and not REAL_AFFINITIES < options.balancers <= BALANCERS_MAX:
         parser.error(f"--balancers must be from {REAL_AFFINITIES + 1} to {BALANCERS_MAX}")
-    if options.tree and not (options.tree / "rocinante" / "version.py").exists():
-        parser.error(f"--tree: {options.tree} does not contain the package rocinante")
+    for name in ("tree", "baseline"):
+        if (tree := getattr(options, name)) and not (tree / "rocinante" / "version.py").exists():
+            parser.error(f"--{name}: {tree} does not contain the package rocinante")
     return options
 
 
-def start_target(system: str, options: argparse.Namespace, stack: ExitStack) -> Target:
+def start_target(system: str, scenario: Scenario, options: argparse.Namespace, stack: ExitStack) -> Target:
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rocinante-fleet-")), system)
-    if system != "rocinante":
+    if system not in _PROTOCOLS:
         return EtcdTarget(stack, directory) if system == "etcd" else RedisTarget(stack, directory)
-    target = RocinanteTarget(stack, directory, options.tree)
-    followers = target.system.pids()
-    leader = followers.pop(target.system.wait_for_leader())
-    print(f"    process IDs: leader {leader} followers", *followers, file=sys.stderr, flush=True)
+    tree = options.baseline if system == "baseline" else options.tree
+    target = RocinanteTarget(stack, directory, tree, _PROTOCOLS[system], is_secured=scenario.is_secured)
+    followers = [pid for pid in target.system.pids() if pid != target.leader_pid]
+    print(f"    process IDs: leader {target.leader_pid} followers", *followers, file=sys.stderr, flush=True)
     return target
 
 
 def run_rounds(options: argparse.Namespace, results: Results) -> None:
     """Runs every scenario once per round, so that a slow period of the host affects one run of each."""
     order = random.Random(SEED)
+    rates: dict[tuple[str, FleetShape, bool], float] = {}
     for round_number in range(1, options.rounds + 1):
         for name in options.scenarios:
             scenario = SCENARIOS[name]
             systems = [system for system in scenario.systems if system in options.systems]
             for system in order.sample(systems, len(systems)):
                 runs = results[name].get(system, [])
+                setup = (system, scenario.shape, scenario.is_secured)
                 plan = RunPlan(
-                    start_target=partial(start_target, system, options),
+                    start_target=partial(start_target, system, scenario, options),
                     shape=replace(scenario.shape, balancers=options.balancers or scenario.shape.balancers),
                     seconds=options.seconds or scenario.seconds,
                     flows=options.flows,
                     rate=options.rate,
-                    previous=runs[-1] if runs else None,
+                    previous_rate=rates.get(setup, 0),
+                    precision=options.precision,
                 )
                 metrics = scenario.measure(plan)
+                if scenario.measure is measure_rate:
+                    rates[setup] = metrics["flows/s"]
                 results[name][system] = [*runs, metrics]
                 print(f"{name} {round_number}/{options.rounds} {system}: {format_metrics(metrics)}", file=sys.stderr)
 
@@ -135,14 +196,14 @@ def print_results(results: Results) -> None:
         print(f"\n{name}")
         for system, runs in sorted(systems.items()):
             for number, run in enumerate(runs, 1):
-                print(f"  {system:9}  run {number}   {format_metrics(run)}")
-            print(f"  {system:9}  median  {format_metrics(compute_medians(runs))}")
+                print(f"  {system:11}  run {number}   {format_metrics(run)}")
+            print(f"  {system:11}  median  {format_metrics(compute_medians(runs))}")
         if "rocinante" not in systems:
             continue
         metric, value = next(iter(compute_medians(systems["rocinante"]).items()))
         baselines = {system: runs for system, runs in systems.items() if system != "rocinante"}
-        if SCENARIOS[name].shape.filters and "rocinante" in results.get("mirror", {}):
-            baselines["unfiltered"] = results["mirror"]["rocinante"]
+        if "rocinante" in results.get(original := SCENARIOS[name].compared_with, {}):
+            baselines[original] = results[original]["rocinante"]
         for baseline, runs in sorted(baselines.items()):
             if reference := compute_medians(runs)[metric]:
                 print(f"  {metric}: {value / reference:.2f} × {baseline}")

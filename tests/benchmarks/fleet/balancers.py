@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Final
 
-from tests.benchmarks.fleet.generator import BATCH_FLOWS_MAX, LoadGenerator, percentile_ms
+from tests.benchmarks.fleet.generator import FLOW_DURATION_S, LoadGenerator, percentile_ms
 from tests.benchmarks.fleet.targets import RocinanteTarget, Target
 from tests.benchmarks.fleet.verifier import REAL_AFFINITIES, Verifier
 from tests.benchmarks.fleet.wire import FIRST_PORT
@@ -18,7 +18,9 @@ from tests.benchmarks.systems import process_cpu_s
 
 CLAIM_P99_MS_MAX: Final = 100
 LAG_P99_MS_MAX: Final = 250
-WARM_UP_S: Final = 0.3
+WARM_UP_S: Final = FLOW_DURATION_S + 0.1
+_HOPELESS_SHARE: Final = 0.0125
+"""Once this share of a probe's planned flows is late, its p99 cannot meet the limit."""
 _SAMPLE_EVERY: Final = 11
 """Every 11th watch times each flow. The number is prime, so that the samples spread over nodes and filters."""
 Metrics = dict[str, float]
@@ -37,6 +39,7 @@ class FleetShape:
     watches: Watches = Watches.ALL_FLOWS
     filters: int = 0
     """The number of different port filters. Each balancer claims flows to the port that it watches."""
+    has_releases: bool = False
 
 
 class CpuMeter:
@@ -44,12 +47,16 @@ class CpuMeter:
 
     def __init__(self, target: Target) -> None:
         self._pids = target.system.pids()
+        self._leader_pid = target.leader_pid
         self._started_s = time.monotonic()
         self._before_s = self._read_clocks()
 
     def _read_clocks(self) -> Metrics:
+        nodes_s = {pid: process_cpu_s(pid) for pid in self._pids}
         return {
-            "nodes_cpu_%": sum(map(process_cpu_s, self._pids)),
+            "nodes_cpu_%": sum(nodes_s.values()),
+            "leader_cpu_%": nodes_s.pop(self._leader_pid),
+            "followers_cpu_%": sum(nodes_s.values()),
             "generator_cpu_%": time.thread_time(),
             "affinities_cpu_%": time.process_time() - time.thread_time(),
         }
@@ -76,9 +83,9 @@ class Fleet:
         self._verifier: Verifier | None = None
         is_rocinante = isinstance(target, RocinanteTarget)
         self._has_affinities = is_rocinante and shape.watches is not Watches.NONE
-        templates = [target.encode_claims(count) for count in range(1, BATCH_FLOWS_MAX + 1)]
+        templates = target.get_templates(has_mirrors=self._is_mirror)
         self.generator = stack.enter_context(
-            closing(LoadGenerator(templates, is_grpc=target.is_grpc, has_sessions=is_rocinante))
+            closing(LoadGenerator(templates, target.protocol, has_releases=shape.has_releases))
         )
         self.counters = self.generator.counters
         simulated = shape.balancers - (REAL_AFFINITIES if self._has_affinities else 0)
@@ -87,8 +94,8 @@ class Fleet:
         self._sampled = range(0, simulated if self._is_mirror and measures_lag else 0, _SAMPLE_EVERY)
         sampled_by_port = Counter(self._ports[number] for number in self._sampled)
         self._balancers = target.connect_balancers(simulated)
-        for (connection, headers), port in zip(self._balancers, self._ports, strict=True):
-            self.generator.add_balancer(connection, headers, port, sampled_by_port[port])
+        for balancer, port in zip(self._balancers, self._ports, strict=True):
+            self.generator.add_balancer(balancer, port, sampled_by_port[port])
 
     def start_watches(self) -> None:
         """Starts all watches and the real affinities, without waiting for them."""
@@ -106,12 +113,12 @@ class Fleet:
             )
         if self._has_affinities:
             assert isinstance(target, RocinanteTarget)
-            for connection, _ in self._balancers:
-                target.start_periodic_calls(self.generator, connection)
+            for balancer in self._balancers:
+                target.start_periodic_calls(self.generator, balancer.connection)
             options: dict[str, Any] = {"port": FIRST_PORT} if filters else {}
             if not self._is_mirror:
                 options["mirror"] = False
-            self._verifier = Verifier(self._stack, target.system.endpoints(), self.counters, **options)
+            self._verifier = Verifier(self._stack, target, self.counters, **options)
 
     def has_loaded(self) -> bool:
         return bool(self.counters.loaded == self._watch_count)
@@ -121,17 +128,21 @@ class Fleet:
         self.generator.run_until(self.has_loaded, "all watches have started")
         self.catch_up()
 
+    def _await_claims(self) -> None:
+        self.generator.run_until(lambda: self.counters.confirmed == self.counters.arrived, "all claims are confirmed")
+
     def drain(self) -> None:
         counters = self.counters
-        self.generator.run_until(lambda: counters.confirmed == counters.arrived, "all claims are confirmed")
+        self._await_claims()
+        self.generator.run_until(lambda: not counters.unreleased, "all releases are confirmed")
         self.generator.run_until(lambda: counters.delivered >= counters.expected, "the sampled watches have all flows")
 
     def catch_up(self) -> float:
         """Claims one more flow per filter, and returns the milliseconds until every mirror has it."""
-        self.drain()
+        self._await_claims()
         started_s = time.monotonic()
         self.generator.send_sentinels(len(set(self._ports)))
-        self.drain()
+        self._await_claims()
         if self._is_mirror:
             self.generator.run_until(lambda: self.counters.caught_up == self._watch_count, "all watches have caught up")
             if verifier := self._verifier:
@@ -140,35 +151,54 @@ class Fleet:
                 )
         return 1000 * (time.monotonic() - started_s)
 
+    def start_measurement(self) -> None:
+        self.generator.start_measurement(CLAIM_P99_MS_MAX / 1000, LAG_P99_MS_MAX / 1000)
+
+    def checking(self) -> AbstractContextManager[None]:
+        """Lets the real affinities, if any, check in the background that balancers agree."""
+        return self._verifier.checking() if self._verifier else nullcontext()
+
+    @property
+    def stored_flows(self) -> int:
+        """The number of flows that the system must have once the fleet is drained."""
+        return int(self.counters.confirmed - self.counters.released)
+
     def probe(self, rate: float, seconds: float, *, stops_early: bool = False) -> Metrics:
         """Offers `rate` new flows per second. `stops_early` ends the load once the p99 cannot meet its limit."""
         counters = self.counters
-        with self._verifier.checking() if self._verifier else nullcontext():
+        with self.checking():
             self.generator.run(WARM_UP_S, rate)
-            self.generator.start_measurement(CLAIM_P99_MS_MAX / 1000)
+            self.start_measurement()
             meter = CpuMeter(self.target)
             requests = counters.requests
             received_bytes = counters.received_bytes
-            self.generator.run(seconds, rate, late_max=0.02 * rate * seconds if stops_early else math.inf)
-            usage = meter.read()
+            confirmed = counters.confirmed
+            late_max = _HOPELESS_SHARE * rate * seconds if stops_early else math.inf
+            events_per_flow = max(1, counters.expected / counters.arrived)
+            self.generator.run(seconds, rate, late_max=late_max, late_deliveries_max=late_max * events_per_flow)
+            usage = {"seconds": meter.elapsed_s, **meter.read()}
+            usage["leader_us/flow"] = (
+                1e4 * usage["leader_cpu_%"] * meter.elapsed_s / max(1, counters.confirmed - confirmed)
+            )
             usage["requests/s"] = (counters.requests - requests) / meter.elapsed_s
             usage["watch_MB/s"] = (counters.received_bytes - received_bytes) / meter.elapsed_s / 1e6
-            self.drain()
+            catch_up_ms = self.catch_up()
+        self.drain()
         return {
             "flows/s": rate,
             "claim_p50_ms": percentile_ms(counters.claim_latency, 0.5),
             "claim_p99_ms": percentile_ms(counters.claim_latency, 0.99),
             "lag_p99_ms": percentile_ms(counters.lag, 0.99),
-            "catch_up_ms": self.catch_up(),
+            "catch_up_ms": catch_up_ms,
             **usage,
         }
 
     def verify(self) -> None:
-        """Raises SystemExit unless every confirmed flow is stored, and reached each sampled watch once."""
+        """Raises SystemExit unless every confirmed write has taken effect, and reached each sampled watch once."""
         self.drain()
         counters = self.counters
-        if (stored := self.target.count_flows()) != counters.confirmed:
-            raise SystemExit(f"{counters.confirmed} flows were confirmed, but {stored} are stored")
+        if (stored := self.target.count_flows()) != self.stored_flows:
+            raise SystemExit(f"{self.stored_flows} unreleased flows were confirmed, but {stored} are stored")
         if counters.delivered != counters.expected:
             raise SystemExit(f"the sampled watches received {counters.delivered} flows instead of {counters.expected}")
 

@@ -8,21 +8,26 @@ import select
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Sequence
-from ctypes import c_bool, c_double, c_int64, c_void_p
+from collections.abc import Callable
+from ctypes import c_bool, c_double, c_int64, c_uint64, c_void_p
 from functools import cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from rocinante.net.constants import STREAM_WINDOW_BYTES
-from tests.benchmarks.fleet.wire import FIRST_CLIENT_ADDRESS, TIMEOUT_S, RawConnection, Request, make_flow
+from rocinante.net.http2_extension_frames import FRAME_TYPE
+from tests.benchmarks.fleet.tls import LIBRARY_NAME
+from tests.benchmarks.fleet.wire import FIRST_CLIENT_ADDRESS, TIMEOUT_S, Protocol, RawConnection, Request, make_flow
 from tests.support.seeds import SEED
 
 BALANCERS_MAX: Final = 2_000
 BATCH_FLOWS_MAX: Final = 256
 """Keeps a request within HTTP/2's initial window. 200 balancers would need 500,000 flows/s to fill it in 100 ms."""
+FLOW_DURATION_S: Final = 0.3
+"""The time from the arrival of a flow to its release, in a fleet that releases flows."""
+_FAILURE_BYTES: Final = 256
 _BINS_PER_S: Final = 10_000
 _HISTOGRAM_BINS: Final = 10 * _BINS_PER_S
 _POLL_INTERVAL_S: Final = 0.01
@@ -37,18 +42,40 @@ class Counters(ctypes.Structure):
     _fields_ = (
         ("arrived", c_int64),  # flows
         ("confirmed", c_int64),
-        ("requests", c_int64),
+        ("released", c_int64),
+        ("unreleased", c_int64),  # flows whose release is yet to be sent or confirmed
+        ("requests", c_int64),  # batches
         ("late", c_int64),  # flows of this measurement that were confirmed too late
-        ("expected", c_int64),  # flows that the sampled watches must receive
+        ("late_deliveries", c_int64),
+        ("expected", c_int64),  # claims and releases that the sampled watches must receive
         ("delivered", c_int64),
         ("received_bytes", c_int64),  # by all watches
         ("loaded", c_int64),  # watches
         ("caught_up", c_int64),  # watches that have received a sentinel
-        ("failures", c_int64),
-        ("last_confirmed", c_int64),  # the number of a flow to the first balancer's port
+        ("last_confirmed", c_int64),  # the number of a flow to the first balancer's port that is never released
         ("claim_latency", c_int64 * _HISTOGRAM_BINS),
         ("lag", c_int64 * _HISTOGRAM_BINS),
+        ("failure", ctypes.c_char * _FAILURE_BYTES),  # the reason for the first one
     )
+
+
+class Templates(NamedTuple):
+    """Functions that encode a message for `make_flow(0)` to `make_flow(count - 1)`, in the order of the C struct."""
+
+    releases: Callable[[int], bytes] | None
+    claims: Callable[[int], bytes]
+    published_releases: Callable[[int], bytes] | None = None
+    published_claims: Callable[[int], bytes] | None = None
+
+
+class BalancerConnection(NamedTuple):
+    """The connection for a balancer's writes, with either its write stream or the headers of its unary calls."""
+
+    connection: RawConnection
+    session: int = 0
+    stream: int = 0
+    release_headers: bytes = b""
+    claim_headers: bytes = b""
 
 
 class _Bytes(ctypes.Structure):
@@ -70,10 +97,15 @@ def _load_library() -> ctypes.CDLL:
         "HISTOGRAM_BINS": _HISTOGRAM_BINS,
         "BINS_PER_S": _BINS_PER_S,
         "WINDOW_UPDATE_BYTES": STREAM_WINDOW_BYTES // 2,
+        "DIRECT_FRAME": FRAME_TYPE,
+        "FAILURE_BYTES": _FAILURE_BYTES,
+        "FLOW_DURATION_S": FLOW_DURATION_S,
+        **{protocol.name: protocol.value for protocol in Protocol},
     }
     with tempfile.TemporaryDirectory() as directory:
         path = f"{directory}/generator.so"
         command = ["cc", "-O2", "-Wall", "-shared", "-fPIC", "-o", path, str(Path(__file__).with_suffix(".c")), "-lm"]
+        command.append(f"-l:{LIBRARY_NAME}")
         subprocess.run([*command, *(f"-D{name}={value}" for name, value in definitions.items())], check=True)
         library = ctypes.CDLL(path)
     library.fleet_create.restype = c_void_p
@@ -82,19 +114,21 @@ def _load_library() -> ctypes.CDLL:
 
 
 class LoadGenerator:
-    """Simulates balancers, and owns their connections. `templates[n - 1]` claims the flows 0 to n - 1."""
+    """Simulates balancers, and owns their connections."""
 
-    def __init__(self, templates: Sequence[bytes], *, is_grpc: bool, has_sessions: bool) -> None:
+    def __init__(self, templates: Templates, protocol: Protocol, *, has_releases: bool) -> None:
         self.counters = Counters()
         self._library = _load_library()
         self._buffers: list[bytes] = []
         """Everything that the C code points to."""
         self._connections: dict[RawConnection, c_void_p] = {}
         self._epoll = select.epoll()
-        array = (_Bytes * BATCH_FLOWS_MAX)(*map(self._share, templates))
+        counts = range(BATCH_FLOWS_MAX + 1)
+        messages = [encode(count) if encode and count else b"" for encode in templates for count in counts]
+        array = (_Bytes * len(messages))(*map(self._share, messages))
         self._fleet = c_void_p(
             self._library.fleet_create(
-                ctypes.byref(self.counters), _MARKER, array, is_grpc, has_sessions, self._epoll.fileno(), SEED
+                ctypes.byref(self.counters), _MARKER, array, protocol.value, has_releases, self._epoll.fileno(), SEED
             )
         )
         if not self._fleet:
@@ -102,7 +136,7 @@ class LoadGenerator:
 
     def close(self) -> None:
         for connection in self._connections:
-            connection.socket.close()
+            connection.close()
         self._epoll.close()
         self._library.fleet_free(self._fleet)
 
@@ -112,16 +146,26 @@ class LoadGenerator:
 
     def _adopt(self, connection: RawConnection) -> c_void_p:
         if connection not in self._connections:
-            handle = self._library.fleet_add_connection(self._fleet, connection.socket.fileno(), connection.next_stream)
+            tls = connection.tls.make_nonblocking() if connection.tls else None
+            handle = self._library.fleet_add_connection(
+                self._fleet, connection.socket.fileno(), tls, connection.next_stream
+            )
             if not handle:
                 raise OSError("the load generator cannot take another connection")
             self._connections[connection] = c_void_p(handle)
         return self._connections[connection]
 
-    def add_balancer(self, connection: RawConnection, headers: bytes, port: int, sampled_watches: int) -> None:
+    def add_balancer(self, balancer: BalancerConnection, port: int, sampled_watches: int) -> None:
         """Adds a balancer that claims flows to `port`, each of which `sampled_watches` sampled watches receive."""
         self._library.fleet_add_balancer(
-            self._fleet, self._adopt(connection), self._share(headers), port, sampled_watches
+            self._fleet,
+            self._adopt(balancer.connection),
+            self._share(balancer.release_headers),
+            self._share(balancer.claim_headers),
+            c_uint64(balancer.session),
+            balancer.stream,
+            port,
+            sampled_watches,
         )
 
     def start_watch(
@@ -141,22 +185,35 @@ class LoadGenerator:
             self._fleet, self._adopt(connection), headers, body, c_double(delay_s), c_double(interval_s)
         )
 
-    def start_measurement(self, late_s: float) -> None:
-        """Restricts the histograms and `late` to the flows that arrive from now on."""
-        self._library.fleet_start_measurement(self._fleet, c_double(late_s))
+    def start_measurement(self, late_s: float, late_delivery_s: float) -> None:
+        """Restricts the histograms, `late` and `late_deliveries` to the flows that arrive from now on."""
+        self._library.fleet_start_measurement(self._fleet, c_double(late_s), c_double(late_delivery_s))
 
     def send_sentinels(self, balancers: int) -> None:
         """Claims one flow at each of the first balancers. A watch that receives one has received all earlier flows."""
         self._library.fleet_send_sentinels(self._fleet, balancers)
 
-    def run(self, seconds: float, rate: float = 0, *, is_closed_loop: bool = False, late_max: float = math.inf) -> None:
+    def run(
+        self,
+        seconds: float,
+        rate: float = 0,
+        *,
+        is_closed_loop: bool = False,
+        late_max: float = math.inf,
+        late_deliveries_max: float = math.inf,
+    ) -> None:
         """Generates Poisson arrivals of `rate` flows per second, or in a closed loop one flow per response. Returns
-        early after `late_max` late claims. Raises FleetFailure."""
+        early after `late_max` late claims or `late_deliveries_max` late events. Raises FleetFailure."""
         self._library.fleet_run(
-            self._fleet, c_double(seconds), c_double(rate), c_bool(is_closed_loop), c_double(late_max)
+            self._fleet,
+            c_double(seconds),
+            c_double(rate),
+            c_bool(is_closed_loop),
+            c_double(late_max),
+            c_double(late_deliveries_max),
         )
-        if self.counters.failures:
-            raise FleetFailure("a request failed, or a watch or connection ended")
+        if self.counters.failure:
+            raise FleetFailure(self.counters.failure.decode())
 
     def run_until(
         self, condition: Callable[[], bool], description: str, rate: float = 0, timeout_s: float = TIMEOUT_S

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
+import os
+import subprocess
 import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -14,7 +18,6 @@ import numpy as np
 
 from rocinante.flows import FlowColumns
 from tests.benchmarks.fleet.balancers import (
-    CLAIM_P99_MS_MAX,
     WARM_UP_S,
     CpuMeter,
     Fleet,
@@ -23,13 +26,18 @@ from tests.benchmarks.fleet.balancers import (
     meets_limits,
 )
 from tests.benchmarks.fleet.generator import FleetFailure, percentile_ms
-from tests.benchmarks.fleet.search import find_highest_rate
+from tests.benchmarks.fleet.search import PRECISION, find_highest_rate
 from tests.benchmarks.fleet.targets import RocinanteTarget, Target
-from tests.benchmarks.fleet.wire import FIRST_CLIENT_ADDRESS, FIRST_PORT
+from tests.benchmarks.fleet.wire import FIRST_CLIENT_ADDRESS, FIRST_PORT, TIMEOUT_S
+from tests.support.tools import ROOT
 
-_FIRST_RATE: Final = 4_000
-_REPEAT_STEP: Final = 1.2
-"""The first step of a search that starts at the previous round's result."""
+FULL_PROBE_S: Final = 20.0
+_SHORT_PROBE_S: Final = 1.0
+_LEFTOVER_FLOWS_MAX: Final = 250_000
+"""A probe gets a new cluster if the earlier ones have left more flows."""
+_RECOVERY_WINDOW_S: Final = 0.25
+_RECOVERED_S: Final = 2.0
+"""The time for which a fleet must meet the latency limits to count as recovered."""
 _START_RATE: Final = 500
 """New flows per second while a fleet starts."""
 _PRELOAD_BATCH_FLOWS: Final = 50_000
@@ -43,8 +51,9 @@ class RunPlan:
     flows: int
     """The size of the table when a fleet starts."""
     rate: int | None = None
-    previous: Metrics | None = None
-    """The result of the previous round."""
+    previous_rate: float = 0
+    """The latest result of a search with this fleet and system."""
+    precision: float = PRECISION
 
     def start_fleet(self, stack: ExitStack) -> Fleet:
         fleet = Fleet(stack, self.start_target(stack), self.shape)
@@ -77,30 +86,91 @@ def _search_rate(plan: RunPlan) -> Metrics:
     fleets: list[Fleet] = []
     with ExitStack() as stack:
 
-        def is_sustained(rate: int) -> bool:
+        def is_sustained(seconds: float, rate: int) -> bool:
             if not fleets:
+                stack.close()
                 fleets.append(plan.start_fleet(stack))
             try:
-                probes[rate] = fleets[0].probe(rate, plan.seconds, stops_early=True)
+                probe = probes[rate] = fleets[0].probe(rate, seconds, stops_early=True)
+                fleets[0].verify()
             except FleetFailure as failure:
                 _log(f"fail flows/s {rate:,}: {failure}")
                 fleets.clear()
-                stack.close()
                 return False
-            _log(f"{'pass' if meets_limits(probes[rate]) else 'fail'} {format_metrics(probes[rate])}")
-            return meets_limits(probes[rate])
+            if fleets[0].stored_flows > _LEFTOVER_FLOWS_MAX:
+                fleets.clear()
+            has_passed = probe["seconds"] >= seconds and meets_limits(probe)
+            _log(f"{'pass' if has_passed else 'fail'} {format_metrics(probe)}")
+            return has_passed
 
-        if plan.previous and plan.previous["flows/s"]:
-            highest = find_highest_rate(is_sustained, int(plan.previous["flows/s"]), _REPEAT_STEP)
-        else:
-            highest = find_highest_rate(is_sustained, _FIRST_RATE)
-        for fleet in fleets:
-            fleet.verify()
+        short_probe = partial(is_sustained, min(_SHORT_PROBE_S, plan.seconds))
+        highest = find_highest_rate(
+            short_probe, partial(is_sustained, plan.seconds), plan.previous_rate, plan.precision
+        )
     return probes[highest]
 
 
+def measure_overload(plan: RunPlan) -> Metrics:
+    """Offers twice the sustainable rate, and then half of it. `recovery_s` is missing if the fleet did not recover."""
+    rate = plan.rate or plan.previous_rate or _search_rate(replace(plan, seconds=FULL_PROBE_S))["flows/s"]
+    if not rate:
+        raise FleetFailure("the cluster sustains no rate, so there is none to double")
+    with ExitStack() as stack:
+        fleet = plan.start_fleet(stack)
+        assert isinstance(fleet.target, RocinanteTarget)
+        term = _read_term(fleet.target)
+        metrics: Metrics = {"recovered": 0, "offered_flows/s": 2 * rate}
+        try:
+            with fleet.checking():
+                fleet.start_measurement()
+                fleet.generator.run(plan.seconds, 2 * rate)
+                metrics["confirmed_flows/s"] = fleet.counters.confirmed / plan.seconds
+                metrics["claim_p99_ms"] = percentile_ms(fleet.counters.claim_latency, 0.99)
+                recovery_s = _await_recovery(fleet, rate / 2)
+                fleet.catch_up()
+            fleet.verify()
+            metrics |= {"recovered": 1, "recovery_s": recovery_s}
+        except FleetFailure as failure:
+            _log(str(failure))
+        return {"elections": _read_term(fleet.target) - term, **metrics}
+
+
+def _await_recovery(fleet: Fleet, rate: float) -> float:
+    """Offers `rate`, and returns the seconds until claims and mirrors meet their latency limits again."""
+    counters = fleet.counters
+    started_s = last_late_s = time.monotonic()
+    while time.monotonic() - last_late_s < _RECOVERED_S:
+        if last_late_s - started_s > TIMEOUT_S:
+            raise FleetFailure(f"the fleet did not recover within {TIMEOUT_S:g} s")
+        arrived, confirmed, delivered = counters.arrived, counters.confirmed, counters.delivered
+        is_delivery_due = counters.expected > delivered
+        counters.late = counters.late_deliveries = 0
+        fleet.generator.run(_RECOVERY_WINDOW_S, rate)
+        if (
+            counters.confirmed < arrived
+            or (is_delivery_due and counters.delivered == delivered)
+            or counters.late > 0.01 * (counters.confirmed - confirmed)
+            or counters.late_deliveries > 0.01 * (counters.delivered - delivered)
+        ):
+            last_late_s = time.monotonic()
+    return last_late_s - started_s
+
+
+def measure_lone_claim(plan: RunPlan) -> Metrics:
+    """Measures the latency of `get_or_assign` on an idle cluster, with the client of the nodes' source tree."""
+    with ExitStack() as stack:
+        target = plan.start_target(stack)
+        assert isinstance(target, RocinanteTarget)
+        script = Path(__file__).with_name("lone_claims.py")
+        command = [sys.executable, "-P", str(script), ",".join(target.system.endpoints()), str(plan.seconds)]
+        environment = {**os.environ, "PYTHONPATH": str((target.tree or ROOT).resolve())}
+        metrics: Metrics = json.loads(subprocess.check_output(command, env=environment))
+    return metrics
+
+
 def measure_claim_cpu(plan: RunPlan) -> Metrics:
-    """Measures the CPU time of all nodes per claim, while each balancer has one single claim in flight."""
+    """Measures the CPU time per flow while each balancer has a single claim in flight. In a fleet with releases, the
+    claim follows the release of the balancer's previous flow."""
     with ExitStack() as stack:
         fleet = plan.start_fleet(stack)
         fleet.generator.run(WARM_UP_S, is_closed_loop=True)
@@ -111,7 +181,8 @@ def measure_claim_cpu(plan: RunPlan) -> Metrics:
         usage = meter.read()
         rate = (fleet.counters.confirmed - confirmed) / meter.elapsed_s
         fleet.verify()
-    return {"cpu_us/claim": 1e6 * usage["nodes_cpu_%"] / 100 / rate, "flows/s": rate, **usage}
+    times_us = {f"{name}_us/flow": 1e4 * usage[f"{name}_cpu_%"] / rate for name in ("leader", "nodes")}
+    return {**times_us, "flows/s": rate, **usage}
 
 
 def measure_idle_cpu(plan: RunPlan) -> Metrics:
@@ -140,7 +211,7 @@ def measure_start(plan: RunPlan) -> Metrics:
         term = _read_term(target)
         before_mb = {pid: _reset_peak_memory_mb(pid) for pid in target.system.pids()}
         fleet = Fleet(stack, target, plan.shape, measures_lag=False)
-        fleet.generator.start_measurement(CLAIM_P99_MS_MAX / 1000)
+        fleet.start_measurement()
         meter = CpuMeter(target)
         fleet.start_watches()
         try:

@@ -12,6 +12,7 @@ from typing import Any, Final
 from rocinante.client import Client
 from rocinante.flows import Backend, FlowTuple
 from tests.benchmarks.fleet.generator import Counters
+from tests.benchmarks.fleet.targets import RocinanteTarget
 from tests.benchmarks.fleet.wire import BACKEND, TIMEOUT_S, make_flow
 
 REAL_AFFINITIES: Final = 2
@@ -23,8 +24,9 @@ _RACE_SERVICE: Final = "10.99.77.8"
 class Verifier:
     """Runs affinities on their own clients. Their timeout is long, so no disagreement is excused by a fallback."""
 
-    def __init__(self, stack: ExitStack, endpoints: list[str], counters: Counters, **options: Any) -> None:
-        clients = [stack.enter_context(Client(endpoints)) for _ in range(REAL_AFFINITIES)]
+    def __init__(self, stack: ExitStack, target: RocinanteTarget, counters: Counters, **options: Any) -> None:
+        endpoints = target.system.endpoints()
+        clients = [stack.enter_context(Client(endpoints, **target.client_options)) for _ in range(REAL_AFFINITIES)]
         self._affinities = [
             stack.enter_context(client.flows.affinity(timeout_s=TIMEOUT_S, **options)) for client in clients
         ]

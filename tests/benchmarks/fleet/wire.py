@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import socket
 import struct
+from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from google.protobuf.message import Message
+from hpack import Decoder
 
 from rocinante.flows import Backend, FlowTuple
 from rocinante.net.constants import CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES
 from rocinante.net.http2_extension_frames import HEADER_BYTES, PREFACE, SETTING_ID
 from rocinante.net.metadata import ENCODINGS, encode_timeout
 from rocinante.version import __version__
+from tests.benchmarks.fleet.tls import TlsSession
 
 SERVICE_ADDRESS: Final = "10.99.77.7"
 """Lower than every client's address, so that the keys of all generated flows start with the same eight bytes."""
@@ -57,6 +60,17 @@ def _encode_literals(headers: list[tuple[str, str]], prefix: int = 0) -> bytes:
     )
 
 
+class Protocol(Enum):
+    """How a balancer sends its claims and releases."""
+
+    DIRECT_FRAMES = auto()
+    """`Flow.Write`, as the Python client uses it."""
+    DATA_FRAMES = auto()
+    """`Flow.Write`, as generated gRPC stubs use it."""
+    UNARY = auto()
+    REDIS = auto()
+
+
 class Request(NamedTuple):
     body: bytes
     headers: bytes = b""
@@ -67,25 +81,48 @@ class Request(NamedTuple):
 class RawConnection:
     """A blocking TCP connection."""
 
-    def __init__(self, endpoint: str) -> None:
+    def __init__(self, endpoint: str, *, has_tls: bool = False) -> None:
         host, _, port = endpoint.rpartition(":")
         self.socket = socket.create_connection((host, int(port)))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         # Python's own timeout would make the socket nonblocking.
         for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
             self.socket.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", int(TIMEOUT_S), 0))
+        self.tls = TlsSession(self.socket) if has_tls else None
         self.next_stream = 1
+
+    def send(self, data: bytes) -> None:
+        (self.tls or self.socket).sendall(data)
+
+    def receive(self, size: int) -> bytes:
+        """Reads exactly `size` bytes. Raises ConnectionError."""
+        data = b""
+        while len(data) < size:
+            if not (chunk := (self.tls or self.socket).recv(size - len(data))):
+                raise ConnectionError("the server closed the connection")
+            data += chunk
+        return data
+
+    def close(self) -> None:
+        if self.tls:
+            self.tls.close()
+        self.socket.close()
 
 
 class GrpcConnection(RawConnection):
-    """An HTTP/2 connection with the windows and headers of the Python client."""
+    """An HTTP/2 connection with the windows and headers of the Python client. With a token, it uses TLS."""
 
-    def __init__(self, endpoint: str) -> None:
-        super().__init__(endpoint)
+    def __init__(self, endpoint: str, token: str = "", *, has_direct_frames: bool = False) -> None:
+        super().__init__(endpoint, has_tls=bool(token))
         self._endpoint = endpoint
-        self.socket.sendall(PREFACE)
+        self._credentials = [("authorization", f"Bearer {token}")] if token else []
+        self._decoder = Decoder()
+        self.send(PREFACE)
         self._send_frame(
-            _SETTINGS, 0, 0, struct.pack(">HIHI", _INITIAL_WINDOW_SETTING, STREAM_WINDOW_BYTES, SETTING_ID, 0)
+            _SETTINGS,
+            0,
+            0,
+            struct.pack(">HIHI", _INITIAL_WINDOW_SETTING, STREAM_WINDOW_BYTES, SETTING_ID, has_direct_frames),
         )
         self._send_frame(_WINDOW_UPDATE, 0, 0, CONNECTION_WINDOW_BYTES.to_bytes(4))
 
@@ -95,7 +132,7 @@ class GrpcConnection(RawConnection):
         timeout = [] if timeout_s is None else [("grpc-timeout", encode_timeout(timeout_s).decode())]
         common = [
             (":method", "POST"),
-            (":scheme", "http"),
+            (":scheme", "https" if self.tls else "http"),
             (":authority", self._endpoint),
             ("te", "trailers"),
             ("content-type", "application/grpc"),
@@ -106,7 +143,7 @@ class GrpcConnection(RawConnection):
             block = _encode_literals(common, _ADD_TO_TABLE)
         else:
             block = bytes(_NEWEST_TABLE_ENTRY + age for age in reversed(range(len(common))))
-        return _encode_literals([(":path", path)]) + block + _encode_literals([*timeout, *metadata])
+        return _encode_literals([(":path", path)]) + block + _encode_literals([*timeout, *self._credentials, *metadata])
 
     def start_call(self, path: str, request: Message) -> None:
         self._send_frame(_HEADERS, _END_HEADERS, self.next_stream, self.encode_headers(path))
@@ -116,18 +153,39 @@ class GrpcConnection(RawConnection):
     def finish_call(self) -> bytes:
         """Waits for the end of the call and returns its response. Raises ConnectionError."""
         response = b""
-        while len(header := self.socket.recv(HEADER_BYTES, socket.MSG_WAITALL)) == HEADER_BYTES:
-            body = self.socket.recv(int.from_bytes(header[:3]), socket.MSG_WAITALL)
-            kind, flags = header[3:5]
-            if kind == _DATA:
-                response += body
-            elif kind in (_SETTINGS, _PING) and not flags & _ACK:
-                self._send_frame(kind, _ACK, 0, body if kind == _PING else b"")
-            elif kind == _HEADERS and flags & _END_STREAM:
+        while True:
+            data, metadata = self._receive_frame()
+            response += data
+            if "grpc-status" in metadata:
                 break
         if not response:
-            raise ConnectionError(f"{self._endpoint} ended a call without a response")
+            raise ConnectionError(f"{self._endpoint} ended a call without a response: {metadata}")
         return response[5:]
 
+    def start_stream(self, path: str, *metadata: tuple[str, str]) -> int:
+        """Starts a call without sending a request, and returns its stream ID."""
+        stream = self.next_stream
+        self._send_frame(_HEADERS, _END_HEADERS, stream, self.encode_headers(path, *metadata))
+        self.next_stream += 2
+        return stream
+
+    def receive_metadata(self) -> dict[str, str]:
+        """Waits for the initial metadata of a call, or for its status if it is rejected."""
+        while True:
+            _, metadata = self._receive_frame()
+            if metadata:
+                return metadata
+
+    def _receive_frame(self) -> tuple[bytes, dict[str, str]]:
+        """Reads one frame, and returns the data or the metadata in it."""
+        header = self.receive(HEADER_BYTES)
+        body = self.receive(int.from_bytes(header[:3]))
+        kind, flags = header[3:5]
+        if kind == _HEADERS:
+            return b"", {str(name): str(value) for name, value in self._decoder.decode(body)}
+        if kind in (_SETTINGS, _PING) and not flags & _ACK:
+            self._send_frame(kind, _ACK, 0, body if kind == _PING else b"")
+        return body if kind == _DATA else b"", {}
+
     def _send_frame(self, kind: int, flags: int, stream: int, body: bytes) -> None:
-        self.socket.sendall(len(body).to_bytes(3) + struct.pack(">BBI", kind, flags, stream) + body)
+        self.send(len(body).to_bytes(3) + struct.pack(">BBI", kind, flags, stream) + body)

@@ -21,7 +21,7 @@ from rocinante.client.methods import REPORT_AGENT
 from rocinante.pb.v1.cluster_pb2 import TellAgentRequest
 from tests.benchmarks.fleet.balancers import Fleet, FleetShape, Watches
 from tests.benchmarks.fleet.targets import RocinanteTarget
-from tests.benchmarks.fleet.wire import BACKEND, FIRST_PORT, make_flow
+from tests.benchmarks.fleet.wire import BACKEND, FIRST_PORT, Protocol, make_flow
 from tests.support.polling import wait_until
 from tests.support.ports import HOST
 
@@ -79,7 +79,7 @@ def list_report_fields(proxy: RecordingProxy) -> set[str]:
 @pytest.fixture(scope="module")
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RocinanteTarget]:
     with ExitStack() as stack:
-        yield RocinanteTarget(stack, tmp_path_factory.mktemp("fleet"))
+        yield RocinanteTarget(stack, tmp_path_factory.mktemp("fleet"), protocol=Protocol.UNARY)
 
 
 @pytest.mark.parametrize(
