@@ -42,6 +42,7 @@ from rocinante.state.datacenter_links.commands import (
     decode_replicated_prefixes,
 )
 from rocinante.state.events import AppliedEvents, KvRevisionChanges, KvRevisionRange
+from rocinante.state.flow_deletion_runs import DELETION_KINDS, evaluate_deletions
 from rocinante.state.flow_write_runs import RUN_KINDS, evaluate_run
 from rocinante.state.kv.single_key import SingleKeyBatch
 from rocinante.state.kv.writer import KvWriter, reject_oversized_response
@@ -203,13 +204,29 @@ class CommandApplier:
         position = 0
         while position < len(commands):
             command = commands[position]
-            if command.kind in RUN_KINDS and (run_outcomes := self._execute_flow_write_run(commands, position)):
-                outcomes += run_outcomes
-                position += len(run_outcomes)
-            else:
-                outcomes.append(CommandOutcome(command.session, command.seq, self._execute_in_session(command)))
-                position += 1
+            executed = []
+            if command.kind in RUN_KINDS:
+                executed = self._execute_flow_write_run(commands, position)
+            elif command.kind in DELETION_KINDS and position + 1 < len(commands):
+                executed = self._execute_flow_deletion_run(commands, position)
+            outcomes += executed or [self._execute_alone(command)]
+            position += len(executed) or 1
         return outcomes
+
+    def _execute_alone(self, command: LogCommand) -> CommandOutcome:
+        return CommandOutcome(command.session, command.seq, self._execute_in_session(command))
+
+    def _execute_flow_deletion_run(self, commands: list[LogCommand], first: int) -> list[CommandOutcome]:
+        """Executes the run of deletions that starts at `first` (`flow_deletion_runs.py`), if there is one."""
+        state = self._state
+        if state.alarms or not state.cluster_version.deletion_runs:
+            return []
+        if (run := evaluate_deletions(state.tables, commands, first)) is None:
+            return []
+        members = commands[first : first + len(run.outcomes)]
+        if outcomes := state.sessions.cache_while_new(members, run.outcomes, state.session_clock_ms):
+            self._execute_command(members[0].kind, memoryview(run.merge_bodies(len(outcomes))))
+        return outcomes + list(map(self._execute_alone, members[len(outcomes) :]))
 
     def _execute_flow_write_run(self, commands: list[LogCommand], first: int) -> list[CommandOutcome]:
         """Executes the run of flow writes that starts at `first` (`flow_write_runs.py`), and returns its outcomes.
@@ -235,9 +252,7 @@ class CommandApplier:
             self.flow_records += count
             self._record_flow_changes(changes)
         # Evaluating the rest again after each retry would take quadratic time.
-        for command in members[len(outcomes) :]:
-            outcomes.append(CommandOutcome(command.session, command.seq, self._execute_in_session(command)))
-        return outcomes
+        return outcomes + list(map(self._execute_alone, members[len(outcomes) :]))
 
     def upgrade_cluster_version(self, index: int, term: int, data: bytes) -> None:
         """Applies a RULES log entry, which upgrades the cluster version for all later entries. Raises ValueError if

@@ -110,6 +110,8 @@ class ClusterVersion(NamedTuple):
     """Whether the cluster records and imports which deletions result from an expiry (`tables/expiries.py`)."""
     explicit_deadlines: bool = False
     """Whether flow writes state which deadlines their writer chose (`tables/explicit_deadlines.py`)."""
+    deletion_runs: bool = False
+    """Whether consecutive small flow deletions are applied as one (`flow_deletion_runs.py`)."""
 
     def supports(self, kind: CommandKind) -> bool:
         return self.number >= COMMAND_MIN_VERSIONS[kind]
@@ -134,7 +136,9 @@ _VERSION_6: Final = _VERSION_5._replace(
     monotonic_tombstones=True,
     flagged_expiries=True,
 )
-_VERSION_7: Final = _VERSION_6._replace(number=7, dated_decisions=True, expiry_notes=True, explicit_deadlines=True)
+_VERSION_7: Final = _VERSION_6._replace(
+    number=7, dated_decisions=True, expiry_notes=True, explicit_deadlines=True, deletion_runs=True
+)
 _ALL_VERSIONS: Final = (
     FIRST_CLUSTER_VERSION,
     _VERSION_2,

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from rocinante import limits
-from rocinante.flows import iter_pairs, unpacked, validate_batch
+from rocinante.flows import FlowFilter, iter_pairs, unpacked, validate_batch
 from rocinante.flows.batch import BatchKind, build_fixed_width_batch, encode_single_batch, split_batch
 from rocinante.flows.field_mask import FIELD_NAMES, parse_fields
 from rocinante.flows.filter import BackendMatch
@@ -18,7 +18,7 @@ from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.command import CommandKind, encode_command, encode_outcome
 from rocinante.state.datacenter_links.commands import encode_incarnation
 from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_flow_update
-from rocinante.tables.flow_commands import encode_deadline_sources, encode_flow_end, encode_put
+from rocinante.tables.flow_commands import encode_deadline_sources, encode_delete, encode_flow_end, encode_put
 from tests.support.native_backends import require_c_extension
 from tests.unit.state.harness import state_digest, upgrade_driver
 from tests.unit.state.link_helpers import Cluster, flow, import_changes, new_cluster, put, put_changes
@@ -184,3 +184,51 @@ def test_corrupt_commands_match_sequential_application(monkeypatch):
     with_runs = apply_corrupt_claims()
     monkeypatch.setattr(applier, "RUN_KINDS", frozenset())
     assert with_runs == apply_corrupt_claims()
+
+
+def run_deletions(seed):
+    """Returns the outcomes, the removed flows and the remaining ones of each entry, and the number of events."""
+    workload = Workload(seed)
+    rng = workload.rng
+    cluster = new_cluster()
+    cluster.do(CommandKind.SESSION_OPEN, session=1)
+    observed, event_count = [], 0
+    for step in range(30):
+        put(cluster, "dc2", *workload.records())
+        if seed % 2:
+            import_changes(cluster, put_changes(*workload.records(), origin="dc1"), origin="dc1")
+        is_end = rng.random() < 0.5
+        commands = []
+        for seq in range(20 * step + 2, 20 * step + 14):
+            keys = [record.key for record in workload.records()]
+            origin = rng.choice(["" if is_end else "dc2"] * 20 + ["", "dc1", "dc2"])
+            body = encode_flow_end(2000, origin, keys) if is_end else encode_delete(origin, keys)
+            body = body[: rng.randrange(len(body))] if rng.random() < 0.05 else body
+            kind = CommandKind.FLOW_END if is_end else CommandKind.FLOW_DELETE
+            session = rng.choice([1] * 20 + [0, UNKNOWN_SESSION])
+            commands.append(encode_command(kind, session, seq - (rng.random() < 0.05), 0, body))
+        applied = cluster.apply_entry(*commands)
+        outcomes, removed, _, _ = observe(applied)
+        observed.append(
+            (outcomes, sorted(removed), sorted(cluster.machine.list_flows(FlowFilter(), 999, b"", 0).flows))
+        )
+        event_count += len(applied.events.flows) if applied.events else 0
+    return observed, event_count
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_deletion_runs_match_sequential_application(seed, monkeypatch):
+    observed, event_count = run_deletions(seed)
+    monkeypatch.setattr(applier, "DELETION_KINDS", frozenset())
+    expected, sequential_event_count = run_deletions(seed)
+    assert observed == expected
+    assert event_count < sequential_event_count
+
+
+def test_deletions_stay_separate_at_previous_cluster_version():
+    cluster = Cluster()
+    upgrade_driver(cluster, 6)
+    put(cluster, "dc2", flow(1), flow(2))
+    bodies = [encode_delete("dc2", [flow(number).key]) for number in (1, 2)]
+    applied = cluster.apply_entry(*[encode_command(CommandKind.FLOW_DELETE, 0, 0, 0, body) for body in bodies])
+    assert len(applied.events.flows) == 2

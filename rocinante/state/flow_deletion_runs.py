@@ -1,0 +1,79 @@
+"""Applies consecutive small deletions of a log entry as one command (cluster version 7 and later).
+
+Load balancers release a few flows per command, and a deletion has a fixed cost of hundreds of flows. A *run* consists
+of FLOW_DELETE or FLOW_END commands that differ only in their keys. Each gets the count that it would get alone. The
+order of free rows, tombstones and events can differ, which is why runs depend on the cluster version."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from rocinante.errors import InvalidArgument
+from rocinante.state.command import CommandKind, LogCommand, encode_outcome
+from rocinante.tables.flow_commands import KEY_LENGTHS, decode_origin
+from rocinante.tables.flow_rows import find_live_rows
+from rocinante.tables.flows import FlowTables
+
+_ORIGIN_OFFSETS: Final = {int(CommandKind.FLOW_DELETE): 0, int(CommandKind.FLOW_END): 8}
+DELETION_KINDS: Final = frozenset(_ORIGIN_OFFSETS)
+_RUN_KEYS_MAX: Final = 8192
+_COUNT_BYTES: Final = 4
+_encode_count: Final = lru_cache(_RUN_KEYS_MAX)(encode_outcome)
+
+
+class FlowDeletionRun(NamedTuple):
+    """The evaluated commands of a run. It is valid until the tables change."""
+
+    outcomes: list[bytes]
+    """The encoded outcome of each command."""
+    prefix: bytes
+    """The common start of their bodies."""
+    key_lists: list[bytes]
+    """The length-prefixed keys of each command."""
+
+    def merge_bodies(self, command_count: int) -> bytes:
+        """Returns the body of one command that has the effect of the first `command_count`."""
+        keys = b"".join(self.key_lists[:command_count])
+        return self.prefix + (len(keys) // (1 + keys[0])).to_bytes(_COUNT_BYTES) + keys
+
+
+def evaluate_deletions(tables: FlowTables, commands: list[LogCommand], first: int) -> FlowDeletionRun | None:
+    """Evaluates the run that starts at `first`. Returns None unless it has at least two commands."""
+    kind, _, _, _, body = commands[first]
+    try:
+        origin, prefix_bytes = decode_origin(body, _ORIGIN_OFFSETS[kind])
+    except InvalidArgument:
+        return None
+    # The other forms count records instead of flows, or can fail.
+    if bool(origin) != (kind == CommandKind.FLOW_DELETE) or origin in tables.links.imports:
+        return None
+    start = prefix_bytes + _COUNT_BYTES
+    if len(body) <= start or (key_bytes := body[start]) not in KEY_LENGTHS:
+        return None
+    prefix = bytes(body[:prefix_bytes])
+    length, stride = bytes((key_bytes,)), 1 + key_bytes
+    key_lists, offsets = [], []
+    total = 0
+    for position in range(first, len(commands)):
+        other_kind, _, _, _, view = commands[position]
+        count, excess = divmod(len(view) - start, stride)
+        if other_kind != kind or excess or not 0 < count <= _RUN_KEYS_MAX - total:
+            break
+        other = view.tobytes()
+        if other[:start] != prefix + count.to_bytes(_COUNT_BYTES) or other[start::stride] != length * count:
+            break
+        key_lists.append(other[start:])
+        offsets.append(total)
+        total += count
+    if len(key_lists) <= 1:
+        return None
+    keys = np.frombuffer(b"".join(key_lists), [("length", "u1"), ("key", f"V{key_bytes}")])["key"].copy()
+    is_deleted = np.zeros(total, np.int64)
+    for table in tables.select_tables(origin):
+        positions, rows = find_live_rows(table.stores.get(key_bytes), keys)
+        is_deleted[positions[np.unique(rows, return_index=True)[1]]] = 1  # a repeated key counts at its first position
+    counts = np.add.reduceat(is_deleted, offsets).tolist()
+    return FlowDeletionRun(list(map(_encode_count, counts)), prefix, key_lists)
