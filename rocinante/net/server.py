@@ -17,7 +17,14 @@ from rocinante.net import constants
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallCanceled, CallStarted, ConnectionDraining, ConnectionEvent, MessageReceived
 from rocinante.net.http2 import FatalConnectionError
-from rocinante.net.http2_extension_frames import FRAME_TYPE, LARGE_MESSAGE_BYTES_MAX, Http2FrameSplitter, decode_frame
+from rocinante.net.http2_extension_frames import (
+    FRAME_TYPE,
+    LARGE_MESSAGE_BYTES_MAX,
+    MESSAGE_BYTES_MAX,
+    Http2FrameSplitter,
+    decode_frame,
+    encode_frame,
+)
 from rocinante.net.keepalive import KeepaliveOptions, next_check_time
 from rocinante.net.listen import SocketAcceptor, attach_protocol, create_listening_socket
 from rocinante.net.protocol_detect import AcceptPolicy, ProtocolDetector
@@ -112,6 +119,18 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
         if call.requests is None or not call.requests.has_direct_frames:
             raise FatalConnectionError(f"received a direct frame for {call.path}, which does not allow them")
         call.requests.deliver_direct(message)
+
+    def try_send_direct_frame(self, stream: int, message: bytes) -> bool:
+        """Writes a small message as a direct frame, unless it could overtake other data. Returns whether it did."""
+        if self.is_write_paused or self._is_flush_scheduled or self.connection.backlog_bytes:
+            return False
+        if len(message) > MESSAGE_BYTES_MAX or stream not in self.calls or self._closed_at_s is not None:
+            return False
+        if self.transport is None or self.transport.is_closing():
+            return False
+        self.transport.write(encode_frame(stream, message))
+        self.connection.record_direct_frame_sent()
+        return True
 
     def _receive_http2(self, data: bytes | memoryview) -> None:
         super().handle_data(data)

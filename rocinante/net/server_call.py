@@ -23,19 +23,19 @@ OutgoingMetadata = Iterable[tuple[str, str | bytes]]
 class RequestStream(ReceivedMessageQueue):
     """An async iterator over a call's request messages. Consuming a message grants the client flow-control credit."""
 
-    __slots__ = ("_call", "has_direct_frames")
+    __slots__ = ("call", "has_direct_frames")
 
     def __init__(self, call: IncomingCall) -> None:
         super().__init__(call.protocol.release_window)
-        self._call = call
+        self.call = call
         self.has_direct_frames = False
 
     def allow_direct_frames(self) -> None:
         """Allows the client to send small messages in extension frames that bypass the HTTP/2 library
         (`http2_extension_frames.py`), if it supports them. Call this only within `for_each`."""
-        if self._call.protocol.frame_splitter is not None:
+        if self.call.protocol.frame_splitter is not None:
             self.has_direct_frames = True
-            self._call.send_initial_metadata(
+            self.call.send_initial_metadata(
                 (http2_extension_frames.ALLOWED_METADATA, http2_extension_frames.LARGE_FRAMES_METADATA)
             )
 
@@ -160,6 +160,10 @@ class IncomingCall:
         else:
             protocol.flush_soon()
         return True
+
+    def try_write_direct(self, message: bytes) -> bool:
+        """Sends a message like `try_write`, as a direct frame if possible. The client must have asked for them."""
+        return self.protocol.try_send_direct_frame(self.stream, message) or self.try_write(message)
 
     def respond(self, message: bytes, metadata: OutgoingMetadata = ()) -> None:
         """Sends a single response message and the status OK."""

@@ -77,6 +77,10 @@ class ServerConnection(GrpcConnection):
     def send(self, stream: int, message: bytes) -> None:
         self._send_data(stream, *frame_message(message))
 
+    def record_direct_frame_sent(self) -> None:
+        self._has_sent = True
+        self._keepalive.record_data_sent()
+
     def start_message(self, stream: int, size: int) -> None:
         """Starts a message of `size` bytes, whose content follows with `send_chunk`."""
         self._send_data(stream, encode_length_prefix(size))

@@ -173,7 +173,8 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
     def release_window(self, event: MessageReceived) -> None:
         """Grants the sender flow-control credit after a message was processed."""
         self.connection.release_window(event.stream, event.held_bytes)
-        self.flush_soon()
+        if self.connection.needs_flush:
+            self.flush_soon()
 
     # --- shutdown
 

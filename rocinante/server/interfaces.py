@@ -26,7 +26,7 @@ from rocinante.formats.health import HealthLevel, HealthSummary, MetricSeries, T
 from rocinante.formats.health import Incident as Incident
 from rocinante.identity import format_endpoint, normalize_address, server_id
 from rocinante.pb.v1.cluster_pb2 import TellAgentRequest
-from rocinante.state.command import CommandKind
+from rocinante.state.command import CommandKind, SessionCommand
 from rocinante.state.events import AppliedEvents
 from rocinante.state.flow_lifetimes import UpdateLifetimes
 from rocinante.state.machine import StateMachine
@@ -465,6 +465,12 @@ class NodeInterface(Protocol):
         Raises immediately, or fails the future, with Unavailable (not ready, or no leader in time: definitely not
         executed), ResourceExhausted (the ingress buffer is full), OutcomeUnknown (timed out, but may still be
         executed), or the state machine's error."""
+
+    def propose_flow_writes(self, commands: Sequence[SessionCommand], *, timeout_s: float) -> Future[ProposalOutcome]:
+        """Proposes small flow updates and deletions of any client sessions, in one log entry and in order. The result
+        of the outcome is a list with the `CommandResult` of each.
+
+        Raises a RocinanteError, and proposes nothing, if `propose` might reject one of them."""
 
     def propose_batch(
         self, kind: CommandKind, requests: Sequence[bytes], *, timeout_s: float | None = None

@@ -37,6 +37,7 @@ from rocinante.state.events import AppliedEvents
 
 _HEADER: Final = struct.Struct(">BQQQ")
 _LENGTH: Final = struct.Struct(">I")
+_FRAME_HEADER: Final = struct.Struct(">IBQQQ")
 _AUTH_REVISION_LAYOUT: Final = struct.Struct(">QB")
 HEADER_BYTES: Final = _HEADER.size
 FRAME_OVERHEAD_BYTES: Final = _LENGTH.size + HEADER_BYTES
@@ -177,6 +178,10 @@ class LogCommand(NamedTuple):
     megabytes."""
 
 
+SessionCommand = tuple[int, int, int, int, bytes]
+"""A command to propose, with the fields of `LogCommand`."""
+
+
 class CommandError(ValueError):
     """Raised when bytes cannot be decoded as a command."""
 
@@ -188,6 +193,13 @@ def encode_command(kind: CommandKind, session: int, seq: int, ack: int, body: by
 def encode_framed_command(kind: CommandKind, session: int, seq: int, ack: int, body: bytes | memoryview) -> bytes:
     """Encodes a command with its length prefix. The data of a log entry is a sequence of such frames."""
     return b"".join((_LENGTH.pack(HEADER_BYTES + len(body)), _HEADER.pack(kind, session, seq, ack), body))
+
+
+def encode_framed_commands(commands: Iterable[SessionCommand]) -> list[bytes]:
+    pack = _FRAME_HEADER.pack
+    return [
+        pack(HEADER_BYTES + len(body), kind, session, seq, ack) + body for kind, session, seq, ack, body in commands
+    ]
 
 
 def strip_length_prefix(frame: bytes) -> memoryview:
@@ -287,6 +299,7 @@ _MESSAGE_TAGS: Final[dict[type[Message], bytes]] = {
     rpc_pb2.CompactionResponse: b"\x05",
     flow_pb2.UpdateFlowsResponse: b"\x06",
 }
+UPDATE_OUTCOME_TAG: Final = _MESSAGE_TAGS[flow_pb2.UpdateFlowsResponse][0]
 _MESSAGES_BY_TAG: Final = {tag[0]: message for message, tag in _MESSAGE_TAGS.items()}
 _ERROR_TAGS: Final[dict[type[RocinanteError], int]] = {
     errors.InvalidArgument: 64,

@@ -75,6 +75,11 @@ def decode_prefixed_bytes(body: bytes | memoryview, offset: int) -> tuple[bytes,
 def decode_delete(body: bytes) -> tuple[str, list[bytes]]:
     """Decodes a FLOW_DELETE body into (origin, keys). An empty origin means all origins."""
     origin, offset = decode_origin(body, 0)
+    return origin, decode_keys(body, offset)
+
+
+def decode_keys(body: bytes, offset: int = 0) -> list[bytes]:
+    """Decodes the result of `encode_keys`, which extends from `offset` to the end."""
     if len(body) < offset + _COUNT.size:
         raise InvalidArgument("count", "is truncated")
     (count,) = _COUNT.unpack_from(body, offset)
@@ -90,7 +95,7 @@ def decode_delete(body: bytes) -> tuple[str, list[bytes]]:
         offset = end
     if offset != len(body):
         raise InvalidArgument("keys", f"{len(body)} bytes; {offset} are expected")
-    return origin, keys
+    return keys
 
 
 def decode_put(body: bytes | memoryview) -> tuple[str, memoryview]:
@@ -160,13 +165,23 @@ def encode_put(origin: str, batch: bytes | memoryview) -> bytes:
 
 def encode_delete(origin: str, keys: Iterable[bytes]) -> bytes:
     """Encodes the body of a FLOW_DELETE command. An empty origin deletes the keys from all origins."""
+    return encode_origin(origin) + encode_keys(keys)
+
+
+def encode_keys(keys: Iterable[bytes]) -> bytes:
+    """Encodes flow keys as `u32 count | (u8 length | key)…`."""
     key_list = list(keys)
-    return encode_origin(origin) + _COUNT.pack(len(key_list)) + b"".join([bytes((len(key),)) + key for key in key_list])
+    return _COUNT.pack(len(key_list)) + b"".join([bytes((len(key),)) + key for key in key_list])
 
 
 def encode_flow_end(now_ms: int, origin: str, keys: Iterable[bytes]) -> bytes:
     """Encodes the body of a FLOW_END command."""
-    return _NOW.pack(now_ms) + encode_delete(origin, keys)
+    return encode_flow_end_prefix(now_ms, origin) + encode_keys(keys)
+
+
+def encode_flow_end_prefix(now_ms: int, origin: str) -> bytes:
+    """Encodes the body of a FLOW_END command up to its keys."""
+    return _NOW.pack(now_ms) + encode_origin(origin)
 
 
 def encode_row_range(rows: RowRange) -> bytes:

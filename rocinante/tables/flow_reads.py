@@ -16,7 +16,7 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowFilter
 from rocinante.flows.batch import SLOT_BYTES
-from rocinante.flows.key import alternate_key, unmap_key
+from rocinante.flows.key import KEY_V6_BYTES, alternate_key, unmap_key
 from rocinante.tables import constants
 from rocinante.tables.aggregation import (
     ORDERS,
@@ -107,6 +107,10 @@ class FlowReadMixin:
             ):
                 entries[position] = entry
         return entries
+
+    def has_ipv6_flows(self) -> bool:
+        """Returns whether any flow has an IPv6 key, which may be IPv4-mapped. Takes no lock."""
+        return any(store.key_bytes == KEY_V6_BYTES for store in self._tables.get_stores())
 
     def resolve_stored_flow_keys(self, keys: Iterable[bytes], origin: str = "") -> list[bytes]:
         """Returns the keys needed to delete these flows, including the IPv4-mapped key of any flow that was stored

@@ -159,8 +159,8 @@ LINK_DECISIONS: Final = (
     rule_mutant(
         "G1",
         "small updates bypass the gate",
-        ("server/api/grpc/flow_fast_path.py", "if options.awaits_links:", "if False:"),
-        test="tests/integration/grpc/test_flow_fast_path.py::test_gate_rejects_small_update_that_awaits_links",
+        ("server/api/grpc/flow_writes/commands.py", "if parsed.awaits_links:", "if False:"),
+        test="tests/integration/grpc/test_flow_stream.py::test_gate_rejects_only_requests_that_await_links",
     ),
     rule_mutant(
         "G1",

@@ -210,6 +210,24 @@ class LocalNode:
             self._condition.notify_all()
         return future
 
+    def propose_flow_writes(self, commands, *, timeout_s):
+        combined: Future[ProposalOutcome] = Future()
+        with self._condition:
+            if len(self._proposals) + len(commands) > self.ingress_max:
+                raise ResourceExhausted(f"the ingress buffer is full ({self.ingress_max} proposals)")
+            proposed = [
+                self.propose(kind, body, session=SessionRequestId(*request_id), timeout_s=timeout_s)
+                for kind, *request_id, body in commands
+            ]
+
+        def on_done(_last):
+            index = max(0 if future.exception() else future.result().index for future in proposed)
+            results = [future.exception() or future.result().result for future in proposed]
+            combined.set_result(ProposalOutcome(index, 1, results))
+
+        proposed[-1].add_done_callback(on_done)
+        return combined
+
     def propose_batch(
         self, kind: CommandKind, requests: Sequence[bytes], *, timeout_s: float | None = None
     ) -> Future[ProposalOutcome]:

@@ -56,7 +56,7 @@ from rocinante.server.node.status import (
     state_machine_metrics,
     storage_metrics,
 )
-from rocinante.state.command import CommandKind
+from rocinante.state.command import CommandKind, SessionCommand
 from rocinante.state.flow_lifetimes import UpdateLifetimes
 from rocinante.state.machine import StateMachine
 from rocinante.state.time_correction import TimeCorrection
@@ -214,6 +214,9 @@ class Node:
         self, kind: CommandKind, body: bytes, *, session: SessionRequestId | None = None, timeout_s: float | None = None
     ) -> Future[ProposalOutcome]:
         return self._track_latency(self.replica.proposer.propose(kind, (body,), session, timeout_s))
+
+    def propose_flow_writes(self, commands: Sequence[SessionCommand], *, timeout_s: float) -> Future[ProposalOutcome]:
+        return self._track_latency(self.replica.proposer.propose_flow_writes(commands, timeout_s))
 
     def propose_batch(
         self, kind: CommandKind, requests: Sequence[bytes], *, timeout_s: float | None = None

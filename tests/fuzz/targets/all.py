@@ -8,6 +8,7 @@ from tests.fuzz.targets import (
     FuzzTarget,
     agents,
     config,
+    flow_requests,
     flows,
     haproxy,
     ipvs,
@@ -21,6 +22,6 @@ from tests.fuzz.targets import (
 
 TARGETS: Final[dict[str, FuzzTarget]] = {
     target.name: target
-    for module in (peers, storage, flows, native, config, rest, agents, haproxy, ipvs, texts, wire)
+    for module in (peers, storage, flows, flow_requests, native, config, rest, agents, haproxy, ipvs, texts, wire)
     for target in module.TARGETS
 }

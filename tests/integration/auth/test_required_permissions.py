@@ -63,7 +63,7 @@ METHODS: Final = (
     (WRITES_KEYS, "v3lockpb.Lock", "Lock Unlock"),
     (WRITES_KEYS, "v3electionpb.Election", "Campaign Proclaim Resign"),
     (READS_KEYS, "v3electionpb.Election", "Leader Observe"),
-    (WRITES_FLOWS, "rocinante.v1.Flow", "Put Update Delete"),
+    (WRITES_FLOWS, "rocinante.v1.Flow", "Put Update Write Delete"),
     (READS_FLOWS, "rocinante.v1.Flow", "Get"),
     (READS_ALL_FLOWS, "rocinante.v1.Flow", "List Count Rank Watch"),
     (AUTHENTICATED, "rocinante.v1.Flow", "WaitApplied"),

@@ -71,6 +71,8 @@ class RpcMethod(NamedTuple):
     `asyncio.timeout`. Meant for very frequent methods that normally wait only for the node."""
     fast_path: Callable[[IncomingCall, bytes], bool] | None = None
     """Optional hook that sees each request before `handler` does. It returns True if it has taken over the call."""
+    takes_raw_stream: bool = False
+    """Whether the handler takes the serialized messages of a request stream, and sends the initial metadata itself."""
     translate_error: Callable[[Metadata, RocinanteError], RocinanteError] = lambda _metadata, error: error
     """Converts an error to the one that the client should receive, based on the call's metadata."""
 
@@ -311,6 +313,8 @@ class GrpcSharedResources:
         self._workers = EagerExecutor(max_workers=constants.GRPC_WORKERS_MAX, thread_name_prefix="grpc-worker")
         self.readers = EagerExecutor(max_workers=constants.GRPC_READERS_MAX, thread_name_prefix="grpc-reader")
         self._slow_worker = EagerExecutor(max_workers=1, thread_name_prefix="grpc-slow")
+        self.dispatch_unary: Callable[[TransportCall, bytes], Awaitable[None]]
+        """Runs the handler of a unary call that has been admitted. Set by the router."""
         self.streams = StreamRegistry()
         self.leader_loss = LeaderLossMonitor(leader.has_leader, self.now_s)
 

@@ -93,3 +93,17 @@ advanced. It is also the shortest interval between heartbeats."""
 LOG_LINES_DEFAULT: Final = 20
 ETCD_SNAPSHOTS_MAX: Final = 2
 """Maximum number of concurrent etcd snapshot downloads. Each one pins the key versions that existed when it started."""
+FLOW_ROUNDS_IN_FLIGHT: Final = 1
+"""Number of uncommitted rounds of flow writes (`flow_writes/rounds.py`) at which further requests wait."""
+FLOW_ROUND_WAIT_S_MAX: Final = 0.05
+"""Time after which a round starts anyway, so that its requests can time out while the cluster has no leader."""
+FLOW_ROUND_TIMEOUT_S_MIN: Final = 0.1
+"""A request with less time left runs alone, because a round ends at the earliest deadline of its requests."""
+FLOW_ROUND_BYTES: Final = 768 * KIB
+"""Size at which a round takes no further source."""
+FLOW_ROUND_REQUEST_OVERHEAD_BYTES: Final = 256
+"""Added to the size of each request, which limits a round to about 2,500 requests."""
+FLOW_ROUND_SOURCE_BYTES: Final = 16 * KIB
+"""Size at which a round takes no further request from one source."""
+FLOW_ROUND_PASSES: Final = 8
+"""Limits how often the requests of one source may change their lane within a round. Each change costs a table write."""

@@ -18,7 +18,8 @@ from rocinante.formats import flow_messages, flow_objects, protobuf_wire
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, GrpcSharedResources, RpcMethod
-from rocinante.server.api.grpc.flow_fast_path import PutFastPath, UpdateFastPath
+from rocinante.server.api.grpc.flow_put import PutFastPath
+from rocinante.server.api.grpc.flow_writes.rounds import FlowWriteScheduler
 from rocinante.server.api.grpc.request import make_entry_count_check
 from rocinante.server.api.grpc.watch.flows import FlowView
 from rocinante.server.api.grpc.watch.stream import WatchOptions, WatchPool
@@ -44,6 +45,7 @@ class FlowService(GrpcService):
     def __init__(self, shared: GrpcSharedResources) -> None:
         super().__init__(shared)
         self._status = shared.leader.status
+        self._writes = FlowWriteScheduler(shared)
         self._watches = WatchPool[AppliedEvents](shared)
         self._uncommitted_watches = WatchPool[AppliedEvents](shared)
 
@@ -66,12 +68,19 @@ class FlowService(GrpcService):
                 self.update_flows,
                 has_leading_bytes=True,
                 check_oversized=check_update_count,
-                fast_path=UpdateFastPath(self._shared).try_accept,
+                fast_path=self._writes.try_accept_call,
                 runs_without_task=True,
             ),
+            "Write": RpcMethod(WRITE_FLOWS, self._writes.serve_stream, takes_raw_stream=True),
             "Get": RpcMethod(READ_FLOWS, self.get_flows, check_oversized=check_key_count),
             "List": RpcMethod(READ_FLOWS, self.list_flows),
-            "Delete": RpcMethod(WRITE_FLOWS, self.delete_flows, check_oversized=check_key_count),
+            "Delete": RpcMethod(
+                WRITE_FLOWS,
+                self.delete_flows,
+                check_oversized=check_key_count,
+                fast_path=self._writes.try_accept_call,
+                runs_without_task=True,
+            ),
             "Count": RpcMethod(READ_FLOWS, self.count_flows),
             "Rank": RpcMethod(READ_FLOWS, self.rank_flows),
             "WaitApplied": RpcMethod(ANY_PERMISSION, self.wait_applied),

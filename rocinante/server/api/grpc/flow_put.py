@@ -1,5 +1,4 @@
-"""The fast path for `Flow.Put` and `Flow.Update` calls with a small encoded batch, as load balancers and gateways send
-them.
+"""The fast path for `Flow.Put` calls with a small encoded batch, as gateways send them.
 
 Such a call needs no coroutine, because it waits only for its command. The fields that follow the batch are the same in
 all requests of a writer, and are parsed once. Each call keeps its own command and client session, so retries and quotas
@@ -9,24 +8,23 @@ A call that is invalid, forbidden or audited is left to `GrpcRouter` before anyt
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import lru_cache, partial
 from time import perf_counter
-from typing import ClassVar, Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
 from rocinante import native
-from rocinante.errors import FailedPrecondition, RocinanteError
+from rocinante.errors import RocinanteError
 from rocinante.flows.matching import zones_in_batch
 from rocinante.identity import is_valid_name
 from rocinante.net.server_call import IncomingCall
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcSharedResources, session_from_metadata
 from rocinante.server.api.grpc.request import find_leading_field
-from rocinante.server.api.handlers import flow_updates, flows
+from rocinante.server.api.handlers import flows
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.state.command import CommandKind
 from rocinante.tables.flow_commands import encode_origin
@@ -34,40 +32,36 @@ from rocinante.tables.flow_commands import encode_origin
 _OPTIONS_BYTES_MAX: Final = 512
 """Maximum size of the fields that follow the batch. With `_CACHED_OPTIONS_MAX`, it bounds the memory of the cache."""
 _CACHED_OPTIONS_MAX: Final = 1024
-_Options = TypeVar("_Options")
 
 
 def _ignore_cancellation() -> None:
     """Serves as a no-op `on_disconnect` callback. The transport clears that attribute when the client cancels."""
 
 
-class _FlowWriteFastPath(ABC, Generic[_Options]):
-    """Serves the small calls of one method. Used on the event loop only."""
+class _PutOptions(NamedTuple):
+    encoded_origin: bytes
+    is_early: bool
+    reader: str
 
-    method: ClassVar[str]
-    kind: ClassVar[CommandKind]
 
-    def __init__(self, shared: GrpcSharedResources) -> None:
+class PutFastPath:
+    """Serves the small calls of `Flow.Put`. Used on the event loop only."""
+
+    def __init__(self, shared: GrpcSharedResources, publish_before_commit: Callable[[str, bytes], None]) -> None:
+        """`publish_before_commit` takes the `reader` of an `early` request and the body of its command."""
         self._shared = shared
         self._node = shared.node
-        self._stats = shared.metrics.for_method(self.method)
+        self._publish_before_commit = publish_before_commit
+        self._stats = shared.metrics.for_method("/rocinante.v1.Flow/Put")
         self._get_options = lru_cache(_CACHED_OPTIONS_MAX)(self._parse_options)
 
-    @abstractmethod
-    def _parse_options(self, fields: bytes) -> _Options | None:
+    def _parse_options(self, fields: bytes) -> _PutOptions | None:
         """Parses the fields that follow the batch. Returns None if the call does not qualify."""
-
-    @abstractmethod
-    def _build_command(self, options: _Options, batch: bytes) -> bytes:
-        """Returns the body of the command for a valid batch."""
-
-    @abstractmethod
-    def _encode_response(self, outcome: ProposalOutcome, leader: int) -> bytes: ...
-
-    def _encode_origin(self, request: pb.PutFlowsRequest | pb.UpdateFlowsRequest) -> bytes:
-        """Returns the encoded origin of a request, or b"" if it is invalid or the request has further flows."""
+        request = pb.PutFlowsRequest.FromString(fields)
         origin = request.origin or self._shared.leader.status().datacenter
-        return encode_origin(origin) if is_valid_name(origin) and not (request.batch or request.flows) else b""
+        if request.batch or request.flows or not is_valid_name(origin):
+            return None
+        return _PutOptions(encode_origin(origin), request.early, request.reader)
 
     def try_accept(self, call: IncomingCall, raw: bytes) -> bool:
         """Takes over a call if it qualifies. Returns whether it did."""
@@ -90,9 +84,11 @@ class _FlowWriteFastPath(ABC, Generic[_Options]):
         self._stats.started += 1
         call.on_disconnect = _ignore_cancellation
         try:
-            body = self._build_command(options, batch)
+            body = flows.encode_put_body(self._node, options.encoded_origin, batch)
+            if options.is_early:
+                self._publish_before_commit(options.reader, body)
             timeout_s = shared.timeout_s(call, uses_client_deadline=True)
-            future = self._node.propose(self.kind, body, session=session, timeout_s=timeout_s)
+            future = self._node.propose(CommandKind.FLOW_PUT, body, session=session, timeout_s=timeout_s)
         except Exception as error:  # noqa: BLE001  (the top of a request)
             future = Future()
             future.set_exception(error)
@@ -105,70 +101,11 @@ class _FlowWriteFastPath(ABC, Generic[_Options]):
             call.on_disconnect = None
             leader = self._shared.leader
             try:
-                call.respond(self._encode_response(future.result(), leader.status().leader), leader.leader_metadata())
+                outcome = future.result()
+                records = flows.affected_count(outcome)
+                response = pb.PutFlowsResponse(records=records, index=outcome.index, leader=leader.status().leader)
+                call.respond(response.SerializeToString(), leader.leader_metadata())
                 code = "OK"
             except Exception as error:  # noqa: BLE001  (the top of a request)
                 code = self._shared.fail_call(call, error)
         self._stats.record_completion(code, perf_counter() - started_s)
-
-
-class _PutOptions(NamedTuple):
-    encoded_origin: bytes
-    is_early: bool
-    reader: str
-
-
-class PutFastPath(_FlowWriteFastPath[_PutOptions]):
-    method = "/rocinante.v1.Flow/Put"
-    kind = CommandKind.FLOW_PUT
-
-    def __init__(self, shared: GrpcSharedResources, publish_before_commit: Callable[[str, bytes], None]) -> None:
-        """`publish_before_commit` takes the `reader` of an `early` request and the body of its command."""
-        super().__init__(shared)
-        self._publish_before_commit = publish_before_commit
-
-    def _parse_options(self, fields: bytes) -> _PutOptions | None:
-        request = pb.PutFlowsRequest.FromString(fields)
-        origin = self._encode_origin(request)
-        return _PutOptions(origin, request.early, request.reader) if origin else None
-
-    def _build_command(self, options: _PutOptions, batch: bytes) -> bytes:
-        body = flows.encode_put_body(self._node, options.encoded_origin, batch)
-        if options.is_early:
-            self._publish_before_commit(options.reader, body)
-        return body
-
-    def _encode_response(self, outcome: ProposalOutcome, leader: int) -> bytes:
-        records = flows.affected_count(outcome)
-        return pb.PutFlowsResponse(records=records, index=outcome.index, leader=leader).SerializeToString()
-
-
-class _UpdateOptions(NamedTuple):
-    encoded_origin: bytes
-    encoder: flow_updates.UpdateEncoder
-    awaits_links: bool
-
-
-class UpdateFastPath(_FlowWriteFastPath[_UpdateOptions]):
-    method = "/rocinante.v1.Flow/Update"
-    kind = CommandKind.FLOW_UPDATE
-
-    def _parse_options(self, fields: bytes) -> _UpdateOptions | None:
-        if not self._node.state.cluster_version.supports(CommandKind.FLOW_UPDATE):
-            # Unlike None, an exception is not cached. The general handler waits for the upgrade.
-            raise FailedPrecondition("the cluster does not support flow updates yet")
-        request = pb.UpdateFlowsRequest.FromString(fields)
-        origin = self._encode_origin(request)
-        encoder = flow_updates.UpdateEncoder(flow_updates.UpdateFlowsRequestOptions.from_message(request))
-        return _UpdateOptions(origin, encoder, request.await_links) if origin and not request.decisions else None
-
-    def _build_command(self, options: _UpdateOptions, batch: bytes) -> bytes:
-        if options.awaits_links:
-            self._node.links.check_caught_up()
-        return options.encoder.encode(self._node, options.encoded_origin, batch)
-
-    def _encode_response(self, outcome: ProposalOutcome, leader: int) -> bytes:
-        response = flow_updates.get_response(outcome)
-        response.leader = leader
-        response.history = self._node.state.history_token(outcome.index)
-        return response.SerializeToString()

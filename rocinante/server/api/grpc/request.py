@@ -33,13 +33,13 @@ def make_entry_count_check(entries_max: int, field_name: str) -> SizeCheck:
     rejects a request with more than `entries_max` entries."""
 
     def check_entry_count(raw: bytes) -> None:
-        if _exceeds_field_count(raw, entries_max + _OTHER_FIELDS_MAX):
+        if exceeds_field_count(raw, entries_max + _OTHER_FIELDS_MAX):
             raise InvalidArgument(field_name, f"must have at most {entries_max} entries")
 
     return check_entry_count
 
 
-def _exceeds_field_count(raw: bytes, fields_max: int) -> bool:
+def exceeds_field_count(raw: bytes, fields_max: int) -> bool:
     """Returns whether a serialized message has more than `fields_max` top-level fields. Malformed messages are left to
     the parser."""
     offset = 0

@@ -94,6 +94,7 @@ class GrpcRouter:
         self.is_serving = False
         self.not_ready_reason = "starting"
         """The reason that clients are given while `is_serving` is false."""
+        shared.dispatch_unary = lambda call, request: self.dispatch(self.routes[call.path], call, request)
         for path, handler in peer_handlers.items():
             self.routes[path] = MethodRoute(RpcMethod(PEER, _adapt_peer_handler(handler)), MethodMetrics(path))
 
@@ -241,9 +242,9 @@ class GrpcRouter:
     async def _dispatch_stream(self, route: MethodRoute, call: TransportCall, payload: Any) -> Message | bytes | None:
         """Runs the handler of a streaming call, which is aborted when the node stops being ready or the caller loses
         its permission."""
-        if route.is_server_streaming:
+        if route.is_server_streaming and not route.method.takes_raw_stream:
             call.send_initial_metadata()
-        if route.request_type is None:
+        if route.request_type is None or route.method.takes_raw_stream:
             work = route.method.handler(GrpcContext(self._shared, call), payload)
         elif route.is_client_streaming:
             work = route.method.handler(GrpcContext(self._shared, call), route.parse_requests(payload))

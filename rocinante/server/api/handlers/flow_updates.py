@@ -12,10 +12,18 @@ from rocinante.flows import FlowError, FlowRecord, iter_pairs, validate_batch
 from rocinante.flows.batch import Buffer, peek_header
 from rocinante.flows.field_mask import FieldMask, parse_fields
 from rocinante.flows.filter import BackendMatch
+from rocinante.flows.timeouts import fill_update_times
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.handlers.context import RequestContext, require_cluster_version
 from rocinante.server.api.handlers.flow_decisions import date_decisions
-from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX, encode_put_body, is_cheap_to_validate, validate_write
+from rocinante.server.api.handlers.flows import (
+    INLINE_BYTES_MAX,
+    REUSED_SEQ_ERROR,
+    encode_put_body,
+    encode_put_prefix,
+    is_cheap_to_validate,
+    validate_write,
+)
 from rocinante.server.interfaces import NodeInterface, ProposalOutcome
 from rocinante.state.command import CommandKind
 from rocinante.state.flow_decisions import DecisionTimes
@@ -74,10 +82,21 @@ class UpdateEncoder:
             if not self._writes_deadlines or lifetimes.lacks_deadline.any():
                 update = update._replace(lifetimes=lifetimes)
         rules = self._rules if update is self._update else encode_update_rules(update)
+        return b"".join((self._encode_times(node), rules, put_body))
+
+    def bind(self, node: NodeInterface, encoded_origin: bytes) -> Callable[[bytes], bytes]:
+        """Returns a faster form of `encode`, for the fixed-kind batches of many requests that are proposed now."""
+        if not self._ttl_ms:
+            return partial(self.encode, node, encoded_origin)
+        prefix = self._encode_times(node) + self._rules + encode_put_prefix(node, encoded_origin)
+        # With a TTL, the records need no deadline from the configured timeouts.
+        updated_ms = node.now_ms() + node.state.links.max_skew_ms
+        return lambda batch: prefix + fill_update_times(batch, updated_ms)
+
+    def _encode_times(self, node: NodeInterface) -> bytes:
         now_ms = node.now_ms()
         links = node.state.links
-        times = UPDATE_TIMES.pack(self._ttl_ms and now_ms + self._ttl_ms, now_ms, links.hold_ms, links.started_ms)
-        return b"".join((times, rules, put_body))
+        return UPDATE_TIMES.pack(self._ttl_ms and now_ms + self._ttl_ms, now_ms, links.hold_ms, links.started_ms)
 
 
 _get_encoder: Final = lru_cache(maxsize=256)(UpdateEncoder)
@@ -108,7 +127,7 @@ async def update(
 def get_response(outcome: ProposalOutcome) -> pb.UpdateFlowsResponse:
     """Returns the response in the outcome of a FLOW_UPDATE command. Raises InvalidArgument."""
     if not isinstance(response := outcome.result, pb.UpdateFlowsResponse):
-        raise InvalidArgument("rocinante-seq", "was already used for a different type of request")
+        raise InvalidArgument(*REUSED_SEQ_ERROR)
     response.index = outcome.index
     return response
 

@@ -40,7 +40,8 @@ from rocinante.tables.flow_commands import (
     encode_deadline_sources,
     encode_delete,
     encode_end_where,
-    encode_flow_end,
+    encode_flow_end_prefix,
+    encode_keys,
     encode_origin,
 )
 from rocinante.tables.flow_rows import StoredFlow
@@ -60,6 +61,7 @@ _INLINE_PACKED_RECORDS_MAX: Final = 32_768
 without conversion (0.7 ms)."""
 INLINE_FLOWS_MAX: Final = 64
 """Up to this many flows are looked up and returned inline. More go through `RequestContext.offload`."""
+REUSED_SEQ_ERROR: Final = ("rocinante-seq", "was already used for a different type of request")
 _PAGES_MAX: Final = 256
 """Maximum number of short state machine pages that are combined into one response. If a filter matches few flows, the
 response then ends with a cursor."""
@@ -118,10 +120,15 @@ def build_put_body(
 
 def encode_put_body(node: NodeInterface, encoded_origin: bytes, valid_batch: Buffer, *, has_ttl: bool = False) -> bytes:
     """Returns a FLOW_PUT body, with the missing times filled in. `has_ttl` makes all deadlines explicit."""
+    return encode_put_prefix(node, encoded_origin, None if has_ttl else valid_batch) + node.prepare_flows(valid_batch)
+
+
+def encode_put_prefix(node: NodeInterface, encoded_origin: bytes, valid_batch: Buffer | None = None) -> bytes:
+    """Returns a FLOW_PUT body up to its batch. Without `valid_batch`, all deadlines count as explicit."""
     sources = b""
     if node.state.cluster_version.explicit_deadlines:
-        sources = ALL_EXPLICIT if has_ttl else read_deadline_sources(valid_batch)
-    return b"".join((encode_deadline_sources(sources), encoded_origin, node.prepare_flows(valid_batch)))
+        sources = ALL_EXPLICIT if valid_batch is None else read_deadline_sources(valid_batch)
+    return encode_deadline_sources(sources) + encoded_origin
 
 
 def validate_write(
@@ -165,7 +172,7 @@ def is_cheap_to_validate(batch: Buffer) -> bool:
 def affected_count(outcome: ProposalOutcome) -> int:
     """Returns the number of flows that a command wrote or deleted."""
     if not isinstance(outcome.result, int):
-        raise TypeError(f"expected a count as the result of a flow command, got {outcome.result!r}")
+        raise InvalidArgument(*REUSED_SEQ_ERROR)
     return outcome.result
 
 
@@ -348,26 +355,32 @@ async def delete(
     ctx.principal.check_zones(lambda: zones_in_keys(keys), write=True)
     target_origin = _resolve_delete_datacenter(ctx, origin)
     state = ctx.node.state
-    is_linked = state.imports or state.links.tracks_changes  # a wiped datacenter has no imports yet
     if decisions and origin:
         raise InvalidArgument("decisions", "cannot be combined with an origin")
     if times := date_decisions(ctx.node, decisions, len(keys)):
         by_key = dict(sorted(zip(map(unmap_key, keys), times, strict=True)))  # keeps a flow's latest decision
         stored_keys = state.resolve_stored_flow_keys(by_key)
         body = encode_decisions([by_key[unmap_key(key)] for key in stored_keys])
-        body += encode_delete("" if is_linked else target_origin, stored_keys)
+        body += encode_delete("" if _is_linked(ctx.node) else target_origin, stored_keys)
         return await ctx.propose(CommandKind.FLOW_RELEASE, body)
-    if state.cluster_version.causal_links and is_linked and (origin in ("", _ALL_ORIGINS) or origin in state.imports):
-        linked_origin = origin if origin in state.imports else ""
-        now_ms = ctx.node.now_ms() + state.links.max_skew_ms
-        return await ctx.propose(
-            CommandKind.FLOW_END,
-            encode_flow_end(now_ms, linked_origin, state.resolve_stored_flow_keys(keys, linked_origin)),
-        )
-    return await ctx.propose(
-        CommandKind.FLOW_DELETE,
-        encode_delete(target_origin, ctx.node.state.resolve_stored_flow_keys(keys, target_origin)),
-    )
+    kind, prefix, stored_origin = plan_deletion(ctx.node, origin, target_origin)
+    return await ctx.propose(kind, prefix + encode_keys(state.resolve_stored_flow_keys(keys, stored_origin)))
+
+
+def plan_deletion(node: NodeInterface, origin: str, target_origin: str) -> tuple[CommandKind, bytes, str]:
+    """Returns the kind of command that deletes flows by key, its body up to the keys, and the origin that it names.
+    `origin` is the requested origin, and `target_origin` the datacenter that it stands for."""
+    state = node.state
+    ends_everywhere = origin in ("", _ALL_ORIGINS) or origin in state.imports
+    if not (state.cluster_version.causal_links and _is_linked(node) and ends_everywhere):
+        return CommandKind.FLOW_DELETE, encode_origin(target_origin), target_origin
+    linked_origin = origin if origin in state.imports else ""
+    prefix = encode_flow_end_prefix(node.now_ms() + state.links.max_skew_ms, linked_origin)
+    return CommandKind.FLOW_END, prefix, linked_origin
+
+
+def _is_linked(node: NodeInterface) -> bool:
+    return bool(node.state.imports or node.state.links.tracks_changes)  # a wiped datacenter has no imports yet
 
 
 async def delete_where(
@@ -409,7 +422,7 @@ async def delete_where(
 def _build_filtered_deletion(ctx: RequestContext, body: bytes) -> tuple[CommandKind, bytes]:
     """Returns the command for a FLOW_DELETE_WHERE body. With links, the deletion is dated like a deletion by key."""
     state = ctx.node.state
-    if state.cluster_version.neutral_renewals and (state.imports or state.links.tracks_changes):
+    if state.cluster_version.neutral_renewals and _is_linked(ctx.node):
         return CommandKind.FLOW_END_WHERE, encode_end_where(ctx.node.now_ms() + state.links.max_skew_ms, body)
     return CommandKind.FLOW_DELETE_WHERE, body
 

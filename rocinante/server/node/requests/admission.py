@@ -24,7 +24,13 @@ from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.server.node import constants
 from rocinante.server.peers.codec import EncodedMessage
-from rocinante.state.command import FRAME_OVERHEAD_BYTES, CommandKind, encode_framed_command
+from rocinante.state.command import (
+    FRAME_OVERHEAD_BYTES,
+    CommandKind,
+    SessionCommand,
+    encode_framed_command,
+    encode_framed_commands,
+)
 
 T = TypeVar("T")
 
@@ -177,7 +183,9 @@ class Proposal:
     frames: Sequence[bytes] = ()
     """The commands framed with their request IDs, as they will appear in a log entry."""
     request_id: tuple[int, int] = (0, 0)
-    """Session ID and sequence number of the first command. The other commands have consecutive sequence numbers."""
+    """Session ID and sequence number of the first command. Those of a batch have consecutive sequence numbers."""
+    group_ids: Sequence[tuple[int, int]] = ()
+    """For a *group*, whose commands belong to different sessions: the request ID of each."""
     attempts: int = 0
     """Number of times the command was proposed or forwarded. If it is 0, the command was definitely not applied."""
     rejection_reason: str = ""
@@ -187,6 +195,17 @@ class Proposal:
 
     def __post_init__(self) -> None:
         self.command_count = len(self.bodies)
+
+    @classmethod
+    def for_group(cls, commands: Sequence[SessionCommand], deadline: float) -> Proposal:
+        """Creates the proposal for flow writes that have their request IDs."""
+        group = cls(CommandKind.FLOW_UPDATE, (), deadline, uses_node_session=False)
+        group.frames = encode_framed_commands(commands)
+        group.group_ids = [command[1:3] for command in commands]
+        group.request_id = group.group_ids[0]
+        group.command_count = len(commands)
+        group.size_bytes = sum(map(len, group.frames))
+        return group
 
     @property
     def command_bodies(self) -> Sequence[bytes | memoryview]:

@@ -15,9 +15,9 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
-from itertools import chain, islice
+from itertools import chain
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from rocinante.errors import OutcomeUnknown, ResourceExhausted, RocinanteError, SessionExpired, Unavailable
 from rocinante.pb.v1 import peer_pb2 as pb
@@ -29,6 +29,7 @@ from rocinante.server.node import constants
 from rocinante.server.node.requests.admission import (
     AdmissionControl,
     InternalClientSession,
+    LightweightFuture,
     PeerFrameSender,
     Proposal,
     fail_future,
@@ -40,11 +41,13 @@ from rocinante.state.command import (
     FRAME_OVERHEAD_BYTES,
     CommandKind,
     CommandResult,
+    SessionCommand,
     decode_outcome_if_encoded,
     serialize_kv_response,
 )
 
 _NO_LEADER_MESSAGE: Final = "there is currently no leader"
+_SESSION_EXPIRED_MESSAGE: Final = "the session expired while the request was pending: the write may have been applied"
 _LEADER_FULL_PERIOD_S: Final = 1.0
 """How long this node assumes that the leader is out of space after it rejected a command for that reason."""
 
@@ -139,6 +142,19 @@ class Proposer:
             self._quotas.check_command(kind, body)
         return self.enqueue(Proposal(kind, bodies, deadline, is_batch), session)
 
+    def propose_flow_writes(self, commands: Sequence[SessionCommand], timeout_s: float) -> Future[ProposalOutcome]:
+        """Implements `NodeInterface.propose_flow_writes`."""
+        group = Proposal.for_group(commands, self._admission.admit(timeout_s))
+        if not self._quotas.has_room_for_flows(group.size_bytes):
+            raise ResourceExhausted("the flow table or the disk is nearly full")
+        with self._lock:
+            if group.request_id in self._by_request_id:
+                raise Unavailable("an earlier attempt of the write is still pending")
+            self._add_incoming(group)
+            self._by_request_id[group.request_id] = group
+        self._wake()
+        return group.future
+
     def propose_internal(self, kind: CommandKind, body: bytes) -> Future[ProposalOutcome]:
         """Proposes a command on behalf of the node itself, bypassing the quotas."""
         return self.enqueue(Proposal(kind, (body,), self._admission.admit()))
@@ -149,28 +165,30 @@ class Proposer:
 
         If a client retries a command whose first attempt is still unresolved, it receives the future of the first
         attempt."""
-        request_limits = self._admission.config.limits
-        size = FRAME_OVERHEAD_BYTES * proposal.command_count + sum(map(len, proposal.command_bodies))
+        proposal.size_bytes = FRAME_OVERHEAD_BYTES * proposal.command_count + sum(map(len, proposal.command_bodies))
         with self._lock:
             if session is not None and (existing := self._by_request_id.get((session.session, session.seq))):
-                return existing.future
-            is_full = self.pending_count + proposal.command_count > request_limits.ingress_proposals
-            if is_full or (self.pending_count and self.pending_bytes + size > request_limits.ingress_bytes):
-                self.rejected_count += 1
-                raise ResourceExhausted(
-                    f"too many pending requests ({self.pending_count} requests, {self.pending_bytes} bytes); "
-                    "retry shortly"
-                )
-            self.pending_count += proposal.command_count
-            self.pending_bytes += size
-            proposal.size_bytes = size
+                return _select_first_result(existing.future) if existing.group_ids else existing.future
+            self._add_incoming(proposal)
             if session is not None:
                 proposal.uses_node_session = False
                 proposal.assign_request_ids(*session)
                 self._by_request_id[proposal.request_id] = proposal
-            self._incoming.append(proposal)
         self._wake()
         return proposal.future
+
+    def _add_incoming(self, proposal: Proposal) -> None:
+        """Queues a proposal within the ingress limits, or raises `ResourceExhausted`. The caller must hold the lock."""
+        request_limits = self._admission.config.limits
+        is_full = self.pending_count + proposal.command_count > request_limits.ingress_proposals
+        if is_full or (self.pending_count and self.pending_bytes + proposal.size_bytes > request_limits.ingress_bytes):
+            self.rejected_count += 1
+            raise ResourceExhausted(
+                f"too many pending requests ({self.pending_count} requests, {self.pending_bytes} bytes); retry shortly"
+            )
+        self.pending_count += proposal.command_count
+        self.pending_bytes += proposal.size_bytes
+        self._incoming.append(proposal)
 
     # --- outcomes
 
@@ -183,27 +201,25 @@ class Proposer:
             if proposal.request_id[0] == self.node_session.session:
                 self.node_session.outstanding.pop(proposal.request_id[1], None)
 
-    def resolve(self, index: int, term: int, outcomes: Iterable[tuple[int, int, CommandResult]]) -> None:
+    def resolve(self, index: int, term: int, outcomes: Sequence[tuple[int, int, CommandResult]]) -> None:
         """Resolves the proposals contained in the applied entry at `index`. `outcomes` has a (session, seq, outcome)
         tuple for each of its commands."""
         if not self._by_request_id:  # the common case on followers
             return
         done: list[tuple[Proposal, object]] = []
-        remaining = iter(outcomes)
+        position = 0
         with self._lock:
-            for session, seq, command_result in remaining:
-                proposal = self._by_request_id.get((session, seq))
-                if proposal is None:
+            while position < len(outcomes):
+                proposal = self._by_request_id.get(outcomes[position][:2])
+                own = outcomes[position : position + proposal.command_count] if proposal else ()
+                # The first command of a group can also occur without the others, if its client has retried it.
+                if proposal is None or (proposal.group_ids and proposal.group_ids != [each[:2] for each in own]):
+                    position += 1
                     continue
+                position += len(own)
                 self._untrack_proposal(proposal)
                 self.resolved_count += proposal.command_count
-                if proposal.is_batch:  # the rest of the batch follows in the same entry
-                    others = [
-                        serialize_kv_response(other) for _, _, other in islice(remaining, proposal.command_count - 1)
-                    ]
-                    done.append((proposal, _combine_results([serialize_kv_response(command_result), *others])))
-                else:
-                    done.append((proposal, decode_outcome_if_encoded(command_result)))
+                done.append((proposal, _build_result(proposal, [result for _, _, result in own])))
         for proposal, result in done:
             if isinstance(result, SessionExpired) and (proposal.uses_node_session or proposal.attempts > 1):
                 self._retry_or_fail(proposal)
@@ -220,10 +236,7 @@ class Proposer:
         entry."""
         if proposal.attempts != 1:
             self.unknown_outcome_count += 1
-            fail_future(
-                proposal.future,
-                OutcomeUnknown("the session expired while the request was pending: the write may have been applied"),
-            )
+            fail_future(proposal.future, OutcomeUnknown(_SESSION_EXPIRED_MESSAGE))
             return
         if proposal.request_id[0] == self.node_session.session:
             self._replace_node_session(self.node_session)
@@ -535,6 +548,32 @@ class Proposer:
             overdue += [proposal for proposal in forward.batch if not proposal.future.done()]
         if overdue:
             self._retry_proposals(overdue, "the leader did not respond")
+
+
+def _build_result(proposal: Proposal, results: list[CommandResult]) -> object:
+    """Returns the result of a proposal, given those of its commands."""
+    if proposal.is_batch:
+        return _combine_results(list(map(serialize_kv_response, results)))
+    if not proposal.group_ids:
+        return decode_outcome_if_encoded(results[0])
+    if proposal.attempts <= 1:
+        return results
+    return [OutcomeUnknown(_SESSION_EXPIRED_MESSAGE) if isinstance(each, SessionExpired) else each for each in results]
+
+
+def _select_first_result(group: Future[ProposalOutcome]) -> Future[ProposalOutcome]:
+    """Returns a future for the outcome of the first command of a group."""
+    first: Future[ProposalOutcome] = LightweightFuture()
+
+    def on_done(_group: object) -> None:
+        result = group.exception() or decode_outcome_if_encoded(cast("list[CommandResult]", group.result().result)[0])
+        if isinstance(result, BaseException):
+            first.set_exception(result)
+        else:
+            first.set_result(group.result()._replace(result=result))
+
+    group.add_done_callback(on_done)
+    return first
 
 
 def _combine_results(results: list[object]) -> object:

@@ -142,6 +142,19 @@ class QuotaManager:
             self.rejected_count += 1
             raise ResourceExhausted(rejection)
 
+    def has_room_for_flows(self, size_bytes: int) -> bool:
+        """Returns whether commands of this total size are certain to be accepted, if their batches are of a fixed
+        kind."""
+        if (self._own_disk_limit.level or self._quorum_disk_limit.level) and not self.is_follower():
+            return False
+        self._flow_budget_bytes -= size_bytes
+        if self._flow_budget_bytes >= 0:
+            return True
+        options = self._admission.config.flows
+        records, size = self._state.get_flow_usage()
+        added = size_bytes // _RECORD_BYTES_MIN
+        return records + added <= options.max_records and size + added * _FLOW_BYTES_MAX <= options.max_bytes
+
     def check_forwarded_commands(self, commands: Iterable[bytes]) -> str:
         """Returns the reason why there is no disk space for commands forwarded by another node, or "" if there is."""
         parsed = map(command.decode_command, commands)

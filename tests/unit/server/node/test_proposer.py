@@ -38,6 +38,9 @@ class DeleteOnlyQuotas:
     def check_command(self, kind: CommandKind, body: bytes) -> None:
         return
 
+    def has_room_for_flows(self, size_bytes: int) -> bool:
+        return True
+
     def check_forwarded_commands(self, commands: Iterable[bytes]) -> str:
         kinds = {command.decode_command(encoded).kind for encoded in commands}
         return "" if kinds == {CommandKind.KV_DELETE} else "the disk is nearly full"
@@ -371,3 +374,42 @@ def test_read_waits_until_index_is_applied() -> None:
     assert not read.done()
     applied.advance(5)
     assert read.result(0) == (5, 0)
+
+
+GROUP = [(CommandKind.FLOW_DELETE, session, 1, 1, b"body") for session in (7, 8)]
+
+
+def propose_group(harness):
+    harness.proposer._admission.replayed.set()
+    future = harness.proposer.propose_flow_writes(GROUP, 60)
+    harness.proposer.process_queue()
+    return future
+
+
+def test_group_ignores_entry_with_only_its_first_command():
+    harness = ProposerHarness()
+    future = propose_group(harness)
+    harness.proposer.resolve(5, 1, [(7, 1, 10), (9, 1, 99)])
+    assert not future.done()
+    harness.proposer.resolve(6, 1, [(7, 1, 10), (7, 1, 10), (8, 1, 20)])
+    assert future.result(0) == (6, 1, [10, 20])
+    assert (harness.proposer.pending_count, harness.proposer.pending_bytes) == (0, 0)
+
+
+def test_retries_of_pending_group_members_get_their_own_results():
+    harness = ProposerHarness()
+    propose_group(harness)
+    with pytest.raises(Unavailable):
+        propose_group(harness)
+    retries = [harness.proposer.propose(kind, [body], SessionRequestId(*ids)) for kind, *ids, body in GROUP]
+    harness.proposer.resolve(5, 1, [(7, 1, 10), (8, 1, 20), (8, 1, 20)])
+    assert [retry.result(0).result for retry in retries] == [10, 20]
+
+
+def test_expired_session_in_repeated_group_has_unknown_outcome():
+    harness = ProposerHarness()
+    future = propose_group(harness)
+    harness.transfer_leadership(2)
+    harness.proposer.process_queue()
+    harness.proposer.resolve(5, 2, [(7, 1, SessionExpired("gone")), (8, 1, 20)])
+    assert [type(result) for result in future.result(0).result] == [OutcomeUnknown, int]

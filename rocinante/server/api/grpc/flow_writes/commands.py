@@ -1,0 +1,135 @@
+"""Converts the usual requests of a round to the commands that the general handlers would build, and their outcomes to
+responses.
+
+The fields that follow the flows, the *options*, are the same in most requests. They are parsed once, and yield one
+command prefix per round."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache, partial
+from typing import Final, NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from rocinante.errors import InvalidArgument, RocinanteError
+from rocinante.flows.matching import zones_in_batch, zones_in_keys
+from rocinante.identity import is_valid_name
+from rocinante.pb.v1 import flow_pb2 as pb
+from rocinante.server.api.grpc.flow_writes.messages import DELETE_PATH, UPDATE_PATH
+from rocinante.server.api.handlers import flow_updates, flows
+from rocinante.server.auth.principal import Principal
+from rocinante.server.interfaces import NodeInterface
+from rocinante.state.command import UPDATE_OUTCOME_TAG, CommandKind, CommandResult, decode_outcome_if_encoded
+from rocinante.tables.flow_commands import decode_keys, encode_keys, encode_origin
+
+LANE_PATHS: Final = (DELETE_PATH, DELETE_PATH, UPDATE_PATH, UPDATE_PATH)
+"""The method of each *lane*, for IPv4 and IPv6. The state machine applies consecutive commands of a lane together."""
+_CACHED_OPTIONS_MAX: Final = 1024
+_AWAIT_LINKS_OPTION: Final = pb.DeleteFlowsRequest(await_links=True).SerializeToString()
+
+
+class CommandTemplate(NamedTuple):
+    kind: int
+    encode_body: Callable[[bytes], bytes]
+    """Takes the flows of a request."""
+
+
+class CommandTemplates(dict[tuple[int, bytes], CommandTemplate | None]):
+    """The templates of one round, by lane and options. None means that such a request needs the general handler."""
+
+    def __init__(self, node: NodeInterface, datacenter: str) -> None:
+        self._node = node
+        self._datacenter = datacenter
+
+    def __missing__(self, key: tuple[int, bytes]) -> CommandTemplate | None:
+        lane, options = key
+        build = self._build_update if LANE_PATHS[lane] is UPDATE_PATH else self._build_deletion
+        try:
+            template = build(options)
+        except (RocinanteError, DecodeError):
+            template = None
+        self[key] = template
+        return template
+
+    def _build_update(self, options: bytes) -> CommandTemplate | None:
+        node = self._node
+        parsed = _parse_update_options(options, self._datacenter)
+        if parsed is None or not node.state.cluster_version.supports(CommandKind.FLOW_UPDATE):
+            return None
+        if parsed.awaits_links:
+            node.links.check_caught_up()
+        return CommandTemplate(CommandKind.FLOW_UPDATE, parsed.encoder.bind(node, parsed.encoded_origin))
+
+    def _build_deletion(self, options: bytes) -> CommandTemplate | None:
+        if options == _AWAIT_LINKS_OPTION:
+            self._node.links.check_caught_up()
+        elif options:
+            return None
+        state = self._node.state
+        kind, prefix, origin = flows.plan_deletion(self._node, "", self._datacenter)
+        if not state.has_ipv6_flows():
+            return CommandTemplate(kind, prefix.__add__)
+        return CommandTemplate(
+            kind, lambda keys: prefix + encode_keys(state.resolve_stored_flow_keys(decode_keys(keys), origin))
+        )
+
+
+class _UpdateOptions(NamedTuple):
+    encoded_origin: bytes
+    encoder: flow_updates.UpdateEncoder
+    awaits_links: bool
+
+
+@lru_cache(_CACHED_OPTIONS_MAX)
+def _parse_update_options(options: bytes, datacenter: str) -> _UpdateOptions | None:
+    request = pb.UpdateFlowsRequest.FromString(options)
+    origin = request.origin or datacenter
+    if request.batch or request.flows or request.decisions or not is_valid_name(origin):
+        return None
+    encoder = flow_updates.UpdateEncoder(flow_updates.UpdateFlowsRequestOptions.from_message(request))
+    return _UpdateOptions(encode_origin(origin), encoder, request.await_links)
+
+
+def is_permitted(principal: Principal, lane: int, encoded_flows: bytes) -> bool:
+    """Returns whether a caller may write all zones of a request."""
+    try:
+        principal.check_zones(partial(_list_zones, lane, encoded_flows), write=True)
+    except RocinanteError:
+        return False
+    return True
+
+
+def _list_zones(lane: int, encoded_flows: bytes) -> list[int]:
+    is_update = LANE_PATHS[lane] is UPDATE_PATH
+    return list(zones_in_batch(encoded_flows) if is_update else zones_in_keys(decode_keys(encoded_flows)))
+
+
+class ResponseEncoder:
+    """Serializes the responses to the commands of one log entry."""
+
+    def __init__(self, index: int, leader: int, history: bytes) -> None:
+        self._update_fields = pb.UpdateFlowsResponse(index=index, leader=leader, history=history).SerializeToString()
+        self._new_deletion = partial(pb.DeleteFlowsResponse, index=index, leader=leader, history=history)
+        self._deletions: dict[bytes, bytes] = {}
+
+    def encode(self, path: str, outcome: CommandResult) -> bytes:
+        """Returns the response of the method `path`. Raises the command's error."""
+        if isinstance(outcome, bytes):
+            if path is UPDATE_PATH and outcome[0] == UPDATE_OUTCOME_TAG:
+                return outcome[1:] + self._update_fields
+            if path is DELETE_PATH:
+                if outcome not in self._deletions:
+                    self._deletions[outcome] = self._encode_value(path, outcome)
+                return self._deletions[outcome]
+        return self._encode_value(path, outcome)
+
+    def _encode_value(self, path: str, outcome: CommandResult) -> bytes:
+        value = decode_outcome_if_encoded(outcome)
+        if isinstance(value, RocinanteError):
+            raise value
+        if path is UPDATE_PATH and isinstance(value, pb.UpdateFlowsResponse):
+            return value.SerializeToString() + self._update_fields
+        if path is DELETE_PATH and isinstance(value, int):
+            return self._new_deletion(deleted=value).SerializeToString()
+        raise InvalidArgument(*flows.REUSED_SEQ_ERROR)

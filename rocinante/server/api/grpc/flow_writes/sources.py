@@ -1,0 +1,186 @@
+"""The two sources of flow writes: a `Flow.Write` stream, and a unary call.
+
+A source queues its requests, and offers them to the scheduler only when its earlier ones have been answered and the
+responses have been sent. That keeps them in order, and stops a client that does not read its responses."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from typing import NamedTuple
+
+from rocinante import limits, native
+from rocinante.errors import ResourceExhausted
+from rocinante.net.codes import GrpcStatus
+from rocinante.net.http2_extension_frames import ALLOWED_METADATA
+from rocinante.net.metadata import Metadata
+from rocinante.net.server_call import RequestStream
+from rocinante.pb.v1 import flow_pb2 as pb
+from rocinante.server.api.grpc.call import LEADER_METADATA_KEY, TransportCall
+from rocinante.server.api.grpc.flow_writes.messages import wrap_error, wrap_response
+
+ParsedRequest = tuple[int, int, int, int, int, bytes, bytes]
+"""The result of `parse_flow_request` (`native/_compiled.pyi`)."""
+QueuedRequest = tuple[ParsedRequest | None, bytes, float]
+"""A WriteFlowsRequest: its fields if it has the usual form, the message, and its arrival time."""
+
+
+class ResponseTrailer(NamedTuple):
+    """The trailing metadata of a unary call, and its equivalent in a WriteFlowsResponse."""
+
+    metadata: Metadata
+    leader_field: bytes
+
+    @classmethod
+    def from_metadata(cls, metadata: Metadata) -> ResponseTrailer:
+        endpoint = str(dict(metadata).get(LEADER_METADATA_KEY, ""))
+        return cls(metadata, pb.WriteFlowsResponse(leader_endpoint=endpoint).SerializeToString())
+
+
+class WriteSource(ABC):
+    """A call with requests to apply in order. Used on the event loop only."""
+
+    __slots__ = ("call", "queue")
+
+    def __init__(self, call: TransportCall) -> None:
+        self.call = call
+        self.queue: deque[QueuedRequest] = deque()
+        """The requests that the scheduler has not taken yet. They are dropped when the call ends."""
+
+    @abstractmethod
+    def respond(self, seq: int, path: str, response: bytes, trailer: ResponseTrailer) -> None:
+        """Answers the oldest request with the response of the unary method `path`."""
+
+    @abstractmethod
+    def fail(self, seq: int, status: GrpcStatus, text: str, trailer: ResponseTrailer) -> None:
+        """Answers the oldest request with an error."""
+
+    @abstractmethod
+    def resume(self) -> None:
+        """Continues after the scheduler has answered all requests that it took."""
+
+
+class UnaryWrite(WriteSource):
+    __slots__ = ()
+
+    def respond(self, _seq: int, _path: str, response: bytes, trailer: ResponseTrailer) -> None:
+        self.call.respond(response, trailer.metadata)
+
+    def fail(self, _seq: int, status: GrpcStatus, text: str, trailer: ResponseTrailer) -> None:
+        self.call.finish(status, text, trailer.metadata)
+
+    def resume(self) -> None:
+        self.call.on_disconnect = None
+
+
+class WriteStream(WriteSource):
+    __slots__ = (
+        "_has_space",
+        "_is_busy",
+        "_is_half_closed",
+        "_now_s",
+        "_schedule",
+        "_try_write",
+        "_unsent",
+        "_wake",
+    )
+
+    def __init__(
+        self, call: TransportCall, schedule: Callable[[WriteSource], None], now_s: Callable[[], float]
+    ) -> None:
+        super().__init__(call)
+        self._schedule = schedule
+        self._now_s = now_s
+        self._try_write: Callable[[bytes], bool] = call.try_write
+        self._is_busy = False
+        """Whether the scheduler has this stream, and will call `resume`."""
+        self._is_half_closed = False
+        self._unsent: deque[bytes] = deque()
+        self._wake = asyncio.Event()
+        self._has_space: asyncio.Event | None = None
+
+    async def serve(self, messages: AsyncIterator[bytes]) -> None:
+        """Runs until the client has half-closed the stream and received all responses."""
+        receiver = asyncio.ensure_future(self._receive(messages))
+        receiver.add_done_callback(self._on_received_all)
+        try:
+            while not self._is_half_closed or self._is_busy or self._unsent:
+                await self._wake.wait()
+                self._wake.clear()
+                if receiver.done():
+                    receiver.result()
+                while self._unsent:
+                    await self.call.write(self._unsent[0])  # it stays queued, so that no response overtakes it
+                    self._unsent.popleft()
+                if not self._is_busy:
+                    self.resume()
+            receiver.result()
+        finally:
+            receiver.cancel()
+            self.queue.clear()
+
+    def _on_received_all(self, receiver: asyncio.Future[None]) -> None:
+        if receiver.cancelled() or receiver.exception():
+            self.queue.clear()
+        self._is_half_closed = True
+        self._wake.set()
+
+    async def _receive(self, messages: AsyncIterator[bytes]) -> None:
+        if isinstance(messages, RequestStream) and ALLOWED_METADATA in self.call.metadata:
+            messages.allow_direct_frames()
+            if messages.has_direct_frames:
+                self._try_write = messages.call.try_write_direct
+                await messages.for_each(self._enqueue)
+                return
+        self.call.send_initial_metadata()
+        self._has_space = has_space = asyncio.Event()
+        queue = self.queue
+        async for message in messages:
+            self._enqueue(message)
+            # Only a request of the usual form is known to be small.
+            while queue and (len(queue) >= limits.FLOW_STREAM_REQUESTS_MAX or queue[-1][0] is None):
+                has_space.clear()
+                await has_space.wait()
+
+    def _enqueue(self, message: bytes) -> None:
+        parsed = native.compiled.parse_flow_request(message)
+        if self._is_busy or self._unsent:
+            self._check_queue_limits(is_small=parsed is not None)
+        else:
+            self._is_busy = True
+            self._schedule(self)
+        self.queue.append((parsed, message, self._now_s()))
+
+    def _check_queue_limits(self, *, is_small: bool) -> None:
+        """Ends a stream that floods the node with direct frames, which are exempt from flow control."""
+        if len(self.queue) >= limits.FLOW_STREAM_REQUESTS_MAX or (
+            not is_small and sum(len(message) for _, message, _ in self.queue) > limits.FLOW_STREAM_BYTES_MAX
+        ):
+            raise ResourceExhausted(
+                f"a stream with direct frames may have at most {limits.FLOW_STREAM_REQUESTS_MAX} unanswered requests, "
+                f"of {limits.FLOW_STREAM_BYTES_MAX} bytes in total"
+            )
+
+    def respond(self, seq: int, path: str, response: bytes, trailer: ResponseTrailer) -> None:
+        self._send(wrap_response(seq, path, response, trailer.leader_field))
+
+    def fail(self, seq: int, status: GrpcStatus, text: str, trailer: ResponseTrailer) -> None:
+        self._send(wrap_error(seq, status, text, trailer.leader_field))
+
+    def _send(self, message: bytes) -> None:
+        if self._unsent or not self._try_write(message):
+            self._unsent.append(message)
+            self._wake.set()
+
+    def resume(self) -> None:
+        if self.queue and not self._unsent:
+            self._is_busy = True
+            self._schedule(self)
+        else:
+            self._is_busy = False
+            if self._is_half_closed:
+                self._wake.set()
+        if self._has_space is not None:
+            self._has_space.set()

@@ -1,0 +1,56 @@
+"""Fuzzes both parsers of a WriteFlowsRequest against the protobuf library."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from rocinante import native
+from rocinante.errors import InvalidArgument
+from rocinante.flows import FlowRecord, FlowTuple, check_key, encode_batch
+from rocinante.flows.key import unmap_key
+from rocinante.pb.v1 import flow_pb2 as pb
+from rocinante.server.api.grpc.flow_writes.commands import LANE_PATHS
+from rocinante.server.api.grpc.flow_writes.messages import UPDATE_PATH, WrappedRequest
+from rocinante.tables.flow_commands import decode_keys
+from tests.fuzz.targets import FuzzTarget
+
+
+def check_flow_request(data: bytes) -> None:
+    parsed = native.compiled.parse_flow_request(data)
+    try:
+        wrapped = WrappedRequest.decode(data)
+    except InvalidArgument:
+        assert parsed is None
+        return
+    request_type = pb.UpdateFlowsRequest if wrapped.path == UPDATE_PATH else pb.DeleteFlowsRequest
+    with suppress(DecodeError):
+        message = pb.WriteFlowsRequest.FromString(data)
+        assert wrapped.request_id == (message.session, message.seq, message.ack)
+        assert request_type.FromString(wrapped.request) == getattr(message, message.WhichOneof("request") or "delete")
+    if parsed is None:
+        return
+    lane, session, seq, ack, timeout_ms, flows, options = parsed
+    assert wrapped._replace(request=b"") == (LANE_PATHS[lane], b"", (session, seq, ack), timeout_ms)
+    leading = request_type.FromString(wrapped.request.removesuffix(options))
+    if wrapped.path == UPDATE_PATH:
+        assert leading == pb.UpdateFlowsRequest(batch=flows)
+        assert native.compiled.is_valid_fixed(flows)
+        return
+    assert leading == pb.DeleteFlowsRequest(keys=decode_keys(flows))
+    for key in decode_keys(flows):
+        check_key(key)
+        assert unmap_key(key) == key
+
+
+def request_seeds() -> list[bytes]:
+    """Returns one usual request for each lane, in order."""
+    flows = [FlowTuple.from_text("tcp", f"{host}:1", f"{host}:2") for host in ("192.0.2.1", "[2001:db8::1]")]
+    requests = [{"delete": {"keys": [flow.key()] * 2, "await_links": True}} for flow in flows]
+    requests += [{"update": {"batch": encode_batch([FlowRecord(flow)])[0], "ttl_ms": 9}} for flow in flows]
+    return [pb.WriteFlowsRequest(session=9, seq=3, ack=2, timeout_ms=500, **it).SerializeToString() for it in requests]
+
+
+TARGETS: Final = [FuzzTarget("flow_request", check_flow_request, request_seeds, 1024)]
