@@ -103,6 +103,21 @@ class Http2FrameSplitter:
         self.buffered = b""
         """An incomplete matching frame or frame header, buffered until the rest arrives."""
 
+    def decode_whole_frames(self, data: bytes | memoryview) -> list[tuple[int, bytes]] | None:
+        """Returns the stream and message of each frame if `data` consists of valid and complete frames of the selected
+        type, as most reads do. Otherwise returns None, and `split` must be used."""
+        if self.buffered or self._skip_bytes:
+            return None
+        frames = []
+        offset, end = 0, len(data)
+        while (start := offset + HEADER_BYTES) <= end:
+            word, flags, stream = _HEADER.unpack_from(data, offset)
+            if word & 0xFF != self._frame_type or word >> 8 > self._bytes_max or flags or not stream:
+                return None
+            offset = start + (word >> 8)
+            frames.append((stream, bytes(data[start:offset])))
+        return frames if offset == end else None
+
     def split(self, data: bytes | memoryview) -> list[tuple[bool, bytes | memoryview]]:
         """Splits data into ordered (is_match, bytes) pairs, where `is_match` marks a frame of the selected type."""
         if self.buffered:

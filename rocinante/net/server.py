@@ -100,6 +100,10 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
             return
         self.connection.record_activity(self.loop.time())  # a partial direct frame also counts as activity
         try:
+            if self._closed_at_s is None and (frames := self.frame_splitter.decode_whole_frames(data)):
+                for stream, message in frames:
+                    self._on_direct_frame(stream, message)
+                return
             for is_direct, part in self.frame_splitter.split(data):
                 if self._closed_at_s is not None:
                     return
@@ -120,15 +124,18 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
             raise FatalConnectionError(f"received a direct frame for {call.path}, which does not allow them")
         call.requests.deliver_direct(message)
 
-    def try_send_direct_frame(self, stream: int, message: bytes) -> bool:
-        """Writes a small message as a direct frame, unless it could overtake other data. Returns whether it did."""
+    def try_send_direct_frames(self, stream: int, messages: Sequence[bytes]) -> bool:
+        """Writes small messages as direct frames, unless they could overtake other data. Returns whether it did."""
         if self.is_write_paused or self._is_flush_scheduled or self.connection.backlog_bytes:
             return False
-        if len(message) > MESSAGE_BYTES_MAX or stream not in self.calls or self._closed_at_s is not None:
+        if self.transport is None or self.transport.is_closing() or stream not in self.calls:
             return False
-        if self.transport is None or self.transport.is_closing():
-            return False
-        self.transport.write(encode_frame(stream, message))
+        frames = b""
+        for message in messages:
+            if len(message) > MESSAGE_BYTES_MAX:
+                return False
+            frames += encode_frame(stream, message)
+        self.transport.write(frames)
         self.connection.record_direct_frame_sent()
         return True
 

@@ -161,10 +161,6 @@ class IncomingCall:
             protocol.flush_soon()
         return True
 
-    def try_write_direct(self, message: bytes) -> bool:
-        """Sends a message like `try_write`, as a direct frame if possible. The client must have asked for them."""
-        return self.protocol.try_send_direct_frame(self.stream, message) or self.try_write(message)
-
     def respond(self, message: bytes, metadata: OutgoingMetadata = ()) -> None:
         """Sends a single response message and the status OK."""
         protocol = self.protocol

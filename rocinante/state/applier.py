@@ -30,6 +30,7 @@ from rocinante.state.command import (
     CommandValue,
     LogCommand,
     encode_outcome,
+    new_tuple,
     unpack_commands,
     unwrap_auth_revision,
 )
@@ -59,8 +60,6 @@ _SESSION_OPEN_KIND: Final = int(CommandKind.SESSION_OPEN)
 _SESSION_CLOSE_KIND: Final = int(CommandKind.SESSION_CLOSE)
 _TIMESTAMP_LAYOUT: Final = struct.Struct(">Q")
 _EVENTS_OVERHEAD_BYTES: Final = 200
-_NEW_TUPLE: Final[Any] = tuple.__new__
-"""Creates named tuples without running Python code for each instance."""
 _M = TypeVar("_M", bound=Message)
 
 
@@ -200,7 +199,7 @@ class CommandApplier:
             results = self._single_writes.evaluate_writes(writes)
             sessions.cache_outcomes(session, seq, ack, self._state.session_clock_ms, results)
             seqs = range(seq, seq + len(results))
-            outcomes += map(_NEW_TUPLE, repeat(CommandOutcome), zip(repeat(session), seqs, results))
+            outcomes += map(new_tuple, repeat(CommandOutcome), zip(repeat(session), seqs, results))
         position = 0
         while position < len(commands):
             command = commands[position]

@@ -25,7 +25,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -39,6 +39,8 @@ _HEADER: Final = struct.Struct(">BQQQ")
 _LENGTH: Final = struct.Struct(">I")
 _FRAME_HEADER: Final = struct.Struct(">IBQQQ")
 _AUTH_REVISION_LAYOUT: Final = struct.Struct(">QB")
+new_tuple: Final[Any] = tuple.__new__
+"""Creates named tuples without running Python code for each instance."""
 HEADER_BYTES: Final = _HEADER.size
 FRAME_OVERHEAD_BYTES: Final = _LENGTH.size + HEADER_BYTES
 """Size of the length prefix and header that precede a command's body."""
@@ -256,16 +258,18 @@ def unpack_commands(data: bytes, offset: int = 0) -> Iterator[LogCommand]:
     fill `data` exactly."""
     end = len(data)
     view = memoryview(data)
-    while offset < end:
-        if offset + 4 > end:
-            raise CommandError("a frame's length is truncated")
-        (length,) = _LENGTH.unpack_from(data, offset)
-        offset += 4
-        if length < HEADER_BYTES or offset + length > end:
-            raise CommandError(f"a frame of {length} bytes does not fit the entry")
-        kind, session, seq, ack = _HEADER.unpack_from(data, offset)
-        yield LogCommand(kind, session, seq, ack, view[offset + HEADER_BYTES : offset + length])
-        offset += length
+    unpack_header = _FRAME_HEADER.unpack_from
+    while (body_start := offset + FRAME_OVERHEAD_BYTES) <= end:
+        length, kind, session, seq, ack = unpack_header(data, offset)
+        body_end = offset + 4 + length
+        if not body_start <= body_end <= end:
+            break
+        yield new_tuple(LogCommand, (kind, session, seq, ack, view[body_start:body_end]))
+        offset = body_end
+    if offset + 4 <= end:
+        raise CommandError(f"a frame of {_LENGTH.unpack_from(data, offset)[0]} bytes does not fit the entry")
+    if offset < end:
+        raise CommandError("a frame's length is truncated")
 
 
 CommandValue = (

@@ -24,7 +24,7 @@ from typing import NamedTuple
 from rocinante import limits
 from rocinante.errors import InvalidArgument, SessionExpired
 from rocinante.state import constants
-from rocinante.state.command import CommandOutcome, LogCommand, encode_outcome
+from rocinante.state.command import CommandOutcome, LogCommand, encode_outcome, new_tuple
 
 
 class SavedSession(NamedTuple):
@@ -168,16 +168,36 @@ class SessionTable:
     ) -> list[CommandOutcome]:
         """Caches the outcomes of commands of any sessions, as `begin_command` and `cache_outcome` would, and returns
         them. Stops before the first command that is a retry or that its session rejects."""
+        # Every node runs this loop for every claim, so it inlines the usual case of those methods.
+        sessions, stored = self._sessions, self._outcomes
+        overhead_bytes = constants.SESSION_OUTCOME_OVERHEAD_BYTES
+        added_bytes = sum(map(len, outcomes)) + len(outcomes) * overhead_bytes
+        has_room = added_bytes <= min(
+            constants.SESSION_SINGLE_RESULT_BYTES_MAX, constants.SESSION_RESULT_BYTES_MAX - self._cached_bytes
+        )
         cached: list[CommandOutcome] = []
         for (_, session, seq, ack, _), outcome in zip(commands, outcomes, strict=True):
             if session:
-                entry = self._sessions.get(session)
-                if entry is None or seq < entry.floor or seq < ack or (session, seq) in self._outcomes:
+                entry = sessions.get(session)
+                if entry is None or seq < entry.floor or seq < ack:
                     break
-                self._mark_used(session, entry, now_ms)
-                self._discard_outcomes_below(session, entry, ack)
-                self.cache_outcome(session, seq, outcome)
-            cached.append(CommandOutcome(session, seq, outcome))
+                seqs = entry.seqs
+                is_latest = not seqs or seq > seqs[-1]
+                if not is_latest and (session, seq) in stored:
+                    break
+                entry.used_ms = now_ms
+                sessions.move_to_end(session)
+                if ack > entry.floor:
+                    entry.floor = ack
+                    while seqs and seqs[0] < ack:
+                        self._cached_bytes -= len(stored.pop((session, seqs.pop(0)))) + overhead_bytes
+                if has_room and is_latest and len(seqs) < limits.SESSION_WINDOW_MAX:
+                    stored[session, seq] = outcome
+                    seqs.append(seq)
+                    self._cached_bytes += len(outcome) + overhead_bytes
+                else:
+                    self.cache_outcome(session, seq, outcome)
+            cached.append(new_tuple(CommandOutcome, (session, seq, outcome)))
         return cached
 
     def expire(self, before_ms: int, now_ms: int) -> int:

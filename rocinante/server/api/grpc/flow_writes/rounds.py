@@ -254,6 +254,7 @@ class FlowWriteScheduler:
         async def run() -> None:
             for _, message, arrival_s in requests:
                 await self._call_handler(source, message, arrival_s, round_error)
+                source.flush()
             source.resume()
 
         task = self._shared.bridge.loop.create_task(run())
@@ -274,7 +275,9 @@ class FlowWriteScheduler:
         if not wrapped.path:
             self._fail(source, seq, InvalidArgument("request", "is missing: specify update or delete"))
             return
-        if deadline_s <= shared.now_s():
+        # Most requests of a round that has timed out are about to time out too. Retrying them would add to an overload.
+        margin_s = constants.FLOW_ROUND_TIMEOUT_S_MIN if isinstance(round_error, OutcomeUnknown) else 0.0
+        if deadline_s <= shared.now_s() + margin_s:
             self._fail(source, seq, round_error or Unavailable("timed out: the write was not proposed"))
             return
         call = _EmbeddedCall(source.call, wrapped, deadline_s)

@@ -9,6 +9,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from typing import NamedTuple
 
 from rocinante import limits, native
@@ -58,8 +59,12 @@ class WriteSource(ABC):
         """Answers the oldest request with an error."""
 
     @abstractmethod
+    def flush(self) -> None:
+        """Sends the responses so far."""
+
+    @abstractmethod
     def resume(self) -> None:
-        """Continues after the scheduler has answered all requests that it took."""
+        """Flushes, and continues after the scheduler has answered all requests that it took."""
 
 
 class UnaryWrite(WriteSource):
@@ -71,6 +76,9 @@ class UnaryWrite(WriteSource):
     def fail(self, _seq: int, status: GrpcStatus, text: str, trailer: ResponseTrailer) -> None:
         self.call.finish(status, text, trailer.metadata)
 
+    def flush(self) -> None:
+        """Does nothing, because the response is not buffered."""
+
     def resume(self) -> None:
         self.call.on_disconnect = None
 
@@ -81,8 +89,9 @@ class WriteStream(WriteSource):
         "_is_busy",
         "_is_half_closed",
         "_now_s",
+        "_responses",
         "_schedule",
-        "_try_write",
+        "_try_send_direct",
         "_unsent",
         "_wake",
     )
@@ -93,7 +102,9 @@ class WriteStream(WriteSource):
         super().__init__(call)
         self._schedule = schedule
         self._now_s = now_s
-        self._try_write: Callable[[bytes], bool] = call.try_write
+        self._try_send_direct: Callable[[list[bytes]], bool] = lambda _messages: False
+        self._responses: list[bytes] = []
+        """The responses since the last `flush`, which share one socket write."""
         self._is_busy = False
         """Whether the scheduler has this stream, and will call `resume`."""
         self._is_half_closed = False
@@ -131,7 +142,7 @@ class WriteStream(WriteSource):
         if isinstance(messages, RequestStream) and ALLOWED_METADATA in self.call.metadata:
             messages.allow_direct_frames()
             if messages.has_direct_frames:
-                self._try_write = messages.call.try_write_direct
+                self._try_send_direct = partial(messages.call.protocol.try_send_direct_frames, messages.call.stream)
                 await messages.for_each(self._enqueue)
                 return
         self.call.send_initial_metadata()
@@ -164,17 +175,22 @@ class WriteStream(WriteSource):
             )
 
     def respond(self, seq: int, path: str, response: bytes, trailer: ResponseTrailer) -> None:
-        self._send(wrap_response(seq, path, response, trailer.leader_field))
+        self._responses.append(wrap_response(seq, path, response, trailer.leader_field))
 
     def fail(self, seq: int, status: GrpcStatus, text: str, trailer: ResponseTrailer) -> None:
-        self._send(wrap_error(seq, status, text, trailer.leader_field))
+        self._responses.append(wrap_error(seq, status, text, trailer.leader_field))
 
-    def _send(self, message: bytes) -> None:
-        if self._unsent or not self._try_write(message):
-            self._unsent.append(message)
-            self._wake.set()
+    def flush(self) -> None:
+        responses = self._responses
+        if responses and (self._unsent or not self._try_send_direct(responses)):
+            for message in responses:
+                if self._unsent or not self.call.try_write(message):
+                    self._unsent.append(message)
+                    self._wake.set()
+        responses.clear()
 
     def resume(self) -> None:
+        self.flush()
         if self.queue and not self._unsent:
             self._is_busy = True
             self._schedule(self)
