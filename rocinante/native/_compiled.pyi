@@ -153,6 +153,17 @@ def parse_flow_request(message: Buffer, /) -> tuple[int, int, int, int, int, byt
     batch. `options` are the unparsed fields that follow the flows. Returns None for any other message, and always in
     the Python fallback."""
 
+def wrap_flow_response(seq: int, tag: int, response: bytes, suffix: bytes, /) -> bytes:
+    """Return a WriteFlowsResponse with `response` in the field with this one-byte tag, followed by `suffix`."""
+
+def decode_direct_frames(data: bytes | memoryview, bytes_max: int, /) -> list[tuple[int, bytes]] | None:
+    """Return the stream and message of each direct frame (`net/http2_extension_frames.py`).
+
+    Returns None unless `data` consists of complete and valid direct frames, as most reads do."""
+
+def encode_direct_frames(stream: int, messages: list[bytes], bytes_max: int, /) -> bytes | None:
+    """Return one direct frame per message, or None if a message is larger than `bytes_max`."""
+
 def fill_times(
     batch: bytes | memoryview, now_ms: int, updated_ms: int, timeouts: Buffer, zone_offsets: Buffer, /
 ) -> bytes | memoryview | None:

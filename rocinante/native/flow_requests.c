@@ -1,14 +1,15 @@
-/* Parses the usual form of a WriteFlowsRequest; see `server/api/grpc/flow_writes/`. Any other message, including every
-   invalid one, is left to the protobuf library and the general handlers. */
+/* The messages of `Flow.Write`; see `server/api/grpc/flow_writes/`. Only the usual form of a request is parsed here.
+   Any other, including every invalid one, is left to the protobuf library and the general handlers. */
 #include "glue.h"
 
 #include "bytes.h"
 #include "flow_record.h"
 #include "packed.h"
+#include "protobuf.h"
 
 /* Protobuf tags */
 enum { SESSION_TAG = 0x09, SEQ_TAG = 0x11, ACK_TAG = 0x19, TIMEOUT_TAG = 0x20, UPDATE_TAG = 0x2A, DELETE_TAG = 0x32 };
-enum { BATCH_TAG = 0x0A, KEYS_TAG = 0x12 };
+enum { BATCH_TAG = 0x0A, KEYS_TAG = 0x12, RESPONSE_SEQ_TAG = 0x09 };
 enum { DELETE_V4, DELETE_V6, UPDATE_V4, UPDATE_V6 }; /* lanes */
 enum { MESSAGE_BYTES_MAX = 32768, OPTIONS_BYTES_MAX = 512 };
 enum { PROTOCOL_ICMP = 1, PROTOCOL_ICMPV6 = 58 };
@@ -119,7 +120,28 @@ static PyObject *parse_flow_request(PyObject *module, PyObject *message) {
     return release_buffers(&bufs, parsed || PyErr_Occurred() ? parsed : Py_NewRef(Py_None));
 }
 
+static PyObject *wrap_flow_response(PyObject *module, PyObject *const *args, Py_ssize_t nargs) {
+    (void)module;
+    if (!check_arg_count(nargs, 4)) return NULL;
+    char *response, *suffix;
+    Py_ssize_t response_bytes, suffix_bytes;
+    uint64_t seq = PyLong_AsUnsignedLongLong(args[0]);
+    long tag = PyErr_Occurred() ? 0 : PyLong_AsLong(args[1]);
+    if (PyErr_Occurred() || PyBytes_AsStringAndSize(args[2], &response, &response_bytes) < 0 ||
+        PyBytes_AsStringAndSize(args[3], &suffix, &suffix_bytes) < 0)
+        return NULL;
+    Py_ssize_t size = 9 + (Py_ssize_t)delimited_bytes((size_t)response_bytes) + suffix_bytes;
+    PyObject *message = PyBytes_FromStringAndSize(NULL, size);
+    if (!message) return NULL;
+    uint8_t *dst = (uint8_t *)PyBytes_AsString(message);
+    *dst = RESPONSE_SEQ_TAG;
+    store_be64(dst + 1, __builtin_bswap64(seq));
+    memcpy(put_delimited(dst + 9, (uint8_t)tag >> 3, response, (size_t)response_bytes), suffix, (size_t)suffix_bytes);
+    return message;
+}
+
 PyMethodDef flow_request_methods[] = {
     {"parse_flow_request", parse_flow_request, METH_O, NULL},
+    {"wrap_flow_response", (PyCFunction)(void (*)(void))wrap_flow_response, METH_FASTCALL, NULL},
     {NULL, NULL, 0, NULL},
 };

@@ -72,6 +72,6 @@ extern PyType_Spec index_spec, leveldb_spec, position_scanner_spec, revision_sca
     version_cache_spec, wal_writer_spec;
 extern PyMethodDef batch_methods[], checksum_methods[], change_methods[], log_methods[], message_methods[],
     write_methods[], flow_key_methods[], flow_object_methods[], flow_request_methods[], flow_write_methods[],
-    stick_update_methods[];
+    direct_frame_methods[], stick_update_methods[];
 
 #endif

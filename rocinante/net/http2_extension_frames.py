@@ -94,29 +94,14 @@ class Http2FrameSplitter:
 
     Frames larger than `bytes_max` are left in the stream for the HTTP/2 library to reject."""
 
-    __slots__ = ("_bytes_max", "_frame_type", "_skip_bytes", "buffered")
+    __slots__ = ("_bytes_max", "_frame_type", "buffered", "skip_bytes")
 
     def __init__(self, frame_type: int, bytes_max: int = MESSAGE_BYTES_MAX, *, from_client: bool = True) -> None:
         self._frame_type, self._bytes_max = frame_type, bytes_max
-        self._skip_bytes = len(PREFACE) if from_client else 0
+        self.skip_bytes = len(PREFACE) if from_client else 0
         """Bytes of the current pass-through frame that have not arrived yet."""
         self.buffered = b""
         """An incomplete matching frame or frame header, buffered until the rest arrives."""
-
-    def decode_whole_frames(self, data: bytes | memoryview) -> list[tuple[int, bytes]] | None:
-        """Returns the stream and message of each frame if `data` consists of valid and complete frames of the selected
-        type, as most reads do. Otherwise returns None, and `split` must be used."""
-        if self.buffered or self._skip_bytes:
-            return None
-        frames = []
-        offset, end = 0, len(data)
-        while (start := offset + HEADER_BYTES) <= end:
-            word, flags, stream = _HEADER.unpack_from(data, offset)
-            if word & 0xFF != self._frame_type or word >> 8 > self._bytes_max or flags or not stream:
-                return None
-            offset = start + (word >> 8)
-            frames.append((stream, bytes(data[start:offset])))
-        return frames if offset == end else None
 
     def split(self, data: bytes | memoryview) -> list[tuple[bool, bytes | memoryview]]:
         """Splits data into ordered (is_match, bytes) pairs, where `is_match` marks a frame of the selected type."""
@@ -124,13 +109,13 @@ class Http2FrameSplitter:
             data, self.buffered = self.buffered + data, b""
         parts: list[tuple[bool, bytes | memoryview]] = []
         end = len(data)
-        chunk_start, offset = 0, min(self._skip_bytes, end)
-        self._skip_bytes -= offset
+        chunk_start, offset = 0, min(self.skip_bytes, end)
+        self.skip_bytes -= offset
         while offset + HEADER_BYTES <= end:
             size = int.from_bytes(data[offset : offset + 3])
             frame_end = offset + HEADER_BYTES + size
             if data[offset + 3] != self._frame_type or size > self._bytes_max:
-                self._skip_bytes, offset = max(0, frame_end - end), min(frame_end, end)
+                self.skip_bytes, offset = max(0, frame_end - end), min(frame_end, end)
                 continue
             if frame_end > end:
                 break

@@ -12,7 +12,7 @@ import ssl
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from rocinante import error_fragments
+from rocinante import error_fragments, native
 from rocinante.net import constants
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallCanceled, CallStarted, ConnectionDraining, ConnectionEvent, MessageReceived
@@ -23,7 +23,6 @@ from rocinante.net.http2_extension_frames import (
     MESSAGE_BYTES_MAX,
     Http2FrameSplitter,
     decode_frame,
-    encode_frame,
 )
 from rocinante.net.keepalive import KeepaliveOptions, next_check_time
 from rocinante.net.listen import SocketAcceptor, attach_protocol, create_listening_socket
@@ -95,16 +94,17 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
         super().connection_made(transport)
 
     def handle_data(self, data: bytes | memoryview) -> None:
-        if self.frame_splitter is None:
+        if (splitter := self.frame_splitter) is None:
             self._receive_http2(data)
             return
         self.connection.record_activity(self.loop.time())  # a partial direct frame also counts as activity
+        starts_with_frame = not (splitter.buffered or splitter.skip_bytes) and self._closed_at_s is None
         try:
-            if self._closed_at_s is None and (frames := self.frame_splitter.decode_whole_frames(data)):
+            if starts_with_frame and (frames := native.compiled.decode_direct_frames(data, LARGE_MESSAGE_BYTES_MAX)):
                 for stream, message in frames:
                     self._on_direct_frame(stream, message)
                 return
-            for is_direct, part in self.frame_splitter.split(data):
+            for is_direct, part in splitter.split(data):
                 if self._closed_at_s is not None:
                     return
                 if is_direct:
@@ -124,17 +124,14 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
             raise FatalConnectionError(f"received a direct frame for {call.path}, which does not allow them")
         call.requests.deliver_direct(message)
 
-    def try_send_direct_frames(self, stream: int, messages: Sequence[bytes]) -> bool:
+    def try_send_direct_frames(self, stream: int, messages: list[bytes]) -> bool:
         """Writes small messages as direct frames, unless they could overtake other data. Returns whether it did."""
         if self.is_write_paused or self._is_flush_scheduled or self.connection.backlog_bytes:
             return False
         if self.transport is None or self.transport.is_closing() or stream not in self.calls:
             return False
-        frames = b""
-        for message in messages:
-            if len(message) > MESSAGE_BYTES_MAX:
-                return False
-            frames += encode_frame(stream, message)
+        if (frames := native.compiled.encode_direct_frames(stream, messages, MESSAGE_BYTES_MAX)) is None:
+            return False
         self.transport.write(frames)
         self.connection.record_direct_frame_sent()
         return True

@@ -37,7 +37,7 @@ ALLOWED = {
     "config": "",
     "flows": "enums errors native",
     "native": "",
-    "net": "",
+    "net": "native",
     "net.ca": "",
     "raft": "",
     "ratelimit": "stick_tables",

@@ -28,11 +28,12 @@ from rocinante.native.fallback.checksums_and_stubs import (
     fill_times,
     flow_key,
     parse_flow_objects,
-    parse_flow_request,
     parse_write,
     parse_writes,
     supports_crc32,
 )
+from rocinante.native.fallback.direct_frames import decode_direct_frames, encode_direct_frames
+from rocinante.native.fallback.flow_requests import parse_flow_request, wrap_flow_response
 from rocinante.native.fallback.index import Index
 from rocinante.native.fallback.keys import (
     NativeVersionCache,
@@ -58,9 +59,11 @@ __all__ = [
     "crc32",
     "crc32c",
     "decode_batch",
+    "decode_direct_frames",
     "decode_newest_versions",
     "decode_stick_updates",
     "encode_changes",
+    "encode_direct_frames",
     "encode_flow_objects",
     "encode_frame",
     "encode_headers",
@@ -89,6 +92,7 @@ __all__ = [
     "unpack",
     "unpack_keys",
     "unpack_values",
+    "wrap_flow_response",
     "write_packed",
     "write_values",
 ]

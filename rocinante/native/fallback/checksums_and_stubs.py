@@ -28,10 +28,6 @@ def encode_flow_objects(*_arguments: object) -> None:
     return None
 
 
-def parse_flow_request(_message: Buffer) -> None:
-    return None
-
-
 def fill_times(*_arguments: object) -> None:
     return None
 

@@ -1,4 +1,4 @@
-"""Fuzzes both parsers of a WriteFlowsRequest against the protobuf library."""
+"""Fuzzes the parsers of a write stream against the protobuf library and the Python fallback."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from rocinante import native
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowRecord, FlowTuple, check_key, encode_batch
 from rocinante.flows.key import unmap_key
+from rocinante.native import fallback
+from rocinante.net.http2_extension_frames import encode_frame
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.flow_writes.commands import LANE_PATHS
 from rocinante.server.api.grpc.flow_writes.messages import UPDATE_PATH, WrappedRequest
@@ -45,6 +47,18 @@ def check_flow_request(data: bytes) -> None:
         assert unmap_key(key) == key
 
 
+def check_direct_frames(data: bytes) -> None:
+    frames = native.compiled.decode_direct_frames(data, 200)
+    assert frames == fallback.decode_direct_frames(data, 200)
+    assert frames is None or b"".join(encode_frame(*frame) for frame in frames) == data
+    parts = data.split(b"\xf7")
+    assert native.compiled.encode_direct_frames(3, parts, 100) == fallback.encode_direct_frames(3, parts, 100)
+
+
+def frame_seeds() -> list[bytes]:
+    return [encode_frame(1, b"") + encode_frame(2**31 - 1, request) for request in request_seeds()]
+
+
 def request_seeds() -> list[bytes]:
     """Returns one usual request for each lane, in order."""
     flows = [FlowTuple.from_text("tcp", f"{host}:1", f"{host}:2") for host in ("192.0.2.1", "[2001:db8::1]")]
@@ -53,4 +67,7 @@ def request_seeds() -> list[bytes]:
     return [pb.WriteFlowsRequest(session=9, seq=3, ack=2, timeout_ms=500, **it).SerializeToString() for it in requests]
 
 
-TARGETS: Final = [FuzzTarget("flow_request", check_flow_request, request_seeds, 1024)]
+TARGETS: Final = [
+    FuzzTarget("flow_request", check_flow_request, request_seeds, 1024),
+    FuzzTarget("direct_frames", check_direct_frames, frame_seeds, 1024),
+]

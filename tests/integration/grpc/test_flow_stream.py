@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import random
 from contextlib import closing
@@ -14,13 +15,16 @@ from rocinante.errors import Unavailable
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple
 from rocinante.flows.key import alternate_key
 from rocinante.formats.flow_messages import record_to_message
+from rocinante.net.client import CallFailed
+from rocinante.net.dial import dial
+from rocinante.net.http2_extension_frames import ALLOWED_METADATA
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.flow_writes.messages import DELETE_PATH, UPDATE_PATH
 from rocinante.server.api.grpc.flow_writes.sources import WriteStream
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.integration.grpc.raw_client import RawGrpcClient
 from tests.integration.grpc.transports import either_transport
-from tests.integration.grpc.write_stream import RawWriteStream, claim, make_flow, release, summarize
+from tests.integration.grpc.write_stream import WRITE, RawWriteStream, claim, make_flow, release, summarize
 from tests.support.cluster import Cluster
 from tests.support.local_node import LocalNode
 from tests.support.polling import wait_until
@@ -157,6 +161,29 @@ def test_flooding_client_that_never_reads_is_stopped_alone(server, grpc_client):
     assert len(served.queue) <= limits.FLOW_STREAM_REQUESTS_MAX
     assert len(served._unsent) <= 1
     assert list(map(summarize, flooder.finish())) == [300] + [0] * 1999
+
+
+@pytest.mark.parametrize("lean", [True], indirect=True)
+@pytest.mark.parametrize(("count", "padding_bytes"), [(1000, 0), (5, 3 * limits.MIB)])
+def test_flood_ends_stream_with_direct_frames(server, grpc_client, node, count, padding_bytes):
+    other = RawWriteStream(grpc_client)
+
+    async def flood():
+        connection = await dial(f"127.0.0.1:{server.port}")
+        call = connection.call(WRITE, [ALLOWED_METADATA])
+        for request in (claim(A), *[claim(A, origin="x" * padding_bytes)] * count):
+            call.write_nowait(other.wrap(request, timeout_ms=30_000).SerializeToString())
+        try:
+            async with asyncio.timeout(30):
+                await call.read()
+        finally:
+            connection.abort()
+
+    node.be_slow()
+    with pytest.raises(CallFailed, match="at most 64 unanswered requests"):
+        asyncio.run(flood())
+    node.be_normal()
+    assert other.exchange(claim(B)) == [1]
 
 
 @pytest.mark.slow

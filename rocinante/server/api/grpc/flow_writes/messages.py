@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from struct import Struct
 from typing import Final, NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
@@ -20,12 +19,10 @@ UPDATE_PATH: Final = "/rocinante.v1.Flow/Update"
 DELETE_PATH: Final = "/rocinante.v1.Flow/Delete"
 _FIELD_NAMES: Final = {UPDATE_PATH: "update", DELETE_PATH: "delete"}
 _REQUEST_TAGS: Final = {path: encode_tag(pb.WriteFlowsRequest, name) for path, name in _FIELD_NAMES.items()}
-_RESPONSE_TAGS: Final = {path: encode_tag(pb.WriteFlowsResponse, name) for path, name in _FIELD_NAMES.items()}
+RESPONSE_TAGS: Final = {path: encode_tag(pb.WriteFlowsResponse, name)[0] for path, name in _FIELD_NAMES.items()}
 _PATHS: Final = {tag[0]: path for path, tag in _REQUEST_TAGS.items()}
 _NUMBER_TAGS: Final = (0x09, 0x11, 0x19, 0x20)
 """The tags of `session`, `seq`, `ack` and `timeout_ms`."""
-_RESPONSE_SEQ_TAG: Final = 0x09
-_RESPONSE_START: Final = Struct("<BQc")
 _FIELDS_MAX: Final = 32
 
 
@@ -64,12 +61,6 @@ class WrappedRequest(NamedTuple):
                 path = _PATHS[tag]
         session, seq, ack, timeout_ms = numbers.values()
         return cls(path, request, SessionRequestId(session, seq, ack), timeout_ms)
-
-
-def wrap_response(seq: int, path: str, response: bytes, leader_field: bytes) -> bytes:
-    """Returns the WriteFlowsResponse for the serialized response of a unary method."""
-    start = _RESPONSE_START.pack(_RESPONSE_SEQ_TAG, seq, _RESPONSE_TAGS[path])
-    return b"".join((start, encode_varint(len(response)), response, leader_field))
 
 
 def wrap_error(seq: int, status: GrpcStatus, text: str, leader_field: bytes) -> bytes:

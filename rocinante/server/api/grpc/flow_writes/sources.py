@@ -20,7 +20,7 @@ from rocinante.net.metadata import Metadata
 from rocinante.net.server_call import RequestStream
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.call import LEADER_METADATA_KEY, TransportCall
-from rocinante.server.api.grpc.flow_writes.messages import wrap_error, wrap_response
+from rocinante.server.api.grpc.flow_writes.messages import RESPONSE_TAGS, wrap_error
 
 ParsedRequest = tuple[int, int, int, int, int, bytes, bytes]
 """The result of `parse_flow_request` (`native/_compiled.pyi`)."""
@@ -175,7 +175,8 @@ class WriteStream(WriteSource):
             )
 
     def respond(self, seq: int, path: str, response: bytes, trailer: ResponseTrailer) -> None:
-        self._responses.append(wrap_response(seq, path, response, trailer.leader_field))
+        message = native.compiled.wrap_flow_response(seq, RESPONSE_TAGS[path], response, trailer.leader_field)
+        self._responses.append(message)
 
     def fail(self, seq: int, status: GrpcStatus, text: str, trailer: ResponseTrailer) -> None:
         self._responses.append(wrap_error(seq, status, text, trailer.leader_field))

@@ -1,0 +1,24 @@
+"""Python fallback for the messages of `Flow.Write`."""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+from rocinante.native.fallback.batch_dtypes import Buffer
+
+_RESPONSE_SEQ_TAG: Final = 0x09
+
+
+def parse_flow_request(_message: Buffer) -> None:
+    """Leaves every request to the general handlers."""
+
+
+def wrap_flow_response(seq: int, tag: int, response: bytes, suffix: bytes) -> bytes:
+    header = bytearray(struct.pack("<BQB", _RESPONSE_SEQ_TAG, seq, tag))
+    length = len(response)
+    while length >> 7:
+        header.append(length & 0x7F | 0x80)
+        length >>= 7
+    header.append(length)
+    return b"".join((header, response, suffix))
