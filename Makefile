@@ -31,7 +31,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test previous-tests current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test previous-tests current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -41,15 +41,15 @@ help: ## Show the main targets
 help-all: ## Show all targets
 	@awk -v all=1 '$(HELP)' $(MAKEFILE_LIST)
 
-run: setup ## Start a local three-node cluster and print the URL of its web page
-	@exec .venv/bin/rocinante dev --sniff $(ARGS)
+run: setup ## Start a local three-node cluster with sample traffic (ARGS=--no-sample-traffic)
+	@exec .venv/bin/rocinante dev --sample-traffic $(ARGS)
 
 demo: setup ## Demonstrate load balancer failover; as root, also gateway failover
 	@[ "$$(id -u)" != 0 ] || $(BOOTSTRAP) apt iproute2 nftables keepalived
 	@$(PY) -m tests.e2e.demo
 
 test: setup-dev ## Run the fast tests (ARGS="-k name")
-	@$(BOOTSTRAP) apt-test
+	@$(BOOTSTRAP) apt-test fast
 	@$(PY) -m pytest $(PARALLEL) -m "not (slow or root or extended)" $(ARGS)
 
 test-all: setup-dev ## Run all tests that CI runs
@@ -242,6 +242,10 @@ kubernetes: setup-dev ## Test a Kubernetes API server and the manifests on real 
 installed: wheel ## Test clusters installed from the wheel, git and the image (root; after `make image`; ARGS=wheel)
 	@$(BOOTSTRAP) apt podman runc iproute2
 	nice $(PY) -m tests.e2e.containers.installed $(ARGS)
+
+fresh-host: setup-dev ## Run `make run` and `make test` on a fresh Debian host (root; ARGS="-k ordinary" or "-k superuser")
+	@$(BOOTSTRAP) apt debootstrap systemd-container iproute2 openssh-client
+	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/platforms/test_fresh_host.py $(ARGS)
 
 distributions: setup-dev ## Test on Debian 12, Debian 13 and Ubuntu 24.04 (root; ARGS="-k debian13")
 	@$(BOOTSTRAP) apt debootstrap

@@ -5,14 +5,15 @@
 #   bootstrap.sh dev        like run, plus the test and lint dependencies (requirements-dev.lock)
 #   bootstrap.sh compiler   the toolchain for rocinante/native, for packages that require the C extension
 #   bootstrap.sh add LOCK   the packages of this lock file, added to the existing .venv
-#   bootstrap.sh apt-test   the Debian packages of packaging/apt-test.txt
+#   bootstrap.sh apt-test   the Debian packages of packaging/apt-test.txt; with `fast`, only those of `make test`
 #   bootstrap.sh apt NAME…  these Debian packages
 #
 # A second run only compares a stamp (lock files, pyproject.toml, path, Python version). A broken or incomplete .venv is
-# recreated. Debian packages are installed as root; other users get a list of the missing ones.
+# recreated. Debian packages are installed only as root, and their services are neither started nor enabled.
 # PYTHON=… chooses the interpreter (3.11 or later).
 set -euo pipefail
 cd "$(dirname "$0")/.."
+PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin # Debian omits these for ordinary users
 venv=.venv
 logs=.deps
 module=rocinante/native/_compiled.abi3.so
@@ -31,13 +32,26 @@ quietly() {
     return 1
 }
 
+# Runs a command that installs packages, and prevents Debian from enabling and starting their services, because the tests
+# start their own. Services that exist already keep their state.
+without_services() (
+    presets=(/run/systemd/{system,user}-preset/00-rocinante-bootstrap-$$.preset)
+    trap 'rm -f "${presets[@]}"' EXIT
+    for preset in "${presets[@]}"; do
+        mkdir -p "${preset%/*}"
+        echo 'disable *' >"$preset"
+    done
+    # systemctl ignores requests to start a unit when it is offline. Without systemd, no service belongs to runlevel 1.
+    SYSTEMD_OFFLINE=1 RUNLEVEL=1 NEEDRESTART_SUSPEND=1 "$@"
+)
+
 apt_install() {
     [ "$(id -u)" = 0 ] || die "please install as root: apt-get install $*"
     command -v apt-get >/dev/null || die "please install the equivalents of these Debian packages: $*"
-    report "installing with apt: $*"
-    export DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 # 1: a package without systemd starts no service
+    report "installing with apt, without starting or enabling any service: $*"
+    export DEBIAN_FRONTEND=noninteractive
     quietly apt-get -q update || report "apt-get update failed; using the existing package lists"
-    quietly apt-get -q -y -o Dpkg::Use-Pty=0 install --no-install-recommends "$@"
+    quietly without_services apt-get -q -y -o Dpkg::Use-Pty=0 install --no-install-recommends "$@"
 }
 
 find_python() {
@@ -148,20 +162,18 @@ set_up() {
     stamp_of "$lock" >"$venv/.stamp-$profile"
 }
 
+# Installs the missing test tools if it can. Otherwise pytest skips their tests, and names the packages at the end.
 apt_test() {
-    local package tool only_on missing=() id
+    local selection=$1 package tool tests only_on missing=() id
+    [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null || return 0
     id=$(. /etc/os-release && echo "$ID")
-    while read -r package tool only_on; do
+    while read -r package tool tests only_on; do
         [ -n "$package" ] || continue
+        [ "$selection" = all ] || [ "$tests" = "$selection" ] || continue
         [ -z "$only_on" ] || [ "$only_on" = "$id" ] || continue
         command -v "$tool" >/dev/null || [[ $tool = /* && -e $tool ]] || missing+=("$package")
     done < <(sed 's/#.*//' packaging/apt-test.txt)
-    [ ${#missing[@]} = 0 ] && return
-    if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
-        apt_install "${missing[@]}" && stop_services "${missing[@]}"
-    else
-        report "tests that need these packages are skipped (install them as root): apt-get install ${missing[*]}"
-    fi
+    [ ${#missing[@]} = 0 ] || apt_install "${missing[@]}"
 }
 
 apt_packages() {
@@ -170,25 +182,6 @@ apt_packages() {
         [ "$(dpkg-query --show --showformat='${db:Status-Status}' "$package" 2>/dev/null)" = installed ] || missing+=("$package")
     done
     [ ${#missing[@]} = 0 ] || apt_install "${missing[@]}"
-}
-
-# Debian's etcd-server, redis-server, prometheus and caddy start a service when they are installed under systemd; the
-# tests start their own. A service that was already installed is left running.
-stop_services() {
-    local package service
-    [ -d /run/systemd/system ] || return 0
-    for package in "$@"; do
-        case $package in
-        etcd-server) service=etcd ;;
-        redis-server) service=redis-server ;;
-        prometheus) service=prometheus ;;
-        caddy) service=caddy ;;
-        *) continue ;;
-        esac
-        if systemctl --quiet is-active "$service"; then
-            systemctl --quiet disable --now "$service"
-        fi
-    done
 }
 
 mkdir -p "$logs"
@@ -205,7 +198,7 @@ add)
     quietly packaging/install-lock.sh "$venv/bin/python" "${2:?which lock file?}"
     patch_molecule_path
     ;;
-apt-test) apt_test ;;
+apt-test) apt_test "${2:-all}" ;;
 apt) apt_packages "${@:2}" ;;
-*) die "usage: $0 run|dev|compiler|add LOCK|apt-test|apt NAME…" ;;
+*) die "usage: $0 run|dev|compiler|add LOCK|apt-test [fast]|apt NAME…" ;;
 esac

@@ -1,7 +1,7 @@
 """Fixtures and pytest hooks for all tests.
 
-- A test marked with `@requires(...)` or `@pytest.mark.root` is skipped if its requirements are not met, with
-  instructions as the reason. With `CI=true` it fails instead.
+- A test marked with `@requires(...)` or `@pytest.mark.root` is skipped if its requirements are not met. One
+  summary at the end lists the reasons. With `CI=true` it fails instead.
 - Processes that tests start cache their bytecode, as they do in production. Tests start hundreds of them, and
   recompiling would double the startup cost of each node.
 - Random choices are the same in every run. `--hypothesis-seed=N` and `ROCINANTE_TEST_SEED=N` select other cases.
@@ -33,6 +33,7 @@ _STDERR = pytest.StashKey[int]()
 # Container images often disable the bytecode cache. `make clean` removes the cached files, and git ignores them.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+tools.add_system_directories_to_path()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -67,10 +68,9 @@ def pytest_collectstart(collector: pytest.Collector) -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    for marker in item.iter_markers("requires"):
-        for name in marker.args:
-            if reason := tools.describe_missing(name):
-                _skip_or_fail(reason, mandatory=tools.is_mandatory(name))
+    names = [name for marker in item.iter_markers("requires") for name in marker.args]
+    if missing := [name for name in names if tools.describe_missing(name)]:
+        _skip_or_fail(", ".join(map(tools.describe_missing, missing)), mandatory=tools.is_mandatory(missing[0]))
     if item.get_closest_marker("root") is not None and os.geteuid() != 0:
         _skip_or_fail("requires root", mandatory=tools.in_ci())
 
@@ -112,6 +112,13 @@ def pytest_configure(config: pytest.Config) -> None:
         rerun_failed.reset_failures(config)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    if skipped := terminalreporter.stats.get("skipped"):
+        terminalreporter.section("skipped tests")
+        for line in tools.summarize_skips([report.longrepr[2].removeprefix("Skipped: ") for report in skipped]):
+            terminalreporter.write_line(line)
 
 
 def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:

@@ -87,6 +87,13 @@ def run_dev_cluster(
     sniff: Annotated[
         bool, option("--sniff", "Write this host's TCP and UDP connections to the cluster (requires root).")
     ] = False,
+    sample_traffic: Annotated[
+        bool,
+        option(
+            "--sample-traffic/--no-sample-traffic",
+            "Simulate the sessions and connections of a service named `sample`, with addresses in 127.99.0.0/16.",
+        ),
+    ] = False,
     fresh: Annotated[bool, option("--fresh", "Delete the data of previous runs before starting.")] = False,
     headless: Annotated[bool, option("--headless --no-tui", "Print plain lines instead of the live table.")] = False,
 ) -> None:
@@ -98,10 +105,10 @@ def run_dev_cluster(
 
     `--datacenters 2` starts two clusters, dc1 and dc2, which replicate each other's flows. `x dc1` disconnects the
     links of dc1, and a second `x dc1` restores them. `k dc1` kills all nodes of dc1, and `k leader dc1` kills its
-    leader. With --sniff, connections are written to dc1."""
+    leader. --sniff and --sample-traffic write to dc1."""
     live = sys.stdout.isatty() and not headless and os.environ.get("TERM") != "dumb"
     interactive = live and sys.stdin.isatty()
-    options = DevOptions(directory, nodes, storage, base_port, sniff, fresh, datacenters)
+    options = DevOptions(directory, nodes, storage, base_port, sniff, fresh, datacenters, sample_traffic)
     view: DevView = LiveDevView(options.help) if live else PlainDevView()
     try:
         launcher = DevLauncher(options, view)

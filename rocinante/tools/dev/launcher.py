@@ -44,7 +44,7 @@ REFRESH_INTERVAL_S: Final = 0.25
 STOP_TIMEOUT_S: Final = 10.0
 """Time allowed for the nodes to exit before they are killed."""
 SECOND_SIGTERM_DELAY_S: Final = 2.0
-SNIFFER_STOP_TIMEOUT_S: Final = 3.0
+SOURCE_STOP_TIMEOUT_S: Final = 3.0
 LOG_BYTES_MAX: Final = 16 << 20
 """A log that exceeds this size is rotated when its node starts. One old log is kept."""
 TRANSFER_TIMEOUT_S: Final = 5.0
@@ -67,6 +67,7 @@ class DevOptions:
     fresh: bool = False
     datacenters: int = 1
     """Number of datacenters. Each is a cluster of `nodes` nodes."""
+    sample_traffic: bool = False
 
     @property
     def help(self) -> str:
@@ -92,7 +93,7 @@ class DevLauncher:
         self._datacenters: tuple[str, ...] = ()
         self._forwarder: DatacenterLinkProxy | None = None
         self._partitioned: list[str] = []
-        self._sniffer: ChildProcess | None = None
+        self._flow_sources: list[ChildProcess] = []
         self._quit_requests = 0
         self._messages: queue.Queue[str] = queue.Queue()
         self._transfer: threading.Thread | None = None
@@ -165,10 +166,22 @@ class DevLauncher:
                 self._view.show_message(
                     f"{prefix}to use this cluster from another terminal: export ROCINANTE_CLUSTER={endpoints}"
                 )
+        first_datacenter = [node.layout for node in self._nodes_in(self._datacenters[0])]
         if self._options.sniff:
-            self._start_packet_sniffer(
-                [node_layout for node_layout in layouts if node_layout.datacenter == self._datacenters[0]]
-            )
+            self._start_packet_sniffer(first_datacenter)
+        if self._options.sample_traffic:
+            self._start_sample_traffic(first_datacenter)
+
+    def _start_flow_source(self, name: str, command: Sequence[str]) -> None:
+        child = ChildProcess(name, command, self._options.directory / f"{name}.log")
+        _rotate_log(child.log)
+        child.start()
+        self._flow_sources.append(child)
+
+    def _start_sample_traffic(self, layouts: Sequence[NodeLayout]) -> None:
+        endpoints = [node_layout.endpoint for node_layout in layouts]
+        self._start_flow_source("sample", ["-m", "rocinante.tools.dev.sample_traffic", *endpoints])
+        self._view.show_message("the service `sample` on 127.99.x.x is simulated; --no-sample-traffic turns it off")
 
     def _start_packet_sniffer(self, layouts: Sequence[NodeLayout]) -> None:
         names = capture_interfaces()
@@ -186,10 +199,7 @@ class DevLauncher:
         command = ["-m", "rocinante.cli.main", "-c", endpoints, "agent", "sniff"]
         for name in names:
             command += ["-i", name]
-        log = self._options.directory / "sniffer.log"
-        _rotate_log(log)
-        self._sniffer = ChildProcess("sniffer", command, log)
-        self._sniffer.start()
+        self._start_flow_source("sniffer", command)
         self._view.show_message(f"the sniffer is capturing on {' and '.join(names)}")
 
     def _run_main_loop(self, commands: CommandInput) -> None:
@@ -222,10 +232,9 @@ class DevLauncher:
                     node_layout.datacenter,
                 )
             )
-        if self._sniffer is not None:
-            child = self._sniffer
+        for child in self._flow_sources:
             note = child.last_log_line() if child.alive else _describe_crash(child)
-            rows.append(NodeRow("sniffer", child.pid, child.state, None, "", note))
+            rows.append(NodeRow(child.name, child.pid, child.state, None, "", note))
         return rows
 
     def _build_link_rows(self) -> list[DatacenterLinkRow]:
@@ -365,16 +374,15 @@ class DevLauncher:
         self._transfer.start()
 
     def _child_processes(self) -> list[ChildProcess]:
-        nodes = [node.child for node in self._nodes]
-        return nodes if self._sniffer is None else [*nodes, self._sniffer]
+        return [*(node.child for node in self._nodes), *self._flow_sources]
 
     def _shut_down(self) -> None:
-        """Stops the sniffer and then the nodes, gracefully and within a time limit. A second signal kills them
+        """Stops the flow sources and then the nodes, gracefully and within a time limit. A second signal kills them
         immediately."""
         for node in self._nodes:
             node.poller.close()
         self._try_show_message(f"stopping {len([child for child in self._child_processes() if child.alive])} processes")
-        self._stop_children([self._sniffer] if self._sniffer else [], SNIFFER_STOP_TIMEOUT_S)
+        self._stop_children(self._flow_sources, SOURCE_STOP_TIMEOUT_S)
         self._stop_children([node.child for node in self._nodes], STOP_TIMEOUT_S)
         for node in self._nodes:
             node.poller.join()

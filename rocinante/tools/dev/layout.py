@@ -147,7 +147,7 @@ def wipe_directory(directory: Path) -> None:
             shutil.rmtree(path)
         elif path.is_file() and ".log" in path.suffixes:
             path.unlink()
-    for name in ("cluster.yaml", "sniffer.log"):
+    for name in ("cluster.yaml", "sniffer.log", "sample.log"):
         (directory / name).unlink(missing_ok=True)
 
 

@@ -29,8 +29,8 @@ DETAILED_HELP_MULTI_DC = (*DETAILED_HELP, "x dc1: cut or restore the links of dc
 
 @dataclass(frozen=True, slots=True)
 class NodeRow:
-    """A row of the `rocinante dev` status table. It describes a node, or the packet sniffer process, which has no URL
-    or node status."""
+    """A row of the `rocinante dev` status table. It describes a node, or a source of flows such as the sniffer, which
+    has no URL or node status."""
 
     name: str
     pid: int

@@ -14,6 +14,8 @@ from tests.support.tools import ROOT
 
 PLATFORMS_DIR: Final = Path(__file__).resolve().parent
 OUTPUT_CHARACTERS_MAX: Final = 8_000
+NETWORK_VARIABLES: Final = ("http_proxy", "https_proxy", "no_proxy", "PIP_INDEX_URL", "UV_DEFAULT_INDEX")
+CA_BUNDLE: Final = "/etc/host-ca-certificates.crt"
 
 
 def run_isolated(*command: str | Path, cwd: Path = Path("/"), **variables: str) -> str:
@@ -48,6 +50,22 @@ def copy_checkout(target: Path) -> Path:
             (target / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, target / name)
     return target
+
+
+def clone_checkout(target: Path) -> Path:
+    """Copies the checkout with its history and its uncommitted changes."""
+    run_isolated("git", "clone", "--quiet", "--no-checkout", ROOT, target)
+    run_isolated("git", "reset", "--quiet", cwd=copy_checkout(target))
+    return target
+
+
+def share_network_settings(root: Path) -> dict[str, str]:
+    """Copies the local host's DNS settings and CA certificates into another system's root directory. Returns the
+    environment variables with which programs there can download packages."""
+    shutil.copy("/etc/resolv.conf", root / "etc")
+    shutil.copy("/etc/ssl/certs/ca-certificates.crt", root / CA_BUNDLE.lstrip("/"))
+    variables = {name: os.environ[name] for name in NETWORK_VARIABLES if name in os.environ}
+    return variables | {"SSL_CERT_FILE": CA_BUNDLE, "PIP_CERT": CA_BUNDLE}
 
 
 class VirtualEnv:

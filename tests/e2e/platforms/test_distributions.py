@@ -17,7 +17,7 @@ from typing import Final
 import pytest
 
 from tests.e2e.hosts import tree
-from tests.e2e.platforms.environments import PLATFORMS_DIR, copy_checkout, run_isolated
+from tests.e2e.platforms.environments import PLATFORMS_DIR, clone_checkout, share_network_settings
 
 SYSTEMS: Final = ("debian", "debian13", "ubuntu")
 PACKAGE_BUILDERS: Final = {"debian": "debian13", "debian13": "debian", "ubuntu": "ubuntu"}
@@ -33,8 +33,6 @@ SELECTED_TESTS: Final = (
 )
 """The tests that `make test-all` runs on each system, after collecting all tests. ROCINANTE_TEST_ARGS overrides
 them."""
-NETWORK_VARIABLES: Final = ("http_proxy", "https_proxy", "no_proxy", "PIP_INDEX_URL", "UV_DEFAULT_INDEX")
-CA_BUNDLE: Final = "/etc/host-ca-certificates.crt"
 ENTER_ROOT_SCRIPT: Final = """
 mount -t overlay -o "lowerdir=$1,upperdir=upper,workdir=work" overlay root
 mount -t proc proc root/proc
@@ -72,8 +70,7 @@ class ChrootSystem:
         self.files = directory / "upper"
         for part in ("upper/etc/apt/apt.conf.d", "work", "root"):
             (directory / part).mkdir(parents=True)
-        shutil.copy("/etc/resolv.conf", self.files / "etc")
-        shutil.copy("/etc/ssl/certs/ca-certificates.crt", self.files / CA_BUNDLE.lstrip("/"))
+        self._network_variables = share_network_settings(self.files)
         (self.files / "etc/hosts").write_text("127.0.0.1 localhost\n::1 localhost\n")
         (self.files / "etc/apt/apt.conf.d/90unsafe-io").write_text('DPkg::Options:: "--force-unsafe-io";\n')
         components = "main universe" if name == "ubuntu" else "main"  # as in a default installation
@@ -85,9 +82,9 @@ class ChrootSystem:
 
     def run(self, script: str, *, network: bool = True) -> str:
         """Runs a script as root and returns its output. Without `network`, it has only a private loopback interface."""
-        variables = {name: os.environ[name] for name in NETWORK_VARIABLES if name in os.environ} | {
+        variables = self._network_variables | {
             "PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", "LC_ALL": "C.UTF-8",
-            "DEBIAN_FRONTEND": "noninteractive", "SSL_CERT_FILE": CA_BUNDLE, "PIP_CERT": CA_BUNDLE,
+            "DEBIAN_FRONTEND": "noninteractive",
         }  # fmt: skip
         unshare = ["unshare", "--mount", "--pid", "--fork", "--kill-child"]
         if not network:
@@ -117,12 +114,8 @@ def developer_system(directory: Path) -> Callable[[str], ChrootSystem]:
     @cache
     def create_system(name: str) -> ChrootSystem:
         system = ChrootSystem(name, directory / f"developer-{name}")
-        source = copy_checkout(system.files / "src")
-        run_isolated("git", "clone", "--quiet", "--bare", PLATFORMS_DIR.parents[2], source / ".git")
-        system.run(
-            "apt-get -q -y install --no-install-recommends make git\n"
-            "cd /src; git config core.bare false; git reset --quiet"
-        )
+        clone_checkout(system.files / "src")
+        system.run("apt-get -q -y install --no-install-recommends make git")
         return system
 
     return create_system

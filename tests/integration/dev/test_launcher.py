@@ -227,6 +227,35 @@ def test_launcher_exits_when_terminal_closes(tmp_path: Path) -> None:
     assert process.returncode == 0
 
 
+def test_sample_traffic_is_labeled_and_leaves_a_disabled_backend(start_dev: Callable[..., DevRun]) -> None:
+    run = start_dev("--nodes", "1", "--storage", "memory", "--sample-traffic")
+    endpoint = run.wait_for_line(r"export ROCINANTE_CLUSTER=(\S+)$")[1]
+    run.wait_for_line("is simulated; --no-sample-traffic turns it off")
+    run.wait_for_line(r"^node1: leader")
+    with Client(endpoint) as client:
+
+        def used_backends() -> set[str]:
+            services = client.backends.list("sample")
+            return {backend.address for service in services for backend in service.backends if backend.sessions}
+
+        wait_until(lambda: len(used_backends()) == 3, "sessions on all backends")
+        client.backends.set_state("127.99.0.1:9000", "disabled")
+        wait_until(lambda: used_backends() == {"127.99.0.2:9000", "127.99.0.3:9000"}, "the sessions move")
+        connections = [entry.record for entry in client.flows.list(protocol="tcp")]
+        assert connections
+        assert all(record.backend_name.startswith("sample-") and record.bytes_reply for record in connections)
+    assert run.end(signal.SIGINT) == 0
+    assert run.find_processes() == []
+    assert not find_processes_by_command(endpoint)
+
+
+@pytest.mark.parametrize("flags", [(), ("--sample-traffic", "--no-sample-traffic")])
+def test_only_nodes_run_without_sample_traffic(start_dev: Callable[..., DevRun], flags: tuple[str, ...]) -> None:
+    run = start_dev("--nodes", "1", "--storage", "memory", *flags)
+    run.send_command("q")
+    run.wait_for_line("^stopping 1 processes$")
+
+
 @pytest.mark.root
 def test_sniffer_captures_local_connections(start_dev: Callable[..., DevRun]) -> None:
     run = start_dev("--nodes", "1", "--storage", "memory", "--sniff")
