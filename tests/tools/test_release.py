@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.tools.release import ROOT, SUITES, run_suites
+from tests.e2e.hosts.scenarios import list_scenarios
+from tests.tools import release
+from tests.tools.release import GATE, ROOT, SUITES, run_suites
 
 
 def test_second_run_repeats_only_what_has_not_passed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -24,9 +26,23 @@ def test_second_run_repeats_only_what_has_not_passed(tmp_path: Path, capsys: pyt
     assert len(set(seeds.read_text().split())) == 2, "another commit runs again, with other seeds"
 
 
+@pytest.mark.parametrize(("arguments", "expected"), [([], [*GATE]), (["--all"], [*SUITES]), (["soak"], ["soak"])])
+def test_arguments_select_suites(monkeypatch: pytest.MonkeyPatch, arguments: list[str], expected: list[str]) -> None:
+    selected: list[str] = []
+    monkeypatch.setattr(release.subprocess, "check_output", lambda *_, **__: "aaaaaaaa")
+    monkeypatch.setattr(release, "run_suites", lambda suites, *_, **__: selected.extend(suites))
+    release.main(arguments)
+    assert selected == expected
+
+
+def test_every_molecule_scenario_runs_in_ci_or_a_release_suite() -> None:
+    commands = " ".join([(ROOT / ".ci/run").read_text(), *(suite.command for suite in SUITES.values())])
+    assert set(re.findall(r"SCENARIO=(\w+)", commands)) == set(list_scenarios())
+
+
 def test_every_extended_test_belongs_to_a_release_suite() -> None:
     recipes = dict(re.findall(r"^([a-z-]+):.*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text(), re.MULTILINE))
-    commands = "".join(recipes[command.split()[1]] for command in SUITES.values())
+    commands = "".join(recipes[suite.command.split()[1]] for suite in SUITES.values())
     covered = [ROOT / path for path in re.findall(r"tests/\S+", commands)]
     extended = [path for path in (ROOT / "tests").rglob("test_*.py") if re.search(r"mark\.extended", path.read_text())]
     assert extended
