@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from rocinante.client import Client
 from rocinante.flows import Backend, FlowTuple
-from tests.benchmarks.fleet.generator import Counters
+from tests.benchmarks.fleet.generator import Counters, FleetFailure
 from tests.benchmarks.fleet.targets import RocinanteTarget
 from tests.benchmarks.fleet.wire import BACKEND, TIMEOUT_S, make_flow
 
@@ -22,7 +22,7 @@ _RACE_SERVICE: Final = "10.99.77.8"
 
 
 class Verifier:
-    """Runs affinities on their own clients. Their timeout is long, so no disagreement is excused by a fallback."""
+    """Runs affinities on their own clients. Their timeout is long, so they fall back only after an error."""
 
     def __init__(self, stack: ExitStack, target: RocinanteTarget, counters: Counters, **options: Any) -> None:
         endpoints = target.system.endpoints()
@@ -39,7 +39,8 @@ class Verifier:
 
     @contextmanager
     def checking(self) -> Iterator[None]:
-        """Checks in the background. Raises SystemExit afterwards if balancers disagreed."""
+        """Checks in the background. Raises SystemExit afterwards if balancers disagreed, or FleetFailure if one had
+        to choose a backend without the cluster."""
         stopped = threading.Event()
         result = self._pool.submit(self._check_until, stopped)
         try:
@@ -63,4 +64,7 @@ class Verifier:
         def assign(number: int) -> Backend:
             return self._affinities[number].get_or_assign(flow, lambda: f"10.0.1.{number + 1}:80")
 
-        return set(self._pool.map(assign, range(REAL_AFFINITIES)))
+        backends = set(self._pool.map(assign, range(REAL_AFFINITIES)))
+        if any(affinity.stats.fallbacks for affinity in self._affinities):
+            raise FleetFailure("a real affinity chose a backend without the cluster")
+        return backends

@@ -8,7 +8,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from google.protobuf.message import Message
-from hpack import Decoder
+from h2.connection import H2Connection
 
 from rocinante.flows import Backend, FlowTuple
 from rocinante.net.constants import CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES
@@ -116,7 +116,7 @@ class GrpcConnection(RawConnection):
         super().__init__(endpoint, has_tls=bool(token))
         self._endpoint = endpoint
         self._credentials = [("authorization", f"Bearer {token}")] if token else []
-        self._decoder = Decoder()
+        self._decoder = H2Connection().decoder
         self.send(PREFACE)
         self._send_frame(
             _SETTINGS,
