@@ -113,6 +113,11 @@ proto: setup-dev ## Generate rocinante/pb from proto/
 reference: setup-dev ## Generate docs/reference from the sources
 	$(PY) -m tests.tools.reference
 
+.PHONY: screenshot
+screenshot: setup-dev ## Generate docs/page.png, the picture in the README
+	@$(BOOTSTRAP) apt chromium chromium-driver
+	$(PY) -m tests.e2e.demo.screenshot
+
 image: wheel ## Build a container image (ARGS="--base debootstrap" needs no registry)
 	@$(PY) packaging/container/image.py $(ARGS)
 
