@@ -1,4 +1,4 @@
-"""Follows docs/tutorial.md as a reader does, with the page's own commands and expected output.
+"""Follows the tutorials as a reader does, with each page's own commands and expected output.
 
 The `sh` block starts the first terminal, `text` blocks are typed into it, and `console` blocks run in one Bash process.
 The ports are moved to a free range. `make run` becomes `rocinante dev`, so nothing is installed or captured."""
@@ -24,8 +24,10 @@ from tests.support.ports import free_port_range
 from tests.support.tools import ROOT, requires
 
 FIRST_PORT: Final = 21_000
-PORT_COUNT: Final = 24
+PORT_COUNT: Final = 44
 END_MARKER: Final = "exit status: "
+STEP_PATTERN: Final = re.compile(r"([^\n]*<<'EOF'\n.*?\nEOF|[^\n]*(?:\n  [^\n]*)*)\n(.*)", re.S)
+"""Matches a command, with its here-document or its indented continuation lines, and then its output."""
 
 
 class Shell:
@@ -78,9 +80,10 @@ def wait_for_live_links(urls: list[str]) -> None:
 
 @pytest.mark.slow
 @requires("curl")
-def test_tutorial_commands_print_documented_output(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["tutorial.md", pytest.param("tutorial-login.md", marks=requires("nginx"))])
+def test_tutorial_commands_print_documented_output(tmp_path: Path, name: str) -> None:
     offset = free_port_range(PORT_COUNT) - FIRST_PORT
-    page = re.sub(r"\b210\d\d\b", lambda port: str(int(port[0]) + offset), (ROOT / "docs" / "tutorial.md").read_text())
+    page = re.sub(r"\b210\d\d\b", lambda port: str(int(port[0]) + offset), (ROOT / "docs" / name).read_text())
     (_, make_run), *steps = re.findall(r"^```(\w+)\n(.*?)^```", page, re.M | re.S)
     assert [text for language, text in steps if language != "console"] == ["k dc1\n", "s dc1\n"]
     start = re.fullmatch(r'make run ARGS="(.*) --base-port (\d+) --dir (\S+) (.*)"\n', make_run)
@@ -98,8 +101,7 @@ def test_tutorial_commands_print_documented_output(tmp_path: Path) -> None:
         for language, text in steps:
             if language == "console":
                 for step in re.split(r"^\$ ", text, flags=re.M)[1:]:
-                    command, _, expected = step.partition("\n")
-                    shell.expect(command, expected)
+                    shell.expect(*STEP_PATTERN.findall(step)[0])
                 continue
             dev.send_command(text.strip())
             if text.startswith("k"):
