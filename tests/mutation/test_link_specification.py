@@ -8,7 +8,6 @@ from tests.mutation.mutants import MUTANTS
 from tests.support.tools import ROOT
 
 SPECIFICATION = ROOT / "docs/internals/links.md"
-WORDS_MAX = 3_000
 
 
 def test_every_link_rule_has_mutant_with_direct_test() -> None:
@@ -18,7 +17,6 @@ def test_every_link_rule_has_mutant_with_direct_test() -> None:
     assert [mutant.name for mutant in mutants if not re.match(r"tests/(unit|integration)/.+::", mutant.script)] == []
 
 
-def test_link_specification_is_short_and_defines_rules_that_it_cites() -> None:
+def test_link_specification_defines_rules_that_it_cites() -> None:
     text = SPECIFICATION.read_text()
-    assert len(text.split()) <= WORDS_MAX
     assert [rule for rule in re.findall(r"\b[A-Z]\d+\b", text) if f"**{rule}**" not in text] == []

@@ -51,6 +51,19 @@ def test_doc_snippet_runs_unmodified(cluster: InProcessCluster, client: Client, 
     assert not expected or result.stdout.splitlines() == expected
 
 
+@pytest.mark.slow
+def test_write_stream_example_runs_with_generated_stubs(
+    cluster: InProcessCluster, client: Client, tmp_path: Path
+) -> None:
+    section = (ROOT / "docs" / "balancer.md").read_text().partition("### Send writes on a stream")[2]
+    generate, program = re.findall(r"^```\w+\n(.*?)^```", section, re.M | re.S)
+    (tmp_path / "proto").symlink_to(ROOT / "proto")
+    run_command(cluster, "bash", "-ec", f'cd "$0"; PATH=$1:$PATH; {generate}', tmp_path, Path(sys.executable).parent)
+    script = tmp_path / "stubs" / "stream.py"
+    script.write_text(program)
+    assert run_command(cluster, sys.executable, script).splitlines() == re.findall(r"# → (.+)$", program, re.M)
+
+
 # --- Python programs that run until terminated
 
 
