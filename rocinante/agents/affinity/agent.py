@@ -113,6 +113,7 @@ class AffinityAgent(Agent[Client]):
         services = self._services
         for service in services:
             service.monitor.raise_if_failed()
+            service.store.prune_saved_records()
         await asyncio.gather(*(service.store.hand_over(self._get_settings(service.config)) for service in services))
         for client in list(self._previous_clients):
             if not any(service.store.uses_client(client) for service in services):
@@ -166,7 +167,7 @@ class AffinityAgent(Agent[Client]):
             await asyncio.to_thread(ServiceState(self._database, name).delete)
 
     def _get_settings(self, config: ServiceConfig) -> AffinitySettings:
-        return AffinitySettings(self._client, config.ttl_s)
+        return AffinitySettings(self._client, config.ttl_s, config.has_mirror)
 
     def _create_router(self, config: ServiceConfig) -> RequestRouter:
         def get_problem() -> str:

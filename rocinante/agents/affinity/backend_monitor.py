@@ -47,6 +47,8 @@ class BackendMonitor:
         self._addresses = dict(saved.addresses) if saved else {}
         self._lookup_errors: dict[str, str] = {}
         self._published: set[Backend] = set()
+        self._listings: dict[FlowTuple, Backend] = {}
+        """The backends in the file, and the guests whose listing existed in the last round."""
         self._probes: dict[Backend, asyncio.Task[str | None]] = {}
         self._extra_checks: dict[Backend, asyncio.Task[None]] = {}
         self._tasks: list[asyncio.Task[None]] = []
@@ -142,6 +144,7 @@ class BackendMonitor:
                 "%s has %d addresses: using the first %d", self._config.name, len(listed), constants.BACKENDS_MAX
             )
         self.pool.configure(dict(islice(listed.items(), constants.BACKENDS_MAX)), self._config.check or TCP_CHECK)
+        self._index_listings()
 
     # --- listings
 
@@ -159,15 +162,19 @@ class BackendMonitor:
         )
         self._published = listed
         with suppress(Unavailable):
-            for guest in list(self.pool.guests):
-                self.pool.record_listing(guest, exists=await self.find_listed(listing_flow(name, guest)) is not None)
+            guests = list(self.pool.guests)
+            found = await self._store.find_listings([listing_flow(name, guest) for guest in guests])
+            for guest, listing in zip(guests, found, strict=True):
+                self.pool.record_listing(guest, exists=listing is not None)
+        self._index_listings()
+
+    def _index_listings(self) -> None:
+        guests = (guest for guest, misses in self.pool.guests.items() if not misses)
+        self._listings = {listing_flow(self._config.name, backend): backend for backend in (*self.pool.listed, *guests)}
 
     async def find_listed(self, listing: FlowTuple) -> Backend | None:
         """Returns the backend of a listing, if any host has published it. Raises Unavailable."""
-        if (backend := self._store.affinity.peek(listing)) is not None:
-            return backend
-        own = (backend for backend in self.pool.listed if listing_flow(self._config.name, backend) == listing)
-        return next(own, None) or await self._store.read(listing)
+        return self._listings.get(listing) or (await self._store.find_listings([listing]))[0]
 
     async def is_member(self, backend: Backend) -> bool:
         """Returns whether any host lists a backend. Checks a guest before its first use. Raises Unavailable."""

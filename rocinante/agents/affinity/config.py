@@ -79,6 +79,8 @@ class ServiceConfig:
     check: HealthCheckConfig | None = TCP_CHECK
     has_failover: bool = False
     """Whether new sessions may use the backends of other hosts while none in the file is usable."""
+    has_mirror: bool = True
+    """Whether the agent holds all sessions of the service, or only those that it uses."""
 
 
 def load_services(path: Path) -> dict[str, ServiceConfig]:
@@ -109,7 +111,7 @@ def load_services(path: Path) -> dict[str, ServiceConfig]:
 
 def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
     section.reject_unknown_keys(
-        ["backends", "ttl", "cookie", "header", "issued", "learned", "cookieAttributes", "check", "failover"]
+        ["backends", "ttl", "cookie", "header", "issued", "learned", "cookieAttributes", "check", "failover", "mirror"]
     )
     backends: dict[str, BackendConfig] = {}
     for item in section.get_items("backends", maximum=constants.BACKENDS_MAX):
@@ -148,6 +150,7 @@ def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
         cookie_attributes=attributes,
         check=_parse_check(section),
         has_failover=section.get_bool("failover", default=False),
+        has_mirror=section.get_bool("mirror", default=True),
     )
 
 

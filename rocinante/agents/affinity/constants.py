@@ -18,6 +18,8 @@ READ_PAUSE_S: Final = 2.0
 """Time without reads after one has failed."""
 MIRROR_AGE_S_MAX: Final = 3.0
 """Age of the mirror above which the cluster counts as unreachable."""
+PRUNE_INTERVAL_S_MAX: Final = 600.0
+"""A service without a mirror removes its expired saved records once per TTL, and at least this often."""
 HANDOVER_WAIT_S: Final = 10.0
 """Time that an affinity gets to complete its pending writes once its successor is ready."""
 STOP_FLUSH_S: Final = 2.0

@@ -101,8 +101,7 @@ class RequestRouter:
         if not (service.config.is_issued or service.config.is_learned):
             return await service.assign(flow)
         backend = (
-            service.store.affinity.get(flow)
-            or service.store.affinity.peek(flow)
+            await service.store.find_known(flow)
             or await self._read_route_cookie(flow, request)
             or await service.store.find(flow)
         )

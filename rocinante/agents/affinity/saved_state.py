@@ -2,7 +2,7 @@
 
     header                 JSON: the format, and the endpoints of the cluster
     SERVICE/backends       JSON: `SavedBackends`
-    SERVICE/record/FLOW    the origin, a zero byte, and the encoded value of a mirrored flow
+    SERVICE/record/FLOW    the origin, a zero byte, and the encoded value of a mirrored flow, or else of a used one
     SERVICE/write/FLOW     an unconfirmed write, encoded by the affinity
 
 Nothing but the writes is loaded at startup, so a restart takes the same time for any number of sessions. Each change
@@ -29,6 +29,7 @@ import plyvel
 
 from rocinante.agents.errors import AgentError
 from rocinante.client.affinity.stored import StoredAssignment, parse_stored
+from rocinante.flows.value import times_ms
 from rocinante.limits import KIB
 
 log = logging.getLogger(__name__)
@@ -242,6 +243,16 @@ class ServiceState:
                     return
                 time.sleep(0)  # lets the event loop serve requests
         yield from ((key, None) for key in saved)
+
+    def remove_expired_records(self, now_ms: int) -> None:
+        for number, (key, data) in enumerate(self._database.scan(self._records)):
+            deadline_ms, _ = times_ms(data.partition(b"\0")[2])
+            if 0 < deadline_ms <= now_ms:
+                with self._database.lock:
+                    if self._database.get(self._records + key) == data:  # it may have been renewed since the scan
+                        self._database.write([(self._records + key, None)])
+            if number % _BATCH_RECORDS == 0:
+                time.sleep(0)  # lets the event loop serve requests
 
     def delete(self) -> None:
         self._database.write([(self._prefix + key, None) for key, _ in self._database.scan(self._prefix)])

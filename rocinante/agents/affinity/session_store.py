@@ -8,13 +8,14 @@ import asyncio
 import math
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.saved_state import ServiceState
 from rocinante.client import Client
 from rocinante.client.affinity.agent_affinity import AgentAffinity
+from rocinante.client.affinity.stored import StoredAssignment
 from rocinante.client.aio.bridge import run_in_greenlet
 from rocinante.errors import RocinanteError, Unavailable
 from rocinante.flows import Backend, FlowTuple, service_address
@@ -27,6 +28,7 @@ class AffinitySettings(NamedTuple):
 
     client: Client
     ttl_s: float
+    has_mirror: bool
 
 
 class SessionStore:
@@ -46,6 +48,8 @@ class SessionStore:
         self._handover_deadline_s = math.inf
         self._retired_counts = Counter[str]()
         self._next_read_s = 0.0
+        self._next_pruning_s = 0.0
+        self._pruning: asyncio.Task[None] | None = None
         self._startup_ended = asyncio.Event()
 
     @property
@@ -56,28 +60,70 @@ class SessionStore:
         stats = self.affinity.stats
         return self._retired_counts + Counter({name: getattr(stats, name) for name in AFFINITY_COUNTERS})
 
+    async def find_known(self, flow: FlowTuple) -> Backend | None:
+        """Returns the backend of a session that is in use, mirrored or saved on this host, or None."""
+        if (backend := self.affinity.get(flow)) is not None:
+            return backend
+        if self.affinity.is_mirroring:
+            return self.affinity.peek(flow)
+        return await run_in_greenlet(self.affinity.recall, flow)
+
     async def find(self, flow: FlowTuple) -> Backend | None:
-        """Returns a flow's backend, or None. Raises Unavailable if only the cluster could tell."""
+        """Returns a session's backend, or None. Raises Unavailable if only the cluster could tell."""
+        if not self.affinity.is_mirroring:
+            return await self.find_known(flow) or await self._fetch_session(flow)
+        if (backend := self.affinity.get(flow)) is not None:
+            return backend
         try:
-            return self.affinity.get(flow) or await self.read(flow)
+            (stored,) = await self._read([flow])
         except Unavailable:
             if self.affinity.peek(flow) is None:
                 await self._startup_ended.wait()  # the session may have begun while the agent was down
             if (saved := self.affinity.peek(flow)) is None:
                 raise
             return saved
+        return None if stored is None else stored.backend
 
-    async def read(self, flow: FlowTuple) -> Backend | None:
-        """Reads a flow that may be too new for the mirror. Raises Unavailable, without waiting during an outage."""
-        is_stale = not self.is_loading and self.affinity.age_s > constants.MIRROR_AGE_S_MAX + self._wait_s
-        if is_stale or time.monotonic() < self._next_read_s:
+    async def _fetch_session(self, flow: FlowTuple) -> Backend | None:
+        """Reads a session for a service without a mirror, and keeps it in memory. Raises Unavailable."""
+        try:
+            (stored,) = await self._read([flow])
+        except Unavailable:
+            if not self.is_loading:
+                raise
+            await self._startup_ended.wait()
+            (stored,) = await self._read([flow])
+        return None if stored is None else await run_in_greenlet(self.affinity.adopt, stored)
+
+    async def find_listings(self, listings: Sequence[FlowTuple]) -> list[Backend | None]:
+        """Returns the backend of each listing, without keeping it alive. Raises Unavailable."""
+        backends = {listing: self.affinity.peek(listing) for listing in listings}
+        # Only a mirror notices that a listing has expired. A saved one is used if the cluster is unreachable.
+        uncertain = [listing for listing in listings if backends[listing] is None or not self.affinity.is_mirroring]
+        try:
+            for listing, stored in zip(uncertain, await self._read(uncertain) if uncertain else (), strict=True):
+                backends[listing] = None if stored is None else stored.backend
+                if not self.affinity.is_mirroring and stored != self._state.find_record(listing.key()):
+                    self._state.save_records([(listing.key(), stored)])
+        except Unavailable:
+            if None in backends.values():
+                raise
+        return [backends[listing] for listing in listings]
+
+    @property
+    def _is_stale(self) -> bool:
+        return self.affinity.age_s > constants.MIRROR_AGE_S_MAX + self._wait_s
+
+    async def _read(self, flows: Sequence[FlowTuple]) -> list[StoredAssignment | None]:
+        """Reads flows from the cluster. Raises Unavailable, without waiting during an outage."""
+        if (self._is_stale and not self.is_loading) or time.monotonic() < self._next_read_s:
             raise Unavailable("the cluster is unreachable")
         try:
-            (entry,) = await run_in_greenlet(lambda: self._settings.client.flows.get([flow], timeout_s=self._wait_s))
+            return await run_in_greenlet(self.affinity.read, flows)
         except RocinanteError as error:
-            self._next_read_s = time.monotonic() + constants.READ_PAUSE_S
+            if self.affinity.is_mirroring:  # otherwise one slow read would misroute the sessions of other hosts
+                self._next_read_s = time.monotonic() + constants.READ_PAUSE_S
             raise Unavailable(f"cannot read from the cluster: {error.message}") from None
-        return None if entry is None else entry.record.backend
 
     async def claim(self, flow: FlowTuple, choice: Backend) -> Backend:
         if (backend := self.affinity.get(flow)) is not None:
@@ -104,6 +150,20 @@ class SessionStore:
         finally:
             self._next_read_s = 0.0
             self._startup_ended.set()
+
+    def prune_saved_records(self) -> None:
+        """Starts to remove the expired records, if that is due and no mirror does it. They stay during an outage, when
+        nothing can be renewed. A scan in progress ends when the database closes."""
+        if self._pruning is not None:
+            if not self._pruning.done():
+                return
+            self._pruning.result()
+        now_s = time.monotonic()
+        if now_s >= self._next_pruning_s and not (self.affinity.is_mirroring or self._is_stale):
+            self._next_pruning_s = now_s + min(self._settings.ttl_s, constants.PRUNE_INTERVAL_S_MAX)
+            # The affinity has heard from the cluster since this time, so an outage did not cause the expiry.
+            before_ms = self.affinity.cluster_time_ms - round(1000 * (constants.MIRROR_AGE_S_MAX + self._wait_s))
+            self._pruning = asyncio.create_task(asyncio.to_thread(self._state.remove_expired_records, before_ms))
 
     def uses_client(self, client: Client) -> bool:
         return client in (self._settings.client, self._newest_settings.client)
@@ -157,5 +217,6 @@ class SessionStore:
             address=service_address(self._name),
             program="agent affinity",
             get_problem=self._get_problem,
+            mirror=settings.has_mirror,
             state_store=state,
         )

@@ -153,6 +153,8 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
     `failover`: whether new sessions use the backends that other hosts list, such as those of another datacenter, while
     none in this file is usable (default false).
 
+    `mirror`: whether the agent holds all sessions of the service (the default), or only those that it has served.
+
     `backends`: at most 256, each as HOST:PORT or with `address`, `weight` (1 to 1,000) and `draining`."""
     from rocinante.agents.affinity.config import load_services
 

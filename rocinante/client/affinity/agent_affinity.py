@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from rocinante.client import constants
-from rocinante.client.affinity.affinity import FlowAffinity
+from rocinante.client.affinity.affinity import BackendChooser, FlowAffinity
+from rocinante.client.affinity.events import On
 from rocinante.client.affinity.reporter import AffinityReporter
 from rocinante.client.affinity.state_store import AffinityStateStore
 from rocinante.client.affinity.states import Pending, Released
+from rocinante.client.affinity.stored import StoredAssignment, parse_lookup
 from rocinante.client.affinity.view import AffinityMirror
 from rocinante.client.affinity.workers import AffinityWorkers
-from rocinante.client.flow_messages import FlowSelection
+from rocinante.client.flow_lookup import FlowLookupResult
+from rocinante.client.flow_messages import FLOW_GET, FlowSelection, pack_flow_key
 from rocinante.client.key_types import Ttl
 from rocinante.flows import Backend, FlowTuple
+from rocinante.pb.v1.flow_pb2 import GetFlowsRequest
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 
 if TYPE_CHECKING:
@@ -23,6 +27,9 @@ if TYPE_CHECKING:
 
 class AgentAffinity(FlowAffinity):
     """An affinity for the sessions at one service address, which can keep its state across restarts.
+
+    Without a mirror, the saved records are those that this host has used. They can be outdated, so each is checked
+    with the cluster at its first use, and trusted only if the cluster does not respond.
 
     Operators see `program` and the result of `get_problem` in its reports. `get_problem` runs in a background
     thread."""
@@ -37,6 +44,7 @@ class AgentAffinity(FlowAffinity):
         address: str,
         program: str,
         get_problem: Callable[[], str],
+        mirror: bool = True,
         state_store: AffinityStateStore | None = None,
         env: RuntimeEnv = SYSTEM_ENV,
     ) -> None:
@@ -53,6 +61,7 @@ class AgentAffinity(FlowAffinity):
             on_conflict=None,
             flows_max=constants.AFFINITY_FLOWS_MAX,
             bytes_max=constants.MIRROR_BYTES_MAX,
+            mirror=mirror,
             name=name,
             env=env,
         )
@@ -68,12 +77,36 @@ class AgentAffinity(FlowAffinity):
         return backend
 
     def peek(self, flow: FlowTuple) -> Backend | None:
-        """Returns a flow's backend without keeping the flow alive. Never blocks."""
+        """Returns a flow's mirrored or saved backend without keeping the flow alive. Never blocks."""
         key = flow.key()
         if (held := self._get_assignment(key)) is not None and isinstance(state := held.state, Pending | Released):
             return state.backend  # the mirror and the saved records lack this decision
         stored = self._table.find_saved(key) or self._table.find_in_mirror(key)
         return None if stored is None else stored.backend
+
+    def recall(self, flow: FlowTuple | str) -> Backend | None:
+        """Like `get`, but also finds a saved flow. Waits up to `timeout_s` for the cluster to confirm it."""
+        return self._find_backend(pack_flow_key(flow))
+
+    def read(self, flows: Sequence[FlowTuple]) -> list[StoredAssignment | None]:
+        """Reads flows from the cluster without keeping them alive. Raises RocinanteError."""
+        request = GetFlowsRequest(packed_keys=b"".join(flow.key() for flow in flows), await_links=True)
+        response = self._connection.read(FLOW_GET, request, self._timeout_s)
+        return parse_lookup(FlowLookupResult(response.packed, response.index, 0))
+
+    def adopt(self, stored: StoredAssignment) -> Backend | None:
+        """Starts to use a flow that `read` has returned, and returns its backend. The record is confirmed like a saved
+        one, because the stream may have reported a change before the table held the flow."""
+        with self._table.lock:
+            if stored.key in self._table.assignments or self._table.is_closed:
+                return stored.backend
+            self._table.insert_record(On.RECALL, stored, 0, self._now_s())
+        return self._find_backend(stored.key)
+
+    @property
+    def cluster_time_ms(self) -> int:
+        """An estimate of the time by which flows expire."""
+        return self._table.cluster_time.to_cluster_ms(self._now_s())
 
     def flush(self, timeout_s: float) -> None:
         """Sends the pending writes and renewals, for up to `timeout_s`. The affinity keeps serving. With a state
@@ -82,6 +115,10 @@ class AgentAffinity(FlowAffinity):
             _, workers = started
             workers.flush(timeout_s)
             self._is_flushed = True
+
+    def _assign_backend(self, flow: FlowTuple | str, choose: BackendChooser) -> Backend:
+        saved = None if self.is_mirroring else self.recall(flow)
+        return saved or super()._assign_backend(flow, choose)
 
     def _flush_before_exit(self, workers: AffinityWorkers) -> None:
         if self._state_store is None or not self._is_flushed:

@@ -218,6 +218,16 @@ class AssignmentReconciler:
                 if table.store is not None:
                     table.store.save_records([(key, stored) for key, stored in records if key not in ahead])
 
+    def discard_saved(self, keys: Iterable[bytes]) -> None:
+        """Removes the saved records of changed flows if there is no mirror. Flows that the table holds are read and
+        saved again instead."""
+        table = self.table
+        for chunk in iter_batches(keys):
+            with table.lock:
+                for key in chunk:
+                    if key not in table.assignments and table.find_saved(key) is not None:
+                        self._save_record(key, None)
+
     def on_progress(self, index: int) -> None:
         """Records that all changes up to this log index have been reported."""
         table = self.table
@@ -372,7 +382,8 @@ class AssignmentReconciler:
         return ConflictReason.LOST if is_expired_in_use else ConflictReason.MOVED
 
     def _save_response(self, assignment: FlowAssignment, stored: StoredAssignment | None) -> None:
-        if assignment.index > self.table.stream_index:  # otherwise the mirror has saved it, or something newer
+        # A mirror that has reached the index has saved the record, or something newer.
+        if assignment.index > self.table.stream_index or not self.table.has_mirror:
             self._save_record(assignment.key, stored)
 
     def _save_record(self, key: bytes, stored: StoredAssignment | None) -> None:

@@ -9,7 +9,7 @@ from rocinante.client.affinity.stored import StoredAssignment
 
 
 class AffinityStateStore(Protocol):
-    """Stores the unconfirmed writes of one affinity, and a copy of its mirror.
+    """Stores the unconfirmed writes of one affinity, and a copy of its mirror or else of the records that it has used.
 
     All methods are thread-safe and never raise. All except `replace_records` may be called with the affinity's lock
     held, so they must return quickly."""

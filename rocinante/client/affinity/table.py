@@ -167,9 +167,9 @@ class AssignmentTable:
             return assignment
 
     def find_saved(self, key: bytes) -> StoredAssignment | None:
-        """Returns the record that the state store has, until the mirror has loaded."""
+        """Returns the record that the state store has, unless a mirror has loaded."""
         store = self.store
-        return None if store is None or self.is_ready else store.find_record(key)
+        return None if store is None or (self.is_ready and self.has_mirror) else store.find_record(key)
 
     def find_inherited(self, key: bytes) -> Backend | None:
         """Returns the backend that the parent process knew at the fork, unless this one has released the flow."""

@@ -126,7 +126,11 @@ class AffinityMirror(LocalFlowMirror):
             info = validate_batch(change.batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=GRPC_MESSAGE_BYTES_MAX)
             pairs = list(iter_pairs(change.batch, info))
         if self._assignments.store is not None:
-            self._reconciler.save_mirrored((key for key, _ in pairs), self._position)
+            keys = (key for key, _ in pairs)
+            if self.is_mirroring:
+                self._reconciler.save_mirrored(keys, self._position)
+            else:
+                self._reconciler.discard_saved(keys)
         in_use = self._assignments.assignments
         changes = ((key, parse_stored("", key, value) if value else None) for key, value in pairs if key in in_use)
         self._reconciler.on_changed(changes, ChangeNotice(change.index, _get_cause(change)))
@@ -158,7 +162,7 @@ class AffinityMirror(LocalFlowMirror):
     def _report_full_load(self, table: Any) -> None:
         lookup = self.find if self.is_mirroring else None
         self._reconciler.on_loaded(lookup, table.index, self._fresh_as_of_s, self._history_of_load)
-        if (store := self._assignments.store) is not None:
+        if self.is_mirroring and (store := self._assignments.store) is not None:
             store.replace_records(self._iter_newest_records())
 
     def _iter_newest_records(self) -> Iterator[StoredAssignment]:

@@ -6,6 +6,7 @@ import os
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -22,23 +23,25 @@ KEYS = [f"user{number}" for number in range(40)]
 NEW_KEYS = [f"new{number}" for number in range(40)]
 
 
-def test_backend_is_added_drained_and_removed_one_host_at_a_time(site: Site, client: Client) -> None:
+@pytest.mark.parametrize("mirror", [True, False])
+def test_backend_is_added_drained_and_removed_one_host_at_a_time(site: Site, client: Client, mirror: bool) -> None:
+    service = partial(web_service, mirror=mirror)
     old, new = site.start_apps(2)
-    first, second = (site.start_agent(client.endpoints, web_service([old])) for _ in range(2))
+    first, second = (site.start_agent(client.endpoints, service([old])) for _ in range(2))
     sessions = first.backends(KEYS)
-    first.reload(web_service([old, new]))
+    first.reload(service([old, new]))
     sessions |= first.backends(NEW_KEYS)
     assert new.address in sessions.values()
     assert second.backends(sessions) == first.backends(sessions) == sessions
 
-    second.reload(web_service([], backends=[{"address": old.address, "draining": True}, new.address]))
+    second.reload(service([], backends=[{"address": old.address, "draining": True}, new.address]))
     assert set(second.backends(map(str, range(30))).values()) == {new.address}
     claims = second.status()["claims"]
-    first.reload(web_service([new]))
+    first.reload(service([new]))
     wait_until(lambda: second.status()["claims"] > claims, "the second host to restore the listing")
     assert first.backends(sessions) == second.backends(sessions) == sessions
 
-    second.reload(web_service([new]))
+    second.reload(service([new]))
     wait_until(lambda: set(first.backends(sessions).values()) == {new.address}, poll_s=0.2)
     wait_until(lambda: set(second.backends(sessions).values()) == {new.address}, poll_s=0.2)
 

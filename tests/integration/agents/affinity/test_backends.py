@@ -67,6 +67,7 @@ def test_fault_of_the_host_moves_no_session() -> None:
         ("{backends: ['web1:0']}", "an IP address and a port"),
         ("{issued: true}", "requires cookie"),
         ("{cookie: a, issued: true, learned: true}", "cannot be combined with learned"),
+        ("{mirror: sometimes}", "true or false"),
         ("{cookie: a, cookieAttributes: Secure}", "requires an issued"),
         ('{cookie: a, issued: true, cookieAttributes: "a\\r\\nb"}', "expected attributes"),
         ("{check: {path: health}}", "such as /health"),

@@ -1,7 +1,7 @@
 """Tests that users of PHP, MCP and Socket.IO keep their sessions through faults in two datacenters.
 
 nginx and Envoy run in dc1, and Caddy in dc2. Each has its own agent. The agents have different weights, so that they
-cannot agree by hashing. For the deployment, each datacenter also has an HAProxy."""
+cannot agree by hashing. Envoy's agent has no mirror. For the deployment, each datacenter also has an HAProxy."""
 
 from __future__ import annotations
 
@@ -45,7 +45,8 @@ class Scenario:
         realtime = {"backends": list_backends(self.realtime)}
         services = {name: key | php for name, key in PHP_SERVICES.items()}
         services |= {name: key | realtime for name, key in REALTIME_SERVICES.items()}
-        return services | {"shop": SHOP | php | {"backends": list_backends(self.deployment.servers)}}
+        services |= {"shop": SHOP | php | {"backends": list_backends(self.deployment.servers)}}
+        return {name: service | {"mirror": kind != "envoy"} for name, service in services.items()}
 
     def wait_until_shared(self, browsers):
         """Waits for the link's lag, within which a user must not change datacenters."""
@@ -91,8 +92,9 @@ class Scenario:
         with self.users.browsing():
             self.sites["dc1"].kill(1)
             browsers = self.users.log_in(3, "nginx")
-            self.agents["nginx"].kill()
-            self.agents["nginx"].start()
+            for kind in ("nginx", "envoy"):
+                self.agents[kind].kill()
+                self.agents[kind].start()
             self.users.assert_logged_in(["nginx"])
             start_cluster(self.sites["dc1"])
             self.wait_until_shared(browsers)

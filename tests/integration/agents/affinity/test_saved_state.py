@@ -56,9 +56,11 @@ def test_restart_and_crash_during_outage_lose_nothing(site, cluster, client, is_
 
 
 @pytest.mark.slow
-def test_outdated_state_does_not_override_the_cluster(site, cluster, client):
+@pytest.mark.parametrize("mirror", [True, False])
+def test_outdated_state_does_not_override_the_cluster(site, cluster, client, mirror):
     old, new = apps = site.start_apps(2)
-    agent = site.start_agent(client.endpoints, web_service(apps, learned=True), "--timeout=2", is_managed=True)
+    services = web_service(apps, learned=True, mirror=mirror)
+    agent = site.start_agent(client.endpoints, services, "--timeout=2", is_managed=True)
     released = learn(agent, "released", [old])
     learn(agent, "stored", [old])
     cluster.kill(1)
@@ -69,6 +71,7 @@ def test_outdated_state_does_not_override_the_cluster(site, cluster, client):
     sessions = learn(other, "stored", [new]) | learn(other, "unconfirmed", [new]) | other.backends(released, "release")
     agent.start()
     agent.wait_status(ready=True, waiting=0)
+    route(agent, released)
     assert agent.backends(sessions, "lookup") == other.backends(sessions, "lookup") == sessions
 
 

@@ -80,7 +80,7 @@ def test_states_reach_both_datacenters_and_wait_names_what_remains(site, tmp_pat
     client = sites.clients("dc1")
     old, new = apps = site.start_apps(2)
     local = site.start_agent(dc1, web_service(apps), "--timeout=2", "--wait=1", is_managed=True)
-    remote = site.start_agent(dc2, web_service(apps))
+    remote = site.start_agent(dc2, web_service(apps, mirror=False))
     wait_confirmed(client, 2)
     for key in ("ann", "bob"):
         remote.call("learn", key, old.address)
@@ -162,7 +162,7 @@ def test_fault_of_one_host_moves_no_session_but_a_dead_backend_does(
 ):
     first, second = apps = site.start_apps(2)
     services = web_service(apps, check=RARE_CHECKS)
-    others = [site.start_agent(client.endpoints, services) for _ in range(2)]
+    others = [site.start_agent(client.endpoints, {"web": services["web"] | {"mirror": on}}) for on in (True, False)]
     is_cut = True
 
     async def check_unless_cut(backend, *arguments):
