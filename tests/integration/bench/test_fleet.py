@@ -8,14 +8,16 @@ import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
+import redis
 
-from tests.benchmarks.fleet.balancers import Fleet, FleetShape
+from tests.benchmarks.fleet.balancers import Fleet, FleetShape, Watches
 from tests.benchmarks.fleet.generator import FleetFailure, percentile_ms
 from tests.benchmarks.fleet.search import PRECISION, find_highest_rate
-from tests.benchmarks.fleet.targets import RocinanteTarget
-from tests.benchmarks.fleet.wire import Protocol, make_flow
+from tests.benchmarks.fleet.targets import RedisTarget, RocinanteTarget
+from tests.benchmarks.fleet.wire import make_flow
 from tests.support.tools import ROOT, requires
 
 
@@ -49,14 +51,20 @@ def test_repeated_rate_search_completes_only_one_probe() -> None:
     assert len(full_probes) == 3
 
 
+def run_benchmark(*arguments: str) -> Any:
+    options = ["--balancers", "14", "--rate", "300", "--seconds", "0.3", "--rounds", "1", "--json", "-"]
+    output = subprocess.check_output([sys.executable, "-m", "tests.benchmarks.fleet", *arguments, *options], cwd=ROOT)
+    return json.loads(output)["results"]
+
+
 @pytest.mark.slow
 @requires("etcd", "redis-server")
-def test_fleet_benchmark_runs_on_all_systems() -> None:
-    arguments = ["mirror", "--balancers", "14", "--rate", "300", "--seconds", "0.3", "--rounds", "1", "--json", "-"]
-    arguments += ["--systems", "unary,etcd,redis"]
-    output = subprocess.check_output([sys.executable, "-m", "tests.benchmarks.fleet", *arguments], cwd=ROOT)
-    results = json.loads(output)["results"]["mirror"]
-    assert set(results) == {"unary", "etcd", "redis"}
+@pytest.mark.parametrize(
+    ("scenario", "systems"), [("mirror", "etcd"), ("mirror-release", "data-frames,unary,redis"), ("tls", "rocinante")]
+)
+def test_fleet_benchmark_runs_on_all_systems(scenario: str, systems: str) -> None:
+    results = run_benchmark(scenario, "--systems", systems)[scenario]
+    assert set(results) == set(systems.split(","))
     for (run,) in results.values():
         assert 0 < run["claim_p50_ms"] <= run["claim_p99_ms"]
         assert run["lag_p99_ms"] > 0
@@ -66,7 +74,7 @@ def test_fleet_benchmark_runs_on_all_systems() -> None:
 @pytest.mark.slow
 def test_fleet_detects_stall_lost_flow_and_dead_node(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        target = RocinanteTarget(stack, tmp_path, protocol=Protocol.UNARY)
+        target = RocinanteTarget(stack, tmp_path)
         cluster = target.system.cluster
         fleet = Fleet(stack, target, FleetShape(14, filters=3))
         fleet.start()
@@ -87,3 +95,26 @@ def test_fleet_detects_stall_lost_flow_and_dead_node(tmp_path: Path) -> None:
         cluster.kill(leader % 3 + 1)
         with pytest.raises(FleetFailure, match="a watch or connection ended"):
             fleet.generator.run(30)
+
+
+@pytest.mark.slow
+def test_fleet_detects_error_on_write_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.benchmarks.fleet.targets.TTL_MS", 2**63)
+    with ExitStack() as stack, pytest.raises(FleetFailure, match=r"a request failed: .*ttl"):
+        Fleet(stack, RocinanteTarget(stack, tmp_path), FleetShape(3, Watches.NONE)).start()
+
+
+@pytest.mark.slow
+@requires("redis-server")
+def test_redis_fleet_without_mirrors_publishes_nothing_and_detects_error(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        target = RedisTarget(stack, tmp_path)
+        primary = stack.enter_context(redis.Redis.from_url(f"redis://{target.leader}"))
+        fleet = Fleet(stack, target, FleetShape(3, Watches.REASSIGNMENTS, has_releases=True))
+        fleet.generator.run(0.1, 1_000)
+        fleet.verify()
+        assert fleet.counters.released == fleet.counters.arrived > 0
+        assert "cmdstat_publish" not in primary.info("commandstats")
+        primary.config_set("maxmemory", 1)
+        with pytest.raises(FleetFailure, match="OOM"):
+            fleet.catch_up()
