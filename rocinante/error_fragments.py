@@ -1,8 +1,8 @@
 """Fixed fragments of error and alarm messages, which clients and tools match against.
 
 Released clients and agents, the web UI and the Ansible roles base decisions on these strings, so they are part of the
-protocol and must not change. The rest of each message is for humans and may be reworded. New code should use an error
-code or a field instead. `tests/compatibility/test_error_fragments.py` pins the values.
+protocol and must not change. The rest of each message is for humans and may be reworded. Only this module matches them:
+other code tests an error's `reason` or a field. `tests/compatibility/test_error_fragments.py` pins the values.
 
 The errors that the state machine raises while it applies a well-formed command must not change either. Client sessions
 store them, so their full text is part of the replicated state and of its digest. Errors about malformed input may be
@@ -10,6 +10,7 @@ reworded, because a node rejects such input before it proposes a command."""
 
 from __future__ import annotations
 
+import re
 from enum import StrEnum
 from typing import Final
 
@@ -49,6 +50,10 @@ STARTING: Final = "starting"
 GRPC_DISABLED: Final = "gRPC is switched off"
 REMOVED: Final = "removed from the cluster"
 """The Kubernetes pod supervisor detects the removal of its node by this substring."""
+
+# Part of `problem` in a link's status
+
+OUT_OF_CAPACITY: Final = "out of capacity"
 
 # Prefixes of events
 
@@ -91,3 +96,56 @@ class Alarm(StrEnum):
     def from_message(cls, text: str) -> Alarm | None:
         """Returns the alarm that `text` begins with, or None if it is unknown."""
         return next((alarm for alarm in cls if text.startswith(alarm)), None)
+
+
+class NotReadyCause(StrEnum):
+    """The causes in a status's `not_ready_reason` that programs react to."""
+
+    NODE_STARTING = STARTING
+    NODE_DISABLED = GRPC_DISABLED
+    NODE_REMOVED = REMOVED
+
+    @classmethod
+    def from_message(cls, text: str) -> NotReadyCause | None:
+        """Returns the cause that `text` describes, or None for any other."""
+        if REMOVED in text:
+            return cls.NODE_REMOVED
+        return next((cause for cause in cls if text.startswith(cause)), None)
+
+
+def infer_reason(code: str, message: str) -> str:
+    """Returns the value of the `errors.Reason` for an error of which only the code and message are known, or "".
+
+    Nodes up to 0.6 send no reasons. Nor do the errors that client sessions store have one, or the rejections that a
+    leader sends to its followers. A new error passes `reason` to its exception instead of adding a pattern here."""
+    patterns = _REASON_PATTERNS.get(code, {})
+    return next((reason for reason, pattern in patterns.items() if re.search(pattern, message)), "")
+
+
+_REASON_PATTERNS: Final = {
+    "UNAVAILABLE": {
+        "NOT_READY": f"^{NOT_READY}",
+        "NO_LEADER": f"^(there is currently )?{NO_LEADER}",
+        "WRITE_TIMED_OUT": f"^{ETCD_TIMED_OUT}",
+    },
+    "RESOURCE_EXHAUSTED": {
+        "FLOW_QUOTA": f"^{FLOW_QUOTA}",
+        "KEY_QUOTA": "^etcdserver: mvcc: database space exceeded",
+        # The fixed limits of the flow tables have the same prefix.
+        "STICK_QUOTA": f"^({'|'.join(STICK_QUOTA)})(?!.* flows)",
+        "DISK_FULL": f"^{Alarm.DISK_FULL}",
+        "MESSAGE_TOO_LARGE": MESSAGE_TOO_LARGE,
+        "RESPONSE_TOO_LARGE": ASKS_FOR_PAGES,
+    },
+    "UNAUTHENTICATED": {"TLS_REQUIRED": CACERT_OPTION, "ACCESS_EXPIRED": f"^access for .* {ACCESS_EXPIRED}"},
+    "NOT_FOUND": {"UNKNOWN_ROUTE": f"^{NO_SUCH_PATH}"},
+    "FAILED_PRECONDITION": {
+        "ALREADY_VOTER": f"{ALREADY_VOTER}$",
+        "TLS_REQUIRED": "^this port speaks TLS",
+    },
+}
+
+
+def infer_out_of_capacity(problem: str) -> bool:
+    """Returns `out_of_capacity` for the status of a link from a node up to 0.6, which sends only the `problem`."""
+    return OUT_OF_CAPACITY in problem

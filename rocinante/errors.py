@@ -2,13 +2,15 @@
 
 `code` is the canonical gRPC status name. The gRPC API responds with that status, the REST API with the matching
 `HTTP_STATUS`, and the CLI with an exit status. `message` is human-readable. If a request field is invalid, the message
-starts with the field's name."""
+starts with the field's name. `reason` distinguishes errors that share a code but call for different reactions."""
 
 from __future__ import annotations
 
 import copyreg
 from enum import StrEnum
 from typing import Any, Final
+
+from rocinante.error_fragments import infer_reason as _infer_reason
 
 
 class Code(StrEnum):
@@ -28,6 +30,39 @@ class Code(StrEnum):
     UNIMPLEMENTED = "UNIMPLEMENTED"
     DATA_LOSS = "DATA_LOSS"
     INTERNAL = "INTERNAL"
+
+
+class Reason(StrEnum):
+    """The stable identifiers of errors that share a `Code` with others. Later releases may add more."""
+
+    NOT_READY = "NOT_READY"
+    """The node is starting, stopping, disabled or removed. Try another node."""
+    NO_LEADER = "NO_LEADER"
+    """The node knows no leader. Try another node, or retry after the election."""
+    DATACENTER_CATCHING_UP = "DATACENTER_CATCHING_UP"
+    """The request has `await_links`, and the datacenter is still receiving the flows that it missed. Retry shortly."""
+    WRITE_TIMED_OUT = "WRITE_TIMED_OUT"
+    """A write of the etcd API without a client session may still be applied. Read the key before you retry."""
+    FLOW_QUOTA = "FLOW_QUOTA"
+    """The write would exceed `flows.max` or `flows.maxBytes`. Flows can still be renewed and deleted."""
+    KEY_QUOTA = "KEY_QUOTA"
+    """The keys have reached `limits.keyBytes`, or etcd's NOSPACE alarm is active."""
+    STICK_QUOTA = "STICK_QUOTA"
+    """The write would exceed the limit on stick tables, on their entries or on their data."""
+    DISK_FULL = "DISK_FULL"
+    """The leader, or a node that it needs for a majority, is low on disk space."""
+    MESSAGE_TOO_LARGE = "MESSAGE_TOO_LARGE"
+    """A gRPC message exceeds the size limit. Split the request."""
+    RESPONSE_TOO_LARGE = "RESPONSE_TOO_LARGE"
+    """The response would be too large. Request fewer keys or flows at a time."""
+    TLS_REQUIRED = "TLS_REQUIRED"
+    """The request used plaintext on a port that requires TLS."""
+    ACCESS_EXPIRED = "ACCESS_EXPIRED"
+    """The caller's entry in the access file has expired."""
+    UNKNOWN_ROUTE = "UNKNOWN_ROUTE"
+    """The REST API has no such path. A missing key or flow does not have this reason."""
+    ALREADY_VOTER = "ALREADY_VOTER"
+    """The member to promote is a voter already, perhaps because an earlier attempt succeeded."""
 
 
 HTTP_STATUS: Final[dict[Code, int]] = {
@@ -64,11 +99,18 @@ class RocinanteError(_PicklableError):
     code: Code = Code.INTERNAL
     may_have_happened = False
     """Whether the request may have been executed, or may still be executed."""
+    _reason = ""
 
-    def __init__(self, message: str, *, leader: int = 0) -> None:
+    def __init__(self, message: str, *, leader: int = 0, reason: str = "") -> None:
         super().__init__(message)
         self.message = message
         self.leader = leader
+        self._reason = reason
+
+    @property
+    def reason(self) -> str:
+        """The value of a `Reason`, or "" if the error has none. Compare it with `==`."""
+        return str(self._reason) or _infer_reason(self.code, self.message)
 
 
 class InvalidArgument(RocinanteError):
@@ -178,13 +220,15 @@ _ERROR_CLASS_BY_CODE: Final = {error_class.code: error_class for error_class in 
 )} | {Code.UNIMPLEMENTED: FailedPrecondition}  # fmt: skip
 
 
-def error_of(code: Code, message: str) -> RocinanteError:
-    """Returns the exception for an error code and message received from a node."""
-    return (
+def error_of(code: Code, message: str, reason: str = "") -> RocinanteError:
+    """Returns the exception for an error code, message and reason received from a node."""
+    error = (
         InvalidArgument("", message)
         if code == Code.INVALID_ARGUMENT
         else _ERROR_CLASS_BY_CODE.get(code, Internal)(message)
     )
+    error._reason = reason
+    return error
 
 
 class ConfigError(_PicklableError):

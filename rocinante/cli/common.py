@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 import typer
 from typer.core import TyperCommand
 
-from rocinante import error_fragments, errors
+from rocinante import errors
 from rocinante.cli.help import GLOBAL_OPTIONS_TITLE, CliCommand, CliGroup, option
 from rocinante.cli.output import (
     OutputFormat,
@@ -238,7 +238,8 @@ OutputOption = Annotated[
     OutputFormat | None,
     _global_option(
         "--output -o",
-        "Output format: table (default), wide (all columns), json, yaml or csv.",
+        "Output format: table (default), wide (all columns), json, yaml or csv. "
+        "For errors as JSON, set ROCINANTE_ERROR_FORMAT=json.",
         lambda run, value: run.set_output_option(value),
     ),
 ]
@@ -489,7 +490,7 @@ def error_hint(error: errors.RocinanteError) -> str:
         return "read the data back before retrying"
     if isinstance(error, errors.ResourceExhausted):
         return "try again later"
-    if isinstance(error, errors.Unauthenticated) and error_fragments.CACERT_OPTION not in str(error):
+    if isinstance(error, errors.Unauthenticated) and error.reason != errors.Reason.TLS_REQUIRED:
         return "use --token-file FILE or set ROCINANTE_TOKEN"
     if type(error) is errors.AlreadyExists:  # a duplicate member; the subclass for files has its own hint
         return "see `rocinante members`"

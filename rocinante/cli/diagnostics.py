@@ -7,7 +7,7 @@ import socket
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from rocinante.errors import RocinanteError, Unavailable
+from rocinante.errors import Reason, RocinanteError, Unavailable
 
 if TYPE_CHECKING:
     from rocinante.client import Client, Status
@@ -47,13 +47,15 @@ def find_responding_node(client: Client, endpoints: Sequence[str]) -> tuple[str,
     from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S
 
     failures: list[str] = []
+    reason = ""
     timeout_s = CLIENT_ATTEMPT_TIMEOUT_S if len(endpoints) > 1 else None
     for endpoint in endpoints:
         try:
             return endpoint, client.cluster.status(endpoint, timeout_s=timeout_s)
         except Unavailable as error:
             failures.append(error.message)
-    raise Unavailable("; ".join(failures))
+            reason = error.reason or reason
+    raise Unavailable("; ".join(failures), reason=reason)
 
 
 def explain_unavailable(client: Client, endpoints: Sequence[str], error: Unavailable, *, is_write: bool) -> Unavailable:
@@ -67,4 +69,4 @@ def explain_unavailable(client: Client, endpoints: Sequence[str], error: Unavail
         return error
     down_count = sum(not peer.connected for peer in status.peers)
     text = f"the cluster has no leader ({down_count} of {len(status.peers) + 1} nodes are down)"
-    return Unavailable(f"not written: {text}" if is_write else text)
+    return Unavailable(f"not written: {text}" if is_write else text, reason=Reason.NO_LEADER)

@@ -9,10 +9,9 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
 
-from rocinante import error_fragments
 from rocinante.client.methods import ClientMethod
 from rocinante.enums import NamedIntEnum
-from rocinante.errors import InvalidArgument, ResourceExhausted
+from rocinante.errors import InvalidArgument, Reason, ResourceExhausted
 from rocinante.formats.duration import EXAMPLES, parse_duration
 from rocinante.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from rocinante.pb.etcd import kv_pb2, rpc_pb2
@@ -210,7 +209,7 @@ def prefix_end(prefix: bytes) -> bytes:
 def reduce_page_size(page: int, refusal: ResourceExhausted) -> int:
     """Returns a smaller page size after a page was rejected as too large. Re-raises the error if it had another
     cause."""
-    if page == 1 or error_fragments.ASKS_FOR_PAGES not in refusal.message:
+    if page == 1 or refusal.reason != Reason.RESPONSE_TOO_LARGE:
         raise refusal
     return max(1, page // 4)
 

@@ -35,6 +35,7 @@ from rocinante.errors import (
     FailedPrecondition,
     InvalidArgument,
     OutcomeUnknown,
+    Reason,
     ResourceExhausted,
     Unavailable,
 )
@@ -308,8 +309,8 @@ def _conflicting_write_from_json(item: Mapping[str, Any]) -> link_pb2.KeyConflic
     )
 
 
-def classify_error_response(status: int, body: bytes) -> AttemptFailed:
-    """Classifies an HTTP error response for the retry loop."""
+def classify_error_response(status: int, body: bytes, reason: str = "") -> AttemptFailed:
+    """Classifies an HTTP error response for the retry loop. `reason` is its `Rocinante-Reason` header."""
     try:
         error = json.loads(body)["error"]
         code, message = Code(error["code"]), str(error["message"])
@@ -318,12 +319,13 @@ def classify_error_response(status: int, body: bytes) -> AttemptFailed:
         if status < 500:
             return AttemptFailed(FailedPrecondition(text), RetryAction.STOP)
         return AttemptFailed(Unavailable(text), RetryAction.TRY_OTHER_NODE, outcome_unknown=True, node_down=True)
-    if code is Code.NOT_FOUND and message.startswith(NO_SUCH_PATH):
+    failed = classify_node_error(code, message, reason)
+    if failed.error.reason == Reason.UNKNOWN_ROUTE:
         text = f"{message}: the node may be older than this client"
         if not _API_PATH_PATTERN.match(message, len(NO_SUCH_PATH)):
             text = f"{message}: specify the REST address without a path, such as http://127.0.0.1:8001"
-        return AttemptFailed(FailedPrecondition(text), RetryAction.STOP)
-    return classify_node_error(code, message)
+        return AttemptFailed(FailedPrecondition(text, reason=Reason.UNKNOWN_ROUTE), RetryAction.STOP)
+    return failed
 
 
 def _classify_connection_error(error: httpx.HTTPError) -> AttemptFailed:
@@ -460,7 +462,7 @@ class RestTransport:
         if leader:
             self._saw_leader(leader)
         if status >= 300:
-            raise classify_error_response(status, body)
+            raise classify_error_response(status, body, response.headers.get("Rocinante-Reason", ""))
         return body
 
     def _read_body(self, response: httpx.Response, deadline_s: float) -> bytes:
@@ -472,7 +474,9 @@ class RestTransport:
                 text = (
                     f"the response exceeds {CLIENT_REST_BODY_BYTES_MAX} bytes: {ASKS_FOR_PAGES} the results with limit"
                 )
-                raise AttemptFailed(ResourceExhausted(text), RetryAction.STOP, outcome_unknown=True)
+                raise AttemptFailed(
+                    ResourceExhausted(text, reason=Reason.RESPONSE_TOO_LARGE), RetryAction.STOP, outcome_unknown=True
+                )
             if time.monotonic() > deadline_s:
                 text = "timed out while reading the response"
                 raise AttemptFailed(

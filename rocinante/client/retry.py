@@ -29,7 +29,6 @@ from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum
 from typing import Final, NamedTuple, TypeVar
 
-from rocinante import error_fragments
 from rocinante.client.blocking_primitives import TaskAwareEvent
 from rocinante.client.constants import CLIENT_ATTEMPTS_MAX, CLIENT_BACKOFF_S, CLIENT_BACKOFF_S_MAX
 from rocinante.client.endpoints import EndpointSelector
@@ -40,6 +39,7 @@ from rocinante.errors import (
     InvalidArgument,
     OutcomeUnknown,
     PermissionDenied,
+    Reason,
     RocinanteError,
     Unauthenticated,
     Unavailable,
@@ -135,19 +135,15 @@ _ACTION_BY_CODE: Final = {
     Code.RESOURCE_EXHAUSTED: RetryAction.BACK_OFF,
     Code.ABORTED: RetryAction.REOPEN_SESSION,
 }
-_TOO_LARGE_MARKERS: Final = (error_fragments.MESSAGE_TOO_LARGE, error_fragments.ASKS_FOR_PAGES)
-"""Substrings of the errors with which gRPC core (message_size) and the state machine reject an oversized request or
-response. A retry would fail again."""
 
 
-def classify_node_error(code: Code, text: str) -> AttemptFailed:
+def classify_node_error(code: Code, text: str, reason: str = "") -> AttemptFailed:
     """Classifies an error that a node returned, for the retry loop."""
-    is_too_large = code is Code.RESOURCE_EXHAUSTED and any(part in text for part in _TOO_LARGE_MARKERS)
+    error = error_of(code, text, reason)
+    is_too_large = error.reason in (Reason.MESSAGE_TOO_LARGE, Reason.RESPONSE_TOO_LARGE)
     action = RetryAction.STOP if is_too_large else _ACTION_BY_CODE.get(code, RetryAction.STOP)
     outcome_unknown = code in (Code.DEADLINE_EXCEEDED, Code.INTERNAL)
-    return AttemptFailed(
-        error_of(code, text), action, outcome_unknown=outcome_unknown, node_down=code is Code.UNAUTHENTICATED
-    )
+    return AttemptFailed(error, action, outcome_unknown=outcome_unknown, node_down=code is Code.UNAUTHENTICATED)
 
 
 def resolve_retry_action(failed: AttemptFailed, router: EndpointSelector, tried: Collection[str]) -> RetryAction:
@@ -241,6 +237,8 @@ class RetryingCall:
     _tried: set[str] = field(default_factory=set, init=False)
     _errors_by_node: dict[str, str] = field(default_factory=dict, init=False)
     """The last error message from each node."""
+    _unavailable_reason: str = field(default="", init=False)
+    """The last `Reason` with which a node was unavailable."""
     _backoff: Backoff | None = field(default=None, init=False)
 
     def run(self, send: Callable[[AttemptParams], T]) -> T:
@@ -298,6 +296,8 @@ class RetryingCall:
         router, is_pinned = self.caller.router, self.endpoint is not None
         self.last_error = failed.error
         self._errors_by_node[endpoint] = failed.error.message
+        if isinstance(failed.error, Unavailable):
+            self._unavailable_reason = failed.error.reason or self._unavailable_reason
         self.outcome_unknown |= failed.outcome_unknown
         self._tried.add(endpoint)
         action = resolve_retry_action(failed, router, router.endpoints if is_pinned else self._tried)
@@ -316,7 +316,7 @@ class RetryingCall:
                 if is_pinned
                 else f"no node responded ({self._error_summary}){router.default_endpoints_hint}"
             )
-            raise Unavailable(text) if failed.node_down else failed.error
+            raise Unavailable(text, reason=self._unavailable_reason) if failed.node_down else failed.error
         if needs_backoff:
             self._discard_request_id(failed)
             self._back_off()
@@ -355,7 +355,8 @@ class RetryingCall:
         if isinstance(self.last_error, Unavailable | OutcomeUnknown):
             return Unavailable(
                 f"no node could serve the request {within} "
-                f"({self._error_summary}){self.caller.router.default_endpoints_hint}"
+                f"({self._error_summary}){self.caller.router.default_endpoints_hint}",
+                reason=self._unavailable_reason,
             )
         return self.last_error
 

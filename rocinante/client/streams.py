@@ -246,7 +246,7 @@ class ResumableStream(Generic[R]):
             timeout_text = f"{round(deadline.timeout_s, 2):g} s"
             if self._rejection is not None or self._timeout_s is not None or not self._has_started:
                 text = f"could not reopen the stream within {timeout_text} ({failed.error.message})"
-                raise self._rejection or Unavailable(text)
+                raise self._rejection or Unavailable(text, reason=failed.error.reason)
             if not self._is_waiting:
                 self._is_waiting = True
                 logger.warning(

@@ -5,7 +5,7 @@ leader, the endpoint selector is updated.
 
 What is known about a failed request depends on where the error came from. A node adds `rocinante-leader` to the
 trailing metadata of every response, so an error with that key came from the node, and UNAVAILABLE then means that the
-request was definitely not executed (rocinante/errors.py). The same is true of an error whose text explains why there is
+request was definitely not executed (rocinante/errors.py). The same is true of an error with a reason why there is
 no leader to report. In all other cases the connection broke, and the outcome is unknown. If no connection had been
 established, the request was not sent."""
 
@@ -35,11 +35,13 @@ from rocinante.errors import (
     FailedPrecondition,
     InvalidArgument,
     OutcomeUnknown,
+    Reason,
     ResourceExhausted,
     Unavailable,
 )
 from rocinante.limits import GRPC_MESSAGE_BYTES_MAX
 from rocinante.net.connection import CallEnded
+from rocinante.net.metadata import reason_from_metadata
 from rocinante.net.resolver import HostResolver
 from rocinante.net.tokens import bearer_metadata
 
@@ -52,8 +54,8 @@ Metadata = tuple[tuple[str, str | bytes], ...]
 
 LEADER_METADATA: Final = "rocinante-leader"
 _DRAINING_MESSAGE: Final = "the node accepts no more calls on this connection"
-_NOT_EXECUTED_PREFIXES: Final = (error_fragments.NOT_READY, error_fragments.NO_LEADER)
-"""Prefixes of the errors with which a node rejects a request without reporting a leader, because there is none."""
+_NOT_EXECUTED_REASONS: Final = (Reason.NOT_READY, Reason.NO_LEADER)
+"""The reasons with which a node rejects a request without reporting a leader, because there is none."""
 _AMBIGUOUS_STATUSES: Final = frozenset({"CANCELLED", "UNKNOWN", "DEADLINE_EXCEEDED", "INTERNAL", "UNAVAILABLE"})
 """Status codes that may originate either from the node or from the client's own connection."""
 _CODE_OVERRIDES: Final = {"CANCELLED": Code.DEADLINE_EXCEEDED, "UNKNOWN": Code.INTERNAL}
@@ -70,17 +72,22 @@ def classify_grpc_status(
         )
         return AttemptFailed(version_error, RetryAction.TRY_EACH_NODE_ONCE)
     is_from_node = status not in _AMBIGUOUS_STATUSES or LEADER_METADATA in dict(metadata)
-    if not is_from_node and not text.startswith(_NOT_EXECUTED_PREFIXES):
+    reason = reason_from_metadata(metadata) or error_fragments.infer_reason(status, text)
+    if not is_from_node and reason not in _NOT_EXECUTED_REASONS:
         error = (
-            OutcomeUnknown(RESPONSE_TIMEOUT_MESSAGE) if status == "DEADLINE_EXCEEDED" else Unavailable(text or status)
+            OutcomeUnknown(RESPONSE_TIMEOUT_MESSAGE)
+            if status == "DEADLINE_EXCEEDED"
+            else Unavailable(text or status, reason=reason)
         )
         return AttemptFailed(error, RetryAction.TRY_OTHER_NODE, outcome_unknown=True, node_down=True)
-    if status == "UNAVAILABLE" and text.startswith(error_fragments.ETCD_TIMED_OUT):
-        return AttemptFailed(OutcomeUnknown(text), RetryAction.TRY_OTHER_NODE, outcome_unknown=True)
+    if reason == Reason.WRITE_TIMED_OUT:
+        return AttemptFailed(OutcomeUnknown(text, reason=reason), RetryAction.TRY_OTHER_NODE, outcome_unknown=True)
+    if reason == Reason.NO_LEADER and not is_from_node:  # it may be cut off from the others, so prefer those
+        return AttemptFailed(Unavailable(text, reason=reason), RetryAction.TRY_OTHER_NODE, node_down=True)
     code = _CODE_OVERRIDES.get(status) or Code(status)
     if code is Code.INTERNAL:
         text = text or "internal error on the node: see its log"
-    return classify_node_error(code, text)
+    return classify_node_error(code, text, reason)
 
 
 def describe_connect_error(error: OSError, *, has_certificate: bool, uses_tls: bool = False) -> str:
@@ -352,7 +359,7 @@ def _encode_request(request: Any) -> bytes:
     encoded: bytes = request.SerializeToString()
     if len(encoded) > GRPC_MESSAGE_BYTES_MAX:
         text = f"sent message {error_fragments.MESSAGE_TOO_LARGE} ({len(encoded)} vs. {GRPC_MESSAGE_BYTES_MAX})"
-        raise AttemptFailed(ResourceExhausted(text), RetryAction.STOP)
+        raise AttemptFailed(ResourceExhausted(text, reason=Reason.MESSAGE_TOO_LARGE), RetryAction.STOP)
     return encoded
 
 

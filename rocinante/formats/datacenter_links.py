@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Any, NamedTuple
 
+from rocinante.error_fragments import infer_out_of_capacity
 from rocinante.formats.dataclass_convert import dataclass_to_dict
 from rocinante.formats.key_json import bytes_to_json
 
@@ -89,6 +90,13 @@ class LinkView:
         "Whether the remote replica of the local flows has changes that this datacenter has lost and not yet recovered",
     ] = False
     duplicated: Annotated[bool, "Whether two running clusters claim to be the remote datacenter"] = False
+    out_of_capacity: Annotated[
+        bool, "Whether the link is `down` because this datacenter or the hub lacks space, although the source responds"
+    ] = False
+
+    def __post_init__(self) -> None:
+        if infer_out_of_capacity(self.problem):
+            object.__setattr__(self, "out_of_capacity", True)
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Final
 
-from rocinante import error_fragments, limits
+from rocinante import limits
+from rocinante.error_fragments import NotReadyCause
 from rocinante.errors import EXIT_OK, EXIT_STORAGE, Unavailable
 from rocinante.kubernetes import constants
 from rocinante.kubernetes.membership import MembershipState, PodMembership
@@ -229,7 +230,10 @@ class PodSupervisor:
 
 def _is_removed(node_status: dict[str, Any]) -> bool:
     """Returns whether a node's status shows that it was removed from the cluster."""
-    return node_status["role"] == "not_ready" and error_fragments.REMOVED in node_status["not_ready_reason"]
+    return (
+        node_status["role"] == "not_ready"
+        and NotReadyCause.from_message(node_status["not_ready_reason"]) is NotReadyCause.NODE_REMOVED
+    )
 
 
 def _to_exit_status(status: int) -> int:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from rocinante import error_fragments, limits
+from rocinante.errors import Reason
 from rocinante.net.codes import GrpcStatus
 
 PREFIX_BYTES: Final = 5
@@ -19,10 +20,11 @@ ENCODINGS: Final = ("identity", *_WINDOW_BITS)
 class GrpcCallError(Exception):
     """An error that ends one call with the given status. Other calls on the connection are not affected."""
 
-    def __init__(self, status: GrpcStatus, text: str) -> None:
+    def __init__(self, status: GrpcStatus, text: str, reason: str = "") -> None:
         super().__init__(text)
         self.status = status
         self.text = text
+        self.reason = reason
 
 
 def encode_length_prefix(size: int) -> bytes:
@@ -133,7 +135,7 @@ class MessageReader:
         """Returns the error for an oversized message. It uses the wording of the gRPC libraries, which users search
         for."""
         text = f"received message {error_fragments.MESSAGE_TOO_LARGE} ({size} vs. {self._bytes_max})"
-        return GrpcCallError(GrpcStatus.RESOURCE_EXHAUSTED, text)
+        return GrpcCallError(GrpcStatus.RESOURCE_EXHAUSTED, text, Reason.MESSAGE_TOO_LARGE)
 
     def _decompress(self, compressed: bytes) -> bytes:
         bits = _WINDOW_BITS.get(self._encoding)

@@ -20,6 +20,9 @@ Headers = tuple[tuple[bytes, bytes], ...]
 Metadata = tuple[tuple[str, str | bytes], ...]
 """gRPC metadata in the format of `grpcio`: values are bytes if the key ends in `-bin`, otherwise strings."""
 
+REASON_METADATA_KEY: Final = "rocinante-reason"
+"""The trailing metadata key with the `Reason` of an error."""
+
 _RESERVED_HEADERS: Final = frozenset(
     (
         b"te",
@@ -36,6 +39,16 @@ _SECONDS_BY_UNIT: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u"
 _TIMEOUT_DIGITS_MAX: Final = 8
 _TIMEOUT_MAX: Final = 10**_TIMEOUT_DIGITS_MAX
 _UNESCAPED_CHARS: Final = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) != "%")
+
+
+def reason_metadata(reason: str) -> Metadata:
+    """Returns the trailing metadata that reports an error's reason, if it has one."""
+    return ((REASON_METADATA_KEY, str(reason)),) if reason else ()
+
+
+def reason_from_metadata(metadata: Iterable[tuple[str, str | bytes]]) -> str:
+    """Returns the reason in the trailing metadata of a failed call, or ""."""
+    return next((str(value) for key, value in metadata if key == REASON_METADATA_KEY), "")
 
 
 def decode_header_value(value: bytes) -> str:

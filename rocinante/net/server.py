@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from rocinante import error_fragments, native
+from rocinante.errors import Reason
 from rocinante.net import constants
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallCanceled, CallStarted, ConnectionDraining, ConnectionEvent, MessageReceived
@@ -26,6 +27,7 @@ from rocinante.net.http2_extension_frames import (
 )
 from rocinante.net.keepalive import KeepaliveOptions, next_check_time
 from rocinante.net.listen import SocketAcceptor, attach_protocol, create_listening_socket
+from rocinante.net.metadata import reason_metadata
 from rocinante.net.protocol_detect import AcceptPolicy, ProtocolDetector
 from rocinante.net.server_call import IncomingCall
 from rocinante.net.server_connection import FastMethods, FastPathConnection, ServerConnection
@@ -44,8 +46,8 @@ TLS_REQUIRED_MESSAGE: Final = (
     f"this port speaks TLS, but the call used plaintext: specify the CA certificate ({error_fragments.CACERT_OPTION})"
 )
 _TLS_REQUIRED_RESPONSE: Final = (
-    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: 35\r\n\r\n"
-    b"this port speaks TLS: use https://\n"
+    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: 35\r\n"
+    b"Rocinante-Reason: TLS_REQUIRED\r\n\r\nthis port speaks TLS: use https://\n"
 )
 TLS_HANDSHAKE_TIMEOUT_S: Final = 5.0
 
@@ -196,7 +198,7 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
         ) and self.connection.unsent_bytes > constants.UNSENT_BYTES_MAX:
             call.finish(GrpcStatus.RESOURCE_EXHAUSTED, "too many unread responses on this connection")
         elif self._rejection_reason:
-            call.finish(GrpcStatus.UNAUTHENTICATED, self._rejection_reason)
+            call.finish(GrpcStatus.UNAUTHENTICATED, self._rejection_reason, reason_metadata(Reason.TLS_REQUIRED))
         else:
             server.application(call)
 
@@ -240,8 +242,8 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
             self._abort_call(call, GrpcStatus.DEADLINE_EXCEEDED, "deadline exceeded")
         super().check_timeouts(now_s)
 
-    def _abort_call(self, call: IncomingCall, status: GrpcStatus, text: str) -> None:
-        call.finish(status, text)
+    def _abort_call(self, call: IncomingCall, status: GrpcStatus, text: str, reason: str = "") -> None:
+        call.finish(status, text, reason_metadata(reason))
         call.notify_canceled()
 
     def drain(self) -> None:
@@ -259,7 +261,7 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
     def _end_streaming_calls(self) -> None:
         if self._eviction_reason:
             for call in [call for call in self.calls.values() if call.requests is not None or call.has_sent_headers]:
-                self._abort_call(call, GrpcStatus.UNAVAILABLE, self._eviction_reason)
+                self._abort_call(call, GrpcStatus.UNAVAILABLE, self._eviction_reason, Reason.NOT_READY)
 
     def refuse_new_calls(self) -> None:
         """Ignores new calls, even if the client has not yet processed the GOAWAY."""

@@ -26,7 +26,14 @@ from rocinante.net.messages import (
     frame_message,
     try_parse_single_message,
 )
-from rocinante.net.metadata import Headers, NotGrpcError, encode_metadata, encode_status_message, parse_request_headers
+from rocinante.net.metadata import (
+    Headers,
+    NotGrpcError,
+    encode_metadata,
+    encode_status_message,
+    parse_request_headers,
+    reason_metadata,
+)
 
 _ACCEPT_ENCODING_HEADER: Final = (b"grpc-accept-encoding", ",".join(ENCODINGS).encode())
 RESPONSE_HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"), _ACCEPT_ENCODING_HEADER)
@@ -190,7 +197,7 @@ class ServerConnection(GrpcConnection):
         if stream.is_active:
             self._events.append(CallCanceled(stream_id))
         with suppress(StreamClosed):
-            self.finish(stream_id, fault.status, fault.text)
+            self.finish(stream_id, fault.status, fault.text, reason_metadata(fault.reason))
 
     def _on_remote_half_close(self, stream_id: int, stream: GrpcStreamState) -> None:
         if stream.is_active:

@@ -58,6 +58,7 @@ FRAGMENTS = {
     "STARTING": "starting",
     "GRPC_DISABLED": "gRPC is switched off",
     "REMOVED": "removed from the cluster",
+    "OUT_OF_CAPACITY": "out of capacity",
     "ALARM_OVER": "over: ",
 }
 
@@ -137,7 +138,9 @@ ETCD_ERRORS = {
 
 
 def test_error_message_substring_constants_are_unchanged() -> None:
-    assert {name: value for name, value in vars(error_fragments).items() if name.isupper()} == FRAGMENTS
+    assert {
+        name: value for name, value in vars(error_fragments).items() if name.isupper() and name[0] != "_"
+    } == FRAGMENTS
 
 
 def test_alarm_prefixes_are_unchanged() -> None:
@@ -164,7 +167,7 @@ def test_etcd_errors_are_unchanged() -> None:
         ("ansible/roles/gateway/templates/keepalived.conf.j2", "# Of the role gateway.\n"),
         ("ansible/roles/uninstall/tasks/main.yml", "# Of the role gateway."),
         ("ansible/roles/membership/tasks/main.yml", "is a voter already"),
-        ("www/js/login.js", '"expired"'),
+        ("www/js/login.js", '"ACCESS_EXPIRED"'),
         ("www/js/session.js", '"not asked"'),
     ],
 )

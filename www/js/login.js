@@ -12,7 +12,7 @@ async function logIn() {
   });
   if (response.ok) return "";
   const payload = await response.json().catch(() => ({}));
-  if (response.status === 401) return payload.error?.message.includes("expired") ? payload.error.message : "Invalid access token.";
+  if (response.status === 401) return response.headers.get("Rocinante-Reason") === "ACCESS_EXPIRED" ? payload.error.message : "Invalid access token.";
   return payload.error?.message ?? `The node returned HTTP status ${response.status}.`;
 }
 

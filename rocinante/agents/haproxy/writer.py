@@ -23,7 +23,6 @@ from math import inf
 from secrets import token_hex
 from typing import Final
 
-from rocinante import error_fragments
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.cluster import AgedEntry, StickTableCluster, StickWriteBatch
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
@@ -32,7 +31,7 @@ from rocinante.agents.haproxy.peer import HaproxyPeer, UpdateAckSender, build_wr
 from rocinante.agents.haproxy.resync_conflicts import NEWER_THRESHOLD_MS
 from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.agents.writer import WriteTotals
-from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
+from rocinante.errors import InvalidArgument, OutcomeUnknown, Reason, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.stick_tables import StickTable
 from rocinante.stick_tables.packed_bytes import PackedBytes
 
@@ -534,7 +533,7 @@ class StickTableWriter:
 def _is_quota_error(error: BaseException) -> bool:
     """Returns whether an error means that the cluster's stick table quota is exceeded. Other resource errors are
     transient and only mean that the cluster is busy."""
-    return isinstance(error, ResourceExhausted) and error.message.startswith(error_fragments.STICK_QUOTA)
+    return isinstance(error, ResourceExhausted) and error.reason == Reason.STICK_QUOTA
 
 
 _STAMP_SPREAD_MAX_US: Final = 10_000_000

@@ -178,12 +178,14 @@ class WriteFlowsRequest(_message.Message):
 class WriteFlowsResponse(_message.Message):
     __slots__ = ("seq", "update", "delete", "error", "leader_endpoint")
     class Error(_message.Message):
-        __slots__ = ("code", "message")
+        __slots__ = ("code", "message", "reason")
         CODE_FIELD_NUMBER: _ClassVar[int]
         MESSAGE_FIELD_NUMBER: _ClassVar[int]
+        REASON_FIELD_NUMBER: _ClassVar[int]
         code: int
         message: str
-        def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ...) -> None: ...
+        reason: str
+        def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
     SEQ_FIELD_NUMBER: _ClassVar[int]
     UPDATE_FIELD_NUMBER: _ClassVar[int]
     DELETE_FIELD_NUMBER: _ClassVar[int]

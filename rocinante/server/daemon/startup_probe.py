@@ -19,12 +19,13 @@ import psutil
 
 from rocinante import error_fragments
 from rocinante.config.node_lock import default_interface
+from rocinante.errors import Reason
 from rocinante.identity import is_loopback
 from rocinante.net.http1 import JSON_CONTENT_TYPE, HttpReply, HttpRequest, HttpServer
 from rocinante.net.listen import attach_protocol, create_listening_socket
 from rocinante.net.tls import TlsManager
 from rocinante.net.tls_mux import TlsDetectingAcceptor
-from rocinante.server.api.rest.security import error_body
+from rocinante.server.api.rest.security import error_body, reason_headers
 from rocinante.server.node import constants
 
 logger = logging.getLogger(__name__)
@@ -138,5 +139,10 @@ class StartupProbeServer:
             return HttpReply(200, "ok\n")
         reason = f"{error_fragments.NOT_READY}: {self.reason}"
         if request.path.startswith("/v1/"):
-            return HttpReply(503, error_body("UNAVAILABLE", reason).decode(), JSON_CONTENT_TYPE)
+            return HttpReply(
+                503,
+                error_body("UNAVAILABLE", reason).decode(),
+                JSON_CONTENT_TYPE,
+                reason_headers(Reason.NOT_READY).items(),
+            )
         return HttpReply(503, f"{reason}\n")

@@ -87,6 +87,8 @@ class PullStreamResult(NamedTuple):
     """Whether the source rejected this cluster."""
     disconnected: bool = False
     """Whether the connection broke."""
+    out_of_capacity: bool = False
+    """Whether this cluster had no space for the changes."""
 
 
 class ImportStream(ABC):
@@ -171,7 +173,7 @@ class ImportStream(ABC):
             )
         except ResourceExhausted as error:
             await asyncio.sleep(_CAPACITY_RETRY_DELAY_S)
-            return PullStreamResult(f"out of capacity: {error.message}")
+            return PullStreamResult(f"out of capacity: {error.message}", out_of_capacity=True)
         except RocinanteError as error:
             return PullStreamResult(error.message)
         except Exception as error:  # an unexpected message must not stop the link permanently

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from rocinante.config import ClusterConfig, DatacenterConfig
-from rocinante.errors import NotFound, RocinanteError, Unavailable
+from rocinante.errors import NotFound, Reason, RocinanteError, Unavailable
 from rocinante.formats.datacenter_links import KeyConflicts, LinkAction, LinkActionResult, LinkState, LinkView
 from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass
 from rocinante.pb.v1 import link_pb2 as pb
@@ -116,7 +116,8 @@ class LinkManager:
         if self._config.datacenters and (awaited := self._catch_up.list_awaited(self._monotonic(), self._config)):
             raise Unavailable(
                 f"this datacenter is catching up with {', '.join(awaited)} after a start or outage, "
-                f"which takes at most {GATE_S_MAX:.0f} s once it has a leader"
+                f"which takes at most {GATE_S_MAX:.0f} s once it has a leader",
+                reason=Reason.DATACENTER_CATCHING_UP,
             )
 
     def removed_link_statuses(self) -> tuple[LinkView, ...]:
@@ -137,7 +138,7 @@ class LinkManager:
         import_state = self._node.state.imports.get(view.datacenter)
         if import_state is None or not import_state.paused or view.state is LinkState.PAUSED:
             return view
-        return replace(view, state=LinkState.PAUSED, problem="", since_ms=0)
+        return replace(view, state=LinkState.PAUSED, problem="", out_of_capacity=False, since_ms=0)
 
     def _default_link_view(self, datacenter: DatacenterConfig) -> LinkView:
         return LinkView(datacenter.name, self._get_source_datacenter(datacenter).name)
@@ -374,6 +375,7 @@ class LinkManager:
             mismatches_total=metrics.mismatches,
             diverged=metrics.diverged,
             problem=metrics.problem,
+            out_of_capacity=metrics.out_of_capacity,
             endpoint=metrics.endpoint,
             version=metrics.version,
             keys_apart=metrics.prefix_mismatch,

@@ -33,6 +33,7 @@ class InboundLinkMetrics:
         self.state = LinkState.STARTING
         self.state_since_s = self._monotonic()
         self.problem = ""
+        self.out_of_capacity = False
         self.endpoint = self.version = self.prefix_mismatch = ""
         self.records = self.bytes = self.full_syncs = 0
         self.verifications = self.mismatches = 0
@@ -77,10 +78,11 @@ class InboundLinkMetrics:
         ):
             self.set_state(LinkState.DOWN, f"no data received for {LIVENESS_TIMEOUT_S:g} s")
 
-    def set_state(self, state: LinkState, problem: str = "") -> None:
+    def set_state(self, state: LinkState, problem: str = "", *, out_of_capacity: bool = False) -> None:
         old_state = self.state
         self.state = state
         self.problem = problem
+        self.out_of_capacity = out_of_capacity
         if state is not old_state:
             self.state_since_s = self._monotonic()
             self._on_state_change()

@@ -129,7 +129,10 @@ class LinkSubscriber(ImportStream):
                 failures = failure_counter.record(result, self.metrics.last_message_s - start_s)
                 if failures >= max(2, min(3, len(self._endpoints))) or result.rejected:
                     self._report_failure(
-                        LinkState.REFUSED if result.rejected else LinkState.DOWN, endpoint, result.problem
+                        LinkState.REFUSED if result.rejected else LinkState.DOWN,
+                        endpoint,
+                        result.problem,
+                        out_of_capacity=result.out_of_capacity,
                     )
                 backoff_s = min(_BACKOFF_S_MAX, 0.05 * 2 ** min(failures, 8))
                 await asyncio.sleep(self._rng.uniform(0.5, 1.0) * backoff_s)
@@ -137,13 +140,13 @@ class LinkSubscriber(ImportStream):
                 failures = 0
                 await asyncio.sleep(_RESTART_DELAY_S)
 
-    def _report_failure(self, state: LinkState, endpoint: str, problem: str) -> None:
+    def _report_failure(self, state: LinkState, endpoint: str, problem: str, *, out_of_capacity: bool = False) -> None:
         """Sets a failure state and logs each distinct error once until the link recovers, even if several nodes
         alternately fail with different errors."""
         if problem not in self._logged_errors and len(self._logged_errors) < _LOGGED_ERRORS_MAX:
             self._logged_errors.add(problem)
             logger.warning("link from %s is %s (%s): %s", self._origin, state, endpoint, problem)
-        self.metrics.set_state(state, problem)
+        self.metrics.set_state(state, problem, out_of_capacity=out_of_capacity)
 
     def _start_stream(self, request: pb.PullRequest, import_state: LinkImportState) -> None:
         self._skew_estimator = ClockSkewEstimator(self.metrics, import_state.skew_ms)
@@ -299,16 +302,19 @@ class LinkSubscriber(ImportStream):
                 f"out of capacity: new flows are skipped above 90 % of {setting}; "
                 "updates and deletions are still replicated"
             )
-            self._report_failure(LinkState.DOWN, metrics.endpoint, problem)
+            self._report_failure(LinkState.DOWN, metrics.endpoint, problem, out_of_capacity=True)
             return
         if import_state.has_skipped_shared_data:
-            self._report_failure(LinkState.DOWN, metrics.endpoint, describe_skipped_data(import_state))
+            self._report_failure(
+                LinkState.DOWN, metrics.endpoint, describe_skipped_data(import_state), out_of_capacity=True
+            )
             return
         if response.relay_incomplete:
             self._report_failure(
                 LinkState.DOWN,
                 metrics.endpoint,
                 f"the hub {self.source.name} is out of capacity and is skipping new flows, keys or stick entries",
+                out_of_capacity=True,
             )
             return
         if self._logged_errors:

@@ -16,7 +16,7 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from rocinante import error_fragments
+from rocinante.error_fragments import NotReadyCause
 from rocinante.formats.agents import AgentState, AgentView
 from rocinante.formats.balancers import describe_balancer, select_balancers
 from rocinante.formats.datacenter_links import LinkState, LinkView
@@ -112,8 +112,9 @@ def check_node(
         return alerts  # the alarm already includes the remedy
     if status.role == "not_ready":
         reason = status.not_ready_reason or "not ready"
-        level = HealthLevel.WARN if reason.startswith(error_fragments.STARTING) else HealthLevel.BAD
-        advice = {"advice": "re-enable gRPC"} if reason == error_fragments.GRPC_DISABLED else {}
+        cause = NotReadyCause.from_message(reason)
+        level = HealthLevel.WARN if cause is NotReadyCause.NODE_STARTING else HealthLevel.BAD
+        advice = {"advice": "re-enable gRPC"} if cause is NotReadyCause.NODE_DISABLED else {}
         text = f"{name} is not participating in the cluster ({reason})"
         return [create_alert("not-ready", name, text, level=level, **advice), *alerts]
     if not status.leader:
@@ -232,7 +233,7 @@ def check_datacenter_links(links: Iterable[LinkView], now_ms: int, local_datacen
 
 def _advise_on_down_link(link: LinkView) -> dict[str, str]:
     """Returns the advice and the effect if the other datacenter is known to be running, so that action is needed."""
-    if link.state is LinkState.DOWN and "out of capacity" not in link.problem:
+    if link.state is LinkState.DOWN and not link.out_of_capacity:
         return {}
     effect = ALERT_DEFINITIONS["link-behind"].effect.format(subject=link.datacenter)
     return {"advice": "correct the reported cause; the link then resumes by itself", "effect": effect}

@@ -63,7 +63,8 @@ def call_unary(client, message):
     try:
         result = {name: client.call(path, getattr(message, name), reply, metadata=metadata)}
     except grpc.RpcError as error:
-        result = {"error": {"code": error.code().value[0], "message": error.details()}}
+        reason = dict(error.trailing_metadata()).get("rocinante-reason")
+        result = {"error": {"code": error.code().value[0], "message": error.details(), "reason": reason}}
     return pb.WriteFlowsResponse(seq=message.seq, **result)
 
 

@@ -204,8 +204,9 @@ def test_gate_rejects_only_requests_that_await_links(fleet, dc1, ends_by):
     assert all(dc1.call(*call).index for call in build_calls())
     dc1.write(B)
     for call in build_calls(await_links=True):
-        with pytest.raises(Unavailable, match="catching up with dc2"):
+        with pytest.raises(Unavailable, match="catching up with dc2") as raised:
             dc1.call(*call)
+        assert raised.value.reason == "DATACENTER_CATCHING_UP"
     assert stored_backends(fleet)[0] == B
     fleet.set_partitioned(ends_by != "link")
     if ends_by == "pause":

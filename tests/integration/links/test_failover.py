@@ -84,6 +84,7 @@ def test_full_subscriber_applies_updates_and_later_syncs_skipped_flows(tmp_path:
         dc1.flows.put(make_records(flow_versions(range(1_000, 1_200))))
         wait_link(sites, "dc2", "dc1", state="down")
         assert "out of capacity" in sites.links("dc2")["dc1"]["problem"]
+        assert sites.links("dc2")["dc1"]["outOfCapacity"]
         dc1.flows.put(make_records(flow_versions(range(10), 2) | flow_versions([1_200])))
         dc1.flows.delete(make_tuples(range(10, 15)))
         wait_equal(

@@ -76,8 +76,12 @@ def test_rolling_tls_migration_fails_no_writes(tmp_path: Path) -> None:
 
 
 def check_tls_mismatch_errors(cluster: Cluster, authority: CertificateAuthority) -> None:
-    with Client(cluster.endpoints(), timeout_s=5) as plain, pytest.raises(Unauthenticated, match="speaks TLS"):
+    with (
+        Client(cluster.endpoints(), timeout_s=5) as plain,
+        pytest.raises(Unauthenticated, match="speaks TLS") as raised,
+    ):
         plain.kv.get("plain/0")
+    assert raised.value.reason == "TLS_REQUIRED"
     other_ca = CertificateAuthority(authority.directory / "other", "other")
     with (
         Client(cluster.endpoints(), cacert=other_ca.path, timeout_s=3) as untrusting_client,

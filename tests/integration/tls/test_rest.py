@@ -99,6 +99,7 @@ def test_plaintext_is_rejected_except_during_migration(port: int, tls: TlsManage
     url = f"http://127.0.0.1:{port}/livez"
     response = httpx.get(url, trust_env=False)
     assert (response.status_code, response.json()["error"]["message"]) == (400, "this port speaks TLS: use https://")
+    assert response.headers["Rocinante-Reason"] == "TLS_REQUIRED"
     tls.allow_plaintext = True
     assert httpx.get(url, trust_env=False).status_code == 200
 

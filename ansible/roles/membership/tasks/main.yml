@@ -56,10 +56,15 @@
     - name: Promote the node to voter once it has caught up
       ansible.builtin.command:
         argv: [rocinante, members, promote, "{{ facts_node.name }}", --cluster, "{{ membership_cluster }}"]
+      environment:
+        ROCINANTE_ERROR_FORMAT: json
       register: membership_promoted
       changed_when: true
-      # The response to an earlier attempt may have been lost.
-      failed_when: membership_promoted.rc != 0 and 'is a voter already' not in membership_promoted.stderr
+      # The response to an earlier attempt may have been lost. Up to 0.6, the command prints no reason.
+      failed_when:
+        - membership_promoted.rc != 0
+        - "'ALREADY_VOTER' not in membership_promoted.stderr"
+        - "'is a voter already' not in membership_promoted.stderr"
       until: membership_promoted is skipped or membership_promoted is not failed
       retries: 60
       delay: 2

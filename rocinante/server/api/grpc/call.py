@@ -28,7 +28,7 @@ from rocinante.errors import OutcomeUnknown, RocinanteError
 from rocinante.flows.batch import Buffer
 from rocinante.net.client import CallFailed
 from rocinante.net.codes import GrpcStatus
-from rocinante.net.metadata import Metadata
+from rocinante.net.metadata import Metadata, reason_metadata
 from rocinante.net.server_call import IncomingCall, OutgoingMetadata
 from rocinante.net.tls import TlsManager
 from rocinante.net.tokens import token_from_metadata
@@ -363,7 +363,7 @@ class GrpcSharedResources:
         if isinstance(error, RocinanteError):
             status = GrpcStatus[error.code.value]
             text = error.message
-            metadata = self.leader.fresh_leader_metadata()
+            metadata = self.leader.fresh_leader_metadata() + reason_metadata(error.reason)
         elif isinstance(error, CallFailed):
             status = error.status
             text = error.text

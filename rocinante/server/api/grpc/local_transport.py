@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from rocinante.errors import Code, InvalidArgument, RocinanteError
 from rocinante.net.codes import GrpcStatus
-from rocinante.net.metadata import Metadata
+from rocinante.net.metadata import Metadata, reason_from_metadata
 from rocinante.net.server_call import OutgoingMetadata
 from rocinante.server.api.grpc.router import GrpcRouter
 from rocinante.server.interfaces import LocalCaller
@@ -25,8 +25,8 @@ _TIMEOUT_MARGIN_S: Final = 0.1
 class LocalCallError(RocinanteError):
     """The error for an in-process gRPC call that ended with a status other than OK."""
 
-    def __init__(self, status: GrpcStatus, message: str) -> None:
-        super().__init__(message)
+    def __init__(self, status: GrpcStatus, message: str, reason: str = "") -> None:
+        super().__init__(message, reason=reason)
         self.code = Code[status.name] if status.name in Code.__members__ else Code.INTERNAL
 
 
@@ -88,7 +88,9 @@ class _LocalCall(RecordingCall):
 
     @property
     def error(self) -> RocinanteError | None:
-        return None if self.status is GrpcStatus.OK else LocalCallError(self.status, self.text)
+        if self.status is GrpcStatus.OK:
+            return None
+        return LocalCallError(self.status, self.text, reason_from_metadata(self.trailing_metadata))
 
 
 class LocalRpcClient:

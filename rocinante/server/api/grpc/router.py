@@ -18,8 +18,9 @@ from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.text_format import MessageToString
 
 from rocinante import error_fragments, limits
-from rocinante.errors import InvalidArgument, RocinanteError, Unauthenticated
+from rocinante.errors import InvalidArgument, Reason, RocinanteError, Unauthenticated
 from rocinante.net.codes import GrpcStatus
+from rocinante.net.metadata import reason_metadata
 from rocinante.net.server_call import IncomingCall, RequestStream
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import cluster_pb2, flow_pb2
@@ -148,7 +149,7 @@ class GrpcRouter:
             call.finish(
                 GrpcStatus.UNAVAILABLE,
                 f"{error_fragments.NOT_READY}: {self.not_ready_reason}",
-                shared.leader.fresh_leader_metadata(),
+                shared.leader.fresh_leader_metadata() + reason_metadata(Reason.NOT_READY),
             )
         elif route is None:
             call.finish(GrpcStatus.UNIMPLEMENTED, f"unknown method {call.path}")
@@ -158,7 +159,7 @@ class GrpcRouter:
 
     def _reject_call(self, call: TransportCall, error: RocinanteError) -> None:
         self._shared.policy_store.count_rejection(error)
-        call.finish(GrpcStatus[error.code.value], error.message)
+        call.finish(GrpcStatus[error.code.value], error.message, reason_metadata(error.reason))
 
     def _reject_unauthorized(
         self, call: TransportCall, error: RocinanteError, route: MethodRoute | None

@@ -19,7 +19,7 @@ from math import inf
 from typing import Any, Final, Generic, TypeVar
 
 from rocinante import error_fragments
-from rocinante.errors import RocinanteError, Unavailable
+from rocinante.errors import Reason, RocinanteError, Unavailable
 from rocinante.net.metadata import Metadata
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.futures import WakeupEvent
@@ -134,7 +134,8 @@ class LeaderLossMonitor:
         if is_aborted:
             raise Unavailable(
                 f"{error_fragments.NO_LEADER} for {constants.NO_LEADER_TIMEOUT_S:g} s: "
-                "this node is not receiving changes"
+                "this node is not receiving changes",
+                reason=Reason.NO_LEADER,
             )
 
     def check_leader(self) -> None:

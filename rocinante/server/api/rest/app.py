@@ -21,6 +21,7 @@ from rocinante.errors import (
     Internal,
     InvalidArgument,
     PermissionDenied,
+    Reason,
     RocinanteError,
     Unauthenticated,
 )
@@ -34,6 +35,7 @@ from rocinante.server.api.rest.security import (
     is_browser,
     is_cross_site_write,
     is_host_allowed,
+    reason_headers,
     security_headers,
 )
 from rocinante.server.auth.audit import AuditRecord
@@ -132,7 +134,7 @@ class RestApp:
     def _error_response(self, error: RocinanteError) -> RestResponse:
         status = HTTP_STATUS[error.code]
         leader = _leader_endpoint(self._server.node.status()) if status == 503 else ""
-        headers = {"Retry-After": "1"} if status in {429, 503} else {}
+        headers = reason_headers(error.reason) | ({"Retry-After": "1"} if status in {429, 503} else {})
         return RestResponse(error_body(error.code, error.message, leader), status, headers=headers)
 
     def _to_bottle_response(self, response: RestResponse) -> Any:
@@ -156,6 +158,7 @@ class RestApp:
             message = f"method {bottle.request.method[:16]} is not allowed for {path}"
         elif status == 404:
             message = f"{error_fragments.NO_SUCH_PATH}{path}"
+            bottle.response.headers.update(reason_headers(Reason.UNKNOWN_ROUTE))
         else:
             message = "internal error; see the node's log for details"
             logger.error("%s %s failed in Bottle: %s", bottle.request.method, path, error.exception)

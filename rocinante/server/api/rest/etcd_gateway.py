@@ -50,6 +50,7 @@ from rocinante.server.api.rest.context import RestContext, wait_for_result
 from rocinante.server.api.rest.health import read_probe_status
 from rocinante.server.api.rest.http import JSON_TYPE, RestResponse, StreamingBody
 from rocinante.server.api.rest.routing import JSON, OpenApiSpec, ResponseSpecs, RouteGroup, path_param, response_spec
+from rocinante.server.api.rest.security import reason_headers
 from rocinante.server.auth.permissions import PUBLIC
 from rocinante.server.interfaces import LocalCaller, LocalRpcInterface
 from rocinante.state.kv.errors import is_response_too_large
@@ -227,6 +228,7 @@ def error_response(error: RocinanteError, *, is_stream: bool = False) -> RestRes
     response = build_gateway_response(
         stream_error_json(error) if is_stream else unary_error_json(error), _HTTP_STATUS[error.code]
     )
+    response.headers.update(reason_headers(error.reason))
     if response.status in (429, 503):
         response.headers["Retry-After"] = "1"
     return response

@@ -33,7 +33,7 @@ _DRAIN_INTERVAL_S: Final = 0.02
 _TLS_REQUIRED_BODY: Final = error_body("FAILED_PRECONDITION", "this port speaks TLS: use https://")
 _TLS_REQUIRED_RESPONSE: Final = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/json\r\nConnection: close\r\n"
-    b"Content-Length: %d\r\n\r\n%s" % (len(_TLS_REQUIRED_BODY), _TLS_REQUIRED_BODY)
+    b"Rocinante-Reason: TLS_REQUIRED\r\nContent-Length: %d\r\n\r\n%s" % (len(_TLS_REQUIRED_BODY), _TLS_REQUIRED_BODY)
 )
 
 

@@ -93,6 +93,11 @@ def is_host_allowed(host: str, allowed_hosts: Container[str]) -> bool:
     return True
 
 
+def reason_headers(reason: str) -> dict[str, str]:
+    """Returns the response header that reports an error's reason, if it has one."""
+    return {"Rocinante-Reason": str(reason)} if reason else {}
+
+
 def error_body(code: str, message: str, leader: str = "") -> bytes:
     """Encodes an error in the REST API's standard JSON format. `leader` is the leader's IP:PORT, if it is useful to the
     client.

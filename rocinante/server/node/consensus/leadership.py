@@ -10,7 +10,7 @@ from random import Random
 from typing import NamedTuple
 
 from rocinante import error_fragments
-from rocinante.errors import FailedPrecondition, NotFound, OutcomeUnknown, RocinanteError, Unavailable
+from rocinante.errors import FailedPrecondition, NotFound, OutcomeUnknown, Reason, RocinanteError, Unavailable
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
 from rocinante.raft.types import NONE, Message, MessageType, RaftError, RaftRole
@@ -197,7 +197,9 @@ class LeadershipManager:
             self.record_event(f"{local_name} is transferring leadership to {target_name}")
             return
         if core.leader == NONE:
-            raise Unavailable(f"{error_fragments.NO_LEADER} is known, so leadership cannot be transferred")
+            raise Unavailable(
+                f"{error_fragments.NO_LEADER} is known, so leadership cannot be transferred", reason=Reason.NO_LEADER
+            )
         frame = pb.PeerMessage(transfer=pb.TransferRequest(to=to))
         if not self._transport.send_frame(core.leader, frame, urgent=True):
             raise Unavailable("the leader is unreachable from this node", leader=core.leader)

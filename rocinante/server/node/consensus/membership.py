@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from rocinante import error_fragments, limits
-from rocinante.errors import AlreadyExists, FailedPrecondition, NotFound, StorageError, Unavailable
+from rocinante.errors import AlreadyExists, FailedPrecondition, NotFound, Reason, StorageError, Unavailable
 from rocinante.identity import format_id, is_ip
 from rocinante.raft.core import Raft
 from rocinante.raft.membership import decode_change
@@ -225,7 +225,9 @@ class MembershipManager:
         if node_id not in self._config.members:
             raise NotFound(f"id: {format_id(node_id)} is not a member")
         if node_id not in self._config.learners:
-            raise FailedPrecondition(f"{self.get_member_name(node_id)} {error_fragments.ALREADY_VOTER}")
+            raise FailedPrecondition(
+                f"{self.get_member_name(node_id)} {error_fragments.ALREADY_VOTER}", reason=Reason.ALREADY_VOTER
+            )
         peer = core.status().peers.get(node_id)
         if core.role is RaftRole.LEADER and (
             peer is None or not peer.is_active or self._is_learner_lagging(core, peer.match)

@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from rocinante import error_fragments, limits
 from rocinante.config import ClusterConfig
-from rocinante.errors import Unavailable
+from rocinante.errors import Reason, Unavailable
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import NONE, Message, MessageType
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
@@ -160,7 +160,7 @@ class AdmissionControl:
         """Admits a client request and returns its deadline. Raises `Unavailable` if the node is not accepting requests.
         A draining node still accepts them."""
         if (self.log_conflict or not self.drain_reason) and (reason := self.rejection_reason):
-            raise Unavailable(f"{error_fragments.NOT_READY}: {reason}", leader=self.leader)
+            raise Unavailable(f"{error_fragments.NOT_READY}: {reason}", leader=self.leader, reason=Reason.NOT_READY)
         return self.deadline(timeout_s)
 
 

@@ -22,7 +22,7 @@ from time import perf_counter
 from typing import Any, ClassVar, Final, NamedTuple
 
 from rocinante import limits, native
-from rocinante.errors import ResourceExhausted, RocinanteError, Unavailable
+from rocinante.errors import Reason, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.net.metadata import Metadata
 from rocinante.net.server_call import IncomingCall
 from rocinante.pb.etcd import rpc_pb2
@@ -96,7 +96,8 @@ class KvService(EtcdService):
                 size += len(chunk)
             if size > limits.GRPC_RESPONSE_BYTES_MAX:
                 raise ResourceExhausted(
-                    f"the response would be {size} bytes, which exceeds what gRPC clients accept: set a limit"
+                    f"the response would be {size} bytes, which exceeds what gRPC clients accept: set a limit",
+                    reason=Reason.RESPONSE_TOO_LARGE,
                 )
             ctx.incoming.start_message(size)
             await _write_chunk(ctx, prefix)

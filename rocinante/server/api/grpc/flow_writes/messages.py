@@ -63,6 +63,6 @@ class WrappedRequest(NamedTuple):
         return cls(path, request, SessionRequestId(session, seq, ack), timeout_ms)
 
 
-def wrap_error(seq: int, status: GrpcStatus, text: str, leader_field: bytes) -> bytes:
-    error = pb.WriteFlowsResponse.Error(code=status, message=text.encode(errors="replace").decode())
+def wrap_error(seq: int, status: GrpcStatus, text: str, reason: str, leader_field: bytes) -> bytes:
+    error = pb.WriteFlowsResponse.Error(code=status, message=text.encode(errors="replace").decode(), reason=reason)
     return pb.WriteFlowsResponse(seq=seq, error=error).SerializeToString() + leader_field

@@ -19,6 +19,7 @@ from rocinante import limits, native
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.identity import format_id
 from rocinante.net.codes import GrpcStatus
+from rocinante.net.metadata import reason_metadata
 from rocinante.net.server_call import IncomingCall
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, TransportCall, session_from_metadata
@@ -235,7 +236,7 @@ class FlowWriteScheduler:
             source.resume()
 
     def _fail(self, source: WriteSource, seq: int, error: RocinanteError) -> None:
-        trailer = ResponseTrailer.from_metadata(self._shared.leader.leader_metadata())
+        trailer = ResponseTrailer.from_metadata(self._shared.leader.leader_metadata() + reason_metadata(error.reason))
         source.fail(seq, GrpcStatus[error.code.value], error.message, trailer)
 
     # --- requests that run alone

@@ -16,7 +16,7 @@ from rocinante import limits, native
 from rocinante.errors import ResourceExhausted
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.http2_extension_frames import ALLOWED_METADATA
-from rocinante.net.metadata import Metadata
+from rocinante.net.metadata import Metadata, reason_from_metadata
 from rocinante.net.server_call import RequestStream
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.call import LEADER_METADATA_KEY, TransportCall
@@ -179,7 +179,9 @@ class WriteStream(WriteSource):
         self._responses.append(message)
 
     def fail(self, seq: int, status: GrpcStatus, text: str, trailer: ResponseTrailer) -> None:
-        self._responses.append(wrap_error(seq, status, text, trailer.leader_field))
+        self._responses.append(
+            wrap_error(seq, status, text, reason_from_metadata(trailer.metadata), trailer.leader_field)
+        )
 
     def flush(self) -> None:
         responses = self._responses

@@ -19,13 +19,17 @@ need no consensus, so a node serves them in every state.
 
 Errors are `{"error": {"code", "message"}}`, where `code` is a gRPC status code name. A 503 error includes the \
 leader if it is known. `DEADLINE_EXCEEDED` means that the write may or may not take effect: retry it in the same \
-session, and it is applied exactly once.
+session, and it is applied exactly once. Some errors have the header `Rocinante-Reason`, with a stable identifier \
+of their cause, such as `FLOW_QUOTA`. Test it instead of the message.
 
 If the cluster requires authentication, send the token as a bearer token, or as the Basic password with any user \
 name. A missing token results in 401 `UNAUTHENTICATED`, and a missing permission in 403 `PERMISSION_DENIED`. Only \
 `/livez`, `/readyz`, `OPTIONS /` and the login routes need no token. Browsers log in and receive a session cookie.
 """
 SECURITY_SCHEMES: Final = {"bearer": {"type": "http", "scheme": "bearer"}, "basic": {"type": "http", "scheme": "basic"}}
+_ERROR_HEADERS: Final = {
+    "Rocinante-Reason": {"schema": {"type": "string"}, "description": "The stable identifier of the cause, if any"}
+}
 
 
 def _error_response_spec(description: str, code: str, message: str) -> dict[str, Any]:
@@ -33,6 +37,7 @@ def _error_response_spec(description: str, code: str, message: str) -> dict[str,
     return {
         "description": description,
         "content": {"application/json": {"schema": schema_ref("Error"), "example": example}},
+        "headers": _ERROR_HEADERS,
     }
 
 
@@ -49,10 +54,11 @@ ERROR_RESPONSES: Final[dict[str, Any]] = {
     )
     | {
         "headers": {
+            **_ERROR_HEADERS,
             "WWW-Authenticate": {
                 "schema": {"type": "string"},
                 "description": "The authentication challenge, which tells the client to send credentials",
-            }
+            },
         }
     },
     "Forbidden": _error_response_spec(
