@@ -68,7 +68,9 @@ class FlowSelection:
     backend: str = ""
     """The backend, as an address, a network, address:port or a name."""
     zone: int | None = None
+    """The zone (VRF or tenant). None matches every zone."""
     origin: str = ""
+    """The datacenter that owns the flows. "" matches every datacenter."""
 
 
 class FlowConditions(TypedDict, total=False):

@@ -74,10 +74,13 @@ class KeyValue:
     key: bytes
     value: bytes
     create_revision: int
+    """The revision at which the key was last created."""
     mod_revision: int
+    """The revision of the key's last change."""
     version: int
     """Number of times the key has been written since its creation."""
     lease: int = 0
+    """The ID of the key's lease, or 0 if it has none."""
 
     @classmethod
     def from_pb(cls, kv: kv_pb2.KeyValue) -> KeyValue:
@@ -89,6 +92,7 @@ class PutResult:
     """The result of `client.kv.put`. It is falsy only if `if_absent` was set and the key already existed."""
 
     revision: int
+    """The revision of the key-value store after the request."""
     previous: KeyValue | None
     """The key's previous value, if it was requested and existed. With `if_absent`, this is the existing value that was
     kept."""
@@ -128,7 +132,9 @@ class DeleteResult:
 
     deleted: int
     revision: int
+    """The revision of the key-value store after the request."""
     previous: tuple[KeyValue, ...]
+    """The deleted keys with their values, if they were requested."""
 
     @classmethod
     def from_pb(cls, answer: rpc_pb2.DeleteRangeResponse) -> DeleteResult:
@@ -152,6 +158,7 @@ class TxnResult:
     responses: tuple[RangeResult | PutResult | DeleteResult | TxnResult, ...]
     """The result of each executed operation, in order."""
     revision: int
+    """The revision of the key-value store after the request."""
 
 
 class EventKind(NamedIntEnum):
@@ -179,6 +186,7 @@ class KvEvent:
     item: KeyValue
     """The changed key. For a deletion, only `key` and `mod_revision` are set."""
     previous: KeyValue | None = None
+    """The key before the change, if the watch requested it and the key existed."""
 
     @classmethod
     def from_pb(cls, event: kv_pb2.Event) -> KvEvent:

@@ -71,7 +71,9 @@ class Decision(NamedTuple):
     resets_s: float
     """Seconds until the window resets."""
     limit: int
+    """Units allowed per window."""
     units: int
+    """Units that the call requested."""
     place: tuple[int, bytes] = _NOT_COUNTED
     """The window and key digest under which the units were counted. `refund` uses it."""
 

@@ -60,6 +60,7 @@ class ClearSticksResult(NamedTuple):
     cleared: int
     """Number of existing entries that were cleared."""
     index: int  # type: ignore[assignment]  # hides tuple.index
+    """The log index of the change."""
 
 
 class StickTableInfo(NamedTuple):
@@ -70,6 +71,7 @@ class StickTableInfo(NamedTuple):
     """The load balancer that owns the entries, or "" if all load balancers share the table."""
     entries: int
     size_bytes: int
+    """Approximate size of the entries in memory."""
     written_ms: int
     """Time of the last write, as Unix time in ms."""
 
@@ -79,8 +81,11 @@ class FoundStick(NamedTuple):
 
     table: StickTable
     source: str
+    """The load balancer that owns the entries, or "" if all load balancers share the table."""
     key: bytes
+    """The key in binary form. `key_text` is its text form."""
     data: bytes
+    """The entry's columns in encoded form."""
     left_ms: int | None
     """The remaining time to live, or None if the entry never expires."""
     written_ms: int
@@ -110,7 +115,9 @@ class StickPage(NamedTuple):
     cursor: bytes
     """The cursor for the next page. Empty on the last page."""
     index: int  # type: ignore[assignment]  # hides tuple.index
+    """The last log index that the node had applied when it read the page."""
     age_ms: int
+    """For a stale read, the time since the node's last contact with a leader."""
 
 
 class StickChange(NamedTuple):
@@ -123,6 +130,7 @@ class StickChange(NamedTuple):
     """The log index of the write. In a snapshot, a lower bound on the log index that the tables reflect."""
     table: StickTable | None = None
     source: str = ""
+    """The load balancer that owns the entries, or "" if all load balancers share the table."""
     entries: tuple[StickEntry, ...] = ()
     """The written entries of a PUT. If a key occurs twice, the later entry wins."""
     keys: tuple[bytes, ...] = ()

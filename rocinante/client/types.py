@@ -57,6 +57,7 @@ class FlowPage:
     cursor: bytes
     """The cursor for the next page. Empty on the last page."""
     index: int
+    """The last log index that the node had applied when it read the page."""
     age_ms: int
     """For a stale read, the time since the node's last contact with a leader."""
 
@@ -89,7 +90,9 @@ class FlowChange:
 
     kind: EventKind
     index: int
+    """The log index of the change."""
     origin: str = ""
+    """The datacenter that owns the flows."""
     flows: tuple[FlowEntry, ...] = ()
     """The written flows of a PUT, unless the watch uses `batches`."""
     batch: bytes = b""
@@ -142,6 +145,7 @@ class DeleteFlowsResult:
 
     deleted: int
     index: int
+    """The log index of the deletion."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +155,7 @@ class CutFlowsResult:
     cut: int
     """Number of flow records that were marked as cut."""
     index: int
+    """The log index of the change."""
     gateways: int | None = field(default=None, compare=False)
     """Number of gateways connected to this cluster, or None if it is unknown. If it is 0, no local gateway will
     terminate the connections."""
@@ -181,6 +186,7 @@ class Member:
     port: int
     rest: int
     learner: bool
+    """Whether it receives the log without voting."""
     leader: bool
 
     @property
@@ -202,6 +208,7 @@ class Members:
     joint: bool
     """Whether a membership change is in progress."""
     index: int
+    """The log index of the membership change; 0 in a listing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,18 +218,30 @@ class PeerStatus:
     id: int
     name: str
     endpoint: str
+    """IP:PORT of the peer's gRPC interface."""
     role: str
+    """The role that the peer last reported; empty before its first report."""
     state: str
+    """How the leader replicates to the peer: probe, replicate or snapshot. Empty on other nodes."""
     match: int
+    """The last log index known to be replicated to the peer; 0 unless this node is the leader."""
     lag: int
+    """Number of entries by which the peer trails the leader's log or, on other nodes, their commit index."""
     connected: bool
     heard_ms: int
+    """Time since the peer's last message, or -1 if none was received."""
     term: int
+    """The Raft term that the peer last reported; 0 before its first report."""
     commit: int
+    """The last committed log index that the peer reported."""
     applied: int
+    """The last applied log index that the peer reported."""
     version: str
+    """The peer's release; empty before its first report."""
     rest: int
+    """The REST port; 0 if it has none."""
     learner: bool
+    """Whether it receives the log without voting."""
 
     @property
     def last_contact_ms(self) -> int:
@@ -237,28 +256,44 @@ class Status:
     id: int
     name: str
     endpoint: str
+    """IP:PORT of the node's gRPC interface."""
     role: str
     """The node's role: not_ready, follower, candidate or leader."""
     term: int
+    """The current Raft term."""
     leader: int
+    """The leader's node ID, or 0 if none is known."""
     leader_endpoint: str
+    """IP:PORT of the leader; empty if none is known."""
     commit: int
+    """The last log index that this node knows to be committed."""
     applied: int
+    """The last log index that this node has applied."""
     last_index: int
+    """The index of the newest entry in this node's log, committed or not."""
     first_index: int
+    """The oldest log index that has not been compacted."""
     revision: int
+    """The current revision of the key-value store."""
     keys: int
     flows: int
+    """The number of flows, including those of linked datacenters."""
     storage: str
+    """The storage engine: leveldb or memory."""
     version: str
+    """The node's release, such as 0.6.0."""
     protocol_version: int
+    """The version of the protocol between nodes."""
     cluster: str
     datacenter: str
     cluster_id: int
     grpc_enabled: bool
+    """False while an operator has disabled the node's gRPC interface."""
     not_ready_reason: str
+    """Why the node rejects requests, for people; empty if it accepts them."""
     uptime_ms: int
     alarms: tuple[str, ...]
+    """One message for each active alarm of this node."""
     peers: tuple[PeerStatus, ...]
     lineage: str = ""
     """The lineage name under which the cluster was restored from a backup, or "" if it started empty."""
@@ -309,8 +344,10 @@ class LogEntry:
     index: int
     term: int
     kind: str
+    """The type of the entry, such as noop, config or commands."""
     size_bytes: int
     commands: tuple[str, ...]
+    """One human-readable line per command."""
     committed: bool
 
 
@@ -322,6 +359,7 @@ class SnapshotResult:
     term: int
     size_bytes: int
     digest: bytes
+    """A BLAKE2b-256 hash."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,4 +377,5 @@ class StateDigest:
 
     index: int
     digest: bytes
+    """A BLAKE2b-256 hash."""
     revision: int

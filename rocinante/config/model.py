@@ -138,14 +138,23 @@ class FlowTimeouts:
     tcp_none: int = _flow_timeout_option("tcpNone", 600)
     """For writers that do not track TCP states. conntrack has no such flows, so the default is its generic timeout."""
     tcp_syn_sent: int = _flow_timeout_option("tcpSynSent", 120)
+    """TCP, after the first SYN and before any reply."""
     tcp_syn_recv: int = _flow_timeout_option("tcpSynRecv", 60)
+    """TCP, after the SYN-ACK and before the ACK that completes the handshake."""
     tcp_established: int = _flow_timeout_option("tcpEstablished", 432_000)
+    """TCP, after the handshake. The default is five days."""
     tcp_fin_wait: int = _flow_timeout_option("tcpFinWait", 120)
+    """TCP, after the first FIN."""
     tcp_close_wait: int = _flow_timeout_option("tcpCloseWait", 60)
+    """TCP, after the first FIN was acknowledged."""
     tcp_last_ack: int = _flow_timeout_option("tcpLastAck", 30)
+    """TCP, after both sides have sent a FIN."""
     tcp_time_wait: int = _flow_timeout_option("tcpTimeWait", 120)
+    """TCP, after the second FIN was acknowledged."""
     tcp_close: int = _flow_timeout_option("tcpClose", 10)
+    """TCP, after a reset."""
     tcp_syn_sent2: int = _flow_timeout_option("tcpSynSent2", 120)
+    """TCP, after both sides have sent a SYN (simultaneous open)."""
     udp: int = _flow_timeout_option("udp", 30)
     """Timeout of a UDP or UDP-Lite flow that has seen no reply."""
     udp_stream: int = _flow_timeout_option("udpStream", 120)
@@ -157,7 +166,9 @@ class FlowTimeouts:
     dccp: int = _flow_timeout_option("dccp", 43_200)
     """The timeout of an established DCCP connection. Records do not track DCCP states."""
     icmp: int = _flow_timeout_option("icmp", 30)
+    """ICMP, such as an echo request and its replies."""
     icmpv6: int = _flow_timeout_option("icmpv6", 30)
+    """ICMPv6, such as an echo request and its replies."""
     generic: int = _flow_timeout_option("generic", 600)
     """Timeout for all other protocols."""
 

@@ -56,8 +56,11 @@ _ENCODE_ERRORS: Final = (FlowError, AttributeError, TypeError, struct.error)
 
 class BatchKind(IntEnum):
     V4 = 1
+    """Fixed-width records of IPv4 flows."""
     V6 = 2
+    """Fixed-width records of IPv6 flows."""
     VARIABLE = 3
+    """Records of either family, which may have a backend name or application data."""
 
 
 PAIRS: Final[dict[int, struct.Struct]] = {BatchKind.V4: _PAIR_V4, BatchKind.V6: _PAIR_V6}

@@ -53,6 +53,7 @@ class NetworkPrefix:
     """A CIDR prefix as integers. It contains an address of the same family if `address & mask == base`."""
 
     key_bytes: int
+    """The length of a flow key of this address family: 16 for IPv4, or 40 for IPv6."""
     base: int
     mask: int
 
@@ -161,12 +162,18 @@ class FlowFilter:
     """A set of conditions that a flow must all match. Create one with `parse`. An empty filter matches every flow."""
 
     networks: tuple[NetworkPrefix, ...] = ()
+    """Networks that match either end of the flow."""
     ports: frozenset[int] = frozenset()
+    """Ports that match either end of the flow."""
     protocols: frozenset[int] = frozenset()
+    """IP protocol numbers."""
     states: frozenset[int] = frozenset()
+    """Values of `TcpState`."""
     backend: BackendMatch | None = None
     zone: int | None = None
+    """The zone (VRF or tenant). None matches every zone."""
     origin: str = ""
+    """The datacenter that owns the flows. "" matches every datacenter."""
 
     @classmethod
     def parse(

@@ -131,7 +131,9 @@ class FlowColumns:
     flags: Any = 0
     """`FlowFlag` bits. The layout flags are computed by the encoder."""
     deadline_ms: Any = 0
+    """Unix time of expiry. 0 lets the node apply `flows.timeouts`."""
     updated_ms: Any = 0
+    """Unix time of the update. 0 lets the node set it."""
     mark: Any = 0
     packets_original: Any = 0
     bytes_original: Any = 0
@@ -150,7 +152,9 @@ class FlowColumns:
     reply_source_port: Any = 0
     reply_destination_port: Any = 0
     has_reply: Any = None
+    """Mask of the rows that have a reply tuple."""
     reply_is_v4: Any = None
+    """Like `backend_is_v4`, for the reply addresses."""
 
     def __len__(self) -> int:
         """Returns the number of rows: the length of the first non-scalar column, or 1 if all are scalars. Raises

@@ -52,7 +52,9 @@ class FlowTuple(NamedTuple):
     (::ffff:192.0.2.1) denotes the IPv4 flow; see `plain`. A tuple compares equal to its string form."""
 
     zone: int
+    """A number from 0 to 65535 that separates overlapping address spaces, such as VRFs or tenants."""
     protocol: int
+    """The IP protocol number, such as 6 for TCP."""
     source: bytes
     source_port: int
     destination: bytes

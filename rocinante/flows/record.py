@@ -222,7 +222,9 @@ class FlowRecord:
     tcp_state: TcpState = TcpState.NONE
     flags: FlowFlag = NO_FLAGS
     deadline_ms: int = 0
+    """Unix time of expiry. 0 lets the node apply `flows.timeouts`."""
     updated_ms: int = 0
+    """Unix time of the update. 0 lets the node set it."""
     mark: int = 0
     backend: Backend | None = None
     backend_name: str = ""

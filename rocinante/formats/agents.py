@@ -54,7 +54,7 @@ class AgentView:
         "Write lag: the latency of the last batch, or the time since the cluster stopped accepting batches. "
         "For a balancer, the age of its copy of the flows",
     ] = 0
-    up_ms: int = 0
+    up_ms: Annotated[int, "Time since the agent started"] = 0
     version: str = ""
     instance: Annotated[int, "Random ID of the agent process"] = 0
     heard_ms: Annotated[int, "Time since this report was received"] = 0
@@ -66,6 +66,7 @@ class AgentView:
 
     @property
     def state(self) -> AgentState:
+        """`SILENT` after 35 s without a report, otherwise the readiness that the agent reported."""
         if self.heard_ms > AGENT_SILENT_MS:
             return AgentState.SILENT
         return AgentState.READY if self.ready else AgentState.NOT_READY

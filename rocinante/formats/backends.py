@@ -24,14 +24,16 @@ class BackendHealth(StrEnum):
     SUSPECT = "suspect"
     """Some observers report a failure, but too few or too briefly for its sessions to move."""
     DOWN = "down"
+    """Most observers agree that it fails."""
     UNCHECKED = "unchecked"
+    """No agent checks it."""
 
 
 @dataclass(frozen=True, slots=True)
 class BackendFailure:
     """One agent's report that a backend fails its check."""
 
-    balancer: str
+    balancer: Annotated[str, "The agent whose check fails"]
     since_ms: Annotated[int, "Time of the first failed check (Unix ms)"]
     cause: str
 
@@ -40,14 +42,14 @@ class BackendFailure:
 class BackendStatus:
     """The state, health and sessions of one backend of a service."""
 
-    address: str
-    state: BackendState
+    address: Annotated[str, "IP:PORT"]
+    state: Annotated[BackendState, "The administrative state, which is independent of its health"]
     reason: Annotated[str, "The operator's reason for the state"]
-    changed_by: str
+    changed_by: Annotated[str, "The caller who drained or disabled it; empty without authentication"]
     changed_ms: Annotated[int, "Time at which it was drained or disabled (Unix ms); 0 if it is enabled"]
     draining_in_file: Annotated[bool, "Whether every balancer that lists it has `draining: true`"]
     datacenters: Annotated[tuple[str, ...], "The datacenters in which a balancer lists it"]
-    health: BackendHealth
+    health: Annotated[BackendHealth, "The combined result of the agents' checks"]
     observers: Annotated[int, "Number of agents that check it"]
     failing: Annotated[int, "Number of observers whose last check failed"]
     failures: Annotated[tuple[BackendFailure, ...], "The ten oldest of these failures"]

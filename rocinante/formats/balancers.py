@@ -28,11 +28,11 @@ class BalancerGroup:
     balancers: int
     ready: int
     not_ready: int
-    silent: int
+    silent: Annotated[int, "Number of balancers that have not reported for 35 s"]
     lag_ms: Annotated[int, "The highest lag of a balancer that is reporting"]
     claims: int
-    fallbacks: int
-    conflicts: int
+    fallbacks: Annotated[int, "Local choices that were used without the cluster's confirmation"]
+    conflicts: Annotated[int, "Flows for which a balancer used another backend than the others"]
     recent_conflicts: Annotated[int, "Conflicts in the last five minutes, of the balancers that are reporting"]
 
 

@@ -13,10 +13,13 @@ from rocinante.formats.key_json import bytes_to_json
 
 class LinkState(StrEnum):
     LIVE = "live"
+    """Changes are replicated as they happen."""
     SYNCING = "syncing"
     """A full sync is in progress. The old replica stays in use until it completes."""
     PAUSED = "paused"
+    """An operator has paused the link, or removed the datacenter from the configuration."""
     DOWN = "down"
+    """Replication is interrupted or, with `out_of_capacity`, incomplete. `problem` gives the reason."""
     REFUSED = "refused"
     """The remote datacenter responds, but rejects this cluster or is incompatible with it. `problem` gives the
     reason."""
@@ -31,10 +34,14 @@ class LinkState(StrEnum):
 
 class LinkAction(StrEnum):
     PAUSE = "pause"
+    """Stops pulling from the datacenter until `RESUME`."""
     RESUME = "resume"
     RESYNC = "resync"
+    """Requests a full sync."""
     TAKEOVER = "takeover"
+    """Takes ownership of the datacenter's flows."""
     FORGET = "forget"
+    """Deletes the local replica of the datacenter's flows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +54,7 @@ class LinkView:
 
     datacenter: Annotated[str, "Name of the remote datacenter"]
     via: Annotated[str, "The datacenter from which its flows are pulled: the remote datacenter itself, or a hub"]
-    state: LinkState = LinkState.STARTING
+    state: Annotated[LinkState, "State of inbound replication from the remote datacenter"] = LinkState.STARTING
     problem: Annotated[str, "Human-readable description of the current error; empty if there is none"] = ""
     endpoint: Annotated[str, "IP:PORT of the node from which its flows are currently pulled"] = ""
     lag_ms: Annotated[int, "Replication lag of the local replica, including time spent in buffers and in transit"] = 0
@@ -56,15 +63,15 @@ class LinkView:
     records_total: Annotated[
         int, "Records received. This counter and the next three restart when a local leader starts replicating"
     ] = 0
-    bytes_total: int = 0
+    bytes_total: Annotated[int, "Bytes received"] = 0
     full_syncs_total: Annotated[int, "Number of full syncs"] = 0
     refused_total: Annotated[int, "Number of changes that were rejected as malformed"] = 0
-    records_per_second: float = 0.0
-    bytes_per_second: float = 0.0
+    records_per_second: Annotated[float, "The recent inbound rate"] = 0.0
+    bytes_per_second: Annotated[float, "The recent inbound rate"] = 0.0
     since_ms: Annotated[int, "How long the link has been in this state"] = 0
     out_state: Annotated[LinkState, "State of outbound replication to the remote datacenter"] = LinkState.STARTING
-    out_lag_ms: int = 0
-    out_lag_records: int = 0
+    out_lag_ms: Annotated[int, "How far its replica of the local flows lags behind"] = 0
+    out_lag_records: Annotated[int, "Approximate number of local log entries that it has not processed yet"] = 0
     version: Annotated[str, "Software version of the remote datacenter; empty if not known yet"] = ""
     arrived: Annotated[
         bool,
@@ -135,6 +142,7 @@ class LinkActionResult(NamedTuple):
     """The progress of an administrative action, such as a flow takeover, on a replication link between datacenters."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index
+    """The log index of the change."""
     flows: int
     """Number of flows that were taken over or deleted."""
     left: int = 0

@@ -32,6 +32,7 @@ class HealthLevel(StrEnum):
 
     @property
     def rank(self) -> int:
+        """The severity as a number for sorting. Higher is worse."""
         return tuple(HealthLevel).index(self)
 
 
@@ -69,7 +70,7 @@ class ClusterEvent:
     node: int
     at_ms: Annotated[int, "Time of the event (Unix ms) on the cluster clock"]
     node_name: Annotated[str, "The node that reported the event"]
-    kind: str
+    kind: Annotated[str, "Machine-readable event type, such as `leader` or `member-silent`"]
     level: HealthLevel
     subject: Annotated[str, "The node, datacenter, agent or backend that the event is about"]
     text: str
@@ -87,7 +88,7 @@ class IncidentEpisode:
 class Incident:
     """An alert from its start to its resolution, or a single point-in-time event."""
 
-    kind: str
+    kind: Annotated[str, "The kind of its alert or event, such as `member-silent`"]
     level: HealthLevel
     subject: Annotated[str, "The node, datacenter, agent or backend that the incident is about"]
     text: str
@@ -201,7 +202,7 @@ class TopTalker:
     flows: int
     share: Annotated[float, "Its fraction of all flows"]
     bytes_per_second: ByteRate
-    states: Mapping[str, int]
+    states: Annotated[Mapping[str, int], "Number of flows by state"]
     clients: Annotated[tuple[ClientTraffic, ...], "The busiest clients"]
 
 
@@ -232,7 +233,7 @@ class TrafficAnomaly:
 
     kind: Annotated[str, "`backend`, `service` or `client`"]
     name: str
-    flows: int
+    flows: Annotated[int, "Current flow count"]
     usual: Annotated[int, "Median flow count over the previous hour"]
     curve: Annotated[tuple[int, ...], "Flow count for each minute, oldest first"]
     makers: Annotated[tuple[GrowthContributor, ...], "The main contributors to the growth"]

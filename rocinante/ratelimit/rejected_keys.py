@@ -25,7 +25,9 @@ class Limited(NamedTuple):
     name: str
     """The limit's name."""
     key: str
+    """The limited key, with secrets redacted."""
     limit: int
+    """Units allowed per window."""
     window_s: int
     ends_ms: int
     """End of the window, as Unix time in milliseconds on the cluster's clock."""

@@ -75,8 +75,11 @@ class StickEntryColumns(NamedTuple):
     them."""
 
     stamps: NDArray[np.uint64] | None
+    """Approximate time of each write in microseconds since 1970, or None in a batch that a client writes."""
     ttl_ms: NDArray[np.uint32]
+    """Remaining lifetime of each entry. `2**32 - 1` stands for the table's `expire`."""
     key_bytes: NDArray[np.uint16]
+    """Key length of each entry."""
     data_bytes: NDArray[np.uint16]
     """Data length of each entry, or `DELETED_LENGTH` for a cleared entry."""
     keys: Buffer

@@ -65,6 +65,13 @@ def test_every_setting_is_in_reference(surface: Surface) -> None:
     assert not {*in_example, *declared, "controllers.listen", "controllers.wwwroot"} - documented
 
 
+def test_every_setting_has_description() -> None:
+    rows = re.findall(r"^\| `(\w+)` \|(.*)$", (REFERENCE_DIR / "configuration.md").read_text(), re.M)
+    assert len(rows) > 60
+    # The last cell is the default if a table has no description at all.
+    assert not [name for name, cells in rows if len(cells.split("|")[-2].split()) < 2]
+
+
 def test_minimal_configuration_is_valid(tmp_path: Path) -> None:
     (text,) = re.findall(r"```yaml\n(.*?)```", (REFERENCE_DIR / "configuration.md").read_text(), re.S)
     (tmp_path / "cluster.yaml").write_text(text)

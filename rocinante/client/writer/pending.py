@@ -294,11 +294,13 @@ class BatchReport:
     index: int
     records: int
     size_bytes: int
+    """Size of the encoded batch."""
     latency_s: float
     """Time from the first attempt to the response."""
     waited_s: float
     """Time that the batch's oldest record spent in the buffer before it was sent."""
     tries: int
+    """Number of attempts to send the batch."""
     error: RocinanteError | None = None
     batch: bytes = b""
     """The encoded records of a failed batch, which can be passed to `put` again."""

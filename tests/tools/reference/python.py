@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from importlib import import_module
-from typing import Final
+from typing import Final, get_type_hints
 
 import griffe
 
@@ -243,11 +243,15 @@ def _has_fields(definition: griffe.Object) -> bool:
 
 
 def _format_attribute(member: griffe.Object) -> tuple[str, str, str, str]:
-    annotation = find_attribute_type(member)
+    annotation, description = find_attribute_type(member), read_docstring(member)
+    if isinstance(annotation, griffe.ExprSubscript) and str(annotation.left) == "Annotated":
+        hint = get_type_hints(load_value(member.parent), include_extras=True)[member.name]
+        annotation = annotation.slice.elements[0]
+        description = description or hint.__metadata__[0].replace("null if", "None if") + "."
     default = "computed" if "property" in member.labels and _has_fields(member.parent) else ""
     if "class-attribute" in member.labels and member.value is not None and not str(member.value).startswith("field("):
         default = f"`{format_default(member.value, member.module.path)}`"
-    return f"`{member.name}`", f"`{annotation}`" if annotation else "", default, escape(read_docstring(member))
+    return f"`{member.name}`", f"`{annotation}`" if annotation else "", default, escape(description)
 
 
 def _render_asyncio() -> Iterator[str]:

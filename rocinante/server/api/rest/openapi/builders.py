@@ -22,7 +22,11 @@ LARGE_UINT: Final[Schema] = {"anyOf": [UINT, {"type": "string", "pattern": "^[0-
 ID: Final[Schema] = {"type": "string", "pattern": "^[0-9a-f]{16}$", "description": "An unsigned 64-bit number in hex"}
 PORT: Final[Schema] = {"type": "integer", "minimum": 0, "maximum": 65535}
 ROLE: Final[Schema] = {"type": "string", "enum": ["not_ready", "follower", "candidate", "leader"]}
-ENCODING: Final[Schema] = {"type": "string", "enum": ["utf-8", "base64"]}
+ENCODING: Final[Schema] = {
+    "type": "string",
+    "enum": ["utf-8", "base64"],
+    "description": "The encoding of the corresponding field; base64 for binary data",
+}
 ORIGIN: Final[Schema] = {"type": "string", "maxLength": 63, "description": "The datacenter that owns the record"}
 METRIC_VALUE: Final[Schema] = {"type": "number", "minimum": 0}
 _SCHEMA_BY_TYPE: Final[dict[Any, Schema]] = {str: TEXT, bool: BOOLEAN, int: UINT, float: METRIC_VALUE}
@@ -105,9 +109,9 @@ MEMBER_JSON: Final = JsonSerializer(
         "name": TEXT,
         "endpoint": with_description(TEXT, "IP:PORT"),
         "address": ADDRESS,
-        "port": PORT,
-        "rest": PORT,
-        "learner": BOOLEAN,
+        "port": with_description(PORT, "The gRPC port"),
+        "rest": with_description(PORT, "The REST port; 0 if it has none"),
+        "learner": with_description(BOOLEAN, "Whether it receives the log without voting"),
     }
 )
 PEER_JSON: Final = JsonSerializer(
@@ -121,17 +125,19 @@ PEER_JSON: Final = JsonSerializer(
         "state": with_description(
             TEXT, "The leader's replication state for the peer (probe, replicate or snapshot); empty on other nodes"
         ),
-        "match": UINT,
+        "match": with_description(
+            UINT, "The last log index known to be replicated to the peer; 0 unless this node is the leader"
+        ),
         "lag": with_description(
             UINT,
             "Number of entries by which the peer lags behind the leader (as seen by the leader) or this "
             "node's commit index",
         ),
         "role": with_description(TEXT, "The role that the peer last reported; empty if it has not reported yet"),
-        "term": UINT,
-        "commit": UINT,
-        "applied": UINT,
-        "version": TEXT,
+        "term": with_description(UINT, "The Raft term that the peer last reported; 0 before its first report"),
+        "commit": with_description(UINT, "The last committed log index that the peer reported"),
+        "applied": with_description(UINT, "The last applied log index that the peer reported"),
+        "version": with_description(TEXT, "The peer's release; empty before its first report"),
     }
 )
 
@@ -167,33 +173,44 @@ STATUS_JSON: Final = JsonSerializer(
         "name": TEXT,
         "endpoint": (with_description(TEXT, "IP:PORT"), lambda status: format_endpoint(status.address, status.port)),
         "address": ADDRESS,
-        "port": PORT,
-        "rest": PORT,
+        "port": with_description(PORT, "The gRPC port"),
+        "rest": with_description(PORT, "The REST port"),
         "role": ROLE,
-        "ready": (BOOLEAN, lambda status: status.role != "not_ready"),
-        "not_ready_reason": TEXT,
-        "grpc_enabled": BOOLEAN,
-        "term": UINT,
+        "ready": (
+            with_description(BOOLEAN, "Whether `role` is other than `not_ready`; `/readyz` checks more"),
+            lambda status: status.role != "not_ready",
+        ),
+        "not_ready_reason": with_description(
+            TEXT, "Why the node rejects requests, for people; empty if it accepts them"
+        ),
+        "grpc_enabled": with_description(BOOLEAN, "False while an operator has disabled the node's gRPC interface"),
+        "term": with_description(UINT, "The current Raft term"),
         **LEADER_JSON.fields,
-        "commit": UINT,
-        "applied": UINT,
-        "last_index": UINT,
-        "first_index": UINT,
-        "snapshot_index": UINT,
+        "commit": with_description(UINT, "The last log index that this node knows to be committed"),
+        "applied": with_description(UINT, "The last log index that this node has applied"),
+        "last_index": with_description(UINT, "The index of the newest entry in this node's log, committed or not"),
+        "first_index": with_description(UINT, "The oldest log index that has not been compacted"),
+        "snapshot_index": with_description(UINT, "The last log index that the latest snapshot covers"),
         "revision": with_description(UINT, "The current revision of the key-value store"),
         "keys": UINT,
-        "flows": UINT,
+        "flows": with_description(UINT, "The number of flows, including those of linked datacenters"),
         "storage": with_description(TEXT, "The storage backend: leveldb, or memory (nothing is stored on disk)"),
-        "log_bytes": UINT,
-        "alarms": (list_of(TEXT), lambda status: list(status.alarms)),
+        "log_bytes": with_description(UINT, "Size of this node's Raft log"),
+        "alarms": (
+            with_description(list_of(TEXT), "One message for each active alarm of this node"),
+            lambda status: list(status.alarms),
+        ),
         "cluster": TEXT,
         "datacenter": TEXT,
         "cluster_id": (ID, lambda status: format_id(status.cluster_id)),
         "lineage": with_description(
             TEXT, "The lineage name given when the cluster was restored; empty if it was not restored from a snapshot"
         ),
-        "version": (TEXT, lambda _status: __version__),
-        "protocol_version": (UINT, lambda _status: PROTOCOL_VERSION),
+        "version": (with_description(TEXT, "The node's release, such as 0.6.0"), lambda _status: __version__),
+        "protocol_version": (
+            with_description(UINT, "The version of the protocol between nodes"),
+            lambda _status: PROTOCOL_VERSION,
+        ),
         "rules": with_description(UINT, "The cluster version; it is upgraded once all members support the next one"),
         "upgrade_held": with_description(BOOLEAN, "Whether the cluster version is held until the upgrade is finalized"),
         "uptime_ms": UINT,

@@ -54,8 +54,8 @@ KEY_FIELDS: Final[dict[str, Schema]] = {"key": TEXT, "key_encoding": ENCODING}
 KEY_VALUE_FIELDS: Final[dict[str, Schema]] = KEY_FIELDS | {
     "value": TEXT,
     "value_encoding": ENCODING,
-    "create_revision": UINT,
-    "mod_revision": UINT,
+    "create_revision": with_description(UINT, "The revision at which the key was last created"),
+    "mod_revision": with_description(UINT, "The revision of the key's last change"),
     "version": with_description(UINT, "Number of changes since the key was created"),
     "lease": with_description(LARGE_UINT, "The ID of the key's lease; 0 if it has none"),
 }
@@ -66,7 +66,7 @@ FLOW_WRITABLE_FIELDS: Final[dict[str, Schema]] = {
         "anyOf": [{"type": "string"}, {"type": "integer", "minimum": 0, "maximum": 255}],
         "description": "A protocol name such as tcp or udp, or the number if it has no name",
     },
-    "source": schema_ref("Endpoint"),
+    "source": with_description(schema_ref("Endpoint"), "The initiator"),
     "destination": schema_ref("Endpoint"),
     "reply": optional_field(
         object_schema(
@@ -77,12 +77,15 @@ FLOW_WRITABLE_FIELDS: Final[dict[str, Schema]] = {
     ),
     "tcp_state": {"type": "string", "enum": list(TcpState.__members__)},
     "flags": list_of({"type": "string", "enum": list(FLAG_NAMES)}),
-    "mark": {"type": "integer", "minimum": 0, "maximum": 2**32 - 1},
+    "mark": {"type": "integer", "minimum": 0, "maximum": 2**32 - 1, "description": "conntrack's connection mark"},
     "deadline_ms": with_description(LARGE_UINT, "Expiry as Unix time; 0 means no deadline, and 2^64 - 1 means never"),
     "updated_ms": with_description(UINT, "Unix time of the last update"),
-    "backend": optional_field(schema_ref("Endpoint")),
+    "backend": optional_field(with_description(schema_ref("Endpoint"), "The assigned server")),
     "backend_name": optional_field({"type": "string", "maxLength": 255}),
-    **dict.fromkeys(COUNTER_FIELDS, UINT),
+    **{
+        name: with_description(UINT, "Sent to the initiator" if name.endswith("_reply") else "Sent by the initiator")
+        for name in COUNTER_FIELDS
+    },
     "application_data": optional_field(
         {"type": "string", "contentEncoding": "base64", "description": "Opaque application data; at most 1 KiB"}
     ),
@@ -103,7 +106,7 @@ FLOW_EXAMPLE: Final[Schema] = {
 }
 _AGENT_FIELDS: Final = field_schemas(AgentView)
 AGENT_FIELDS: Final = _AGENT_FIELDS | {
-    "state": schema_for_type(AgentState),
+    "state": with_description(schema_for_type(AgentState), "`silent` after 35 s without a report"),
     "coverage": _AGENT_FIELDS["coverage"] | {"maximum": 1},
     "instance": with_description(ID, "A random ID of the agent process"),
 }
@@ -138,8 +141,24 @@ STICK_VALUES: Final[Schema] = {
 
 _UNIX_TIME: Final = with_description(UINT, "Unix time in milliseconds")
 _METRIC_VALUE: Final[Schema] = {"type": ["number", "null"]}
+_METRIC_DESCRIPTIONS: Final = {
+    "entries_per_second": "Log entries applied",
+    "flows_per_second": "Flow records written",
+    "keys_per_second": "New revisions of the key-value store",
+    "commit_ms": "Median write latency",
+    "commit_p99_ms": "Write latency (p99)",
+    "processor": "CPU usage of the node's process; 1 is one core",
+    "memory_bytes": "Resident memory of the node's process",
+    "disk_bytes": "Total size of the file system that holds the data directory",
+    "log_bytes": "Size of the Raft log",
+    "sync_ms": "Mean duration of a WAL sync",
+    "lag_entries": "Committed log entries that the node has not applied yet",
+    "link_lag_ms": "The highest replication lag of the links from other datacenters",
+}
 _NODE_METRICS: Final = object_schema(
-    "Metric values; null if unknown", **dict.fromkeys(NODE_METRIC_NAMES, _METRIC_VALUE)
+    "Metric values; null if unknown",
+    **dict.fromkeys(NODE_METRIC_NAMES, _METRIC_VALUE)
+    | {name: with_description(_METRIC_VALUE, text) for name, text in _METRIC_DESCRIPTIONS.items()},
 )
 _TRAFFIC_FIELDS: Final = field_schemas(TrafficSummary) | {
     "carriers": with_description(list_of(schema_ref("Carrier")), "Sorted by number of flows, highest first"),
@@ -168,7 +187,9 @@ _MONITORING_SCHEMAS: Final[dict[str, Schema]] = {
             with_description(BOOLEAN, "Accept the last usable backend, and with `service` an unknown address")
         ),
     ),
-    "BackendStateChange": object_schema(services=list_of(TEXT)),
+    "BackendStateChange": object_schema(
+        services=with_description(list_of(TEXT), "The services to which the request applied")
+    ),
     "Changes": object_schema(
         **field_schemas(TrafficAnomalyReport)
         | {
@@ -183,7 +204,9 @@ _MONITORING_SCHEMAS: Final[dict[str, Schema]] = {
         | {"concerns": with_description(list_of(schema_ref("Concern")), "Sorted by severity, most severe first")},
     ),
     "Figures": _NODE_METRICS,
-    "Event": object_schema(**field_schemas(ClusterEvent) | {"node": TEXT}),
+    "Event": object_schema(
+        **field_schemas(ClusterEvent) | {"node": with_description(TEXT, "The ID of the node that reported the event")}
+    ),
     "Incident": schema_for_type(Incident),
     "Events": object_schema(
         events=with_description(list_of(schema_ref("Event")), "The events, oldest first"),
@@ -194,12 +217,18 @@ _MONITORING_SCHEMAS: Final[dict[str, Schema]] = {
     ),
     "History": object_schema(
         first_ms=with_description(UINT, "Unix time of the first data point"),
-        step_ms=UINT,
+        step_ms=with_description(UINT, "Time between data points"),
         count=with_description(UINT, "Number of data points per metric"),
         now_ms=_UNIX_TIME,
         nodes=list_of(
             object_schema(
-                id=TEXT, name=TEXT, figures={"type": "object", "additionalProperties": list_of(_METRIC_VALUE)}
+                id=TEXT,
+                name=TEXT,
+                figures={
+                    "type": "object",
+                    "additionalProperties": list_of(_METRIC_VALUE),
+                    "description": "The data points of each metric, oldest first; null if unknown",
+                },
             )
         ),
     ),
@@ -217,15 +246,24 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 key_type={"type": "string", "enum": [kind.name.lower() for kind in KeyType]},
                 key_bytes=with_description(UINT, "Maximum key length"),
                 expire_ms=with_description(UINT, "Lifetime of an entry after its last use; 0 if entries never expire"),
-                columns=list_of(object_schema(name=TEXT, items=optional_field(UINT), period_ms=optional_field(UINT))),
+                columns=list_of(
+                    object_schema(
+                        name=TEXT,
+                        items=optional_field(with_description(UINT, "For an array, its length")),
+                        period_ms=optional_field(with_description(UINT, "For a rate, its period")),
+                    )
+                ),
                 source=with_description(TEXT, "The load balancer that owns the table; empty if all share it"),
                 entries=UINT,
-                size_bytes=UINT,
+                size_bytes=with_description(UINT, "Approximate size of the entries in memory"),
                 written_ms=with_description(UINT, "Unix time of the last write"),
             )
         )
     ),
-    "StickEntries": object_schema(entries=list_of(schema_ref("StickEntry")), cursor=TEXT),
+    "StickEntries": object_schema(
+        entries=list_of(schema_ref("StickEntry")),
+        cursor=with_description(TEXT, "The cursor for the next page; empty on the last page"),
+    ),
     "StickEntry": object_schema(
         table=TEXT,
         key=TEXT,
@@ -234,7 +272,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
         ),
         sources=optional_field(with_description(list_of(TEXT), "For a sum: the sources whose entries are included")),
         left_ms=REMAINING_LIFETIME,
-        written_ms=UINT,
+        written_ms=with_description(UINT, "Unix time of the last write"),
         values=STICK_VALUES,
         data=optional_field(with_description(TEXT, "For an entry that cannot be decoded: its raw bytes in hex")),
         problem=optional_field(with_description(TEXT, "For an entry that cannot be decoded: the reason")),
@@ -245,20 +283,22 @@ SCHEMAS: Final[dict[str, Schema]] = {
                 name=with_description(
                     TEXT, "The name of the rate limit: its domain and rule, or the name that an application assigned"
                 ),
-                key=TEXT,
-                limit=UINT,
+                key=with_description(TEXT, "The limited key, with secrets redacted"),
+                limit=with_description(UINT, "Units allowed per window"),
                 window_s=UINT,
                 resets_ms=with_description(UINT, "Time until the current window ends"),
                 refused=with_description(UINT, "Requests rejected in the current window"),
-                per_second={"type": "number", "minimum": 0},
-                front_ends=list_of(object_schema(name=TEXT, refused=UINT)),
+                per_second={"type": "number", "minimum": 0, "description": "Units rejected per second"},
+                front_ends=list_of(
+                    object_schema(name=TEXT, refused=with_description(UINT, "Units that this front end rejected"))
+                ),
             )
         )
     ),
     "LimitCleared": object_schema(given_back=with_description(UINT, "Units of used quota that were restored")),
     "StickCleared": object_schema(
         cleared=with_description(UINT, "Number of entries cleared"),
-        index=UINT,
+        index=with_description(UINT, "The log index of the change"),
         cursor=optional_field(
             with_description(TEXT, "When clearing by server: repeat the request with this cursor until it is empty")
         ),
@@ -295,7 +335,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
         shown_by=with_description(
             TEXT, "How the caller authenticated: `token`, `certificate`, `nothing` or `not asked`"
         ),
-        rights=list_of(TEXT),
+        rights=with_description(list_of(TEXT), "The caller's permissions, in the syntax of the access file"),
         may=with_description(
             object_schema(**dict.fromkeys(("admin", "write_flows", "write_keys", "write_sticks"), BOOLEAN)),
             "Whether the caller has each permission, at least for a subset of the data",
@@ -303,30 +343,31 @@ SCHEMAS: Final[dict[str, Schema]] = {
     ),
     "Login": object_schema(token=TEXT),
     "LoggedIn": object_schema(name=TEXT),
-    "Leader": object_schema(**LEADER_JSON.properties, term=UINT),
-    "Role": object_schema(role=ROLE, term=UINT, not_ready_reason=TEXT),
+    "Leader": object_schema(**LEADER_JSON.properties, term=with_description(UINT, "The current Raft term")),
+    "Role": object_schema(role=ROLE, term=with_description(UINT, "The current Raft term"), not_ready_reason=TEXT),
     "Peers": object_schema(peers=list_of(schema_ref("Peer"))),
     "Applied": object_schema(index=with_description(UINT, "The last log index applied on this node")),
     "Members": object_schema(
-        members=list_of(object_schema(**MEMBER_JSON.properties, leader=BOOLEAN)), changing=BOOLEAN
+        members=list_of(object_schema(**MEMBER_JSON.properties, leader=BOOLEAN)),
+        changing=with_description(BOOLEAN, "Whether a membership change is in progress"),
     ),
     "Size": object_schema(
         size=with_description(UINT, "Number of nodes in the cluster, including this one"),
         voters=UINT,
         learners=UINT,
-        quorum=UINT,
+        quorum=with_description(UINT, "Number of voters that form a majority"),
         connected=with_description(UINT, "Number of nodes that this one is connected to, including itself"),
         log_entries=UINT,
-        log_bytes=UINT,
+        log_bytes=with_description(UINT, "Size of this node's Raft log"),
         keys=UINT,
         flows=UINT,
     ),
     "Log": object_schema(
         "Log entries, oldest first",
         entries=list_of(schema_ref("LogLine")),
-        first_index=UINT,
-        last_index=UINT,
-        commit=UINT,
+        first_index=with_description(UINT, "The oldest log index that has not been compacted"),
+        last_index=with_description(UINT, "The index of the newest entry in this node's log"),
+        commit=with_description(UINT, "The last log index that this node knows to be committed"),
     ),
     "LogLine": object_schema(**LOG_LINE_JSON.properties),
     "KeyValue": object_schema(**KEY_VALUE_FIELDS),
@@ -378,7 +419,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
     ),
     "FlowsWritten": object_schema(
         records=UINT,
-        index=UINT,
+        index=with_description(UINT, "The log index of the change"),
         ended=optional_field(with_description(UINT, "Number of records whose deadline_ms had already passed")),
         results=optional_field(
             with_description(
@@ -407,7 +448,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
     ),
     "FlowDeleted": object_schema(
         deleted=UINT,
-        index=UINT,
+        index=with_description(UINT, "The log index of the change"),
         elsewhere=optional_field(with_description(TEXT, "Another origin that still has this flow")),
     ),
     "Session": object_schema(
@@ -436,12 +477,15 @@ SCHEMAS: Final[dict[str, Schema]] = {
             )
         )
     ),
-    "TimeChange": object_schema(previous_ms=UINT, now_ms=UINT),
+    "TimeChange": object_schema(
+        previous_ms=with_description(UINT, "The previous cluster time, as Unix time"),
+        now_ms=with_description(UINT, "The new cluster time, as Unix time"),
+    ),
     "FinalizedUpgrade": object_schema(cluster_version=UINT),
     "Transferred": object_schema(leader=ID, leader_name=TEXT, leader_endpoint=TEXT),
     "Snapshot": object_schema(
-        index=UINT,
-        term=UINT,
+        index=with_description(UINT, "The last log index that the snapshot covers"),
+        term=with_description(UINT, "The Raft term of that entry"),
         size_bytes=UINT,
         digest={
             "type": "string",
@@ -473,7 +517,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
     ),
     "KeyWrite": KEY_WRITE,
     "LinkDone": object_schema(
-        index=UINT,
+        index=with_description(UINT, "The log index of the change"),
         flows=with_description(UINT, "For takeover and forget: the number of flows affected"),
         left=with_description(UINT, "Approximate number of flows remaining; repeat the request until it is 0"),
     ),
