@@ -37,9 +37,11 @@ replaces this function."""
 class TaskAwareCondition:
     """A condition variable like `threading.Condition` that asyncio tasks can also wait on."""
 
-    def __init__(self, lock: threading.Lock | None = None) -> None:
+    def __init__(self, lock: threading.Lock | threading.RLock | None = None) -> None:
         self._condition = threading.Condition(lock)
         self._task_waiters: list[Future[None]] = []
+        self.waiter_count = 0
+        """The number of waiting threads and tasks. A hot path can skip the notification if there are none."""
 
     def __enter__(self) -> bool:
         return self._condition.__enter__()
@@ -50,8 +52,13 @@ class TaskAwareCondition:
     def wait(self, timeout_s: float | None = None) -> bool:
         """Releases the lock, waits for a notification and reacquires the lock. Returns False on timeout."""
         task = current_task()
-        if task is None:
-            return self._condition.wait(timeout_s)
+        self.waiter_count += 1
+        try:
+            return self._condition.wait(timeout_s) if task is None else self._wait_in_task(task, timeout_s)
+        finally:
+            self.waiter_count -= 1
+
+    def _wait_in_task(self, task: AsyncioTaskBridge, timeout_s: float | None) -> bool:
         waiter: Future[None] = Future()
         self._task_waiters.append(waiter)
         self._condition.release()

@@ -74,12 +74,17 @@ class ClientCall:
 
     def receive(self) -> bytes | CallEnded:
         """Waits for and returns the next response message, or the event that ends the call."""
+        item = self.poll(inf)
+        assert item is not None
+        return item
+
+    def poll(self, timeout_s: float) -> bytes | CallEnded | None:
+        """Like `receive`, but returns None after `timeout_s`. The call then continues."""
         channel = self._channel
         with channel._lock:
             if not (self.messages or self.end_event):
-                channel._wait_for_message(self)
+                channel._wait_for_message(self, timeout_s)
             if not self.messages:
-                assert self.end_event is not None
                 return self.end_event
             event = self.messages.popleft()
             if event.held_bytes:
@@ -111,6 +116,8 @@ class ClientCall:
 class ClientChannel:
     """A thread-safe HTTP/2 connection to one node that carries any number of concurrent gRPC calls."""
 
+    _has_direct_frames = False
+
     def __init__(self, endpoint: str, address: str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
         """Connects to one IP address of the endpoint and waits until the server has confirmed HTTP/2. Raises
         OSError."""
@@ -122,7 +129,7 @@ class ClientChannel:
         self._socket = socket.create_connection((address, port), timeout_s)
         self._buffer = memoryview(bytearray(_BUFFER_BYTES))
         scheme = "http" if tls is None else "https"
-        self._http2 = ClientConnection(time.monotonic(), endpoint, scheme=scheme, keepalive=_KEEPALIVE)
+        self._http2 = ClientConnection(time.monotonic(), endpoint, scheme=scheme, keepalive=_KEEPALIVE, has_direct_frames=self._has_direct_frames)
         self._unsent = memoryview(b"")
         self._calls: dict[int, ClientCall] = {}
         self._pending_cancels: deque[ClientCall] = deque()
@@ -341,6 +348,16 @@ class ClientChannel:
             self._handle_disconnect("the connection was closed")
         self._dispatch_events()
 
+    def _send_bytes(self, data: bytes) -> None:
+        """Sends whole frames past the HTTP/2 library, without blocking. No earlier data may be unsent."""
+        try:
+            sent_bytes = self._socket.send(data)
+        except OSError:  # the socket is full, or has an error that the flush will report
+            sent_bytes = 0
+        if sent_bytes < len(data):
+            self._unsent = memoryview(data)[sent_bytes:]
+            self._flush_output()
+
     def _handle_disconnect(self, reason: str) -> None:
         """Marks the connection as lost and fails all of its calls."""
         self.is_closed = True
@@ -361,12 +378,15 @@ class ClientChannel:
 
     # --- waiting: these methods require the lock and release it while they block
 
-    def _wait_for_message(self, call: ClientCall) -> None:
-        """Waits until the call has a message or has ended."""
+    def _wait_for_message(self, call: ClientCall, timeout_s: float) -> None:
+        """Waits until the call has a message or has ended, for at most `timeout_s`."""
+        until_s = min(call.deadline_s, time.monotonic() + timeout_s)
         in_background = blocking_primitives.current_task() is not None or call.stream_id in self._background_calls
         try:
             while not (call.messages or call.end_event):
-                if (remaining_s := call.deadline_s - time.monotonic()) <= 0:
+                if (remaining_s := until_s - time.monotonic()) <= 0:
+                    if until_s < call.deadline_s:
+                        return
                     self._time_out_call(call)
                 elif in_background or self._has_reader:
                     self._wait_for_reader(call, remaining_s, in_background=in_background)
@@ -411,7 +431,7 @@ class ClientChannel:
 
     def _poll_and_read(self, remaining_s: float) -> None:
         """Waits up to one second for data and processes it. Sends a keepalive ping if the server has been idle."""
-        if self._http2.needs_flush:
+        if self._unsent or self._http2.needs_flush:
             self._flush_output()
         if self.is_closed:
             self._handle_disconnect("the connection was closed")

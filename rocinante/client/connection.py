@@ -24,7 +24,6 @@ from rocinante.client.retry import (
     AttemptParams,
     ClientCallContext,
     Deadline,
-    RetryAction,
     RetryingCall,
     Timeout,
     check_timeout,
@@ -209,14 +208,10 @@ class Connection:
         def send(attempt: AttemptParams) -> R:
             if before_attempt is not None:
                 before_attempt()
-            try:
-                return self.transport.call(method, request, attempt)
-            except AttemptFailed as failed:
-                if failed.error.message.startswith(rejection):
-                    failed.action = RetryAction.STOP
-                raise
+            return self.transport.call(method, request, attempt)
 
-        call = RetryingCall(self.caller, self.caller.deadline(timeout_s), sessions=self._sessions)
+        deadline = self.caller.deadline(timeout_s)
+        call = RetryingCall(self.caller, deadline, sessions=self._sessions, final_rejection=rejection)
         self.discover(call.deadline)
         return call.run(send)
 

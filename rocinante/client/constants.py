@@ -33,6 +33,10 @@ CLIENT_FIRST_CONNECT_TIMEOUT_S: Final = 0.1
 CLIENT_IDLE_TIMEOUT_S: Final = 10.0
 """Idle time after which a connection is not reused, because the node's pings go unanswered while no call is in
 progress."""
+CLIENT_PIPELINE_PING_S: Final = 8.0
+"""Idle time after which the client pings on its write stream, so that the next claim needs no new connection."""
+CLIENT_PIPELINE_RETRY_S: Final = 30.0
+"""Time for which a node that has refused the write stream gets unary calls."""
 CLIENT_STREAMS_MAX: Final = 8
 """Maximum number of watches per client that get a dedicated connection. Further watches share the connection for unary
 calls, because a node accepts a limited number of connections."""

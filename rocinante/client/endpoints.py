@@ -199,9 +199,12 @@ class EndpointSelector:
         """Records that a discovery has succeeded or failed."""
         self._has_tried_discovery = True
 
+    def is_discovery_due(self) -> bool:
+        return self._discover and self._clock() >= self._discovery_due_s
+
     def claim_discovery(self) -> bool:
         """Returns whether the member list should be refreshed now. Only one caller per interval gets True."""
-        if not self._discover or self._clock() < self._discovery_due_s:
+        if not self.is_discovery_due():
             return False
         with self._lock:
             if self._clock() < self._discovery_due_s:

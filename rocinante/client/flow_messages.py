@@ -39,6 +39,7 @@ FLOW_PUT: Final = ClientMethod("/rocinante.v1.Flow/Put", flow_pb2.PutFlowsReques
 FLOW_UPDATE: Final = ClientMethod(
     "/rocinante.v1.Flow/Update", flow_pb2.UpdateFlowsRequest, flow_pb2.UpdateFlowsResponse
 )
+FLOW_WRITE: Final = ClientMethod("/rocinante.v1.Flow/Write", flow_pb2.WriteFlowsRequest, flow_pb2.WriteFlowsResponse)
 FLOW_GET: Final = ClientMethod("/rocinante.v1.Flow/Get", flow_pb2.GetFlowsRequest, flow_pb2.GetFlowsResponse)
 FLOW_LIST: Final = ClientMethod("/rocinante.v1.Flow/List", flow_pb2.ListFlowsRequest, flow_pb2.ListFlowsResponse)
 FLOW_COUNT: Final = ClientMethod("/rocinante.v1.Flow/Count", flow_pb2.CountFlowsRequest, flow_pb2.CountFlowsResponse)

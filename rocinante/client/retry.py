@@ -230,6 +230,8 @@ class RetryingCall:
     keeps_request_id: bool = False
     """Whether the write keeps its request ID when `run` fails, so that it can `resume`. The owner must then end the
     `ticket`."""
+    final_rejection: str | None = None
+    """An error whose message starts with this is not retried."""
     outcome_unknown: bool = field(default=False, init=False)
     """Whether any attempt may have been executed."""
     ticket: InFlightWrite | None = field(default=None, init=False)
@@ -241,11 +243,15 @@ class RetryingCall:
     """The last `Reason` with which a node was unavailable."""
     _backoff: Backoff | None = field(default=None, init=False)
 
-    def run(self, send: Callable[[AttemptParams], T]) -> T:
+    def run(self, send: Callable[[AttemptParams], T], *, after: tuple[str, AttemptFailed] | None = None) -> T:
         """Calls `send` until an attempt succeeds, an error is final or the deadline expires. Raises a RocinanteError
-        according to the table in the module docstring."""
+        according to the table in the module docstring.
+
+        `after` is the endpoint and the failure of an attempt that the owner has already made with `ticket`."""
         caller = self.caller
         try:
+            if after is not None:
+                self._handle_failure(*after)
             for _ in range(CLIENT_ATTEMPTS_MAX):
                 if caller.closed:
                     raise self._build_closed_error()
@@ -302,7 +308,8 @@ class RetryingCall:
         self._tried.add(endpoint)
         action = resolve_retry_action(failed, router, router.endpoints if is_pinned else self._tried)
         router.record_failure(endpoint, failed.__cause__) if failed.node_down else router.record_success(endpoint)
-        if action is RetryAction.STOP:
+        is_rejected = self.final_rejection is not None and failed.error.message.startswith(self.final_rejection)
+        if action is RetryAction.STOP or is_rejected:
             raise resolve_final_error(failed.error, outcome_unknown=self.outcome_unknown and self.ticket is not None)
         if failed.outcome_unknown:
             self.timeout_factor *= 2

@@ -12,6 +12,7 @@ The module is thread-safe and independent of the transport, so gRPC and REST sha
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -60,25 +61,24 @@ class _OpenSession:
         """The sequence number below which the cluster may discard the outcomes of this session's writes."""
         return next(iter(self.in_flight_seqs), self.next_seq)
 
-    @property
-    def is_full(self) -> bool:
-        """Whether one more write would make the cluster discard the outcome of the oldest write in flight."""
-        return self.next_seq - self.ack >= SESSION_WINDOW_MAX
-
 
 class InFlightWrite:
     """A write that has not completed yet. It keeps the same request ID (session and sequence number) across all
     attempts."""
 
-    def __init__(self, sessions: SessionTracker, session: _OpenSession, seq: int) -> None:
+    __slots__ = ("_sessions", "first_ack", "seq", "session")
+
+    def __init__(self, sessions: SessionTracker, session: _OpenSession, seq: int, first_ack: int) -> None:
         self._sessions = sessions
         self.session = session
         self.seq = seq
+        self.first_ack = first_ack
+        """The session's `ack` when the write began."""
 
     def ref(self) -> WriteRequestId:
         """Returns the write's request ID for its next attempt, with the sequence number below which the cluster may
         discard earlier results."""
-        with self._sessions._condition:
+        with self._sessions._lock:
             return WriteRequestId(self.session.id, self.seq, self.session.ack)
 
 
@@ -88,7 +88,8 @@ class SessionTracker:
 
     def __init__(self, open_session: Callable[[Deadline], int]) -> None:
         self._open_session = open_session
-        self._condition = TaskAwareCondition()
+        self._lock = threading.RLock()
+        self._condition = TaskAwareCondition(self._lock)
         self._current: _OpenSession | None = None
         self._is_opening = False
 
@@ -98,13 +99,10 @@ class SessionTracker:
         Raises the error from opening the session, or ResourceExhausted if so many writes stay in flight until
         `deadline` that the cluster could not retain the outcome of the oldest."""
         while True:
-            with self._condition:
+            with self._lock:
+                if (ticket := self.try_begin_write()) is not None:
+                    return ticket
                 session = self._current
-                if session is not None and not session.is_full:
-                    seq = session.next_seq
-                    session.next_seq += 1
-                    session.in_flight_seqs[seq] = None
-                    return InFlightWrite(self, session, seq)
                 if session is not None or self._is_opening:
                     if not self._condition.wait(deadline.remaining_s()) and deadline.has_expired():
                         raise ResourceExhausted(
@@ -116,25 +114,40 @@ class SessionTracker:
                 self._is_opening = True
             self._open_new_session(deadline)
 
+    def try_begin_write(self) -> InFlightWrite | None:
+        """Allocates a request ID without waiting. Returns None if no session is open, or if one more write would make
+        the cluster discard the outcome of the oldest write in flight."""
+        with self._lock:
+            if (session := self._current) is None:
+                return None
+            seq = session.next_seq
+            ack = session.ack if session.in_flight_seqs else seq
+            if seq - ack >= SESSION_WINDOW_MAX:
+                return None
+            session.next_seq = seq + 1
+            session.in_flight_seqs[seq] = None
+            return InFlightWrite(self, session, seq, ack)
+
     def _open_new_session(self, deadline: Deadline) -> None:
         opened: _OpenSession | None = None
         try:
             opened = _OpenSession(self._open_session(deadline))
         finally:
-            with self._condition:
+            with self._lock:
                 self._is_opening = False
                 self._current = opened
                 self._condition.notify_all()
 
     def end(self, ticket: InFlightWrite) -> None:
         """Marks a write as no longer in flight, because it completed or its caller abandoned it."""
-        with self._condition:
+        with self._lock:
             ticket.session.in_flight_seqs.pop(ticket.seq, None)
-            self._condition.notify_all()
+            if self._condition.waiter_count:
+                self._condition.notify_all()
 
     def mark_expired(self, ticket: InFlightWrite) -> None:
         """Discards a session that has expired on the cluster, so that the next write opens a new one."""
-        with self._condition:
+        with self._lock:
             ticket.session.in_flight_seqs.pop(ticket.seq, None)
             if self._current is ticket.session:
                 self._current = None
@@ -143,11 +156,11 @@ class SessionTracker:
     def is_superseded(self, ticket: InFlightWrite) -> bool:
         """Returns whether any later write makes the cluster reject this finished write if it still arrives. That is the
         case if its sequence number is below the next `ack`, or if its session is no longer in use."""
-        with self._condition:
+        with self._lock:
             return ticket.session is not self._current or ticket.session.ack > ticket.seq
 
     def detach(self) -> int:
         """Detaches the current session so that the client can close it. Returns its ID, or 0 if no session is open."""
-        with self._condition:
+        with self._lock:
             session, self._current = self._current, None
             return session.id if session is not None else 0

@@ -18,6 +18,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -25,9 +26,10 @@ from google.protobuf.message import DecodeError, Message
 from rocinante import error_fragments
 from rocinante.client import blocking_primitives
 from rocinante.client.channel import RESPONSE_TIMEOUT_MESSAGE, ClientCall, ClientChannel, NonGrpcServerError
-from rocinante.client.constants import CLIENT_CONNECT_TIMEOUT_S, CLIENT_CONNECT_TIMEOUT_S_MAX, CLIENT_STREAMS_MAX
+from rocinante.client.constants import CLIENT_CONNECT_TIMEOUT_S, CLIENT_CONNECT_TIMEOUT_S_MAX, CLIENT_IDLE_TIMEOUT_S, CLIENT_STREAMS_MAX
 from rocinante.client.endpoints import EndpointSelector
 from rocinante.client.methods import ClientMethod
+from rocinante.client.pipeline import PipelineChannel
 from rocinante.client.retry import CLIENT_CLOSED_MESSAGE, AttemptFailed, AttemptParams, RetryAction, classify_node_error
 from rocinante.errors import (
     Code,
@@ -48,6 +50,7 @@ from rocinante.net.tokens import bearer_metadata
 if TYPE_CHECKING:
     from rocinante.net.tls import TlsFiles
 
+C = TypeVar("C", bound=ClientChannel)
 Q = TypeVar("Q")
 R = TypeVar("R")
 Metadata = tuple[tuple[str, str | bytes], ...]
@@ -201,6 +204,8 @@ class GrpcClientTransport:
         slow network or host usable, while a dead node still delays a failover by only one second."""
         self._dedicated_channels: set[ClientChannel] = set()
         """The dedicated connections of streams, and draining connections that accept no more calls."""
+        self.pipelines: dict[str, PipelineChannel] = {}
+        """The latest write stream to each node, which may have ended."""
         self._is_closed = False
 
     def call(self, method: ClientMethod[Q, R], request: Q, attempt: AttemptParams) -> R:
@@ -215,7 +220,7 @@ class GrpcClientTransport:
             call.cancel()
         self.check_status(method, item)
         if response is None:
-            raise _invalid_response_error("the node ended the call without a response")
+            raise invalid_response_error("the node ended the call without a response")
         return _decode_response(method, response)
 
     def open_stream(
@@ -240,7 +245,7 @@ class GrpcClientTransport:
             call = self._start_call(attempt, *call_args, timeout_s=timeout_s, is_open=is_open, is_background_read=True)
             return ClientResponseStream(self, method, call, None)
         channel = blocking_primitives.run_blocking(
-            lambda: self._connect(endpoint, time.monotonic() + attempt.timeout_s)
+            lambda: self._connect(ClientChannel, endpoint, time.monotonic() + attempt.timeout_s)
         )
         with self._lock:
             self._dedicated_channels.add(channel)
@@ -249,6 +254,47 @@ class GrpcClientTransport:
             channel.close()
             raise AttemptFailed(Unavailable(_DRAINING_MESSAGE), RetryAction.TRY_OTHER_NODE)
         return ClientResponseStream(self, method, dedicated_call, channel)
+
+    def open_pipeline(self, method: ClientMethod[Any, Any], attempt: AttemptParams) -> PipelineChannel:
+        """Returns the write stream to a node, and opens it if necessary. Raises `AttemptFailed`."""
+        endpoint = attempt.endpoint
+
+        def replace_pipeline() -> PipelineChannel:
+            with self._connecting(endpoint, attempt.timeout_s) as deadline_s:
+                if (previous := self.pipelines.get(endpoint)) is not None:
+                    if previous.accepts_requests():  # another thread has just opened it
+                        return previous
+                    self._retire_pipeline(previous)
+                opened = self._connect(PipelineChannel, endpoint, deadline_s)
+                opened.start(method.path, self._metadata)
+                with self._lock:
+                    self.pipelines[endpoint] = opened
+                if self._is_closed:
+                    opened.close()
+                return opened
+
+        if (pipeline := self.pipelines.get(endpoint)) is not None and pipeline.accepts_requests():
+            return pipeline
+        return blocking_primitives.run_blocking(replace_pipeline)
+
+    def maintain_pipelines(self) -> None:
+        """Keeps the most recently used write stream alive, and closes the others once they are idle."""
+        with self._lock:
+            pipelines = sorted(self.pipelines.values(), key=lambda pipeline: pipeline.last_used_s)
+        for pipeline in pipelines:
+            is_idle = time.monotonic() - pipeline.last_used_s > CLIENT_IDLE_TIMEOUT_S
+            if pipeline.is_closed or (is_idle and pipeline is not pipelines[-1]):
+                self._retire_pipeline(pipeline)
+            else:
+                pipeline.keep_alive()
+
+    def _retire_pipeline(self, pipeline: PipelineChannel) -> None:
+        pipeline.drain()
+        with self._lock:
+            if self.pipelines.get(pipeline.endpoint) is pipeline:
+                del self.pipelines[pipeline.endpoint]
+            channels = (*self._dedicated_channels, pipeline)
+            self._dedicated_channels = {channel for channel in channels if not channel.is_closed}
 
     def check_status(self, method: ClientMethod[Any, Any], ended: CallEnded) -> None:
         """Records the leader from the trailing metadata of a finished call. Raises `AttemptFailed` if the call
@@ -292,29 +338,35 @@ class GrpcClientTransport:
 
     def _open_shared_channel(self, endpoint: str, timeout_s: float) -> ClientChannel:
         """Returns the shared connection to a node, opening it unless another thread has just done so."""
-        deadline_s, connect_lock = time.monotonic() + timeout_s, self._connect_locks[endpoint]
-        if not connect_lock.acquire(timeout=timeout_s):
-            raise AttemptFailed(Unavailable("connection timed out"), RetryAction.TRY_OTHER_NODE, node_down=True)
-        try:
+        with self._connecting(endpoint, timeout_s) as deadline_s:
             channel = self._channels.get(endpoint)
             if channel is None:
-                channel = self._connect(endpoint, deadline_s)
+                channel = self._connect(ClientChannel, endpoint, deadline_s)
                 with self._lock:
                     self._channels[endpoint] = channel
                 if self._is_closed:
                     channel.close()
             return channel
+
+    @contextmanager
+    def _connecting(self, endpoint: str, timeout_s: float) -> Iterator[float]:
+        """Waits until no other thread is connecting to a node, and yields the deadline. Raises `AttemptFailed`."""
+        deadline_s, connect_lock = time.monotonic() + timeout_s, self._connect_locks[endpoint]
+        if not connect_lock.acquire(timeout=timeout_s):
+            raise AttemptFailed(Unavailable("connection timed out"), RetryAction.TRY_OTHER_NODE, node_down=True)
+        try:
+            yield deadline_s
         finally:
             connect_lock.release()
 
-    def _connect(self, endpoint: str, deadline_s: float) -> ClientChannel:
+    def _connect(self, channel_type: type[C], endpoint: str, deadline_s: float) -> C:
         if self._is_closed:
             raise AttemptFailed(Unavailable(CLIENT_CLOSED_MESSAGE), RetryAction.STOP)
         try:
             tls = None if self._tls is None else get_tls_context(self._tls)
             started_s = time.monotonic()
             timeout_s = max(0.001, min(self._connect_timeouts_s[endpoint], deadline_s - started_s))
-            channel = ClientChannel.open(endpoint, timeout_s, self._resolver, tls)
+            channel = channel_type.open(endpoint, timeout_s, self._resolver, tls)
         except ConfigError as error:
             raise AttemptFailed(InvalidArgument("cacert", "; ".join(error.problems)), RetryAction.STOP) from None
         except OSError as error:
@@ -341,7 +393,7 @@ class GrpcClientTransport:
         with self._lock:
             obsolete = [
                 channel
-                for channel in (*self._channels.values(), *self._dedicated_channels)
+                for channel in (*self._channels.values(), *self._dedicated_channels, *self.pipelines.values())
                 if channel.endpoint not in endpoints
             ]
             self._channels = {name: channel for name, channel in self._channels.items() if name in endpoints}
@@ -368,9 +420,9 @@ def _decode_response(method: ClientMethod[Any, R], data: bytes) -> R:
         # All protobuf messages have this method.
         message: R = method.response.FromString(data)  # type: ignore[attr-defined]
     except DecodeError:
-        raise _invalid_response_error("cannot decode the response") from None
+        raise invalid_response_error("cannot decode the response") from None
     return message
 
 
-def _invalid_response_error(text: str) -> AttemptFailed:
+def invalid_response_error(text: str) -> AttemptFailed:
     return AttemptFailed(Unavailable(text), RetryAction.TRY_OTHER_NODE, outcome_unknown=True, node_down=True)

@@ -1,0 +1,170 @@
+"""A connection with one bidirectional call, on which the node answers each request with one response, in order.
+
+    pipeline = PipelineChannel.open("10.0.0.1:35001", 1.0, resolver)
+    pipeline.start("/a.B/C", metadata)
+    first, second = pipeline.send([request, other], timeout_s=2)   # one socket write; None if nothing was sent
+    response = first.receive()                                     # the message, or `CallEnded`
+
+Each request is represented by a `ClientCall`, so any number of threads and tasks can wait for responses as they do on a
+`ClientChannel`. Small messages travel as direct frames (`net/http2_extension_frames.py`) if the node allows them."""
+
+from __future__ import annotations
+
+import ssl
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from rocinante.client.channel import RESPONSE_TIMEOUT_MESSAGE, ClientCall, ClientChannel, Metadata
+from rocinante.client.constants import CLIENT_IDLE_TIMEOUT_S, CLIENT_PIPELINE_PING_S
+from rocinante.limits import FLOW_STREAM_REQUESTS_MAX
+from rocinante.net import http2_extension_frames as direct_frames
+from rocinante.net.codes import GrpcStatus
+from rocinante.net.connection import CallEnded, ConnectionDraining, MessageReceived, ResponseStarted
+from rocinante.net.http2 import FatalConnectionError, StreamClosed
+
+_RECENT_S: Final = 0.05
+"""A request is sent without first checking for a disconnect if data has arrived within this time."""
+
+
+class PipelineChannel(ClientChannel):
+    """A thread-safe pipeline of requests to one node. It closes when its call ends. After a request has timed out or
+    been canceled, it accepts no more, because they would wait behind that one."""
+
+    _has_direct_frames = True
+
+    def __init__(self, endpoint: str, address: str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
+        self._splitter = direct_frames.Http2FrameSplitter(direct_frames.FRAME_TYPE, from_client=False)
+        self._stream_id = 0
+        self._direct_bytes_max = 0
+        self._request_count = 0
+        """The number of requests sent. A request's number takes the place of the stream ID in its `ClientCall`."""
+        self._response_count = 0
+        self.is_accepted = False
+        """Whether the node has sent its initial metadata. If it ends the call before, it has executed no request."""
+        super().__init__(endpoint, address, timeout_s, tls)
+
+    def start(self, path: str, metadata: Metadata) -> None:
+        """Starts the call. Its headers are sent with the first request."""
+        with self._lock:
+            try:
+                self._stream_id = self._http2.start_call(path, (*metadata, direct_frames.ALLOWED_METADATA))
+            except StreamClosed:
+                self._handle_disconnect("the connection was closed")
+
+    @property
+    def last_used_s(self) -> float:
+        """The monotonic time of the latest request."""
+        return self._last_used_s
+
+    def accepts_requests(self) -> bool:
+        with self._lock:
+            return self._is_usable()
+
+    def send(self, requests: Sequence[bytes], timeout_s: float) -> list[ClientCall] | None:
+        """Sends requests without blocking. Returns None, and sends nothing, if the pipeline accepts no more or is full.
+        The caller must `receive` once from each call, or cancel it."""
+        with self._lock:
+            if not self._is_usable() or len(self._calls) + len(requests) > FLOW_STREAM_REQUESTS_MAX:
+                return None
+            calls = []
+            frames = b""
+            is_direct = not (self._unsent or self._http2.backlog_bytes)  # a direct frame must not overtake DATA
+            for request in requests:
+                self._request_count = number = self._request_count + 1
+                self._calls[number] = call = ClientCall(self, number, timeout_s)
+                calls.append(call)
+                if is_direct := is_direct and len(request) <= self._direct_bytes_max:
+                    frames += direct_frames.encode_frame(self._stream_id, request)
+            self._last_used_s = call.started_s
+            if is_direct:
+                self._send_bytes(frames)
+            else:
+                self._send_data_frames(requests)
+            return calls
+
+    def keep_alive(self) -> None:
+        """Answers the node's pings on an idle pipeline, and closes it if the node has ended the call or is dead. Call
+        this about once a second. Never blocks."""
+        with self._lock:
+            if self._calls or self.is_closed:
+                return
+            self._read_socket()
+            if not self.is_closed and (now_s := time.monotonic()) - self._last_receive_s >= CLIENT_PIPELINE_PING_S:
+                try:
+                    self._http2.check_keepalive(now_s)
+                except FatalConnectionError:
+                    self._handle_disconnect(RESPONSE_TIMEOUT_MESSAGE)
+                else:
+                    self._flush_output()
+
+    # --- methods that require the lock
+
+    def _is_usable(self) -> bool:
+        silent_s = time.monotonic() - self._last_receive_s
+        if silent_s > _RECENT_S and self._request_count and not (self._calls or self.is_closed):
+            if silent_s > CLIENT_IDLE_TIMEOUT_S:
+                return False
+            self._read_socket()
+        return not (self.is_closed or self._is_draining)
+
+    def _send_data_frames(self, requests: Sequence[bytes]) -> None:
+        try:
+            for request in requests:
+                self._http2.send(self._stream_id, request)
+        except StreamClosed:
+            self._handle_disconnect("the connection was closed")
+        else:
+            self._flush_output()
+
+    def _abort_call(self, call: ClientCall, status: GrpcStatus, text: str) -> None:
+        if self._calls.pop(call.stream_id, None) is not None:
+            self._finish_call(call, CallEnded(call.stream_id, status, text, ()))
+            self._is_draining = True
+            self._close_socket_if_unused()
+
+    def _process_received_bytes(self, size: int) -> None:
+        self._last_receive_s = now_s = time.monotonic()
+        self._http2.record_activity(now_s)
+        has_http2_frames = False
+        for is_direct, part in self._splitter.split(self._buffer[:size]):
+            if is_direct:
+                self._deliver(direct_frames.decode_frame(part)[1])  # type: ignore[arg-type]  # frames are always bytes
+            elif not self.is_closed:
+                has_http2_frames = True
+                self._http2.receive(part, now_s)
+                self._dispatch_events()
+        if has_http2_frames and not self.is_closed and self._http2.needs_flush:
+            self._flush_output()
+
+    def _dispatch_events(self) -> None:
+        for event in self._http2.pop_events():
+            if isinstance(event, MessageReceived):
+                self._http2.release_window(event.stream, event.held_bytes)
+                self._deliver(event.message)
+            elif isinstance(event, ResponseStarted):
+                self.is_accepted = True
+                self._direct_bytes_max = direct_frames.max_payload_bytes(event.metadata)
+            elif isinstance(event, ConnectionDraining):
+                self._is_draining = True
+            elif isinstance(event, CallEnded):
+                self._fail_requests(event)
+        if self._is_draining:
+            self._close_socket_if_unused()
+
+    def _deliver(self, response: bytes) -> None:
+        self._response_count = number = self._response_count + 1
+        if (call := self._calls.pop(number, None)) is not None:
+            call.messages.append(MessageReceived(number, response, 0, True))
+            if self._background_calls.pop(number, None) is not None:
+                self._reader_wakeup.notify()
+            if call.condition is not None:
+                call.condition.notify_all()
+
+    def _fail_requests(self, ended: CallEnded) -> None:
+        if not ended.status:
+            ended = replace(ended, status=GrpcStatus.UNAVAILABLE, text="the node ended the call without a response")
+        self._is_draining = True
+        while self._calls:
+            self._finish_call(self._calls.popitem()[1], ended)
