@@ -129,7 +129,9 @@ class ClientChannel:
         self._socket = socket.create_connection((address, port), timeout_s)
         self._buffer = memoryview(bytearray(_BUFFER_BYTES))
         scheme = "http" if tls is None else "https"
-        self._http2 = ClientConnection(time.monotonic(), endpoint, scheme=scheme, keepalive=_KEEPALIVE, has_direct_frames=self._has_direct_frames)
+        self._http2 = ClientConnection(
+            time.monotonic(), endpoint, scheme=scheme, keepalive=_KEEPALIVE, has_direct_frames=self._has_direct_frames
+        )
         self._unsent = memoryview(b"")
         self._calls: dict[int, ClientCall] = {}
         self._pending_cancels: deque[ClientCall] = deque()

@@ -26,6 +26,7 @@ from rocinante.client.retry import AttemptFailed, AttemptParams, RetryingCall
 from rocinante.client.session import InFlightWrite
 from rocinante.client.transport import LEADER_METADATA, classify_grpc_status, invalid_response_error
 from rocinante.error_fragments import FLOW_QUOTA
+from rocinante.formats.protobuf_wire import encode_varint
 from rocinante.net.codes import GrpcStatus, parse_grpc_status
 from rocinante.net.connection import CallEnded
 from rocinante.pb.v1.flow_pb2 import WriteFlowsRequest, WriteFlowsResponse

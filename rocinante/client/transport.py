@@ -26,7 +26,12 @@ from google.protobuf.message import DecodeError, Message
 from rocinante import error_fragments
 from rocinante.client import blocking_primitives
 from rocinante.client.channel import RESPONSE_TIMEOUT_MESSAGE, ClientCall, ClientChannel, NonGrpcServerError
-from rocinante.client.constants import CLIENT_CONNECT_TIMEOUT_S, CLIENT_CONNECT_TIMEOUT_S_MAX, CLIENT_IDLE_TIMEOUT_S, CLIENT_STREAMS_MAX
+from rocinante.client.constants import (
+    CLIENT_CONNECT_TIMEOUT_S,
+    CLIENT_CONNECT_TIMEOUT_S_MAX,
+    CLIENT_IDLE_TIMEOUT_S,
+    CLIENT_STREAMS_MAX,
+)
 from rocinante.client.endpoints import EndpointSelector
 from rocinante.client.methods import ClientMethod
 from rocinante.client.pipeline import PipelineChannel

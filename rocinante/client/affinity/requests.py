@@ -6,11 +6,11 @@ caught up."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from rocinante.client.affinity.assignment import FlowAssignment
+from rocinante.client.affinity.encoding import encode_options, encode_update, encode_write_options
 from rocinante.client.affinity.observations import is_ended_by
 from rocinante.client.affinity.states import BackendWrite, Moving, Releasing, Restoring
 from rocinante.client.affinity.stored import StoredAssignment, parse_lookup
@@ -19,9 +19,16 @@ from rocinante.client.connection import Connection
 from rocinante.client.constants import AFFINITY_REQUEST_TIMEOUT_S
 from rocinante.client.flow_lookup import FlowLookupResult
 from rocinante.client.flow_messages import FLOW_DELETE, FLOW_GET, FLOW_UPDATE
-from rocinante.error_fragments import FLOW_QUOTA
+from rocinante.client.flow_write_stream import FlowWrite, FlowWriteStream
 from rocinante.flows import Backend, FlowRecord, encode_batch
-from rocinante.pb.v1.flow_pb2 import DeleteFlowsRequest, FlowDecision, GetFlowsRequest, UpdateFlowsRequest
+from rocinante.pb.v1.flow_pb2 import (
+    DeleteFlowsRequest,
+    DeleteFlowsResponse,
+    FlowDecision,
+    GetFlowsRequest,
+    UpdateFlowsRequest,
+    UpdateFlowsResponse,
+)
 
 _IMPOSSIBLE_BACKEND: Final = "0.0.0.0:1"
 _ON_ARRIVAL_MS: Final = 2**62
@@ -43,6 +50,15 @@ class WriteKind(NamedTuple):
     key_bytes: int
     backend_bytes: int
     awaits_space: bool
+
+
+class PreparedUpdate(NamedTuple):
+    """An encoded update, and what is needed to interpret its response."""
+
+    write: FlowWrite[UpdateFlowsResponse]
+    assignments: Sequence[FlowAssignment]
+    lifetime_s: float
+    prepared_s: float
 
 
 class ReleaseResponse(NamedTuple):
@@ -73,6 +89,7 @@ class AffinityRequests:
 
     def __init__(self, connection: Connection, table: AssignmentTable, clock: Callable[[], float]) -> None:
         self._connection = connection
+        self.stream = FlowWriteStream(connection)
         self._table = table
         self._cluster_time = table.cluster_time
         self._now_s = clock
@@ -86,12 +103,14 @@ class AffinityRequests:
         records = parse_lookup(FlowLookupResult(response.packed, response.index, 0))
         return BatchResponse(group, records, bytes(len(group)), response.index, response.history)
 
-    def delete(self, releases: Sequence[QueuedRelease]) -> ReleaseResponse:
-        """Deletes flows whose callers wait. Raises WriteDelayedError."""
+    def prepare_delete(self, releases: Sequence[QueuedRelease]) -> FlowWrite[DeleteFlowsResponse]:
+        """Encodes the deletion of flows whose callers wait."""
         request = DeleteFlowsRequest(keys=[assignment.key for assignment, _ in releases], await_links=True)
-        response = self._connection.write_unless_rejected(
-            FLOW_DELETE, request, AFFINITY_REQUEST_TIMEOUT_S, FLOW_QUOTA, self._check_callers_wait
-        )
+        return FlowWrite(FLOW_DELETE, request.SerializeToString(), AFFINITY_REQUEST_TIMEOUT_S, self._check_callers_wait)
+
+    def finish_delete(self, write: FlowWrite[DeleteFlowsResponse]) -> ReleaseResponse:
+        """Completes a prepared deletion. Raises WriteDelayedError."""
+        response = self.stream.finish(write)
         return ReleaseResponse(response.index, response.history)
 
     def delete_delayed(self, releases: Sequence[QueuedRelease]) -> ReleaseResponse:
@@ -106,38 +125,49 @@ class AffinityRequests:
                 request.decisions.add(decided_ms=decided_ms, known_ms=release.known_ms)
         if not request.keys:
             return ReleaseResponse(found.log_index, found.history)
-        response = self._connection.write(FLOW_DELETE, request, AFFINITY_REQUEST_TIMEOUT_S)
-        return ReleaseResponse(response.index, response.history)
+        return self.finish_delete(FlowWrite(FLOW_DELETE, request.SerializeToString(), AFFINITY_REQUEST_TIMEOUT_S))
 
-    def write(self, writes: Sequence[QueuedWrite], kind: WriteKind, *, create: bool) -> BatchResponse:
-        """Claims backends, or moves the flows off `kind.expected`. Existing records without a backend, such as those
-        written by the sniffer, are also assigned. Raises WriteDelayedError."""
-        group = [assignment for assignment, _ in writes]
-        request = UpdateFlowsRequest(
-            if_absent=create, if_unassigned=True, if_backend=str(kind.expected or ""), fields=["backend"]
-        )
-        if not kind.is_delayed:
-            records = [FlowRecord(assignment.flow, backend=state.backend) for assignment, state in writes]
-            return self._update(request, group, records, kind.lifetime_s, before_attempt=self._check_callers_wait)
+    def prepare_write(self, writes: Sequence[QueuedWrite], kind: WriteKind, *, create: bool) -> PreparedUpdate:
+        """Encodes claims, or moves off `kind.expected`. Only a delayed write may block."""
+        options = encode_write_options(kind.expected, kind.lifetime_s, create)
+        if kind.is_delayed:
+            write = FlowWrite(FLOW_UPDATE, self._encode_delayed(writes, options), AFFINITY_REQUEST_TIMEOUT_S)
+        else:
+            request = encode_update([(assignment, state.backend) for assignment, state in writes], options)
+            write = FlowWrite(FLOW_UPDATE, request, AFFINITY_REQUEST_TIMEOUT_S, self._check_callers_wait)
+        return PreparedUpdate(write, [assignment for assignment, _ in writes], kind.lifetime_s, self._now_s())
+
+    def finish_update(self, update: PreparedUpdate) -> BatchResponse:
+        """Completes a prepared update. Raises WriteDelayedError."""
+        write, group, lifetime_s, prepared_s = update
+        response = self.stream.finish(write)
+        stored = parse_lookup(FlowLookupResult(response.packed, response.index, 0))
+        applied = response.applied
+        if response.records and (written := stored[applied.index(1)]) is not None:
+            self._cluster_time.observe(written.deadline_ms / 1000 - lifetime_s, prepared_s, self._now_s())
+        return BatchResponse(group, stored, applied, response.index, response.history, response.decisions_checked)
+
+    def _encode_delayed(self, writes: Sequence[QueuedWrite], options: bytes) -> bytes:
+        request = UpdateFlowsRequest.FromString(options)
         if not self._cluster_time.is_observed:  # this host's clock may be wrong
-            self.read(group[:1])
+            self.read([writes[0][0]])
         with self._table.lock:
             request.decisions.extend(self._describe_decision(*write) for write in writes)
         records = [
             FlowRecord(assignment.flow, backend=state.backend, updated_ms=self._get_timestamp_ms(state))
             for assignment, state in writes
         ]
-        return self._update(request, group, records, kind.lifetime_s)
+        (request.batch,) = encode_batch(records)
+        return request.SerializeToString()
 
     def renew(self, group: Sequence[FlowAssignment], lifetime_s: float, timeout_s: float) -> BatchResponse:
         request = UpdateFlowsRequest(if_present=True, fields=["deadline_ms"])
-        records = [FlowRecord(assignment.flow) for assignment in group]
-        return self._update(request, group, records, lifetime_s, timeout_s=timeout_s)
+        return self._update_deadlines(request, group, lifetime_s, timeout_s)
 
     def probe(self, assignment: FlowAssignment) -> None:
         """Sends a write whose condition never holds."""
         request = UpdateFlowsRequest(if_backend=_IMPOSSIBLE_BACKEND, fields=["deadline_ms"])
-        self._update(request, [assignment], [FlowRecord(assignment.flow)], self._table.lifetimes.ttl_s)
+        self._update_deadlines(request, [assignment], self._table.lifetimes.ttl_s, AFFINITY_REQUEST_TIMEOUT_S)
 
     def _check_callers_wait(self) -> None:
         if self._table.is_degraded:
@@ -162,23 +192,9 @@ class AffinityRequests:
             return state.known_ms
         return max(self._cluster_time.to_cluster_ms(state.decided_s), state.known_ms + 1)
 
-    def _update(
-        self,
-        request: UpdateFlowsRequest,
-        group: Sequence[FlowAssignment],
-        records: list[FlowRecord],
-        lifetime_s: float,
-        *,
-        timeout_s: float = AFFINITY_REQUEST_TIMEOUT_S,
-        before_attempt: Callable[[], None] | None = None,
+    def _update_deadlines(
+        self, options: UpdateFlowsRequest, group: Sequence[FlowAssignment], lifetime_s: float, timeout_s: float
     ) -> BatchResponse:
-        (request.batch,) = encode_batch(records)
-        request.ttl_ms = math.ceil(lifetime_s * 1000)
-        request.await_links = True
-        sent_s = self._now_s()
-        response = self._connection.write_unless_rejected(FLOW_UPDATE, request, timeout_s, FLOW_QUOTA, before_attempt)
-        stored = parse_lookup(FlowLookupResult(response.packed, response.index, 0))
-        applied = response.applied
-        if response.records and (written := stored[applied.index(1)]) is not None:
-            self._cluster_time.observe(written.deadline_ms / 1000 - lifetime_s, sent_s, self._now_s())
-        return BatchResponse(group, stored, applied, response.index, response.history, response.decisions_checked)
+        request = encode_update([(assignment, None) for assignment in group], encode_options(options, lifetime_s))
+        write = FlowWrite(FLOW_UPDATE, request, timeout_s)
+        return self.finish_update(PreparedUpdate(write, group, lifetime_s, self._now_s()))

@@ -12,7 +12,8 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import chain
+from itertools import chain, starmap
+from typing import Any, NamedTuple
 
 from rocinante import error_fragments
 from rocinante.client import constants
@@ -20,6 +21,7 @@ from rocinante.client.affinity.assignment import AffinityConflict, FlowAssignmen
 from rocinante.client.affinity.reconciler import AssignmentReconciler
 from rocinante.client.affinity.requests import (
     AffinityRequests,
+    PreparedUpdate,
     QueuedRelease,
     QueuedWrite,
     WriteDelayedError,
@@ -28,10 +30,17 @@ from rocinante.client.affinity.requests import (
 from rocinante.client.affinity.states import BackendWrite, Moving, Releasing, get_pending_release, is_awaited
 from rocinante.client.affinity.table import iter_batches
 from rocinante.client.blocking_primitives import TaskAwareEvent
+from rocinante.client.flow_write_stream import FlowWrite
 from rocinante.client.retry import ClientCallContext
 from rocinante.errors import Internal, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
 
 logger = logging.getLogger(__name__)
+
+
+class _PreparedRequest(NamedTuple):
+    write: FlowWrite[Any]
+    finish: Callable[[], None]
+    """Waits for the response, with retries, and applies it to the table."""
 
 
 class AffinityWorkers:
@@ -101,6 +110,7 @@ class AffinityWorkers:
         for thread in self._threads:
             if thread is not threading.current_thread():
                 thread.join(max(0.0, deadline_s - self._now_s()))
+        self._requests.stream.close()
 
     def _run_worker_loop(self, step: Callable[[], None]) -> None:
         while not self._table.is_closed and not self._caller.closed:
@@ -149,7 +159,7 @@ class AffinityWorkers:
         started_s = self._now_s()
         if batch:
             try:
-                succeeded = self._send_requests("write", self._iter_write_requests(batch))
+                succeeded = self._send_batch(batch)
             except WriteDelayedError:
                 return
             finally:
@@ -186,16 +196,62 @@ class AffinityWorkers:
                 return
         self._on_timely_write()
 
+    def _send_batch(self, batch: Sequence[FlowAssignment]) -> bool:
+        """Sends the writes of a batch, in one round trip if possible, and returns whether all succeeded."""
+        prepared = self._prepare_requests(batch)
+        if not prepared:
+            return self._send_requests("write", self._iter_write_requests(batch))
+        stream = self._requests.stream
+        try:
+            stream.start([request.write for request in prepared])
+            return self._send_requests("write", [request.finish for request in prepared])
+        finally:
+            for request in prepared:
+                stream.abandon(request.write)
+
+    def _prepare_requests(self, batch: Sequence[FlowAssignment]) -> list[_PreparedRequest]:
+        """Returns requests that can be in flight together. Returns none if a write is delayed or the flow table is
+        full, because a request then depends on earlier responses.
+
+        Each flow occurs once. An assignment that follows the release of the same flow waits for the next batch, because
+        the retry of a failed release would otherwise delete it."""
+        if self._table_full_error is not None or self._table.is_degraded:
+            return []
+        releases = self._group_releases(batch)
+        writes = self._group_writes(batch)
+        if any(is_delayed for is_delayed, _ in releases) or any(kind.is_delayed for kind in writes):
+            return []
+        return [*map(self._prepare_releases, releases.values()), *starmap(self._prepare_writes, writes.items())]
+
+    def _prepare_releases(self, releases: list[QueuedRelease]) -> _PreparedRequest:
+        write = self._requests.prepare_delete(releases)
+        return _PreparedRequest(
+            write, lambda: self._reconciler.on_released(releases, self._requests.finish_delete(write))
+        )
+
+    def _prepare_writes(self, kind: WriteKind, group: list[QueuedWrite]) -> _PreparedRequest:
+        create = kind.awaits_space or self._table_full_error is None
+        update = self._requests.prepare_write(group, kind, create=create)
+        return _PreparedRequest(update.write, partial(self._finish_writes, update, group, kind, create=create))
+
     def _iter_write_requests(self, batch: Sequence[FlowAssignment]) -> Iterator[Callable[[], object]]:
-        """Yields the requests for a batch. Evaluated lazily, because a flow's new assignment must be sent after the
-        deletion of its old one."""
+        """Yields the requests for a batch one by one. Evaluated lazily, because a flow's new assignment must be sent
+        after the deletion of its old one."""
+        for (is_delayed, _), released in self._group_releases(batch).items():
+            yield partial(self._delete_delayed, released) if is_delayed else self._prepare_releases(released).finish
+        for kind, group in self._group_writes(batch).items():
+            yield partial(self._write_assignments, group, kind)
+
+    def _group_releases(self, batch: Sequence[FlowAssignment]) -> dict[tuple[bool, int], list[QueuedRelease]]:
+        """Groups the pending releases by whether they are delayed, and by key length."""
         now_s = self._now_s()
         releases: dict[tuple[bool, int], list[QueuedRelease]] = defaultdict(list)
         for assignment in batch:
             if (release := get_pending_release(assignment.state)) is not None:
                 releases[self._is_delayed(release, now_s), len(assignment.key)].append((assignment, release))
-        for (is_delayed, _), released in releases.items():
-            yield partial(self._delete_flows, released, is_delayed=is_delayed)
+        return releases
+
+    def _group_writes(self, batch: Sequence[FlowAssignment]) -> dict[WriteKind, list[QueuedWrite]]:
         now_s = self._now_s()
         get_lifetime_s = self._table.lifetimes.get_lifetime_s
         groups: dict[WriteKind, list[QueuedWrite]] = defaultdict(list)
@@ -210,8 +266,7 @@ class AffinityWorkers:
                     awaits_space=assignment.awaits_space,
                 )
                 groups[kind].append((assignment, state))
-        for kind, group in groups.items():
-            yield partial(self._write_assignments, group, kind)
+        return groups
 
     def _is_delayed(self, state: BackendWrite | Releasing, now_s: float) -> bool:
         if self._table.is_degraded or not is_awaited(state):
@@ -219,19 +274,20 @@ class AffinityWorkers:
         # A canceled call, or one whose decision another call has taken over, never reports its timeout.
         return isinstance(state, (Moving, Releasing)) and now_s - (state.decided_s or 0.0) > self._timeout_s
 
-    def _delete_flows(self, releases: list[QueuedRelease], *, is_delayed: bool) -> None:
-        delete = self._requests.delete_delayed if is_delayed else self._requests.delete
-        self._reconciler.on_released(releases, delete(releases))
+    def _delete_delayed(self, releases: list[QueuedRelease]) -> None:
+        self._reconciler.on_released(releases, self._requests.delete_delayed(releases))
 
     def _write_assignments(self, group: list[QueuedWrite], kind: WriteKind) -> None:
-        """Sends claims or moves. If the flow table is full, sends them without creating records, which serves the
-        established clients among them and shows which writes must wait for space."""
-        group = [(assignment, state) for assignment, state in group if isinstance(assignment.state, BackendWrite)]
-        if not group:
-            return
-        create = kind.awaits_space or self._table_full_error is None
+        if group := [(assignment, state) for assignment, state in group if isinstance(assignment.state, BackendWrite)]:
+            self._prepare_writes(kind, group).finish()
+
+    def _finish_writes(
+        self, update: PreparedUpdate, group: list[QueuedWrite], kind: WriteKind, *, create: bool
+    ) -> None:
+        """Completes claims or moves. If the flow table is full, sends them again without creating records, which serves
+        the established clients among them and shows which writes must wait for space."""
         try:
-            response = self._requests.write(group, kind, create=create)
+            response = self._requests.finish_update(update)
         except ResourceExhausted as error:
             if not error.message.startswith(error_fragments.FLOW_QUOTA):
                 raise
@@ -241,7 +297,7 @@ class AffinityWorkers:
             if kind.awaits_space:
                 return
             create = False
-            response = self._requests.write(group, kind, create=False)
+            response = self._requests.finish_update(self._requests.prepare_write(group, kind, create=False))
         self._reconciler.on_written(group, response, kind, may_create=create)
 
     # --- `affinity-renew` thread
@@ -251,6 +307,7 @@ class AffinityWorkers:
         interval_s = table.lifetimes.sweep_interval_s
         tick_s = min(constants.AFFINITY_TICK_S, interval_s / 2)
         table.wait_for_maintenance(max(0.0, min(tick_s, self._next_sweep_s - self._now_s())))
+        self._requests.stream.keep_alive()
         self._report_conflicts()
         batches: Iterable[list[FlowAssignment]] = table.collect_urgent()
         is_sweep = self._now_s() >= self._next_sweep_s

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, TypeVar
 from unittest import mock
@@ -113,7 +113,7 @@ class ServingSite(Site):
     def accepts_connections(self, node: int) -> bool:
         return self.is_reachable and (self.is_serving if self.node_count == 1 else self._hosts[node].up)
 
-    def serve(self, node: int, call: Any, request: bytes) -> asyncio.Task[None]:
+    def serve(self, node: int, call: Any, request: bytes | AsyncIterator[bytes]) -> asyncio.Task[None]:
         """Starts to serve a `TransportCall` on one node."""
         host = self._hosts[node]
 
@@ -122,6 +122,10 @@ class ServingSite(Site):
             await router.dispatch(router.routes[call.path], call, request)
 
         return host.loop.create_task(dispatch())
+
+    def call_soon(self, node: int, function: Callable[[], object]) -> None:
+        """Runs a function on a node's event loop."""
+        self._hosts[node].loop.call_soon(function)
 
     def discard_event_history(self) -> None:
         """Makes disconnected watchers fall behind, as heavy traffic would."""
