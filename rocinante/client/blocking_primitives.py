@@ -34,6 +34,11 @@ current_task: Callable[[], AsyncioTaskBridge | None] = lambda: None  # noqa: E73
 replaces this function."""
 
 
+def is_plain_thread() -> bool:
+    """Returns whether the current code may wait on a socket itself."""
+    return current_task() is None
+
+
 class TaskAwareCondition:
     """A condition variable like `threading.Condition` that asyncio tasks can also wait on."""
 

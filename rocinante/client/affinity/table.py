@@ -79,6 +79,9 @@ class AssignmentTable:
         self._queue = WriteQueue()
         self.recent_releases = RecentReleases()
         self._in_flight = 0
+        """The size of the one batch that is being sent, by the write loop or by a caller."""
+        self._handed_over: list[FlowAssignment] = []
+        """A caller's write that the write loop must finish."""
         self._awaited_assignments: dict[FlowAssignment, None] = {}
         self.ahead_of_mirror: OrderedDict[bytes, FlowAssignment] = OrderedDict()
         """Assignments to reconcile with the mirror once it reaches their log index."""
@@ -202,9 +205,28 @@ class AssignmentTable:
             assignment = FlowAssignment(key, is_reversed=False, state=_UNKNOWN, last_used_s=now_s)
             return self._decide(assignment, Event(On.RELEASE, now_s))
 
-    def get_write_future(self, assignment: FlowAssignment) -> Future[None] | None:
-        """Returns the future that all callers for a flow wait for, or None if the caller should not wait."""
+    def dequeue_own_write(self, assignment: FlowAssignment, batch: list[FlowAssignment]) -> None:
+        """Moves a caller's write into `batch` if no other is queued or in flight. The caller must then call
+        `finish_writes` or `hand_over`, even if it is interrupted."""
         with self.lock:
+            if not (self._in_flight or self.is_degraded) and self._queue.holds_only(assignment):
+                batch.append(assignment)
+                self._in_flight = 1
+                self._queue.discard(assignment.key)
+                self.probe_target = assignment
+
+    def hand_over(self, batch: list[FlowAssignment]) -> None:
+        """Makes a caller's write in flight the next batch of the write loop."""
+        with self.lock:
+            self._handed_over = batch
+            self._write_queued.notify()
+
+    def get_write_future(self, assignment: FlowAssignment) -> Future[None] | None:
+        """Returns the future that all callers for a flow wait for, or None if the caller should not wait. Leaves the
+        flow's write to the write loop."""
+        with self.lock:
+            if not (self._in_flight or assignment.awaits_space):
+                self._write_queued.notify()
             self.probe_target = assignment
             is_waiting = is_awaited(assignment.state) and self.is_current(assignment)
             if self.is_degraded or assignment.awaits_space or not is_waiting:
@@ -254,12 +276,16 @@ class AssignmentTable:
             if not batch and not self.is_closed:
                 self._write_queued.wait(timeout_s)
                 batch = self._pop_live_writes()
-            self._in_flight = len(batch)
-            self.probe_target = batch[-1] if batch else self.probe_target
+            if batch:
+                self._in_flight = len(batch)
+                self.probe_target = batch[-1]
             return batch
 
     def _pop_live_writes(self) -> list[FlowAssignment]:
         """Dequeues one batch, and drops the claims whose TTL ran out while they waited."""
+        if self._in_flight:
+            batch, self._handed_over = self._handed_over, []
+            return batch
         now_s = self._now_s()
         live: list[FlowAssignment] = []
         while not live and (batch := self._queue.pop_batch(now_s)):
@@ -277,7 +303,9 @@ class AssignmentTable:
             for assignment in batch:
                 if isinstance(assignment.state, Pending) and self.is_current(assignment):
                     self._queue.add(assignment)
-            if not self._queue.sendable_count:
+            if self._queue.sendable_count:
+                self._write_queued.notify()
+            elif self._state_changed.waiter_count:
                 self._state_changed.notify_all()
 
     def leave_degraded_mode(self) -> None:
@@ -474,7 +502,7 @@ class AssignmentTable:
         was_pending = previous is not _UNKNOWN and isinstance(previous, Pending)
         if is_pending and not was_pending:
             self._queue.add(assignment)
-            if not assignment.awaits_space:
+            if not (assignment.awaits_space or is_awaited(state)):  # a caller sends its write, or wakes the loop
                 self._write_queued.notify()
         elif was_pending and not is_pending:
             self._queue.discard(assignment.key)

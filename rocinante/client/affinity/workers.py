@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import chain, starmap
 from typing import Any, NamedTuple
 
 from rocinante import error_fragments
-from rocinante.client import constants
+from rocinante.client import blocking_primitives, constants
 from rocinante.client.affinity.assignment import AffinityConflict, FlowAssignment
 from rocinante.client.affinity.reconciler import AssignmentReconciler
 from rocinante.client.affinity.requests import (
@@ -71,6 +72,9 @@ class AffinityWorkers:
         self._probe_interval_s = constants.AFFINITY_PROBE_INTERVAL_S
         self._next_probe_s = 0.0
         self._next_sweep_s = 0.0
+        self._handed_over: deque[_PreparedRequest] = deque()
+        """The request of a caller that has stopped waiting for it. Whoever removes it must finish or abandon it."""
+        self._caller_started_s = 0.0
         self._threads: list[threading.Thread] = []
 
     @property
@@ -110,6 +114,7 @@ class AffinityWorkers:
         for thread in self._threads:
             if thread is not threading.current_thread():
                 thread.join(max(0.0, deadline_s - self._now_s()))
+        self._abandon(self._pop_handed_over())
         self._requests.stream.close()
 
     def _run_worker_loop(self, step: Callable[[], None]) -> None:
@@ -147,6 +152,44 @@ class AffinityWorkers:
                 "flow affinity failed to %s flows, continuing with local state: %s", operation, error.message
             )
 
+    # --- the application's threads
+
+    def write_from_caller(self, assignment: FlowAssignment) -> None:
+        """Sends a flow's write if it is the only one, and waits up to `timeout_s` for the response. That saves two
+        thread switches. Connecting, retries and late responses are left to `affinity-write`."""
+        if not blocking_primitives.is_plain_thread():
+            return
+        batch: list[FlowAssignment] = []
+        unfinished: list[_PreparedRequest] = []
+        stream = self._requests.stream
+        try:
+            self._table.dequeue_own_write(assignment, batch)
+            if batch and (unfinished := self._prepare_requests(batch)):
+                self._caller_started_s = self._now_s()
+                write, finish = unfinished[0]
+                if stream.start([write]) and stream.poll(write, self._timeout_s) is not None:
+                    finish()
+                    unfinished = []
+        except RocinanteError:
+            pass  # the response is malformed, which `affinity-write` will find and report
+        finally:
+            if unfinished:
+                self._handed_over += unfinished
+                self._table.hand_over(batch)
+                if self._table.is_closed:
+                    self._abandon(self._pop_handed_over())
+            elif batch:
+                self._table.finish_writes(batch)
+
+    def _pop_handed_over(self) -> list[_PreparedRequest]:
+        with suppress(IndexError):
+            return [self._handed_over.pop()]
+        return []
+
+    def _abandon(self, requests: Iterable[_PreparedRequest]) -> None:
+        for request in requests:
+            self._requests.stream.abandon(request.write)
+
     # --- `affinity-write` thread
 
     def _write_batch(self) -> None:
@@ -156,7 +199,7 @@ class AffinityWorkers:
         batch = table.dequeue_writes(
             constants.AFFINITY_PROBE_INTERVAL_S if table.is_degraded else constants.AFFINITY_TICK_S
         )
-        started_s = self._now_s()
+        started_s = self._caller_started_s if batch and self._handed_over else self._now_s()
         if batch:
             try:
                 succeeded = self._send_batch(batch)
@@ -198,16 +241,16 @@ class AffinityWorkers:
 
     def _send_batch(self, batch: Sequence[FlowAssignment]) -> bool:
         """Sends the writes of a batch, in one round trip if possible, and returns whether all succeeded."""
-        prepared = self._prepare_requests(batch)
+        handed_over = self._pop_handed_over() if self._handed_over else []
+        prepared = handed_over or self._prepare_requests(batch)
         if not prepared:
             return self._send_requests("write", self._iter_write_requests(batch))
-        stream = self._requests.stream
         try:
-            stream.start([request.write for request in prepared])
+            if not handed_over:
+                self._requests.stream.start([request.write for request in prepared])
             return self._send_requests("write", [request.finish for request in prepared])
         finally:
-            for request in prepared:
-                stream.abandon(request.write)
+            self._abandon(prepared)
 
     def _prepare_requests(self, batch: Sequence[FlowAssignment]) -> list[_PreparedRequest]:
         """Returns requests that can be in flight together. Returns none if a write is delayed or the flow table is

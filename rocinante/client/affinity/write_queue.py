@@ -37,6 +37,11 @@ class WriteQueue:
     def awaits_space(self) -> bool:
         return bool(self._rejected)
 
+    def holds_only(self, assignment: FlowAssignment) -> bool:
+        """Returns whether this claim, move or release is the only write."""
+        queued = self._claims.get(assignment.key) or self._changes.get(assignment.key)
+        return queued is assignment and len(self) == 1
+
     def add(self, assignment: FlowAssignment) -> None:
         if assignment.awaits_space:
             self._rejected[assignment.key] = assignment

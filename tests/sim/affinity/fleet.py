@@ -56,6 +56,7 @@ class Balancer:
         self.site = site
         self.network = SimTransport(scheduler, site)
         self.process = Process(scheduler)
+        self.process.is_threaded = not is_agent
         self.conflicts: list[AffinityConflict] = []
         self.clock_error_ms = 0
         self.state_store = MemoryStateStore() if is_agent else None

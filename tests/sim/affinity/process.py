@@ -37,6 +37,8 @@ class Process:
     def __init__(self, scheduler: Scheduler) -> None:
         self.scheduler = scheduler
         self.threads: list[SimThread] = []
+        self.is_threaded = True
+        """False if its callers behave like asyncio tasks, which leave their writes to the affinity's thread."""
 
     def call(self, function: Callable[[], T]) -> T:
         """Calls a function in a new thread, and runs the simulation until it returns."""
@@ -116,6 +118,7 @@ def simulated_threads(scheduler: Scheduler) -> Iterator[pytest.MonkeyPatch]:
     }
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(blocking_primitives, "current_task", getcurrent)
+        patch.setattr(blocking_primitives, "is_plain_thread", lambda: getcurrent().process.is_threaded)
         for module in (sys.modules[f"rocinante.client.{name}"] for name in _CLIENT_MODULES):
             for name, replacement in replacements.items():
                 if hasattr(module, name):
