@@ -93,6 +93,26 @@ class ClientCall:
                     channel._flush_output()
             return event.message
 
+    def read_available(self) -> None:
+        """Buffers all messages that have reached the socket, without blocking. Flow control limits their size."""
+        channel = self._channel
+        with channel._lock:
+            while not (channel._has_reader or channel.is_closed) and channel._read_socket():
+                pass  # with TLS, each read returns only one record
+
+    def receive_buffered(self, bytes_max: int) -> list[bytes]:
+        """Returns the messages that have already arrived, up to a total size."""
+        channel = self._channel
+        messages = []
+        with channel._lock:
+            while self.messages and (bytes_max := bytes_max - len(self.messages[0].message)) >= 0:
+                event = self.messages.popleft()
+                channel._http2.release_window(self.stream_id, event.held_bytes)
+                messages.append(event.message)
+            if channel._http2.needs_flush:
+                channel._flush_output()
+        return messages
+
     def send(self, message: bytes) -> None:
         """Sends another request message. Does nothing if the call has ended."""
         channel = self._channel
@@ -314,22 +334,23 @@ class ClientChannel:
             elif isinstance(event, CallEnded) and (call := self._calls.pop(event.stream, None)) is not None:
                 self._finish_call(call, event)
 
-    def _read_socket(self) -> None:
-        """Reads and processes all available data without blocking."""
+    def _read_socket(self) -> bool:
+        """Reads and processes available data without blocking. Returns False if there is certainly no more."""
         try:
             while size := self._socket.recv_into(self._buffer):
                 self._process_received_bytes(size)
                 if size < _BUFFER_BYTES and not (isinstance(self._socket, ssl.SSLSocket) and self._socket.pending()):
-                    return
+                    return True
             self._handle_disconnect("the connection was closed")
         except _WOULD_BLOCK_ERRORS:
-            return
+            pass
         except FatalConnectionError as error:
             self._handle_disconnect(str(error))
         except OSError as error:
             self._handle_disconnect(
                 "the connection was reset" if error.errno == errno.ECONNRESET else "the connection was closed"
             )
+        return False
 
     def _process_received_bytes(self, size: int) -> None:
         self._last_receive_s = time.monotonic()
@@ -449,14 +470,18 @@ class ClientChannel:
         """Polls the socket for up to one second. Returns whether any of `events` occurred."""
         poll = select.poll()
         poll.register(self._socket, events)
+        return self._poll_socket(poll, min(remaining_s, _POLL_TIMEOUT_S))
+
+    def _poll_socket(self, poll: select.poll, timeout_s: float) -> bool:
         self._polling_threads += 1
         self._lock.release()
         try:
-            return bool(poll.poll(1000 * min(remaining_s, _POLL_TIMEOUT_S)))
+            return bool(poll.poll(1000 * timeout_s))
         finally:
             self._lock.acquire()
             self._polling_threads -= 1
-            self._close_socket_if_unused()
+            if self.is_closed or self._is_draining:
+                self._close_socket_if_unused()
 
     # --- the background reader thread (`client-reader`)
 

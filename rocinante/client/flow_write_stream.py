@@ -97,8 +97,7 @@ class FlowWriteStream:
     def start(self, writes: Sequence[FlowWrite[Any]]) -> bool:
         """Sends the first attempt of all writes or of none, and returns which. It never blocks, so it sends nothing
         unless the session and the stream are open. Each write must then be finished or abandoned."""
-        pipeline = self._transport.pipelines.get(self._router.pick_endpoint() or "")
-        if pipeline is None or not pipeline.is_accepted or self._router.is_discovery_due():
+        if (pipeline := self._find_open_pipeline()) is None:
             return False
         timeout_s = min(writes[0].timeout_s, self._caller.try_timeout_s)
         requests = []
@@ -119,12 +118,29 @@ class FlowWriteStream:
                     write.call = calls[number]
         return calls is not None
 
-    def poll(self, write: FlowWrite[R], timeout_s: float) -> R | None:
-        """Waits for the first attempt of a started write. Returns its response, which finishes the write, or None if
-        the attempt has failed or is still in flight."""
-        assert write.ticket is not None
-        if (item := write.call.poll(timeout_s)) is None:
+    def try_now(self, write: FlowWrite[R], wait_s: float) -> R | None:
+        """Starts a write as `start` does, and blocks this thread for up to `wait_s`. Returns the response, or None if
+        the write must still be finished or abandoned."""
+        if (pipeline := self._find_open_pipeline()) is None or (ticket := self._sessions.try_begin_write()) is None:
             return None
+        try:
+            timeout_s = min(write.timeout_s, self._caller.try_timeout_s)
+            request = write.encode(ticket.session.id, ticket.seq, ticket.first_ack, timeout_s)
+            if (call := pipeline.send_alone(request, timeout_s)) is None:
+                return None
+            write.pipeline, write.call, write.ticket = pipeline, call, ticket
+        finally:
+            if write.ticket is None:
+                self._sessions.end(ticket)
+        item = pipeline.poll_in_thread(call, wait_s)
+        return None if item is None else self._complete_first_attempt(write, item)
+
+    def _find_open_pipeline(self) -> PipelineChannel | None:
+        pipeline = self._transport.pipelines.get(self._router.pick_endpoint() or "")
+        return pipeline if pipeline and pipeline.is_accepted and not self._router.is_discovery_due() else None
+
+    def _complete_first_attempt(self, write: FlowWrite[R], item: bytes | CallEnded) -> R | None:
+        assert write.ticket is not None
         try:
             write.result = response = self._decode(write, item, write.ticket.seq)
         except AttemptFailed as failed:
@@ -138,8 +154,8 @@ class FlowWriteStream:
         """Returns the response to a write, whether or not it was started. Raises RocinanteError like
         `Connection.write`, except that a full flow table is final."""
         deadline = self._caller.deadline(write.timeout_s)
-        while write.ticket is not None and write.result is None:
-            self.poll(write, write.timeout_s)
+        if write.ticket is not None and write.result is None:
+            self._complete_first_attempt(write, write.call.receive())
         if write.result is not None and not isinstance(write.result, AttemptFailed):
             return write.result
         call = RetryingCall(self._caller, deadline, sessions=self._sessions, final_rejection=FLOW_QUOTA)

@@ -10,12 +10,14 @@ Each request is represented by a `ClientCall`, so any number of threads and task
 
 from __future__ import annotations
 
+import select
 import ssl
 import time
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
+from rocinante import native
 from rocinante.client.channel import RESPONSE_TIMEOUT_MESSAGE, ClientCall, ClientChannel, Metadata
 from rocinante.client.constants import CLIENT_IDLE_TIMEOUT_S, CLIENT_PIPELINE_PING_S
 from rocinante.limits import FLOW_STREAM_REQUESTS_MAX
@@ -25,7 +27,8 @@ from rocinante.net.connection import CallEnded, ConnectionDraining, MessageRecei
 from rocinante.net.http2 import FatalConnectionError, StreamClosed
 
 _RECENT_S: Final = 0.05
-"""A request is sent without first checking for a disconnect if data has arrived within this time."""
+"""A request is sent without first checking for a disconnect if data has arrived within this time. It is also
+how long `poll_in_thread` expects the response before it waits in the general way."""
 
 
 class PipelineChannel(ClientChannel):
@@ -44,6 +47,9 @@ class PipelineChannel(ClientChannel):
         self.is_accepted = False
         """Whether the node has sent its initial metadata. If it ends the call before, it has executed no request."""
         super().__init__(endpoint, address, timeout_s, tls)
+        self._readable = select.poll()
+        if not self.is_closed:
+            self._readable.register(self._socket, select.POLLIN)
 
     def start(self, path: str, metadata: Metadata) -> None:
         """Starts the call. Its headers are sent with the first request."""
@@ -84,6 +90,36 @@ class PipelineChannel(ClientChannel):
                 self._send_data_frames(requests)
             return calls
 
+    def send_alone(self, request: bytes, timeout_s: float) -> ClientCall | None:
+        """Like `send` for one request, and cheaper if no other is in flight."""
+        with self._lock:
+            is_idle = not (self._calls or self._unsent or self._http2.backlog_bytes)
+            if is_idle and len(request) <= self._direct_bytes_max and self._is_usable():
+                self._request_count = number = self._request_count + 1
+                self._calls[number] = call = ClientCall(self, number, timeout_s)
+                self._last_used_s = call.started_s
+                self._send_bytes(direct_frames.encode_frame(self._stream_id, request))
+                return call
+        calls = self.send([request], timeout_s)
+        return calls[0] if calls else None
+
+    def poll_in_thread(self, call: ClientCall, timeout_s: float) -> bytes | CallEnded | None:
+        """Like `call.poll` right after sending, and cheaper if the response is the next data to arrive. It must not be
+        called from an asyncio task."""
+        with self._lock:
+            if not (self._has_reader or self._unsent or self.is_closed or call.messages) and timeout_s > _RECENT_S:
+                self._has_reader = True
+                try:
+                    if self._poll_socket(self._readable, _RECENT_S):
+                        self._read_socket()
+                finally:
+                    self._has_reader = False
+                    if self._calls or self._is_draining:
+                        self._hand_off_reading()
+            if call.messages:
+                return call.messages.popleft().message
+        return call.poll(call.started_s + timeout_s - time.monotonic())
+
     def keep_alive(self) -> None:
         """Answers the node's pings on an idle pipeline, and closes it if the node has ended the call or is dead. Call
         this about once a second. Never blocks."""
@@ -119,16 +155,26 @@ class PipelineChannel(ClientChannel):
             self._flush_output()
 
     def _abort_call(self, call: ClientCall, status: GrpcStatus, text: str) -> None:
+        # The call ends even if it was answered, because an interrupt may have discarded the response.
+        call.end_event = ended = CallEnded(call.stream_id, status, text, ())
         if self._calls.pop(call.stream_id, None) is not None:
-            self._finish_call(call, CallEnded(call.stream_id, status, text, ()))
+            self._finish_call(call, ended)
             self._is_draining = True
             self._close_socket_if_unused()
 
     def _process_received_bytes(self, size: int) -> None:
         self._last_receive_s = now_s = time.monotonic()
         self._http2.record_activity(now_s)
+        data = self._buffer[:size]
+        starts_with_frame = not (self._splitter.buffered or self._splitter.skip_bytes)
+        if starts_with_frame and (
+            frames := native.compiled.decode_direct_frames(data, direct_frames.MESSAGE_BYTES_MAX)
+        ):
+            for _, response in frames:
+                self._deliver(response)
+            return
         has_http2_frames = False
-        for is_direct, part in self._splitter.split(self._buffer[:size]):
+        for is_direct, part in self._splitter.split(data):
             if is_direct:
                 self._deliver(direct_frames.decode_frame(part)[1])  # type: ignore[arg-type]  # frames are always bytes
             elif not self.is_closed:

@@ -16,8 +16,8 @@ import socket
 import ssl
 import threading
 import time
-from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
@@ -46,7 +46,7 @@ from rocinante.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from rocinante.limits import GRPC_MESSAGE_BYTES_MAX
+from rocinante.limits import GRPC_MESSAGE_BYTES_MAX, KIB
 from rocinante.net.connection import CallEnded
 from rocinante.net.metadata import reason_from_metadata
 from rocinante.net.resolver import HostResolver
@@ -61,6 +61,7 @@ R = TypeVar("R")
 Metadata = tuple[tuple[str, str | bytes], ...]
 
 LEADER_METADATA: Final = "rocinante-leader"
+_MERGE_BYTES_MAX: Final = 128 * KIB
 _DRAINING_MESSAGE: Final = "the node accepts no more calls on this connection"
 _NOT_EXECUTED_REASONS: Final = (Reason.NOT_READY, Reason.NO_LEADER)
 """The reasons with which a node rejects a request without reporting a leader, because there is none."""
@@ -163,14 +164,40 @@ class ClientResponseStream(Iterator[R], Generic[R]):
         self._method = method
         self._call = call
         self._channel = channel
+        self.is_valid_merge: Callable[[R], bool] | None = None
+        """If set, responses that have arrived together are parsed as one, in which protobuf concatenates the repeated
+        fields and keeps the last value of the others. If this rejects the result, each half is tried."""
+        self._unmerged: deque[list[bytes]] = deque()
 
     def __next__(self) -> R:
+        if self._unmerged:
+            return self._merge(self._unmerged.popleft())
         item = self._call.receive()
         if isinstance(item, bytes):
+            if self.is_valid_merge is not None and self._call.messages and len(item) < _MERGE_BYTES_MAX:
+                return self._merge([item, *self._call.receive_buffered(_MERGE_BYTES_MAX - len(item))])
             return _decode_response(self._method, item)
         self.cancel()
         self._transport.check_status(self._method, item)
         raise StopIteration
+
+    def _merge(self, messages: list[bytes]) -> R:
+        """Returns the first of these messages as one response, and keeps the rest for later."""
+        assert self.is_valid_merge is not None
+        while True:
+            merged = _decode_response(self._method, b"".join(messages))
+            if len(messages) == 1 or self.is_valid_merge(merged):
+                return merged
+            half = len(messages) // 2
+            self._unmerged.appendleft(messages[half:])
+            messages = messages[:half]
+
+    def accumulate(self, pause: Callable[[], object]) -> None:
+        """Calls `pause`, and then buffers the responses that have arrived. Does nothing while any are buffered, so that
+        no response waits for more than one pause."""
+        if not (self._unmerged or self._call.messages):
+            pause()
+            self._call.read_available()
 
     def send(self, request: Message) -> None:
         """Sends another request message on the stream."""

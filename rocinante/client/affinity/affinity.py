@@ -367,16 +367,15 @@ class FlowAffinity(ClosingContext):
         return None if assignment is None else self._await_result(assignment)
 
     def _await_result(self, assignment: FlowAssignment) -> Backend | None:
-        if assignment.backend is None:
-            started_s = self._now_s()
-            if (started := self._mirror_and_workers) is not None:
-                _, workers = started
-                workers.write_from_caller(assignment)
-                if (backend := assignment.backend) is not None:
-                    return backend
-            if (future := self._table.get_write_future(assignment)) is not None:
-                try:
-                    wait_for_result(future, max(0.0, started_s + self._timeout_s - self._now_s()))
-                except FutureTimeoutError:
-                    self._table.enter_degraded_mode()
+        deadline_s = self._now_s() + self._timeout_s
+        if assignment.backend is None and (started := self._mirror_and_workers) is not None:
+            _, workers = started
+            workers.write_from_caller(assignment)
+        if (backend := assignment.backend) is not None:
+            return backend
+        if (future := self._table.get_write_future(assignment)) is not None:
+            try:
+                wait_for_result(future, max(0.0, deadline_s - self._now_s()))
+            except FutureTimeoutError:
+                self._table.enter_degraded_mode()
         return self._reconciler.finish_call(assignment)

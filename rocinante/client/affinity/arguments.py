@@ -8,7 +8,8 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import replace
-from typing import Any
+from functools import lru_cache
+from typing import Any, Final
 
 from rocinante.client import constants
 from rocinante.client.affinity.assignment import AffinityConflict
@@ -39,6 +40,10 @@ def parse_flow(flow: FlowTuple | str) -> tuple[FlowTuple, bytes]:
 def parse_backend(value: object, field: str = "choose") -> Backend:
     """Parses and validates a backend. The client does so because one invalid backend would fail the whole batch,
     including the claims of other callers."""
+    return _parse_backend_text(value, field) if type(value) is str else _parse_backend(value, field)
+
+
+def _parse_backend(value: object, field: str) -> Backend:
     try:
         backend = coerce_backend(value)
     except FlowError as error:
@@ -47,6 +52,9 @@ def parse_backend(value: object, field: str = "choose") -> Backend:
     if backend is None or len(backend.address) not in ADDRESS_BYTES or not 0 <= backend.port <= U16_MAX:
         raise InvalidArgument(field, f"is {value!r}, must be an IP address and a port, such as '10.0.0.5:8443'")
     return intern_backend(*backend)
+
+
+_parse_backend_text: Final = lru_cache(maxsize=4096)(_parse_backend)
 
 
 def check_name(name: str) -> None:

@@ -17,7 +17,10 @@ class ClusterTimeEstimate:
 
     def observe(self, cluster_s: float, sent_s: float, received_s: float) -> None:
         """Makes the smallest correction after which the cluster time `cluster_s` lies within a request."""
-        self._offset_s = min(max(self._offset_s, cluster_s - received_s), cluster_s - sent_s)
+        if self._offset_s < cluster_s - received_s:
+            self._offset_s = cluster_s - received_s
+        elif self._offset_s > cluster_s - sent_s:
+            self._offset_s = cluster_s - sent_s
         self.is_observed = True
 
     def to_monotonic_s(self, cluster_ms: int) -> float:

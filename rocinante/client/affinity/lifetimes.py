@@ -25,6 +25,8 @@ class LifetimePolicy:
     def __init__(self, ttl_s: float) -> None:
         self.ttl_s = ttl_s
         self.full_s = _LIFETIME_TTLS * ttl_s
+        self.new_flow_s = min(self.full_s, FLOW_TTL_MS_MAX // 1000)
+        """The lifetime of a claim that is sent at once."""
         self.sweep_interval_s = _SWEEP_INTERVAL_TTLS * ttl_s
         self.lead_s = min(_LEAD_TTLS * ttl_s, 2 * constants.AFFINITY_TICK_S)
         """How long before a renewal is owed a lookup schedules it."""

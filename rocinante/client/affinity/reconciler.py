@@ -6,6 +6,7 @@ the mirror, or read from the cluster if there is no mirror. Thread-safe."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 from itertools import islice
@@ -19,6 +20,7 @@ from rocinante.client.affinity.requests import BatchResponse, QueuedRelease, Que
 from rocinante.client.affinity.response_history import ResponseHistory
 from rocinante.client.affinity.states import (
     BackendWrite,
+    Claiming,
     Confirmed,
     Dormant,
     Missing,
@@ -27,6 +29,7 @@ from rocinante.client.affinity.states import (
     Readable,
     Recalled,
     Released,
+    Releasing,
     Restoring,
     Unverified,
     get_pending_release,
@@ -35,6 +38,9 @@ from rocinante.client.affinity.states import (
 from rocinante.client.affinity.stored import StoredAssignment
 from rocinante.client.affinity.table import AssignmentTable, MirrorLookup, iter_batches
 from rocinante.flows import Backend
+from rocinante.flows.batch import HEADER_BYTES
+from rocinante.flows.value import NARROW_BYTES, times_ms
+from rocinante.pb.v1.flow_pb2 import UpdateFlowsResponse
 from rocinante.runtime_env import RuntimeEnv
 
 
@@ -72,6 +78,33 @@ class AssignmentReconciler:
                 if is_awaited(assignment.state):
                     table.fall_back(assignment, self._now_s())
             return assignment.state.backend
+
+    def try_confirm_claim(self, assignment: FlowAssignment, sent: Claiming, response: UpdateFlowsResponse) -> bool:
+        """Applies the response to a lone claim if the claim has won and nothing else has happened to its flow. That is
+        the usual case, and needs only the record's times. Returns False if `on_written` is needed."""
+        table = self.table
+        key = assignment.key
+        packed = response.packed
+        value = packed.batch[HEADER_BYTES + len(key) :]
+        if not response.records or len(value) < NARROW_BYTES or len(origins := packed.origins) != 1:
+            return False
+        deadline_ms, updated_ms = times_ms(value)
+        now_s = self._now_s()
+        with table.lock:
+            is_unchanged = assignment.state is sent and table.assignments.get(key) is assignment
+            if not is_unchanged or table.store is not None or table.recent_releases.get_released_ms(key):
+                return False
+            table.cluster_time.observe(deadline_ms / 1000 - table.lifetimes.new_flow_s, sent.decided_s, now_s)
+            self.response_history.add(response.history)
+            self._datacenter = origin = sys.intern(origins[0])
+            table.counters["claims"] += 1
+            table.consecutive_fallbacks = 0
+            assignment.index = response.index
+            assignment.confirmed_s = now_s
+            table.confirm_claim(assignment, Confirmed(sent.backend, updated_ms, origin), deadline_ms, now_s)
+            if assignment.notice is not None:
+                self._process_notice(assignment)
+        return True
 
     # --- called by the workers
 
@@ -186,20 +219,39 @@ class AssignmentReconciler:
 
     # --- called by the stream
 
-    def on_changed(self, changes: Iterable[tuple[bytes, StoredAssignment | None]], notice: ChangeNotice) -> None:
-        """Notes that the records of these flows were written or removed."""
+    def on_changed(self, changes: Iterable[tuple[bytes, StoredAssignment | None]], notice: ChangeNotice) -> int:
+        """Notes that the records of these flows were written or removed. Returns the number of changes that look like
+        echoes of this process's own writes."""
         table = self.table
+        echoes = 0
         for chunk in iter_batches(changes):
             with table.lock:
                 for key, stored in chunk:
                     if (assignment := table.assignments.get(key)) is None:
                         continue
+                    if stored is not None and self._is_confirmed_as(assignment, stored):
+                        echoes += 1
+                        continue
+                    echoes += isinstance(assignment.state, (Claiming, Releasing, Released))
                     if table.has_mirror:
                         assignment.notice = notice
                         table.ahead_of_mirror[key] = assignment
                     elif stored is None or not self._is_known(assignment, stored):
                         assignment.notice = notice
                         self._process_notice(assignment)
+        return echoes
+
+    def _is_confirmed_as(self, assignment: FlowAssignment, stored: StoredAssignment) -> bool:
+        """Returns whether a written record is the very one that a response has already reported."""
+        state = assignment.state
+        return (
+            type(state) is Confirmed
+            and assignment.notice is None
+            and assignment.index > self.table.stream_index
+            and (state.known_ms, state.origin, state.backend) == (stored.updated_ms, stored.origin, stored.backend)
+            and abs(self.table.cluster_time.to_monotonic_s(stored.deadline_ms) - assignment.expires_s)
+            < DEADLINE_TOLERANCE_S
+        )
 
     def _is_known(self, assignment: FlowAssignment, stored: StoredAssignment) -> bool:
         """Returns whether a written record neither changes a confirmed backend nor shortens its lifetime."""

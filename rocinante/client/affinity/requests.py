@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from rocinante.client.affinity.assignment import FlowAssignment
-from rocinante.client.affinity.encoding import encode_options, encode_update, encode_write_options
+from rocinante.client.affinity.encoding import encode_options, encode_update, encode_write_options, get_claim_template
 from rocinante.client.affinity.observations import is_ended_by
 from rocinante.client.affinity.states import BackendWrite, Moving, Releasing, Restoring
 from rocinante.client.affinity.stored import StoredAssignment, parse_lookup
@@ -136,6 +136,12 @@ class AffinityRequests:
             request = encode_update([(assignment, state.backend) for assignment, state in writes], options)
             write = FlowWrite(FLOW_UPDATE, request, AFFINITY_REQUEST_TIMEOUT_S, self._check_callers_wait)
         return PreparedUpdate(write, [assignment for assignment, _ in writes], kind.lifetime_s, self._now_s())
+
+    def prepare_claim(self, assignment: FlowAssignment, backend: Backend) -> FlowWrite[UpdateFlowsResponse]:
+        """Encodes the claim of one new flow whose caller waits, like `prepare_write` but faster."""
+        key = assignment.key
+        before, after = get_claim_template(len(key), assignment.is_reversed, backend, self._table.lifetimes.new_flow_s)
+        return FlowWrite(FLOW_UPDATE, before + key + after, AFFINITY_REQUEST_TIMEOUT_S, self._check_callers_wait)
 
     def finish_update(self, update: PreparedUpdate) -> BatchResponse:
         """Completes a prepared update. Raises WriteDelayedError."""

@@ -32,6 +32,7 @@ from rocinante.client.affinity.recent_releases import RecentReleases
 from rocinante.client.affinity.saved_writes import SavedWrites
 from rocinante.client.affinity.state_store import AffinityStateStore
 from rocinante.client.affinity.states import (
+    Claiming,
     Confirmed,
     Missing,
     Moving,
@@ -184,7 +185,8 @@ class AssignmentTable:
         return stored.backend if stored else parent.find_inherited(key)
 
     def assign_backend(self, key: bytes, flow: FlowTuple, choice: Backend, failed: Backend | None) -> FlowAssignment:
-        """Queues a claim, or a move off `failed` if that is given."""
+        """Queues a claim, or a move off `failed` if that is given. The caller must then send it (`dequeue_own_write`)
+        or wake the write loop (`get_write_future`)."""
         now_s = self._now_s()
         assignment = FlowAssignment(key, flow.reversed, _UNKNOWN, now_s)
         with self.lock:
@@ -193,10 +195,16 @@ class AssignmentTable:
             elif self._queue.awaits_space and key not in self.assignments:
                 # Only a mirror shows that the flow is new. Without one, it may belong to an established client.
                 assignment.awaits_space = self.has_mirror
+            elif self.store is None and key not in self.assignments:
+                # Most claims end here, so the step from Unknown by CLAIM is inlined.
+                assignment.state = Claiming(choice, now_s)
+                self._insert(assignment)
+                self._queue.add(assignment)
+                return assignment
             return self._decide(assignment, Event(On.CLAIM if failed is None else On.MOVE, now_s, None, choice, failed))
 
     def release(self, key: bytes) -> FlowAssignment:
-        """Queues the deletion of a flow's record."""
+        """Queues the deletion of a flow's record. The caller continues as after `assign_backend`."""
         now_s = self._now_s()
         with self.lock:
             self.counters["releases"] += 1
@@ -209,10 +217,9 @@ class AssignmentTable:
         """Moves a caller's write into `batch` if no other is queued or in flight. The caller must then call
         `finish_writes` or `hand_over`, even if it is interrupted."""
         with self.lock:
-            if not (self._in_flight or self.is_degraded) and self._queue.holds_only(assignment):
+            if not (self._in_flight or self.is_degraded) and self._queue.pop_if_alone(assignment):
                 batch.append(assignment)
                 self._in_flight = 1
-                self._queue.discard(assignment.key)
                 self.probe_target = assignment
 
     def hand_over(self, batch: list[FlowAssignment]) -> None:
@@ -225,7 +232,7 @@ class AssignmentTable:
         """Returns the future that all callers for a flow wait for, or None if the caller should not wait. Leaves the
         flow's write to the write loop."""
         with self.lock:
-            if not (self._in_flight or assignment.awaits_space):
+            if not self._in_flight and self._queue.sendable_count:
                 self._write_queued.notify()
             self.probe_target = assignment
             is_waiting = is_awaited(assignment.state) and self.is_current(assignment)
@@ -429,6 +436,18 @@ class AssignmentTable:
             self._saved_writes.update(assignment, event.now_s)
         self._on_state_changed(assignment, previous, event.now_s)
 
+    def confirm_claim(self, assignment: FlowAssignment, state: Confirmed, deadline_ms: int, now_s: float) -> None:
+        """Inlines the step from Claiming by SAME, for a current entry that is in flight and has no saved write."""
+        assignment.state = state
+        expires_s = self.cluster_time.to_monotonic_s(deadline_ms)
+        if self.mirror_lookup is None and expires_s > now_s + self.lifetimes.full_s:
+            expires_s = now_s + self.lifetimes.full_s
+        assignment.expires_s = expires_s
+        assignment.check_s = expires_s - self.lifetimes.check_before_s
+        assignment.backend = state.backend
+        if assignment.write_future is not None:
+            self._wake_waiters(assignment)
+
     def insert_record(
         self, kind: On, stored: StoredAssignment, index: int, used_s: float, *, is_used: bool = True
     ) -> FlowAssignment:
@@ -527,7 +546,7 @@ class AssignmentTable:
                 self.mark_urgent(assignment, now_s)
 
     def _load_from_mirror(self, key: bytes, now_s: float) -> FlowAssignment | None:
-        stored = self.find_in_mirror(key)
+        stored = None if self.mirror_lookup is None else self.mirror_lookup(key)
         if stored is None or self.recent_releases.covers(stored, now_s):
             return None
         # Most first lookups end here, so the step from Unknown by NEWER is inlined. A new entry has no queue, waiter or

@@ -2,8 +2,8 @@
 
 `affinity-write` sends pending writes. It keeps one batch in flight, which preserves the write order of each flow;
 claims that arrive in that time form the next batch. `affinity-renew` reads and renews flows and calls `on_conflict`, so
-that these neither delay a claim nor wait behind one. Errors are logged once and retried with backoff, and never
-propagate to the application's calls."""
+that these neither delay a claim nor wait behind one. A thread whose write is the only one sends it itself, in place of
+a batch. Errors are logged once and retried with backoff, and never propagate to the application's calls."""
 
 from __future__ import annotations
 
@@ -28,12 +28,13 @@ from rocinante.client.affinity.requests import (
     WriteDelayedError,
     WriteKind,
 )
-from rocinante.client.affinity.states import BackendWrite, Moving, Releasing, get_pending_release, is_awaited
+from rocinante.client.affinity.states import BackendWrite, Claiming, Moving, Releasing, get_pending_release, is_awaited
 from rocinante.client.affinity.table import iter_batches
 from rocinante.client.blocking_primitives import TaskAwareEvent
 from rocinante.client.flow_write_stream import FlowWrite
 from rocinante.client.retry import ClientCallContext
 from rocinante.errors import Internal, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
+from rocinante.pb.v1.flow_pb2 import UpdateFlowsResponse
 
 logger = logging.getLogger(__name__)
 
@@ -161,15 +162,21 @@ class AffinityWorkers:
             return
         batch: list[FlowAssignment] = []
         unfinished: list[_PreparedRequest] = []
-        stream = self._requests.stream
         try:
             self._table.dequeue_own_write(assignment, batch)
-            if batch and (unfinished := self._prepare_requests(batch)):
-                self._caller_started_s = self._now_s()
-                write, finish = unfinished[0]
-                if stream.start([write]) and stream.poll(write, self._timeout_s) is not None:
-                    finish()
-                    unfinished = []
+            if not batch:
+                return
+            self._caller_started_s = self._now_s()
+            state = assignment.state
+            if type(state) is Claiming and state.expected is None:
+                is_answered = self._claim_from_caller(assignment, state, unfinished)
+            else:
+                unfinished += self._prepare_requests(batch)
+                try_now = self._requests.stream.try_now
+                is_answered = bool(unfinished) and try_now(unfinished[0].write, self._timeout_s) is not None
+            if unfinished and is_answered:
+                unfinished[0].finish()
+                unfinished.clear()
         except RocinanteError:
             pass  # the response is malformed, which `affinity-write` will find and report
         finally:
@@ -180,6 +187,35 @@ class AffinityWorkers:
                     self._abandon(self._pop_handed_over())
             elif batch:
                 self._table.finish_writes(batch)
+
+    def _claim_from_caller(
+        self, assignment: FlowAssignment, state: Claiming, unfinished: list[_PreparedRequest]
+    ) -> bool:
+        """Sends the claim of a new flow, and returns whether it was answered. Unless it simply wins, its request is
+        added to `unfinished`, also after an interrupt."""
+        write = self._requests.prepare_claim(assignment, state.backend)
+        is_confirmed = False
+        try:
+            if (response := self._requests.stream.try_now(write, self._timeout_s)) is not None:
+                is_confirmed = self._reconciler.try_confirm_claim(assignment, state, response)
+            return response is not None
+        finally:
+            if not is_confirmed:
+                unfinished.append(self._resume_claim(assignment, state, write))
+
+    def _resume_claim(
+        self, assignment: FlowAssignment, state: Claiming, write: FlowWrite[UpdateFlowsResponse]
+    ) -> _PreparedRequest:
+        kind = WriteKind(
+            expected=None,
+            lifetime_s=self._table.lifetimes.new_flow_s,
+            is_delayed=False,
+            key_bytes=len(assignment.key),
+            backend_bytes=len(state.backend.address),
+            awaits_space=False,
+        )
+        update = PreparedUpdate(write, [assignment], kind.lifetime_s, state.decided_s)
+        return _PreparedRequest(write, partial(self._finish_writes, update, [(assignment, state)], kind, create=True))
 
     def _pop_handed_over(self) -> list[_PreparedRequest]:
         with suppress(IndexError):

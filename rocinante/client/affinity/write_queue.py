@@ -37,10 +37,12 @@ class WriteQueue:
     def awaits_space(self) -> bool:
         return bool(self._rejected)
 
-    def holds_only(self, assignment: FlowAssignment) -> bool:
-        """Returns whether this claim, move or release is the only write."""
-        queued = self._claims.get(assignment.key) or self._changes.get(assignment.key)
-        return queued is assignment and len(self) == 1
+    def pop_if_alone(self, assignment: FlowAssignment) -> bool:
+        """Removes a claim, move or release if it is the only write, and returns whether it was."""
+        if self._write_backs or self._rejected or len(self._claims) + len(self._changes) != 1:
+            return False
+        queue = self._claims or self._changes
+        return queue.get(assignment.key) is assignment and queue.pop(assignment.key) is assignment
 
     def add(self, assignment: FlowAssignment) -> None:
         if assignment.awaits_space:

@@ -30,13 +30,15 @@ from rocinante.client.streams import RESUMABLE_METADATA, ResumableStream
 from rocinante.client.transport import ClientResponseStream
 from rocinante.client.types import FlowChange
 from rocinante.errors import OutOfRange, RocinanteError
-from rocinante.flows import PAIRS, payload
-from rocinante.flows.batch import build_batch, peek_header
+from rocinante.flows import PAIRS
+from rocinante.flows.batch import HEADER_BYTES, build_batch
 from rocinante.formats.flow_messages import filter_from_message
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tables.events import FlowKeyBuffer
 
 _WATCH_STATE: Final = flow_pb2.WatchFlowsResponse.State
+_KIND_OFFSET: Final = 5
+"""The position of the kind in a batch header."""
 _RELOAD_FRACTION: Final = 0.9
 """After an overflow, the table must shrink to this fraction of the flows that did not fit."""
 FlowChangeList = list[FlowChange]
@@ -198,13 +200,16 @@ class StreamingFlowMirror(StreamingMirror[T]):
         # The follower is a random choice, and may be down.
         is_first = self._stream is not None and self._stream.calls_started == 1
         has_choice = len(self._connection.router.endpoints) > 1
-        return self._connection.transport.open_stream(
+        stream = self._connection.transport.open_stream(
             FLOW_WATCH,
             self._request,
             endpoint,
             metadata=RESUMABLE_METADATA,
             connect_timeout_s=CLIENT_FIRST_CONNECT_TIMEOUT_S if is_first and has_choice else None,
         )
+        if self._request.merged:
+            stream.is_valid_merge = _has_only_events
+        return stream
 
     def _consume_stream(self) -> None:
         self._try_finish_full_load()
@@ -313,9 +318,11 @@ class StreamingFlowMirror(StreamingMirror[T]):
         `changes`."""
         first_event = events[0]
         if first_event.type == flow_pb2.FlowEvent.PUT:
-            removed_keys = tuple(table.put(first_event.origin, merge_batches([event.batch for event in events])))
+            merged = merge_batches([event.batch for event in events])
+            removed_keys = tuple(table.put(first_event.origin, merged))
             if self._on_change:
-                written = ((event.index, table.filter_batch(event.batch)) for event in events)
+                writes = [(events[-1].index, merged)] if self._request.merged else [(e.index, e.batch) for e in events]
+                written = ((index, table.filter_batch(batch)) for index, batch in writes)
                 changes += [LazyBatchChange(index, first_event.origin, batch) for index, batch in written if batch]
             kind = EventKind.DELETE
         else:
@@ -332,35 +339,34 @@ class StreamingFlowMirror(StreamingMirror[T]):
             )
 
 
+def _has_only_events(response: flow_pb2.WatchFlowsResponse) -> bool:
+    return response.state == _WATCH_STATE.EVENTS and not response.HasField("heartbeat")
+
+
 def group_mergeable_events(events: Iterable[flow_pb2.FlowEvent]) -> Iterator[FlowEventList]:
     """Groups consecutive flow batch events of the same kind and source datacenter so that they can be applied as one
     batch. This helps a lagging mirror catch up, because the cost per flow is much lower in a large batch."""
     group: FlowEventList = []
     size = 0
+    previous_key = None
     for event in events:
-        size += len(event.batch)
-        if group and (
-            _get_merge_key(event) != _get_merge_key(group[0])
-            or not _get_merge_key(event)
-            or size > MIRROR_APPLY_BYTES_MAX
-        ):
+        batch = event.batch
+        size += len(batch)
+        kind = batch[_KIND_OFFSET] if batch else 0
+        key = (event.origin, kind) if kind in PAIRS else None
+        if group and (key is None or key != previous_key or size > MIRROR_APPLY_BYTES_MAX):
             yield group
-            group, size = [], len(event.batch)
+            group, size = [], len(batch)
         group.append(event)
+        previous_key = key
     if group:
         yield group
-
-
-def _get_merge_key(event: flow_pb2.FlowEvent) -> tuple[str, int] | None:
-    """Returns a key that is equal for events whose batches can be merged, or None if the event cannot be merged."""
-    kind = peek_header(event.batch).kind if event.batch else 0
-    return (event.origin, kind) if kind in PAIRS else None
 
 
 def merge_batches(batches: list[bytes]) -> bytes:
     """Concatenates encoded flow batches with the same fixed-width record format into one batch."""
     if len(batches) == 1:
         return batches[0]
-    return build_batch(
-        peek_header(batches[0]).kind, sum(peek_header(batch).count for batch in batches), map(payload, batches)
-    )
+    kind = batches[0][_KIND_OFFSET]
+    payloads = [memoryview(batch)[HEADER_BYTES:] for batch in batches]
+    return build_batch(kind, sum(map(len, payloads)) // PAIRS[kind].size, payloads)

@@ -241,6 +241,7 @@ def fork_with_affinity(client: Client) -> None:
     flows = [make_record(number).original for number in range(1, 21)]
     with client.flows.affinity(timeout_s=WAIT_TIMEOUT_S) as affinity:
         affinity.get_or_assign(flows[0], lambda: "10.0.0.1:1")
+        streams = list(client._connection.transport.pipelines.values())
 
         def assign() -> None:
             backends = [affinity.get_or_assign(flow, lambda: f"10.0.0.2:{os.getpid() % 65536}") for flow in flows]
@@ -250,6 +251,8 @@ def fork_with_affinity(client: Client) -> None:
         children = [run_in_child(assign) for _ in range(CHILDREN)]
         assign()
         wait_for_children(*children)
+        affinity.release(make_record(21).original)
+        assert [stream.is_closed for stream in streams] == [False], "a child has disturbed the parent's write stream"
 
 
 def main(name: str, endpoint: str, url: str) -> None:

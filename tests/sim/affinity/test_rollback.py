@@ -79,7 +79,8 @@ def test_affinity_writes_back_new_session_if_stream_saw_only_the_release(fleet: 
     flow = client_flow(0)
     backend = parse_backend(B)
     # As if two threads had called, so that the claim is queued before the stream reports the release.
-    balancer.process.call(lambda: (table.release(flow.key()), table.assign_backend(flow.key(), flow, backend, None)))
+    table.release(flow.key())
+    balancer.process.call(lambda: table.get_write_future(table.assign_backend(flow.key(), flow, backend, None)))
     fleet.run(0.15)
     assert stored(fleet, 0) is None
     stop_stream_and_save(fleet, balancer)

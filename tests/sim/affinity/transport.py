@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from concurrent.futures import Future
 from copy import copy
 from functools import partial
@@ -72,6 +72,10 @@ class SimCall(RecordingCall):
         if self._arrival is not None:
             self._arrival.set_result(None)
             self._arrival = None
+
+    def accumulate(self, pause: Callable[[], object]) -> None:
+        if not self._received:
+            pause()
 
     def __iter__(self) -> SimCall:
         return self
@@ -151,6 +155,13 @@ class SimPipeline(RecordingCall):
         requests = [SimRequest(self, timeout_s) for _ in messages]
         self._requests += requests
         return requests
+
+    def send_alone(self, message: bytes, timeout_s: float) -> SimRequest | None:
+        requests = self.send([message], timeout_s)
+        return requests[0] if requests else None
+
+    def poll_in_thread(self, request: SimRequest, timeout_s: float) -> bytes | CallEnded | None:
+        return request.poll(timeout_s)
 
     def drain(self) -> None:
         self.is_draining = True
