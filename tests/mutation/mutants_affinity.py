@@ -146,6 +146,14 @@ AFFINITY: Final = (
         file="rollback",
     ),
     _situation_mutant(
+        "a restarted agent takes a lost record for a released one",
+        "response_history",
+        "self.is_inherited_lost = True",
+        "pass",
+        "test_restarted_agent_writes_back_saved_sessions",
+        file="rollback",
+    ),
+    _situation_mutant(
         "a rollback of a read goes unnoticed",
         "requests",
         "bytes(len(group)), response.index, response.history",

@@ -3,9 +3,10 @@
     header                 JSON: the format, and the endpoints of the cluster
     SERVICE/backends       JSON: `SavedBackends`
     SERVICE/record/FLOW    the origin, a zero byte, and the encoded value of a mirrored flow, or else of a used one
+    SERVICE/history        the history tokens of the records, by which the affinity detects a loss of data
     SERVICE/write/FLOW     an unconfirmed write, encoded by the affinity
 
-Nothing but the writes is loaded at startup, so a restart takes the same time for any number of sessions. Each change
+No record is loaded at startup, so a restart takes the same time for any number of sessions. Each change
 reaches the kernel at once and survives a crash of the agent; a power failure can lose the most recent ones.
 
 The cluster remains the authority. A database that cannot be used is therefore set aside, and never stops the agent."""
@@ -214,8 +215,16 @@ class ServiceState:
     def find_record(self, key: bytes) -> StoredAssignment | None:
         if (data := self._database.get(self._records + key)) is None:
             return None
-        origin, _, value = data.partition(b"\0")
-        return parse_stored(origin.decode(), key, value)
+        return _decode_record(key, data)
+
+    def iter_records(self) -> Iterable[StoredAssignment]:
+        return filter(None, (_decode_record(key, data) for key, data in self._database.scan(self._records)))
+
+    def load_history(self) -> bytes:
+        return self._database.get(self._prefix + b"history") or b""
+
+    def save_history(self, tokens: bytes) -> None:
+        self._database.write([(self._prefix + b"history", tokens)])
 
     def save_records(self, changes: Iterable[tuple[bytes, StoredAssignment | None]]) -> None:
         encoded = {key: record and _encode_record(record) for key, record in changes}
@@ -260,6 +269,11 @@ class ServiceState:
 
 def _encode_record(record: StoredAssignment) -> bytes:
     return record.origin.encode() + b"\0" + record.value
+
+
+def _decode_record(key: bytes, data: bytes) -> StoredAssignment | None:
+    origin, _, value = data.partition(b"\0")
+    return parse_stored(origin.decode(), key, value)
 
 
 def _describe_error(error: Exception) -> str:

@@ -57,7 +57,7 @@ class StreamHistory(Enum):
 class AssignmentReconciler:
     def __init__(self, table: AssignmentTable, env: RuntimeEnv) -> None:
         self.table = table
-        self.response_history = ResponseHistory()
+        self.response_history = ResponseHistory(table.store)
         self._now_s = env.monotonic
         self._rng = env.rng
         self._datacenter = ""
@@ -194,6 +194,9 @@ class AssignmentReconciler:
                 is_readable = isinstance(assignment.state, Readable) and table.is_current(assignment)
                 if not is_readable or is_outdated(assignment, stored, index, now_s, has_mirror=table.has_mirror):
                     continue
+                if self.response_history.is_inherited_lost and not table.is_ready and _is_inherited(assignment):
+                    assignment.notice = ChangeNotice(index, self._explain_gap(assignment, StreamHistory.LOST))
+                    table.apply(assignment, Event(On.LOST, now_s))
                 event = self._classify(assignment, stored, now_s)
                 if is_read:  # a retried write returns its first result with a later index, so it proves less
                     assignment.notice = None
@@ -441,6 +444,12 @@ class AssignmentReconciler:
     def _save_record(self, key: bytes, stored: StoredAssignment | None) -> None:
         if self.table.store is not None:
             self.table.store.save_records([(key, stored)])
+
+
+def _is_inherited(assignment: FlowAssignment) -> bool:
+    """Returns whether only a previous process has seen the flow's record."""
+    state = assignment.state
+    return isinstance(state, Recalled) or (isinstance(state, Confirmed) and state.origin is None)
 
 
 def _get_cause(assignment: FlowAssignment) -> ChangeCause:

@@ -18,7 +18,7 @@ from rocinante.client.affinity.table import AssignmentTable
 from rocinante.client.connection import Connection
 from rocinante.client.constants import AFFINITY_REQUEST_TIMEOUT_S
 from rocinante.client.flow_lookup import FlowLookupResult
-from rocinante.client.flow_messages import FLOW_DELETE, FLOW_GET, FLOW_UPDATE
+from rocinante.client.flow_messages import FLOW_DELETE, FLOW_GET, FLOW_UPDATE, FLOW_WAIT_APPLIED
 from rocinante.client.flow_write_stream import FlowWrite, FlowWriteStream
 from rocinante.flows import Backend, FlowRecord, encode_batch
 from rocinante.pb.v1.flow_pb2 import (
@@ -28,6 +28,7 @@ from rocinante.pb.v1.flow_pb2 import (
     GetFlowsRequest,
     UpdateFlowsRequest,
     UpdateFlowsResponse,
+    WaitAppliedRequest,
 )
 
 _IMPOSSIBLE_BACKEND: Final = "0.0.0.0:1"
@@ -169,6 +170,10 @@ class AffinityRequests:
     def renew(self, group: Sequence[FlowAssignment], lifetime_s: float, timeout_s: float) -> BatchResponse:
         request = UpdateFlowsRequest(if_present=True, fields=["deadline_ms"])
         return self._update_deadlines(request, group, lifetime_s, timeout_s)
+
+    def is_lost(self, token: bytes, timeout_s: float) -> bool:
+        """Returns whether the cluster's log lacks the position of a history token."""
+        return self._connection.read(FLOW_WAIT_APPLIED, WaitAppliedRequest(history=token), timeout_s).history_changed
 
     def probe(self, assignment: FlowAssignment) -> None:
         """Sends a write whose condition never holds."""

@@ -5,7 +5,9 @@ point between the two would go unnoticed. Their history tokens are therefore kep
 
 A token is an epoch's ID followed by a big-endian log index (`state/log_epochs.py`), so the greatest token of an epoch
 stands for all others. The latest token alone is not enough, because a write can reach the rolled-back cluster before
-the stream does."""
+the stream does.
+
+A state store keeps the tokens behind its records, so that the next process detects a loss in the same way."""
 
 from __future__ import annotations
 
@@ -13,17 +15,26 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
+from rocinante.client.affinity.state_store import AffinityStateStore
+
 _EPOCH_ID_BYTES: Final = 8
+_TOKEN_BYTES: Final = 16
 EPOCHS_MAX: Final = 64
 """Number of epochs that are kept while the stream is down. An election starts up to three."""
 
 
 class ResponseHistory:
-    """Any thread may call `add`. The stream's thread calls the other methods."""
+    """Any thread may call `add` and `verify_inherited`. The stream's thread calls the other methods."""
 
-    def __init__(self) -> None:
+    def __init__(self, store: AffinityStateStore | None = None) -> None:
         self._lock = threading.Lock()
-        self._tokens: dict[bytes, bytes] = {}
+        self._store = store
+        saved = b"" if store is None else store.load_history()
+        self._inherited = [saved[end - _TOKEN_BYTES : end] for end in range(_TOKEN_BYTES, len(saved) + 1, _TOKEN_BYTES)]
+        """The previous process's tokens, until `verify_inherited` has succeeded."""
+        self.is_inherited_lost = False
+        self._saved_tokens = {token[:_EPOCH_ID_BYTES]: token for token in self._inherited}
+        self._tokens = dict(self._saved_tokens)
         """The greatest token of each epoch, unless the stream has passed it."""
         self._is_new_stream = True
         self._verified_epochs: set[bytes] = set()
@@ -31,12 +42,25 @@ class ResponseHistory:
 
     def add(self, token: bytes) -> None:
         """Records the token of a response. Nodes up to 0.6.0 send an empty one."""
-        epoch = token[:_EPOCH_ID_BYTES]
         with self._lock:
-            if token > self._tokens.get(epoch, b""):
-                self._tokens[epoch] = token
-                if len(self._tokens) > EPOCHS_MAX:
-                    del self._tokens[next(iter(self._tokens))]
+            _merge_token(self._tokens, token)
+            if self._store is not None and _merge_token(self._saved_tokens, token):
+                self._store.save_history(b"".join(self._saved_tokens.values()))
+
+    def verify_inherited(self, is_lost: Callable[[bytes], bool]) -> None:
+        """Sets `is_inherited_lost`. Reads need it, because they can reach the cluster before the stream does."""
+        if any(map(is_lost, self._inherited)):
+            self.is_inherited_lost = True
+        self._inherited = []
+
+    def on_mirror_saved(self, stream_token: bytes) -> None:
+        """Records that the state store has the mirror's records up to this position."""
+        with self._lock:
+            tokens = dict(self._tokens)
+            _merge_token(tokens, stream_token)
+            if self._store is not None and tokens != self._saved_tokens:
+                self._saved_tokens = tokens
+                self._store.save_history(b"".join(tokens.values()))
 
     def on_stream_opened(self) -> None:
         self._is_new_stream = True
@@ -69,3 +93,14 @@ class ResponseHistory:
                 if self._tokens.get(epoch) == token:
                     del self._tokens[epoch]
         return has_loss
+
+
+def _merge_token(tokens: dict[bytes, bytes], token: bytes) -> bool:
+    """Stores a token if it is the greatest of its epoch, and returns whether it is."""
+    epoch = token[:_EPOCH_ID_BYTES]
+    if token <= tokens.get(epoch, b""):
+        return False
+    tokens[epoch] = token
+    if len(tokens) > EPOCHS_MAX:
+        del tokens[next(iter(tokens))]
+    return True

@@ -11,8 +11,8 @@ from rocinante.client.affinity.stored import StoredAssignment
 class AffinityStateStore(Protocol):
     """Stores the unconfirmed writes of one affinity, and a copy of its mirror or else of the records that it has used.
 
-    All methods are thread-safe and never raise. All except `replace_records` may be called with the affinity's lock
-    held, so they must return quickly."""
+    All methods are thread-safe and never raise. All except `replace_records` and `iter_records` may be called with the
+    affinity's lock held, so they must return quickly."""
 
     def load_writes(self) -> Iterable[tuple[bytes, bytes]]:
         """Returns the key and the data of each saved write."""
@@ -28,3 +28,12 @@ class AffinityStateStore(Protocol):
 
     def find_record(self, key: bytes) -> StoredAssignment | None:
         """Returns a flow's saved record, even if its deadline has passed."""
+
+    def iter_records(self) -> Iterable[StoredAssignment]:
+        """Returns all saved records."""
+
+    def load_history(self) -> bytes:
+        """Returns the data of the last `save_history`, or empty bytes."""
+
+    def save_history(self, tokens: bytes) -> None:
+        """Saves the history tokens of the log from which the records came."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from rocinante.client.affinity.assignment import ChangeCause, ChangeNotice
@@ -154,21 +154,27 @@ class AffinityMirror(LocalFlowMirror):
         if self._loading_table is None:
             self._had_history = bool(self._history)
             self._reconciler.on_progress(self._position)
+            if response.events and self._assignments.store is not None:
+                self._reconciler.response_history.on_mirror_saved(self._history)
 
     def _publish_table(self, table: MirrorTable) -> None:
         is_identified = self._had_history and bool(self._history)
         self._history_of_load = StreamHistory.SAME if is_identified else StreamHistory.UNKNOWN
         if self.history_changes != self._reported_history_changes or table.index < self._position:
             self._history_of_load = StreamHistory.LOST
-            if self._assignments.has_mirror:
-                self._reconciler.retain_lost_records(self._iter_lost_records(table))
+            self._reconciler.retain_lost_records(self._iter_lost_records(table))
         self._reported_history_changes = self.history_changes
         self._had_history = bool(self._history)
         super()._publish_table(table)
 
     def _iter_lost_records(self, table: MirrorTable) -> Iterator[StoredAssignment]:
-        """Yields the records of the current table of which its replacement has no version, or an older one."""
-        for old in filter(None, map(_parse_entry, self.list())):
+        """Yields the mirrored or saved records of which a new table has no version, or an older one."""
+        known: Iterable[StoredAssignment | None] = ()
+        if self._assignments.has_mirror:
+            known = map(_parse_entry, self.list())
+        elif (store := self._assignments.store) is not None:
+            known = store.iter_records()
+        for old in filter(None, known):
             new = _parse_entry(table.find_newest_record(old.key))
             if new is None or (new.updated_ms, new.deadline_ms) < (old.updated_ms, old.deadline_ms):
                 yield old
@@ -178,6 +184,7 @@ class AffinityMirror(LocalFlowMirror):
         self._reconciler.on_loaded(lookup, table.index, self._fresh_as_of_s, self._history_of_load)
         if self.is_mirroring and (store := self._assignments.store) is not None:
             store.replace_records(self._iter_newest_records())
+        self._reconciler.response_history.on_mirror_saved(self._history)
 
     def _iter_newest_records(self) -> Iterator[StoredAssignment]:
         for stored in filter(None, map(_parse_entry, self.list())):

@@ -431,6 +431,8 @@ class AffinityWorkers:
         self._reconciler.on_releases_checked(self._requests.read(group))
 
     def _read_flows(self, group: list[FlowAssignment], timeout_s: float) -> None:
+        if not self._table.is_ready:
+            self._reconciler.response_history.verify_inherited(partial(self._requests.is_lost, timeout_s=timeout_s))
         stream_index = self._table.stream_index
         self._reconciler.on_refreshed(self._requests.read(group, timeout_s), stream_index, is_read=True)
 

@@ -95,6 +95,7 @@ class Balancer:
             address=str(SERVICE_ADDRESS),
             program="agent",
             get_problem=str,
+            mirror=self._options.get("mirror", True),
             state_store=self.state_store,
             env=env,
         )

@@ -58,8 +58,6 @@ class ClientOracle:
         self._owed_s = dict.fromkeys(range(client_count), -math.inf)
         """Client number → its last lookup, unless a crash may have lost the renewal."""
         self._is_repairing = False
-        self._resumed: list[Balancer] = []
-        """The agents that have restarted from their saved state, and may not have reached their site since."""
 
     # --- what a load balancer may return
 
@@ -123,7 +121,6 @@ class ClientOracle:
         self._is_repairing &= self.connectivity.calm_s < REPEATED_RELEASE_S
         for client in self.clients:
             self._observe_client(client)
-        self._resumed = [agent for agent in self._resumed if not self.connectivity.is_connected(agent)]
 
     def _observe_client(self, client: ClientState) -> None:
         sites = list(filter(self.connectivity.is_in_service, self._fleet.sites))
@@ -131,8 +128,6 @@ class ClientOracle:
         client.recorded_at = {site for site in sites if records[site]}
         for site, record in records.items():
             self._observe_record(client, site, record)
-        if self._is_repairing:
-            self._discard_saved_records(client)
         for decision in client.decisions:
             decision.awaits_repetition &= self._is_repairing
             is_queued_release = decision.is_queued and decision.backend is None and not decision.is_undone
@@ -143,14 +138,6 @@ class ClientOracle:
             elif decision.is_queued:
                 decision.yields_to = self._list_protected(client, decision)
             self._spread(client, decision)
-
-    def _discard_saved_records(self, client: ClientState) -> None:
-        """Accepts that a restarted agent trusts its site, because it cannot know that the site has lost data."""
-        for agent in filter(self.connectivity.may_write, self._resumed):
-            for decision in client.decisions:
-                if decision.is_confirmed and not decision.stored_s and agent in decision.holders:
-                    client.used_s.pop(agent, None)
-                    self._remove_holder(client, decision, agent)
 
     def _observe_record(self, client: ClientState, site: ServingSite, record: SiteRecord | None) -> None:
         now_s = self._scheduler.now
@@ -236,8 +223,6 @@ class ClientOracle:
     # --- faults
 
     def on_balancer_stopped(self, balancer: Balancer, *, is_graceful: bool) -> None:
-        if balancer.state_store is not None:
-            self._resumed.append(balancer)
         # After a loss of quorum, the remaining node may have the write in its log.
         is_site_down = balancer.site.node_count == 1 and not balancer.site.is_serving
         loses_queue = balancer.state_store is None and (balancer.network.is_cut or is_site_down)

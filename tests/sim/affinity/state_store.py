@@ -13,6 +13,7 @@ class MemoryStateStore:
     def __init__(self) -> None:
         self._writes: dict[bytes, bytes | None] = {}
         self._records: dict[bytes, StoredAssignment | None] = {}
+        self._history = b""
 
     def load_writes(self) -> Iterable[tuple[bytes, bytes]]:
         return [(key, data) for key, data in self._writes.items() if data is not None]
@@ -28,3 +29,12 @@ class MemoryStateStore:
 
     def find_record(self, key: bytes) -> StoredAssignment | None:
         return self._records.get(key)
+
+    def iter_records(self) -> Iterable[StoredAssignment]:
+        return list(filter(None, self._records.values()))
+
+    def load_history(self) -> bytes:
+        return self._history
+
+    def save_history(self, tokens: bytes) -> None:
+        self._history = tokens

@@ -1,4 +1,4 @@
-"""Tests rollbacks that keep the position of a balancer's stream, and lose what only responses have confirmed."""
+"""Tests losses of data that the position of a balancer's stream does not reveal."""
 
 from __future__ import annotations
 
@@ -120,3 +120,36 @@ def test_claims_need_no_history_check_while_stream_is_connected(fleet: Fleet, ba
         balancer.assign(client, A)
         fleet.run(0.1)
     assert balancer.network.requests["WaitApplied"] == 0
+
+
+@pytest.mark.parametrize("disk", [Disk.EMPTY, Disk.BACKUP, Disk.OLDER_COPY])
+@pytest.mark.parametrize("first", ["stream", "read", "fallback"])
+@pytest.mark.parametrize("source", ["stream", "responses", "no mirror"])
+def test_restarted_agent_writes_back_saved_sessions(fleet: Fleet, disk: Disk, first: str, source: str) -> None:
+    agent = start(fleet, is_agent=True, mirror=source != "no mirror")
+    agent.assign(0, A)
+    fleet.run(2)
+    writer = start(fleet) if source == "stream" else agent
+    writer.network.blocks_streams = True
+    writer.network.close()
+    fleet.sites[0].save(disk)
+    writer.reassign(0, A, B)
+    for client in (1, 2):
+        writer.assign(client, B)
+    fleet.run(1)
+    for each in fleet.balancers:
+        each.stop()
+    restart(fleet, disk)
+    agent.network.blocks_streams = first != "stream"
+    agent.set_cut(first == "fallback")
+    agent.start()
+    assert [agent.assign(client, C) for client in range(2)] == [B, B]
+    agent.set_cut(False)
+    fleet.run(4)
+    resume_stream(fleet, agent)
+    assert [stored(fleet, client) for client in range(3)] == known(agent, 3) == [B] * 3
+
+    agent.stop()
+    fleet.sites[0].delete_flows([client_flow(0).key()])
+    agent.start()
+    assert agent.assign(0, C) == C, "the next process must not repair the same loss again"

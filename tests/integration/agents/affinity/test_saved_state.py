@@ -57,6 +57,24 @@ def test_restart_and_crash_during_outage_lose_nothing(site, cluster, client, is_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mirror", [True, False])
+def test_agent_that_was_down_during_wipe_writes_its_sessions_back(site, cluster, client, mirror):
+    apps = site.start_apps(3)
+    agent = site.start_agent(client.endpoints, web_service(apps, learned=True, mirror=mirror), is_managed=True)
+    sessions = learn(agent, "own", apps)
+    agent.wait_status(ready=True, waiting=0)
+    agent.kill()
+    cluster.kill(1)
+    cluster.wipe(1)
+    cluster.start()
+    cluster.wait_leader()
+    agent.start()
+    other = site.start_agent(client.endpoints, web_service(apps))
+    wait_until(lambda: other.backends(sessions, "lookup") == sessions)
+    assert route(agent, sessions) == sessions
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mirror", [True, False])
 def test_outdated_state_does_not_override_the_cluster(site, cluster, client, mirror):
     old, new = apps = site.start_apps(2)
     services = web_service(apps, learned=True, mirror=mirror)
