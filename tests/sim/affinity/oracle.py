@@ -58,6 +58,8 @@ class ClientOracle:
         self._owed_s = dict.fromkeys(range(client_count), -math.inf)
         """Client number → its last lookup, unless a crash may have lost the renewal."""
         self._is_repairing = False
+        self._unaware_of_loss: set[Balancer] = set()
+        """The load balancers that have started without saved state since the last loss of data."""
 
     # --- what a load balancer may return
 
@@ -223,6 +225,8 @@ class ClientOracle:
     # --- faults
 
     def on_balancer_stopped(self, balancer: Balancer, *, is_graceful: bool) -> None:
+        if balancer.state_store is None:
+            self._unaware_of_loss.add(balancer)
         # After a loss of quorum, the remaining node may have the write in its log.
         is_site_down = balancer.site.node_count == 1 and not balancer.site.is_serving
         loses_queue = balancer.state_store is None and (balancer.network.is_cut or is_site_down)
@@ -247,6 +251,7 @@ class ClientOracle:
     def on_data_lost(self, site: ServingSite, saved_s: float | None) -> None:
         """Handles the loss of a site's disk. It will return with the data of `saved_s`, or empty."""
         self._is_repairing = True
+        self._unaware_of_loss.clear()
         party_count = len(self._fleet.sites) + len(self._fleet.balancers)
         for client in self.clients:
             if saved_s is not None:
@@ -323,6 +328,9 @@ class ClientOracle:
         assert client.followed is not None
         release = Decision(None, balancer, called_s, [client.followed], awaits_repetition=self._is_repairing)
         self._decide(client, release)
+        is_forgotten = len(self._fleet.sites) == 1 and balancer in self._unaware_of_loss
+        if self._is_repairing and is_forgotten and not all(map(self.connectivity.is_connected, self._fleet.balancers)):
+            self._undo_release(client, release, "released by a process that started after the loss")
         client.used_s.clear()
 
     def _observe_call(self, client: ClientState, called_s: float) -> None:
