@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from rocinante.client import Client, FlowSelection, constants
 from rocinante.client.affinity.reporter import seconds_until_report
-from rocinante.client.flow_messages import FLOW_DELETE, FLOW_GET, FLOW_UPDATE, FLOW_WATCH
+from rocinante.client.flow_messages import FLOW_DELETE, FLOW_GET, FLOW_UPDATE, FLOW_WATCH, FLOW_WRITE
 from rocinante.client.methods import REPORT_AGENT
 from rocinante.client.streams import RESUMABLE_METADATA
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
@@ -44,7 +44,6 @@ _RECORDS: Final = [FlowRecord(make_flow(number), backend=BACKEND) for number in 
 _ROWS: Final = [batch[HEADER_BYTES:] for record in _RECORDS for batch in encode_batch([record])]
 """Key and value of each record. All systems store and deliver these 90 bytes."""
 _KEYS: Final = [row[:KEY_V4_BYTES] for row in _ROWS]
-_WRITE_PATH: Final = "/rocinante.v1.Flow/Write"
 _REQUEST_TIMEOUT_S: Final = constants.AFFINITY_REQUEST_TIMEOUT_S
 
 
@@ -143,8 +142,8 @@ class RocinanteTarget(Target):
             )
             return BalancerConnection(connection, session, release_headers=release, claim_headers=claim)
         if self.protocol is Protocol.DATA_FRAMES:
-            return BalancerConnection(connection, session, connection.start_stream(_WRITE_PATH))
-        stream = connection.start_stream(_WRITE_PATH, ALLOWED_METADATA)
+            return BalancerConnection(connection, session, connection.start_stream(FLOW_WRITE.path))
+        stream = connection.start_stream(FLOW_WRITE.path, ALLOWED_METADATA)
         if ALLOWED_METADATA not in (response := connection.receive_metadata()).items():
             raise FleetFailure(f"the node has no write stream with direct frames ({response}); use --systems unary")
         return BalancerConnection(connection, session, stream)

@@ -8,26 +8,28 @@ import socketserver
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import pytest
 from h2.config import H2Configuration
 from h2.connection import H2Connection
-from h2.events import DataReceived, RequestReceived
+from h2.events import DataReceived, RequestReceived, UnknownFrameReceived
 
 from rocinante.client import Client, constants
-from rocinante.client.flow_messages import FLOW_UPDATE, FLOW_WATCH
+from rocinante.client.flow_messages import FLOW_WATCH, FLOW_WRITE
 from rocinante.client.methods import REPORT_AGENT
 from rocinante.pb.v1.cluster_pb2 import TellAgentRequest
+from rocinante.pb.v1.flow_pb2 import WriteFlowsRequest
 from tests.benchmarks.fleet.balancers import Fleet, FleetShape, Watches
 from tests.benchmarks.fleet.targets import RocinanteTarget
-from tests.benchmarks.fleet.wire import BACKEND, FIRST_PORT, Protocol, make_flow
+from tests.benchmarks.fleet.wire import BACKEND, FIRST_PORT, make_flow
 from tests.support.polling import wait_until
 from tests.support.ports import HOST
 
 pytestmark = pytest.mark.slow
 
-VARYING_HEADERS = (":authority", "grpc-timeout", "rocinante-session")
+VARYING_HEADERS = (":authority", "grpc-timeout")
 
 
 class Call(NamedTuple):
@@ -36,12 +38,13 @@ class Call(NamedTuple):
 
 
 class RecordingProxy(socketserver.ThreadingTCPServer):
-    """Forwards connections to a node, and records the first call of each method."""
+    """Forwards connections to a node, and records the first call of each method and all direct frames."""
 
     def __init__(self, stack: ExitStack, node: str) -> None:
         super().__init__((HOST, 0), socketserver.BaseRequestHandler)
         self.endpoint = f"{HOST}:{self.server_address[1]}"
         self.calls: dict[str, Call] = {}
+        self.direct_frames: list[bytes] = []
         self._node_port = int(node.rpartition(":")[2])
         threading.Thread(target=self.serve_forever, args=(0.02,)).start()
         stack.enter_context(self)
@@ -61,7 +64,20 @@ class RecordingProxy(socketserver.ThreadingTCPServer):
                         self.calls.setdefault(headers[":path"], streams[event.stream_id])
                     elif isinstance(event, DataReceived):
                         streams[event.stream_id].body.extend(event.data)
+                    elif isinstance(event, UnknownFrameReceived):
+                        self.direct_frames.append(event.frame.body)
                 (node if source is request else request).sendall(data)
+
+
+def list_writes(proxy: RecordingProxy, number: int) -> list[WriteFlowsRequest]:
+    """Returns the requests for a flow that were sent in direct frames, without the values that vary."""
+    requests = [
+        WriteFlowsRequest.FromString(frame) for frame in proxy.direct_frames if make_flow(number).key() in frame
+    ]
+    for request in requests:
+        for name in ("session", "seq", "ack", "timeout_ms"):
+            setattr(request, name, min(1, getattr(request, name)))
+    return requests
 
 
 def list_report_fields(proxy: RecordingProxy) -> set[str]:
@@ -79,7 +95,7 @@ def list_report_fields(proxy: RecordingProxy) -> set[str]:
 @pytest.fixture(scope="module")
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RocinanteTarget]:
     with ExitStack() as stack:
-        yield RocinanteTarget(stack, tmp_path_factory.mktemp("fleet"), protocol=Protocol.UNARY)
+        yield RocinanteTarget(stack, tmp_path_factory.mktemp("fleet"))
 
 
 @pytest.mark.parametrize(
@@ -104,15 +120,21 @@ def test_generator_sends_requests_of_real_affinity(
             client.flows.affinity(timeout_s=30, **options) as affinity,
         ):
             assert affinity.wait(30)
-            affinity.get_or_assign(make_flow(1), lambda: BACKEND)
+            affinity.get_or_assign(make_flow(1), lambda: BACKEND)  # opens the stream
+            affinity.get_or_assign(make_flow(2), lambda: BACKEND)
+            affinity.release(make_flow(2))
             wait_until(lambda: REPORT_AGENT.path in real.calls, "the affinity reports")
         target.client.flows.delete([make_flow(1)])
         monkeypatch.setattr(target, "leader", generated.endpoint)
         monkeypatch.setattr(target, "followers", [generated.endpoint])
-        fleet = Fleet(stack, target, shape)
+        fleet = Fleet(stack, target, replace(shape, has_releases=True))
         fleet.start()  # claims flow 1
+        fleet.generator.run(0, is_closed_loop=True)  # claims and releases flow 2
+        fleet.drain()
         fleet.generator.run_until(lambda: REPORT_AGENT.path in generated.calls, "the simulated balancer reports")
-    for method in (FLOW_UPDATE, FLOW_WATCH):
-        assert generated.calls[method.path] == real.calls[method.path]
-    assert generated.calls[REPORT_AGENT.path].headers == real.calls[REPORT_AGENT.path].headers
+    assert [request.WhichOneof("request") for request in list_writes(real, 2)] == ["update", "delete"]
+    assert list_writes(generated, 2) == list_writes(real, 2)
+    assert generated.calls[FLOW_WATCH.path] == real.calls[FLOW_WATCH.path]
+    for method in (FLOW_WRITE, REPORT_AGENT):
+        assert generated.calls[method.path].headers == real.calls[method.path].headers
     assert list_report_fields(generated) == list_report_fields(real) > {"instance"}
