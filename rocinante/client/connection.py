@@ -24,6 +24,7 @@ from rocinante.client.retry import (
     AttemptParams,
     ClientCallContext,
     Deadline,
+    RetryAction,
     RetryingCall,
     Timeout,
     check_timeout,
@@ -203,15 +204,19 @@ class Connection:
         before_attempt: Callable[[], None] | None = None,
     ) -> R:
         """Makes a call like `write`, but does not retry after an error whose message starts with `rejection`.
-        `before_attempt` can abandon the call by raising an exception."""
+        `before_attempt` can abandon the call by raising an exception. Kept for compatibility with 0.6.0."""
 
         def send(attempt: AttemptParams) -> R:
             if before_attempt is not None:
                 before_attempt()
-            return self.transport.call(method, request, attempt)
+            try:
+                return self.transport.call(method, request, attempt)
+            except AttemptFailed as failed:
+                if failed.error.message.startswith(rejection):
+                    failed.action = RetryAction.STOP
+                raise
 
-        deadline = self.caller.deadline(timeout_s)
-        call = RetryingCall(self.caller, deadline, sessions=self._sessions, final_rejection=rejection)
+        call = RetryingCall(self.caller, self.caller.deadline(timeout_s), sessions=self._sessions)
         self.discover(call.deadline)
         return call.run(send)
 

@@ -25,10 +25,11 @@ from rocinante.client.pipeline import PipelineChannel
 from rocinante.client.retry import AttemptFailed, AttemptParams, RetryingCall
 from rocinante.client.session import InFlightWrite
 from rocinante.client.transport import LEADER_METADATA, classify_grpc_status, invalid_response_error
-from rocinante.error_fragments import FLOW_QUOTA
+from rocinante.errors import Reason
 from rocinante.formats.protobuf_wire import encode_varint
 from rocinante.net.codes import GrpcStatus, parse_grpc_status
 from rocinante.net.connection import CallEnded
+from rocinante.net.metadata import reason_metadata
 from rocinante.pb.v1.flow_pb2 import WriteFlowsRequest, WriteFlowsResponse
 
 R = TypeVar("R")
@@ -158,7 +159,7 @@ class FlowWriteStream:
             self._complete_first_attempt(write, write.call.receive())
         if write.result is not None and not isinstance(write.result, AttemptFailed):
             return write.result
-        call = RetryingCall(self._caller, deadline, sessions=self._sessions, final_rejection=FLOW_QUOTA)
+        call = RetryingCall(self._caller, deadline, sessions=self._sessions, final_reason=Reason.FLOW_QUOTA)
         if write.result is None:
             self._connection.discover(deadline)
             return call.run(partial(self._attempt, write))
@@ -227,7 +228,7 @@ class FlowWriteStream:
                 return result  # type: ignore[no-any-return]
         if response.seq in (seq, 0) and response.error.code:
             status = parse_grpc_status(str(response.error.code))
-            metadata = [(LEADER_METADATA, leader)] if leader else []
+            metadata = reason_metadata(response.error.reason) + (((LEADER_METADATA, leader),) if leader else ())
             raise classify_grpc_status(status.name, response.error.message, metadata, write.method.name)
         write.pipeline.close()
         raise invalid_response_error("the node's response does not match the request")

@@ -230,8 +230,8 @@ class RetryingCall:
     keeps_request_id: bool = False
     """Whether the write keeps its request ID when `run` fails, so that it can `resume`. The owner must then end the
     `ticket`."""
-    final_rejection: str | None = None
-    """An error whose message starts with this is not retried."""
+    final_reason: Reason | None = None
+    """An error with this reason is not retried."""
     outcome_unknown: bool = field(default=False, init=False)
     """Whether any attempt may have been executed."""
     ticket: InFlightWrite | None = field(default=None, init=False)
@@ -308,8 +308,7 @@ class RetryingCall:
         self._tried.add(endpoint)
         action = resolve_retry_action(failed, router, router.endpoints if is_pinned else self._tried)
         router.record_failure(endpoint, failed.__cause__) if failed.node_down else router.record_success(endpoint)
-        is_rejected = self.final_rejection is not None and failed.error.message.startswith(self.final_rejection)
-        if action is RetryAction.STOP or is_rejected:
+        if action is RetryAction.STOP or failed.error.reason == self.final_reason:
             raise resolve_final_error(failed.error, outcome_unknown=self.outcome_unknown and self.ticket is not None)
         if failed.outcome_unknown:
             self.timeout_factor *= 2

@@ -16,7 +16,6 @@ from functools import partial
 from itertools import chain, starmap
 from typing import Any, NamedTuple
 
-from rocinante import error_fragments
 from rocinante.client import blocking_primitives, constants
 from rocinante.client.affinity.assignment import AffinityConflict, FlowAssignment
 from rocinante.client.affinity.reconciler import AssignmentReconciler
@@ -33,7 +32,7 @@ from rocinante.client.affinity.table import iter_batches
 from rocinante.client.blocking_primitives import TaskAwareEvent
 from rocinante.client.flow_write_stream import FlowWrite
 from rocinante.client.retry import ClientCallContext
-from rocinante.errors import Internal, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
+from rocinante.errors import Internal, OutcomeUnknown, Reason, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.pb.v1.flow_pb2 import UpdateFlowsResponse
 
 logger = logging.getLogger(__name__)
@@ -368,7 +367,7 @@ class AffinityWorkers:
         try:
             response = self._requests.finish_update(update)
         except ResourceExhausted as error:
-            if not error.message.startswith(error_fragments.FLOW_QUOTA):
+            if error.reason != Reason.FLOW_QUOTA:
                 raise
             self._log_first_error("write", error)
             self._table_full_error = error
