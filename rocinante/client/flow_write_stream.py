@@ -129,7 +129,9 @@ class FlowWriteStream:
             request = write.encode(ticket.session.id, ticket.seq, ticket.first_ack, timeout_s)
             if (call := pipeline.send_alone(request, timeout_s)) is None:
                 return None
-            write.pipeline, write.call, write.ticket = pipeline, call, ticket
+            write.pipeline = pipeline
+            write.call = call
+            write.ticket = ticket
         finally:
             if write.ticket is None:
                 self._sessions.end(ticket)
