@@ -139,6 +139,16 @@ def web_service(apps: Iterable[App], **options: object) -> dict[str, Any]:
     return {"web": {"cookie": "sid", "backends": [app.address for app in apps], **options}}
 
 
+def learn(agent, prefix, apps):
+    sessions = {f"{prefix}{number}": apps[number % len(apps)].address for number in range(20)}
+    assert {agent.call("learn", *session).status for session in sessions.items()} == {200}
+    return sessions
+
+
+def route(agent, keys):
+    return {key: send(agent.port, "/route/web", {"Cookie": f"sid={key}"}).headers["X-Affinity-Backend"] for key in keys}
+
+
 @contextmanager
 def run_agent(client, directory, services):
     """Yields the port of an agent that runs in the test's process."""

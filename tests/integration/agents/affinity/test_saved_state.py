@@ -13,21 +13,11 @@ from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
 from rocinante.agents.errors import AgentError
 from rocinante.client.affinity.stored import parse_stored
 from rocinante.flows import FlowRecord, encode_batch, iter_pairs, session_flow, validate_batch
-from tests.integration.agents.affinity.harness import send, web_service
+from tests.integration.agents.affinity.harness import learn, route, web_service
 from tests.support.polling import wait_until
 from tests.support.ports import refused_endpoint
 
 NODE = ["127.0.0.1:1"]
-
-
-def learn(agent, prefix, apps):
-    sessions = {f"{prefix}{number}": apps[number % len(apps)].address for number in range(20)}
-    assert {agent.call("learn", *session).status for session in sessions.items()} == {200}
-    return sessions
-
-
-def route(agent, keys):
-    return {key: send(agent.port, "/route/web", {"Cookie": f"sid={key}"}).headers["X-Affinity-Backend"] for key in keys}
 
 
 @pytest.mark.slow

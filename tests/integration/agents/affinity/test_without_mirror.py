@@ -11,8 +11,7 @@ from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
 from rocinante.flows import FlowRecord, session_flow
 from rocinante.flows.session import listing_flow
 from rocinante.formats.backend_records import parse_backend_address
-from tests.integration.agents.affinity.harness import send, web_service
-from tests.integration.agents.affinity.test_saved_state import learn, route
+from tests.integration.agents.affinity.harness import learn, route, send, web_service
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.slow
