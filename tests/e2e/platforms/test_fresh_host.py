@@ -23,7 +23,7 @@ from tests.e2e.hosts.names import USER
 from tests.e2e.platforms.environments import clone_checkout, share_network_settings
 from tests.support.tools import load_tools
 
-TEST_ARGUMENTS: Final = os.environ.get("ROCINANTE_TEST_ARGS", "-q")
+TEST_ARGUMENTS: Final = os.environ.get("ROCINANTE_TEST_ARGS", "-q --tb=short")
 """The arguments of `make test`. By default it runs all fast tests."""
 MAKE_RUN_SCRIPT: Final = """
 {

@@ -14,6 +14,7 @@ from rocinante.formats.agents import AGENT_SILENT_MS, AgentView, count_connected
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from tests.integration.cli.runner import RunCli
 from tests.integration.client.servers import InProcessCluster, in_process_cluster
+from tests.support.tools import requires
 
 GATEWAY = AgentView("conntrack", "gateway1", instance=1)
 
@@ -37,7 +38,7 @@ def put_sample_flows(cluster: InProcessCluster, origin: str = "") -> None:
         (["--protocol", "udp", "--source", "192.0.2.2:1000", "--destination", "198.51.100.7:443"], 1),
         (["--address", "192.0.2.3:1000"], 1),
         (["--address", "192.0.2.3:443"], 0),
-        (["--address", "198.51.100.7:https", "--origin", "*"], 80),
+        pytest.param(["--address", "198.51.100.7:https", "--origin", "*"], 80, marks=requires("/etc/services")),
         (["--zone", "0"], 40),
         (["--zone", "4"], 0),
         (["--state", "established"], 0),

@@ -14,6 +14,7 @@ from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowFlag
 from rocinante.formats.flow_json import record_from_json
 from tests.integration.cli.runner import RunCli
+from tests.support.tools import requires
 
 TCP_FLOW = {"protocol": "tcp", "source": "192.0.2.1:41234", "destination": "198.51.100.7:443"}
 UDP_FLOW = {"protocol": "udp", "source": "192.0.2.1:53", "destination": "[2001:db8::1]:53", "backend_name": 'a"}{'}
@@ -161,6 +162,7 @@ def test_put_reports_already_expired_flows(cluster_cli: RunCli, tmp_path: Path) 
     assert len(json.loads(cluster_cli("flow", "list", "-o", "json").out)) == 1
 
 
+@requires("/etc/services")
 def test_deleting_flow_of_other_datacenter_suggests_origin_option(cluster_cli: RunCli) -> None:
     tuple_options = ("--protocol", "tcp", "--source", "192.0.2.1:1", "--destination", "192.0.2.2:443")
     assert cluster_cli("flow", "put", *tuple_options, "--origin", "dc2").status == 0

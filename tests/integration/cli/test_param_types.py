@@ -15,6 +15,7 @@ from rocinante.cli.param_types import (
     parse_ports,
     resolve_service_port,
 )
+from tests.support.tools import requires
 
 
 @pytest.mark.parametrize(
@@ -81,6 +82,10 @@ def test_integers_and_ports_are_parsed() -> None:
         3,
     ]
     assert parse_ports("443, 80") == (443, 80)
+
+
+@requires("/etc/services")
+def test_port_name_is_resolved() -> None:
     assert parse_ports("HTTPS") == (443,)
 
 
@@ -96,6 +101,7 @@ def test_integers_and_ports_are_parsed() -> None:
         ("2001:db8::1:https", "2001:db8::1:https"),
     ],
 )
+@requires("/etc/services")
 def test_endpoint_service_name_is_resolved(text: str, expected: str) -> None:
     assert resolve_service_port(text) == expected
 

@@ -151,6 +151,7 @@ def test_stream_limit_leaves_unary_calls_available(grpc_client, monkeypatch):
 
 
 @pytest.mark.parametrize("lean", [True], indirect=True)
+@pytest.mark.slow
 def test_flooding_client_that_never_reads_is_stopped_alone(server, grpc_client):
     flooder = RawWriteStream(grpc_client)
     assert flooder.exchange(claim(A)) == [1]

@@ -104,6 +104,7 @@ def test_complete_batch_is_accepted_unchanged(flows: list[FlowRecord], has_times
 UNPACKED = random_batch(1, 64, [0, 0, 0, 2, 4, 2, 1, 3, 2, 0, 1, 1], 3)
 
 
+@pytest.mark.usefixtures("compiled")
 def test_malformed_batch_is_rejected_before_writing() -> None:
     compiled = native.compiled
     packed_batch = compiled.pack(UNPACKED)
@@ -136,6 +137,7 @@ def test_malformed_batch_is_rejected_before_writing() -> None:
         compiled.unpack_keys(packed_batch)  # type: ignore[call-arg]
 
 
+@pytest.mark.usefixtures("compiled")
 def test_fast_path_applies_to_ordinary_flows() -> None:
     complete_flow = FlowRecord(
         FlowTuple.from_text("tcp", "192.0.2.1:1024", "192.0.2.9:443"), deadline_ms=5, updated_ms=4

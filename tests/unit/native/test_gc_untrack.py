@@ -11,6 +11,8 @@ from rocinante import native
 from rocinante.state.kv.backend import KeyBackend
 from rocinante.state.kv.versions import Version, VersionChange
 
+pytestmark = pytest.mark.usefixtures("compiled")
+
 
 def put(keys: KeyBackend, revision: int) -> None:
     key = b"key %d" % (revision % 100)

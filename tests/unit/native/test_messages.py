@@ -112,6 +112,7 @@ def test_uncommon_messages_fall_back_to_protobuf() -> None:
         assert decode_batch(encode_messages(Message(MessageType.HEARTBEAT, 1, 2, 3))) is None
 
 
+@pytest.mark.usefixtures("compiled")
 def test_codec_handles_wrong_argument_types() -> None:
     compiled: Any = native.compiled
     fields = [5, 1, 2, 3, 7, 2, (), 0, False, 0, 0, 0, False]

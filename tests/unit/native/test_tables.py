@@ -136,6 +136,7 @@ def put_packed(store: FlowRowStore, batch: bytes | memoryview) -> None:
 
 
 @pytest.mark.parametrize(("key_bytes", "seed"), [(16, 1), (16, 2), (40, 3)])
+@pytest.mark.usefixtures("compiled")
 def test_backends_store_identical_rows(key_bytes: int, seed: int) -> None:
     tables = TablePair(key_bytes, random.Random(seed))
     for number in range(100):
@@ -148,6 +149,7 @@ def test_backends_store_identical_rows(key_bytes: int, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.usefixtures("compiled")
 def test_frozen_view_ignores_later_writes(seed: int) -> None:
     """Uses no overflow values or marks, because they take a different code path."""
     rng = random.Random(seed)
