@@ -71,7 +71,7 @@ ALLOWED = {
     "client": "flows native net ratelimit stick_tables tables",
     "agents": "client config flows native net ratelimit stick_tables tables",
     "kubernetes": "client config",
-    "tools.dev": "agents client config",
+    "tools.dev": "agents client config flows",
     "tools.netns": "agents",
     "tools.bench": "agents client flows net ratelimit tools.dev tools.netns",
     "testing": "client config tools.dev",
