@@ -18,7 +18,7 @@ ROOT: Final = Path(__file__).parents[2]
 NEW_SEEDS: Final = 100
 """Number of seeds for each simulator. They are derived from the commit, so that every release tests new ones."""
 GATE_FAULTS: Final = (
-    "leader-pause", "minority-cut", "flapping", "disk-write-fails", "power-cut-twice", "death-of-all-in-writes",
+    "all-kill", "minority-cut", "flapping", "disk-write-fails", "power-cut-twice", "death-of-all-in-writes",
     "data-gone-and-leader-killed", "snapshot-receiver-dies", "member-added-leader-killed",
 )  # fmt: skip
 """Faults of processes, the network, disks, snapshots and membership that CI does not inject."""
