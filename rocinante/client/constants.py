@@ -87,7 +87,7 @@ AFFINITY_MIRROR_WAIT_S: Final = 5.0
 AFFINITY_ECHO_PAUSE_S: Final = 0.05
 """Pause between reads of a change stream that carries only the affinity's own writes."""
 AFFINITY_ECHO_RESPONSES_MIN: Final = 8
-"""Number of such responses in quick succession after which the pauses begin."""
+"""Number of such responses in a row after which the pauses begin."""
 AFFINITY_QUICK_CLOSE_TIMEOUT_S: Final = 0.02
 """Time that closing an affinity with a state store waits for its last report."""
 AFFINITY_CLOSE_TIMEOUT_S: Final = 2.0

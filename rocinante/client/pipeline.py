@@ -164,7 +164,6 @@ class PipelineChannel(ClientChannel):
 
     def _process_received_bytes(self, size: int) -> None:
         self._last_receive_s = now_s = time.monotonic()
-        self._http2.record_activity(now_s)
         data = self._buffer[:size]
         starts_with_frame = not (self._splitter.buffered or self._splitter.skip_bytes)
         if starts_with_frame and (
@@ -173,6 +172,7 @@ class PipelineChannel(ClientChannel):
             for _, response in frames:
                 self._deliver(response)
             return
+        self._http2.record_activity(now_s)
         has_http2_frames = False
         for is_direct, part in self._splitter.split(data):
             if is_direct:

@@ -34,7 +34,8 @@ class EchoPacer:
         if not self._changes:
             return 0.0
         is_busy = now_s - self._last_change_s < _IDLE_PAUSES * constants.AFFINITY_ECHO_PAUSE_S
-        self._echo_responses = self._echo_responses + 1 if is_busy and self._echoes == self._changes else 0
+        self._echo_responses = self._echo_responses + 1 if self._echoes == self._changes else 0
         self._changes = self._echoes = 0
         self._last_change_s = now_s
-        return constants.AFFINITY_ECHO_PAUSE_S if self._echo_responses >= constants.AFFINITY_ECHO_RESPONSES_MIN else 0.0
+        is_only_writer = self._echo_responses >= constants.AFFINITY_ECHO_RESPONSES_MIN
+        return constants.AFFINITY_ECHO_PAUSE_S if is_busy and is_only_writer else 0.0

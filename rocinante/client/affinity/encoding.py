@@ -50,9 +50,12 @@ def encode_update(records: Sequence[tuple[FlowAssignment, Backend | None]], opti
 
 
 @lru_cache(maxsize=_TEMPLATES_MAX)
-def get_claim_template(key_bytes: int, is_reversed: bool, backend: Backend, lifetime_s: float) -> tuple[bytes, bytes]:
-    """Returns the bytes before and after the key in the request that claims one flow."""
-    kind, before_key, after_key = _get_record_template(key_bytes, is_reversed, backend)
+def get_claim_template(
+    key_bytes: int, is_reversed: bool, address: bytes, port: int, lifetime_s: float
+) -> tuple[bytes, bytes]:
+    """Returns the bytes before and after the key in the request that claims one flow. It takes the fields of the
+    backend, which are faster to hash."""
+    kind, before_key, after_key = _get_record_template(key_bytes, is_reversed, Backend(address, port))
     start = _encode_batch_start(kind, 1, len(before_key) + key_bytes + len(after_key))
     return start + before_key, after_key + encode_write_options(None, lifetime_s, True)
 

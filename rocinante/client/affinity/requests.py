@@ -141,7 +141,9 @@ class AffinityRequests:
     def prepare_claim(self, assignment: FlowAssignment, backend: Backend) -> FlowWrite[UpdateFlowsResponse]:
         """Encodes the claim of one new flow whose caller waits, like `prepare_write` but faster."""
         key = assignment.key
-        before, after = get_claim_template(len(key), assignment.is_reversed, backend, self._table.lifetimes.new_flow_s)
+        before, after = get_claim_template(
+            len(key), assignment.is_reversed, backend[0], backend[1], self._table.lifetimes.new_flow_s
+        )
         return FlowWrite(FLOW_UPDATE, before + key + after, AFFINITY_REQUEST_TIMEOUT_S, self._check_callers_wait)
 
     def finish_update(self, update: PreparedUpdate) -> BatchResponse:

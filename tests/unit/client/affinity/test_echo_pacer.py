@@ -1,7 +1,5 @@
 from __future__ import annotations
 
-import pytest
-
 from rocinante.client.affinity.echo_pacer import EchoPacer
 from rocinante.client.constants import AFFINITY_ECHO_PAUSE_S, AFFINITY_ECHO_RESPONSES_MIN
 
@@ -11,9 +9,9 @@ def receive(pacer: EchoPacer, now_s: float, foreign: int = 0) -> float:
     return pacer.finish_response(now_s)
 
 
-@pytest.mark.parametrize(("now_s", "foreign"), [(0.0, 1), (1.0, 0)], ids=["foreign change", "idle"])
-def test_pauses_begin_after_run_of_echoes_and_end_at_once(now_s: float, foreign: int) -> None:
+def test_pacer_pauses_only_for_busy_sole_writer() -> None:
     pacer = EchoPacer()
-    assert not any(receive(pacer, 0.0) for _ in range(AFFINITY_ECHO_RESPONSES_MIN))
+    assert not any(receive(pacer, 0.0) for _ in range(AFFINITY_ECHO_RESPONSES_MIN - 1))
     assert receive(pacer, 0.0) == AFFINITY_ECHO_PAUSE_S
-    assert (receive(pacer, now_s, foreign), receive(pacer, now_s)) == (0, 0)
+    assert (receive(pacer, 1.0), receive(pacer, 1.0)) == (0, AFFINITY_ECHO_PAUSE_S)
+    assert (receive(pacer, 1.0, foreign=1), receive(pacer, 1.0)) == (0, 0)

@@ -30,7 +30,8 @@ def test_templates_match_general_encoding(source: str, destination: str, choice:
         (expected.batch,) = encode_batch([FlowRecord(flow, backend=backend)] * count)
         request = encode_update([(assignment, backend)] * count, encode_write_options(None, 1.5, True))
         assert request == expected.SerializeToString()
-    assert key.join(get_claim_template(len(key), flow.reversed, backend, 1.5)) == request
+    if backend is not None:
+        assert key.join(get_claim_template(len(key), flow.reversed, *backend, 1.5)) == request
 
 
 def test_stream_request_matches_protobuf() -> None:
