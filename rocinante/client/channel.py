@@ -93,13 +93,6 @@ class ClientCall:
                     channel._flush_output()
             return event.message
 
-    def read_available(self) -> None:
-        """Buffers all messages that have reached the socket, without blocking. Flow control limits their size."""
-        channel = self._channel
-        with channel._lock:
-            while not (channel._has_reader or channel.is_closed) and channel._read_socket():
-                pass  # with TLS, each read returns only one record
-
     def receive_buffered(self, bytes_max: int) -> list[bytes]:
         """Returns the messages that have already arrived, up to a total size."""
         channel = self._channel
@@ -334,23 +327,22 @@ class ClientChannel:
             elif isinstance(event, CallEnded) and (call := self._calls.pop(event.stream, None)) is not None:
                 self._finish_call(call, event)
 
-    def _read_socket(self) -> bool:
-        """Reads and processes available data without blocking. Returns False if there is certainly no more."""
+    def _read_socket(self) -> None:
+        """Reads and processes all available data without blocking."""
         try:
             while size := self._socket.recv_into(self._buffer):
                 self._process_received_bytes(size)
                 if size < _BUFFER_BYTES and not (isinstance(self._socket, ssl.SSLSocket) and self._socket.pending()):
-                    return True
+                    return
             self._handle_disconnect("the connection was closed")
         except _WOULD_BLOCK_ERRORS:
-            pass
+            return
         except FatalConnectionError as error:
             self._handle_disconnect(str(error))
         except OSError as error:
             self._handle_disconnect(
                 "the connection was reset" if error.errno == errno.ECONNRESET else "the connection was closed"
             )
-        return False
 
     def _process_received_bytes(self, size: int) -> None:
         self._last_receive_s = time.monotonic()

@@ -84,10 +84,6 @@ AFFINITY_RELEASE_CHECK_INTERVAL_S: Final = 2.0
 """Interval at which an affinity reads its recently released flows during that time."""
 AFFINITY_MIRROR_WAIT_S: Final = 5.0
 """Time to wait for a stale mirror to show whether a flow that has disappeared was released."""
-AFFINITY_ECHO_PAUSE_S: Final = 0.05
-"""Pause between reads of a change stream that carries only the affinity's own writes."""
-AFFINITY_ECHO_RESPONSES_MIN: Final = 8
-"""Number of such responses in a row after which the pauses begin."""
 AFFINITY_QUICK_CLOSE_TIMEOUT_S: Final = 0.02
 """Time that closing an affinity with a state store waits for its last report."""
 AFFINITY_CLOSE_TIMEOUT_S: Final = 2.0

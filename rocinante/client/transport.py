@@ -34,7 +34,6 @@ from rocinante.client.constants import (
 )
 from rocinante.client.endpoints import EndpointSelector
 from rocinante.client.methods import ClientMethod
-from rocinante.client.pipeline import PipelineChannel
 from rocinante.client.retry import CLIENT_CLOSED_MESSAGE, AttemptFailed, AttemptParams, RetryAction, classify_node_error
 from rocinante.errors import (
     Code,
@@ -53,6 +52,7 @@ from rocinante.net.resolver import HostResolver
 from rocinante.net.tokens import bearer_metadata
 
 if TYPE_CHECKING:
+    from rocinante.client.pipeline import PipelineChannel
     from rocinante.net.tls import TlsFiles
 
 C = TypeVar("C", bound=ClientChannel)
@@ -192,13 +192,6 @@ class ClientResponseStream(Iterator[R], Generic[R]):
             self._unmerged.appendleft(messages[half:])
             messages = messages[:half]
 
-    def accumulate(self, pause: Callable[[], object]) -> None:
-        """Calls `pause`, and then buffers the responses that have arrived. Does nothing while any are buffered, so that
-        no response waits for more than one pause."""
-        if not (self._unmerged or self._call.messages):
-            pause()
-            self._call.read_available()
-
     def send(self, request: Message) -> None:
         """Sends another request message on the stream."""
         self._call.send(request.SerializeToString())
@@ -289,6 +282,8 @@ class GrpcClientTransport:
 
     def open_pipeline(self, method: ClientMethod[Any, Any], attempt: AttemptParams) -> PipelineChannel:
         """Returns the write stream to a node, and opens it if necessary. Raises `AttemptFailed`."""
+        from rocinante.client.pipeline import PipelineChannel  # may load NumPy, which a client of keys does not need
+
         endpoint = attempt.endpoint
 
         def replace_pipeline() -> PipelineChannel:

@@ -29,7 +29,6 @@ from rocinante.client.affinity.states import (
     Readable,
     Recalled,
     Released,
-    Releasing,
     Restoring,
     Unverified,
     get_pending_release,
@@ -222,27 +221,22 @@ class AssignmentReconciler:
 
     # --- called by the stream
 
-    def on_changed(self, changes: Iterable[tuple[bytes, StoredAssignment | None]], notice: ChangeNotice) -> int:
-        """Notes that the records of these flows were written or removed. Returns the number of changes that look like
-        echoes of this process's own writes."""
+    def on_changed(self, changes: Iterable[tuple[bytes, StoredAssignment | None]], notice: ChangeNotice) -> None:
+        """Notes that the records of these flows were written or removed."""
         table = self.table
-        echoes = 0
         for chunk in iter_batches(changes):
             with table.lock:
                 for key, stored in chunk:
                     if (assignment := table.assignments.get(key)) is None:
                         continue
                     if stored is not None and self._is_confirmed_as(assignment, stored):
-                        echoes += 1
                         continue
-                    echoes += isinstance(assignment.state, (Claiming, Releasing, Released))
                     if table.has_mirror:
                         assignment.notice = notice
                         table.ahead_of_mirror[key] = assignment
                     elif stored is None or not self._is_known(assignment, stored):
                         assignment.notice = notice
                         self._process_notice(assignment)
-        return echoes
 
     def _is_confirmed_as(self, assignment: FlowAssignment, stored: StoredAssignment) -> bool:
         """Returns whether a written record is the very one that a response has already reported."""

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from rocinante.client.affinity.assignment import ChangeCause, ChangeNotice
-from rocinante.client.affinity.echo_pacer import EchoPacer
 from rocinante.client.affinity.reconciler import AssignmentReconciler, StreamHistory
 from rocinante.client.affinity.stored import StoredAssignment, parse_stored
 from rocinante.client.connection import Connection
@@ -49,7 +48,6 @@ class AffinityMirror(LocalFlowMirror):
         self._reconciler = reconciler
         self._assignments = reconciler.table
         self.overflow_error: ResourceExhausted | None = None
-        self._echo_pacer = EchoPacer()
         self._reported_history_changes = 0
         self._had_history = False
         """Whether a node has identified the history of the published table."""
@@ -96,8 +94,7 @@ class AffinityMirror(LocalFlowMirror):
     def _open_stream(self, endpoint: str) -> ClientResponseStream[flow_pb2.WatchFlowsResponse]:
         self._request.await_links = True
         self._reconciler.response_history.on_stream_opened()
-        self._responses = super()._open_stream(endpoint)
-        return self._responses
+        return super()._open_stream(endpoint)
 
     def _handle_response(self, response: flow_pb2.WatchFlowsResponse) -> None:
         if response.index and self._reconciler.response_history.detect_loss(response.history, self._is_lost):
@@ -105,8 +102,6 @@ class AffinityMirror(LocalFlowMirror):
             if self._loading_table is None:
                 raise OutOfRange("the cluster has lost writes that it had confirmed")
         super()._handle_response(response)
-        if pause_s := self._echo_pacer.finish_response(self._connection.caller.clock()):
-            self._responses.accumulate(lambda: self._closed_event.wait(pause_s))
 
     def _is_lost(self, token: bytes) -> bool:
         """Asks the stream's node whether its log lacks a position. Raises RocinanteError."""
@@ -146,8 +141,7 @@ class AffinityMirror(LocalFlowMirror):
         in_use = self._assignments.assignments
         origin = change.origin
         changes = ((key, parse_stored(origin, key, value) if value else None) for key, value in pairs if key in in_use)
-        echoes = self._reconciler.on_changed(changes, ChangeNotice(change.index, _get_cause(change)))
-        self._echo_pacer.record_changes(len(pairs), echoes)
+        self._reconciler.on_changed(changes, ChangeNotice(change.index, _get_cause(change)))
 
     def _apply_response(self, response: flow_pb2.WatchFlowsResponse) -> None:
         super()._apply_response(response)

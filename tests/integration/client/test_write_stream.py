@@ -232,11 +232,8 @@ def test_merged_responses_keep_their_order_and_heartbeats() -> None:
 
 def test_busy_affinity_sees_foreign_changes_among_its_echoes(client: Client) -> None:
     numbers = iter(range(WARM_UP_FLOW))
-    spy = mock.patch.object(
-        ClientResponseStream, "accumulate", autospec=True, side_effect=ClientResponseStream.accumulate
-    )
-    with open_affinity(client) as affinity, spy as accumulate:
-        while not accumulate.called:
+    with open_affinity(client) as affinity:
+        for _ in range(20):
             affinity.get_or_assign(make_flow(next(numbers)), lambda: A)
         kept, moved, released = (make_flow(next(numbers)) for _ in range(3))
         for flow in (kept, moved, released):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from concurrent.futures import Future
 from copy import copy
 from functools import partial
@@ -72,10 +72,6 @@ class SimCall(RecordingCall):
         if self._arrival is not None:
             self._arrival.set_result(None)
             self._arrival = None
-
-    def accumulate(self, pause: Callable[[], object]) -> None:
-        if not self._received:
-            pause()
 
     def __iter__(self) -> SimCall:
         return self
