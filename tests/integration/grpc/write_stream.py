@@ -12,6 +12,7 @@ from rocinante.pb.v1 import cluster_pb2
 from rocinante.pb.v1 import flow_pb2 as pb
 
 WRITE = "/rocinante.v1.Flow/Write"
+STREAM_TIMEOUT_S = 100
 
 
 def make_flow(number, zone=0):
@@ -46,7 +47,9 @@ class RawWriteStream:
         self.session = opened.session
         self._seqs = count(1)
         self._requests = SimpleQueue()
-        self.responses = client.duplex(WRITE, iter(self._requests.get, None), pb.WriteFlowsResponse, metadata=metadata)
+        self.responses = client.duplex(
+            WRITE, iter(self._requests.get, None), pb.WriteFlowsResponse, STREAM_TIMEOUT_S, metadata=metadata
+        )
         self.responses.add_done_callback(lambda _: self._requests.put(None))
 
     def wrap(self, request, **fields):
