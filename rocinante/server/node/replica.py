@@ -280,7 +280,10 @@ class Replica:
         """Updates the cluster clock after entries were applied. Runs on the apply thread. Wakes the driver only during
         startup, because afterward the driver polls the applied index."""
         replayed = self.admission.replayed.is_set()
-        from_leader = replayed and clock_term == self.driver.core.term
+        # Vote messages also advance the commit index, so the leader of the current term may be long gone. The leader
+        # is read before the term, because the driver thread sets it after the term.
+        core = self.driver.core
+        from_leader = replayed and core.leader != NONE and clock_term == core.term
         self._clock.observe_replicated_time(
             self._state.now_ms, from_leader=from_leader, corrections=self._state.time_corrections
         )

@@ -81,6 +81,17 @@ class ServingSite(Site):
     def log_index(self) -> int:
         return self._host.node.state.position.index
 
+    @property
+    def replicated_time_ms(self) -> int:
+        """The time in the last CLOCK command that the leader has applied."""
+        return self._host.node.state.now_ms
+
+    def list_cluster_times_ms(self) -> list[int]:
+        return [self._scheduler.call_on_host(host, host.node.now_ms) for host in self._hosts]
+
+    def list_followers(self) -> list[int]:
+        return [node for node, host in enumerate(self._hosts) if not host.is_leader]
+
     def has_caught_up(self, since_s: float) -> bool:
         """Returns whether every link is live, and has delivered what its source had written at `since_s`."""
         lag_ms_max = (self._scheduler.now - since_s + _LAG_TOLERANCE_S) * 1000
