@@ -26,6 +26,7 @@ class Connectivity:
         self._unlinked_s = -math.inf
         self._full_s = -math.inf
         self._minority_leader_s = dict.fromkeys(fleet.sites, -math.inf)
+        self._minority_import_s = dict.fromkeys(fleet.sites, -math.inf)
         self._down_s = dict.fromkeys(fleet.sites, -math.inf)
         """The last times at which each fault was present."""
         self._must_wait: set[ServingSite] = set()
@@ -44,6 +45,8 @@ class Connectivity:
             if not site.is_serving:
                 if site.has_leader:
                     self._minority_leader_s[site] = now_s
+                    if not fleet.wan.partitioned:
+                        self._minority_import_s[site] = now_s
                 self._down_s[site] = now_s
                 self._must_wait.add(site)
                 self._may_wait.add(site)
@@ -93,7 +96,9 @@ class Connectivity:
     def is_separated(self, source: Balancer, target: Balancer, since_s: float) -> bool:
         """Returns whether nothing that `source` has written since a time can have reached `target`."""
         is_partitioned = source.site is not target.site and self._partitioned_since_s <= since_s
-        return is_partitioned or self._isolated_since_s.get(target, math.inf) <= since_s
+        # A leader imports until it notices the loss of its quorum, and the site can commit that when it returns.
+        may_be_imported = self._minority_import_s[target.site] >= since_s
+        return (is_partitioned and not may_be_imported) or self._isolated_since_s.get(target, math.inf) <= since_s
 
     def may_write(self, balancer: Balancer) -> bool:
         return not balancer.network.is_cut and self.is_in_service(balancer.site)
