@@ -39,7 +39,7 @@ SESSION_IDLE_MS_MAX: Final = 3_600_000
 FLOW_BATCH_RECORDS_MAX: Final = 65_536
 FLOW_BATCH_BYTES_MAX: Final = 8 * MIB
 FLOW_STREAMS_MAX: Final = 2_048
-"""Maximum number of `Flow.Write` streams on a node. Idle streams must leave room for other calls."""
+"""Maximum number of `Flow.Write` streams on a node. Idle streams must leave capacity for other calls."""
 FLOW_STREAM_REQUESTS_MAX: Final = 64
 """Maximum number of requests that a node queues for one `Flow.Write` stream."""
 FLOW_STREAM_BYTES_MAX: Final = 4 * MIB

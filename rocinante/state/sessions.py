@@ -172,7 +172,7 @@ class SessionTable:
         sessions, stored = self._sessions, self._outcomes
         overhead_bytes = constants.SESSION_OUTCOME_OVERHEAD_BYTES
         added_bytes = sum(map(len, outcomes)) + len(outcomes) * overhead_bytes
-        has_room = added_bytes <= min(
+        has_capacity = added_bytes <= min(
             constants.SESSION_SINGLE_RESULT_BYTES_MAX, constants.SESSION_RESULT_BYTES_MAX - self._cached_bytes
         )
         cached: list[CommandOutcome] = []
@@ -191,7 +191,7 @@ class SessionTable:
                     entry.floor = ack
                     while seqs and seqs[0] < ack:
                         self._cached_bytes -= len(stored.pop((session, seqs.pop(0)))) + overhead_bytes
-                if has_room and is_latest and len(seqs) < limits.SESSION_WINDOW_MAX:
+                if has_capacity and is_latest and len(seqs) < limits.SESSION_WINDOW_MAX:
                     stored[session, seq] = outcome
                     seqs.append(seq)
                     self._cached_bytes += len(outcome) + overhead_bytes

@@ -168,12 +168,12 @@ class AffinityWorkers:
             self._caller_started_s = self._now_s()
             state = assignment.state
             if type(state) is Claiming and state.expected is None:
-                is_answered = self._claim_from_caller(assignment, state, unfinished)
+                has_response = self._claim_from_caller(assignment, state, unfinished)
             else:
                 unfinished += self._prepare_requests(batch)
                 try_now = self._requests.stream.try_now
-                is_answered = bool(unfinished) and try_now(unfinished[0].write, self._timeout_s) is not None
-            if unfinished and is_answered:
+                has_response = bool(unfinished) and try_now(unfinished[0].write, self._timeout_s) is not None
+            if unfinished and has_response:
                 unfinished[0].finish()
                 unfinished.clear()
         except RocinanteError:

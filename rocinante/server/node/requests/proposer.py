@@ -145,7 +145,7 @@ class Proposer:
     def propose_flow_writes(self, commands: Sequence[SessionCommand], timeout_s: float) -> Future[ProposalOutcome]:
         """Implements `NodeInterface.propose_flow_writes`."""
         group = Proposal.for_group(commands, self._admission.admit(timeout_s))
-        if not self._quotas.has_room_for_flows(group.size_bytes):
+        if not self._quotas.has_flow_capacity(group.size_bytes):
             raise ResourceExhausted("the flow table or the disk is nearly full")
         with self._lock:
             if group.request_id in self._by_request_id:

@@ -142,7 +142,7 @@ class QuotaManager:
             self.rejected_count += 1
             raise ResourceExhausted(rejection)
 
-    def has_room_for_flows(self, size_bytes: int) -> bool:
+    def has_flow_capacity(self, size_bytes: int) -> bool:
         """Returns whether commands of this total size are certain to be accepted, if their batches are of a fixed
         kind."""
         if (self._own_disk_limit.level or self._quorum_disk_limit.level) and not self.is_follower():

@@ -38,7 +38,7 @@ class DeleteOnlyQuotas:
     def check_command(self, kind: CommandKind, body: bytes) -> None:
         return
 
-    def has_room_for_flows(self, size_bytes: int) -> bool:
+    def has_flow_capacity(self, size_bytes: int) -> bool:
         return True
 
     def check_forwarded_commands(self, commands: Iterable[bytes]) -> str:

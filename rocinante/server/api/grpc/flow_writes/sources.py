@@ -1,6 +1,6 @@
 """The two sources of flow writes: a `Flow.Write` stream, and a unary call.
 
-A source queues its requests, and offers them to the scheduler only when its earlier ones have been answered and the
+A source queues its requests, and offers them to the scheduler only when its earlier ones are complete and the
 responses have been sent. That keeps them in order, and stops a client that does not read its responses."""
 
 from __future__ import annotations
@@ -52,11 +52,11 @@ class WriteSource(ABC):
 
     @abstractmethod
     def respond(self, seq: int, path: str, response: bytes, trailer: ResponseTrailer) -> None:
-        """Answers the oldest request with the response of the unary method `path`."""
+        """Completes the oldest request with the response of the unary method `path`."""
 
     @abstractmethod
     def fail(self, seq: int, status: GrpcStatus, text: str, trailer: ResponseTrailer) -> None:
-        """Answers the oldest request with an error."""
+        """Completes the oldest request with an error."""
 
     @abstractmethod
     def flush(self) -> None:
@@ -64,7 +64,7 @@ class WriteSource(ABC):
 
     @abstractmethod
     def resume(self) -> None:
-        """Flushes, and continues after the scheduler has answered all requests that it took."""
+        """Flushes, and continues after the scheduler has completed all requests that it took."""
 
 
 class UnaryWrite(WriteSource):
