@@ -1,7 +1,8 @@
 """Keeps what the cluster has not confirmed in an `AffinityStateStore`, and loads it after a restart.
 
 A saved write is a JSON object with a `version`, the flow's direction and its last use. It has a `release`, a `claim` or
-`move` (also after a release), or a `renewal` that the record is owed. Times of this host are saved as Unix times."""
+`move` (also after a release), or a `renewal` that the record is owed. After a loss of data, a renewal is marked `lost`
+until its record is repaired, and `unused` if only other processes use it. This host's times are saved as Unix times."""
 
 from __future__ import annotations
 
@@ -23,6 +24,7 @@ from rocinante.client.affinity.states import (
     Replacing,
     Restoring,
     State,
+    Unverified,
     get_pending_release,
     is_awaited,
 )
@@ -50,6 +52,11 @@ class SavedWrites:
         """Saves or removes a flow's write. While a call waits for the cluster, the previous one stays."""
         state = assignment.state
         if is_awaited(state):
+            return
+        if _awaits_repair(state):
+            # The saved records and history now follow the cluster, so nothing else shows the loss to the next process.
+            if assignment.is_used or assignment.saved_use_s is None:
+                self.save(assignment)
             return
         if isinstance(state, Recorded):
             is_owed = isinstance(state, Restoring) or self._lifetimes.is_renewal_owed(assignment, now_s)
@@ -118,8 +125,10 @@ class SavedWrites:
             failed = sorted(map(str, state.failed))
             saved["move"] = [backend, self._to_wall_ms(state.decided_s), state.known_ms, failed, str(state.expected)]
         elif isinstance(state, Recorded):
-            expires_s = -math.inf if isinstance(state, Restoring) else assignment.expires_s
+            expires_s = -math.inf if isinstance(state, Unverified | Restoring) else assignment.expires_s
             saved["renewal"] = [backend, state.known_ms, self._to_wall_ms(expires_s)]
+            if _awaits_repair(state):
+                saved.update(lost=True, unused=not assignment.is_used)
         return json.dumps(saved, separators=(",", ":")).encode()
 
     def _decode(self, key: bytes, data: bytes, now_s: float) -> FlowAssignment:
@@ -130,13 +139,17 @@ class SavedWrites:
         expires_s = 0.0
         if "renewal" in saved:
             backend, known_ms, expires_ms = saved["renewal"]
-            state = Recalled(parse_backend(backend), _check_time(known_ms), is_in_use=True)
+            is_lost = bool(saved.get("lost"))
+            state = Recalled(parse_backend(backend), _check_time(known_ms), is_in_use=True, follows_loss=is_lost)
             expires_s = self._to_monotonic_s(expires_ms)
         else:
             state = self._decode_decision(saved, now_s)
         saved_use_s = min(now_s, self._to_monotonic_s(saved["used_ms"]))
         used_s = min(now_s, saved_use_s + self._use_interval_s)  # lookups up to then may not have been saved
-        return FlowAssignment(key, bool(saved["reversed"]), state, used_s, expires_s=expires_s, saved_use_s=saved_use_s)
+        is_used = not saved.get("unused")
+        return FlowAssignment(
+            key, bool(saved["reversed"]), state, used_s, expires_s=expires_s, is_used=is_used, saved_use_s=saved_use_s
+        )
 
     def _decode_decision(self, saved: dict[str, Any], now_s: float) -> State:
         def to_past_s(wall_ms: object) -> float:
@@ -170,6 +183,10 @@ class SavedWrites:
 
     def _to_monotonic_s(self, wall_ms: object) -> float:
         return self._env.monotonic() + (_check_time(wall_ms) - self._env.wall_ms()) / 1000
+
+
+def _awaits_repair(state: State) -> bool:
+    return isinstance(state, Unverified) or (isinstance(state, Restoring) and state.follows_loss)
 
 
 def _check_time(time_ms: object) -> int:

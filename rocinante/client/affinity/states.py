@@ -126,6 +126,8 @@ class Recalled(Recorded):
 
     is_in_use: bool = False
     """Whether that process still owed the record a renewal."""
+    follows_loss: bool = False
+    """Whether that process had noticed a loss of data, and had yet to verify the record or write it back."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -168,6 +168,15 @@ def _recall(_state: Unknown, event: Event) -> Step:
     return Step(Recalled(event.record.backend, event.record.updated_ms))
 
 
+def _resume_repair_or(otherwise: Callable[[Recalled, Event], Step]) -> Callable[[Recalled, Event], Step]:
+    """Returns a transition that treats a record as `Unverified` if the previous process had yet to repair it."""
+
+    def transition(state: Recalled, event: Event) -> Step:
+        return step(Unverified(state.backend, state.known_ms), event) if state.follows_loss else otherwise(state, event)
+
+    return transition
+
+
 def _keep_if_in_use(state: Recalled, _event: Event) -> Step:
     return Step(Missing(state.backend, state.known_ms) if state.is_in_use else Unknown())
 
@@ -258,10 +267,11 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
     Recalled: {
         On.MOVE: _move,
         On.RELEASE: _release,
-        On.FALLBACK: _become(Confirmed),
-        _FOUND: _adopt,
+        On.FALLBACK: _resume_repair_or(_become(Confirmed)),
+        On.SAME | On.NEWER: _adopt,
+        On.OLDER: _resume_repair_or(_adopt),
         On.DELETED | On.VANISHED | On.IDLE: _forget,
-        On.EXPIRED: _keep_if_in_use,
+        On.EXPIRED: _resume_repair_or(_keep_if_in_use),
         On.LOST: _become(Unverified),
         _USED | _WRITE_RESULT | On.CAUGHT_UP: _keep,
     },

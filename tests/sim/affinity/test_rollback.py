@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from unittest import mock
 
 import pytest
 
@@ -153,3 +154,40 @@ def test_restarted_agent_writes_back_saved_sessions(fleet: Fleet, disk: Disk, fi
     fleet.sites[0].delete_flows([client_flow(0).key()])
     agent.start()
     assert agent.assign(0, C) == C, "the next process must not repair the same loss again"
+
+
+@pytest.mark.parametrize("disk", [Disk.EMPTY, Disk.BACKUP])
+@pytest.mark.parametrize("first", ["stream", "read", "fallback"])
+@pytest.mark.parametrize("source", ["stream", "responses", "no mirror"])
+def test_restarted_agent_finishes_interrupted_write_backs(fleet: Fleet, disk: Disk, first: str, source: str) -> None:
+    agent = start(fleet, is_agent=True, mirror=source != "no mirror")
+    writer = start(fleet) if source == "stream" else agent
+    writer.assign(0, A)
+    fleet.run(2)
+    fleet.sites[0].save(disk)
+    writer.reassign(0, A, B)
+    for client in (1, 2, 3):
+        writer.assign(client, B)
+    fleet.run(1)
+    if writer is not agent:
+        writer.stop()
+    with mock.patch.object(agent.affinity._table, "_pop_live_writes", list):  # the write-backs stay queued
+        restart(fleet, disk)
+        fleet.run(8)
+        assert agent.affinity.stats.pending == 4
+        agent.stop()
+    assert start(fleet, mirror=False).assign(3, C) == C
+    agent.network.blocks_streams = first != "stream"
+    agent.set_cut(first == "fallback")
+    agent.start()
+    assert [agent.assign(client, C) for client in range(2)] == [B, B]
+    agent.set_cut(False)
+    fleet.run(4)
+    resume_stream(fleet, agent)
+    assert [stored(fleet, client) for client in range(4)] == known(agent, 4) == [B, B, B, C]
+
+    fleet.run(2)
+    agent.stop()
+    fleet.sites[0].delete_flows([client_flow(2).key()])
+    agent.start()
+    assert agent.assign(2, C) == C, "the next process must not repeat a finished write-back"
