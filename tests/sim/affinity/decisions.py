@@ -49,6 +49,8 @@ class Decision:
     """Whether a leader without a quorum may have appended it. The site then commits it when it returns."""
     yields_to: list[Decision] = field(default_factory=list)
     """The assignments that override this guess by rule 3."""
+    ended_by: list[Decision] = field(default_factory=list)
+    """The older releases that can end this guess, because a site stored it after a loss of data, without its link."""
     has_expired: bool = False
     """Whether the record may have expired at a site, which leaves room for any other assignment."""
     is_undone: bool = False

@@ -87,6 +87,9 @@ class ClientOracle:
             held = [decision for decision in visible if self._holds(decision, balancer)]
             rejected = [each for each in select_permitted(held, held) if each.backend and not each.is_confirmed]
             permitted += [each for each in rejected if each not in permitted]
+        if not self._fleet.wan.partitioned:
+            releases = {release for guess in permitted for release in guess.ended_by}
+            permitted += [each for each in visible if each in releases and each not in permitted]
         return permitted
 
     def _is_agreed(self, client: ClientState) -> bool:
@@ -145,6 +148,8 @@ class ClientOracle:
         now_s = self._scheduler.now
         assignments = [decision for decision in client.decisions if decision.backend]
         stored = _match_record(assignments, record)
+        if record and stored and not stored.is_confirmed and self._is_repairing and self._fleet.wan.partitioned:
+            self._note_backdated_guess(client, stored, record)
         for decision in assignments:
             holding = decision.holders.get(site)
             if decision is stored:
@@ -165,6 +170,15 @@ class ClientOracle:
                     client.changed_s = now_s
                     self._hide_releases(client, decision)
                 decision.has_expired = True
+
+    def _note_backdated_guess(self, client: ClientState, guess: Decision, record: SiteRecord) -> None:
+        guess.ended_by = [
+            release
+            for release in client.decisions
+            if release.backend is None and record.updated_s + CLOCK_ERROR_S < release.decided_s < guess.decided_s
+        ]
+        if guess.ended_by:
+            self._note_limit(client, guess, "guess backdated to before an older release")
 
     def _hide_releases(self, client: ClientState, expired: Decision) -> None:
         """Accepts that the expiry of a session replaces the tombstone of the release before it."""
