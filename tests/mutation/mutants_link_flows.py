@@ -182,7 +182,7 @@ CONFLICT_RULES: Final = (
     rule_mutant(
         "F3",
         "a wiped datacenter does not date its deletions",
-        ("server/api/handlers/flows.py", " or state.links.tracks_changes  #", "  #"),
+        ("server/api/handlers/flows.py", " or node.state.links.tracks_changes)", ")"),
         test="tests/integration/links/test_shared_data.py::test_deletion_before_first_import_ends_earlier_remote_write",
     ),
     rule_mutant(

@@ -70,7 +70,7 @@ def test_missing_tool_fails_in_ci(tmp_path: Path) -> None:
     test = "from tests.support.tools import requires\n@requires('etcdctl')\ndef test_it(): pass\n"
     result = run_pytest(tmp_path, test, PATH=str(tmp_path), CI="true")
     assert "1 error" in result.stdout
-    assert "apt-get install etcd-client" in result.stdout
+    assert "etcdctl is missing (package etcd-client)" in result.stdout
 
 
 def test_declaring_dependency_on_unknown_tool_raises_error() -> None:

@@ -157,6 +157,11 @@ def test_clients_of_drained_server_are_reassigned(tmp_path: Path) -> None:
         for process in balancers:
             process.run_command("set server app/s2 state drain")
         client = stack.enter_context(Client(endpoints))
+        # The agent passes entries to the other load balancer before they are committed.
+        wait_until(
+            lambda: client.sticks.tables() and len({entry.key for entry in client.sticks.list("app")}) == len(CLIENTS),
+            "the cluster has all entries",
+        )
         assert client.sticks.clear("app", server="s2").cleared == 4
 
         def is_drained() -> bool:
