@@ -58,6 +58,8 @@ _SERVER: Final = ConfigTemplate("""\
 #     proxy_set_header Host $http_host;
 #     proxy_set_header Upgrade $http_upgrade;
 #     proxy_set_header Connection $rocinante_connection;
+#     proxy_set_header X-Forwarded-For $remote_addr;
+#     proxy_set_header X-Forwarded-Proto $scheme;
 #     location / { try_files "" @rocinante_%name; }
 #
 # The locations below run after your access rules, and inherit the other settings of the server block.
