@@ -217,7 +217,7 @@ class ServerConnection(GrpcConnection):
             self._events.append(CallCanceled(stream_id))
 
     # (gRPC clients send no trailers).
-    def on_trailers(self, stream_id: int, headers: Headers) -> None:  # noqa: ARG002  # noqa: ARG002
+    def on_trailers(self, stream_id: int, headers: Headers) -> None:  # noqa: ARG002
         stream = self._streams.get(stream_id)
         if stream is not None and not stream.remote_closed:
             stream.remote_closed = True

@@ -120,8 +120,7 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
         if self.transport is not None:
             self.transport.set_write_buffer_limits(high=constants.SOCKET_HIGH_WATER_BYTES)
 
-    # (used by subclasses).
-    def write(self, data: bytes, *, ends_mid_frame: bool = False) -> None:  # noqa: ARG002  # noqa: ARG002
+    def write(self, data: bytes, *, ends_mid_frame: bool = False) -> None:  # noqa: ARG002  (subclasses use it)
         """Writes data to the transport, which must be connected.
 
         `ends_mid_frame` means that the next write continues the last frame of this one."""
@@ -245,7 +244,7 @@ class ReceivedMessageQueue:
             return False
         try:
             self._callback(message)
-        except Exception as error:  # noqa: BLE001  # noqa: BLE001 (re-raised by `for_each`)
+        except Exception as error:  # noqa: BLE001  (re-raised by `for_each`)
             self._callback = None
             if self._waiter is not None and not self._waiter.done():
                 self._waiter.set_exception(error)
