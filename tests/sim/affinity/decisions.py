@@ -84,6 +84,11 @@ class Decision:
         is_later = self.is_confirmed_at_once and self.decided_s > other.decided_s + CLOCK_ERROR_S
         return is_later or self in other.yields_to
 
+    def may_outrank(self, other: Decision) -> bool:
+        """Like `outranks`, but also true if the clocks decide the order."""
+        is_simultaneous = abs(self.decided_s - other.decided_s) <= CLOCK_ERROR_S
+        return self.outranks(other) or (self.is_confirmed_at_once and is_simultaneous)
+
 
 def select_permitted(
     candidates: Iterable[Decision], known: list[Decision], *, has_tombstones: bool = True

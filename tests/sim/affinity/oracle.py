@@ -208,7 +208,7 @@ class ClientOracle:
         return [
             decision
             for decision in client.decisions
-            if not any(other.backend == decision.backend or other.outranks(decision) for other in known)
+            if not any(other.backend == decision.backend or other.may_outrank(decision) for other in known)
             and any(
                 decision.stored_s.get(source, math.inf) <= now_s - (0 if source is site else AGREEMENT_S)
                 for source in sources
