@@ -26,6 +26,9 @@ class RecentReleases:
         self._next_check_s = 0.0
 
     def add(self, key: bytes, updated_ms: int, now_s: float) -> None:
+        """Remembers a released record, unless its timestamp is 0 or a later record of the flow was released too."""
+        if not updated_ms or updated_ms < self.get_released_ms(key):
+            return
         self._releases[key] = _Release(updated_ms, now_s)
         self._releases.move_to_end(key)
         if len(self._releases) > constants.AFFINITY_RELEASES_MAX:

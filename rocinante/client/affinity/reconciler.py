@@ -114,6 +114,8 @@ class AssignmentReconciler:
         index = response.log_index
         with table.lock:
             self.response_history.add(response.history)
+            for stored in response.ended:
+                table.recent_releases.add(stored.key, stored.updated_ms, now_s)
             for sent_assignment, sent in releases:
                 self._save_record(sent_assignment.key, None)
                 if (assignment := table.assignments.get(sent_assignment.key)) is None:

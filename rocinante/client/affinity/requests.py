@@ -67,6 +67,8 @@ class ReleaseResponse(NamedTuple):
 
     log_index: int
     history: bytes
+    ended: Sequence[StoredAssignment] = ()
+    """The records that delayed releases have found. They include this process's writes whose responses were lost."""
 
 
 class BatchResponse(NamedTuple):
@@ -119,14 +121,17 @@ class AffinityRequests:
         cluster compares their backends, and one before version 7 does not compare times."""
         found = self.read([assignment for assignment, _ in releases])
         request = DeleteFlowsRequest(await_links=True)
+        ended = []
         for (assignment, release), stored in zip(releases, found.records, strict=True):
             if stored is not None and is_ended_by(release, stored, self._cluster_time):
                 decided_ms = 0 if release.decided_s is None else self._cluster_time.to_cluster_ms(release.decided_s)
+                ended.append(stored)
                 request.keys.append(assignment.key)
                 request.decisions.add(decided_ms=decided_ms, known_ms=release.known_ms)
         if not request.keys:
             return ReleaseResponse(found.log_index, found.history)
-        return self.finish_delete(FlowWrite(FLOW_DELETE, request.SerializeToString(), AFFINITY_REQUEST_TIMEOUT_S))
+        response = self.stream.finish(FlowWrite(FLOW_DELETE, request.SerializeToString(), AFFINITY_REQUEST_TIMEOUT_S))
+        return ReleaseResponse(response.index, response.history, ended)
 
     def prepare_write(self, writes: Sequence[QueuedWrite], kind: WriteKind, *, create: bool) -> PreparedUpdate:
         """Encodes claims, or moves off `kind.expected`. Only a delayed write may block."""

@@ -107,8 +107,6 @@ class AssignmentTable:
             with self.lock:
                 self._insert(assignment)
                 self._on_state_changed(assignment, _UNKNOWN, self._now_s())
-                if (release := get_pending_release(assignment.state)) and release.known_ms:
-                    self.recent_releases.add(assignment.key, release.known_ms, self._now_s())
 
     @property
     def has_mirror(self) -> bool:
@@ -208,8 +206,8 @@ class AssignmentTable:
         now_s = self._now_s()
         with self.lock:
             self.counters["releases"] += 1
-            if (known := self.assignments.get(key) or self._load_from_mirror(key, now_s)) and known.state.known_ms:
-                self.recent_releases.add(key, known.state.known_ms, now_s)
+            if key not in self.assignments:
+                self._load_from_mirror(key, now_s)  # so that the release knows which record it ends
             assignment = FlowAssignment(key, is_reversed=False, state=_UNKNOWN, last_used_s=now_s)
             return self._decide(assignment, Event(On.RELEASE, now_s))
 
@@ -516,6 +514,8 @@ class AssignmentTable:
                 assignment.notice = ChangeNotice(0, ChangeCause.GAP)
             if isinstance(state, (Recalled, Missing)):
                 self.mark_urgent(assignment, now_s)
+            elif release := get_pending_release(state):
+                self.recent_releases.add(assignment.key, release.known_ms, now_s)
         assignment.backend = get_served_backend(state) if assignment.is_used else None
         is_pending = isinstance(state, Pending)
         was_pending = previous is not _UNKNOWN and isinstance(previous, Pending)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from unittest import mock
 
 import pytest
 
 from rocinante.client.affinity.arguments import parse_backend
+from rocinante.client.affinity.reconciler import AssignmentReconciler
 from rocinante.flows import FlowRecord
 from tests.integration.client.affinity_helpers import A, B, C
 from tests.sim.affinity.fleet import Balancer, Fleet, client_flow
@@ -191,3 +193,28 @@ def test_restarted_agent_finishes_interrupted_write_backs(fleet: Fleet, disk: Di
     fleet.sites[0].delete_flows([client_flow(2).key()])
     agent.start()
     assert agent.assign(2, C) == C, "the next process must not repeat a finished write-back"
+
+
+@pytest.mark.parametrize("is_response_lost", [False, True], ids=["response", "no response"])
+def test_affinity_repeats_release_of_move_that_was_in_flight(
+    fleet: Fleet, balancer: Balancer, is_response_lost: bool
+) -> None:
+    balancer.network.blocks_streams = True
+    balancer.set_cut(True)
+    balancer.reassign(0, A, B)
+    fleet.run(1.5)
+    with (
+        mock.patch.object(balancer.affinity._table, "_pop_live_writes", list),  # the release stays queued
+        mock.patch.object(AssignmentReconciler, "on_written") if is_response_lost else nullcontext(),
+    ):
+        balancer.release(0)
+        balancer.set_cut(False)
+        fleet.run(2)
+        assert stored(fleet, 0) == B
+        fleet.sites[0].save(Disk.OLDER_COPY)
+    balancer.assign(1, A)  # wakes the write loop
+    fleet.run(2)
+    assert stored(fleet, 0) is None
+    restart(fleet)
+    resume_stream(fleet, balancer)
+    assert stored(fleet, 0) is None, "the released flow is back"
