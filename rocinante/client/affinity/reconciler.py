@@ -177,6 +177,8 @@ class AssignmentReconciler:
         assignment.awaits_space = False
         self._save_response(assignment, event.record)
         self.table.apply(assignment, event)
+        if isinstance(assignment.state, Released):
+            assignment.notice = ChangeNotice(index, ChangeCause.DELETION)
         if assignment.notice is not None and self.table.is_current(assignment):
             self._process_notice(assignment)
 

@@ -131,7 +131,8 @@ def _release_again(_state: State, event: Event) -> Step:
     return Step(Releasing(None, event.record.updated_ms, frozenset([event.record.backend]), has_returned=True))
 
 
-def _finish_release(_state: Releasing, _event: Event) -> Step:
+def _hide_record(_state: State, _event: Event) -> Step:
+    """Follows a response that shows a release, which the mirror may not have seen yet."""
     return Step(Released())
 
 
@@ -217,7 +218,8 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
         On.RELEASE: _release,
         On.SAME | On.NEWER: _adopt,
         On.OLDER: _overwrite,
-        On.REFUSED | On.IDLE: _forget,
+        On.REFUSED: _hide_record,
+        On.IDLE: _forget,
         _USED | On.FALLBACK | On.REVIVED | On.PRECEDED | _ABSENT | On.RELEASED | _STREAM: _keep,
     },
     Moving: {
@@ -227,7 +229,8 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
         On.SAME | On.NEWER: _adopt,
         On.OLDER: _overwrite,
         On.PRECEDED: _outrank,
-        On.REFUSED | On.IDLE: _forget,
+        On.REFUSED: _hide_record,
+        On.IDLE: _forget,
         _USED | On.REVIVED | _ABSENT | On.RELEASED | _STREAM: _keep,
     },
     Releasing: {
@@ -235,7 +238,7 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
         On.RELEASE: _release,
         On.FALLBACK: _stop_waiting,
         On.PRECEDED: _outrank,
-        On.RELEASED: _finish_release,
+        On.RELEASED: _hide_record,
         On.IDLE: _forget,
         On.LOOKUP | On.RECALL | _FOUND | On.REVIVED | _ABSENT | On.REFUSED | _STREAM: _keep,
     },
@@ -307,7 +310,8 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
         On.SAME | On.NEWER: _adopt,
         On.OLDER: _overwrite,
         On.REVIVED: _release_again,
-        On.DELETED | On.REFUSED | On.IDLE: _forget,
+        On.REFUSED: _hide_record,
+        On.DELETED | On.IDLE: _forget,
         On.LOST: _restore_lost,
         _USED | On.FALLBACK | On.PRECEDED | On.EXPIRED | On.VANISHED | On.RELEASED | On.CAUGHT_UP: _keep,
     },

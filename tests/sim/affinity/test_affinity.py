@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 MUTANT_SEEDS = (1, 8, 26, 76, 11, 21, 31, 58, 88, 71, 104)
 """These find each mutant in tests/mutation/mutants_affinity.py."""
 REGRESSION_SEEDS = (
-    95, 174, 202, 232, 570, 704, 1013, 1368, 2410, 2996, 100004, 200520, 300570, 300668, 301708, 400202,
+    95, 174, 202, 232, 570, 704, 1013, 1368, 2410, 2996, 100004, 200520, 300570, 300668, 301708, 400202, 500886,
 )  # fmt: skip
 SEEDS = (*MUTANT_SEEDS, *REGRESSION_SEEDS, *range(2, 8))
 OUTAGE_SEEDS = (3, 7, 11, 13, 15, 49, 121, 191, 289, 359, 411, 669, 400191, 400437, 401005, 401115, 401805)

@@ -616,3 +616,24 @@ def test_flushed_agent_closes_without_waiting_for_cluster(fleet: Fleet) -> None:
     agent.stop(is_graceful=True)
     assert fleet.scheduler.now - started_s < 0.05
     assert len(saved_writes(agent)) == 2
+
+
+@pytest.mark.parametrize("is_agent", [False, True], ids=["library", "agent"])
+def test_refused_move_does_not_expose_failed_backend_in_stale_mirror(linked: Fleet, is_agent: bool) -> None:
+    mover, other = start(linked, is_agent=is_agent), start(linked)
+    mover.assign(0, A)
+    linked.run(1)
+    mover.network.blocks_streams = True
+    mover.set_cut(True)
+    mover.reassign(0, A, B)
+    linked.run(7)
+    other.release(0)
+    mover.set_cut(False)
+    linked.run(3)
+    assert mover.affinity.stats.pending == 0
+    assert known(mover, 1) == [None]
+
+    other.assign(0, C)
+    mover.network.blocks_streams = False
+    linked.run(8)
+    assert known(mover, 1) == [C]

@@ -84,7 +84,7 @@ EXPECTED: dict[State, Row] = {
         **CLAIM_ROW,
         On.NEWER: Step(ADOPTED, ConflictReason.FALLBACK),
         On.OLDER: replace(GUESSED, expected=OTHER),
-        On.REFUSED: Unknown(),
+        On.REFUSED: Released(),
     },
     MOVING: {
         On.MOVE: moving(KNOWN_MS, FORMER),
@@ -94,7 +94,8 @@ EXPECTED: dict[State, Row] = {
         On.NEWER: ADOPTED,
         On.OLDER: replace(MOVING, expected=OTHER),
         On.PRECEDED: replace(MOVING, known_ms=RECORD_MS),
-        On.REFUSED | On.IDLE: Unknown(),
+        On.REFUSED: Released(),
+        On.IDLE: Unknown(),
     },
     RELEASING: {
         On.CLAIM: Replacing(RELEASING, CLAIMING_AGAIN),
@@ -146,7 +147,7 @@ EXPECTED: dict[State, Row] = {
         On.NEWER: OVERTAKEN,
         On.OLDER: replace(RESTORING, expected=OTHER),
         On.REVIVED: RELEASING_AGAIN,
-        On.REFUSED: Unknown(),
+        On.REFUSED: Released(),
         On.LOST: replace(RESTORING, follows_loss=True),
     },
 }
