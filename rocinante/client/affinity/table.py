@@ -397,9 +397,11 @@ class AssignmentTable:
         return has_waited or assignment.index <= self.stream_index
 
     def _changes_record(self, assignment: FlowAssignment) -> bool:
-        """Returns whether a move or release is pending for a record that other processes may keep alive."""
-        is_change = isinstance(assignment.state, Moving | Releasing | Replacing) and not assignment.awaits_space
-        return is_change and (not self.has_mirror or self._supersedes_mirror(assignment))
+        """Returns whether a move or release is pending for a record that other processes may keep alive. Those may
+        be in another datacenter, so a known record can outlive its expiry in the mirror."""
+        state = assignment.state
+        is_change = isinstance(state, Moving | Releasing | Replacing) and not assignment.awaits_space
+        return is_change and (state.known_ms > 0 or not self.has_mirror or self._supersedes_mirror(assignment))
 
     def _supersedes_mirror(self, assignment: FlowAssignment) -> bool:
         """Returns whether the mirror has a record that this assignment supersedes."""

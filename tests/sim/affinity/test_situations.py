@@ -637,3 +637,32 @@ def test_refused_move_does_not_expose_failed_backend_in_stale_mirror(linked: Fle
     mover.network.blocks_streams = False
     linked.run(8)
     assert known(mover, 1) == [C]
+
+
+@BOTH_MODES
+def test_queued_changes_outlive_local_expiry_of_flows_that_other_site_uses(linked: Fleet, mirror: bool) -> None:
+    local, remote = start(linked, ttl=6, mirror=mirror), start(linked, 1, ttl=6)
+
+    def use_remotely(seconds: int) -> None:
+        for _ in range(seconds):
+            linked.run(1)
+            known(remote, 2)
+
+    for client in range(2):
+        local.assign(client, A)
+    use_remotely(1)
+    linked.set_partitioned(True)
+    # A site that has regained its quorum rejects writes until its links have caught up, but open streams continue.
+    with mock.patch.object(local.affinity._table, "_pop_live_writes", list):
+        local.set_cut(True)
+        local.assign(2, A)  # times out, so that the next writes are queued
+        local.release(0)
+        local.reassign(1, A, B)
+        local.set_cut(False)
+        use_remotely(20)
+        assert stored(linked, 0) is None
+        linked.set_partitioned(False)
+        use_remotely(10)
+    local.assign(3, A)  # wakes the write loop
+    use_remotely(5)
+    assert known(remote, 2) == [None, B]
