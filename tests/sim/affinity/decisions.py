@@ -85,9 +85,12 @@ class Decision:
         return is_later or self in other.yields_to
 
     def may_outrank(self, other: Decision) -> bool:
-        """Like `outranks`, but also true if the clocks decide the order."""
+        """Like `outranks`, but also true if the clocks decide the order, or if the other decision is a guess that did
+        not know of this one. Another site backdates such a guess, so it can lose although it is stored."""
         is_simultaneous = abs(self.decided_s - other.decided_s) <= CLOCK_ERROR_S
-        return self.outranks(other) or (self.is_confirmed_at_once and is_simultaneous)
+        is_remote_guess = not other.is_confirmed_at_once and other.balancer.site is not self.balancer.site
+        is_backdated = is_remote_guess and self not in other.find_replaced(includes_revived=True)
+        return self.outranks(other) or (self.is_confirmed_at_once and (is_simultaneous or is_backdated))
 
 
 def select_permitted(
