@@ -69,6 +69,8 @@ FLOW_WATCH_MERGE_BYTES_MAX: Final = 64 * KIB
 nothing."""
 WATCH_BACKLOG_BYTES_MAX: Final = 4 * MIB
 """A live watch with more unsent responses than this leaves the broadcast and catches up from the node's history."""
+WATCH_CATCH_UP_CACHE_BYTES: Final = 32 * MIB
+"""Size of the responses that the watches share while they catch up (`watch/catch_up.py`)."""
 WATCH_UNPACED_SENDS: Final = 16
 """Number of watchers that can receive every change without a pause between the rounds (`watch/pacing.py`)."""
 WATCH_SENDS_PER_S: Final = 1_000

@@ -4,7 +4,7 @@ A watch (`stream.py`) is in one of three phases:
 
     phase        who encodes its responses              it ends when
     snapshot     the watch, once `snapshots.py` admits  the last page is sent
-    catching up  the watch, from the node's history     it has reached the broadcast
+    catching up  the watch, or `catch_up.py` for many   it has reached the broadcast
     live         `broadcast.py`, once for equal views   its client reads too slowly; it then catches up again
 
 A *view* (`view.py`) defines what a watch receives; `flows.py` and `stick_tables.py` implement it. `heartbeats.py` tells

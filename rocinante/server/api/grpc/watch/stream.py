@@ -8,7 +8,7 @@ its usual history until the watch is live, so that a slow download is not wasted
 The client always knows the index from which it can resume on another node. A watch that starts at the current index
 receives that index immediately. A watch without events periodically receives the node's current index.
 
-Backpressure: until a watch is live, its responses are built one at a time, as the client reads them. Once the node's
+Backpressure: until a watch is live, its responses are built only as fast as the client reads them. Once the node's
 history no longer reaches back far enough, the stream ends with FELL_BEHIND."""
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from rocinante.errors import OutOfRange
 from rocinante.pb.v1.flow_pb2 import WatchFlowsResponse
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources
 from rocinante.server.api.grpc.watch.broadcast import BroadcastMember, WatchBroadcast
+from rocinante.server.api.grpc.watch.catch_up import CatchUpCache
 from rocinante.server.api.grpc.watch.heartbeats import HeartbeatSource
 from rocinante.server.api.grpc.watch.snapshots import AdmittedSnapshot, SnapshotAdmission
 from rocinante.server.api.grpc.watch.view import EntryRun, ResponseBody, State, WatchView
@@ -50,6 +51,7 @@ class WatchPool(Generic[U]):
     def __init__(self, shared: GrpcSharedResources) -> None:
         self.shared = shared
         self.broadcast = WatchBroadcast[U](shared)
+        self.catch_up_cache = CatchUpCache(shared.node)
         self.heartbeats = HeartbeatSource(shared, self.broadcast.send_heartbeat)
         self.snapshots = SnapshotAdmission(shared.now_s)
 
@@ -141,16 +143,27 @@ class _WatchStream(Generic[U]):
 
     async def _catch_up(self, source: NodeWatch) -> None:
         """Sends the changes in the node's history, until little or nothing is pending."""
-        while True:
-            run = EntryRun(source)
+        with self._pool.catch_up_cache.subscribe():
+            while True:
+                run = EntryRun(source)
+                await self._send_run(run)
+                if not run.is_full:
+                    break
+        if self._options.heartbeats and run.last_index > self._reported_index:
+            await self._send(ResponseBody(run.last_index))  # a mirror needs it to finish loading
+
+    async def _send_run(self, run: EntryRun) -> None:
+        if (encoded := self._pool.catch_up_cache.encode(self._view, run, self._reported_index)) is None:
             bodies = self._view.encode_changes(run, self._reported_index)
             is_slow = self._view.is_slow_to_encode(run)
             while body := await self._shared.offload(next, bodies, None) if is_slow else next(bodies, None):
                 await self._send(body)
-            if not run.is_full:
-                break
-        if self._options.heartbeats and run.last_index > self._reported_index:
-            await self._send(ResponseBody(run.last_index))  # a mirror needs it to finish loading
+            return
+        for index, response in encoded.responses:
+            self._reported_index = index
+            await self._ctx.write_bytes(response)
+        if self._options.heartbeats and self._pool.heartbeats.latest is not self._heartbeat:
+            await self._send(ResponseBody(self._reported_index))
 
     async def _follow_broadcast(self, source: NodeWatch) -> None:
         """Lets the broadcast serve this watch for as long as its client keeps up. Returns at once if it is behind."""

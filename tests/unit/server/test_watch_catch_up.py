@@ -1,0 +1,73 @@
+"""Tests watches that catch up together from a node's history."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from rocinante.pb.v1 import stick_pb2 as pb
+from rocinante.ratelimit import COUNTS_TABLE
+from rocinante.server.api.grpc import constants
+from rocinante.server.api.grpc.watch.stick_tables import StickTableView
+from rocinante.server.api.grpc.watch.stream import WatchOptions, WatchPool, _WatchStream
+from rocinante.server.node.persistence.watch_dispatcher import WatchDispatcher
+from rocinante.state.events import AppliedEvents
+from rocinante.state.machine import StateMachine
+from rocinante.state.stick_tables.commands import StickTableChange
+
+LAST_INDEX = 60
+ENTRY_BYTES = 100
+CACHE_BYTES = 20 * ENTRY_BYTES
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    monkeypatch.setattr(constants, "WATCH_DRAIN_ENTRIES_MAX", 4)
+    monkeypatch.setattr(constants, "WATCH_CATCH_UP_CACHE_BYTES", CACHE_BYTES)
+
+
+async def catch_up_together(*watches):
+    """Returns the responses of each (first index, table name). The batch of each entry is its log index."""
+    history = WatchDispatcher()
+    history.reset(1)
+    sources = [history.watch(start, LAST_INDEX) for start, _ in watches]
+    for index in range(2, LAST_INDEX + 1):
+        change = StickTableChange(COUNTS_TABLE, b"", "", b"%d" % index)
+        history.publish(AppliedEvents(index, (), (), ENTRY_BYTES, sticks=(change,)))
+    pool = WatchPool(SimpleNamespace(now_s=asyncio.get_running_loop().time, node=SimpleNamespace(state=StateMachine())))
+
+    async def catch_up(source, start, table):
+        responses = []
+
+        async def write_bytes(response):
+            assert pool.catch_up_cache.size_bytes <= CACHE_BYTES
+            responses.append(response)
+            await asyncio.sleep(0)
+
+        options = WatchOptions(from_index=start, history=b"", snapshot=False, reader="")
+        view = StickTableView(table, cleared=False)
+        await _WatchStream(pool, SimpleNamespace(write_bytes=write_bytes), view, options)._catch_up(source)
+        return responses
+
+    results = await asyncio.gather(*(catch_up(source, *watch) for source, watch in zip(sources, watches, strict=True)))
+    assert pool.catch_up_cache.size_bytes == 0
+    return results
+
+
+def list_indexes(responses):
+    return [int(batch.batch) for raw in responses for batch in pb.WatchSticksResponse.FromString(raw).batches]
+
+
+def test_watches_at_one_position_share_their_responses():
+    results = asyncio.run(catch_up_together(*[(3, COUNTS_TABLE.name)] * 20))
+    assert all(list_indexes(responses) == list(range(4, LAST_INDEX + 1)) for responses in results)
+    assert all(responses[5] is results[0][5] for responses in results)
+
+
+def test_each_watch_receives_only_its_own_changes_once():
+    starts = range(1, 12)
+    *results, other = asyncio.run(catch_up_together(*((start, COUNTS_TABLE.name) for start in starts), (11, "other")))
+    assert list(map(list_indexes, results)) == [list(range(start + 1, LAST_INDEX + 1)) for start in starts]
+    assert list_indexes(other) == []
