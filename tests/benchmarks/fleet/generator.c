@@ -454,7 +454,10 @@ static void receive_events(Fleet *fleet, Connection *watch, const uint8_t *data,
         watch->is_loaded = true;
         fleet->counters->loaded++;
     }
-    if (!watch->is_sampled && !watch->awaits_sentinel) return;
+    if (!watch->is_sampled && !watch->awaits_sentinel) {
+        memset(watch->tail, 0xff, sizeof watch->tail); /* a partial key must not be joined with much later data */
+        return;
+    }
     /* Neither half of `tail` can hold a whole key, so no key is counted twice. */
     const size_t half = sizeof watch->tail / 2;
     scan_keys(fleet, watch, watch->tail, mempcpy(watch->tail + half, data, MIN(size, half)));
