@@ -666,3 +666,23 @@ def test_queued_changes_outlive_local_expiry_of_flows_that_other_site_uses(linke
     local.assign(3, A)  # wakes the write loop
     use_remotely(5)
     assert known(remote, 2) == [None, B]
+
+
+@pytest.mark.parametrize("has_outage", [False, True], ids=["timely", "delayed"])
+def test_release_of_the_winning_claim_ends_the_flow_at_both_sites(linked: Fleet, has_outage: bool) -> None:
+    loser, winner = start(linked), start(linked, 1)
+    linked.set_partitioned(True)
+    for client in range(2):
+        loser.assign(client, A)
+    linked.run(0.25)  # more than the skew, but too little for the oracle to order the claims
+    for client in range(2):
+        winner.assign(client, B)
+    if has_outage:
+        linked.crash_site(linked.sites[1])
+    winner.release(0)
+    linked.run(6)
+    if has_outage:
+        linked.restart_site(linked.sites[1], Disk.UNCHANGED)
+    linked.set_partitioned(False)
+    linked.run(15)
+    assert known(loser, 2) == known(winner, 2) == [None, B]

@@ -28,7 +28,7 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(constants, "WATCH_CATCH_UP_CACHE_BYTES", CACHE_BYTES)
 
 
-async def catch_up_together(*watches):
+async def catch_up_together(*watches, heartbeat=b""):
     """Returns the responses of each (first index, table name). The batch of each entry is its log index."""
     history = WatchDispatcher()
     history.reset(1)
@@ -44,9 +44,11 @@ async def catch_up_together(*watches):
         async def write_bytes(response):
             assert pool.catch_up_cache.size_bytes <= CACHE_BYTES
             responses.append(response)
+            if len(responses) == 3:
+                pool.heartbeats.latest = heartbeat
             await asyncio.sleep(0)
 
-        options = WatchOptions(from_index=start, history=b"", snapshot=False, reader="")
+        options = WatchOptions(from_index=start, history=b"", snapshot=False, reader="", heartbeats=bool(heartbeat))
         view = StickTableView(table, cleared=False)
         await _WatchStream(pool, SimpleNamespace(write_bytes=write_bytes), view, options)._catch_up(source)
         return responses
@@ -71,3 +73,10 @@ def test_each_watch_receives_only_its_own_changes_once():
     *results, other = asyncio.run(catch_up_together(*((start, COUNTS_TABLE.name) for start in starts), (11, "other")))
     assert list(map(list_indexes, results)) == [list(range(start + 1, LAST_INDEX + 1)) for start in starts]
     assert list_indexes(other) == []
+
+
+def test_heartbeat_does_not_wait_for_the_end_of_shared_responses():
+    heartbeat = b"heartbeat"
+    for responses in asyncio.run(catch_up_together(*[(3, COUNTS_TABLE.name)] * 3, heartbeat=heartbeat)):
+        (position,) = (number for number, response in enumerate(responses) if response.endswith(heartbeat))
+        assert position <= 3
