@@ -216,8 +216,8 @@ class ServerConnection(GrpcConnection):
         if stream.is_active:
             self._events.append(CallCanceled(stream_id))
 
-    # (gRPC clients send no trailers).
     def on_trailers(self, stream_id: int, headers: Headers) -> None:  # noqa: ARG002
+        """Treats trailers as a half-close. gRPC defines none for requests."""
         stream = self._streams.get(stream_id)
         if stream is not None and not stream.remote_closed:
             stream.remote_closed = True

@@ -1,7 +1,7 @@
 """Shares encoded responses between the watches that catch up from the node's history.
 
 An overload makes a whole fleet leave the broadcast at about the same index. If each watch then encoded its own copy of
-the changes, the node would deliver them at half the rate just when it has a backlog."""
+the changes, the node would deliver them more slowly just when it has a backlog."""
 
 from __future__ import annotations
 
