@@ -241,6 +241,12 @@ class NodeWatch(Protocol):
     def check_retained(self) -> None:
         """Raises OutOfRange if `get` would."""
 
+    def count_pending_flow_bytes(self) -> int:
+        """Returns the size of the retained entries with flow changes that `get` has yet to return."""
+
+    def record_fell_behind(self) -> None:
+        """Counts the watch in the node's metric for slow clients, although its position is still retained."""
+
     def fork(self) -> NodeWatch:
         """Returns another watch at the same position, which does not count as a watcher."""
 

@@ -97,7 +97,8 @@ class StreamingFlowMirror(StreamingMirror[T]):
         merges_changes: bool = False,
         reassignments_only: bool = False,
     ) -> None:
-        """Creates the mirror. With `merges_changes`, `on_change` may get several writes as one change.
+        """Creates the mirror. With `merges_changes`, `on_change` may get several writes as one change, and a
+        reload in place of a long backlog.
 
         With `reassignments_only`, the table starts empty, also after a gap in the stream, and receives only deletions
         and changes of backends."""
@@ -196,6 +197,7 @@ class StreamingFlowMirror(StreamingMirror[T]):
         self._resume_polling()
         self._request.reassignments = self._reassignments_only
         self._request.snapshot = self._needs_full_load and not self._request.reassignments
+        self._request.may_reload = self._request.merged and not self._request.reassignments
         self._request.from_index = 0 if self._needs_full_load else table.index
         # The follower is a random choice, and may be down.
         is_first = self._stream is not None and self._stream.calls_started == 1
@@ -224,6 +226,8 @@ class StreamingFlowMirror(StreamingMirror[T]):
                     self.history_changes += 1
                     self._history = b""
                     raise OutOfRange("the cluster was wiped, restored or rolled back")
+                if response.reload:
+                    raise OutOfRange("a snapshot is smaller than the pending changes")
                 if response.state == _WATCH_STATE.FELL_BEHIND:
                     stream.reject_node(OutOfRange("the log entries that the mirror needs next are no longer retained"))
                 else:

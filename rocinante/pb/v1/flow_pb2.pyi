@@ -406,7 +406,7 @@ class DeleteFlowsResponse(_message.Message):
     def __init__(self, index: _Optional[int] = ..., deleted: _Optional[int] = ..., leader: _Optional[int] = ..., cursor: _Optional[bytes] = ..., looked_at: _Optional[int] = ..., places: _Optional[int] = ..., history: _Optional[bytes] = ...) -> None: ...
 
 class WatchFlowsRequest(_message.Message):
-    __slots__ = ("from_index", "filter", "snapshot", "batches", "pieces", "early", "reader", "reassignments", "heartbeats", "merged", "history", "await_links")
+    __slots__ = ("from_index", "filter", "snapshot", "batches", "pieces", "early", "reader", "reassignments", "heartbeats", "merged", "history", "await_links", "may_reload")
     FROM_INDEX_FIELD_NUMBER: _ClassVar[int]
     FILTER_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
@@ -419,6 +419,7 @@ class WatchFlowsRequest(_message.Message):
     MERGED_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     AWAIT_LINKS_FIELD_NUMBER: _ClassVar[int]
+    MAY_RELOAD_FIELD_NUMBER: _ClassVar[int]
     from_index: int
     filter: FlowFilter
     snapshot: bool
@@ -431,7 +432,8 @@ class WatchFlowsRequest(_message.Message):
     merged: bool
     history: bytes
     await_links: bool
-    def __init__(self, from_index: _Optional[int] = ..., filter: _Optional[_Union[FlowFilter, _Mapping]] = ..., snapshot: _Optional[bool] = ..., batches: _Optional[bool] = ..., pieces: _Optional[bool] = ..., early: _Optional[bool] = ..., reader: _Optional[str] = ..., reassignments: _Optional[bool] = ..., heartbeats: _Optional[bool] = ..., merged: _Optional[bool] = ..., history: _Optional[bytes] = ..., await_links: _Optional[bool] = ...) -> None: ...
+    may_reload: bool
+    def __init__(self, from_index: _Optional[int] = ..., filter: _Optional[_Union[FlowFilter, _Mapping]] = ..., snapshot: _Optional[bool] = ..., batches: _Optional[bool] = ..., pieces: _Optional[bool] = ..., early: _Optional[bool] = ..., reader: _Optional[str] = ..., reassignments: _Optional[bool] = ..., heartbeats: _Optional[bool] = ..., merged: _Optional[bool] = ..., history: _Optional[bytes] = ..., await_links: _Optional[bool] = ..., may_reload: _Optional[bool] = ...) -> None: ...
 
 class FlowEvent(_message.Message):
     __slots__ = ("type", "index", "origin", "flows", "batch", "keys", "packed_keys", "key_bytes", "early", "expired")
@@ -466,7 +468,7 @@ class FlowEvent(_message.Message):
     def __init__(self, type: _Optional[_Union[FlowEvent.Type, str]] = ..., index: _Optional[int] = ..., origin: _Optional[str] = ..., flows: _Optional[_Iterable[_Union[FlowRecord, _Mapping]]] = ..., batch: _Optional[bytes] = ..., keys: _Optional[_Iterable[bytes]] = ..., packed_keys: _Optional[bytes] = ..., key_bytes: _Optional[int] = ..., early: _Optional[bool] = ..., expired: _Optional[bool] = ...) -> None: ...
 
 class WatchFlowsResponse(_message.Message):
-    __slots__ = ("state", "index", "events", "heartbeat", "history", "history_changed")
+    __slots__ = ("state", "index", "events", "heartbeat", "history", "history_changed", "reload")
     class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         EVENTS: _ClassVar[WatchFlowsResponse.State]
@@ -483,13 +485,15 @@ class WatchFlowsResponse(_message.Message):
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     HISTORY_CHANGED_FIELD_NUMBER: _ClassVar[int]
+    RELOAD_FIELD_NUMBER: _ClassVar[int]
     state: WatchFlowsResponse.State
     index: int
     events: _containers.RepeatedCompositeFieldContainer[FlowEvent]
     heartbeat: WatchHeartbeat
     history: bytes
     history_changed: bool
-    def __init__(self, state: _Optional[_Union[WatchFlowsResponse.State, str]] = ..., index: _Optional[int] = ..., events: _Optional[_Iterable[_Union[FlowEvent, _Mapping]]] = ..., heartbeat: _Optional[_Union[WatchHeartbeat, _Mapping]] = ..., history: _Optional[bytes] = ..., history_changed: _Optional[bool] = ...) -> None: ...
+    reload: bool
+    def __init__(self, state: _Optional[_Union[WatchFlowsResponse.State, str]] = ..., index: _Optional[int] = ..., events: _Optional[_Iterable[_Union[FlowEvent, _Mapping]]] = ..., heartbeat: _Optional[_Union[WatchHeartbeat, _Mapping]] = ..., history: _Optional[bytes] = ..., history_changed: _Optional[bool] = ..., reload: _Optional[bool] = ...) -> None: ...
 
 class WatchHeartbeat(_message.Message):
     __slots__ = ("clock_ms", "index")

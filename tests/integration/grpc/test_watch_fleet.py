@@ -180,6 +180,27 @@ def test_snapshot_ends_early_once_its_changes_exceed_the_memory_limit(grpc_clien
     assert watch.next().state == FELL_BEHIND
 
 
+@pytest.mark.parametrize("may_reload", [False, True])
+def test_long_backlog_of_a_small_table_ends_only_a_watch_that_may_reload(grpc_client, monkeypatch, may_reload):
+    monkeypatch.setattr(constants, "WATCH_BACKLOG_BYTES_MAX", 500)
+    indexes = [put_batch(grpc_client, make_record(1, mark=mark)).index for mark in range(20)]
+    response = FlowWatchClient(grpc_client, from_index=indexes[0], may_reload=may_reload).next()
+    assert (response.state, response.reload) == ((FELL_BEHIND, True) if may_reload else (EVENTS, False))
+    assert FlowWatchClient(grpc_client, from_index=indexes[-2], may_reload=True).flows(1) == [make_record(1, mark=19)]
+
+
+def test_changes_that_complete_a_snapshot_cause_no_reload(grpc_client, snapshots, monkeypatch):
+    monkeypatch.setattr(constants, "WATCH_BACKLOG_BYTES_MAX", 500)
+    watch = FlowWatchClient(grpc_client, snapshot=True, may_reload=True)
+    wait_until(lambda: snapshots)
+    records = [make_record(1, mark=mark) for mark in range(20)]
+    for record in records:
+        put_batch(grpc_client, record)
+    snapshots[0].clear()
+    read_until(watch, lambda response: response.state == SNAPSHOT_DONE)
+    assert watch.flows(20) == records
+
+
 def test_writes_of_one_log_entry_arrive_as_written(grpc_client, node):
     put_batch(grpc_client, make_record(9))
     watch = FlowWatchClient(grpc_client, batches=True)

@@ -69,6 +69,9 @@ FLOW_WATCH_MERGE_BYTES_MAX: Final = 64 * KIB
 nothing."""
 WATCH_BACKLOG_BYTES_MAX: Final = 4 * MIB
 """A live watch with more unsent responses than this leaves the broadcast and catches up from the node's history."""
+WATCH_RELOAD_BYTES_PER_FLOW: Final = 180
+"""A watch with `may_reload` ends if its pending changes exceed both `WATCH_BACKLOG_BYTES_MAX` and this size per stored
+flow. It is twice the size of an IPv4 record, because a snapshot is encoded for each client."""
 WATCH_CATCH_UP_CACHE_BYTES: Final = 32 * MIB
 """Size of the responses that the watches share while they catch up (`watch/catch_up.py`)."""
 WATCH_UNPACED_SENDS: Final = 16

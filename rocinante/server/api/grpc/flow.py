@@ -157,6 +157,7 @@ class FlowService(GrpcService):
             snapshot=request.snapshot,
             reader=request.reader,
             heartbeats=request.heartbeats,
+            may_reload=request.may_reload,
         )
         pool = self._uncommitted_watches if request.early else self._watches
         await pool.serve(ctx, view, options)

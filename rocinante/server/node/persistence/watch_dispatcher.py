@@ -10,6 +10,7 @@ import threading
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable
+from itertools import islice
 from operator import attrgetter
 from queue import Empty, SimpleQueue
 from typing import Final
@@ -98,6 +99,16 @@ class WatchCursor:
     def check_retained(self) -> None:
         if self.position < self._hub.evicted_count:
             raise OutOfRange("the watch fell too far behind; restart it from a snapshot")
+
+    def count_pending_flow_bytes(self) -> int:
+        hub = self._hub
+        with hub.lock:
+            pending = islice(reversed(hub.history), hub.evicted_count + len(hub.history) - self.position)
+            return sum(entry.size_bytes for entry in pending if entry.flows)
+
+    def record_fell_behind(self) -> None:
+        with self._hub.lock:
+            self._hub.fell_behind_count += self in self._hub.watchers  # an eviction has counted the others
 
     def fork(self) -> WatchCursor:
         hub = self._hub

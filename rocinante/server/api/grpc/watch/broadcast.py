@@ -77,10 +77,13 @@ class BroadcastMember:
 
     async def write_backlog(self) -> None:
         while self.backlog:
-            responses = self.backlog[0].responses  # it stays queued, so that `send` cannot overtake it
-            for response in await asyncio.shield(responses) if isinstance(responses, asyncio.Future) else responses:
-                await self.call.write(response)
-            self.backlog_bytes -= self.backlog.popleft().size_bytes
+            await self.write_next()
+
+    async def write_next(self) -> None:
+        responses = self.backlog[0].responses  # it stays queued, so that `send` cannot overtake it
+        for response in await asyncio.shield(responses) if isinstance(responses, asyncio.Future) else responses:
+            await self.call.write(response)
+        self.backlog_bytes -= self.backlog.popleft().size_bytes
 
 
 class _GroupKey(NamedTuple):

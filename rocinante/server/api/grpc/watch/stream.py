@@ -9,7 +9,8 @@ The client always knows the index from which it can resume on another node. A wa
 receives that index immediately. A watch without events periodically receives the node's current index.
 
 Backpressure: until a watch is live, its responses are built only as fast as the client reads them. Once the node's
-history no longer reaches back far enough, the stream ends with FELL_BEHIND."""
+history no longer reaches back far enough, the stream ends with FELL_BEHIND. With `may_reload`, it ends as soon as a
+snapshot is the shorter way to the current state, so that a flood of ended flows is not replayed to every mirror."""
 
 from __future__ import annotations
 
@@ -20,6 +21,7 @@ from typing import Generic, TypeVar
 
 from rocinante.errors import OutOfRange
 from rocinante.pb.v1.flow_pb2 import WatchFlowsResponse
+from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources
 from rocinante.server.api.grpc.watch.broadcast import BroadcastMember, WatchBroadcast
 from rocinante.server.api.grpc.watch.catch_up import CatchUpCache
@@ -41,6 +43,11 @@ class WatchOptions:
     snapshot: bool
     reader: str
     heartbeats: bool = False
+    may_reload: bool = False
+
+
+class _ReloadIsFaster(Exception):
+    """A snapshot is much smaller than the changes that the client has yet to receive."""
 
 
 class WatchPool(Generic[U]):
@@ -71,6 +78,8 @@ class _WatchStream(Generic[U]):
         """The log index in the last response."""
         self._heartbeat = pool.heartbeats.latest
         """The last periodic heartbeat that the client has no further use for."""
+        self._loaded_index = 0
+        """The client can use its snapshot once it has the changes up to this index."""
 
     async def run(self) -> None:
         if await has_lost_position(self._ctx, self._reported_index, self._options.history):
@@ -89,6 +98,8 @@ class _WatchStream(Generic[U]):
                 while True:
                     await self._catch_up(source)
                     await self._follow_broadcast(source)
+        except _ReloadIsFaster:
+            await self._ctx.write(WatchFlowsResponse(state=State.FELL_BEHIND, index=self._reported_index, reload=True))
         except OutOfRange:
             await self._send(ResponseBody(self._reported_index), State.FELL_BEHIND)
 
@@ -122,6 +133,7 @@ class _WatchStream(Generic[U]):
             source.retain()
             await self._send_pages(source, self._view.encode_snapshot(self._shared.node, index), admitted)
         heartbeat = await self._pool.heartbeats.confirm() if self._options.heartbeats else b""
+        self._loaded_index = self._shared.node.state.position.index
         await self._send(ResponseBody(index), State.SNAPSHOT_DONE, heartbeat)
 
     def _report_waiting(self) -> None:
@@ -145,12 +157,25 @@ class _WatchStream(Generic[U]):
         """Sends the changes in the node's history, until little or nothing is pending."""
         with self._pool.catch_up_cache.subscribe():
             while True:
+                self._check_lag(source)
                 run = EntryRun(source)
                 await self._send_run(run)
                 if not run.is_full:
                     break
         if self._options.heartbeats and run.last_index > self._reported_index:
             await self._send(ResponseBody(run.last_index))  # a mirror needs it to finish loading
+
+    def _check_lag(self, source: NodeWatch, backlog_bytes: int = 0) -> None:
+        """Raises _ReloadIsFaster, but not before the client can use its last snapshot: it might never finish one."""
+        if not self._options.may_reload or self._reported_index < self._loaded_index:
+            return
+        lag_bytes = backlog_bytes + source.count_pending_flow_bytes()
+        if lag_bytes <= constants.WATCH_BACKLOG_BYTES_MAX:
+            return
+        flows = sum(self._shared.node.state.count_flows_by_origin().values())
+        if lag_bytes > flows * constants.WATCH_RELOAD_BYTES_PER_FLOW:
+            source.record_fell_behind()
+            raise _ReloadIsFaster
 
     async def _send_run(self, run: EntryRun) -> None:
         if (encoded := self._pool.catch_up_cache.encode(self._view, run, self._reported_index)) is None:
@@ -177,10 +202,14 @@ class _WatchStream(Generic[U]):
         try:
             while member.group is not None:
                 await self._shared.leader_loss.wait_idle(member.wake, None, self._ctx.metadata)
-                await member.write_backlog()
+                while member.backlog and member.group is not None:
+                    await member.write_next()
         finally:
             broadcast.release(member)
+        if member.error is None:
+            source.resume(member.last_index)
+            self._check_lag(source, member.backlog_bytes)
+        await member.write_backlog()
         self._reported_index = member.last_index
         if member.error is not None:
             raise member.error
-        source.resume(member.last_index)
