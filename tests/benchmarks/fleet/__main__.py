@@ -14,6 +14,7 @@ These run only on Rocinante:
     filters             `mirror` with 20 different filters
     mirror-overload     elections at twice the rate of `mirror-release`, and the time to recover
     no-mirror-overload  the same for `no-mirror-release`
+    table-overload      `mirror-overload` with 200,000 other flows in the table
     lone-claim          the latency of one claim at a time, with the real client
     idle                node CPU for 1,000 idle mirroring balancers
     start               200 balancers start together with 1,000,000 flows, during claims
@@ -105,6 +106,7 @@ SCENARIOS: Final = {
     "filters": Scenario(measure_rate, FleetShape(200, filters=20), compared_with="mirror"),
     "mirror-overload": Scenario(measure_overload, _MIRROR_RELEASE, seconds=10.0),
     "no-mirror-overload": Scenario(measure_overload, _NO_MIRROR_RELEASE, seconds=10.0),
+    "table-overload": Scenario(partial(measure_overload, idle_flows=200_000), _MIRROR_RELEASE, seconds=10.0),
     "lone-claim": Scenario(measure_lone_claim, FleetShape(1), ("rocinante", "baseline"), 3.0),
     "idle": Scenario(measure_idle_cpu, FleetShape(1_000), seconds=18.0),  # two reports of each balancer
     "start": Scenario(measure_start, FleetShape(200), seconds=120.0),

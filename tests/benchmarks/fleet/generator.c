@@ -55,7 +55,7 @@ typedef struct {
 
 typedef struct { /* the same layout as Counters in generator.py */
     int64_t arrived, confirmed, released, unreleased, requests, late, late_deliveries, expected, delivered;
-    int64_t received_bytes, loaded, caught_up, last_confirmed;
+    int64_t received_bytes, loaded, reloads, caught_up, last_confirmed;
     int64_t claim_latency[HISTOGRAM_BINS], lag[HISTOGRAM_BINS];
     char failure[FAILURE_BYTES];
 } Counters;
@@ -95,6 +95,7 @@ typedef struct {
     uint8_t response[RESPONSE_BYTES_MAX + FRAME_BYTES_MAX];
 
     /* Watches. */
+    Bytes watch_headers, watch_body;
     bool is_watch, is_sampled, awaits_snapshot, is_loaded, awaits_sentinel;
     uint8_t *seen; /* one bit per flow: a key's first event is its claim, and the second its release */
     uint8_t tail[2 * (NUMBER_END - 1)]; /* the end of the previous chunk, for a key that spans two */
@@ -111,7 +112,7 @@ typedef struct {
 typedef struct {
     Counters *counters;
     const uint8_t *marker;
-    bool has_releases, is_closed_loop;
+    bool has_releases, is_closed_loop, allows_reloads;
     int protocol, epoll, connection_count, balancer_count, timer_count;
     unsigned short random[3];
     uint32_t next_flow, next_ending, first_measured, first_sentinel;
@@ -477,6 +478,17 @@ static void acknowledge_data(Fleet *fleet, Connection *connection, size_t size) 
     send_bytes(fleet, connection, fleet->output, end - fleet->output);
 }
 
+/* Requests a new snapshot, like a mirror that has fallen behind. The release of a flow from that snapshot is then timed
+ * as its claim, which overstates the lag for FLOW_DURATION_S. */
+static void reload_watch(Fleet *fleet, Connection *watch) {
+    watch->is_loaded = false;
+    watch->message_offset = 0;
+    memset(watch->tail, 0xff, sizeof watch->tail);
+    fleet->counters->loaded--;
+    fleet->counters->reloads++;
+    watch->stream = send_call(fleet, watch, watch->watch_headers, watch->watch_body, true);
+}
+
 static void receive_frame(Fleet *fleet, Connection *connection, const uint8_t *frame, size_t size) {
     int type = frame[3];
     int flags = frame[4];
@@ -493,6 +505,8 @@ static void receive_frame(Fleet *fleet, Connection *connection, const uint8_t *f
         /* A failed call has no response message, and a stream must never end. */
         if (!is_main_stream) connection->open_calls--;
         else if (connection->has_response) confirm_operation(fleet, connection);
+        else if (fleet->allows_reloads && connection->awaits_snapshot && connection->is_loaded)
+            reload_watch(fleet, connection);
         else fail(fleet, connection->is_watch ? "the server ended a watch" : "a request failed and ended its call");
     } else if ((type == PING || type == SETTINGS) && !(flags & ACK)) {
         uint8_t *end = write_frame(fleet->output, type, ACK, 0, body, type == PING ? size : 0);
@@ -585,12 +599,16 @@ void fleet_add_balancer(Fleet *fleet, Connection *connection, Bytes release_head
 void fleet_start_watch(Fleet *fleet, Connection *connection, Bytes headers, Bytes body, bool is_last,
                        bool awaits_snapshot, bool is_sampled) {
     connection->is_watch = true;
+    connection->watch_headers = headers;
+    connection->watch_body = body;
     connection->awaits_snapshot = awaits_snapshot;
     connection->is_sampled = is_sampled;
     if (is_sampled && !(connection->seen = calloc(FLOWS_MAX / NBBY, 1))) return fail(fleet, "out of memory");
     if (fleet->protocol != REDIS) connection->stream = send_call(fleet, connection, headers, body, is_last);
     else send_bytes(fleet, connection, body.data, body.size);
 }
+
+void fleet_allow_reloads(Fleet *fleet) { fleet->allows_reloads = true; }
 
 void fleet_add_timer(Fleet *fleet, Connection *connection, Bytes headers, Bytes body, double delay_s, double interval_s) {
     fleet->timers[fleet->timer_count++] = (Timer){

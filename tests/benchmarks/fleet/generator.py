@@ -51,6 +51,7 @@ class Counters(ctypes.Structure):
         ("delivered", c_int64),
         ("received_bytes", c_int64),  # by all watches
         ("loaded", c_int64),  # watches
+        ("reloads", c_int64),
         ("caught_up", c_int64),  # watches that have received a sentinel
         ("last_confirmed", c_int64),  # the number of a flow to the first balancer's port that is never released
         ("claim_latency", c_int64 * _HISTOGRAM_BINS),
@@ -177,6 +178,10 @@ class LoadGenerator:
         self._library.fleet_start_watch(
             self._fleet, self._adopt(connection), headers, body, request.is_last, awaits_snapshot, is_sampled
         )
+
+    def allow_reloads(self) -> None:
+        """Lets a mirror whose watch ends load a new snapshot. Otherwise the end of a watch is a failure."""
+        self._library.fleet_allow_reloads(self._fleet)
 
     def repeat_call(self, connection: RawConnection, request: Request, delay_s: float, interval_s: float) -> None:
         headers = self._share(request.headers)

@@ -110,35 +110,39 @@ def _search_rate(plan: RunPlan) -> Metrics:
     return probes[highest]
 
 
-def measure_overload(plan: RunPlan) -> Metrics:
+def measure_overload(plan: RunPlan, idle_flows: int = 0) -> Metrics:
     """Offers twice the sustainable rate, and then half of it. `recovery_s` is missing if the fleet did not recover."""
     rate = plan.rate or plan.previous_rate or _search_rate(replace(plan, seconds=FULL_PROBE_S))["flows/s"]
     if not rate:
         raise FleetFailure("the cluster sustains no rate, so there is none to double")
     with ExitStack() as stack:
-        fleet = plan.start_fleet(stack)
-        assert isinstance(fleet.target, RocinanteTarget)
-        term = _read_term(fleet.target)
+        target = plan.start_target(stack)
+        assert isinstance(target, RocinanteTarget)
+        _preload(target, idle_flows)
+        fleet = Fleet(stack, target, plan.shape)
+        fleet.start()
+        term = _read_term(target)
         metrics: Metrics = {"recovered": 0, "offered_flows/s": 2 * rate}
         try:
             with fleet.checking():
                 fleet.start_measurement()
+                fleet.generator.allow_reloads()
                 fleet.generator.run(plan.seconds, 2 * rate)
                 metrics["confirmed_flows/s"] = fleet.counters.confirmed / plan.seconds
                 metrics["claim_p99_ms"] = percentile_ms(fleet.counters.claim_latency, 0.99)
-                recovery_s = _await_recovery(fleet, rate / 2)
-                fleet.catch_up()
+                recovery = _await_recovery(fleet, rate / 2)
+                metrics["catch_up_ms"] = fleet.catch_up()
             fleet.verify()
-            metrics |= {"recovered": 1, "recovery_s": recovery_s}
+            metrics |= {"recovered": 1, **recovery, "reloads": fleet.counters.reloads}
         except FleetFailure as failure:
             _log(str(failure))
-        return {"elections": _read_term(fleet.target) - term, **metrics}
+        return {"elections": _read_term(target) - term, **metrics}
 
 
-def _await_recovery(fleet: Fleet, rate: float) -> float:
-    """Offers `rate`, and returns the seconds until claims and mirrors meet their latency limits again."""
+def _await_recovery(fleet: Fleet, rate: float) -> Metrics:
+    """Offers `rate`, and returns the seconds until claims meet their latency limit again, and until mirrors do too."""
     counters = fleet.counters
-    started_s = last_late_s = time.monotonic()
+    started_s = last_late_s = last_late_claim_s = time.monotonic()
     while time.monotonic() - last_late_s < _RECOVERED_S:
         if last_late_s - started_s > TIMEOUT_S:
             raise FleetFailure(f"the fleet did not recover within {TIMEOUT_S:g} s")
@@ -146,14 +150,15 @@ def _await_recovery(fleet: Fleet, rate: float) -> float:
         is_delivery_due = counters.expected > delivered
         counters.late = counters.late_deliveries = 0
         fleet.generator.run(_RECOVERY_WINDOW_S, rate)
-        if (
-            counters.confirmed < arrived
+        if counters.confirmed < arrived or counters.late > 0.01 * (counters.confirmed - confirmed):
+            last_late_s = last_late_claim_s = time.monotonic()
+        elif (
+            not fleet.has_loaded()
             or (is_delivery_due and counters.delivered == delivered)
-            or counters.late > 0.01 * (counters.confirmed - confirmed)
             or counters.late_deliveries > 0.01 * (counters.delivered - delivered)
         ):
             last_late_s = time.monotonic()
-    return last_late_s - started_s
+    return {"recovery_s": last_late_s - started_s, "claim_recovery_s": last_late_claim_s - started_s}
 
 
 def measure_lone_claim(plan: RunPlan) -> Metrics:

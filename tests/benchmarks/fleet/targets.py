@@ -158,6 +158,7 @@ class RocinanteTarget(Target):
             reassignments=not is_mirror,
             heartbeats=True,
             merged=True,
+            may_reload=is_mirror,
             await_links=True,
         )
         return connection, Request(
