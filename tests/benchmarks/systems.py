@@ -233,6 +233,11 @@ class RedisCluster(ChildProcessContext):
     def pids(self) -> list[int]:
         return [child.pid for child in self._children]
 
+    def disable_log_rewrites(self) -> None:
+        """Lets the append-only files grow, because their compaction delays requests."""
+        for client in self._clients:
+            client.config_set("auto-aof-rewrite-percentage", "0")
+
     def key_counts(self) -> list[Any]:
         """Returns the number of keys on each node."""
         return [client.dbsize() for client in self._clients]

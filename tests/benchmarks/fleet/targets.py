@@ -249,6 +249,7 @@ class RedisTarget(Target):
 
     def __init__(self, stack: ExitStack, directory: Path) -> None:
         self.system = stack.enter_context(RedisCluster(directory, nodes=2))
+        self.system.disable_log_rewrites()
         self.leader, *self.followers = (f"{HOST}:{port}" for port in self.system.ports)
         self.leader_pid = self.system.pids()[0]
 
