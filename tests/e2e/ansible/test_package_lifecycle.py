@@ -388,6 +388,7 @@ def test_purge_empties_mounted_disk_and_keeps_backups(deployed: OverlayHost) -> 
 
 def run_preflight(host: OverlayHost, **variables: object) -> tuple[int, str]:
     facts = {"facts_node": {"name": "a", "port": 35001, "rest": 35002}, "facts_has_name": True}
+    facts["preflight_platform_checked"] = False  # the platform check also gathers the facts of the host
     limits = {"preflight_disk_mib_min": 64, "preflight_memory_mib_min": 1}
     # Ansible detects systemd by the name of PID 1.
     host.sh("echo systemd >/run/test/comm; mount --bind /run/test/comm /proc/1/comm")

@@ -10,7 +10,7 @@
       ansible.builtin.include_role:
         name: preflight
         tasks_from: platform
-      when: not agent_state.has_package and preflight_platform_checked is undefined
+      when: not agent_state.has_package and not preflight_platform_checked | default(false)
 
     - name: Select the package
       ansible.builtin.include_tasks: package.yml

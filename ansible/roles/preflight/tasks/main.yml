@@ -1,7 +1,7 @@
 ---
 - name: Check the distribution and the architecture
   ansible.builtin.import_tasks: platform.yml
-  when: preflight_platform_checked is undefined
+  when: not preflight_platform_checked | default(false)
 
 - name: Verify that the host has the address in the inventory
   ansible.builtin.assert:
