@@ -23,6 +23,7 @@ from rocinante import native
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.flows.batch import payload, split_payload
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.pb.v1 import flow_pb2
 from rocinante.raft.types import EntryKind, MessageType, RaftEntry
 from rocinante.server.peers.codec import _NATIVE_DECODER_TYPES
 from rocinante.state.command import CommandKind, LogCommand, encode_framed_command
@@ -93,6 +94,24 @@ def call_flow_functions() -> None:
     index.counts = index.counts
     RESULT_DIGESTS["Index.counts"].update(repr(index.counts).encode())
     RESULT_DIGESTS["Index.pages"].update(repr(index.pages).encode())
+
+
+def call_write_stream_functions() -> None:
+    flow = FlowTuple.from_text("tcp", "192.0.2.1:1", "198.51.100.7:443")
+    (batch,) = encode_batch([FlowRecord(flow)])
+    key = bytes(payload(batch)[:16])
+    requests = [
+        flow_pb2.WriteFlowsRequest(session=1, seq=1, update={"batch": batch}).SerializeToString(),
+        flow_pb2.WriteFlowsRequest(session=1, seq=2, delete={"keys": [key]}).SerializeToString(),
+    ]
+    for request in requests:
+        assert record_call(EXTENSION, "parse_flow_request", request)
+    assert record_call(EXTENSION, "parse_flow_request", b"") is None
+    record_call(EXTENSION, "wrap_flow_response", 1, 0x12, b"response", b"suffix")
+    frames = record_call(EXTENSION, "encode_direct_frames", 1, requests, 1024)
+    assert record_call(EXTENSION, "decode_direct_frames", frames, 1024) == [(1, request) for request in requests]
+    assert record_call(EXTENSION, "encode_direct_frames", 1, requests, 1) is None
+    assert record_call(EXTENSION, "decode_direct_frames", frames, 1) is None
 
 
 def call_log_functions() -> None:
@@ -197,6 +216,7 @@ def call_stick_functions() -> None:
 def call_all() -> None:
     with tempfile.TemporaryDirectory(prefix="rocinante-calls-") as directory:
         call_flow_functions()
+        call_write_stream_functions()
         call_log_functions()
         call_stick_functions()
         call_wal_writer_methods(Path(directory))
