@@ -220,6 +220,8 @@ def test_charts_have_range_keyboard_cursor_and_table(page: DemoPage) -> None:
         "ticks must be at multiples of five minutes"
     )
     assert len(page.run_script(get_ticks)) >= 2
+    # The first chart shows a rate, which takes two samples, so it can appear one refresh after the others.
+    page.wait_until(lambda: page.find(".plot").is_displayed(), "the first chart")
     page.find(".plot").send_keys("\ue011")  # Home
     get_value_text = "return document.querySelector('.plot').getAttribute('aria-valuetext')"
     page.wait_until(lambda: "node1 no data" in page.run_script(get_value_text), "the values at the start of the range")
