@@ -51,6 +51,7 @@ class StatusKind(IntEnum):
     INTENT = 2
     VOTES = 3
     REPORT = 4
+    VERDICT = 5
 
 
 def session_flow(service: str, key: str | bytes) -> FlowTuple:

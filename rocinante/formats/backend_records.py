@@ -1,10 +1,11 @@
 """Encodes the status records of a service. They are flows, so links replicate them and balancers can mirror them.
 
-| Kind   | One per                | Holds                                                 | Read by             |
-| ------ | ---------------------- | ----------------------------------------------------- | ------------------- |
-| intent | drained or disabled    | the operator's decision. It never expires             | nodes and balancers |
-| votes  | balancer that checks   | its failures, and its responses to the others         | balancers           |
-| report | balancer               | all its backends, and the intents that it has applied | nodes               |
+| Kind    | One per              | Holds                                                 | Read by                     |
+| ------- | -------------------- | ----------------------------------------------------- | --------------------------- |
+| intent  | drained or disabled  | the operator's decision. It never expires             | nodes and balancers         |
+| report  | balancer             | all its backends, and the intents that it has applied | nodes                       |
+| verdict | datacenter           | the result of the votes (`backend_verdicts.py`)       | balancers                   |
+| votes   | balancer that checks | its failures, and its responses to the others         | balancers without a verdict |
 
 Votes are an extract of the report, so that little is sent to every balancer. Both are split into parts that fit into a
 record, each of which is valid alone."""
@@ -58,6 +59,8 @@ class BalancerReport(NamedTuple):
     pid: int = 0
     intents_digest: int = 0
     has_failover: bool = False
+    check_group: int = 0
+    """Equal for observers with the same backends and check, which can rely on each other. 0 is no group."""
 
 
 def parse_backend_address(text: str, field: str = "backend") -> Backend:
@@ -97,7 +100,9 @@ def digest_intents(intents: Iterable[BackendIntent]) -> int:
 def extract_votes(report: BalancerReport) -> BalancerReport:
     """Returns the part of a report that other balancers need."""
     votes = {
-        address: BackendEntry(entry.vote, entry.is_guest)
+        address: BackendEntry(
+            entry.vote, entry.is_guest, holds_sessions=entry.holds_sessions, is_occasional=entry.is_occasional
+        )
         for address, entry in report.entries.items()
         if entry.vote > Vote.UP
     }
@@ -145,6 +150,9 @@ def decode_report(data: bytes) -> BalancerReport | None:
             item.since_ms,
             item.cause,
             tuple(item.stick_servers),
+            item.holds_sessions,
+            item.is_flapping,
+            item.is_occasional,
         )
         for item in message.entries
     }

@@ -117,9 +117,9 @@ class BackendIntent(_message.Message):
     def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ...) -> None: ...
 
 class BalancerReport(_message.Message):
-    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover")
+    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group")
     class Entry(_message.Message):
-        __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers")
+        __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers", "holds_sessions", "is_flapping", "is_occasional")
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
         VOTE_FIELD_NUMBER: _ClassVar[int]
         IS_GUEST_FIELD_NUMBER: _ClassVar[int]
@@ -128,6 +128,9 @@ class BalancerReport(_message.Message):
         SINCE_MS_FIELD_NUMBER: _ClassVar[int]
         CAUSE_FIELD_NUMBER: _ClassVar[int]
         STICK_SERVERS_FIELD_NUMBER: _ClassVar[int]
+        HOLDS_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+        IS_FLAPPING_FIELD_NUMBER: _ClassVar[int]
+        IS_OCCASIONAL_FIELD_NUMBER: _ClassVar[int]
         address: str
         vote: int
         is_guest: bool
@@ -136,7 +139,10 @@ class BalancerReport(_message.Message):
         since_ms: int
         cause: str
         stick_servers: _containers.RepeatedScalarFieldContainer[str]
-        def __init__(self, address: _Optional[str] = ..., vote: _Optional[int] = ..., is_guest: _Optional[bool] = ..., is_draining: _Optional[bool] = ..., awaits_sessions: _Optional[bool] = ..., since_ms: _Optional[int] = ..., cause: _Optional[str] = ..., stick_servers: _Optional[_Iterable[str]] = ...) -> None: ...
+        holds_sessions: bool
+        is_flapping: bool
+        is_occasional: bool
+        def __init__(self, address: _Optional[str] = ..., vote: _Optional[int] = ..., is_guest: _Optional[bool] = ..., is_draining: _Optional[bool] = ..., awaits_sessions: _Optional[bool] = ..., since_ms: _Optional[int] = ..., cause: _Optional[str] = ..., stick_servers: _Optional[_Iterable[str]] = ..., holds_sessions: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., is_occasional: _Optional[bool] = ...) -> None: ...
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     CHECK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
@@ -146,6 +152,7 @@ class BalancerReport(_message.Message):
     PID_FIELD_NUMBER: _ClassVar[int]
     INTENTS_DIGEST_FIELD_NUMBER: _ClassVar[int]
     HAS_FAILOVER_FIELD_NUMBER: _ClassVar[int]
+    CHECK_GROUP_FIELD_NUMBER: _ClassVar[int]
     instance: int
     check_timeout_ms: int
     entries: _containers.RepeatedCompositeFieldContainer[BalancerReport.Entry]
@@ -155,4 +162,41 @@ class BalancerReport(_message.Message):
     pid: int
     intents_digest: int
     has_failover: bool
-    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ...) -> None: ...
+    check_group: int
+    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ...) -> None: ...
+
+class ServiceVerdict(_message.Message):
+    __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer")
+    class Backend(_message.Message):
+        __slots__ = ("address", "is_down", "holds_sessions", "revision", "is_watched")
+        ADDRESS_FIELD_NUMBER: _ClassVar[int]
+        IS_DOWN_FIELD_NUMBER: _ClassVar[int]
+        HOLDS_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+        REVISION_FIELD_NUMBER: _ClassVar[int]
+        IS_WATCHED_FIELD_NUMBER: _ClassVar[int]
+        address: str
+        is_down: bool
+        holds_sessions: bool
+        revision: int
+        is_watched: bool
+        def __init__(self, address: _Optional[str] = ..., is_down: _Optional[bool] = ..., holds_sessions: _Optional[bool] = ..., revision: _Optional[int] = ..., is_watched: _Optional[bool] = ...) -> None: ...
+    class CheckGroup(_message.Message):
+        __slots__ = ("id", "checkers", "spacing")
+        ID_FIELD_NUMBER: _ClassVar[int]
+        CHECKERS_FIELD_NUMBER: _ClassVar[int]
+        SPACING_FIELD_NUMBER: _ClassVar[int]
+        id: int
+        checkers: _containers.RepeatedScalarFieldContainer[int]
+        spacing: int
+        def __init__(self, id: _Optional[int] = ..., checkers: _Optional[_Iterable[int]] = ..., spacing: _Optional[int] = ...) -> None: ...
+    PARTS_FIELD_NUMBER: _ClassVar[int]
+    BACKENDS_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    RESPONSE_WAIT_MS_FIELD_NUMBER: _ClassVar[int]
+    SOLE_OBSERVER_FIELD_NUMBER: _ClassVar[int]
+    parts: int
+    backends: _containers.RepeatedCompositeFieldContainer[ServiceVerdict.Backend]
+    groups: _containers.RepeatedCompositeFieldContainer[ServiceVerdict.CheckGroup]
+    response_wait_ms: int
+    sole_observer: int
+    def __init__(self, parts: _Optional[int] = ..., backends: _Optional[_Iterable[_Union[ServiceVerdict.Backend, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[ServiceVerdict.CheckGroup, _Mapping]]] = ..., response_wait_ms: _Optional[int] = ..., sole_observer: _Optional[int] = ...) -> None: ...

@@ -468,7 +468,7 @@ class FlowEvent(_message.Message):
     def __init__(self, type: _Optional[_Union[FlowEvent.Type, str]] = ..., index: _Optional[int] = ..., origin: _Optional[str] = ..., flows: _Optional[_Iterable[_Union[FlowRecord, _Mapping]]] = ..., batch: _Optional[bytes] = ..., keys: _Optional[_Iterable[bytes]] = ..., packed_keys: _Optional[bytes] = ..., key_bytes: _Optional[int] = ..., early: _Optional[bool] = ..., expired: _Optional[bool] = ...) -> None: ...
 
 class WatchFlowsResponse(_message.Message):
-    __slots__ = ("state", "index", "events", "heartbeat", "history", "history_changed", "reload")
+    __slots__ = ("state", "index", "events", "heartbeat", "history", "history_changed", "reload", "datacenter")
     class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         EVENTS: _ClassVar[WatchFlowsResponse.State]
@@ -486,6 +486,7 @@ class WatchFlowsResponse(_message.Message):
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     HISTORY_CHANGED_FIELD_NUMBER: _ClassVar[int]
     RELOAD_FIELD_NUMBER: _ClassVar[int]
+    DATACENTER_FIELD_NUMBER: _ClassVar[int]
     state: WatchFlowsResponse.State
     index: int
     events: _containers.RepeatedCompositeFieldContainer[FlowEvent]
@@ -493,7 +494,8 @@ class WatchFlowsResponse(_message.Message):
     history: bytes
     history_changed: bool
     reload: bool
-    def __init__(self, state: _Optional[_Union[WatchFlowsResponse.State, str]] = ..., index: _Optional[int] = ..., events: _Optional[_Iterable[_Union[FlowEvent, _Mapping]]] = ..., heartbeat: _Optional[_Union[WatchHeartbeat, _Mapping]] = ..., history: _Optional[bytes] = ..., history_changed: _Optional[bool] = ..., reload: _Optional[bool] = ...) -> None: ...
+    datacenter: str
+    def __init__(self, state: _Optional[_Union[WatchFlowsResponse.State, str]] = ..., index: _Optional[int] = ..., events: _Optional[_Iterable[_Union[FlowEvent, _Mapping]]] = ..., heartbeat: _Optional[_Union[WatchHeartbeat, _Mapping]] = ..., history: _Optional[bytes] = ..., history_changed: _Optional[bool] = ..., reload: _Optional[bool] = ..., datacenter: _Optional[str] = ...) -> None: ...
 
 class WatchHeartbeat(_message.Message):
     __slots__ = ("clock_ms", "index")

@@ -134,7 +134,8 @@ class _WatchStream(Generic[U]):
             await self._send_pages(source, self._view.encode_snapshot(self._shared.node, index), admitted)
         heartbeat = await self._pool.heartbeats.confirm() if self._options.heartbeats else b""
         self._loaded_index = self._shared.node.state.position.index
-        await self._send(ResponseBody(index), State.SNAPSHOT_DONE, heartbeat)
+        parts = [WatchFlowsResponse(datacenter=self._ctx.datacenter).SerializeToString()] if heartbeat else []
+        await self._send(ResponseBody(index, parts), State.SNAPSHOT_DONE, heartbeat)
 
     def _report_waiting(self) -> None:
         if self._options.heartbeats and self._pool.heartbeats.latest is not self._heartbeat:
