@@ -24,10 +24,11 @@ COMMITS: Final = {
     "0.4.0": "e69f55db7f79980084dd273019ee216af633fe86",
     "0.5.0": "dc9d1ef5a70958d4b5d7894917c96af9344b7e26",
     "0.6.0": "f14024905bcf2094e98772703ab8279a6a817d41",
+    "0.7.0": "033195267ac5d9b0bf37d0a4eda2b6926dea29b8",
 }
 """Maps each release to the commit that it was built from, oldest first."""
 PREVIOUS_RELEASE: Final = list(COMMITS)[-1]
-CLUSTER_VERSIONS: Final = {"0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6}
+CLUSTER_VERSIONS: Final = {"0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6, "0.7.0": 7}
 """Maps each release to the highest cluster version that it supports."""
 _CACHE_DIR: Final = ROOT / ".pytest_cache" / "d" / "releases"
 

@@ -21,20 +21,7 @@ SUITES: Final = ("unit/flows", "integration/client", "integration/rest", "integr
 CURRENT_DIRECTORIES: Final = ("rocinante", "www", "proto")
 CURRENT_HELPERS: Final = ("tests/support/local_node.py", "tests/support/local_links.py")
 """The in-process node, which implements internal interfaces."""
-EXCLUDED: Final[dict[str, str]] = {
-    "unit/flows/test_session.py::test_invalid_input_is_rejected_without_being_quoted[1]": (
-        "service names of more than 16 characters are now accepted"
-    ),
-    "integration/cli/test_usage.py::test_usage_error_prints_one_line_exits_2[backends]": (
-        "the hint now also names `rocinante backend list`"
-    ),
-    "integration/rest/test_openapi.py::test_conformance_scenario_covers_every_documented_operation": (
-        "fails for every new route"
-    ),
-    "integration/rest/test_real_node.py::test_node_metrics_match_reference_and_have_help_texts": (
-        "fails for every new metric; test_released.py checks the released ones"
-    ),
-}
+EXCLUDED: Final[dict[str, str]] = {}
 """Maps each excluded file or test, relative to `tests`, to the reason. Empty the list after a release."""
 
 
