@@ -112,6 +112,9 @@ class ClusterVersion(NamedTuple):
     """Whether flow writes state which deadlines their writer chose (`tables/explicit_deadlines.py`)."""
     deletion_runs: bool = False
     """Whether consecutive small flow deletions are applied as one (`flow_deletion_runs.py`)."""
+    protected_status: bool = False
+    """Whether status records are exempt from the flow quota and from deletions that do not name their zone, and the
+    leader publishes verdicts."""
 
     def supports(self, kind: CommandKind) -> bool:
         return self.number >= COMMAND_MIN_VERSIONS[kind]
@@ -139,6 +142,7 @@ _VERSION_6: Final = _VERSION_5._replace(
 _VERSION_7: Final = _VERSION_6._replace(
     number=7, dated_decisions=True, expiry_notes=True, explicit_deadlines=True, deletion_runs=True
 )
+_VERSION_8: Final = _VERSION_7._replace(number=8, protected_status=True)
 _ALL_VERSIONS: Final = (
     FIRST_CLUSTER_VERSION,
     _VERSION_2,
@@ -147,6 +151,7 @@ _ALL_VERSIONS: Final = (
     _VERSION_5,
     _VERSION_6,
     _VERSION_7,
+    _VERSION_8,
 )
 LATEST_CLUSTER_VERSION: Final = _ALL_VERSIONS[-1]
 

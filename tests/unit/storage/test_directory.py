@@ -64,10 +64,10 @@ def test_foreign_directory_is_rejected(
 
 def test_newer_format_is_rejected(populated_dir: Path) -> None:
     identity = populated_dir / "identity.json"
-    identity.write_text(identity.read_text().replace('"format": 5', '"format": 10'))
+    identity.write_text(identity.read_text().replace('"format": 5', '"format": 11'))
     with pytest.raises(
         DataDirectoryError,
-        match="is of data format 10, but this version supports only formats up to 9: start the newer version",
+        match="is of data format 11, but this version supports only formats up to 10: start the newer version",
     ):
         open_disk_engine(populated_dir, NODE_IDENTITY)
 
@@ -102,8 +102,8 @@ def test_cluster_version_entry_locks_out_older_releases(populated_dir: Path, mon
 def test_newer_format_in_legacy_log_is_rejected(tmp_path: Path) -> None:
     legacy_dir = create_legacy_directory(tmp_path / "data")
     with plyvel.DB(str(legacy_dir / "log")) as db:
-        db.put(leveldb_log_format.KEY_FORMAT, encode_format(10))
-    with pytest.raises(DataDirectoryError, match="is of data format 10"):
+        db.put(leveldb_log_format.KEY_FORMAT, encode_format(11))
+    with pytest.raises(DataDirectoryError, match="is of data format 11"):
         open_disk_engine(legacy_dir, NODE_IDENTITY)
 
 
