@@ -161,8 +161,6 @@ BACKEND_STATUS_AGE_S_MAX: Final = 3.0
 """Age of the mirrored status records above which the cluster counts as unreachable."""
 BACKEND_STATUS_PAUSE_FACTOR: Final = 4
 """After evaluating the votes, a balancer pauses for this multiple of the time taken, which bounds its CPU usage."""
-BACKEND_RECONNECT_WAIT_S: Final = 3.0
-"""Additional time that the other observers get to respond after an outage of the cluster."""
 BACKEND_REPORT_PAUSE_S: Final = 0.05
 """Minimum time between two reports, so that the results of one round of checks share a write."""
 BACKEND_VOTES_RECHECK_S: Final = 10.0

@@ -9,8 +9,15 @@ cookies          the cookie that the agent issues, and the parsing of cookie hea
 service          the operations on one service's sessions
 session_store    a service's affinity, and its replacement after a reload
 saved_state      the copy of the sessions in the state directory
-backends         the state of the backends, and the choice among them
-backend_monitor  keeps that state current: DNS, listings and health checks
+backend_record   the states of one backend
+backends         the state machine that changes them, and decides whether sessions move
+selection        chooses among the backends
+observer_report  describes them to the cluster
+backend_monitor  keeps the states current, with the next four modules
+discovery        resolves the host names in the file
+listings         publishes this host's backends, and finds those of other hosts
+checker          decides when to check a backend
+shared_status    exchanges states, votes and verdicts with the cluster
 health_check     one TCP or HTTP check
 proxy_config     generates the configurations of nginx, Caddy and Envoy
 metrics          the agent's metrics

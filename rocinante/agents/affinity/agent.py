@@ -19,7 +19,9 @@ from pathlib import Path
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.backend_monitor import BackendMonitor
+from rocinante.agents.affinity.backend_record import Health, Membership
 from rocinante.agents.affinity.config import ServiceConfig, load_services
+from rocinante.agents.affinity.health_check import CheckPacer
 from rocinante.agents.affinity.listeners import open_listeners, parse_local_address
 from rocinante.agents.affinity.metrics import AffinityMetrics
 from rocinante.agents.affinity.routing import RequestRouter
@@ -64,6 +66,7 @@ class AffinityAgent(Agent[Client]):
         self._config_problem = ""
         self._database = StateDatabase()
         self._resolver = HostResolver()
+        self._pacer = CheckPacer()
         self._instance = derive_instance(client, options.listen)
         self._routers: dict[str, RequestRouter] = {}
         self._handler = AffinityHttpHandler(self._routers, self.collect_metrics)
@@ -176,7 +179,7 @@ class AffinityAgent(Agent[Client]):
 
         state = ServiceState(self._database, config.name)
         store = SessionStore(config.name, self._get_settings(config), state, self._options.cluster_wait_s, get_problem)
-        monitor = BackendMonitor(config, store, state, self._resolver, self._instance)
+        monitor = BackendMonitor(config, store, state, self._resolver, self._pacer, self._instance)
         return RequestRouter(SessionService(config, store, monitor))
 
     async def _start_service(self, service: SessionService) -> None:
@@ -191,21 +194,22 @@ class AffinityAgent(Agent[Client]):
         why = self._config_problem or self._database.problem or next(problems, "")
         counts = sum((service.store.count_operations() for service in services), self._retired_counts)
         stats = [service.store.affinity.stats for service in services]
-        backends = sum(len(service.pool.listed) for service in services)
-        down = sorted(
-            f"{service.config.name}/{backend}"
+        listed = [
+            (service.config.name, record)
             for service in services
-            for backend in service.pool.listed.keys() - service.pool.up
-        )
+            for record in service.pool.list_records(Membership.LISTED)
+        ]
+        down = sorted(f"{name}/{record.backend}" for name, record in listed if record.health is not Health.UP)
+        listings = sum(len(service.pool.records) for service in services)
         age_s = max((service.store.affinity.age_s for service in services), default=0.0)
         return AffinityMetrics(
             ready=not why,
             why=why,
             services=tuple(self._routers),
             down=tuple(down),
-            backends=backends,
-            backends_up=backends - len(down),
-            sessions=max(0, sum(item.flows for item in stats) - backends),  # each backend has a listing
+            backends=len(listed),
+            backends_up=len(listed) - len(down),
+            sessions=max(0, sum(item.flows for item in stats) - listings),
             waiting=sum(item.pending for item in stats),
             lag_s=round(min(age_s, time.monotonic() - self._started_s), 3),
             requests=self._handler.requests,

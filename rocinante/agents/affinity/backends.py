@@ -1,180 +1,425 @@
-"""The backends of one service, the results of this host's checks, and the choice among them.
+"""The state machine of a service's backends. Performs no I/O, and takes the time as an argument.
 
-| A backend that                          | gets new sessions                   | keeps its sessions          |
-| --------------------------------------- | ----------------------------------- | --------------------------- |
-| passed its last `rise` checks (is *up*) | yes                                 | yes                         |
-| is draining in the file                 | if no other is up                   | yes                         |
-| was drained by an operator              | no                                  | yes                         |
-| was disabled                            | no                                  | no                          |
-| is unchecked, or failed a recent check  | if none at all is up                | yes                         |
-| failed its last `fall` checks           | if none at all is up                | unless most observers agree |
-| only another host lists (a *guest*)     | with `failover`, if no other is up  | like a listed one           |
+**A stored session moves only if an operator asked for that, or most live observers saw its backend fail. Silence, an
+expiry, a partial response and the agent's own delay are not evidence.** docs/internals/backend-status.md has the rules.
 
-While no backend is up, this host moves no session: the fault is probably its own."""
+Each backend has one `BackendRecord`, with two states that change independently:
+
+    membership   LISTED -> MISSING                  a DNS response omits it
+                 LISTED, MISSING -> GUEST           it leaves the file, or DNS for a minute
+                 LISTED, MISSING -> RETIRING        the same with `removal: drain`, or while the agent was stopped
+                 RETIRING -> GUEST                  it is agreed down, or a TTL has passed since that restart
+                 GUEST -> forgotten                 its listing has been deleted
+                 RETIRING, GUEST -> forgotten       its sessions have expired
+                 any -> LISTED                      the file or DNS has it
+
+    health       UNCHECKED -> UP                    a check passes
+                 UNCHECKED, UP, RISING -> FAILING   a check fails
+                 FAILING -> DEAD                    `fall` checks fail, or a connection attempt for a proxy
+                 DEAD -> FAILING                    another backend is the first to recover from a common failure
+                 FAILING, DEAD -> RISING -> UP      `rise` checks pass
+
+`selection.py` chooses among the backends, and `observer_report.py` describes them to the cluster."""
 
 from __future__ import annotations
 
 import logging
 import math
-import time
-from collections.abc import Container, Iterable, Mapping
-from dataclasses import dataclass
-from hashlib import blake2s
-from typing import Final
+from collections.abc import Collection, Container, Iterable, Mapping
+from enum import Enum, auto
+from types import MappingProxyType
+from typing import NamedTuple
 
 from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.config import TCP_CHECK, BackendConfig, HealthCheckConfig
-from rocinante.errors import Unavailable
+from rocinante.agents.affinity.backend_record import BackendRecord, Failure, Health, Membership
+from rocinante.agents.affinity.config import (
+    TCP_CHECK,
+    BackendConfig,
+    BackendName,
+    HealthCheckConfig,
+    Removal,
+    ServiceConfig,
+)
+from rocinante.agents.affinity.discovery import DiscoveredBackends
+from rocinante.agents.affinity.health_check import CheckOutcome, CheckResult
+from rocinante.client.backends.view import NO_FAILURE
 from rocinante.flows import Backend
+from rocinante.formats.backend_votes import BackendVerdict
+from rocinante.formats.backends import BackendState
 
 log = logging.getLogger(__name__)
-_SCORE_BYTES: Final = 6
-"""Few enough that a float holds the hash exactly."""
-_DISPUTED_RANK, _DRAINING_RANK, _STANDBY_RANK, _BEST_RANK = range(1, 5)
 
 
-@dataclass(slots=True)
-class CheckFailure:
-    """An uninterrupted series of failed checks."""
+class Instant(NamedTuple):
+    monotonic_s: float
+    wall_ms: int
+    """Only shown to operators."""
 
-    cause: str
-    since_ms: int
-    checks: int = 0
-    dead_since_s: float | None = None
-    """Monotonic time from which this host votes that the backend is dead."""
+
+class CheckKind(Enum):
+    """Why a backend was checked, which decides what a failure means."""
+
+    REGULAR = auto()
+    """It counts toward `fall`."""
+    REQUESTED = auto()
+    """Another observer has reported a failure. It counts toward neither `fall` nor `rise`."""
+    FIRST = auto()
+    """A request is waiting for a new guest. It counts like `fall` failures."""
+    CONNECTION = auto()
+    """A proxy could not connect, or is about to. It counts like `fall` failures, but a success proves no health."""
+    SKIPPED = auto()
+    """The service has no check, so the backend is assumed to pass. That is no response to another observer."""
+
+
+class Decision(Enum):
+    """What happens to a request of a stored session."""
+
+    KEEP = auto()
+    MOVE = auto()
+    UNDECIDED = auto()
+    """The backend is dead here, but the other observers have not agreed. The session stays unless they do."""
+    SUBSTITUTE = auto()
+    """No other observer is reachable. The request goes to another backend, and the record stays as it is."""
 
 
 class BackendPool:
-    """The state of a service's backends. Performs no I/O."""
+    """The backends of one service. Every change to a record goes through this class."""
 
-    def __init__(self, name: str) -> None:
-        self._name = name
-        self._check = TCP_CHECK
-        self.listed: Mapping[Backend, BackendConfig] = {}
-        self.guests: dict[Backend, int] = {}
-        """Maps each guest to the number of consecutive checks that found no listing for it."""
-        self.up: set[Backend] = set()
-        self.failures: dict[Backend, CheckFailure] = {}
-        self._streaks: dict[Backend, int] = {}
-        """The consecutive failed checks of each backend during which another one was up."""
-        self._missing_passes: dict[Backend, int] = {}
-        """The number of checks that each backend must still pass after a failure."""
-        self.closed: frozenset[Backend] = frozenset()
-        """The backends that an operator has drained or disabled."""
-        self.disabled: frozenset[Backend] = frozenset()
-        self.agreed_down: frozenset[Backend] = frozenset()
-        self.standbys: frozenset[Backend] = frozenset()
-        """The guests that may get new sessions."""
+    def __init__(self, config: ServiceConfig) -> None:
+        self.config = config
+        self._records: dict[Backend, BackendRecord] = {}
+        self.records: Mapping[Backend, BackendRecord] = MappingProxyType(self._records)
+        self.states: Mapping[Backend, BackendState] = {}
+        """The operator's states other than `enabled`, also of backends that are not in the pool."""
+        self.verdicts: Mapping[Backend, BackendVerdict] = {}
+        """The verdicts on all backends whose failure some observer reports."""
+        self.is_connected = False
+        """Whether the verdicts are current."""
+        self._is_alone = False
+        self._withdrawn: dict[Backend, BackendConfig | None] = {}
+        self.withdrawn: Mapping[Backend, BackendConfig | None] = MappingProxyType(self._withdrawn)
+        """The backends whose listings must still be deleted, each with its former entry."""
+        self._standbys: Container[Backend] = ()
+        self._awaited_until_s: dict[Backend, float] = {}
 
-    def configure(self, listed: Mapping[Backend, BackendConfig], check: HealthCheckConfig) -> None:
-        """Replaces the list. A removed backend becomes a guest, because other hosts may still list it."""
-        known = dict.fromkeys(self.listed, 0) | self.guests
-        self.listed = listed
-        self._check = check
-        self.guests = {backend: misses for backend, misses in known.items() if backend not in listed}
+    @property
+    def _check(self) -> HealthCheckConfig:
+        return self.config.check or TCP_CHECK
 
     def __contains__(self, backend: Backend) -> bool:
-        return backend in self.listed or backend in self.guests
+        return backend in self._records
 
-    def keeps_sessions(self, backend: Backend) -> bool:
-        """Returns whether sessions stay on a backend, whatever the other observers say."""
-        if self.disabled and backend in self.disabled:
+    def list_records(self, *memberships: Membership) -> list[BackendRecord]:
+        return [record for record in self._records.values() if record.membership in memberships]
+
+    def list_own(self) -> list[BackendRecord]:
+        """Returns the backends that are not guests."""
+        return [record for record in self._records.values() if not record.is_guest]
+
+    # --- stored sessions
+
+    def admit_request(self, backend: Backend) -> bool:
+        """Returns whether a stored session may go to its backend without `decide`, and notes the use."""
+        if (record := self._records.get(backend)) is None:
             return False
-        if backend in self.up:
-            return True
-        is_trusted = backend in self.listed or backend in self.failures  # unlike a guest before its first check
-        return is_trusted and self._streaks.get(backend, 0) < self._check.fall
+        record.is_used = True
+        if record.state is BackendState.DISABLED:
+            return False
+        if record.health is Health.UNCHECKED:
+            return not record.is_guest
+        return record.health is not Health.DEAD
 
-    def gets_new_sessions(self, backend: Backend) -> bool:
-        return self._rank(backend) == _BEST_RANK
+    def decide(self, backend: Backend, now_s: float, *, reaches_observers: bool) -> Decision:
+        """Decides on the sessions of a backend. One that is not in the pool must have been looked up first."""
+        if (record := self._records.get(backend)) is None or record.state is BackendState.DISABLED:
+            return Decision.MOVE
+        failure = record.failure
+        if failure is None or record.health is not Health.DEAD or failure.holds_sessions(now_s):
+            return Decision.KEEP
+        if self._is_alone or record.verdict.moves_sessions:
+            return Decision.MOVE
+        if reaches_observers:
+            return Decision.KEEP if record.verdict.is_down else Decision.UNDECIDED
+        return Decision.SUBSTITUTE if now_s - failure.dead_since_s >= constants.SUBSTITUTE_AFTER_S else Decision.KEEP
 
-    def record_listing(self, backend: Backend, *, exists: bool) -> None:
-        """Records whether any host lists a backend."""
-        if backend in self.guests:
-            self.guests[backend] = 0 if exists else self.guests[backend] + 1
-            if self.guests[backend] >= constants.UNLISTED_AFTER_CHECKS:
-                self.up.discard(backend)
-                for table in (self.guests, self.failures, self._streaks, self._missing_passes):
-                    table.pop(backend, None)
-        elif exists and backend not in self.listed and len(self.guests) < constants.BACKENDS_MAX:
-            self.guests[backend] = 0
+    def await_session(self, backend: Backend, until_s: float) -> None:
+        """Keeps a drain from completing while a client that was sent to the backend can still store a session. That
+        holds also after a restart, when a guest is not in the pool."""
+        self._awaited_until_s[backend] = max(until_s, self._awaited_until_s.get(backend, until_s))
 
-    def record_checks(self, results: Mapping[Backend, str | None]) -> None:
-        """Records one round of results of `check_backend`."""
-        for backend, cause in results.items():
-            if cause and (failure := self.record_failure(backend, cause)):
-                failure.checks += 1
-                self.record_failure(backend, cause, is_dead=failure.checks >= self._check.fall)
-            elif cause == "":
-                self.record_pass(backend)
-        for backend, cause in results.items():
-            if cause and self.up and backend in self:
-                self._streaks[backend] = self._streaks.get(backend, 0) + 1
+    def list_awaited(self, now_s: float) -> list[Backend]:
+        return [backend for backend, until_s in self._awaited_until_s.items() if now_s < until_s]
+
+    # --- membership
+
+    def restore(self, members: Mapping[Backend, BackendConfig], up: Container[Backend], now_s: float) -> None:
+        """Adds the backends of the previous process. `configure` then applies what has changed since.
+
+        One that has left the file keeps its sessions for a TTL, because a starting agent cannot tell whether a program
+        is still writing the file."""
+        for backend, config in members.items():
+            record = self._add_record(backend, Membership.LISTED, now_s)
+            record.config = config
+            record.kept_until_s = now_s + self.config.ttl_s
+            if backend in up:
+                record.health = Health.UP
+
+    def configure(self, config: ServiceConfig, found: DiscoveredBackends, now_s: float) -> None:
+        """Applies the file, and the addresses of its names."""
+        self.config = config
+        for record in self.list_own():
+            if record.backend in found.listed:
+                continue
+            if record.membership is not Membership.RETIRING and (source := self._find_name(record, found.new_hosts)):
+                name, record.config = source
+                self._record_dns_absence(record, now_s, has_response=name.host in found.resolved_hosts)
             else:
-                self._streaks.pop(backend, None)
+                self._remove(record, now_s)
+        for backend, item in found.listed.items():
+            record = self._records.get(backend) or self._add_record(backend, Membership.LISTED, now_s)
+            self._set_membership(record, Membership.LISTED, now_s)
+            record.config = item
+            record.kept_until_s = -math.inf
+            self._withdrawn.pop(backend, None)
 
-    def record_failure(self, backend: Backend, cause: str, *, is_dead: bool = False) -> CheckFailure | None:
-        """Stops sending new sessions to a backend."""
-        if backend not in self:
-            return None
-        if backend not in self._missing_passes:
-            log.warning("backend %s of %s failed its check: %s", backend, self._name, cause)
-        self._missing_passes[backend] = self._check.rise
-        self.up.discard(backend)
-        failure = self.failures.setdefault(backend, CheckFailure(cause, int(1000 * time.time())))
-        if is_dead and failure.dead_since_s is None:
-            failure.dead_since_s = time.monotonic()
-        return failure
+    def _find_name(self, record: BackendRecord, new_hosts: Container[str]) -> tuple[BackendName, BackendConfig] | None:
+        """Returns the name in the file that may still have a backend's address: its own, or one that has just replaced
+        its entry."""
+        for item in self.config.backends:
+            if not isinstance(name := item.address, BackendName) or name.port != record.backend.port:
+                continue
+            if name.host in new_hosts or (record.config and record.config.address == name):
+                return name, item
+        return None
 
-    def record_dead_guest(self, backend: Backend, cause: str) -> None:
-        """Records that a guest has failed its first check, which counts like `fall` of them."""
-        if self.record_failure(backend, cause, is_dead=True):
-            self._streaks[backend] = self._check.fall
+    def _record_dns_absence(self, record: BackendRecord, now_s: float, *, has_response: bool) -> None:
+        """Removes an address after a minute of responses without it. Neither a pause of the agent nor a series of
+        reloads shortens that, because both the time and the number of responses count."""
+        self._set_membership(record, Membership.MISSING, now_s)
+        record.kept_until_s = -math.inf
+        record.absences = record.absences + 1 if has_response else 0
+        record.absent_since_s = min(record.absent_since_s, now_s) if has_response else math.inf
+        has_enough_responses = record.absences > constants.DNS_ABSENCE_S / constants.RESOLVE_INTERVAL_S
+        if has_enough_responses and now_s - record.absent_since_s >= constants.DNS_ABSENCE_S:
+            self._remove(record, now_s)
 
-    def record_pass(self, backend: Backend) -> None:
-        self.failures.pop(backend, None)
-        if (missing := self._missing_passes.pop(backend, 0)) > 1:
-            self._missing_passes[backend] = missing - 1
-            return
-        if missing:
-            log.warning("backend %s of %s passes its check again", backend, self._name)
-        if backend in self:
-            self.up.add(backend)
+    def _remove(self, record: BackendRecord, now_s: float) -> None:
+        if self.config.removal is Removal.DRAIN or now_s < record.kept_until_s:
+            self._set_membership(record, Membership.RETIRING, now_s)
+        else:
+            self._withdraw(record, now_s)
 
-    def choose(self, seed: bytes) -> Backend:
-        """Returns the backend for a new session. Raises Unavailable if the service has none."""
-        if not self.listed:
-            raise Unavailable(f"no host name of {self._name} has been resolved yet")
-        if (choice := self.choose_replacement(seed, ())) is not None:
-            return choice
-        if not (enabled := self.listed.keys() - self.closed):
-            raise Unavailable(f"all backends of {self._name} are drained or disabled")
-        return self._rendezvous(seed, [item for item in enabled if not self.listed[item].is_draining] or enabled)
+    def _withdraw(self, record: BackendRecord, now_s: float) -> None:
+        """Gives up a backend's listing. It becomes a guest, because other hosts may still list it."""
+        self._set_membership(record, Membership.GUEST, now_s)
+        self._withdrawn[record.backend] = record.config
+        record.config = None
 
-    def choose_replacement(self, seed: bytes, failed: Container[Backend]) -> Backend | None:
-        """Returns a backend that is up and not among `failed`, if there is one."""
-        ranks = {backend: self._rank(backend) for backend in self.up if backend not in failed}
-        if not (best := max(ranks.values(), default=0)):
-            return None
-        return self._rendezvous(seed, [backend for backend, rank in ranks.items() if rank == best])
+    def confirm_withdrawals(self, backends: Iterable[Backend]) -> None:
+        for backend in backends:
+            self._withdrawn.pop(backend, None)
 
-    def _rank(self, backend: Backend) -> int:
-        """Returns how suitable a backend is for new sessions, or 0 if it must get none."""
-        if backend not in self.up or backend in self.closed:
-            return 0
-        if (config := self.listed.get(backend)) is None:
-            return _STANDBY_RANK if backend in self.standbys and backend not in self.agreed_down else 0
-        if backend in self.agreed_down:
-            return _DISPUTED_RANK
-        return _DRAINING_RANK if config.is_draining else _BEST_RANK
+    def record_listing(self, backend: Backend, now_s: float, *, exists: bool) -> None:
+        """Records whether any host lists a backend. The listing of a guest in use cannot expire (`is_in_use`)."""
+        if (record := self._records.get(backend)) is None:
+            if exists and len(self.list_records(Membership.GUEST)) < constants.BACKENDS_MAX:
+                self._add_record(backend, Membership.GUEST, now_s)
+        elif record.is_guest:
+            record.absences = 0 if exists else record.absences + 1
+            if record.absences >= constants.UNLISTED_AFTER_CHECKS:
+                del self._records[backend]
 
-    def _rendezvous(self, seed: bytes, candidates: Iterable[Backend]) -> Backend:
-        """Chooses by weighted rendezvous hashing, so that agents with the same backends agree without the cluster."""
+    def set_standbys(self, standbys: Container[Backend]) -> None:
+        self._standbys = standbys
+        for backend, record in self._records.items():
+            record.is_standby = backend in standbys
 
-        def score(backend: Backend) -> float:
-            config = self.listed.get(backend)
-            digest = blake2s(seed + backend.address + backend.port.to_bytes(2), digest_size=_SCORE_BYTES).digest()
-            fraction = (int.from_bytes(digest) + 0.5) / (1 << 8 * _SCORE_BYTES)
-            return -(config.weight if config else 1) / math.log(fraction)
+    def is_in_use(self, record: BackendRecord, now_s: float) -> bool:
+        """Returns whether this host may have a session on a backend, in which case it must renew the listing."""
+        is_recent = now_s - record.used_s < constants.UNUSED_TTLS_MAX * self.config.ttl_s
+        return record.is_used or is_recent
 
-        return max(candidates, key=score)
+    def advance(self, now_s: float) -> None:
+        """Makes the changes that need only time, or a verdict. Call it about once a second."""
+        self._awaited_until_s = {backend: self._awaited_until_s[backend] for backend in self.list_awaited(now_s)}
+        for record in list(self._records.values()):
+            if record.is_used:
+                record.is_used = False
+                record.used_s = now_s
+            if record.is_flapping and not record.failure and now_s - record.recovered_s >= constants.STABLE_AFTER_S:
+                record.is_flapping = False
+                record.failures_s = ()
+                log.warning("backend %s of %s is stable again", record.backend, self.config.name)
+            is_leaving = record.membership in (Membership.MISSING, Membership.RETIRING)
+            if is_leaving and record.failure and self._is_agreed_dead(record, now_s):
+                self._withdraw(record, now_s)
+            is_kept = record.membership in (Membership.LISTED, Membership.MISSING)
+            is_kept |= record.is_guest and record.is_standby
+            if not (is_kept or self.is_in_use(record, now_s)):
+                del self._records[record.backend]  # its listing expires, unless another host still uses it
+
+    def _is_agreed_dead(self, record: BackendRecord, now_s: float) -> bool:
+        """A host that reaches no backend must not remove one, because the fault may be its own."""
+        is_moved = self.decide(record.backend, now_s, reaches_observers=True) is Decision.MOVE
+        is_dead = is_moved and record.state is not BackendState.DISABLED
+        return is_dead and any(other.health is Health.UP for other in self._records.values())
+
+    def _add_record(self, backend: Backend, membership: Membership, now_s: float) -> BackendRecord:
+        record = self._records[backend] = BackendRecord(backend, membership, used_s=now_s)
+        record.state = self.states.get(backend, BackendState.ENABLED)
+        record.verdict = self.verdicts.get(backend, NO_FAILURE) if self.is_connected else NO_FAILURE
+        record.is_standby = backend in self._standbys
+        return record
+
+    def _set_membership(self, record: BackendRecord, membership: Membership, now_s: float) -> None:
+        if record.membership is not membership:
+            record.membership = membership
+            record.absences = 0
+            record.absent_since_s = math.inf
+            record.used_s = now_s
+
+    # --- the operator and the other observers
+
+    def apply_states(self, states: Mapping[Backend, BackendState]) -> None:
+        self.states = states
+        for backend, record in self._records.items():
+            record.state = states.get(backend, BackendState.ENABLED)
+
+    def apply_verdicts(self, verdicts: Mapping[Backend, BackendVerdict], *, is_alone: bool) -> list[Backend]:
+        """Applies current verdicts. Returns the backends to check now, because another observer's result is new."""
+        requested = []
+        for backend, record in self._records.items():
+            verdict = verdicts.get(backend)
+            if verdict is None:
+                record.has_responded = False
+            elif record.failure is None and (backend not in self.verdicts or verdict != record.verdict):
+                requested.append(backend)
+            record.verdict = verdict or NO_FAILURE
+        self.verdicts = verdicts
+        self.is_connected = True
+        self._is_alone = is_alone
+        return requested
+
+    def record_disconnection(self) -> None:
+        self.is_connected = False
+
+    # --- health
+
+    def needs_check(self, record: BackendRecord) -> bool:
+        """Returns whether a backend must be checked even in a round that this host may leave to its group's checkers.
+        That is so until its own result is settled, and they would notice a change."""
+        if record.health is Health.UP:
+            return record.verdict.is_down
+        return not (record.health is Health.DEAD and record.verdict.is_down and record.verdict.is_watched)
+
+    def record_checks(self, results: Mapping[Backend, CheckResult], kind: CheckKind, now: Instant) -> None:
+        """Records checks that ran together. No request sees a part of them, so a fault of this host fails all."""
+        waiting = [record for record in self._list_enabled() if record.health is not Health.UNCHECKED]
+        was_all_down = not any(record.health is Health.UP for record in waiting)
+        for backend, result in results.items():
+            if (record := self._records.get(backend)) is None:
+                continue
+            if result.is_failure:
+                self._record_failure(record, result, kind, now)
+            elif result.outcome is CheckOutcome.PASSED and kind is not CheckKind.CONNECTION:
+                record.has_responded |= kind is not CheckKind.SKIPPED and backend in self.verdicts
+                if kind is not CheckKind.REQUESTED:
+                    self._record_pass(record, now.monotonic_s)
+        if was_all_down and any(record.health is Health.UP for record in waiting):
+            self._begin_recovery(now.monotonic_s)
+        else:
+            self._detect_common_failure(now.monotonic_s)
+
+    def _record_pass(self, record: BackendRecord, now_s: float) -> None:
+        if record.failure is not None:
+            record.failure = None
+            record.health = Health.RISING
+            record.recovered_s = now_s
+            if not self.is_connected:  # the verdict was on the failure that has just ended
+                record.verdict = NO_FAILURE
+        record.passes += 1
+        if record.health is Health.RISING:
+            if record.passes < self._check.rise:
+                return
+            log.warning("backend %s of %s passes its check again", record.backend, self.config.name)
+        record.health = Health.UP
+
+    def _record_failure(self, record: BackendRecord, result: CheckResult, kind: CheckKind, now: Instant) -> None:
+        now_s = now.monotonic_s
+        if (failure := record.failure) is None:
+            failure = record.failure = self._begin_failure(record, result, now)
+            record.health = Health.FAILING
+        record.passes = 0
+        record.has_responded = False
+        failure.outcome = result.outcome
+        failure.checks += kind is CheckKind.REGULAR
+        is_dead = kind in (CheckKind.FIRST, CheckKind.CONNECTION) or failure.checks >= self._check.fall
+        if is_dead and record.health is Health.FAILING:
+            record.health = Health.DEAD
+            failure.dead_since_s = now_s
+
+    def _begin_failure(self, record: BackendRecord, result: CheckResult, now: Instant) -> Failure:
+        now_s = now.monotonic_s
+        if record.health is not Health.RISING:
+            log.warning("backend %s of %s failed its check: %s", record.backend, self.config.name, result.cause)
+        if record.state is BackendState.ENABLED:  # restarts during a drain are intended
+            recent = (time_s for time_s in record.failures_s if now_s - time_s <= constants.FLAPPING_WINDOW_S)
+            record.failures_s = (*recent, now_s)[-constants.FLAPPING_FAILURES :]
+        if len(record.failures_s) == constants.FLAPPING_FAILURES and not record.is_flapping:
+            record.is_flapping = True
+            log.warning("backend %s of %s is flapping, so new sessions avoid it", record.backend, self.config.name)
+        # A host that meets the backend late does not start `moveAfter` again.
+        is_over = record.health is Health.UNCHECKED and record.verdict.moves_sessions
+        held_until_s = now_s if is_over else now_s + self.config.move_after_s
+        return Failure(result.outcome, result.cause, now_s, now.wall_ms, held_until_s)
+
+    def _list_enabled(self) -> list[BackendRecord]:
+        return [record for record in self.list_own() if record.state is BackendState.ENABLED]
+
+    def _detect_common_failure(self, now_s: float) -> None:
+        """Marks the failures that probably share a cause, such as a database or this host's network.
+
+        If most running backends are unhealthy, the few that still pass are about to fail too, or cannot take all
+        users. The guests are judged apart, because another datacenter has its own database."""
+        for records in (self.list_own(), self.list_records(Membership.GUEST)):
+            unhealthy = [failure for failure in _list_failures(records) if failure.outcome is CheckOutcome.UNHEALTHY]
+            passing = sum(record.health is Health.UP for record in records)
+            if len(unhealthy) > max(1, passing):
+                for failure in _select_recent(unhealthy, now_s):
+                    failure.is_common = True
+                    if failure.recovery_until_s == -math.inf:
+                        failure.recovery_until_s = now_s + constants.RECOVERY_WAIT_S
+        enabled = self._list_enabled()
+        if enabled and all(record.failure for record in enabled):
+            for failure in _select_recent(_list_failures(self._records.values()), now_s):
+                failure.is_common = True
+
+    def _begin_recovery(self, now_s: float) -> None:
+        """Gives the other backends time to follow the first one that is up again. It would otherwise get all their
+        sessions, on the evidence of checks that ran before the common cause ended."""
+        for record in self._records.values():
+            if (failure := record.failure) is not None and failure.is_common:
+                record.health = Health.FAILING
+                failure.checks = 0
+                failure.dead_since_s = math.inf
+                failure.recovery_until_s = now_s + constants.RECOVERY_WAIT_S
+
+    def check_invariants(self) -> None:
+        """Raises AssertionError if a record is inconsistent. Tests and simulations call it."""
+        for backend, record in self._records.items():
+            failure = record.failure
+            assert record.backend == backend, record
+            assert (record.config is None) == record.is_guest, record
+            assert (failure is not None) == (record.health in (Health.FAILING, Health.DEAD)), record
+            assert (record.health is Health.DEAD) == (failure is not None and failure.dead_since_s < math.inf), record
+            assert record.state is self.states.get(backend, BackendState.ENABLED), record
+            assert record.is_guest or backend not in self._withdrawn, record
+
+
+def _list_failures(records: Iterable[BackendRecord]) -> list[Failure]:
+    return [record.failure for record in records if record.failure is not None]
+
+
+def _select_recent(failures: Collection[Failure], now_s: float) -> list[Failure]:
+    """A backend that was dead long before the others failed has a cause of its own."""
+    return [failure for failure in failures if now_s - failure.since_s <= constants.RECOVERY_WAIT_S]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import StrEnum
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -12,12 +13,11 @@ import yaml
 
 from rocinante.agents.affinity import constants
 from rocinante.client.constants import AFFINITY_TTL_S_MIN
-from rocinante.client.key_types import ttl_to_exact_seconds
 from rocinante.config.load import compose_yaml_file
 from rocinante.config.parsers import ConfigDiagnostics, ConfigSection, describe_yaml_node, quote_value
-from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend, FlowError, session_flow
 from rocinante.formats.backend_records import parse_backend_address
+from rocinante.formats.duration import parse_duration
 from rocinante.identity import is_ip, normalize_address
 from rocinante.limits import FLOW_TTL_MS_MAX
 
@@ -28,6 +28,10 @@ _HOST_HEADER_PATTERN: Final = re.compile(r"[-\w.:\[\]]{1,260}", re.ASCII)
 _ATTRIBUTES_PATTERN: Final = re.compile(r"[A-Za-z][-\w =;/.~%]{0,511}", re.ASCII)
 _STATUS_PATTERN: Final = re.compile(r"([2-5]\d\d)(?: *- *([2-5]\d\d))?")
 _BACKEND_FORMAT: Final = "an IP address and a port, such as 10.0.0.5:8000"
+_SERVICE_KEYS: Final = [
+    *("backends", "ttl", "cookie", "header", "issued", "learned", "cookieAttributes"),
+    *("check", "failover", "mirror", "moveAfter", "removal"),
+]
 
 
 class BackendName(NamedTuple):
@@ -57,9 +61,18 @@ class HealthCheckConfig:
     timeout_s: float = constants.CHECK_TIMEOUT_S
     fall: int = constants.DEAD_AFTER_CHECKS
     rise: int = 1
+    port: int = 0
+    """The port to check. 0 is the backend's own."""
 
 
 TCP_CHECK: Final = HealthCheckConfig()
+
+
+class Removal(StrEnum):
+    """What happens to the sessions of a backend that leaves the file or DNS."""
+
+    MOVE = "move"
+    DRAIN = "drain"
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +94,9 @@ class ServiceConfig:
     """Whether new sessions may use the backends of other hosts while none in the file is usable."""
     has_mirror: bool = True
     """Whether the agent holds all sessions of the service, or only those that it uses."""
+    move_after_s: float = 0.0
+    """Time for which sessions stay on a failed backend."""
+    removal: Removal = Removal.MOVE
 
 
 def load_services(path: Path) -> dict[str, ServiceConfig]:
@@ -110,9 +126,7 @@ def load_services(path: Path) -> dict[str, ServiceConfig]:
 
 
 def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
-    section.reject_unknown_keys(
-        ["backends", "ttl", "cookie", "header", "issued", "learned", "cookieAttributes", "check", "failover", "mirror"]
-    )
+    section.reject_unknown_keys(_SERVICE_KEYS)
     backends: dict[str, BackendConfig] = {}
     for item in section.get_items("backends", maximum=constants.BACKENDS_MAX):
         if (backend := _parse_backend_item(item)) is not None:
@@ -151,7 +165,18 @@ def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
         check=_parse_check(section),
         has_failover=section.get_bool("failover", default=False),
         has_mirror=section.get_bool("mirror", default=True),
+        move_after_s=_parse_duration(section, "moveAfter", 0, constants.MOVE_AFTER_S_MAX, "0s to 1h, such as 60s") or 0,
+        removal=_parse_removal(section),
     )
+
+
+def _parse_removal(section: ConfigSection) -> Removal:
+    expected = " or ".join(Removal)
+    if (text := section.get_string("removal", expected)) is not None:
+        with suppress(ValueError):
+            return Removal(text.lower())
+        section.report_error("removal", f"expected {expected}, got {quote_value(text)}")
+    return Removal.MOVE
 
 
 def _parse_backend_item(item: ConfigSection) -> BackendConfig | None:
@@ -159,14 +184,15 @@ def _parse_backend_item(item: ConfigSection) -> BackendConfig | None:
     node = item.get_node("address") or item.node
     weight = item.get_int("weight", 1, 1, constants.WEIGHT_MAX, "a weight") or 1
     is_draining = item.get_bool("draining", default=False)
-    if (address := _parse_address(node.value if isinstance(node, yaml.ScalarNode) else "")) is None:
+    if (address := parse_file_address(node.value if isinstance(node, yaml.ScalarNode) else "")) is None:
         message = f"expected a host name or {_BACKEND_FORMAT}, got {describe_yaml_node(node)}"
         item.problems.add_error(item.line, item.path, message)
         return None
     return BackendConfig(address, weight, is_draining)
 
 
-def _parse_address(text: str) -> Backend | BackendName | None:
+def parse_file_address(text: str) -> Backend | BackendName | None:
+    """Parses IP:PORT or HOST:PORT. Returns None if the text is neither."""
     with suppress(FlowError):
         return parse_backend_address(text)
     host, _, port = text.rpartition(":")
@@ -180,7 +206,7 @@ def _parse_check(service: ConfigSection) -> HealthCheckConfig | None:
     is_mapping = isinstance(service.get_node("check"), yaml.MappingNode)
     if not is_mapping or (section := service.get_section("check")) is None:
         return TCP_CHECK if service.get_bool("check", default=True) else None
-    section.reject_unknown_keys(["path", "host", "status", "interval", "timeout", "fall", "rise"])
+    section.reject_unknown_keys(["path", "host", "status", "interval", "timeout", "fall", "rise", "port"])
     for key in ("host", "status"):
         if section.get_node(key) and not section.get_node("path"):
             section.report_error(key, "requires path")
@@ -202,6 +228,7 @@ def _parse_check(service: ConfigSection) -> HealthCheckConfig | None:
         timeout_s=_parse_duration(section, "timeout", *bounds) or timeout_s,
         fall=section.get_int("fall", fall, 1, constants.CHECK_THRESHOLD_MAX, "a number of checks") or fall,
         rise=section.get_int("rise", 1, 1, constants.CHECK_THRESHOLD_MAX, "a number of checks") or 1,
+        port=section.get_int("port", 0, 1, 65535, "a port") or 0,
     )
 
 
@@ -224,8 +251,7 @@ def _parse_duration(section: ConfigSection, key: str, min_s: float, max_s: float
     expected = f"a duration from {bounds}"
     if (text := section.get_string(key, expected)) is None:
         return None
-    with suppress(InvalidArgument):
-        if min_s <= (duration_s := ttl_to_exact_seconds(text)) <= max_s:
-            return duration_s
+    if (duration_s := parse_duration(text)) is not None and min_s <= duration_s <= max_s:
+        return duration_s
     section.report_error(key, f"expected {expected}, got {quote_value(text)}")
     return None

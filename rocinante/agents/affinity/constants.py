@@ -38,6 +38,21 @@ CHECK_DURATION_S_MIN: Final = 0.1
 CHECK_DURATION_S_MAX: Final = 3600.0
 CHECK_THRESHOLD_MAX: Final = 100
 CHECK_STATUSES_MAX: Final = 32
+CHECK_BATCH: Final = 16
+CHECK_PAUSE_S: Final = 0.01
+"""The agent pauses for this long after each `CHECK_BATCH` regular checks, so that they cannot delay its requests."""
+MOVE_AFTER_S_MAX: Final = 3600.0
+RECOVERY_WAIT_S: Final = 60.0
+"""Time for which backends that have failed together keep their sessions, so that they can recover together."""
+FLAPPING_FAILURES: Final = 3
+FLAPPING_WINDOW_S: Final = 120.0
+"""A backend is flapping after `FLAPPING_FAILURES` separate failures within this time."""
+STABLE_AFTER_S: Final = 60.0
+"""Time without a failure after which a flapping backend gets new sessions again."""
+DNS_ABSENCE_S: Final = 60.0
+"""Time for which an address must be absent from DNS before it is removed, because a response may be partial."""
+UNUSED_TTLS_MAX: Final = 2
+"""A backend that is not in the file is forgotten after this many TTLs without a request, when no session is left."""
 RESOLVE_INTERVAL_S: Final = 5.0
 RESOLVE_WAIT_S: Final = 2.0
 """Time after which a round of DNS lookups continues without the missing results."""

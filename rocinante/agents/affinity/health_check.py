@@ -1,4 +1,7 @@
-"""Runs one TCP or HTTP health check of a backend."""
+"""Runs one TCP or HTTP health check of a backend.
+
+A check measures the backend, and not this process. Connecting and responding each get the timeout from the moment at
+which they were asked for, and a late event loop looks at the socket once more before it reports a timeout."""
 
 from __future__ import annotations
 
@@ -6,55 +9,142 @@ import asyncio
 import errno
 import os
 import re
+import select
 import socket
-from contextlib import closing, suppress
-from typing import Final
+from contextlib import suppress
+from enum import Enum, auto
+from typing import Final, NamedTuple
 
+from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.config import HealthCheckConfig
 from rocinante.flows import Backend
 from rocinante.limits import KIB
 
 _LOCAL_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL)
 _STATUS_LINE: Final = re.compile(rb"HTTP/1\.\d (\d{3})\s")
+_HEAD_BYTES_MAX: Final = 64 * KIB
 _BODY_BYTES_MAX: Final = 256 * KIB
 _BODY_WAIT_S: Final = 0.1
 
 
-async def check_backend(backend: Backend, check: HealthCheckConfig, host: str = "") -> str | None:
-    """Returns why a backend fails the check, "" if it passes, or None if this host lacks the resources to find out.
-    `host` is the default for the Host header."""
-    family = socket.AF_INET6 if ":" in backend.host else socket.AF_INET
+class CheckOutcome(Enum):
+    PASSED = auto()
+    REFUSED = auto()
+    """Nothing listens on the port."""
+    UNREACHABLE = auto()
+    """The connection timed out, or has no route."""
+    UNHEALTHY = auto()
+    """The backend accepted the connection, but its response was wrong or late."""
+    UNKNOWN = auto()
+    """This host lacks the resources to find out."""
+
+
+class CheckResult(NamedTuple):
+    outcome: CheckOutcome
+    cause: str = ""
+
+    @property
+    def is_failure(self) -> bool:
+        return self.outcome not in (CheckOutcome.PASSED, CheckOutcome.UNKNOWN)
+
+
+PASSED: Final = CheckResult(CheckOutcome.PASSED)
+
+
+class CheckPacer:
+    """Spreads the regular checks of all services over time. If the event loop is busy, rounds take longer."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._started = 0
+
+    async def wait_for_turn(self) -> None:
+        async with self._lock:
+            self._started += 1
+            if self._started % constants.CHECK_BATCH == 0:
+                await asyncio.sleep(constants.CHECK_PAUSE_S)
+
+
+async def check_backend(backend: Backend, check: HealthCheckConfig, host: str = "") -> CheckResult:
+    """Checks a backend. `host` is the default for the Host header."""
+    outcome = CheckOutcome.UNREACHABLE
     try:
-        async with asyncio.timeout(check.timeout_s) as timeout:
-            reader, writer = await asyncio.open_connection(backend.host, backend.port, family=family)
-            with closing(writer):
-                if not check.path:
-                    return ""
-                headers = f"Host: {check.host or host or backend}\r\nUser-Agent: rocinante\r\nConnection: close"
-                writer.write(f"GET {check.path} HTTP/1.1\r\n{headers}\r\n\r\n".encode())
-                status = await _read_status(reader)
-                timeout.reschedule(None)
-                await _discard_body(reader)
+        with socket.socket(socket.AF_INET6 if ":" in backend.host else socket.AF_INET) as connection:
+            await _connect(connection, (backend.host, check.port or backend.port), check.timeout_s)
+            if not check.path:
+                return PASSED
+            outcome = CheckOutcome.UNHEALTHY
+            headers = f"Host: {check.host or host or backend}\r\nUser-Agent: rocinante\r\nConnection: close"
+            connection.sendall(f"GET {check.path} HTTP/1.1\r\n{headers}\r\n\r\n".encode())
+            status = await _read_status(connection, check.timeout_s)
+            await _discard_body(connection)
     except TimeoutError:
-        return f"no response within {check.timeout_s:g} s"
+        return CheckResult(outcome, f"no response within {check.timeout_s:g} s")
     except OSError as error:
-        return None if error.errno in _LOCAL_ERRORS else os.strerror(error.errno or errno.EIO).lower()
-    if status is None:
-        return "no valid HTTP response"
-    return "" if status in check.statuses else f"status {status}"
+        if error.errno in _LOCAL_ERRORS:
+            outcome = CheckOutcome.UNKNOWN
+        elif error.errno == errno.ECONNREFUSED:
+            outcome = CheckOutcome.REFUSED
+        return CheckResult(outcome, os.strerror(error.errno or errno.EIO).lower())
+    if status in check.statuses:
+        return PASSED
+    return CheckResult(outcome, "no valid HTTP response" if status is None else f"status {status}")
 
 
-async def _read_status(reader: asyncio.StreamReader) -> int | None:
-    """Returns the status of the final response."""
-    with suppress(asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-        while match := _STATUS_LINE.match(await reader.readuntil(b"\r\n\r\n")):
+async def _connect(connection: socket.socket, address: tuple[str, int], timeout_s: float) -> None:
+    connection.setblocking(False)
+    if (error := connection.connect_ex(address)) == errno.EINPROGRESS:
+        await _wait_until_ready(connection, select.POLLOUT, asyncio.get_running_loop().time() + timeout_s)
+        error = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    if error:
+        raise OSError(error, os.strerror(error))
+
+
+async def _read_status(connection: socket.socket, timeout_s: float) -> int | None:
+    """Returns the status of the final response, or None if there is no valid one."""
+    deadline_s = asyncio.get_running_loop().time() + timeout_s
+    data = b""
+    received_bytes = 0
+    while received_bytes < _HEAD_BYTES_MAX and (chunk := await _receive(connection, deadline_s)):
+        received_bytes += len(chunk)
+        *heads, data = (data + chunk).split(b"\r\n\r\n")
+        for head in heads:
+            if not (match := _STATUS_LINE.match(head + b"\r\n")):
+                return None
             if not match[1].startswith(b"1"):
                 return int(match[1])
     return None
 
 
-async def _discard_body(reader: asyncio.StreamReader) -> None:
+async def _discard_body(connection: socket.socket) -> None:
     """Reads a short body to its end, because many applications log an error if the connection is reset."""
-    with suppress(OSError, asyncio.IncompleteReadError):
-        async with asyncio.timeout(_BODY_WAIT_S):
-            await reader.readexactly(_BODY_BYTES_MAX)
+    deadline_s = asyncio.get_running_loop().time() + _BODY_WAIT_S
+    received_bytes = 0
+    with suppress(OSError):
+        while received_bytes < _BODY_BYTES_MAX and (chunk := await _receive(connection, deadline_s)):
+            received_bytes += len(chunk)
+
+
+async def _receive(connection: socket.socket, deadline_s: float) -> bytes:
+    await _wait_until_ready(connection, select.POLLIN, deadline_s)
+    return connection.recv(_HEAD_BYTES_MAX)
+
+
+async def _wait_until_ready(connection: socket.socket, event: int, deadline_s: float) -> None:
+    """Raises TimeoutError if the kernel still has nothing to report after the deadline."""
+    loop = asyncio.get_running_loop()
+    add, remove = (
+        (loop.add_reader, loop.remove_reader) if event == select.POLLIN else (loop.add_writer, loop.remove_writer)
+    )
+    ready = asyncio.Event()
+    add(connection.fileno(), ready.set)
+    try:
+        async with asyncio.timeout_at(deadline_s):
+            await ready.wait()
+    except TimeoutError:
+        poller = select.poll()
+        poller.register(connection, event)
+        if not poller.poll(0):
+            raise
+    finally:
+        remove(connection.fileno())

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.cookies import DEFAULT_ATTRIBUTES, RouteCookie, find_cookie, find_set_cookie
+from rocinante.agents.affinity.selection import gets_new_sessions
 from rocinante.agents.affinity.service import SessionService
 from rocinante.errors import Unavailable
 from rocinante.flows import Backend, FlowTuple, session_flow
@@ -69,17 +70,17 @@ class RequestRouter:
             with suppress(Unavailable):  # the client then keeps its cookie, which may be valid
                 stored = await self._resume_session(flow, request)
                 is_new = stored is None
-        backend = stored or service.pool.choose(flow.source)
-        if verifies and not await service.monitor.accepts_connections(backend):
+        backend = stored or service.choose(flow.source)
+        if verifies and not await service.monitor.checker.accepts_connections(backend):
             if stored:
                 return RoutingDecision(await service.replace_refused(flow, backend))
             backend = await service.find_replacement(flow.source, backend)
         # Half of the limit is a margin for the requests in progress, whose responses will carry no route cookie.
         if is_new and (service.config.is_issued or self._count_first_visits() > constants.FIRST_VISITS_PER_TTL / 2):
-            service.monitor.status.await_session(backend, service.config.ttl_s)
+            service.pool.await_session(backend, time.monotonic() + service.config.ttl_s)
             return RoutingDecision(backend, self._format_set_cookie(request, backend))
         if is_new and service.config.is_learned:
-            service.monitor.status.await_session(backend, constants.UNSTORED_SESSION_S)
+            service.pool.await_session(backend, time.monotonic() + constants.UNSTORED_SESSION_S)
         return RoutingDecision(backend)
 
     async def observe(self, request: HttpRequest, backend: Backend, response_header: bytes) -> None:
@@ -112,7 +113,7 @@ class RequestRouter:
         service = self.service
         if (cookie := RouteCookie.decode(_find_request_cookie(request, self._route_cookie_name))) is None:
             return None
-        backend = await service.monitor.find_listed(listing_flow_by_hash(service.config.name, cookie.listing_hash))
+        backend = await service.monitor.listings.find(listing_flow_by_hash(service.config.name, cookie.listing_hash))
         if backend is None or not cookie.was_issued_for(backend):
             return None
         if time.time() < cookie.issued_s + service.config.ttl_s:
@@ -120,7 +121,7 @@ class RequestRouter:
         if service.config.is_learned:
             return None
         # The session has expired. The backend may still know the user, but a drain must come to an end.
-        return backend if service.pool.gets_new_sessions(backend) else service.pool.choose(flow.source)
+        return backend if gets_new_sessions(service.pool, backend) else service.choose(flow.source)
 
     @property
     def _route_cookie_name(self) -> bytes:

@@ -1,7 +1,8 @@
 """Keeps the agent's sessions, unconfirmed writes and backend addresses in its state directory, in LevelDB.
 
     header                 JSON: the format, and the endpoints of the cluster
-    SERVICE/backends       JSON: `SavedBackends`
+    SERVICE/backends       JSON: `SavedBackends`, without its `sources`
+    SERVICE/sources        JSON: those, apart because 0.7.0 rejects a field that it does not know
     SERVICE/record/FLOW    the origin, a zero byte, and the encoded value of a mirrored flow, or else of a used one
     SERVICE/history        the history tokens of the records, by which the affinity detects a loss of data
     SERVICE/write/FLOW     an unconfirmed write, encoded by the affinity
@@ -20,10 +21,11 @@ import os
 import shutil
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing
 from itertools import islice
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeVar
 
 import plyvel
@@ -50,6 +52,8 @@ class SavedBackends(NamedTuple):
     closed: Collection[str] = ()
     disabled: Collection[str] = ()
     awaited: Collection[str] = ()
+    sources: Mapping[str, str] = MappingProxyType({})
+    """The entry of the file from which each backend came, so that a restart notices what has been removed."""
 
 
 class StateDatabase:
@@ -201,10 +205,13 @@ class ServiceState:
 
     def load_backends(self) -> SavedBackends | None:
         data = self._database.get(self._prefix + b"backends")
-        return SavedBackends(**json.loads(data)) if data else None
+        sources = json.loads(self._database.get(self._prefix + b"sources") or b"{}")
+        return SavedBackends(**json.loads(data), sources=sources) if data else None
 
     def save_backends(self, backends: SavedBackends) -> None:
-        self._database.write([(self._prefix + b"backends", json.dumps(backends._asdict()).encode())])
+        fields = backends._asdict()
+        documents = {b"sources": dict(fields.pop("sources")), b"backends": fields}
+        self._database.write((self._prefix + key, json.dumps(value).encode()) for key, value in documents.items())
 
     def load_writes(self) -> Iterable[tuple[bytes, bytes]]:
         return list(self._database.scan(self._writes))

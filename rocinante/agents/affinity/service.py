@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
+from typing import Final
 
 from rocinante.agents.affinity.backend_monitor import BackendMonitor
+from rocinante.agents.affinity.backends import Decision
 from rocinante.agents.affinity.config import ServiceConfig
+from rocinante.agents.affinity.selection import choose_backend, choose_replacement
 from rocinante.agents.affinity.session_store import SessionStore
-from rocinante.agents.affinity.shared_status import Verdict
 from rocinante.errors import InvalidArgument, Unavailable
 from rocinante.flows import Backend, FlowTuple
+from rocinante.formats.backends import BackendState
+
+_STAYS: Final = (Decision.KEEP, Decision.UNDECIDED)
 
 
 class SessionService:
@@ -30,7 +36,13 @@ class SessionService:
     def find_usable(self, flow_id: bytes) -> Backend | None:
         """Returns a session's backend if that takes no waiting and no move."""
         backend = self.store.affinity.get_by_key(flow_id)
-        return backend if backend is not None and self.pool.keeps_sessions(backend) else None
+        return backend if backend is not None and self.pool.admit_request(backend) else None
+
+    def choose(self, seed: bytes) -> Backend:
+        """Returns the backend for a new session. Raises Unavailable if the service has none."""
+        backend = choose_backend(self.pool, seed)
+        self.pool.admit_request(backend)
+        return backend
 
     async def look_up(self, flow: FlowTuple) -> Backend | None:
         """Returns a session's backend, dead or alive, or None. Raises Unavailable if only the cluster could tell."""
@@ -42,7 +54,7 @@ class SessionService:
         if preferred is None and self.store.is_loading:
             with suppress(Unavailable):
                 preferred = await self.store.find(flow)
-        choice = preferred or self.store.affinity.get(flow) or self.pool.choose(flow.source)
+        choice = preferred or self.store.affinity.get(flow) or self.choose(flow.source)
         return await self._ensure_usable(flow, await self.store.claim(flow, choice))
 
     async def move(self, flow: FlowTuple, failed: Backend) -> Backend:
@@ -55,20 +67,22 @@ class SessionService:
     async def replace_refused(self, flow: FlowTuple, failed: Backend) -> Backend:
         """Moves a session whose backend accepts no connection from this host, if the other observers agree. Raises
         Unavailable otherwise, because even one request to a substitute can end the login."""
-        match await self.monitor.status.judge(failed):
-            case Verdict.MOVE:
+        match await self.monitor.status.decide(failed):
+            case Decision.MOVE:
                 return await self.move(flow, failed)
-            case Verdict.SUBSTITUTE:
+            case Decision.SUBSTITUTE:
                 return await self.find_replacement(flow.source, failed)
-        if failed not in self.pool.failures:
+        if (record := self.pool.records.get(failed)) is None or record.failure is None:
             return failed
+        if record.verdict.holds_sessions or record.failure.holds_sessions(time.monotonic()):
+            raise Unavailable(f"{failed} accepts no connection, but keeps its sessions while it may recover")
         raise Unavailable(f"{failed} accepts no connection from this host, but most observers do not report it down")
 
     async def find_replacement(self, seed: bytes, failed: Backend) -> Backend:
         """Returns another backend that works now, which the last check cannot tell. Raises Unavailable."""
         excluded = {failed}
-        while (choice := self.pool.choose_replacement(seed, excluded)) is not None:
-            if self.config.check is None or await self.monitor.accepts_connections(choice):
+        while (choice := choose_replacement(self.pool, seed, excluded)) is not None:
+            if self.config.check is None or await self.monitor.checker.accepts_connections(choice):
                 return choice
             excluded.add(choice)
         raise Unavailable(f"no other backend of {self.config.name} accepts connections, so the session was not moved")
@@ -85,18 +99,22 @@ class SessionService:
         """Returns the stored backend, or moves the session if that is down, disabled or not of this service. If neither
         is safe, returns a substitute and leaves the record alone."""
         with suppress(Unavailable):
-            if (verdict := await self._judge(backend)) is Verdict.KEEP:
+            if (decision := await self._decide(backend)) in _STAYS:
                 return backend
-            if (choice := self.pool.choose_replacement(flow.source, (backend,))) is None:
-                if backend in self.pool and backend not in self.pool.disabled:
+            if (choice := choose_replacement(self.pool, flow.source, (backend,))) is None:
+                if backend in self.pool and self.pool.states.get(backend) is not BackendState.DISABLED:
                     return backend
-            elif verdict is Verdict.MOVE:
+            elif decision is Decision.MOVE:
                 backend = await self.store.replace(flow, backend, choice)
-                if await self._judge(backend) is Verdict.KEEP:
+                if await self._decide(backend) in _STAYS:
                     return backend
-        return self.pool.choose(flow.source)
+        return self.choose(flow.source)
 
-    async def _judge(self, backend: Backend) -> Verdict:
-        if backend in self.pool.disabled or not await self.monitor.is_member(backend):
-            return Verdict.MOVE
-        return Verdict.KEEP if self.pool.keeps_sessions(backend) else await self.monitor.status.judge(backend)
+    async def _decide(self, backend: Backend) -> Decision:
+        if self.pool.states.get(backend) is BackendState.DISABLED or not await self.monitor.is_member(backend):
+            return Decision.MOVE
+        if self.pool.admit_request(backend):
+            return Decision.KEEP
+        if choose_replacement(self.pool, b"", (backend,)) is None:  # so a request need not wait for the observers
+            return Decision.KEEP
+        return await self.monitor.status.decide(backend)

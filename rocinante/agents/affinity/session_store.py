@@ -95,20 +95,12 @@ class SessionStore:
             (stored,) = await self._read([flow])
         return None if stored is None else await run_in_greenlet(self.affinity.adopt, stored)
 
-    async def find_listings(self, listings: Sequence[FlowTuple]) -> list[Backend | None]:
-        """Returns the backend of each listing, without keeping it alive. Raises Unavailable."""
-        backends = {listing: self.affinity.peek(listing) for listing in listings}
-        # Only a mirror notices that a listing has expired. A saved one is used if the cluster is unreachable.
-        uncertain = [listing for listing in listings if backends[listing] is None or not self.affinity.is_mirroring]
-        try:
-            for listing, stored in zip(uncertain, await self._read(uncertain) if uncertain else (), strict=True):
-                backends[listing] = None if stored is None else stored.backend
-                if not self.affinity.is_mirroring and stored != self._state.find_record(listing.key()):
-                    self._state.save_records([(listing.key(), stored)])
-        except Unavailable:
-            if None in backends.values():
-                raise
-        return [backends[listing] for listing in listings]
+    async def find_without_use(self, flow: FlowTuple) -> Backend | None:
+        """Returns the backend of a flow without keeping it alive. Raises Unavailable."""
+        if self.affinity.is_mirroring and (backend := self.affinity.peek(flow)) is not None:
+            return backend
+        (stored,) = await self._read([flow])
+        return None if stored is None else stored.backend
 
     @property
     def _is_stale(self) -> bool:

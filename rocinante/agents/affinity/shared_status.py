@@ -1,49 +1,40 @@
-"""Connects a service's `BackendPool` to the cluster: applies the operator's states, publishes this host's check
-results, and finds out whether the other observers agree with a failure."""
+"""Connects a service's `BackendPool` to the cluster: applies the operator's states and the verdict, publishes this
+host's report, and lets a request wait for the other observers."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from enum import Enum, auto
 from functools import lru_cache
+from typing import TypeVar
 
 from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.backends import BackendPool
-from rocinante.agents.affinity.config import TCP_CHECK, ServiceConfig
+from rocinante.agents.affinity.backends import BackendPool, Decision
+from rocinante.agents.affinity.config import TCP_CHECK
+from rocinante.agents.affinity.observer_report import build_entries, compute_check_group
 from rocinante.client import Client
-from rocinante.client.backends.follower import ServiceView, StatusFollower
+from rocinante.client.backends.follower import StatusFollower
 from rocinante.client.backends.publisher import StatusPublisher
+from rocinante.client.backends.view import ServiceView
 from rocinante.flows import Backend, FlowError
 from rocinante.formats.backend_records import AFFINITY_AGENT, parse_backend_address
-from rocinante.formats.backend_votes import BackendEntry, Vote
-from rocinante.formats.backends import BackendState
 
-
-class Verdict(Enum):
-    """What happens to the stored sessions of a backend that fails here."""
-
-    KEEP = auto()
-    MOVE = auto()
-    SUBSTITUTE = auto()
-    """No other observer is reachable. Requests go to another backend, and the records stay as they are."""
+T = TypeVar("T")
 
 
 class SharedStatus:
-    """Runs on the event loop. `check` is called with a backend whose failure another observer has reported, and
+    """Runs on the event loop. `check` is called with the backends on which another observer has a new result, and
     `on_states` after the operator's states have changed."""
 
     def __init__(
         self,
-        config: ServiceConfig,
         pool: BackendPool,
         instance: int,
-        check: Callable[[Backend], None],
+        check: Callable[[Sequence[Backend]], None],
         on_states: Callable[[], None],
     ) -> None:
-        self.config = config
         self._pool = pool
         self._instance = instance
         self._check = check
@@ -51,12 +42,7 @@ class SharedStatus:
         self._client: Client | None = None
         self._workers: tuple[StatusFollower, StatusPublisher] | None = None
         self._view = ServiceView()
-        self._view_changed = asyncio.Event()
-        self._reported: dict[Backend, int] = {}
-        self.passed: set[Backend] = set()
-        """The reported backends that have passed a check since."""
-        self.awaited_until_s: dict[Backend, float] = {}
-        """Until when a client that was sent to a backend can still cause a session to be stored for it."""
+        self._changed = asyncio.Event()
 
     def connect(self, client: Client) -> None:
         """Starts following the cluster, or switches to another client."""
@@ -68,11 +54,12 @@ class SharedStatus:
                 with suppress(RuntimeError):  # the loop has been closed
                     loop.call_soon_threadsafe(self._apply_view)
 
-            name = self.config.name
+            name = self._pool.config.name
             follower = StatusFollower(client._connection, name, self._instance, notify_loop)
             publisher = StatusPublisher(client._connection, name, AFFINITY_AGENT, self._instance, is_persistent=True)
             self._client = client
             self._workers = follower, publisher
+            self._pool.record_disconnection()
             follower.start()
 
     def close(self, *, withdraws: bool = True) -> None:
@@ -84,103 +71,73 @@ class SharedStatus:
             workers[1].close(constants.WITHDRAW_WAIT_S, withdraws=withdraws)
 
     async def wait_loaded(self, timeout_s: float) -> None:
-        await self._wait_for_view(lambda: self._view.is_loaded, time.monotonic() + timeout_s)
+        await self._wait_until(lambda: self._view.is_loaded, time.monotonic() + timeout_s)
 
-    async def _wait_for_view(self, condition: Callable[[], bool], deadline_s: float) -> None:
+    async def _wait_until(self, condition: Callable[[], bool], deadline_s: float) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(deadline_s - time.monotonic()):
                 while not condition():
-                    await self._view_changed.wait()
+                    await self._changed.wait()
 
     def _apply_view(self) -> None:
         if self._workers is None or not (view := self._workers[0].view).is_loaded:
             return
-        pool = self._pool
         previous = self._view
         self._view = view
         if view.states != previous.states or not previous.is_loaded:
-            states = {parse_backend_address(address): state for address, state in view.states.items()}
-            pool.closed = frozenset(states)
-            pool.disabled = frozenset(backend for backend, state in states.items() if state is BackendState.DISABLED)
+            self._pool.apply_states(_parse_keys(view.states))
             self._on_states()
-        pool.agreed_down = frozenset(filter(None, map(_parse_address, view.down if view.is_current else ())))
-        reported = {backend: count for text, count in view.reported.items() if (backend := _parse_address(text))}
-        for backend, count in reported.items():
-            if count > self._reported.get(backend, 0) and backend in pool and backend not in pool.failures:
-                self._check(backend)
-        self._reported = reported
-        if previous.is_listed and not view.is_listed:
-            self._workers[1].restore()
+        if view.is_current:
+            is_alone = view.verdict.sole_observer == self._instance
+            self._check(self._pool.apply_verdicts(_parse_keys(view.verdict.backends), is_alone=is_alone))
+        else:
+            self._pool.record_disconnection()
         self.publish()
-        self._view_changed.set()
-        self._view_changed = asyncio.Event()
 
     def publish(self) -> None:
-        """Updates this host's report from the pool. Only a change is written."""
-        now_s = time.monotonic()
-        self.passed.intersection_update(self._reported)
-        self.awaited_until_s = {backend: end_s for backend, end_s in self.awaited_until_s.items() if end_s > now_s}
+        """Updates this host's report from the pool, and wakes the requests that wait. Only a change is written."""
+        self._changed.set()
+        self._changed = asyncio.Event()
         if self._workers is None or not self._view.is_loaded:
             return
-        pool = self._pool
-        backends = {*pool.listed, *pool.failures, *self._reported, *self.awaited_until_s}
+        config = self._pool.config
+        group = compute_check_group(self._pool)
         self._workers[1].publish(
-            {str(backend): self._build_entry(backend) for backend in backends},
+            build_entries(self._pool, time.monotonic(), is_occasional=self._find_spacing(group) > 1),
             self._view.intents_digest,
-            check_timeout_s=(self.config.check or TCP_CHECK).timeout_s,
-            has_failover=self.config.has_failover,
+            disruptions=self._view.disruptions,
+            check_timeout_s=(config.check or TCP_CHECK).timeout_s,
+            check_group=group,
+            has_failover=config.has_failover,
         )
 
-    def _build_entry(self, backend: Backend) -> BackendEntry:
-        pool = self._pool
-        config = pool.listed.get(backend)
-        if (failure := pool.failures.get(backend)) is not None:
-            vote = Vote.FAILING if failure.dead_since_s is None else Vote.DEAD
-        elif backend not in pool:
-            vote = Vote.ABSTAINING if backend in self._reported else Vote.UNCHECKED
-        elif backend in self.passed:
-            vote = Vote.PASSING
-        else:
-            vote = Vote.UP if self.config.check and backend in pool.up else Vote.UNCHECKED
-        return BackendEntry(
-            vote=vote,
-            is_guest=config is None,
-            is_draining=config is not None and config.is_draining,
-            awaits_sessions=backend in pool.closed and backend in self.awaited_until_s,
-            since_ms=failure.since_ms if failure else 0,
-            cause=failure.cause if failure else "",
-        )
+    def is_turn_to_check(self, round_number: int) -> bool:
+        """Returns whether this host checks all its backends in a round."""
+        return (round_number + self._instance) % self._find_spacing(compute_check_group(self._pool)) == 0
 
-    def await_session(self, backend: Backend, duration_s: float) -> None:
-        """Keeps a drain of the backend from completing for `duration_s`."""
-        self.awaited_until_s[backend] = max(time.monotonic() + duration_s, self.awaited_until_s.get(backend, 0.0))
+    def _find_spacing(self, group_id: int) -> int:
+        """Returns the number of rounds per turn. A host that cannot hear the checkers checks for itself."""
+        group = self._view.verdict.groups.get(group_id) if self._pool.is_connected else None
+        return 1 if group is None or self._instance in group.checkers else group.spacing
 
-    async def judge(self, backend: Backend) -> Verdict:
-        """Returns the verdict on a backend that this host has found dead. Waits while the others may still respond."""
-        failure = self._pool.failures.get(backend)
-        if failure is None or failure.dead_since_s is None:
-            return Verdict.KEEP
-        address = str(backend)
+    async def decide(self, backend: Backend) -> Decision:
+        """Returns the pool's decision, after waiting for the other observers while they may still respond."""
 
-        def is_agreed() -> bool:
-            return self._view.is_alone or address in self._view.down
+        def decide_now() -> Decision:
+            return self._pool.decide(backend, time.monotonic(), reaches_observers=self._reaches_observers)
 
-        if self._reaches_observers:
-            deadline_s = failure.dead_since_s + self._view.response_wait_s + constants.VERDICT_MARGIN_S
-            await self._wait_for_view(is_agreed, deadline_s)
-        if self._pool.failures.get(backend) is not failure:
-            return Verdict.KEEP
-        if is_agreed():
-            return Verdict.MOVE
-        is_lasting = time.monotonic() - failure.dead_since_s >= constants.SUBSTITUTE_AFTER_S
-        return Verdict.SUBSTITUTE if is_lasting and not self._reaches_observers else Verdict.KEEP
+        if decide_now() is Decision.UNDECIDED and (failure := self._pool.records[backend].failure):
+            wait_s = self._view.verdict.response_wait_ms / 1000 + constants.VERDICT_MARGIN_S
+            await self._wait_until(lambda: decide_now() is not Decision.UNDECIDED, failure.dead_since_s + wait_s)
+        return decide_now()
 
     @property
     def _reaches_observers(self) -> bool:
-        if self._workers is None:
-            return False
-        follower, publisher = self._workers
-        return follower.view.is_current and not publisher.problem
+        return self._workers is not None and self._pool.is_connected and not self._workers[1].problem
+
+
+def _parse_keys(by_address: Mapping[str, T]) -> dict[Backend, T]:
+    return {backend: value for text, value in by_address.items() if (backend := _parse_address(text))}
 
 
 @lru_cache(maxsize=4 * constants.BACKENDS_MAX)

@@ -75,8 +75,9 @@ class _ServiceResponder:
             return b""
         if state is BackendState.DISABLED:
             return b"maint\n"
-        health = b"down" if view.is_current and server.address in view.down else b"up"
-        return b"%s %s\n" % (b"drain" if state is BackendState.DRAINING else b"ready", health)
+        verdict = view.get_current_verdict(server.address)
+        is_draining = state is BackendState.DRAINING or verdict.holds_sessions
+        return b"%s %s\n" % (b"drain" if is_draining else b"ready", b"down" if verdict.moves_sessions else b"up")
 
     def publish(self) -> None:
         oldest_s = time.monotonic() - constants.AGENT_CHECK_IDLE_S
@@ -92,7 +93,8 @@ class _ServiceResponder:
             address: BackendEntry(stick_servers=tuple(sorted(items)) if len(items) <= _STICK_SERVERS_MAX else ("",))
             for address, items in names.items()
         }
-        self._publisher.publish(entries, view.intents_digest if is_confirmed else view.intents_digest ^ 1)
+        digest = view.intents_digest if is_confirmed else view.intents_digest ^ 1
+        self._publisher.publish(entries, digest, disruptions=view.disruptions)
 
     def close(self, *, withdraws: bool = True) -> None:
         self._follower.close()

@@ -148,7 +148,13 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
     with TLS).
 
     `check`: true to connect to each backend once a second (the default), false for no checks, or a mapping with `path`,
-    `host`, `status`, `interval`, `timeout`, `fall` and `rise`.
+    `host`, `port`, `status`, `interval`, `timeout`, `fall` and `rise`.
+
+    `moveAfter`: the time for which sessions stay on a failed backend, even one that refuses connections (default 0s, at
+    most 1h).
+
+    `removal`: `move` to move the sessions of a backend that leaves the file or DNS (the default), or `drain` to keep
+    them there while it passes its checks.
 
     `failover`: whether new sessions use the backends that other hosts list, such as those of another datacenter, while
     none in this file is usable (default false).

@@ -39,7 +39,9 @@ class StatusPublisher:
         self._header = BalancerReport(instance, 0, {}, service, kind, host, os.getpid())
         self._is_persistent = is_persistent
         self._report: BalancerReport | None = None
-        self._written_votes: BalancerReport | None = None
+        self._disruptions = 0
+        self._written_votes: tuple[BalancerReport, int] | None = None
+        """The votes that the cluster has, and the number of disruptions before they were written."""
         self._votes_written_s = -math.inf
         self._records: dict[StatusKind, list[FlowRecord]] = {StatusKind.VOTES: [], StatusKind.REPORT: []}
         self._changed = threading.Event()
@@ -55,24 +57,23 @@ class StatusPublisher:
         entries: Mapping[str, BackendEntry],
         intents_digest: int,
         *,
+        disruptions: int,
         check_timeout_s: float = 0.0,
+        check_group: int = 0,
         has_failover: bool = False,
     ) -> None:
-        """Replaces the report. Never blocks. A balancer with `check_timeout_s` is an observer."""
+        """Replaces the report. Never blocks. A balancer with `check_timeout_s` is an observer. If `disruptions`
+        (from the `ServiceView`) has changed, the records are written again, because the cluster may have lost them."""
         report = self._header._replace(
             entries=entries,
             intents_digest=intents_digest,
             check_timeout_ms=math.ceil(1000 * check_timeout_s),
+            check_group=check_group,
             has_failover=has_failover,
         )
-        if report != self._report:
+        if (report, disruptions) != (self._report, self._disruptions):
             self._report = report
-            self._changed.set()
-
-    def restore(self) -> None:
-        """Writes the records again, because the cluster may have lost them."""
-        self._written_votes = None
-        if self._report is not None:
+            self._disruptions = disruptions
             self._changed.set()
 
     def close(self, wait_s: float, *, withdraws: bool = True) -> None:
@@ -112,16 +113,17 @@ class StatusPublisher:
                 self._withdraw(self._report)
 
     def _write(self, report: BalancerReport, lifetime_s: float, *, is_repetition: bool = False) -> None:
-        """Votes go to every balancer, so empty ones are repeated only to keep their record from expiring."""
+        """Votes go to every balancer without a verdict, so empty ones are repeated only before they expire."""
         votes = extract_votes(report)
+        version = votes, self._disruptions
         now_s = time.monotonic()
         is_due = is_repetition and (bool(votes.entries) or now_s - self._votes_written_s > lifetime_s / 3)
         records = self._encode(StatusKind.REPORT, report)
-        if (is_due or votes != self._written_votes) and (report.check_timeout_ms or self._records[StatusKind.VOTES]):
+        if (is_due or version != self._written_votes) and (report.check_timeout_ms or self._records[StatusKind.VOTES]):
             self._votes_written_s = now_s
             records = records + self._encode(StatusKind.VOTES, votes)
         self._flows.put(records, ttl=lifetime_s, timeout_s=constants.AFFINITY_REQUEST_TIMEOUT_S)
-        self._written_votes = votes
+        self._written_votes = version
 
     def _encode(self, kind: StatusKind, report: BalancerReport) -> list[FlowRecord]:
         self._records[kind] = encode_report(self._header.service, kind, report, len(self._records[kind]))

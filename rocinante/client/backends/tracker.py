@@ -13,8 +13,9 @@ from functools import lru_cache
 
 from rocinante.client import atfork, constants
 from rocinante.client.affinity.arguments import parse_backend
-from rocinante.client.backends.follower import ServiceView, StatusFollower
+from rocinante.client.backends.follower import StatusFollower
 from rocinante.client.backends.publisher import StatusPublisher
+from rocinante.client.backends.view import ServiceView
 from rocinante.client.blocking_primitives import run_blocking, wait_for_result
 from rocinante.client.connection import ClosingContext, Connection
 from rocinante.client.shutdown import register_exit_hook
@@ -65,7 +66,7 @@ class BackendTracker(ClosingContext):
         with self._lock:
             if self._workers is not None and (view := self._workers[0].view).is_loaded:
                 self._view = view
-                self._workers[1].publish(self._entries, view.intents_digest)
+                self._workers[1].publish(self._entries, view.intents_digest, disruptions=view.disruptions)
                 if not self._loaded.done():
                     self._loaded.set_result(None)
 
@@ -86,15 +87,22 @@ class BackendTracker(ClosingContext):
 
     def gets_new_sessions(self, backend: Backend | str) -> bool:
         """Returns whether `choose` may pick a backend: it is enabled, and not down."""
-        return self.keeps_sessions(backend) and _format_backend(backend) not in self._view.states
+        view = self._get_view()
+        address = _format_backend(backend)
+        return address not in view.states and not view.get_current_verdict(address).is_down
 
     def keeps_sessions(self, backend: Backend | str) -> bool:
-        """Returns False if a backend is disabled or down, in which case its flows should be reassigned."""
+        """Returns False if a backend's flows should be reassigned: it is disabled, or it is down and the agents move
+        its sessions."""
+        view = self._get_view()
+        address = _format_backend(backend)
+        is_disabled = view.states.get(address) is BackendState.DISABLED
+        return not (is_disabled or view.get_current_verdict(address).moves_sessions)
+
+    def _get_view(self) -> ServiceView:
         if self._workers is None:
             self._start()
-        address = _format_backend(backend)
-        view = self._view
-        return view.states.get(address) is not BackendState.DISABLED and not (view.is_current and address in view.down)
+        return self._view
 
     def close(self) -> None:
         """Unregisters this balancer, and stops the threads. Idempotent."""

@@ -9,8 +9,8 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from rocinante.agents.affinity import backend_monitor, constants
-from rocinante.agents.affinity.health_check import check_backend
+from rocinante.agents.affinity import checker, constants
+from rocinante.agents.affinity.health_check import CheckOutcome, CheckResult, check_backend
 from rocinante.cli.main import run
 from rocinante.client import Client, RestClient
 from rocinante.client.backends.follower import StatusFollower
@@ -166,9 +166,11 @@ def test_fault_of_one_host_moves_no_session_but_a_dead_backend_does(
     is_cut = True
 
     async def check_unless_cut(backend, *arguments):
-        return "no route to host" if is_cut and backend == first.address else await check_backend(backend, *arguments)
+        if is_cut and backend == first.address:
+            return CheckResult(CheckOutcome.UNREACHABLE, "no route to host")
+        return await check_backend(backend, *arguments)
 
-    monkeypatch.setattr(backend_monitor, "check_backend", check_unless_cut)
+    monkeypatch.setattr(checker, "check_backend", check_unless_cut)
     store(client, first, "ann", "bob")
     wait_confirmed(client, 2)
     with run_agent(client, tmp_path, web_service(apps, check={"interval": "100ms"})) as port:

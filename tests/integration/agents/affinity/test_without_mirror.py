@@ -102,7 +102,7 @@ def test_reload_turns_mirror_off_and_on(site, cluster, client):
             assert agent.call("lookup", "unseen").status == status
 
 
-def test_idle_sessions_and_abandoned_listings_expire(site, client, tmp_path):
+def test_idle_sessions_expire_but_a_listing_in_use_lasts_until_it_is_deleted(site, client, tmp_path):
     own, guest = site.start_apps(2)
     services = web_service([own], ttl="2s", mirror=False)
     agent = site.start_agent(client.endpoints, services, "--timeout=1", is_managed=True)
@@ -120,5 +120,9 @@ def test_idle_sessions_and_abandoned_listings_expire(site, client, tmp_path):
 
     assert list_saved() == [True] * 3
     client.flows.renew(flows, "2s")
+    wait_until(lambda: list_saved() == [True, True, False], "the idle session to be removed", poll_s=0.2)
+    assert agent.backends(["busy"]) == {"busy": guest.address}
+    assert [entry is not None for entry in client.flows.get(flows)] == [True, True, False]
+    client.flows.delete([listing])
     wait_until(lambda: agent.backends(["busy"]) == {"busy": own.address}, "the session to move", poll_s=0.2)
-    wait_until(lambda: list_saved() == [False, True, False], "expired records to be removed", poll_s=0.2)
+    wait_until(lambda: list_saved() == [False, True, False], "the listing to be removed", poll_s=0.2)

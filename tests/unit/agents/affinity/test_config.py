@@ -1,60 +1,31 @@
-"""Tests the services file, the health states of backends, and the choice among them."""
+"""Tests the services file and the options of the affinity agent."""
 
 from __future__ import annotations
 
-from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
-from rocinante.agents.affinity.backends import BackendPool
-from rocinante.agents.affinity.config import BackendConfig, HealthCheckConfig, load_services
+from rocinante.agents.affinity.config import Removal, load_services
 from rocinante.agents.errors import AgentError
 from rocinante.client import Client
 from rocinante.errors import ConfigError
-from rocinante.flows import Backend
 from tests.support.ports import refused_endpoint
 
-A, B, C = (Backend("10.0.0.5", port) for port in (1, 2, 3))
 
-
-def make_pool(**check: int) -> BackendPool:
-    pool = BackendPool("web")
-    listed = {A: BackendConfig(A), B: BackendConfig(B, weight=3), C: BackendConfig(C, is_draining=True)}
-    pool.configure(listed, HealthCheckConfig(**check))
-    return pool
-
-
-def count_choices(pool: BackendPool) -> Counter[Backend]:
-    return Counter(pool.choose(number.to_bytes(2)) for number in range(1000))
-
-
-def test_choice_follows_weights_health_and_draining() -> None:
-    pool = make_pool()
-    pool.record_checks({A: "", B: "", C: ""})
-    assert count_choices(pool) == pytest.approx({A: 250, B: 750}, abs=50)
-    pool.record_checks({A: "", B: "refused", C: ""})
-    assert (set(count_choices(pool)), pool.keeps_sessions(B)) == ({A}, True)
-    pool.record_checks({A: "refused", B: "refused", C: ""})
-    assert (set(count_choices(pool)), pool.keeps_sessions(B)) == ({C}, False)
-
-
-def test_thresholds_count_consecutive_results() -> None:
-    pool = make_pool(fall=3, rise=2)
-    states = ""
-    for result in "+--+---++":
-        pool.record_checks({A: "", B: "refused" if result == "-" else ""})
-        states += "U" if B in pool.up else "k" if pool.keeps_sessions(B) else "D"
-    assert states == "UkkkkkDkU"
-
-
-def test_fault_of_the_host_moves_no_session() -> None:
-    pool = make_pool()
-    partial = {A: "", B: "refused", C: "refused"}
-    for results in [partial, *[dict.fromkeys(partial, "refused")] * 5, partial, *[{A: "", B: None, C: None}] * 5]:
-        pool.record_checks(results)
-        assert all(map(pool.keeps_sessions, (A, B, C)))
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ("", (0, Removal.MOVE, 0)),
+        ("moveAfter: 0, removal: move", (0, Removal.MOVE, 0)),
+        ("moveAfter: 1m30s, removal: Drain, check: {port: 9000}", (90, Removal.DRAIN, 9000)),
+    ],
+)
+def test_service_chooses_when_sessions_move(tmp_path: Path, settings: str, expected: tuple) -> None:
+    (tmp_path / "services.yaml").write_text(f"services:\n  web: {{backends: ['10.0.0.5:80'], {settings}}}\n")
+    service = load_services(tmp_path / "services.yaml")["web"]
+    assert (service.move_after_s, service.removal, service.check.port) == expected
 
 
 @pytest.mark.parametrize(
@@ -74,6 +45,11 @@ def test_fault_of_the_host_moves_no_session() -> None:
         ("{check: {status: 200}}", "requires path"),
         ("{check: {path: /, status: 300-200}}", "a range such as"),
         ("{check: {interval: 1ms}}", "from 100ms"),
+        ("{check: {port: 65536}}", "from 1 to 65535"),
+        ("{moveAfter: 2h}", "from 0s to 1h"),
+        ("{moveAfter: -1}", "from 0s to 1h"),
+        ("{moveAfter: nan}", "from 0s to 1h"),
+        ("{removal: keep}", "expected move or drain"),
         ("{backends: [10.0.0.5]}", "an IP address and a port"),
         ("{backends: [{weight: 2}]}", "an IP address and a port"),
         ("{backends: [[]]}", "got a list"),

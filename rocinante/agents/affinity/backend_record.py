@@ -1,0 +1,103 @@
+"""What an agent knows about one backend of a service. Only `BackendPool` changes a record."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from rocinante.agents.affinity.config import BackendConfig
+from rocinante.agents.affinity.health_check import CheckOutcome
+from rocinante.client.backends.view import NO_FAILURE
+from rocinante.flows import Backend
+from rocinante.formats.backend_votes import BackendVerdict
+from rocinante.formats.backends import BackendState
+
+
+class Membership(Enum):
+    """Why a backend belongs to the service. This host publishes a listing for all but guests."""
+
+    LISTED = auto()
+    """It is in the file, or in the last DNS response for a name in the file."""
+    MISSING = auto()
+    """Recent DNS responses have omitted it, but they may be partial."""
+    RETIRING = auto()
+    """It has left the file or DNS of a service with `removal: drain`, or the file of a stopped agent."""
+    GUEST = auto()
+    """Only other hosts list it."""
+
+
+class Health(Enum):
+    """The result of this host's own checks."""
+
+    UNCHECKED = auto()
+    UP = auto()
+    FAILING = auto()
+    """It has failed fewer than `fall` checks in a row."""
+    DEAD = auto()
+    """It has failed `fall` checks in a row, or a connection attempt on behalf of a proxy."""
+    RISING = auto()
+    """It has passed fewer than `rise` checks since a failure."""
+
+
+@dataclass(slots=True)
+class Failure:
+    """An uninterrupted series of failed checks."""
+
+    outcome: CheckOutcome
+    """The latest one."""
+    cause: str
+    since_s: float
+    since_ms: int
+    """The Unix time of `since_s`, for operators."""
+    held_until_s: float
+    """The end of `moveAfter`."""
+    checks: int = 0
+    dead_since_s: float = math.inf
+    is_common: bool = False
+    """Whether most backends failed at about the same time."""
+    recovery_until_s: float = -math.inf
+    """The time until which it may recover from a common failure."""
+
+    def holds_sessions(self, now_s: float) -> bool:
+        """Returns whether sessions stay for now. A refusal shows that the process, and its state, are gone."""
+        may_recover = now_s < self.recovery_until_s and self.outcome is not CheckOutcome.REFUSED
+        return may_recover or now_s < self.held_until_s
+
+
+@dataclass(slots=True)
+class BackendRecord:
+    backend: Backend
+    membership: Membership
+    config: BackendConfig | None = None
+    """The entry of the file from which it came. None for a guest."""
+    absences: int = 0
+    """Number of consecutive DNS responses that omitted a missing backend, or of reads that found no guest's listing."""
+    absent_since_s: float = math.inf
+    kept_until_s: float = -math.inf
+    """The time until which a backend that left the file before this process started is retiring."""
+    is_standby: bool = False
+    """Whether a guest may get new sessions."""
+    used_s: float = -math.inf
+    """The approximate time of its last request, or of the last change of its membership."""
+    is_used: bool = False
+    """Whether it has had a request since `used_s`. This saves each request a read of the clock."""
+
+    health: Health = Health.UNCHECKED
+    failure: Failure | None = None
+    """Set while it is failing or dead."""
+    passes: int = 0
+    """Number of checks that it has passed since its last failure."""
+    failures_s: tuple[float, ...] = ()
+    """The times at which its most recent failures began."""
+    recovered_s: float = -math.inf
+    is_flapping: bool = False
+
+    state: BackendState = BackendState.ENABLED
+    verdict: BackendVerdict = NO_FAILURE
+    has_responded: bool = False
+    """Whether it has passed a check since another observer reported its failure."""
+
+    @property
+    def is_guest(self) -> bool:
+        return self.membership is Membership.GUEST

@@ -1,0 +1,70 @@
+"""Publishes a service's backends as listings, and reads those of other hosts.
+
+A stored backend is used only if some agent lists it for this service. Each agent therefore keeps a listing in the
+cluster for each of its own backends (flows/session.py). A backend that is being added on one host at a time is then
+valid on all of them, and one that all have removed is valid on none, whatever now runs at its address.
+
+An agent that sends users to a guest renews its listing as it renews their sessions, and restores it after an expiry or
+a loss of data, but not after a deletion. The listing thus outlives the host that wrote it, or its whole datacenter."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+
+from rocinante.agents.affinity.backend_record import BackendRecord, Membership
+from rocinante.agents.affinity.backends import BackendPool
+from rocinante.agents.affinity.session_store import SessionStore
+from rocinante.errors import Unavailable
+from rocinante.flows import Backend, FlowTuple
+from rocinante.flows.session import listing_flow
+
+
+class ServiceListings:
+    def __init__(self, pool: BackendPool, store: SessionStore) -> None:
+        self._pool = pool
+        self._store = store
+        self.published: set[Backend] = set()
+        self._known: dict[FlowTuple, Backend] = {}
+        """This host's own backends, and the guests whose listing existed in the last round."""
+
+    async def update(self) -> None:
+        """Deletes, writes and renews this host's listings, and looks for those of its guests."""
+        pool = self._pool
+        withdrawn = list(pool.withdrawn)
+        own = {record.backend for record in pool.list_own()}
+        await asyncio.gather(
+            *(self._store.release(self._get_flow(backend)) for backend in withdrawn),
+            *(self._store.claim(self._get_flow(backend), backend) for backend in own),
+        )
+        pool.confirm_withdrawals(withdrawn)
+        self.published = own
+        await asyncio.gather(*map(self._update_guest, pool.list_records(Membership.GUEST)))
+        self.update_index()
+
+    async def _update_guest(self, guest: BackendRecord) -> None:
+        find = self._store.find if self._pool.is_in_use(guest, time.monotonic()) else self._store.find_without_use
+        with suppress(Unavailable):
+            exists = await find(self._get_flow(guest.backend)) is not None
+            self._pool.record_listing(guest.backend, time.monotonic(), exists=exists)
+
+    def update_index(self) -> None:
+        records = self._pool.records.values()
+        self._known = {
+            self._get_flow(record.backend): record.backend
+            for record in records
+            if not (record.is_guest and record.absences)
+        }
+
+    async def find(self, listing: FlowTuple) -> Backend | None:
+        """Returns the backend of a listing, if any host has published it. Raises Unavailable."""
+        return self._known.get(listing) or await self._store.find(listing)
+
+    async def look_up(self, backend: Backend) -> None:
+        """Makes a guest of an unknown backend if another host lists it. Raises Unavailable."""
+        if await self._store.find(self._get_flow(backend)) is not None:
+            self._pool.record_listing(backend, time.monotonic(), exists=True)
+
+    def _get_flow(self, backend: Backend) -> FlowTuple:
+        return listing_flow(self._pool.config.name, backend)
