@@ -63,6 +63,8 @@ class AgentView:
     fallbacks: Annotated[int, "For a balancer, the local choices that it used without the cluster's confirmation"] = 0
     conflicts: Annotated[int, "For a balancer, the flows for which it used another backend than the others"] = 0
     recent_conflicts: Annotated[int, "For a balancer, its conflicts in the last five minutes"] = 0
+    pid: Annotated[int, "For a balancer, its process ID; 0 if it runs 0.7.0 or older"] = 0
+    follows_drains: Annotated[bool, "Whether the balancer's program always follows the states of the backends"] = False
 
     @property
     def state(self) -> AgentState:

@@ -35,6 +35,7 @@ _ENTRY_OVERHEAD_BYTES: Final = 3
 _PART_SKEW_MS_MAX: Final = 1_000
 """The parts of one write can have different times, because links may raise the time of each record."""
 _DECODED_PARTS_MAX: Final = 2048
+_DECODED_ENTRIES_MAX: Final = 8192
 
 
 class BackendIntent(NamedTuple):
@@ -63,6 +64,9 @@ class BalancerReport(NamedTuple):
     """Equal for observers with the same backends and check, which can rely on each other. 0 is no group."""
 
 
+_HEADER_FIELDS: Final = tuple(name for name in BalancerReport._fields if name != "entries")
+
+
 def parse_backend_address(text: str, field: str = "backend") -> Backend:
     """Parses IP:PORT. Raises FlowError, whose message omits the text in case it is a misplaced session key."""
     error = FlowError(field, "must be an IP address and a port, such as 10.0.0.5:8000")
@@ -82,11 +86,22 @@ def encode_intent(intent: BackendIntent) -> FlowRecord:
 
 
 def decode_intent(data: bytes) -> BackendIntent | None:
-    """Returns None for data that is malformed, or has a state of a later release."""
+    """Returns None, which means enabled, for a marker, malformed data, or a state of a later release."""
+    intent = _decode_change(data)
+    return None if intent is None or intent.state is BackendState.ENABLED else intent
+
+
+def decode_enable_marker(data: bytes) -> BackendIntent | None:
+    """Returns who enabled a backend, when and why, or None if the data is not a marker."""
+    intent = _decode_change(data)
+    return intent if intent is not None and intent.state is BackendState.ENABLED else None
+
+
+def _decode_change(data: bytes) -> BackendIntent | None:
     try:
         message = pb.BackendIntent.FromString(data)
         address = str(parse_backend_address(message.address))
-        state = BackendState(message.state)
+        state = BackendState(message.state or BackendState.ENABLED)
     except (DecodeError, FlowError, ValueError):
         return None
     return BackendIntent(message.service, address, state, message.reason, message.changed_by, message.changed_ms)
@@ -141,23 +156,24 @@ def decode_report(data: bytes) -> BalancerReport | None:
         message = pb.BalancerReport.FromString(data)
     except DecodeError:
         return None
-    entries = {
-        item.address: BackendEntry(
-            item.vote,
-            item.is_guest,
-            item.is_draining,
-            item.awaits_sessions,
-            item.since_ms,
-            item.cause,
-            tuple(item.stick_servers),
-            item.holds_sessions,
-            item.is_flapping,
-            item.is_occasional,
-        )
-        for item in message.entries
-    }
-    fields = {name: getattr(message, name) for name in BalancerReport._fields} | {"entries": entries}
-    return BalancerReport(**fields) if message.instance else None
+    if not message.instance:
+        return None
+    header = {name: getattr(message, name) for name in _HEADER_FIELDS}
+    for name in _HEADER_FIELDS:
+        message.ClearField(name)
+    return BalancerReport(entries=_decode_entries(message.SerializeToString()), **header)
+
+
+@lru_cache(maxsize=_DECODED_PARTS_MAX)  # the balancers of a fleet list the same backends
+def _decode_entries(data: bytes) -> Mapping[str, BackendEntry]:
+    return dict(_decode_entry(item.SerializeToString()) for item in pb.BalancerReport.FromString(data).entries)
+
+
+@lru_cache(maxsize=_DECODED_ENTRIES_MAX)  # one failure makes each observer's part unique
+def _decode_entry(data: bytes) -> tuple[str, BackendEntry]:
+    item = pb.BalancerReport.Entry.FromString(data)
+    fields = {name: getattr(item, name) for name in BackendEntry._fields}
+    return item.address, BackendEntry(**fields | {"stick_servers": tuple(item.stick_servers)})
 
 
 def merge_report_parts(parts: Iterable[tuple[int, BalancerReport]]) -> dict[int, tuple[int, BalancerReport]]:

@@ -57,6 +57,12 @@ class BackendStatus:
     session_history: Annotated[tuple[int, ...], "One count per minute for up to an hour, oldest first"] = ()
     waiting_for: Annotated[tuple[str, ...], "What is left of a drain, apart from the sessions and `unconfirmed`"] = ()
     safe_to_stop: Annotated[bool, "Whether all balancers have seen its drain, and no session remains"] = False
+    is_flapping: Annotated[bool, "Whether most observers saw it fail repeatedly, so that it gets no new sessions"] = (
+        False
+    )
+    holds_sessions: Annotated[
+        bool, "Whether its sessions stay although it is down, because of `moveAfter` or because most backends fail"
+    ] = False
 
     @property
     def is_usable(self) -> bool:

@@ -74,6 +74,7 @@ class ClusterEvent:
     level: HealthLevel
     subject: Annotated[str, "The node, datacenter, agent or backend that the event is about"]
     text: str
+    log_index: Annotated[int, "For a change of a backend's state, the log entry that made it; otherwise 0"] = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -353,12 +353,14 @@ class BackendDirectoryInterface(Protocol):
 
     @property
     def latest(self) -> Sequence[ServiceStatus]:
-        """The result of the last periodic check, with session counts that are up to a minute old."""
+        """The result of the last periodic check, with session counts that are up to a minute old. It does not say who
+        has confirmed a drain."""
 
     def list_services(
         self, service: str = "", address: str = "", *, counts_sessions: bool = False
     ) -> list[ServiceStatus]:
-        """Returns the services, optionally only one or only one backend of each. Scans the flows. Raises FlowError."""
+        """Returns the services, optionally only one or only one backend of each. `counts_sessions` scans the flows.
+        Raises FlowError."""
 
     def explain_stranding(self, service: str, address: str) -> str:
         """Returns who would have no usable backend without this one, or ""."""

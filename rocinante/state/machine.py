@@ -39,6 +39,7 @@ from rocinante.state.snapshot.encode import FrozenState
 from rocinante.state.snapshot.restore import restore_state
 from rocinante.state.stick_tables.reads import StickTableReads
 from rocinante.tables import constants as table_constants
+from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.flow_reads import AppliedPosition, FlowReadMixin
 
 
@@ -85,6 +86,9 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
         self._unlocked = _UnlockedSection(self.lock)
         self.on_deferred_deletion: Callable[[], None] = lambda: None
         """Callback invoked when a large deletion has been deferred and must be completed with `run_deletion_step`."""
+        self.on_flow_changes: Callable[[Sequence[FlowChangeEvent] | None], None] = lambda _changes: None
+        """Callback that receives an entry's flow changes before the next entry is applied, or None if any flow may have
+        changed without an event. It may read the state."""
         self.flush_keys: Callable[[int], object] = lambda _revision: None
         """Callback that blocks until all key changes up to a revision are on disk, if keys are stored on disk. Call it
         before a long scan of all keys, so that the scan does not block other threads. Raises StorageError."""
@@ -107,9 +111,14 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
         with self._apply_lock, self.lock:
             if index <= self._state.index:
                 raise ValueError(f"entry {index} cannot be applied after entry {self._state.index}")
+            corrections = self._state.time_corrections
             applied = self._applier.apply(index, term, data)
             self._position = AppliedPosition(index, term)
-            return applied
+        if applied.events is not None and applied.events.flows:
+            self.on_flow_changes(applied.events.flows)
+        if self._state.time_corrections != corrections:
+            self.on_flow_changes(None)
+        return applied
 
     def upgrade_cluster_version(self, index: int, term: int, data: bytes) -> None:
         """Applies a RULES log entry, which upgrades the cluster version. Raises ValueError if this release does not
@@ -448,4 +457,5 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
             self._install_state(state)
             self._position = AppliedPosition(state.index, state.term)
         self._key_source.release(old_keys)
+        self.on_flow_changes(None)
         return self._position

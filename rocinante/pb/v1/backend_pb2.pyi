@@ -37,7 +37,7 @@ class ServiceStatus(_message.Message):
     def __init__(self, name: _Optional[str] = ..., balancers: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., backends: _Optional[_Iterable[_Union[BackendStatus, _Mapping]]] = ...) -> None: ...
 
 class BackendStatus(_message.Message):
-    __slots__ = ("address", "state", "reason", "changed_by", "changed_ms", "draining_in_file", "datacenters", "health", "observers", "failing", "failures", "sessions", "session_history", "waiting_for", "safe_to_stop")
+    __slots__ = ("address", "state", "reason", "changed_by", "changed_ms", "draining_in_file", "datacenters", "health", "observers", "failing", "failures", "sessions", "session_history", "waiting_for", "safe_to_stop", "is_flapping", "holds_sessions")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
@@ -53,6 +53,8 @@ class BackendStatus(_message.Message):
     SESSION_HISTORY_FIELD_NUMBER: _ClassVar[int]
     WAITING_FOR_FIELD_NUMBER: _ClassVar[int]
     SAFE_TO_STOP_FIELD_NUMBER: _ClassVar[int]
+    IS_FLAPPING_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_SESSIONS_FIELD_NUMBER: _ClassVar[int]
     address: str
     state: str
     reason: str
@@ -68,7 +70,9 @@ class BackendStatus(_message.Message):
     session_history: _containers.RepeatedScalarFieldContainer[int]
     waiting_for: _containers.RepeatedScalarFieldContainer[str]
     safe_to_stop: bool
-    def __init__(self, address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., draining_in_file: _Optional[bool] = ..., datacenters: _Optional[_Iterable[str]] = ..., health: _Optional[str] = ..., observers: _Optional[int] = ..., failing: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[BackendFailure, _Mapping]]] = ..., sessions: _Optional[int] = ..., session_history: _Optional[_Iterable[int]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., safe_to_stop: _Optional[bool] = ...) -> None: ...
+    is_flapping: bool
+    holds_sessions: bool
+    def __init__(self, address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., draining_in_file: _Optional[bool] = ..., datacenters: _Optional[_Iterable[str]] = ..., health: _Optional[str] = ..., observers: _Optional[int] = ..., failing: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[BackendFailure, _Mapping]]] = ..., sessions: _Optional[int] = ..., session_history: _Optional[_Iterable[int]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., safe_to_stop: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., holds_sessions: _Optional[bool] = ...) -> None: ...
 
 class BackendFailure(_message.Message):
     __slots__ = ("balancer", "since_ms", "cause")

@@ -228,7 +228,7 @@ class CloseSessionResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class Agent(_message.Message):
-    __slots__ = ("instance", "kind", "host", "place", "version", "ready", "problem", "about", "coverage", "waiting", "lag_ms", "up_ms", "heard_ms", "name", "claims", "fallbacks", "conflicts", "recent_conflicts")
+    __slots__ = ("instance", "kind", "host", "place", "version", "ready", "problem", "about", "coverage", "waiting", "lag_ms", "up_ms", "heard_ms", "name", "claims", "fallbacks", "conflicts", "recent_conflicts", "pid", "follows_drains")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
@@ -247,6 +247,8 @@ class Agent(_message.Message):
     FALLBACKS_FIELD_NUMBER: _ClassVar[int]
     CONFLICTS_FIELD_NUMBER: _ClassVar[int]
     RECENT_CONFLICTS_FIELD_NUMBER: _ClassVar[int]
+    PID_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWS_DRAINS_FIELD_NUMBER: _ClassVar[int]
     instance: int
     kind: str
     host: str
@@ -265,7 +267,9 @@ class Agent(_message.Message):
     fallbacks: int
     conflicts: int
     recent_conflicts: int
-    def __init__(self, instance: _Optional[int] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., place: _Optional[str] = ..., version: _Optional[str] = ..., ready: _Optional[bool] = ..., problem: _Optional[str] = ..., about: _Optional[str] = ..., coverage: _Optional[float] = ..., waiting: _Optional[int] = ..., lag_ms: _Optional[int] = ..., up_ms: _Optional[int] = ..., heard_ms: _Optional[int] = ..., name: _Optional[str] = ..., claims: _Optional[int] = ..., fallbacks: _Optional[int] = ..., conflicts: _Optional[int] = ..., recent_conflicts: _Optional[int] = ...) -> None: ...
+    pid: int
+    follows_drains: bool
+    def __init__(self, instance: _Optional[int] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., place: _Optional[str] = ..., version: _Optional[str] = ..., ready: _Optional[bool] = ..., problem: _Optional[str] = ..., about: _Optional[str] = ..., coverage: _Optional[float] = ..., waiting: _Optional[int] = ..., lag_ms: _Optional[int] = ..., up_ms: _Optional[int] = ..., heard_ms: _Optional[int] = ..., name: _Optional[str] = ..., claims: _Optional[int] = ..., fallbacks: _Optional[int] = ..., conflicts: _Optional[int] = ..., recent_conflicts: _Optional[int] = ..., pid: _Optional[int] = ..., follows_drains: _Optional[bool] = ...) -> None: ...
 
 class TellAgentRequest(_message.Message):
     __slots__ = ("agent", "ends", "balancer", "ends_with_connection")

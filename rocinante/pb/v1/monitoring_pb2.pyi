@@ -41,7 +41,7 @@ class Headline(_message.Message):
     def __init__(self, level: _Optional[str] = ..., text: _Optional[str] = ..., concerns: _Optional[_Iterable[_Union[Concern, _Mapping]]] = ..., state: _Optional[str] = ...) -> None: ...
 
 class Event(_message.Message):
-    __slots__ = ("node", "at_ms", "node_name", "kind", "level", "subject", "text")
+    __slots__ = ("node", "at_ms", "node_name", "kind", "level", "subject", "text", "log_index")
     NODE_FIELD_NUMBER: _ClassVar[int]
     AT_MS_FIELD_NUMBER: _ClassVar[int]
     NODE_NAME_FIELD_NUMBER: _ClassVar[int]
@@ -49,6 +49,7 @@ class Event(_message.Message):
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
+    LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
     node: int
     at_ms: int
     node_name: str
@@ -56,7 +57,8 @@ class Event(_message.Message):
     level: str
     subject: str
     text: str
-    def __init__(self, node: _Optional[int] = ..., at_ms: _Optional[int] = ..., node_name: _Optional[str] = ..., kind: _Optional[str] = ..., level: _Optional[str] = ..., subject: _Optional[str] = ..., text: _Optional[str] = ...) -> None: ...
+    log_index: int
+    def __init__(self, node: _Optional[int] = ..., at_ms: _Optional[int] = ..., node_name: _Optional[str] = ..., kind: _Optional[str] = ..., level: _Optional[str] = ..., subject: _Optional[str] = ..., text: _Optional[str] = ..., log_index: _Optional[int] = ...) -> None: ...
 
 class Incident(_message.Message):
     __slots__ = ("kind", "level", "subject", "text", "from_ms", "to_ms", "times", "episodes")

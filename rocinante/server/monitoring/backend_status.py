@@ -1,96 +1,85 @@
-"""Derives the status of a service and its backends from its stored records. Performs no I/O."""
+"""Derives the status of a service and its backends from the index of its records. Performs no I/O."""
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
-from typing import NamedTuple
+from collections.abc import Iterable, Iterator
 
 from rocinante.formats.agents import AgentState, AgentView
-from rocinante.formats.backend_records import BackendIntent, BalancerReport, digest_intents
-from rocinante.formats.backend_votes import NO_RESPONSE, REPORT_SILENT_MS, RESPONSE_WAIT_MS, Vote, is_agreed_down
-from rocinante.formats.backends import BackendFailure, BackendHealth, BackendState, BackendStatus
+from rocinante.formats.backend_records import BackendIntent, digest_intents
+from rocinante.formats.backend_verdicts import ServiceVerdict
+from rocinante.formats.backend_votes import BackendVerdict, Vote, VoteCounter
+from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus
 from rocinante.formats.balancers import describe_balancer
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.server.monitoring import constants
+from rocinante.server.monitoring.backend_index import BackendTally, Balancer, ServiceIndex
+from rocinante.server.monitoring.backend_verdicts import read_verdict
 
 
-class Balancer(NamedTuple):
-    """A balancer's report, with its datacenter and age."""
-
-    report: BalancerReport
-    datacenter: str
-    age_ms: int
-
-    @property
-    def is_live(self) -> bool:
-        return self.age_ms < REPORT_SILENT_MS
-
-    def __str__(self) -> str:
-        return f"{self.report.kind} on {self.report.host} in {self.datacenter}, pid {self.report.pid}"
-
-
-@dataclass(slots=True)
-class ServiceRecords:
-    """The stored records of one service, without its sessions."""
-
-    name: str
-    intents: dict[str, BackendIntent] = field(default_factory=dict)
-    balancers: list[Balancer] = field(default_factory=list)
-    listings: dict[str, str] = field(default_factory=dict)
-    """The datacenter that last wrote the listing of each backend."""
+def describe_backends(service: ServiceIndex, datacenter: str, now_ms: int, address: str = "") -> list[BackendStatus]:
+    """Returns the state and health of each backend, or only of `address`, without its sessions."""
+    intents = service.get_intents()
+    listings = service.get_listings()
+    verdict = read_verdict(service, datacenter)
+    statuses = []
+    addresses = {*service.backends, *listings, *intents}
+    for name in sorted(addresses & {address} if address else addresses, key=lambda name: (len(name), name)):
+        tally = service.backends.get(name) or BackendTally()
+        if name in intents or name in listings or any(not item.entry.is_guest for item in tally.statements):
+            intent = intents.get(name) or BackendIntent(service.stored_name, name, BackendState.ENABLED)
+            result = _find_result(service, name, verdict, now_ms) if tally.failures else BackendVerdict()
+            statuses.append(_describe_backend(intent, tally, listings.get(name, ""), result))
+    return statuses
 
 
-def describe_backends(records: ServiceRecords, now_ms: int) -> list[BackendStatus]:
-    """Returns the state and health of each backend, without its sessions."""
-    listers: dict[str, list[Balancer]] = defaultdict(list)
-    for balancer in records.balancers:
-        for address, entry in balancer.report.entries.items():
-            if not entry.is_guest:
-                listers[address].append(balancer)
-    observers = [balancer for balancer in records.balancers if balancer.is_live and balancer.report.check_timeout_ms]
-    addresses = sorted({*listers, *records.listings, *records.intents}, key=lambda address: (len(address), address))
-    return [_describe_backend(records, address, listers[address], observers, now_ms) for address in addresses]
+def _find_result(service: ServiceIndex, address: str, verdict: ServiceVerdict | None, now_ms: int) -> BackendVerdict:
+    """Returns the published result. Without one, counts like a balancer that has known the failure from its start."""
+    if verdict is not None:
+        return verdict.backends.get(address, BackendVerdict())
+    tally = service.backends[address]
+    votes = {address: tally.count_ballots()}, service.observer_count, service.response_wait_ms
+    counter = VoteCounter()
+    counter.count(*votes, tally.oldest_failures[0].since_ms / 1000)
+    return counter.count(*votes, now_ms / 1000)[address]
 
 
 def _describe_backend(
-    records: ServiceRecords, address: str, listers: Sequence[Balancer], observers: Sequence[Balancer], now_ms: int
+    intent: BackendIntent, tally: BackendTally, listing_origin: str, result: BackendVerdict
 ) -> BackendStatus:
-    intent = records.intents.get(address) or BackendIntent(records.name, address, BackendState.ENABLED)
-    entries = [observer.report.entries.get(address, NO_RESPONSE) for observer in observers]
-    checking = sum(entry.vote not in (Vote.UNCHECKED, Vote.ABSTAINING) for entry in entries)
-    failures = [
-        BackendFailure(str(observer), entry.since_ms, entry.cause)
-        for observer, entry in zip(observers, entries, strict=True)
-        if entry.vote >= Vote.FAILING
+    listers = [statement for statement in tally.statements if not statement.entry.is_guest]
+    checks = [
+        (statement.entry, number)
+        for statement, number in tally.statements.items()
+        if statement.has_vote and statement.entry.vote not in (Vote.UNCHECKED, Vote.ABSTAINING)
     ]
-    failures.sort(key=lambda failure: failure.since_ms)
+    checking = sum(number for _, number in checks)
     health = BackendHealth.UP if checking else BackendHealth.UNCHECKED
-    if failures:
-        wait_ms = RESPONSE_WAIT_MS + max(observer.report.check_timeout_ms for observer in observers)
-        is_down = is_agreed_down(entries, is_waiting=now_ms < failures[0].since_ms + wait_ms)
-        health = BackendHealth.DOWN if is_down else BackendHealth.SUSPECT
-    datacenters = {lister.datacenter for lister in listers} or {records.listings.get(address, "")} - {""}
+    if tally.failures:
+        health = BackendHealth.DOWN if result.is_down else BackendHealth.SUSPECT
     return BackendStatus(
-        address=address,
+        address=intent.address,
         state=intent.state,
         reason=intent.reason,
         changed_by=intent.changed_by,
         changed_ms=intent.changed_ms,
-        draining_in_file=bool(listers) and all(lister.report.entries[address].is_draining for lister in listers),
-        datacenters=tuple(sorted(datacenters)),
+        draining_in_file=bool(listers) and all(lister.entry.is_draining for lister in listers),
+        datacenters=tuple(sorted({lister.datacenter for lister in listers} or {listing_origin} - {""})),
         health=health,
         observers=checking,
-        failing=len(failures),
-        failures=tuple(failures[: constants.BACKEND_FAILURES_LISTED_MAX]),
+        failing=len(tally.failures),
+        failures=tally.oldest_failures,
+        is_flapping=2 * sum(number for entry, number in checks if entry.is_flapping) > checking,
+        holds_sessions=result.holds_sessions,
     )
 
 
-def list_unconfirmed(records: ServiceRecords, agents: Iterable[AgentView], links: Iterable[LinkView]) -> Iterator[str]:
+def list_unconfirmed(
+    service: ServiceIndex, agents: Iterable[AgentView], links: Iterable[LinkView], now_ms: int
+) -> Iterator[str]:
     """Yields each datacenter and balancer that may not know the current states. `agents` are this datacenter's
     balancers that have the service's name, which include those that write no status records."""
-    without_reports = set(records.listings.values()) - {balancer.datacenter for balancer in records.balancers}
+    balancers = [balancer for _, balancer in sorted(service.balancers.items())]
+    without_reports = set(service.get_listings().values()) - {balancer.datacenter for balancer in balancers}
     for link in links:
         if link.state is not LinkState.LIVE:
             yield f"datacenter {link.datacenter}: its link is {link.state}"
@@ -98,37 +87,58 @@ def list_unconfirmed(records: ServiceRecords, agents: Iterable[AgentView], links
             yield f"datacenter {link.datacenter}: its link lags by {link.lag_ms // 1000} s"
         elif link.datacenter in without_reports:
             yield f"datacenter {link.datacenter}: it lists backends, but none of its agents follows drains"
-    digest = digest_intents(records.intents.values())
-    for balancer in records.balancers:
+    digest = digest_intents(service.get_intents().values())
+    for balancer in balancers:
         if not balancer.is_live:
-            yield f"{balancer}: silent for {balancer.age_ms // 1000} s"
+            yield f"{balancer}: silent for {(now_ms - balancer.updated_ms) // 1000} s"
         elif balancer.report.intents_digest != digest:
             yield f"{balancer}: has not confirmed the last change"
-    followers = {(balancer.report.host, f"pid {balancer.report.pid}") for balancer in records.balancers}
+    followers = {(balancer.report.host, balancer.report.pid) for balancer in balancers}
     for agent in agents:
-        if (agent.host, agent.place.rpartition(", ")[2]) not in followers:
-            yield f"{describe_balancer(agent)}: {_explain_missing_report(agent)}"
+        pid, follows_drains = (agent.pid, agent.follows_drains) if agent.pid else _parse_old_report(agent)
+        if (agent.host, pid) in followers:
+            continue
+        if agent.state is AgentState.SILENT:
+            yield f"{describe_balancer(agent)}: silent"
+        elif follows_drains:  # it is starting, or was replaced
+            yield f"{describe_balancer(agent)}: has not confirmed the last change"
+        else:
+            yield f"{describe_balancer(agent)}: does not follow drains (version {agent.version})"
 
 
-def _explain_missing_report(agent: AgentView) -> str:
-    if agent.state is AgentState.SILENT:
-        return "silent"
-    if agent.place.startswith("agent ") and not agent.version.startswith("0.6."):  # it is starting, or was replaced
-        return "has not confirmed the last change"
-    return f"does not follow drains (version {agent.version})"
+def _parse_old_report(agent: AgentView) -> tuple[int | None, bool]:
+    """Returns `pid` and `follows_drains` for a balancer of 0.7.0 or older, whose label is "[agent, ]pid NUMBER"."""
+    number = agent.place.rpartition("pid ")[2]
+    follows_drains = agent.place.startswith("agent ") and not agent.version.startswith("0.6.")
+    return int(number) if number.isdecimal() else None, follows_drains
 
 
-def explain_stranding(records: ServiceRecords, address: str, now_ms: int) -> str:
+def find_balancer_awaiting_sessions(service: ServiceIndex, address: str) -> Balancer | None:
+    """Returns a balancer that has sent clients to a backend whose sessions may not be stored yet."""
+    tally = service.backends.get(address)
+    if tally is None or not any(statement.entry.awaits_sessions for statement in tally.statements):
+        return None
+    entries = ((balancer, balancer.report.entries.get(address)) for balancer in service.balancers.values())
+    return next(balancer for balancer, entry in entries if entry and entry.awaits_sessions)
+
+
+def explain_stranding(service: ServiceIndex, datacenter: str, address: str, now_ms: int) -> str:
     """Returns who would have no usable backend without this one, or ""."""
-    backends = describe_backends(records, now_ms)
-    live = [balancer for balancer in records.balancers if balancer.is_live]
-    listed = [{name for name, entry in balancer.report.entries.items() if not entry.is_guest} for balancer in live]
+    backends = describe_backends(service, datacenter, now_ms)
     usable = {backend.address for backend in backends if backend.is_usable} - {address}
-    if live:
-        usable &= set[str]().union(*listed)  # a listing outlives its agent
+    live = [balancer for balancer in service.balancers.values() if balancer.is_live]
+    if live:  # a listing outlives its agent
+        usable = {name for name in usable & service.backends.keys() if _has_live_lister(service.backends[name])}
     if not usable:
-        return records.name
-    for balancer, addresses in zip(live, listed, strict=True):
-        if address in addresses and not balancer.report.has_failover and usable.isdisjoint(addresses):
-            return f"{records.name} at the {balancer}"
+        return service.name
+    for balancer in live:
+        entries = balancer.report.entries
+        if address not in entries or entries[address].is_guest or balancer.report.has_failover:
+            continue
+        if not any(name in usable and not entry.is_guest for name, entry in entries.items()):
+            return f"{service.name} at the {balancer}"
     return ""
+
+
+def _has_live_lister(tally: BackendTally) -> bool:
+    return any(statement.is_live and not statement.entry.is_guest for statement in tally.statements)

@@ -1,58 +1,48 @@
-"""Reads the status of the application's backends from this node's flows, and counts their sessions."""
+"""Reads the status of the application's backends from the index of their records, and counts their sessions."""
 
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from rocinante.errors import InvalidArgument
-from rocinante.flows import Backend, FlowError, FlowFilter, service_address, unpack_key
-from rocinante.flows.filter import unpack_backend
+from rocinante.flows import Backend, FlowFilter, service_address
 from rocinante.flows.key import unmap_address
-from rocinante.flows.session import (
-    LISTING_PORT,
-    SESSION_PROTOCOL,
-    SESSION_ZONE,
-    StatusKind,
-    abbreviate_service,
-    label_session,
-)
-from rocinante.flows.value import times_ms, unpack_variable_fields
-from rocinante.formats.backend_records import (
-    PYTHON_BALANCER,
-    BalancerReport,
-    decode_intent,
-    decode_report,
-    merge_report_parts,
-)
-from rocinante.formats.backend_votes import NO_RESPONSE
+from rocinante.flows.session import SESSION_PROTOCOL, SESSION_ZONE, StatusKind, abbreviate_service
+from rocinante.flows.value import times_ms
+from rocinante.formats.agents import AgentView
+from rocinante.formats.backend_records import PYTHON_BALANCER
 from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, ServiceStatus, describe_failures
 from rocinante.formats.health import BACKEND_DOWN, Alert
-from rocinante.limits import FLOW_LIST_RECORDS_MAX
 from rocinante.server.interfaces import NodeInterface
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.alert_catalog import create_alert
+from rocinante.server.monitoring.backend_events import EntryTime, StateChangeTracker
+from rocinante.server.monitoring.backend_feed import INCLUDE_EXPIRED, StatusFeed, find_record_keys
+from rocinante.server.monitoring.backend_index import ServiceIndex, try_abbreviate
 from rocinante.server.monitoring.backend_status import (
-    Balancer,
-    ServiceRecords,
     describe_backends,
     explain_stranding,
+    find_balancer_awaiting_sessions,
     list_unconfirmed,
 )
-from rocinante.tables.flow_rows import StoredFlow
+from rocinante.tables.events import FlowChangeEvent
 
-_RECORDS: Final = FlowFilter(
-    zone=SESSION_ZONE,
-    protocols=frozenset({SESSION_PROTOCOL}),
-    ports=frozenset({LISTING_PORT, *StatusKind}),
-)
 _OTHER_FLOWS: Final = FlowFilter(protocols=frozenset(range(256)) - {SESSION_PROTOCOL})
+
+
+class _SessionSources(NamedTuple):
+    """Where the balancers keep a backend's sessions, apart from the service's flows."""
+
+    has_other_flows: bool
+    stick_servers: list[str]
+    awaiting_balancer: str
 
 
 class BackendDirectory:
@@ -64,11 +54,44 @@ class BackendDirectory:
         self._counted_s = -math.inf
         self._refresh_due_s = -math.inf
         self._history: dict[tuple[str, str], tuple[int, ...]] = {}
+        self.feed = StatusFeed(node.state, node.now_ms)
+        self.state_changes = StateChangeTracker()
         self.latest: Sequence[ServiceStatus] = ()
-        self.record_count = 0
-        """The number of listings and status records at the last scan."""
         self.alerts: list[Alert] = []
         """One for each enabled backend that is down."""
+        node.state.on_flow_changes = self._note_changes
+        self._note_changes(None)
+
+    # --- changes
+
+    def _note_changes(self, changes: Sequence[FlowChangeEvent] | None) -> None:
+        """Runs after each log entry that changes flows, so it must be cheap if none of them is a record."""
+        if changes is None:
+            self.feed.note_reset()
+            with self.feed.open_index() as index:
+                self.state_changes.reset(
+                    dict(pair for item in index.services.values() for pair in item.intents.items())
+                )
+        elif keys := [key for change in changes for key in find_record_keys(change)]:
+            self.feed.note_keys(keys)
+            if intent_keys := [key for key in dict.fromkeys(keys) if key[-1] == StatusKind.INTENT]:
+                self._note_intents(intent_keys)
+
+    def _note_intents(self, keys: Sequence[bytes]) -> None:
+        state = self._node.state
+        status = self._node.status()
+        flows = state.get_flows(keys, INCLUDE_EXPIRED)
+        logged_ms = max([state.now_ms, *(times_ms(flow.value)[1] for flow in flows if flow)])
+        cluster_ms = self._node.now_ms() if status.leader == status.id else logged_ms
+        time = EntryTime(state.position.index, cluster_ms, self._monotonic())
+        self.state_changes.note_records(zip(keys, flows, strict=True), time)
+
+    def note_restore(self, log_index: int) -> None:
+        """Records that the cluster starts from a backup, at this log index."""
+        if self.feed.has_records:
+            self.state_changes.note_restore(EntryTime(log_index, self._node.now_ms(), self._monotonic()))
+
+    # --- periodic checks
 
     def refresh(self) -> None:
         """Updates `latest` and `alerts`, and once a minute the history of the sessions."""
@@ -80,7 +103,7 @@ class BackendDirectory:
     def _refresh(self, now_s: float) -> None:
         is_due = now_s - self._counted_s >= constants.SESSION_HISTORY_INTERVAL_S
         is_affordable = self._node.state.count_flow_rows() <= constants.SESSION_HISTORY_ROWS_MAX
-        services = self.list_services(counts_sessions=is_due and is_affordable)
+        services = self._describe_services("", "", None, counts_sessions=is_due and is_affordable)
         backends = {(service.name, backend.address): backend for service in services for backend in service.backends}
         if is_due and services:
             self._counted_s = now_s
@@ -105,90 +128,78 @@ class BackendDirectory:
         history = self._history.get((service, backend.address))
         return replace(backend, sessions=history[-1]) if history else backend
 
+    # --- queries
+
     def list_services(
         self, service: str = "", address: str = "", *, counts_sessions: bool = False
     ) -> list[ServiceStatus]:
-        count_flows = cache(self._count_flows)
-        services = []
-        # The records are read before the sessions, so a confirmed drain has all its sessions counted.
-        for records in self._read_records(service):
-            backends = [
-                replace(backend, session_history=self._history.get((records.name, backend.address), ()))
-                for backend in describe_backends(records, self._node.now_ms())
-                if address in ("", backend.address)
-            ]
-            unconfirmed = self._list_unconfirmed(records)
-            if counts_sessions:
-                backends = [self._add_sessions(records, item, count_flows, not unconfirmed) for item in backends]
-            if backends:
-                services.append(ServiceStatus(records.name, len(records.balancers), unconfirmed, tuple(backends)))
-        return services
+        agents: dict[str, list[AgentView]] = {}
+        abbreviate = cache(try_abbreviate)
+        for view in self._node.balancers.list_reports():
+            agents.setdefault(abbreviate(view.name), []).append(view)
+        return self._describe_services(service, address, agents, counts_sessions=counts_sessions)
 
     def explain_stranding(self, service: str, address: str) -> str:
-        return "".join(explain_stranding(item, address, self._node.now_ms()) for item in self._read_records(service))
+        with self.feed.open_index() as index:
+            item = index.services.get(abbreviate_service(service))
+            return explain_stranding(item, self._node.status().datacenter, address, self._node.now_ms()) if item else ""
 
-    def _list_unconfirmed(self, records: ServiceRecords) -> tuple[str, ...]:
-        stored_name = abbreviate_service(records.name)
-        agents = [view for view in self._node.balancers.list_reports() if _abbreviate(view.name) == stored_name]
-        causes = list_unconfirmed(records, agents, self._node.links.link_statuses())
-        listed = tuple(islice(causes, constants.UNCONFIRMED_LISTED_MAX))
-        return (*listed, f"and {others} more") if (others := sum(1 for _ in causes)) else listed
-
-    # --- records
-
-    def _scan(self) -> Iterator[StoredFlow]:
-        cursor = b""
-        keys: set[bytes] = set()
-        while True:
-            page = self._node.state.list_flows(_RECORDS, FLOW_LIST_RECORDS_MAX, cursor, self._node.now_ms())
-            keys.update(flow.key for flow in page.flows)
-            yield from page.flows
-            if not (cursor := page.cursor):
-                self.record_count = len(keys)
-                return
-
-    def _read_records(self, service: str) -> list[ServiceRecords]:
+    def _describe_services(
+        self, service: str, address: str, agents: Mapping[str, Sequence[AgentView]] | None, *, counts_sessions: bool
+    ) -> list[ServiceStatus]:
+        """Without `agents`, does not find out who has confirmed the states, so that no backend is safe to stop."""
         wanted = service and abbreviate_service(service)
-        services: dict[str, ServiceRecords] = {}
-        parts: dict[tuple[str, str], list[tuple[int, BalancerReport]]] = defaultdict(list)
-        for origin, key, value in self._scan():
-            flow = unpack_key(key, reverse=True)
-            if (labels := label_session(flow)) is None or wanted not in ("", name := labels.destination):
-                continue
-            records = services.get(name) or services.setdefault(name, ServiceRecords(name))
-            data = unpack_variable_fields(value)[1]
-            full_name = ""
-            if flow.source_port == LISTING_PORT and (backend := unpack_backend(value)):
-                records.listings[str(Backend(unmap_address(backend[0]), backend[1]))] = origin
-            elif flow.source_port == StatusKind.INTENT and (intent := decode_intent(data)):
-                records.intents[intent.address] = intent
-                full_name = intent.service
-            elif flow.source_port == StatusKind.REPORT and (part := decode_report(data)):
-                parts[name, origin].append((times_ms(value)[1], part))
-                full_name = part.service
-            if len(full_name) > len(records.name) and _abbreviate(full_name) == name:
-                records.name = full_name
-        now_ms = self._node.now_ms()
-        for (name, origin), pairs in parts.items():
-            for updated_ms, report in merge_report_parts(pairs).values():
-                services[name].balancers.append(Balancer(report, origin, now_ms - updated_ms))
-        return sorted(services.values(), key=lambda records: records.name)
+        datacenter = self._node.status().datacenter
+        links = self._node.links.link_statuses()
+        services = []
+        sources: dict[tuple[str, str], _SessionSources] = {}
+        with self.feed.open_index() as index:
+            now_ms = self._node.now_ms()
+            for stored_name, item in sorted(index.services.items()):
+                if wanted not in ("", stored_name) or not (
+                    found := describe_backends(item, datacenter, now_ms, address)
+                ):
+                    continue
+                name = item.name
+                causes = () if agents is None else list_unconfirmed(item, agents.get(stored_name, ()), links, now_ms)
+                backends = tuple(self._with_history(name, backend) for backend in found)
+                services.append(ServiceStatus(name, len(item.balancers), _abridge(causes), backends))
+                sources |= _find_session_sources(item, backends) if counts_sessions else {}
+        services.sort(key=lambda status: status.name)
+        if not counts_sessions:
+            return services
+        # The records are read before the sessions, so a confirmed drain has all its sessions counted.
+        count_flows = cache(self._count_flows)
+        for position, status in enumerate(services):
+            is_confirmed = agents is not None and not status.unconfirmed
+            backends = tuple(
+                self._add_sessions(
+                    status.name, backend, sources[status.name, backend.address], count_flows, is_confirmed
+                )
+                for backend in status.backends
+            )
+            services[position] = replace(status, backends=backends)
+        return services
+
+    def _with_history(self, service: str, backend: BackendStatus) -> BackendStatus:
+        history = self._history.get((service, backend.address))
+        return replace(backend, session_history=history) if history else backend
 
     # --- sessions
 
     def _add_sessions(
         self,
-        records: ServiceRecords,
+        service: str,
         backend: BackendStatus,
+        sources: _SessionSources,
         count_flows: Callable[[str], Counter[str]],
         is_confirmed: bool,
     ) -> BackendStatus:
-        entries = [(item, item.report.entries.get(backend.address, NO_RESPONSE)) for item in records.balancers]
-        sessions = count_flows(records.name)[backend.address]
-        if any(balancer.report.kind == PYTHON_BALANCER for balancer in records.balancers):
+        sessions = count_flows(service)[backend.address]
+        if sources.has_other_flows:
             sessions += count_flows("")[backend.address]
         waiting_for = []
-        for server in sorted({server for _, entry in entries for server in entry.stick_servers}):
+        for server in sources.stick_servers:
             if (count := self._count_stick_entries(server)) is not None:
                 sessions += count
             elif server:
@@ -196,8 +207,8 @@ class BackendDirectory:
             else:
                 waiting_for.append("HAProxy's sessions are unknown: its agent-send names no TABLE/SERVER")
         is_known = not waiting_for
-        if holders := [balancer for balancer, entry in entries if entry.awaits_sessions]:
-            waiting_for.append(f"recent first visitors may still return ({holders[0]})")
+        if sources.awaiting_balancer:
+            waiting_for.append(f"recent first visitors may still return ({sources.awaiting_balancer})")
         is_empty = backend.state is BackendState.DISABLED or not (sessions or waiting_for)
         return replace(
             backend,
@@ -223,9 +234,20 @@ class BackendDirectory:
         return None
 
 
-def _abbreviate(name: str) -> str:
-    """Returns the stored form of a name, or "" if it cannot be a service."""
-    try:
-        return abbreviate_service(name)
-    except FlowError:
-        return ""
+def _find_session_sources(
+    service: ServiceIndex, backends: Iterable[BackendStatus]
+) -> dict[tuple[str, str], _SessionSources]:
+    has_other_flows = any(balancer.report.kind == PYTHON_BALANCER for balancer in service.balancers.values())
+    sources = {}
+    for backend in backends:
+        statements = tally.statements if (tally := service.backends.get(backend.address)) else {}
+        servers = sorted({server for statement in statements for server in statement.entry.stick_servers})
+        awaiting = find_balancer_awaiting_sessions(service, backend.address)
+        sources[service.name, backend.address] = _SessionSources(has_other_flows, servers, str(awaiting or ""))
+    return sources
+
+
+def _abridge(causes: Iterable[str]) -> tuple[str, ...]:
+    remaining = iter(causes)
+    listed = tuple(islice(remaining, constants.UNCONFIRMED_LISTED_MAX))
+    return (*listed, f"and {others} more") if (others := sum(1 for _ in remaining)) else listed

@@ -77,8 +77,19 @@ UNCONFIRMED_LISTED_MAX: Final = 20
 BACKEND_LINK_LAG_MS_MAX: Final = 5_000
 """Lag above which a drain cannot be confirmed for a datacenter, because its newest sessions are unknown."""
 BACKEND_REFRESH_TIME_SHARE: Final = 0.005
-"""Fraction of its time that a node spends on the periodic scan for status records, which grows with the flow table."""
+"""Fraction of its time that a node spends on the metrics and alerts of backends, which grows with their number."""
 BACKEND_REFRESH_PAUSE_S_MAX: Final = 10.0
+CHECK_TIMEOUT_MS_MAX: Final = 3_600_000
+"""A longer timeout in a report counts as this one, so that the wait for responses fits into a verdict."""
+VERDICT_LIFETIME_MS: Final = 60_000
+"""Lifetime of a verdict record. Without one, the balancers count the votes themselves."""
+VERDICT_RENEWAL_MS: Final = VERDICT_LIFETIME_MS // 3
+STATE_EVENT_DELAY_S: Final = 3.0
+"""How long the leader waits for the name of who enabled a backend, or for the event of a node that runs 0.7.0."""
+STATE_EVENT_FOLLOWER_DELAY_S: Final = 10.0
+"""How long another node waits for the leader's event on a backend's state, before it records the event itself."""
+STATE_EVENT_AGE_MS_MAX: Final = 3_600_000
+"""An older change in a replayed log gets no event, because the one that it had may have been dropped."""
 SESSION_HISTORY_INTERVAL_S: Final = 60.0
 SESSION_HISTORY_POINTS: Final = 60
 SESSION_HISTORY_ROWS_MAX: Final = 4_000_000

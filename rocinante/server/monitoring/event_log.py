@@ -179,10 +179,15 @@ class EventLog:
 
 def deduplicate_events(events: Iterable[ClusterEvent]) -> list[ClusterEvent]:
     """Removes duplicate events. If several nodes report the same event at about the same time, only the first report is
-    kept."""
+    kept. The same holds at any time for the events that one log entry caused."""
+    seen_entries: set[tuple[int, str, str]] = set()
     last_seen_ms: dict[tuple[str, HealthLevel, str, str], int] = {}
     unique_events = []
     for event in events:
+        if event.log_index:
+            if (cause := (event.log_index, event.kind, event.subject)) in seen_entries:
+                continue
+            seen_entries.add(cause)
         identity = event.kind, event.level, event.subject, event.text
         if (
             event.at_ms - last_seen_ms.get(identity, -_DEDUPLICATION_WINDOW_MS) < _DEDUPLICATION_WINDOW_MS
@@ -242,11 +247,16 @@ def _parse_event_line(line: bytes) -> ClusterEvent | None:
         item = json.loads(line)
         text_fields = {name: str(item[name]) for name in ("node_name", "kind", "subject", "text")}
         event = ClusterEvent(
-            node=int(item["node"]), at_ms=int(item["at_ms"]), level=HealthLevel(item["level"]), **text_fields
+            node=int(item["node"]),
+            at_ms=int(item["at_ms"]),
+            level=HealthLevel(item["level"]),
+            log_index=int(item.get("log_index", 0)),
+            **text_fields,
         )
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
         return None
-    return event if 0 < event.at_ms < _TIME_MS_MAX and 0 <= event.node < 1 << 64 else None
+    fits_message = 0 <= event.node < 1 << 64 and 0 <= event.log_index < 1 << 64
+    return event if 0 < event.at_ms < _TIME_MS_MAX and fits_message else None
 
 
 class _BufferedStartupEvent(NamedTuple):

@@ -22,6 +22,7 @@ from rocinante.formats.agents import AgentState
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.formats.health import (
     BACKEND_DOWN,
+    BACKEND_STATE,
     BUSIEST_BACKEND,
     FLOW_DATA_KINDS,
     Alert,
@@ -153,6 +154,7 @@ class ClusterMonitor:
     def record_stop(self) -> None:
         """Records a clean shutdown of the node. Blocks until the files have been written."""
         self._record_queued_events()
+        self._record_backend_states(self._node.status())
         self._record_event("stopped", HealthLevel.INFO, f"{self._node.status().name} stopped")
         self.save(with_history=True)
 
@@ -182,7 +184,8 @@ class ClusterMonitor:
         now_s = self._env.monotonic()
         is_active = self._was_recently_queried or self._is_peer_watched or self._queued_events or self._early_events
         if (
-            fingerprint != self._fingerprint
+            self.backends.state_changes.has_pending_changes
+            or fingerprint != self._fingerprint
             or is_active
             or now_s - self._last_check_at[1] >= constants.IDLE_CHECK_INTERVAL_S
         ):
@@ -215,6 +218,7 @@ class ClusterMonitor:
         if self._node.state.time_corrections and self._cluster_ms():
             self._events.drop_events_after(now_ms + constants.EVENT_AHEAD_MS_MAX)
         self._record_queued_events()
+        self._record_backend_states(status)
         self._record_status_changes(status, counts)
         own_alerts = self._evaluate_own_alerts(status, now_ms)
         self.backends.refresh()
@@ -312,10 +316,23 @@ class ClusterMonitor:
         while self._queued_events:
             self._record_event(*self._queued_events.popleft())
 
-    def _record_event(self, kind: str, level: HealthLevel, text: str, subject: str = "") -> None:
+    def _record_backend_states(self, status: NodeStatus) -> None:
+        """Records the changes of the backends' states, once this node has the cluster time and its earlier events."""
+        changes = self.backends.state_changes
+        if changes.has_pending_changes and self._cluster_ms() and not self._early_events:
+            for log_index, subject, text in changes.take_due_events(
+                self._events.events_since(0),
+                self._env.monotonic(),
+                self._node.now_ms(),
+                is_leader=status.leader == status.id,
+                has_old_peers=not self._node.state.cluster_version.protected_status,
+            ):
+                self._record_event(BACKEND_STATE, HealthLevel.INFO, text, subject, log_index)
+
+    def _record_event(self, kind: str, level: HealthLevel, text: str, subject: str = "", log_index: int = 0) -> None:
         name = self._node.status().name
         event = ClusterEvent(
-            self._node_id, self._node.now_ms(), name, kind, level, subject or name, truncate_text(text)
+            self._node_id, self._node.now_ms(), name, kind, level, subject or name, truncate_text(text), log_index
         )
         if self._cluster_ms() and not self._early_events:
             self._events.record(event)

@@ -276,3 +276,13 @@ READY_POLL_S: Final = 0.2
 SIGNAL_POLL_S: Final = 0.5
 TLS_POLL_S: Final = 10.0
 """Interval at which the node checks whether its certificate files were replaced."""
+
+# --- verdicts on backends
+VERDICT_DELAY_S: Final = 0.05
+"""Time from a change of a status record until the votes are counted, in which further changes are combined."""
+VERDICT_STALL_S: Final = 1.0
+"""If the leader's applied state is older than this plus a tick, missing responses may be its own fault."""
+VERDICT_WRITE_TIMEOUT_S: Final = 1.0
+"""Short, because a node that loses the leadership forwards its pending writes to its successor."""
+VERDICT_RETRY_S: Final = 1.0
+"""Pause before a write that failed or had no effect is repeated."""

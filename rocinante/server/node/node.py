@@ -39,6 +39,7 @@ from rocinante.server.node.consensus.recovery import BOOTSTRAP_INDEX
 from rocinante.server.node.health import HealthMonitor
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
 from rocinante.server.node.maintenance.expiry import build_flow_timeouts
+from rocinante.server.node.maintenance.verdicts import VerdictPublisher
 from rocinante.server.node.persistence.snapshot_stream import (
     FullSnapshotReader,
     SnapshotChunkIterator,
@@ -91,12 +92,13 @@ class Node:
         self._state = startup_state.state
         self._monotonic = env.monotonic
         self._started_at = env.monotonic()
+        is_restored = startup_state.recovering and startup_state.bootstrap_position[0] > BOOTSTRAP_INDEX
         self.clock = ClusterClock(
             monotonic_ms=lambda: int(env.monotonic() * 1000),
             wall_ms=env.wall_ms,
             replicated_ms=startup_state.state.now_ms,
             corrections=startup_state.state.time_corrections,
-            restored=startup_state.recovering and startup_state.bootstrap_position[0] > BOOTSTRAP_INDEX,
+            restored=is_restored,
         )
         self._timeouts = build_flow_timeouts(config.flows)
         self._quotas = QuotaManager(self.admission, startup_state.engine, startup_state.state)
@@ -121,6 +123,10 @@ class Node:
             self, node_config.id, counts, env, self.clock.synchronized_time_ms
         )
         self.replica.leadership.record_event = partial(self.monitor.queue_event, "hand-over")
+        if is_restored:
+            self.monitor.backends.note_restore(startup_state.bootstrap_position[0])
+        self._verdicts = VerdictPublisher(self, self.monitor.backends.feed, self.replica, env.monotonic)
+        self.replica.on_status = self._verdicts.observe_status
         self._housekeeping = deps.housekeeping(
             self._state,
             self.clock,
@@ -161,6 +167,7 @@ class Node:
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Starts the node's threads. Raft, cross-datacenter replication and gRPC share the event loop `loop`."""
+        self._verdicts.start(loop)
         self.replica.start(loop)
         self.links.start(loop)
         self._housekeeping.start()
@@ -337,7 +344,7 @@ class Node:
             first_index=status.first_index,
             revision=state.revision,
             keys=state.keys_count(),
-            flows=max(0, state.count_visible_flows() - self.monitor.backends.record_count),
+            flows=max(0, state.count_visible_flows() - self.monitor.backends.feed.record_count),
             storage=self.engine.name,
             cluster=self.config.name,
             datacenter=self.config.datacenter,

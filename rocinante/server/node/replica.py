@@ -81,6 +81,8 @@ class Replica:
         clock.peer_offsets = self._peer_clock_offsets
         self.on_time_initialized: Callable[[], None] = lambda: None
         """Callback invoked when this node, as the first leader after a start, has initialized the cluster time."""
+        self.on_status: Callable[[PublishedStatus], None] = lambda _published: None
+        """Callback invoked on the driver thread whenever the driver publishes its status."""
         self.impairment = Impairment.HEALTHY
         """This node's impairment, which any thread may set. The core and the peers get it with the next node info."""
         self._log_conflict = LogConflictGuard(core, admission, startup_state.directory)
@@ -275,6 +277,7 @@ class Replica:
         self.leadership.check_pending_transfers(status.leader, published.published_at)
         self.switch.update_accept_policy(status.leader, published.published_at)
         self.links.update_leadership(is_leader=status.role is RaftRole.LEADER)
+        self.on_status(published)
 
     def _on_applied(self, index: int, clock_term: int) -> None:
         """Updates the cluster clock after entries were applied. Runs on the apply thread. Wakes the driver only during

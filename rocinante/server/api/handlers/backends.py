@@ -12,7 +12,6 @@ from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound
 from rocinante.flows.session import SESSION_ZONE, StatusKind, abbreviate_service, status_flow
 from rocinante.formats.backend_records import BackendIntent, encode_intent, parse_backend_address
 from rocinante.formats.backends import BackendState, BackendStatus, ServiceStatus
-from rocinante.formats.health import BACKEND_STATE
 from rocinante.server.api.handlers import flows
 from rocinante.server.api.handlers.context import RequestContext
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
@@ -21,7 +20,6 @@ from rocinante.state.command import CommandKind
 _REASON_CHARACTERS_MAX: Final = 200
 _CALLER_BYTES_MAX: Final = 64
 """With the longest reason, service and address, the intent still fits into a record."""
-_VERBS: Final = {BackendState.ENABLED: "enabled", BackendState.DRAINING: "drained", BackendState.DISABLED: "disabled"}
 
 
 async def list_services(
@@ -44,8 +42,8 @@ async def set_state(
     for an unknown backend, and FailedPrecondition for the last usable one."""
     ctx.principal.check_zone(SESSION_ZONE, write=True)
     address = str(parse_backend_address(address, "address"))
-    if state not in _VERBS:
-        raise InvalidArgument("state", f"must be one of {', '.join(_VERBS)}")
+    if state not in list(BackendState):
+        raise InvalidArgument("state", f"must be one of {', '.join(BackendState)}")
     if len(reason) > _REASON_CHARACTERS_MAX or not reason.isprintable():
         raise InvalidArgument("reason", f"must be one line of at most {_REASON_CHARACTERS_MAX} printable characters")
     known = await list_services(ctx, service, address, counts_sessions=False, linearizable=True)
@@ -65,9 +63,6 @@ async def set_state(
         guarded = {} if force else {name: backend for name, backend in previous.items() if backend.is_usable}
         intents = [BackendIntent(name, address, new_state, reason, caller, ctx.node.now_ms()) for name in names]
         await _write_guarded(ctx, intents, guarded, previous)
-    text = f"backend {address} of {', '.join(names)} was {_VERBS[new_state]}"
-    text += f"{caller and f' by {caller}'}{reason and f': {reason}'}"
-    ctx.node.monitor.queue_event(BACKEND_STATE, text, subject=address)
     return names
 
 

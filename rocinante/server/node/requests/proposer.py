@@ -155,9 +155,11 @@ class Proposer:
         self._wake()
         return group.future
 
-    def propose_internal(self, kind: CommandKind, body: bytes) -> Future[ProposalOutcome]:
+    def propose_internal(
+        self, kind: CommandKind, body: bytes, timeout_s: float | None = None
+    ) -> Future[ProposalOutcome]:
         """Proposes a command on behalf of the node itself, bypassing the quotas."""
-        return self.enqueue(Proposal(kind, (body,), self._admission.admit()))
+        return self.enqueue(Proposal(kind, (body,), self._admission.admit(timeout_s)))
 
     def enqueue(self, proposal: Proposal, session: SessionRequestId | None = None) -> Future[ProposalOutcome]:
         """Queues a proposal for the driver and returns its future. Raises `ResourceExhausted` if too many commands are

@@ -1,0 +1,128 @@
+"""Keeps the index of the status records in step with the state machine.
+
+The thread that applies the log only notes the keys of changed records. It finds them by looking at two bytes of each
+IPv6 key, without Python code per flow. Whoever uses the index first reads the newest record of each noted key."""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+from rocinante.flows import FlowFilter, iter_pairs
+from rocinante.flows.batch import HEADER_BYTES, PAIRS, BatchInfo, BatchKind, peek_header
+from rocinante.flows.columnar import PACKED_V6, ColumnarBatch
+from rocinante.flows.key import FAMILY_V6, KEY_V6_BYTES
+from rocinante.flows.session import LISTING_PORT, SESSION_PROTOCOL, SESSION_ZONE, StatusKind
+from rocinante.limits import FLOW_LIST_RECORDS_MAX
+from rocinante.server.monitoring.backend_index import StatusIndex
+from rocinante.state.machine import StateMachine
+from rocinante.tables.events import FlowChangeEvent
+
+_RECORDS: Final = FlowFilter(
+    zone=SESSION_ZONE,
+    protocols=frozenset({SESSION_PROTOCOL}),
+    ports=frozenset({LISTING_PORT, *StatusKind}),
+)
+_KEY_PREFIX: Final = SESSION_ZONE.to_bytes(2) + bytes((FAMILY_V6, SESSION_PROTOCOL))
+_RECORD_PORT: Final = re.compile(b"[%c-%c]" % (LISTING_PORT, max(StatusKind)))
+"""Matches the last byte of a record's key."""
+_KIND_OFFSET: Final = 5
+_PROTOCOL_OFFSET: Final = 3
+INCLUDE_EXPIRED: Final = 0
+"""The time for reads. A record stays in the index until the log removes it, which produces a change."""
+
+
+class StatusFeed:
+    """Owns the index. Thread-safe."""
+
+    def __init__(self, state: StateMachine, now_ms: Callable[[], int]) -> None:
+        self._state = state
+        self._now_ms = now_ms
+        self._index = StatusIndex()
+        self._index_lock = threading.Lock()
+        self._changes_lock = threading.Lock()
+        self._changed_keys: dict[bytes, None] = {}
+        self._needs_scan = True
+        self.has_records = False
+        """Whether the index is not empty, or a record has changed since it was used."""
+        self.record_count = 0
+        """The number of listings and status records when the index was last used."""
+        self.on_change: Callable[[], None] = lambda: None
+        """Callback invoked on the thread that applies the log, after a record has changed."""
+
+    def note_keys(self, keys: Sequence[bytes]) -> None:
+        with self._changes_lock:
+            self._changed_keys.update(dict.fromkeys(keys))
+            self.has_records = True
+        self.on_change()
+
+    def note_reset(self) -> None:
+        """Records that any record may have changed."""
+        with self._changes_lock:
+            self._needs_scan = True
+        if self.has_records:
+            self.on_change()
+
+    @property
+    def is_in_use(self) -> bool:
+        return self._index_lock.locked()
+
+    @contextmanager
+    def open_index(self) -> Iterator[StatusIndex]:
+        """Locks the index, and updates it with everything that the node has applied."""
+        with self._index_lock:
+            with self._changes_lock:
+                changed = self._changed_keys
+                needs_scan = self._needs_scan
+                self._changed_keys = {}
+                self._needs_scan = False
+            if needs_scan:
+                changed = dict.fromkeys([*self._index, *scan_record_keys(self._state)])
+            flows = self._state.get_flows(changed, INCLUDE_EXPIRED) if changed else ()
+            self._index.update(zip(changed, flows, strict=True), self._now_ms())
+            with self._changes_lock:
+                self.record_count = len(self._index)
+                self.has_records = bool(self.record_count or self._changed_keys)
+            yield self._index
+
+
+def scan_record_keys(state: StateMachine) -> Iterator[bytes]:
+    """Yields the keys of all listings and status records."""
+    cursor = b""
+    while True:
+        page = state.list_flows(_RECORDS, FLOW_LIST_RECORDS_MAX, cursor, INCLUDE_EXPIRED)
+        yield from (flow.key for flow in page.flows if _is_record_key(flow.key))
+        if not (cursor := page.cursor):
+            return
+
+
+def find_record_keys(change: FlowChangeEvent) -> Sequence[bytes]:
+    """Returns the keys of the listings and status records that a change writes or removes."""
+    if not (batch := change.raw_batch):
+        return _select_keys(change.keys.packed, 0, KEY_V6_BYTES) if change.keys.key_bytes == KEY_V6_BYTES else ()
+    kind = batch[_KIND_OFFSET]
+    if kind == BatchKind.V6:
+        return _select_keys(bytes(batch), HEADER_BYTES, PAIRS[kind].size)
+    if kind == PACKED_V6:
+        return _select_keys(ColumnarBatch(batch, peek_header(batch).count).unpack_keys().tobytes(), 0, KEY_V6_BYTES)
+    if kind == BatchKind.VARIABLE and _KEY_PREFIX in bytes(batch):
+        pairs = iter_pairs(batch, BatchInfo(BatchKind.VARIABLE, peek_header(batch).count))
+        return [key for key, _ in pairs if _is_record_key(key)]
+    return ()
+
+
+def _select_keys(records: bytes, start: int, stride: int) -> Sequence[bytes]:
+    """Returns the matching keys of fixed-width records. Connections have another protocol, and sessions have port 0."""
+    ports = records[start + KEY_V6_BYTES - 1 :: stride]
+    if ports.count(0) == len(ports) or SESSION_PROTOCOL not in records[start + _PROTOCOL_OFFSET :: stride]:
+        return ()
+    offsets = (start + match.start() * stride for match in _RECORD_PORT.finditer(ports))
+    keys = (records[offset : offset + KEY_V6_BYTES] for offset in offsets)
+    return [key for key in keys if _is_record_key(key)]
+
+
+def _is_record_key(key: bytes) -> bool:
+    return key.startswith(_KEY_PREFIX) and int.from_bytes(key[-2:]) in _RECORDS.ports
