@@ -163,9 +163,3 @@ def _judge_ballots(ballots: Mapping[Ballot, int], observers: int, *, is_waiting:
         revision=sum(vote * number for vote, number in regular),
         is_watched=bool(regular) and all(vote >= Vote.FAILING for vote, _ in regular),
     )
-
-
-def is_agreed_down(entries: Iterable[BackendEntry], *, is_waiting: bool) -> bool:
-    """Returns whether most live observers agree that a backend is down. `entries` has one item per observer."""
-    ballots = Counter(entry.ballot for entry in entries)
-    return _judge_ballots(ballots, ballots.total(), is_waiting=is_waiting).is_down

@@ -6,6 +6,7 @@ from typing import Final
 
 from tests.mutation.mutant import Mutant
 from tests.mutation.mutants_affinity import AFFINITY
+from tests.mutation.mutants_backend_agents import BACKEND_AGENTS
 from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
 from tests.mutation.mutants_elections import ELECTIONS
 from tests.mutation.mutants_haproxy import BALANCERS
@@ -36,5 +37,6 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *ENDS,
         *BALANCERS,
         *AFFINITY,
+        *BACKEND_AGENTS,
     )
 }

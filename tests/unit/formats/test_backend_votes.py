@@ -16,12 +16,18 @@ from rocinante.formats.backend_records import (
     encode_report,
     merge_report_parts,
 )
-from rocinante.formats.backend_votes import BackendEntry, Vote, is_agreed_down
+from rocinante.formats.backend_verdicts import ServiceVerdict, choose_checkers, decode_verdict, encode_verdict
+from rocinante.formats.backend_votes import BackendEntry, BackendVerdict, Vote, VoteCounter, tally_ballots
 from rocinante.formats.backends import BackendState
 from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX
 
 VOTES = {"D": Vote.DEAD, "F": Vote.FAILING, "P": Vote.PASSING, "A": Vote.ABSTAINING, "?": Vote.UP}
 LONGEST_ADDRESS = "[1111:2222:3333:4444:5555:6666:7777:8888]:65535"
+
+
+def count(counter, entries, now_s):
+    ballots = tally_ballots({"a": entry} for entry in entries)
+    return counter.count(ballots, len(entries), 3000, now_s).get("a")
 
 
 @pytest.mark.parametrize(
@@ -49,13 +55,71 @@ LONGEST_ADDRESS = "[1111:2222:3333:4444:5555:6666:7777:8888]:65535"
 )
 def test_backend_is_down_only_if_most_live_observers_agree(votes, while_waiting, afterwards):
     entries = [BackendEntry(VOTES[vote.upper()], is_guest=vote.islower()) for vote in votes]
-    assert [is_agreed_down(entries, is_waiting=waits) for waits in (True, False)] == [while_waiting, afterwards]
+    counter = VoteCounter()
+    assert [count(counter, entries, now_s).is_down for now_s in (10, 12.9, 13)] == [while_waiting] * 2 + [afterwards]
+
+
+def test_each_failure_and_each_resumption_start_the_wait_again():
+    counter = VoteCounter()
+    entries = [BackendEntry(Vote.DEAD), BackendEntry(Vote.UP)]
+    count(counter, entries, 0)
+    assert count(counter, entries[1:], 10) is None
+    assert not count(counter, entries, 20).is_down
+    counter.resume(100)
+    assert not count(counter, entries, 105.9).is_down
+    assert counter.due_s == 106
+    assert count(counter, entries, 106).is_down
+
+
+@pytest.mark.parametrize(("holding", "moves"), [(0, True), (1, True), (2, False), (4, False)])
+def test_sessions_of_a_down_backend_move_only_if_most_observers_want_that(holding, moves):
+    verdict = count(VoteCounter(), [BackendEntry(Vote.DEAD, holds_sessions=n < holding) for n in range(4)], 0)
+    assert verdict.is_down
+    assert verdict.moves_sessions == moves
+
+
+def test_only_the_regular_checkers_change_the_revision_and_watch_a_backend():
+    dead, passing = BackendEntry(Vote.DEAD), BackendEntry(Vote.PASSING)
+    others = [dead._replace(is_occasional=True)] * 9
+    verdict = count(VoteCounter(), [dead, dead, *others], 0)
+    assert verdict.is_watched
+    assert count(VoteCounter(), [dead, dead, *others[:3]], 0) == verdict
+    recovering = count(VoteCounter(), [dead, passing, *others], 0)
+    assert recovering.revision != verdict.revision
+    assert not recovering.is_watched
+    assert not count(VoteCounter(), others, 0).is_watched
+
+
+@pytest.mark.parametrize("size", [6, 7, 16, 200, 1000])
+def test_group_of_any_size_checks_four_to_five_times_per_round(size):
+    groups = choose_checkers({0: range(size), 1: range(5), 2: range(1, size + 1)})
+    assert list(groups) == [2], "observers without a group, and those of a small one, all check"
+    checkers, spacing = groups[2]
+    assert checkers == {1, 2, 3, 4}
+    assert 4 < len(checkers) + (size - len(checkers)) / spacing <= 5
+
+
+def test_largest_verdict_is_split_into_valid_records_and_needs_all_of_them():
+    backends = {f"{LONGEST_ADDRESS[:-3]}{n}": BackendVerdict(True, True, 2**32 - 1, True) for n in range(512)}
+    groups = choose_checkers(dict.fromkeys(range(1, 100), range(2**64 - 9, 2**64)))
+    verdict = ServiceVerdict(backends, groups, 3_602_000, 2**64 - 1)
+    stored = {record.key: record.application_data for record in encode_verdict("web", "dc1", verdict)}
+    assert max(map(len, stored.values())) <= FLOW_APPLICATION_DATA_BYTES_MAX
+    assert decode_verdict("web", "dc1", stored.get) == verdict
+    stored.popitem()
+    assert decode_verdict("web", "dc1", stored.get) is None
+    stored |= {record.key: record.application_data for record in encode_verdict("web", "dc1", ServiceVerdict())}
+    assert decode_verdict("web", "dc1", stored.get) == ServiceVerdict()
 
 
 def test_largest_report_is_split_into_valid_records_and_restored():
-    entry = BackendEntry(Vote.DEAD, True, True, True, 1 << 41, "x" * 80, ("t" * 64 + "/" + "s" * 64,) * 4)
+    entry = BackendEntry(
+        Vote.DEAD, True, True, True, 1 << 41, "x" * 80, ("t" * 64 + "/" + "s" * 64,) * 4, True, True, True
+    )
     entries = {f"{LONGEST_ADDRESS[:-3]}{number}": entry for number in range(512)}
-    report = BalancerReport(2**64 - 1, 3_600_000, entries, "s" * 63, "affinity agent", "h" * 64, 1 << 22, 2**32 - 1)
+    report = BalancerReport(
+        2**64 - 1, 3_600_000, entries, "s" * 63, "affinity agent", "h" * 64, 1 << 22, 2**32 - 1, True, 1
+    )
     records = encode_report(report.service, StatusKind.REPORT, report, 0)
     assert max(len(record.application_data) for record in records) <= FLOW_APPLICATION_DATA_BYTES_MAX
     left_behind = decode_report(
@@ -78,4 +142,4 @@ def test_largest_intent_fits_and_stays_out_of_the_session_mirror():
 
 @pytest.mark.parametrize("data", [b"", b"\xff", b"RFX1\x02\x08abcdefgh"])
 def test_foreign_data_is_ignored(data):
-    assert decode_intent(data) is decode_report(data) is None
+    assert decode_intent(data) is decode_report(data) is decode_verdict("web", "dc1", lambda _: data) is None

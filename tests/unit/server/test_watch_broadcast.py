@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from functools import wraps
 from types import SimpleNamespace
 
 import pytest
@@ -19,14 +18,7 @@ from rocinante.server.node.persistence.watch_dispatcher import WatchDispatcher
 from rocinante.state.events import AppliedEvents
 from rocinante.state.machine import StateMachine
 from rocinante.state.stick_tables.commands import StickTableChange
-
-
-def on_event_loop(test):
-    @wraps(test)
-    def run(**fixtures):
-        asyncio.run(test(**fixtures))
-
-    return run
+from tests.support.event_loop import on_event_loop
 
 
 class RecordingCall:

@@ -1,0 +1,110 @@
+"""Tests single checks against sockets on the loopback interface, also from an event loop that is late."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from contextlib import ExitStack
+from unittest import mock
+
+import pytest
+
+from rocinante.agents.affinity import checker, constants
+from rocinante.agents.affinity.checker import BackendChecker
+from rocinante.agents.affinity.config import HealthCheckConfig
+from rocinante.agents.affinity.health_check import PASSED, CheckOutcome, CheckPacer, CheckResult, check_backend
+from rocinante.flows import Backend
+from tests.support.event_loop import on_event_loop
+from tests.support.polling import TIMEOUT_S
+from tests.support.ports import refused_endpoint
+from tests.unit.agents.affinity.pools import Host
+
+OK = b"HTTP/1.1 200 OK\r\n\r\n"
+
+
+@pytest.fixture
+def listener():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        yield listener
+
+
+def start_check(listener, timeout_s=TIMEOUT_S):
+    check = HealthCheckConfig(path="/", timeout_s=timeout_s)
+    return asyncio.create_task(check_backend(Backend(*listener.getsockname()), check))
+
+
+async def receive_request(listener):
+    loop = asyncio.get_running_loop()
+    connection, _ = await loop.sock_accept(listener)
+    await loop.sock_recv(connection, 1000)
+    return connection
+
+
+@pytest.mark.parametrize(
+    ("response", "cause"),
+    [
+        (OK, ""),
+        (b"HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.0 302\r\n\r\nbody\r\n\r\n", ""),
+        (b"HTTP/1.1 503 -\r\n\r\n", "status 503"),
+        (b"HTTP/1.1 200 OK\r\n", "no valid HTTP response"),
+        (b"SSH-2.0\r\n\r\n", "no valid HTTP response"),
+        (b"HTTP/1.1 100 -\r\n\r\n" * 10_000, "no valid HTTP response"),
+    ],
+    ids=["ok", "interim", "status", "truncated", "foreign", "endless"],
+)
+@on_event_loop
+async def test_http_check_reads_the_final_status(listener, response, cause):
+    check = start_check(listener)
+    with await receive_request(listener) as connection:
+        await asyncio.get_running_loop().sock_sendall(connection, response)
+    assert await check == (CheckResult(CheckOutcome.UNHEALTHY, cause) if cause else PASSED)
+
+
+@on_event_loop
+async def test_check_tells_a_refusal_from_a_hanging_application(listener):
+    with refused_endpoint() as endpoint:
+        refused = await check_backend(Backend("127.0.0.1", int(endpoint.rpartition(":")[2])), HealthCheckConfig())
+    assert refused == (CheckOutcome.REFUSED, "connection refused")
+    assert await start_check(listener, 0.05) == (CheckOutcome.UNHEALTHY, "no response within 0.05 s")
+
+
+@on_event_loop
+async def test_check_uses_its_own_port(listener):
+    with refused_endpoint() as endpoint:
+        backend = Backend("127.0.0.1", int(endpoint.rpartition(":")[2]))
+        assert await check_backend(backend, HealthCheckConfig(port=listener.getsockname()[1])) == PASSED
+
+
+@on_event_loop
+async def test_delay_of_the_event_loop_is_no_failure_of_the_backend(listener):
+    """The loop's clock passes the timeout before each step, although the backend has responded at once."""
+    loop = asyncio.get_running_loop()
+    delay_s = 0
+    with ExitStack() as stack:
+        stack.enter_context(mock.patch.object(loop, "time", side_effect=lambda: time.monotonic() + delay_s))
+        check = start_check(listener)
+        await asyncio.sleep(0)
+        delay_s += 2 * TIMEOUT_S
+        stack.enter_context(await receive_request(listener)).sendall(OK)
+        delay_s += 2 * TIMEOUT_S
+        assert await check == PASSED
+
+
+@on_event_loop
+async def test_round_over_many_backends_leaves_the_event_loop_to_requests(monkeypatch):
+    started = []
+
+    async def check(backend, *_):
+        started.append(backend)
+        return PASSED
+
+    monkeypatch.setattr(checker, "check_backend", check)
+    host = Host(*(Backend("10.0.0.5", port) for port in range(1, 257)))
+    run = asyncio.create_task(BackendChecker(host.pool, CheckPacer(), list).run_round(host.pool.list_own()))
+    while not run.done():
+        before = len(started)
+        await asyncio.sleep(0)
+        assert len(started) - before <= constants.CHECK_BATCH
+    assert len(started) == 256

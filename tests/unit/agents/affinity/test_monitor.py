@@ -1,0 +1,185 @@
+"""Tests what a `BackendMonitor` checks, saves and reports, with the cluster and the backends replaced."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import Counter
+from contextlib import asynccontextmanager, closing
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from rocinante.agents.affinity import checker, constants, shared_status
+from rocinante.agents.affinity.backend_monitor import BackendMonitor
+from rocinante.agents.affinity.config import BackendConfig, HealthCheckConfig, ServiceConfig
+from rocinante.agents.affinity.health_check import PASSED, CheckOutcome, CheckPacer, CheckResult
+from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
+from rocinante.client.backends.view import ServiceView
+from rocinante.errors import Unavailable
+from rocinante.flows.session import listing_flow
+from rocinante.formats.backend_verdicts import CheckGroup, ServiceVerdict
+from rocinante.formats.backend_votes import Vote
+from rocinante.formats.backends import BackendState
+from tests.support.event_loop import on_event_loop
+from tests.support.polling import TIMEOUT_S
+from tests.unit.agents.affinity.pools import SUSPECT, A, B, C
+
+INSTANCE = 7
+DRAINED = ServiceView(is_loaded=True, is_current=True, states={str(B): BackendState.DRAINING})
+
+
+class Surroundings:
+    """The cluster, the backends and the state directory of one agent."""
+
+    def __init__(self, database, monkeypatch):
+        self.state = ServiceState(database, "web")
+        self.store = mock.AsyncMock(affinity=SimpleNamespace(ready=True, problem=None))
+        self.publisher = mock.Mock(problem="")
+        self.follower = mock.Mock(view=DRAINED)
+        self.checks = Counter()
+        self.dead = set()
+        monkeypatch.setattr(shared_status, "StatusFollower", self._follow)
+        monkeypatch.setattr(shared_status, "StatusPublisher", lambda *_, **_options: self.publisher)
+        monkeypatch.setattr(checker, "check_backend", self._check)
+        monkeypatch.setattr(constants, "LISTING_INTERVAL_S", 0.001)
+
+    def _follow(self, _connection, _service, _instance, on_change):
+        self.notify = self.follower.start = on_change
+        return self.follower
+
+    async def _check(self, backend, *_):
+        self.checks[backend] += 1
+        return CheckResult(CheckOutcome.REFUSED, "refused") if backend in self.dead else PASSED
+
+    def show(self, **fields):
+        self.follower.view = self.follower.view._replace(**fields)
+        self.notify()
+
+    def get_entry(self, backend):
+        return self.publisher.publish.call_args.args[0][str(backend)]
+
+    @asynccontextmanager
+    async def run(self, *backends, **settings):
+        settings = {"check": HealthCheckConfig(interval_s=3600)} | settings
+        config = ServiceConfig("web", tuple(map(BackendConfig, backends)), **settings)
+        monitor = BackendMonitor(config, self.store, self.state, mock.Mock(), CheckPacer(), INSTANCE)
+        await monitor.start(config)
+        try:
+            yield monitor
+        finally:
+            await monitor.stop()
+
+
+@pytest.fixture
+def world(tmp_path, monkeypatch):
+    with closing(StateDatabase()) as database:
+        database.open(tmp_path, ["127.0.0.1:1"])
+        yield Surroundings(database, monkeypatch)
+
+
+async def wait_until(condition):
+    async with asyncio.timeout(TIMEOUT_S):
+        while not condition():
+            await asyncio.sleep(0.001)
+
+
+@on_event_loop
+async def test_queued_claims_block_a_drain(world):
+    async with world.run(A, B):
+        assert not world.get_entry(B).awaits_sessions
+    world.store.affinity.problem = Unavailable("the cluster is slow")
+    async with world.run(A, B):
+        assert world.get_entry(B).awaits_sessions
+
+
+@pytest.mark.parametrize("backends", [(A, B), (A,)], ids=["listed", "guest"])
+@on_event_loop
+async def test_first_visitors_still_block_a_drain_after_a_restart(world, backends):
+    async with world.run(*backends, is_issued=True) as monitor:
+        monitor.pool.await_session(B, asyncio.get_running_loop().time() + 3600)
+    async with world.run(*backends, is_issued=True):
+        assert world.get_entry(B).awaits_sessions
+
+
+@on_event_loop
+async def test_saved_backends_stay_readable_for_release_0_7(world):
+    async with world.run(A, B):
+        saved = json.loads(world.state._database.get(b"web/backends"))
+    assert saved.keys() == {"addresses", "up", "closed", "disabled", "awaited"}
+
+
+@on_event_loop
+async def test_restart_deletes_the_listing_of_a_backend_that_has_left_the_file(world):
+    async with world.run(A, B):
+        world.store.release.assert_not_called()
+    async with world.run(A, ttl_s=0):
+        world.store.release.assert_called_once_with(listing_flow("web", B))
+
+
+@on_event_loop
+async def test_listing_of_a_guest_in_use_is_kept_alive(world):
+    async with world.run(A) as monitor:
+        assert await monitor.is_member(C)
+        world.store.find.reset_mock()
+        await monitor.listings.update()
+        world.store.find.assert_called_with(listing_flow("web", C))
+
+
+@on_event_loop
+async def test_unreachable_cluster_removes_no_guest(world):
+    async with world.run(A) as monitor:
+        assert await monitor.is_member(C)
+        world.store.find.side_effect = Unavailable("the cluster is unreachable")
+        for _ in range(10):
+            await monitor.listings.update()
+        assert C in monitor.pool
+
+
+@on_event_loop
+async def test_member_of_a_large_group_takes_turns_but_responds_and_checks_during_an_outage(world):
+    async def count_checks():
+        world.checks.clear()
+        for _ in range(64):
+            await monitor._check_backends()
+        return world.checks[A]
+
+    async def show_group(*checkers, **fields):
+        group = world.publisher.publish.call_args.kwargs["check_group"]
+        world.show(verdict=ServiceVerdict(groups={group: CheckGroup(frozenset(checkers), 32)}, **fields))
+        await asyncio.sleep(0)
+
+    async with world.run(A, B) as monitor:
+        assert await count_checks() == 64
+        await show_group(1, 2, 3, INSTANCE)
+        assert await count_checks() == 64
+        await show_group(1, 2, 3, 4)
+        assert await count_checks() == 2
+        await show_group(1, 2, 3, 4, backends={str(A): SUSPECT})
+        await wait_until(lambda: world.get_entry(A).vote == Vote.PASSING)
+        assert world.get_entry(A).is_occasional
+        world.show(is_current=False)
+        await asyncio.sleep(0)
+        assert await count_checks() == 64
+
+
+@on_event_loop
+async def test_failure_without_checks_lasts_until_the_backend_accepts_if_sessions_wait_for_it(world):
+    world.dead = {A}
+    async with world.run(A, B, check=None, move_after_s=60) as monitor:
+        assert not await monitor.checker.accepts_connections(A)
+        await monitor._check_backends()
+        assert world.get_entry(A).vote == Vote.DEAD
+        world.dead.clear()
+        await monitor._check_backends()
+        assert world.get_entry(A).vote == Vote.UNCHECKED
+        assert world.checks[B] == 0
+
+
+@on_event_loop
+async def test_disruption_reaches_the_publisher(world):
+    async with world.run(A):
+        world.show(disruptions=3)
+        await asyncio.sleep(0)
+        assert world.publisher.publish.call_args.kwargs["disruptions"] == 3

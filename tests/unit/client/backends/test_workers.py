@@ -1,0 +1,47 @@
+"""Tests the requests of a balancer's follower and publisher, without a cluster."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from queue import Queue
+from unittest import mock
+
+from rocinante.client.backends import publisher
+from rocinante.client.backends.follower import StatusFollower
+from rocinante.client.mirror.flow_mirror import LocalFlowMirror
+from rocinante.flows.session import StatusKind
+from tests.support.polling import TIMEOUT_S
+
+
+def test_lost_votes_are_written_again(monkeypatch):
+    writes = Queue()
+    flows = mock.Mock(put=lambda records, **_: writes.put({record.original.source_port for record in records}))
+    monkeypatch.setattr(publisher, "FlowTableClient", lambda _: flows)
+    monkeypatch.setattr(publisher, "seconds_until_report", lambda _: 3600)
+    writer = publisher.StatusPublisher(mock.Mock(**{"caller.closed": False}), "web", "agent", 1)
+    try:
+        for digest, disruptions, has_votes in [(0, 0, True), (1, 0, False), (2, 1, True)]:
+            writer.publish({}, digest, disruptions=disruptions, check_timeout_s=1)
+            assert (StatusKind.VOTES in writes.get(timeout=TIMEOUT_S)) == has_votes
+    finally:
+        writer.close(TIMEOUT_S)
+
+
+def open_stream(*, wants_votes):
+    """Returns the request of a follower's watch."""
+    connection = mock.MagicMock()
+    with mock.patch.object(LocalFlowMirror, "_start_threads"):
+        follower = StatusFollower(connection, "web", 1, list)
+    with closing(follower):
+        follower._mirror.request_votes(wants_votes)
+        follower._mirror._open_stream("127.0.0.1:1")
+    return connection.transport.open_stream.call_args.args[1]
+
+
+def test_wiped_datacenter_serves_no_states_before_its_links_have_caught_up():
+    assert open_stream(wants_votes=False).await_links
+
+
+def test_votes_are_watched_only_on_request():
+    assert StatusKind.VOTES not in open_stream(wants_votes=False).filter.port
+    assert StatusKind.VOTES in open_stream(wants_votes=True).filter.port
