@@ -62,10 +62,8 @@ class Difference(NamedTuple):
         return "ttl" in deadline_step["options"] or deadline_step["method"] == "cut"
 
 
-def is_intended(difference: Difference) -> bool:
-    """Returns whether the upgrade notes announce this difference from the previous release."""
-    if PREVIOUS_RELEASE == "0.6.0":  # it replaced an explicit lifetime with the timeout of the new state
-        return difference.concerns_explicit_lifetime and difference.new["deadline_ms"] == "kept"
+def is_intended(_difference: Difference) -> bool:
+    """Returns whether the upgrade notes announce this difference from the previous release. They announce none."""
     return False
 
 

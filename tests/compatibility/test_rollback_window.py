@@ -14,6 +14,7 @@ from rocinante.client import Client
 from rocinante.errors import EXIT_DATA, EXIT_USAGE, FailedPrecondition
 from rocinante.flows import FlowRecord
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
+from rocinante.version import LATEST_VERSION_FEATURES
 from tests.compatibility.released import CLUSTER_VERSIONS, PREVIOUS_RELEASE, extract_release
 from tests.compatibility.write_load import WriteLoad
 from tests.integration.links.sites import wait_equal
@@ -157,7 +158,7 @@ def test_one_follower_holds_upgrade_until_all_members_can_finalize(tmp_path: Pat
         assert_stays_held(cluster)
         status = run_cli("status", "-c", cluster.endpoint(1)).stdout
         assert f"Upgrade held at cluster version {HELD}: roll back, or run `rocinante upgrade finalize`" in status
-        assert "Inactive until then: keeping explicit lifetimes" in status
+        assert f"Inactive until then: {LATEST_VERSION_FEATURES[0]}" in status
         assert get_metrics(cluster, 1).items() >= {"upgrade_held": 1, "cluster_version": HELD}.items()
 
         assert cluster.stop(2) == 0
