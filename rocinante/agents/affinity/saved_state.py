@@ -240,25 +240,33 @@ class ServiceState:
                 self._changed_keys.update(encoded)
             self._database.write((self._records + key, value) for key, value in encoded.items())
 
-    def replace_records(self, records: Iterable[StoredAssignment]) -> None:
+    def replace_records(self, records: Iterable[StoredAssignment], is_canceled: Callable[[], bool]) -> bool:
         with self._replace_lock:
             changed = self._changed_keys = set()
-            differences = self._iter_differences(records)
-            while batch := list(islice(differences, _BATCH_RECORDS)):
-                self._database.write((self._records + key, value) for key, value in batch if key not in changed)
-            with self._database.lock:
-                self._changed_keys = None
+            try:
+                for batch in self._iter_differences(records):
+                    with self._database.lock:
+                        if is_canceled() or not self.is_enabled:
+                            return False
+                        if changes := [(self._records + key, value) for key, value in batch if key not in changed]:
+                            self._database.write(changes)
+                    time.sleep(0)  # lets the event loop serve requests
+                return not is_canceled()
+            finally:
+                with self._database.lock:
+                    self._changed_keys = None
 
-    def _iter_differences(self, records: Iterable[StoredAssignment]) -> Iterator[tuple[bytes, bytes | None]]:
-        saved = dict(self._database.scan(self._records))
-        for number, record in enumerate(records):
-            if (value := _encode_record(record)) != saved.pop(record.key, None):
-                yield record.key, value
-            if number % _BATCH_RECORDS == 0:
-                if not self.is_enabled:
-                    return
-                time.sleep(0)  # lets the event loop serve requests
-        yield from ((key, None) for key in saved)
+    def _iter_differences(self, records: Iterable[StoredAssignment]) -> Iterator[list[tuple[bytes, bytes | None]]]:
+        """Yields the necessary changes after each small step, even if there are none, so that the caller can stop."""
+        saved: dict[bytes, bytes] = {}
+        for entries in _split(self._database.scan(self._records)):
+            saved.update(entries)
+            yield []
+        for batch in _split(records):
+            encoded = ((record.key, _encode_record(record)) for record in batch)
+            yield [(key, value) for key, value in encoded if value != saved.pop(key, None)]
+        for keys in _split(saved):
+            yield [(key, None) for key in keys]
 
     def remove_expired_records(self, now_ms: int) -> None:
         for number, (key, data) in enumerate(self._database.scan(self._records)):
@@ -272,6 +280,12 @@ class ServiceState:
 
     def delete(self) -> None:
         self._database.write([(self._prefix + key, None) for key, _ in self._database.scan(self._prefix)])
+
+
+def _split(items: Iterable[T]) -> Iterator[list[T]]:
+    remaining = iter(items)
+    while batch := list(islice(remaining, _BATCH_RECORDS)):
+        yield batch
 
 
 def _encode_record(record: StoredAssignment) -> bytes:

@@ -109,11 +109,14 @@ class AgentAffinity(FlowAffinity):
         return self._table.cluster_time.to_cluster_ms(self._now_s())
 
     def flush(self, timeout_s: float) -> None:
-        """Sends the pending writes and renewals, for up to `timeout_s`. The affinity keeps serving. With a state
-        store, `close` then no longer waits for the cluster, because the next process resumes what is left."""
+        """Sends the pending writes and renewals and completes the save of the mirror, for up to `timeout_s`. The
+        affinity keeps serving. With a state store, `close` then no longer waits for the cluster, because the next
+        process resumes what is left."""
         if (started := self._mirror_and_workers) is not None:
-            _, workers = started
+            mirror, workers = started
+            deadline_s = self._now_s() + timeout_s
             workers.flush(timeout_s)
+            mirror.wait_until_saved(max(0.0, deadline_s - self._now_s()))
             self._is_flushed = True
 
     def _assign_backend(self, flow: FlowTuple | str, choose: BackendChooser) -> Backend:

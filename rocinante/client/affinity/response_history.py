@@ -24,7 +24,7 @@ EPOCHS_MAX: Final = 64
 
 
 class ResponseHistory:
-    """Any thread may call `add` and `verify_inherited`. The stream's thread calls the other methods."""
+    """Any thread may call `add`, `verify_inherited` and `resume_saves`. The stream's thread calls the others."""
 
     def __init__(self, store: AffinityStateStore | None = None) -> None:
         self._lock = threading.Lock()
@@ -36,6 +36,10 @@ class ResponseHistory:
         self._saved_tokens = {token[:_EPOCH_ID_BYTES]: token for token in self._inherited}
         self._tokens = dict(self._saved_tokens)
         """The greatest token of each epoch, unless the stream has passed it."""
+        self._saver: object = None
+        """The save of a loaded mirror that has not completed, if any."""
+        self._deferred_tokens: dict[bytes, bytes] = {}
+        """The tokens to save when it has."""
         self._is_new_stream = True
         self._verified_epochs: set[bytes] = set()
         """The epochs whose tokens the current stream's node has confirmed ahead of the stream."""
@@ -44,6 +48,8 @@ class ResponseHistory:
         """Records the token of a response. Nodes up to 0.6.0 send an empty one."""
         with self._lock:
             _merge_token(self._tokens, token)
+            if self._saver is not None:
+                _merge_token(self._deferred_tokens, token)
             if self._store is not None and _merge_token(self._saved_tokens, token):
                 self._store.save_history(b"".join(self._saved_tokens.values()))
 
@@ -54,13 +60,33 @@ class ResponseHistory:
         self._inherited = []
 
     def on_mirror_saved(self, stream_token: bytes) -> None:
-        """Records that the state store has the mirror's records up to this position."""
+        """Records that the state store has the mirror's records up to this position, or will at `resume_saves`."""
         with self._lock:
             tokens = dict(self._tokens)
             _merge_token(tokens, stream_token)
-            if self._store is not None and tokens != self._saved_tokens:
-                self._saved_tokens = tokens
-                self._store.save_history(b"".join(tokens.values()))
+            if self._saver is None:
+                self._save_tokens(tokens)
+            else:
+                self._deferred_tokens = tokens
+
+    def defer_saves(self, saver: object) -> None:
+        """Holds back the tokens of `on_mirror_saved` until `saver` has saved the mirror. It replaces an earlier saver,
+        and None holds nothing back."""
+        with self._lock:
+            self._saver = saver
+            self._deferred_tokens = dict(self._saved_tokens)
+
+    def resume_saves(self, saver: object) -> None:
+        """Saves the tokens that were held back, unless another saver has begun."""
+        with self._lock:
+            if self._saver is saver:
+                self._saver = None
+                self._save_tokens(self._deferred_tokens)
+
+    def _save_tokens(self, tokens: dict[bytes, bytes]) -> None:
+        if self._store is not None and tokens != self._saved_tokens:
+            self._saved_tokens = tokens
+            self._store.save_history(b"".join(tokens.values()))
 
     def on_stream_opened(self) -> None:
         self._is_new_stream = True

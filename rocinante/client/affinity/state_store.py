@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from rocinante.client.affinity.stored import StoredAssignment
@@ -23,8 +23,9 @@ class AffinityStateStore(Protocol):
     def save_records(self, changes: Iterable[tuple[bytes, StoredAssignment | None]]) -> None:
         """Replaces the saved record of each key, or removes it for None."""
 
-    def replace_records(self, records: Iterable[StoredAssignment]) -> None:
-        """Replaces all saved records. Changes that `save_records` receives during the call take precedence."""
+    def replace_records(self, records: Iterable[StoredAssignment], is_canceled: Callable[[], bool]) -> bool:
+        """Replaces all saved records, in the given order, and returns whether it has finished. Changes that
+        `save_records` receives during the call take precedence. It changes nothing once `is_canceled` returns true."""
 
     def find_record(self, key: bytes) -> StoredAssignment | None:
         """Returns a flow's saved record, even if its deadline has passed."""

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Any
 
 from rocinante.client.affinity.assignment import ChangeCause, ChangeNotice
+from rocinante.client.affinity.mirror_saver import MirrorSaver
 from rocinante.client.affinity.reconciler import AssignmentReconciler, StreamHistory
 from rocinante.client.affinity.stored import StoredAssignment, parse_stored
 from rocinante.client.connection import Connection
@@ -52,6 +54,7 @@ class AffinityMirror(LocalFlowMirror):
         self._had_history = False
         """Whether a node has identified the history of the published table."""
         self._history_of_load = StreamHistory.UNKNOWN
+        self._saver: MirrorSaver | None = None
         super().__init__(
             connection,
             selection,
@@ -80,6 +83,11 @@ class AffinityMirror(LocalFlowMirror):
             return _parse_entry(self.get(key))
         except RocinanteError:
             return None
+
+    def wait_until_saved(self, timeout_s: float) -> None:
+        """Waits until the state store has the loaded mirror, if it is being saved."""
+        if (saver := self._saver) is not None:
+            saver.wait(timeout_s)
 
     def end_without_waiting(self) -> None:
         """Ends the stream. The thread exits by itself, which takes a while if it is connecting to a dead host."""
@@ -176,14 +184,29 @@ class AffinityMirror(LocalFlowMirror):
     def _report_full_load(self, table: Any) -> None:
         lookup = self.find if self.is_mirroring else None
         self._reconciler.on_loaded(lookup, table.index, self._fresh_as_of_s, self._history_of_load)
+        history = self._reconciler.response_history
         if self.is_mirroring and (store := self._assignments.store) is not None:
-            store.replace_records(self._iter_newest_records())
-        self._reconciler.response_history.on_mirror_saved(self._history)
+            self._saver = MirrorSaver(self._assignments, history, self.find, lambda: self._table is not table)
+            self._saver.start(store, _iter_keys(table))
+        else:
+            history.defer_saves(None)
+        history.on_mirror_saved(self._history)
 
-    def _iter_newest_records(self) -> Iterator[StoredAssignment]:
-        for stored in filter(None, map(_parse_entry, self.list())):
-            if (newest := self.get(stored.key)) is not None and newest.origin == stored.origin:
-                yield stored
+
+def _iter_keys(table: MirrorTable) -> Iterator[bytes]:
+    """Returns the keys that a table has now. Later changes of the table do not affect the result."""
+    origins = [list(values) for _, values in table.origin_dicts or ()]  # each copy is atomic
+    keys = chain.from_iterable(origins)
+    unmapped = map(unmap_key, keys) if table.has_ipv6_keys else keys
+    return _iter_unique(unmapped) if len(origins) > 1 else unmapped
+
+
+def _iter_unique(keys: Iterable[bytes]) -> Iterator[bytes]:
+    seen: set[bytes] = set()
+    for key in keys:
+        if key not in seen:
+            seen.add(key)
+            yield key
 
 
 def _get_cause(change: FlowChange) -> ChangeCause:

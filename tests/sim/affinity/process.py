@@ -21,6 +21,7 @@ T = TypeVar("T")
 CALL_S_MAX: Final = 30.0
 _POLL_S: Final = 0.005
 _CLIENT_MODULES: Final = (
+    "affinity.mirror_saver",
     "affinity.workers",
     "connection",
     "lag_monitor",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from rocinante.client.affinity.stored import StoredAssignment
 
@@ -24,8 +24,11 @@ class MemoryStateStore:
     def save_records(self, changes: Iterable[tuple[bytes, StoredAssignment | None]]) -> None:
         self._records.update(changes)
 
-    def replace_records(self, records: Iterable[StoredAssignment]) -> None:
+    def replace_records(self, records: Iterable[StoredAssignment], is_canceled: Callable[[], bool]) -> bool:
+        if is_canceled():
+            return False
         self._records = {record.key: record for record in records}
+        return True
 
     def find_record(self, key: bytes) -> StoredAssignment | None:
         return self._records.get(key)

@@ -162,9 +162,9 @@ def test_replacing_records_keeps_concurrent_changes_and_other_services(database)
 
     state, other = ServiceState(database, "web"), ServiceState(database, "web2")
     old = [make_record(number, 1) for number in range(600)]
-    other.replace_records(old[:1])
-    state.replace_records(old)
-    state.replace_records(load())
+    assert other.replace_records(old[:1], lambda: False)
+    assert state.replace_records(old, lambda: False)
+    assert state.replace_records(load(), lambda: False)
     ports = [saved and saved.backend.port for saved in (state.find_record(record.key) for record in old)]
     assert ports == [2] * 299 + [None] * 300 + [3]
     state.delete()
