@@ -29,8 +29,10 @@ from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
 from rocinante.agents.affinity.server import AffinityHttpHandler
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.affinity.session_store import AFFINITY_COUNTERS, AffinitySettings, SessionStore
+from rocinante.agents.config_watcher import ConfigWatcher
 from rocinante.agents.instance import derive_instance
 from rocinante.agents.runner import Agent
+from rocinante.agents.write_monitor import WriteMonitor
 from rocinante.client import Client
 from rocinante.errors import ConfigError
 from rocinante.net.http1 import HttpServer
@@ -52,18 +54,29 @@ class AffinityAgentOptions:
 class AffinityAgent(Agent[Client]):
     """Agent that serves the backends of sessions over HTTP. `report` receives status messages for the operator.
 
-    The constructor raises ConfigError if the file is invalid, and AgentError if an address is."""
+    The constructor raises ConfigError if the file is invalid, and AgentError if an address is. A simulation can
+    pass its own `watcher` of the file."""
 
-    def __init__(self, client: Client, options: AffinityAgentOptions, report: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        client: Client,
+        options: AffinityAgentOptions,
+        report: Callable[[str], None],
+        watcher: ConfigWatcher | None = None,
+    ) -> None:
         for address in options.listen:
             parse_local_address(address)
         self._client = client
         self._previous_clients: list[Client] = []
         self._options = options
         self._report = report
-        self._file_signature: object = _stat_file(options.services)
-        self.configs = load_services(options.services)
-        self._config_problem = ""
+        self._watcher = watcher or ConfigWatcher(lambda: [options.services], WriteMonitor())
+        try:
+            self.configs = load_services(options.services)
+        except ConfigError:
+            self._watcher.close()
+            raise
+        self._config_error = ""
         self._database = StateDatabase()
         self._resolver = HostResolver()
         self._pacer = CheckPacer()
@@ -80,9 +93,14 @@ class AffinityAgent(Agent[Client]):
     def _services(self) -> list[SessionService]:
         return [router.service for router in self._routers.values()]
 
+    @property
+    def _config_problem(self) -> str:
+        cause = self._watcher.problem or self._config_error
+        return cause and f"still using the previous services: {cause}"
+
     def request_reload(self) -> None:
         """Requests a reload of the file, even if it appears unchanged. Intended for signal handlers."""
-        self._file_signature = None
+        self._watcher.request_reload()
 
     def replace_cluster(self, client: Client) -> None:
         self._previous_clients.append(self._client)
@@ -110,8 +128,7 @@ class AffinityAgent(Agent[Client]):
 
     async def run_iteration(self) -> bool:
         await asyncio.sleep(constants.TICK_S)
-        if (signature := _stat_file(self._options.services)) != self._file_signature:
-            self._file_signature = signature
+        if self._watcher.should_load(time.monotonic()):
             await self._reload()
         services = self._services
         for service in services:
@@ -127,6 +144,7 @@ class AffinityAgent(Agent[Client]):
 
     async def stop(self, _should_abort: Callable[[], bool]) -> None:
         """Sends the last writes, completes the requests in progress, and closes the affinities."""
+        await asyncio.to_thread(self._watcher.close)  # takes milliseconds, so it goes first
         await asyncio.gather(*(service.store.flush() for service in self._services))
         self._listeners.close()
         await self._http.drain(constants.STOP_DRAIN_S)
@@ -139,14 +157,18 @@ class AffinityAgent(Agent[Client]):
 
     async def _reload(self) -> None:
         try:
-            self.configs = await asyncio.to_thread(load_services, self._options.services)
+            configs = await asyncio.to_thread(load_services, self._options.services)
         except ConfigError as error:
-            self._config_problem = f"still using the previous services: {error.problems[0]}"
-            for problem in error.problems:
-                log.warning("failed to reload the services, keeping the previous ones: %s", problem)
+            if self._watcher.is_load_valid(time.monotonic()):
+                self._config_error = error.problems[0]
+                for problem in error.problems:
+                    log.warning("failed to reload the services, keeping the previous ones: %s", problem)
             return
+        if not self._watcher.is_load_valid(time.monotonic()):
+            return
+        self.configs = configs
         await self._apply_configs()
-        self._config_problem = ""
+        self._config_error = ""
         self._reloads += 1
         self._report(f"reloaded the services {', '.join(self.configs)}")
 
@@ -222,12 +244,3 @@ class AffinityAgent(Agent[Client]):
 async def _close_service(service: SessionService) -> None:
     await service.monitor.stop()
     await service.store.close()
-
-
-def _stat_file(path: Path) -> tuple[int, ...]:
-    """Returns a signature that changes when the file is modified, replaced or made readable."""
-    try:
-        stat = path.stat()
-    except OSError:
-        return ()
-    return stat.st_ino, stat.st_size, stat.st_ctime_ns

@@ -8,20 +8,23 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from rocinante.agents.config_watcher import ConfigWatcher
 from rocinante.agents.control_server import parse_address_option
 from rocinante.agents.errors import AgentError
 from rocinante.agents.ratelimit import constants
-from rocinante.agents.ratelimit.config import load_rules, stat_limit_files
+from rocinante.agents.ratelimit.config import list_limit_files, load_rules
 from rocinante.agents.ratelimit.config_reload import load_rules_in_background, run_in_time_slices
 from rocinante.agents.ratelimit.metrics import RatelimitCounters, RatelimitMetrics, format_limit_count
 from rocinante.agents.ratelimit.server import RatelimitHttpHandler, RatelimitServer
 from rocinante.agents.ratelimit.service import RatelimitDecider
 from rocinante.agents.ratelimit.thread_priority import enable_realtime_priority
 from rocinante.agents.runner import Agent
+from rocinante.agents.write_monitor import WriteMonitor
 from rocinante.client import Client
 from rocinante.client.rate_limits import RateLimitClient
 from rocinante.errors import ConfigError, RocinanteError
@@ -68,14 +71,18 @@ class RatelimitAgent(Agent[Client]):
         self._report = report
         self._addresses = [parse_address_option(address, "--listen") for address in options.listen]
         self._counters = RatelimitCounters()
-        self._file_signatures = stat_limit_files(options.limits)
+        self._watcher = ConfigWatcher(lambda: list_limit_files(options.limits), WriteMonitor())
+        try:
+            rules = load_rules(options.limits)
+            self._tls = TlsManager(options.tls) if options.tls is not None else None
+        except ConfigError:
+            self._watcher.close()
+            raise
         self._decider = RatelimitDecider(
-            self._configure_limits(client), load_rules(options.limits), self._counters, is_shadow=options.is_shadow
+            self._configure_limits(client), rules, self._counters, is_shadow=options.is_shadow
         )
-        self._tls = TlsManager(options.tls) if options.tls is not None else None
         self._config_error = ""
         """Reason why the current limit files are not in effect, or "" if they are."""
-        self._is_reload_requested = False
         self._next_client: Client | None = None
         """Client that replaces the current one in the next loop iteration."""
         self._reload_task: asyncio.Task[None] | None = None
@@ -85,7 +92,7 @@ class RatelimitAgent(Agent[Client]):
 
     def request_reload(self) -> None:
         """Requests a reload of the limit files, even if they appear unchanged. Intended for signal handlers."""
-        self._is_reload_requested = True
+        self._watcher.request_reload()
 
     def _configure_limits(self, client: Client) -> RateLimitClient:
         if self._options.name:
@@ -119,8 +126,8 @@ class RatelimitAgent(Agent[Client]):
     def _get_not_ready_reason(self) -> str:
         """Returns the reason why the agent is not ready, or "" if it is ready. The agent serves requests either way."""
         problem, counter_sync = self._decider.limits.problem, self._decider.limits.exchange
-        if self._config_error:
-            return f"still using the previous limits: {self._config_error}"
+        if cause := self._watcher.problem or self._config_error:
+            return f"still using the previous limits: {cause}"
         if problem is not None:
             return f"cannot synchronize counters: {problem.message}"
         return (
@@ -176,6 +183,7 @@ class RatelimitAgent(Agent[Client]):
             await asyncio.wait([self._reload_task])
         if self._server is not None:
             await self._server.stop(constants.SHUTDOWN_GRACE_S)
+        self._watcher.close()
         for client in filter(None, (self._client, self._next_client)):
             client.close()
 
@@ -208,17 +216,18 @@ class RatelimitAgent(Agent[Client]):
                 self._tls.reload()
             except ConfigError as error:
                 log.debug("still using the previous certificates: %s", error)
-        signatures = stat_limit_files(self._options.limits)
-        if not can_reload or (signatures == self._file_signatures and not self._is_reload_requested):
-            return False
-        self._file_signatures, self._is_reload_requested = signatures, False
-        return True
+        return can_reload and self._watcher.should_load(time.monotonic())
+
+    async def _is_load_valid(self) -> bool:
+        return await asyncio.to_thread(self._watcher.is_load_valid, time.monotonic())
 
     async def _reload_rules(self) -> None:
         """Reloads the limit files and activates their rules. Keeps the previous rules if a file is invalid."""
         try:
             rules = await load_rules_in_background(self._options.limits)
         except ConfigError as error:
+            if not await self._is_load_valid():
+                return
             self._counters.mistakes += 1
             self._config_error = error.problems[0]
             for problem in error.problems:
@@ -227,8 +236,11 @@ class RatelimitAgent(Agent[Client]):
             if str(error) != self._config_error:
                 log.warning("failed to reload limits, keeping the previous ones: %s", error)
             self._config_error = str(error)
-            self._is_reload_requested = True  # retry in the next iteration
+            if await self._is_load_valid():
+                self._watcher.request_reload()  # retry in the next iteration
         else:
+            if not await self._is_load_valid():
+                return
             await run_in_time_slices(self._decider.replace_rules(rules))
             self._config_error = ""
             self._counters.reloads += 1

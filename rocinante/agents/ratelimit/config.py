@@ -89,22 +89,12 @@ class _DescriptorBudget:
             raise ConfigError([f"{item.problems.file}:{item.line}: {item.path[:200]}: {reason}"])
 
 
-def stat_limit_files(paths: Sequence[Path]) -> tuple[object, ...]:
-    """Returns a signature of the limit files that changes when a file is modified or a symlink points to a different
-    file."""
-    signatures: list[object] = []
+def list_limit_files(paths: Sequence[Path]) -> list[Path]:
+    """Returns the files that `load_rules` reads, or none if it would report an unreadable directory."""
     try:
-        files = _expand_paths(paths)
-    except ConfigError as error:  # an unreadable directory, which `load_rules` reports
-        return tuple(error.problems)
-    for path in files:
-        try:
-            stat = path.stat()
-        except OSError:
-            signatures.append((path, None))
-        else:
-            signatures.append((path, stat.st_ino, stat.st_size, stat.st_mtime_ns))
-    return tuple(signatures)
+        return _expand_paths(paths)
+    except ConfigError:
+        return []
 
 
 def _collect_files(paths: Sequence[Path]) -> list[Path]:

@@ -70,9 +70,10 @@ def affinity(
 ) -> None:
     """Keep each session on one backend across nginx, Envoy, Caddy and other proxies.
 
-    The proxy asks the agent over HTTP for the backend of each request. If the cluster does not respond within --timeout
-    (here 0.25 s by default), the agent decides locally. It reloads a changed file immediately, and keeps the previous
-    services if the file is invalid. SIGHUP also reloads the access token and the cluster configuration.
+    The proxy asks the agent over HTTP for the backend of each request. If the cluster does not respond within
+    --timeout (here 0.25 s by default), the agent decides locally. It reloads a changed file once it is complete, and
+    keeps the previous services if the file is invalid. SIGHUP also reloads the access token and the cluster
+    configuration.
 
     The agent serves /OPERATION/SERVICE over HTTP, with the session's key in the header X-Affinity-Key. It returns the
     backend in the body and in X-Affinity-Backend. Invalid input gets a 4xx response with the cause.

@@ -107,9 +107,9 @@ def ratelimit(
 ) -> None:
     """Enforce global rate limits across Envoy, nginx and other front ends.
 
-    The agent serves Envoy's rate limit service and HTTP on the same port. It reloads changed files immediately, and
-    keeps the previous limits if a file is invalid. SIGINT and SIGTERM stop the agent after it has written its final
-    counts. SIGHUP reloads the limits, the access token and the cluster configuration.
+    The agent serves Envoy's rate limit service and HTTP on the same port. It reloads changed files once they are
+    complete, and keeps the previous limits if a file is invalid. SIGINT and SIGTERM stop the agent after it has
+    written its final counts. SIGHUP reloads the limits, the access token and the cluster configuration.
 
     Each --listen address serves Envoy's rate limit service, gRPC health checks for any service name, and HTTP:
 
