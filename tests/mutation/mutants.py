@@ -6,6 +6,7 @@ from typing import Final
 
 from tests.mutation.mutant import Mutant
 from tests.mutation.mutants_affinity import AFFINITY
+from tests.mutation.mutants_agent_files import AGENT_FILES
 from tests.mutation.mutants_backend_agents import BACKEND_AGENTS
 from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
 from tests.mutation.mutants_elections import ELECTIONS
@@ -38,5 +39,6 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *BALANCERS,
         *AFFINITY,
         *BACKEND_AGENTS,
+        *AGENT_FILES,
     )
 }
