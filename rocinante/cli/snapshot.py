@@ -493,7 +493,7 @@ def _iter_chunks_with_progress(
 def _count_snapshot_contents(state: StateMachine) -> dict[str, int]:
     return {
         "keys": state.keys_count(),
-        "flows": state.count_flow_records(),
+        "flows": sum(state.count_flows_by_origin(with_status=False).values()),
         "sticks": state.count_stick_entries(),
         "revision": state.revision,
     }

@@ -22,6 +22,7 @@ from typing import Final
 from rocinante.flows.batch import build_variable_length_batch
 from rocinante.flows.errors import FlowError
 from rocinante.flows.record import HAS_REPLY, REPLY_V4, FlowRecord, TcpState
+from rocinante.flows.session import is_status_key
 from rocinante.flows.value import (
     STATE_OFFSET,
     WIDE_BYTES,
@@ -123,10 +124,11 @@ def mark_as_cut(key: bytes, value: bytes, cut_ms: int, updated_ms: int, retentio
 
 def build_cut_batch(flows: Iterable[tuple[bytes, bytes]], cut_ms: int) -> tuple[bytes, int]:
     """Builds the batch that flags these (key, value) flows as forcibly closed by an operator (`flow cut`), and returns
-    it with its record count. Skips flows that are closed or already flagged."""
+    it with its record count. Skips flows that are closed or already flagged, and status records, whose content the flag
+    would overwrite."""
     pairs: list[tuple[bytes, bytes]] = []
     for key, value in flows:
-        if value[STATE_OFFSET] in _CLOSED_STATES or read_cut_time_ms(value) is not None:
+        if value[STATE_OFFSET] in _CLOSED_STATES or read_cut_time_ms(value) is not None or is_status_key(key):
             continue
         # The new record must be newer than the stored one, even if another datacenter's clock is ahead.
         updated_ms = max(cut_ms, times_ms(value)[1] + 1)

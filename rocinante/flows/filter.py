@@ -6,7 +6,7 @@ conditions match either endpoint of the original tuple.
 
 Commands in the log contain encoded filters, which all nodes must decode identically, whatever their version:
 
-    u8 version = 1
+    u8 version: 1, or from cluster version 8 also 2 for a filter that hides status records
     u8 has a zone | u16 zone
     u16 n | n × u8 protocol        u16 n | n × u8 TCP state        u16 n | n × u16 port
     u16 n | n × (u8 address bytes | base | mask)
@@ -22,13 +22,14 @@ import ipaddress
 import re
 import struct
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Final, TypeVar
 
 from rocinante.flows.errors import FlowError
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, format_address, parse_endpoint, parse_protocol
 from rocinante.flows.record import BACKEND_V4, HAS_BACKEND, TcpState, parse_tcp_state, parse_u16
+from rocinante.flows.session import SESSION_ZONE, is_status_key
 from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, STATE_OFFSET, unpack_variable_fields
 
 CONDITION_VALUES_MAX: Final = 256
@@ -174,6 +175,8 @@ class FlowFilter:
     """The zone (VRF or tenant). None matches every zone."""
     origin: str = ""
     """The datacenter that owns the flows. "" matches every datacenter."""
+    hides_status: bool = False
+    """Whether the status records of backends (`session.py`) never match."""
 
     @classmethod
     def parse(
@@ -206,10 +209,15 @@ class FlowFilter:
             origin=origin,
         )
 
+    def for_request(self) -> FlowFilter:
+        """Returns the filter that a node applies for a client: it hides status records unless it names their zone."""
+        return replace(self, hides_status=self.zone != SESSION_ZONE)
+
     @property
     def is_empty(self) -> bool:
-        """Whether the filter has no conditions and therefore matches every flow."""
-        return self == FlowFilter()
+        """Whether the filter has no conditions and therefore matches every flow. It may still hide status records."""
+        has_values = self.networks or self.ports or self.protocols or self.states or self.origin
+        return not has_values and self.backend is None and self.zone is None
 
     def matches(self, key: bytes, value: bytes, origin: str) -> bool:
         """Returns whether the filter matches the flow with this packed key, packed value and origin."""
@@ -224,6 +232,8 @@ class FlowFilter:
         if self.ports and int.from_bytes(key[-4:-2]) not in self.ports and int.from_bytes(key[-2:]) not in self.ports:
             return False
         if self.networks and not self._matches_networks(key):
+            return False
+        if self.hides_status and is_status_key(key):
             return False
         return self.backend is None or self.backend.matches(value)
 
@@ -241,6 +251,7 @@ def _parse_condition_values(field: str, values: Sequence[_C], parse: Callable[[_
 
 
 _VERSION: Final = 1
+_VERSION_HIDING_STATUS: Final = 2
 _HEADER: Final = struct.Struct(">BBH")
 _COUNT: Final = struct.Struct(">H")
 _BACKEND_NONE, _BACKEND_ADDRESS, _BACKEND_ENDPOINT, _BACKEND_NAME = range(4)
@@ -253,7 +264,8 @@ def encode_filter(flow_filter: FlowFilter) -> bytes:
 
     A backend condition must be a single address or a name, because backend networks have no encoding.
     `state/delete_by_filter.py` ensures this."""
-    parts = [_HEADER.pack(_VERSION, flow_filter.zone is not None, flow_filter.zone or 0)]
+    version = _VERSION_HIDING_STATUS if flow_filter.hides_status else _VERSION
+    parts = [_HEADER.pack(version, flow_filter.zone is not None, flow_filter.zone or 0)]
     for values, width in ((flow_filter.protocols, 1), (flow_filter.states, 1), (flow_filter.ports, 2)):
         parts.append(_COUNT.pack(len(values)))
         parts += [value.to_bytes(width) for value in sorted(values)]
@@ -275,19 +287,21 @@ def _encode_backend(backend: BackendMatch | None) -> bytes:
     return bytes((kind, len(backend.address))) + backend.address + (backend.port or 0).to_bytes(2)
 
 
-def decode_filter(data: bytes) -> FlowFilter:
-    """Decodes a filter that `encode_filter` produced. Raises FlowError if the data is malformed."""
+def decode_filter(data: bytes, *, may_hide_status: bool = False) -> FlowFilter:
+    """Decodes a filter that `encode_filter` produced. Raises FlowError if the data is malformed. Without
+    `may_hide_status`, it accepts only what the releases before cluster version 8 do."""
     reader = _FilterReader(data)
     version, has_zone, zone = _HEADER.unpack(reader.read_bytes(_HEADER.size))
-    if version != _VERSION or has_zone > 1:
+    hides_status = may_hide_status and version == _VERSION_HIDING_STATUS
+    if not (version == _VERSION or hides_status) or has_zone > 1:
         raise FlowError("filter", f"version {version} is not supported by this node")
     protocols, states, ports = (reader.read_int_set(width) for width in (1, 1, 2))
     if any(state > max(TcpState) for state in states):
         raise FlowError("filter", f"TCP state {max(states)} is not known")
     networks = tuple(reader.read_network() for _ in range(reader.read_count()))
-    flow_filter = FlowFilter(networks, ports, protocols, states, reader.read_backend(), zone if has_zone else None)
+    backend = reader.read_backend()
     reader.expect_end()
-    return flow_filter
+    return FlowFilter(networks, ports, protocols, states, backend, zone if has_zone else None, "", hides_status)
 
 
 class _FilterReader:

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from rocinante.flows.batch import (
     BYTES_MAX,
+    HEADER_BYTES,
     PAIRS,
     RECORDS_MAX,
     BatchInfo,
@@ -32,6 +33,7 @@ from rocinante.flows.columnar import unpacked
 from rocinante.flows.filter import BackendMatch, FlowFilter, NetworkPrefix
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.flows.record import BACKEND_V4, HAS_BACKEND
+from rocinante.flows.session import mask_status_keys, may_contain_status_key
 from rocinante.flows.value import NARROW_BYTES
 
 _LOW64: Final = (1 << 64) - 1
@@ -44,6 +46,9 @@ _COMPARED_VALUES_MAX: Final = 8
 _ZONE_SLICE = slice(0, 2)
 _PROTOCOL_OFFSET = 3
 _ADDRESS_OFFSET = 4
+_KIND_OFFSET: Final = 5
+_STRIDES: Final[dict[int, int]] = {BatchKind.V6: PAIRS[BatchKind.V6].size, BatchKind.VARIABLE: 0}
+"""The distance between the keys in each kind of batch that can contain a status record, or 0 if it varies."""
 
 
 def match_records(flow_filter: FlowFilter, keys: RawArray, values: RawArray) -> Mask:
@@ -77,6 +82,8 @@ def match_keys(flow_filter: FlowFilter, keys: RawArray) -> Mask:
             if network.key_bytes == keys.dtype.itemsize:
                 in_network |= _match_network(key, "a", network) | _match_network(key, "b", network)
         matched &= in_network
+    if flow_filter.hides_status and keys.dtype.itemsize == KEY_V6_BYTES:
+        matched &= ~mask_status_keys(keys)
     return matched
 
 
@@ -135,19 +142,25 @@ def _match_backend_network(value: RawArray, flags: RawArray, network: NetworkPre
     return in_network
 
 
+def may_contain_status_records(batch: bytes) -> bool:
+    """Returns False if it is certain that a valid batch, which is not packed, contains no status record."""
+    stride = _STRIDES.get(batch[_KIND_OFFSET])
+    return stride is not None and may_contain_status_key(batch, HEADER_BYTES, stride)
+
+
 def filter_batch(batch: bytes, info: BatchInfo, flow_filter: FlowFilter) -> bytes:
     """Returns a batch with the records of a valid batch that match a filter, ignoring its origin condition.
 
     Returns the batch itself if all records match, and empty bytes if none do."""
     if flow_filter.origin:
         flow_filter = replace(flow_filter, origin="")
+    if flow_filter.is_empty and not (flow_filter.hides_status and may_contain_status_records(batch)):
+        return batch
     if info.count <= _SCALAR_RECORDS_MAX and info.kind in PAIRS:
         kept = [key + value for key, value in iter_pairs(batch, info) if flow_filter.matches(key, value, "")]
         if len(kept) in (0, info.count):
             return batch if kept else b""
         return build_batch(info.kind, len(kept), kept)
-    if flow_filter.is_empty:
-        return batch
     if info.kind is BatchKind.VARIABLE:
         return _filter_variable_length_batch(batch, info, flow_filter)
     matched = match_records(flow_filter, *split_batch(batch, info.kind))
@@ -169,8 +182,11 @@ def filter_keys(packed: bytes, key_bytes: int, flow_filter: FlowFilter) -> bytes
     """Returns the keys in `packed` that may match a filter, ignoring its origin, TCP state and backend conditions.
 
     `packed` and the result are concatenated keys of `key_bytes` each."""
-    flow_filter = replace(flow_filter, origin="", states=frozenset(), backend=None)
-    if flow_filter.is_empty:
+    has_status = flow_filter.hides_status and key_bytes == KEY_V6_BYTES and may_contain_status_key(packed, 0, key_bytes)
+    if (
+        not (has_status or flow_filter.networks or flow_filter.ports or flow_filter.protocols)
+        and flow_filter.zone is None
+    ):
         return packed
     keys: NDArray[np.void] = np.frombuffer(packed, f"V{key_bytes}")
     matched = match_keys(flow_filter, keys)

@@ -15,7 +15,8 @@ A *listing* records that some affinity agent has a backend in its file. Its key 
 1, so that no session key can produce it.
 
 *Status records* (formats/backend_records.py) have further source ports. The first bit of their destination is set, so
-that a mirror of the service's sessions does not receive them."""
+that a mirror of the service's sessions does not receive them. A request selects them only if it names their zone
+(`FlowFilter.for_request`). `is_status_key` defines them, and the two functions after it are its forms for many keys."""
 
 from __future__ import annotations
 
@@ -25,6 +26,9 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import Final, NamedTuple
 
+import numpy as np
+
+from rocinante.flows.batch import Mask, RawArray
 from rocinante.flows.errors import FlowError
 from rocinante.flows.key import FAMILY_V6, KEY_V6, PROTOCOL_NAMES, FlowTuple, format_address, format_endpoint
 from rocinante.flows.record import Backend
@@ -40,6 +44,18 @@ _DISPLAYED_HASH_BYTES: Final = 6
 LISTING_PORT: Final = 1
 _STATUS_BIT: Final = 0x80
 _SESSION_KEY_PREFIX: Final = SESSION_ZONE.to_bytes(2) + bytes((FAMILY_V6, SESSION_PROTOCOL))
+_PROTOCOL_OFFSET: Final = 3
+_SOURCE_PORT_OFFSET: Final = KEY_V6.size - 2
+_OTHER_PORTS: Final = bytes(range(LISTING_PORT + 1))
+_PREFIX_AND_PORT: Final = np.dtype(
+    {"names": ["prefix", "port"], "formats": ["=u4", ">u2"], "offsets": [0, _SOURCE_PORT_OFFSET]}
+)
+_NATIVE_PREFIX: Final = np.frombuffer(_SESSION_KEY_PREFIX, "=u4")[0]
+_SLICED_KEYS_MAX: Final = 512
+"""Up to this many keys are checked faster as slices of bytes than as an array."""
+_STATUS_KEY_PATTERN: Final = re.compile(
+    b"%b.{%d}(?!\0[%b])" % (re.escape(_SESSION_KEY_PREFIX), _SOURCE_PORT_OFFSET - 4, _OTHER_PORTS), re.DOTALL
+)
 _SERVICE_PATTERN: Final = re.compile(r"[A-Za-z][A-Za-z0-9._-]{0,62}")
 _STORED_NAME_PATTERN: Final = re.compile(r"[A-Za-z]([A-Za-z0-9._-]{0,15}|[A-Za-z0-9._-]{7}~[0-9a-f]{7})")
 _ABBREVIATED_CHARACTERS: Final = 8
@@ -102,6 +118,34 @@ def is_status_key(key: bytes) -> bool:
     return key.startswith(_SESSION_KEY_PREFIX) and int.from_bytes(key[-2:]) > LISTING_PORT
 
 
+def mask_status_keys(keys: RawArray, *, with_listings: bool = False) -> Mask:
+    """Returns a mask of the keys of status records, and optionally of listings. All keys must have the same width."""
+    if keys.dtype.itemsize != KEY_V6.size:
+        return np.zeros(len(keys), np.bool_)
+    fields = keys.view(_PREFIX_AND_PORT)
+    mask: Mask = fields["prefix"] == _NATIVE_PREFIX
+    if mask.any():
+        mask &= fields["port"] > LISTING_PORT - with_listings
+    return mask
+
+
+def may_contain_status_key(data: bytes, start: int = 0, stride: int = 0) -> bool:
+    """Returns False if it is certain that `data` contains no key of a status record. For the few records of a typical
+    write, this is much faster than a mask.
+
+    The IPv6 keys begin at `start`, `stride` bytes apart. Without a stride, a key can begin anywhere."""
+    if not stride:
+        first = data.find(_SESSION_KEY_PREFIX, start)  # much faster than the pattern
+        return first >= 0 and _STATUS_KEY_PATTERN.search(data, first) is not None
+    if len(data) > _SLICED_KEYS_MAX * stride:
+        keys: RawArray = np.ndarray(((len(data) - start) // stride,), f"V{KEY_V6.size}", data, start, (stride,))
+        return bool(mask_status_keys(keys).any())
+    if SESSION_PROTOCOL not in data[start + _PROTOCOL_OFFSET :: stride]:
+        return False
+    port = start + _SOURCE_PORT_OFFSET
+    return bool(data[port::stride].strip(b"\0") or data[port + 1 :: stride].strip(_OTHER_PORTS))
+
+
 def abbreviate_service(service: str) -> str:
     """Returns the name under which a service is stored. Raises FlowError."""
     if isinstance(service, str) and _STORED_NAME_PATTERN.fullmatch(service):
@@ -141,8 +185,8 @@ def label_session(flow: FlowTuple) -> FlowLabels | None:
         flow = flow.turned()
     service = flow.destination.rstrip(b"\0").decode("latin-1")
     kind = "listing" if flow.source_port == LISTING_PORT else "session"
-    if service and flow.source_port > LISTING_PORT and ord(service[0]) & _STATUS_BIT:
-        service = chr(ord(service[0]) ^ _STATUS_BIT) + service[1:]
+    if service and flow.source_port and is_status_key(flow.key()):
+        service = chr(ord(service[0]) & ~_STATUS_BIT) + service[1:]
         kind = "status"
     if not (flow.source.startswith(_HASH_PREFIX) and _STORED_NAME_PATTERN.fullmatch(service)):
         return None

@@ -144,6 +144,7 @@ class CommandApplier:
         self._index = index
         self._term = term
         self._state.tables.causal_links = self._state.cluster_version.causal_links
+        self._state.tables.protects_status = self._state.cluster_version.protected_status
         self._state.tables.now_ms = self._state.now_ms
         if term != self._state.term:
             recovery.end_log_epoch(self._state, index - 1)

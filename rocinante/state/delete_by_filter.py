@@ -2,7 +2,10 @@
 each row range with matches. The caller proposes the commands, and all replicas apply them identically.
 
 A command specifies at most one backend. If the filter selects backends by network, each matching backend in the row
-range gets its own command, so a flow whose backend changed after the scan is not deleted."""
+range gets its own command, so a flow whose backend changed after the scan is not deleted.
+
+Before cluster version 8, a command cannot hide status records, so the row range is split around them instead. That
+misses only a status record which is created inside one of the parts, between the scan and the command."""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ from rocinante.flows import FlowFilter
 from rocinante.flows.filter import BackendMatch
 from rocinante.state.machine import StateMachine
 from rocinante.tables.flow_commands import RowRange, encode_delete_where
+from rocinante.tables.flows import encode_cursor_after
 
 PAGES_PER_STEP_MAX: Final = 16
 """Maximum number of row ranges scanned per step. Each has `FLOW_EXPIRE_ROWS_MAX` rows and takes about 2 ms with a
@@ -55,6 +59,8 @@ class FilteredFlowDeletion:
             self._next_cursor = page.cursor
             if page.rows is not None and page.flow_count:
                 self._pending_bodies.extend(self._build_delete_commands(page.rows))
+                if len(self._pending_bodies) > 1:  # an empty cursor would report an interrupted deletion as complete
+                    self.cursor = encode_cursor_after(page.rows._replace(stop=page.rows.first))
                 if self._pending_bodies:
                     return self._pending_bodies.popleft()
             self._advance_cursor()
@@ -75,13 +81,22 @@ class FilteredFlowDeletion:
         if flow_filter.networks:  # networks of the other address family cannot match these rows
             networks = tuple(network for network in flow_filter.networks if network.key_bytes == rows.key_bytes)
             flow_filter = replace(flow_filter, networks=networks)
+        for single_filter in self._split_by_backend(flow_filter, rows):
+            if single_filter.hides_status and not self.state.cluster_version.protected_status:
+                unprotected = replace(single_filter, hides_status=False)
+                for part in self.state.split_at_status_records(unprotected, rows):
+                    yield encode_delete_where(part, unprotected)
+            else:
+                yield encode_delete_where(rows, single_filter)
+
+    def _split_by_backend(self, flow_filter: FlowFilter, rows: RowRange) -> list[FlowFilter]:
+        """Returns filters with at most one backend each, which together match the same flows in a row range."""
         if flow_filter.backend is None or not flow_filter.backend.networks:
-            yield encode_delete_where(rows, flow_filter)
-            return
+            return [flow_filter]
         port = flow_filter.backend.port
         groups = self.state.count_flow_groups_in_range(flow_filter, rows, with_listings=True)
-        for address in sorted({group.address for group in groups}):
-            yield encode_delete_where(rows, replace(flow_filter, backend=BackendMatch(address, port)))
+        addresses = sorted({group.address for group in groups})
+        return [replace(flow_filter, backend=BackendMatch(address, port)) for address in addresses]
 
     def _advance_cursor(self) -> None:
         self.cursor = self._next_cursor

@@ -1,6 +1,6 @@
 """Vectorized aggregation over flow tables: counts by TCP state and backend, top-N queries and sampling. Python objects
 are created only for the results. Listings and status records (flows/session.py) describe backends instead of traffic,
-and are left out.
+so samples leave them out, and so can counts by backend.
 
 Sampling costs the same for one million flows as for ten million. A table is divided into strata of equal length, and
 one row is selected from each. The selection is deterministic, so two samples can be compared. The offset within each
@@ -17,15 +17,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.flows import FlowFilter
-from rocinante.flows.batch import view_key_fields, view_value_fields
+from rocinante.flows.batch import view_value_fields
 from rocinante.flows.filter import unpack_backend
 from rocinante.flows.key import KEY_V6_BYTES, unmap_address
 from rocinante.flows.record import FlowFlag
-from rocinante.flows.session import SESSION_PROTOCOL, SESSION_ZONE
+from rocinante.flows.session import mask_status_keys
 from rocinante.flows.value import NARROW_BYTES, STATE_OFFSET, unpack_variable_fields
 from rocinante.tables.flow_commands import RowRange
 from rocinante.tables.flow_lookup import BulkFlowLookup
-from rocinante.tables.flow_rows import contains_keys, find_matching_rows
+from rocinante.tables.flow_rows import FlowRowStore, contains_keys, find_matching_rows
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import I64
 from rocinante.tables.rows import INLINE, OVERFLOW, RawArray, RowStore
@@ -64,12 +64,14 @@ def merge_groups(group_counts: Counter[FlowGroup], *, by_backend: bool, by_tcp_s
 def count_by_group(
     tables: FlowTables, row_range: RowRange, flow_filter: FlowFilter, now_ms: int, *, with_listings: bool = False
 ) -> Counter[FlowGroup]:
-    """Counts the matching flows in a row range by TCP state and backend. The caller must hold the state machine's
-    lock."""
+    """Counts the matching flows in a row range by TCP state and backend. Listings and status records count only
+    `with_listings`. The caller must hold the state machine's lock."""
     store = tables.get_store(row_range.origin, row_range.key_bytes)
     if store is None:
         return Counter()
-    rows = _find_matching_rows(tables, store, row_range, flow_filter, now_ms, with_listings=with_listings)
+    rows = _find_matching_rows(tables, store, row_range, flow_filter, now_ms)
+    if not with_listings:
+        rows = _drop_listings(store, rows)
     group_counts: Counter[FlowGroup] = Counter()
     if store.overflow:
         is_overflow = store.states[rows] == OVERFLOW
@@ -89,20 +91,12 @@ def _drop_listings(store: RowStore, rows: I64) -> I64:
     """Returns the rows that hold neither a listing nor a status record."""
     if store.key_bytes != KEY_V6_BYTES:
         return rows
-    key = view_key_fields(store.keys[rows])
-    is_flow = (key["zone"] != SESSION_ZONE) | (key["protocol"] != SESSION_PROTOCOL) | (key["b_port"] == 0)
-    flow_rows: I64 = rows[is_flow]
+    flow_rows: I64 = rows[~mask_status_keys(store.keys[rows], with_listings=True)]
     return flow_rows
 
 
 def _find_matching_rows(
-    tables: FlowTables,
-    store: RowStore,
-    row_range: RowRange,
-    flow_filter: FlowFilter,
-    now_ms: int,
-    *,
-    with_listings: bool = False,
+    tables: FlowTables, store: FlowRowStore, row_range: RowRange, flow_filter: FlowFilter, now_ms: int
 ) -> I64:
     """Returns the rows in a range that match the filter.
 
@@ -111,8 +105,6 @@ def _find_matching_rows(
     rows = find_matching_rows(
         store, row_range.first, row_range.stop, flow_filter, tables.links.get_origin_time_ms(row_range.origin, now_ms)
     )
-    if not with_listings:
-        rows = _drop_listings(store, rows)
     if flow_filter.origin or not (now_ms and tables.links.imports and tables.duplicates and tables.duplicates.count):
         return rows
     keys = store.keys[rows]

@@ -31,6 +31,10 @@ waiting threads."""
 FLOW_SCAN_RECORDS_MAX: Final = 200_000
 """Maximum number of records scanned for one page of a listing. A page may therefore have fewer flows than its limit and
 still have a cursor."""
+STATUS_RESERVE_RECORDS: Final = 32_768
+"""Number of intents, and separately of other status records, up to which a full table accepts them
+(`status_records.py`). Each takes at most 1.6 KB. It affects how commands are applied, so a change needs a cluster
+version."""
 
 # --- tombstones
 TOMBSTONES_MIN: Final = 65_536

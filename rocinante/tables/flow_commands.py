@@ -145,10 +145,10 @@ def decode_expire(body: bytes) -> FlowExpiryCommand:
     return FlowExpiryCommand(_NOW.unpack_from(body)[0], rows, has_pending_links)
 
 
-def decode_delete_where(body: bytes) -> tuple[RowRange, FlowFilter]:
+def decode_delete_where(body: bytes, *, may_hide_status: bool = True) -> tuple[RowRange, FlowFilter]:
     rows, end = decode_row_range(body)
     try:
-        return rows, decode_filter(body[end:])
+        return rows, decode_filter(body[end:], may_hide_status=may_hide_status)
     except FlowError as error:
         raise InvalidArgument(error.field, error.problem) from error
 

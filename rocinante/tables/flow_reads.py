@@ -32,9 +32,10 @@ from rocinante.tables.aggregation import (
 )
 from rocinante.tables.flow_commands import RowRange
 from rocinante.tables.flow_lookup import BulkFlowLookup, BulkLookupResult, parse_packed_keys
-from rocinante.tables.flow_rows import StoredFlow, can_use_key_search, group_by_key_length
+from rocinante.tables.flow_rows import StoredFlow, can_use_key_search, group_by_key_length, parse_batch
 from rocinante.tables.flows import FlowTables, encode_cursor_after
 from rocinante.tables.rows import ROW_OVERHEAD_BYTES, RawArray
+from rocinante.tables.status_records import count_status_records, split_at_status_rows
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -192,18 +193,30 @@ class FlowReadMixin:
             )
         )
 
+    def split_at_status_records(self, flow_filter: FlowFilter, rows: RowRange) -> list[RowRange]:
+        """Returns the parts of a row range that contain all matches of a filter except for the status records."""
+        with self.lock:
+            store = self._tables.get_store(rows.origin, rows.key_bytes)
+            return [] if store is None else split_at_status_rows(store, rows, flow_filter)
+
     def count_flow_groups_in_range(
         self, flow_filter: FlowFilter, rows: RowRange, now_ms: int = 0, *, with_listings: bool = False
     ) -> Counter[FlowGroup]:
         """Counts the matching flows in a row range by backend and TCP state."""
         return self._call_locked(count_by_group, rows, flow_filter, now_ms, with_listings=with_listings)
 
-    def count_flows_by_group(self, flow_filter: FlowFilter, now_ms: int) -> Counter[FlowGroup]:
+    def count_flows_by_group(
+        self, flow_filter: FlowFilter, now_ms: int, *, with_listings: bool = False
+    ) -> Counter[FlowGroup]:
         """Counts all matching flows by backend and TCP state. A flow stored under several linked origins counts once.
+        Listings and status records count only `with_listings`.
+
         Raises ResourceExhausted if there are more than `FLOW_GROUPS_MAX` groups."""
         group_counts: Counter[FlowGroup] = Counter()
         for row_range in self._iter_row_ranges(flow_filter):
-            group_counts.update(self.count_flow_groups_in_range(flow_filter, row_range, now_ms))
+            group_counts.update(
+                self.count_flow_groups_in_range(flow_filter, row_range, now_ms, with_listings=with_listings)
+            )
             if len(group_counts) > FLOW_GROUPS_MAX:
                 raise ResourceExhausted(
                     f"filter: the matching flows have more than {FLOW_GROUPS_MAX} distinct combinations of "
@@ -279,6 +292,12 @@ class FlowReadMixin:
         with self.lock:
             return self._tables.count_new(batch)
 
+    def fits_status_reserve(self, origin: str, batch: bytes) -> bool:
+        """Returns whether a full table accepts a batch because it has only status records. Raises FlowError."""
+        parsed = parse_batch(batch)
+        with self.lock:
+            return self._tables.get_status_reserve(origin).admit_batches([parsed])
+
     def get_flow_usage(self) -> tuple[int, int]:
         """Returns the flow count and size that count toward `flows.max` and `flows.maxBytes`. Excludes superseded and
         duplicate records. Takes no lock."""
@@ -301,16 +320,26 @@ class FlowReadMixin:
         queries return this number minus the expired records. Takes no lock."""
         return self._tables.count_distinct() if self._tables.links.imports else self._tables.count()
 
+    def count_status_records(self, rows: RowRange | None = None) -> int:
+        """Returns how many of `count_visible_flows`, or of the records in a row range, are status records."""
+        with self.lock:
+            if rows is None:
+                return count_status_records(self._tables.get_stores(), distinct=bool(self._tables.links.imports))
+            store = self._tables.get_store(rows.origin, rows.key_bytes)
+            found = np.zeros(0) if store is None else store.find_status_rows()
+            return int(np.count_nonzero((found >= rows.first) & (found < rows.stop)))
+
     def get_flow_size_bytes(self) -> int:
         """Returns the total size of all flows, as defined in docs/internals/flow-format.md. Takes no lock."""
         return self._tables.size_bytes()
 
-    def count_flows_by_origin(self) -> dict[str, int]:
+    def count_flows_by_origin(self, *, with_status: bool = True) -> dict[str, int]:
         """Returns the number of flow records per origin (owning datacenter), excluding flows known to have ended in
         another datacenter."""
         with self.lock:
             tables = self._tables
             return {
                 name: sum([store.live - store.superseded_count for store in tables.get_stores(name)])
+                - (0 if with_status else count_status_records(tables.get_stores(name)))
                 for name in sorted(tables.tables)
             }

@@ -22,24 +22,29 @@ from rocinante.flows.batch import (
     split_batch,
 )
 from rocinante.flows.columnar import ColumnarBatch, parse_columnar_batch
+from rocinante.flows.key import KEY_V6_BYTES
 from rocinante.flows.matching import build_search_patterns, match_records
 from rocinante.flows.record import U64_MAX
+from rocinante.flows.session import is_status_key, mask_status_keys, may_contain_status_key
+from rocinante.tables import constants
 from rocinante.tables.explicit_deadlines import (
     ExplicitDeadlines,
 )
 from rocinante.tables.flow_commands import KEY_LENGTHS
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, ArrayAllocator, CurrentLogEntry, reserve_array
-from rocinante.tables.rows import INLINE, OVERFLOW, SUPERSEDED, RawArray, RowStore
+from rocinante.tables.rows import FREE, INLINE, OVERFLOW, SUPERSEDED, RawArray, RowChunk, RowStore
 
-ROWS_MAX: Final = limits.FLOW_RECORDS_MAX + limits.FLOW_BATCH_RECORDS_MAX
-"""Number of rows for which address space is reserved. It includes one extra batch, because a key that occurs twice in a
-batch may temporarily need two rows."""
+ROWS_MAX: Final = limits.FLOW_RECORDS_MAX + 2 * constants.STATUS_RESERVE_RECORDS + limits.FLOW_BATCH_RECORDS_MAX
+"""Number of rows for which address space is reserved. It includes both reserves for status records
+(`status_records.py`), and one extra batch, because a key that occurs twice in a batch may temporarily need two rows."""
+_PRECHECKED_KEYS_MAX: Final = 256
+"""Up to this many keys are searched faster for status records as bytes than as an array."""
 
 
 class FlowRowStore(RowStore):
     """Row store for the flows of one origin (owning datacenter) and one key length."""
 
-    __slots__ = ("explicit_deadlines",)
+    __slots__ = ("_had_status", "explicit_deadlines")
 
     def __init__(
         self,
@@ -52,6 +57,54 @@ class FlowRowStore(RowStore):
         super().__init__(key_bytes, SLOT_BYTES[key_bytes], capacity, reserve, hash_secrets, entry)
         self.shortened_rows = []
         self.explicit_deadlines = ExplicitDeadlines(capacity)
+        self._had_status: NDArray[np.bool_] | None = None
+        """Flags the rows to which a status record was written, so that these records are found without reading every
+        key. A flag outlives its record until `find_status_rows`. None before the first such record."""
+
+    def _write(self, write: Callable[..., bytes], keys: RawArray, values: object) -> I64:
+        live = self.live
+        rows = super()._write(write, keys, values)
+        if self.live != live:  # an update keeps its row, and so its flag
+            self._flag_status_keys(keys, rows)
+        return rows
+
+    def put_one(self, key: bytes, slot: bytes, deadline_ms: int) -> int:
+        row = super().put_one(key, slot, deadline_ms)
+        if is_status_key(key):
+            self._flag_status_rows(np.array([row]))
+        return row
+
+    def load(self, chunk: RowChunk) -> None:
+        super().load(chunk)
+        self._flag_status_keys(chunk.keys, np.flatnonzero(chunk.states) + chunk.first)
+
+    def _flag_status_keys(self, keys: RawArray, rows: I64) -> None:
+        if self.key_bytes != KEY_V6_BYTES:
+            return
+        if len(keys) > _PRECHECKED_KEYS_MAX or may_contain_status_key(keys.tobytes(), 0, KEY_V6_BYTES):
+            self._flag_status_rows(rows[mask_status_keys(keys)])
+
+    def _flag_status_rows(self, rows: I64) -> None:
+        if rows.size:
+            if self._had_status is None:
+                self._had_status = reserve_array(len(self.states), np.bool_)
+            self._had_status[rows] = True
+
+    def find_status_rows(self, *, with_superseded: bool = False) -> I64:
+        """Returns the rows that contain a status record, in ascending order."""
+        if self._had_status is None:
+            return np.zeros(0, np.int64)
+        rows = np.flatnonzero(self._had_status[: self.used])
+        is_current = (self.states[rows] != FREE) & mask_status_keys(self.keys[rows])
+        self._had_status[rows[~is_current]] = False
+        status_rows: I64 = rows[is_current if with_superseded else is_current & (self.states[rows] != SUPERSEDED)]
+        return status_rows
+
+    def drop_status_rows(self, rows: I64) -> I64:
+        """Returns those of the occupied `rows` that do not contain a status record."""
+        if self._had_status is None or not (flagged := np.flatnonzero(self._had_status[rows])).size:
+            return rows
+        return np.delete(rows, flagged[mask_status_keys(self.keys[rows[flagged]])])
 
     def put_columns(self, columns: ColumnarBatch) -> I64:
         """Writes the flows of a batch in the compressed columnar encoding, and returns their rows."""
@@ -209,12 +262,12 @@ def find_candidate_rows(store: RowStore, first: int, stop: int, flow_filter: Flo
     return store.find_live(first, stop) if patterns is None else store.search(first, stop, patterns)
 
 
-def filter_rows(store: RowStore, rows: I64, flow_filter: FlowFilter, now_ms: int) -> I64:
+def filter_rows(store: FlowRowStore, rows: I64, flow_filter: FlowFilter, now_ms: int) -> I64:
     """Returns the subset of `rows` whose flow matches the filter and has not expired. Every row must contain a flow.
     The filter's origin is ignored."""
     rows = rows[store.get_deadlines(rows) > np.uint64(now_ms)]
     if flow_filter.is_empty or not rows.size:
-        return rows
+        return store.drop_status_rows(rows) if flow_filter.hides_status else rows
     keys: RawArray = store.keys[rows]
     is_match = match_records(flow_filter, keys, store.slots[rows])
     if flow_filter.backend is not None and store.overflow:
@@ -224,6 +277,6 @@ def filter_rows(store: RowStore, rows: I64, flow_filter: FlowFilter, now_ms: int
     return rows[is_match]
 
 
-def find_matching_rows(store: RowStore, first: int, stop: int, flow_filter: FlowFilter, now_ms: int) -> I64:
+def find_matching_rows(store: FlowRowStore, first: int, stop: int, flow_filter: FlowFilter, now_ms: int) -> I64:
     """Returns the rows from `first` to `stop` - 1 whose flow matches the filter and has not expired."""
     return filter_rows(store, find_candidate_rows(store, first, stop, flow_filter), flow_filter, now_ms)

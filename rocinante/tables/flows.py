@@ -19,6 +19,7 @@ from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowError, FlowFilter, TcpState, iter_pairs, payload, times_ms
 from rocinante.flows.batch import split_payload, view_value_fields
+from rocinante.flows.key import KEY_V6_BYTES
 from rocinante.native.fallback.batch_dtypes import FIXED_KINDS
 from rocinante.tables import constants
 from rocinante.tables.datacenter_links import LinkRegistry, is_recovery_origin
@@ -51,6 +52,7 @@ from rocinante.tables.flow_rows import (
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
 from rocinante.tables.record_copies import are_copies, mask_row_copies, read_deadline_ms
 from rocinante.tables.rows import SUPERSEDED, RawArray, RowStore
+from rocinante.tables.status_records import StatusReserve
 from rocinante.tables.tombstones import Tombstones
 
 _CURSOR: Final = struct.Struct(">BBQ")
@@ -74,6 +76,8 @@ class FlowTables:
         """Value of `ClusterVersion.causal_links` (`state/cluster_versions.py`) for the entry being applied."""
         self.notes_expiries = False
         """Value of `ClusterVersion.expiry_notes`."""
+        self.protects_status = False
+        """Value of `ClusterVersion.protected_status` for the entry being applied."""
         self.now_ms = 0
         """The cluster time at the start of the entry being applied."""
         self.tracks_reassignments = False
@@ -150,19 +154,27 @@ class FlowTables:
 
     def check_capacity(self, origin: str, batches: Sequence[ParsedFlowBatch]) -> None:
         """Raises ResourceExhausted if writing the batches could exceed a table limit."""
+        problem = self._find_exceeded_limit(batches)
+        if problem and not (self.protects_status and self.get_status_reserve(origin).admit_batches(batches)):
+            raise ResourceExhausted(problem)
+        if batches and origin not in self.tables and len(self.tables) >= constants.FLOW_ORIGINS_MAX:
+            raise ResourceExhausted(f"origin: there are flows of {constants.FLOW_ORIGINS_MAX} origins already")
+
+    def get_status_reserve(self, origin: str) -> StatusReserve:
+        """Returns the room that is left for status records of `origin` if the tables are full."""
+        return StatusReserve(self.get_stores(), self.get_store(origin, KEY_V6_BYTES))
+
+    def _find_exceeded_limit(self, batches: Sequence[ParsedFlowBatch]) -> str:
         if self.count() + sum(batch.info.count for batch in batches) > limits.FLOW_RECORDS_MAX:
-            raise ResourceExhausted(f"batch: the tables hold at most {limits.FLOW_RECORDS_MAX} flows")
+            return f"batch: the tables hold at most {limits.FLOW_RECORDS_MAX} flows"
         overflow_bytes = sum(len(batch.raw_batch) for batch in batches if batch.pairs is not None)
         if (
             overflow_bytes
             and sum([store.overflow_bytes for store in self.get_stores()]) + overflow_bytes
             > constants.FLOW_OVERFLOW_BYTES_MAX
         ):
-            raise ResourceExhausted(
-                f"batch: names and application data of flows take at most {constants.FLOW_OVERFLOW_BYTES_MAX} bytes"
-            )
-        if batches and origin not in self.tables and len(self.tables) >= constants.FLOW_ORIGINS_MAX:
-            raise ResourceExhausted(f"origin: there are flows of {constants.FLOW_ORIGINS_MAX} origins already")
+            return f"batch: names and application data of flows take at most {constants.FLOW_OVERFLOW_BYTES_MAX} bytes"
+        return ""
 
     def write(self, origin: str, batch: ParsedFlowBatch, sources: bytes = b"") -> FlowChangeEvent:
         """Writes a batch that passed `check_capacity` and returns the change event. `sources` are those of its
@@ -235,7 +247,7 @@ class FlowTables:
         For a linked origin that is paused and not taken over, only the local replica is deleted and the flows do not
         end. Otherwise they end in all datacenters, which requires cluster version 5. `now_ms` is the time of a
         FLOW_END_WHERE."""
-        rows, flow_filter = decode_delete_where(body)
+        rows, flow_filter = decode_delete_where(body, may_hide_status=self.protects_status)
         import_state = self.links.imports.get(rows.origin)
         if import_state is not None and not import_state.paused and not self.causal_links:
             self.check_origin_writable(rows.origin)

@@ -104,7 +104,7 @@ def _is_retired(node: NodeInterface, datacenter: str) -> bool:
 
 
 def _count_flows(node: NodeInterface, datacenter: str) -> int:
-    return node.state.count_flows_by_origin().get(datacenter, 0)
+    return node.state.count_flows_by_origin(with_status=False).get(datacenter, 0)
 
 
 async def _set_link(node: NodeInterface, datacenter: str, action: LinkSetAction) -> ProposalOutcome:
@@ -137,7 +137,7 @@ async def _propose_per_row_range(
     deadline_s: float = math.inf,
 ) -> tuple[int, bool]:
     """Proposes one command for each range of flow table rows that contains flows of `origin`. Returns the sum of the
-    command results, and whether all ranges were processed before the deadline.
+    command results without the status records, and whether all ranges were processed before the deadline.
 
     Each call processes at least one range, so repeated calls eventually finish."""
     flow_count, cursor = 0, b""
@@ -145,8 +145,9 @@ async def _propose_per_row_range(
         page = node.state.scan_matching_flows(FlowFilter(origin=origin), cursor)
         cursor = page.cursor
         if page.rows is not None and page.flow_count:
+            status_count = node.state.count_status_records(page.rows)
             outcome = await propose_command(node, *build_command(page.rows))
-            flow_count += outcome.result if isinstance(outcome.result, int) else 0
+            flow_count += max(0, outcome.result - status_count) if isinstance(outcome.result, int) else 0
             if cursor and flow_count and asyncio.get_running_loop().time() >= deadline_s:
                 return flow_count, False
         if not cursor:

@@ -124,12 +124,13 @@ class LinkManager:
         """Returns the status of each datacenter that is no longer configured, but whose flows are still served."""
         state = self._node.state
         removed = state.imports.keys() - {remote.name for remote in self._config.datacenters}
-        counts = state.count_flows_by_origin() if removed else {}
+        stored = state.count_flows_by_origin() if removed else {}
+        counts = state.count_flows_by_origin(with_status=False) if removed else {}
         problem = "it is no longer in the configuration; its flows stay until they expire or `link forget` deletes them"
         return tuple(
-            LinkView(name, name, LinkState.PAUSED, problem, flows=counts[name], arrived=True)
+            LinkView(name, name, LinkState.PAUSED, problem, flows=counts.get(name, 0), arrived=True)
             for name in sorted(removed)
-            if counts.get(name) and not is_recovery_origin(name)
+            if stored.get(name) and not is_recovery_origin(name)
         )
 
     def _apply_paused_state(self, view: LinkView) -> LinkView:
@@ -293,7 +294,7 @@ class LinkManager:
         self._index_times.record_sample(last_index, now_ms)
         if self._remote_subscribers.disconnected_datacenters:
             self._forget_moved_subscribers()
-        counts = state.count_flows_by_origin()
+        counts = state.count_flows_by_origin(with_status=False)
         views = []
         for remote in self._config.datacenters:
             view = self._default_link_view(remote)

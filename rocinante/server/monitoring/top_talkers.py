@@ -284,7 +284,7 @@ class TrafficSampler:
                     del self._samples[-2]
             if by not in self._views:
                 previous = self._samples[0] if len(self._samples) > 1 else None
-                self._views[by] = _build_traffic_view(self._samples[-1], previous, by, self._state.count_flow_records())
+                self._views[by] = _build_traffic_view(self._samples[-1], previous, by, self._count_records())
             return self._views[by]
 
     def evict_idle_samples(self) -> None:
@@ -297,7 +297,10 @@ class TrafficSampler:
     def count_flows(self, size_max: int) -> SampledFlowCounter:
         """Returns a counter of the flows per backend, service and client, based on a sample of at most `size_max`
         flows."""
-        return SampledFlowCounter(self._take_sample(size_max), self._state.count_flow_records(), self._name_cache)
+        return SampledFlowCounter(self._take_sample(size_max), self._count_records(), self._name_cache)
+
+    def _count_records(self) -> int:
+        return max(0, self._state.count_flow_records() - self._state.count_status_records())
 
     def _take_sample(self, size_max: int) -> _ColumnarFlowSample:
         at_s = self._monotonic()

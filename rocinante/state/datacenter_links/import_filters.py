@@ -56,7 +56,8 @@ class _FreeCapacity:
 def without_excess_flows(
     tables: FlowTables, origin: str, batch: ParsedFlowBatch, source: LinkSourceState
 ) -> ParsedFlowBatch | None:
-    """Filters out the new flows that exceed the capacity for imports. Returns None if no record remains."""
+    """Filters out the new flows that exceed the capacity for imports, and are not status records that fit into
+    their reserve. Returns None if no record remains."""
     if not source.flows_max:
         return batch
     free_flows = source.flows_max - tables.count_distinct()
@@ -69,11 +70,14 @@ def without_excess_flows(
     if fits:
         return batch
     capacity = _FreeCapacity(free_flows, free_bytes)
+    reserve = tables.get_status_reserve(origin) if tables.protects_status else None
 
     def mask_admitted_records(records: _RecordColumns) -> RawArray:
         is_admitted = contains_keys(tables.get_stores(), records.keys)
         if (store := tables.get_store(origin, records.keys.dtype.itemsize)) is not None:
             is_admitted |= store.find(records.keys) >= 0  # includes superseded rows
+        if reserve is not None:
+            is_admitted |= reserve.admit(records.keys)
         new = np.flatnonzero(~is_admitted)
         is_admitted[new[: capacity.admit(records.stored_bytes[new])]] = True
         return is_admitted

@@ -1,7 +1,7 @@
 """Request handlers that write, read and delete flows, and that terminate their connections (`flow cut`).
 
 A read passes its result to `build_response`, which creates the API's response and may run on another thread. An invalid
-request raises InvalidArgument."""
+request raises InvalidArgument. A filter selects the status records of backends only if it names their zone."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ from rocinante.flows.columnar import column_min, is_columnar
 from rocinante.flows.extensions import build_cut_batch
 from rocinante.flows.key import unmap_key
 from rocinante.flows.matching import zones_in_batch, zones_in_keys
-from rocinante.flows.session import SESSION_ZONE, is_status_key
 from rocinante.formats import flow_messages
 from rocinante.identity import NAME_FORMAT, is_valid_name
 from rocinante.pb.v1.flow_pb2 import FlowDecision
@@ -219,7 +218,8 @@ async def list_page(
     fill_s: float = 0.0,
 ) -> T:
     """Lists one page of the flows that match a filter, in insertion order. Keeps filling a short page for at most
-    `fill_s` seconds. Includes the status records of backends only if the filter names their zone."""
+    `fill_s` seconds."""
+    flow_filter = flow_filter.for_request()
     ctx.principal.check_zone(flow_filter.zone)
     point = await ctx.read(linearizable=linearizable)
 
@@ -231,9 +231,7 @@ async def list_page(
         next_cursor, index = cursor, point.index
         for _ in range(_PAGES_MAX):
             state_page = state.list_flows(flow_filter, limit - len(flows), next_cursor, now_ms)
-            flows += [
-                flow for flow in state_page.flows if flow_filter.zone == SESSION_ZONE or not is_status_key(flow.key)
-            ]
+            flows += state_page.flows
             next_cursor, index = state_page.cursor, max(index, state_page.index)
             if not next_cursor or len(flows) >= limit or monotonic() >= deadline_s:
                 break
@@ -253,6 +251,7 @@ async def list_top(
     linearizable: bool,
 ) -> T:
     """Lists the top `limit` flows that match a filter, in a sort order from `state.tally.ORDERS`."""
+    flow_filter = flow_filter.for_request()
     ctx.principal.check_zone(flow_filter.zone)
     point = await ctx.read(linearizable=linearizable)
     node = ctx.node
@@ -278,6 +277,7 @@ async def list_ranked(
     Each page is sorted by the current state. The list ends after `FLOW_LIST_RECORDS_MAX` ranks. The cursor holds the
     number of ranks already passed and the number of flows found in them. A rank is empty if another datacenter has a
     newer record of its flow."""
+    flow_filter = flow_filter.for_request()
     ranks_passed, flows_returned = _parse_ranked_cursor(cursor)
     rank_end = min(ranks_passed + limit, limits.FLOW_LIST_RECORDS_MAX)
 
@@ -311,9 +311,8 @@ async def count_by_group(
     counted once."""
     ctx.principal.check_zone(flow_filter.zone)
     point = await ctx.read(linearizable=linearizable)
-    return await ctx.offload(
-        lambda: build_response(ctx.node.state.count_flows_by_group(flow_filter, ctx.node.now_ms()), point)
-    )
+    count = partial(ctx.node.state.count_flows_by_group, flow_filter.for_request(), with_listings=True)
+    return await ctx.offload(lambda: build_response(count(ctx.node.now_ms()), point))
 
 
 def _check_key_count(keys: Sequence[bytes]) -> None:
@@ -393,7 +392,7 @@ async def delete_where(
     ctx.principal.check_zone(flow_filter.zone, write=True)
     if flow_filter.is_empty and not (match_all or origin):
         raise InvalidArgument("all", "must be true to delete all flows without a filter")
-    flow_filter = replace(flow_filter, origin=_resolve_delete_datacenter(ctx, origin))
+    flow_filter = replace(flow_filter.for_request(), origin=_resolve_delete_datacenter(ctx, origin))
     state, point = ctx.node.state, await ctx.read(linearizable=True)
     is_local = flow_filter.origin in ("", ctx.datacenter)
     taken_over = [name for name, link in state.imports.items() if is_local and link.taken_over]

@@ -68,7 +68,7 @@ EVENT_TYPES: Final = ("kv", "flow", "stick", "role", "status")
 DEFAULT_TYPES: Final = ("kv", "flow", "role")
 _INDEX_MAX: Final = 2**63 - 1
 _INDEX_SCHEMA: Final = {"type": "integer", "minimum": 0, "maximum": _INDEX_MAX}
-ALL_FLOWS: Final = FlowFilter()
+ALL_FLOWS: Final = FlowFilter().for_request()
 CHUNK_BYTES: Final = 64 * limits.KIB
 EVENT_STREAM_TYPE: Final = "text/event-stream"
 _EXAMPLE: Final = 'event: kv\ndata: {"type":"put","revision":7,"key":"a"}\nid: 12\n\n'
@@ -182,8 +182,9 @@ def _may_read_events(by: Principal, subscription: EventSubscription) -> bool:
 
 def _parse_subscription(ctx: RestContext) -> EventSubscription:
     types, prefix = ctx[TYPES_PARAM], ctx[PREFIX].encode()
+    flow_filter = ctx[FILTER].for_request()
     subscription = EventSubscription(
-        frozenset(types), prefix, ctx[FLOW_DETAIL] == "summary", ctx[FROM_INDEX], ctx[FILTER], ctx[TABLE]
+        frozenset(types), prefix, ctx[FLOW_DETAIL] == "summary", ctx[FROM_INDEX], flow_filter, ctx[TABLE]
     )
     if types:
         return subscription
@@ -360,7 +361,8 @@ class EventStream:
             self._counts["entries"] += 1
             self._counts["kv_events"] += sum(changes.count for changes in events.kv)
             written = (changes for changes in events.flows if changes.kind is FlowChangeKind.PUT)
-            self._counts["flow_updates"] += sum(map(_count_changed_flows, written))
+            visible = (_filter_flow_changes(changes, ALL_FLOWS) for changes in written)
+            self._counts["flow_updates"] += sum(map(_count_changed_flows, filter(None, visible)))
         pending_event: bytes = b""
         for name, payload in self._event_payloads(events):
             if pending_event:
@@ -404,8 +406,6 @@ def _iter_chunks_under_lock(chunks: Iterator[bytes], lock: threading.Lock) -> It
 
 def _filter_flow_changes(changes: FlowChangeEvent, flow_filter: FlowFilter) -> FlowChangeEvent | None:
     """Returns the flow changes that match the filter, or None. For deletions, keeps every key that may have matched."""
-    if flow_filter.is_empty:
-        return changes
     if flow_filter.origin and changes.origin != flow_filter.origin:
         return None
     if changes.kind is FlowChangeKind.PUT:

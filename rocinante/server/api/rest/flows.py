@@ -195,17 +195,18 @@ def list_flows(ctx: RestContext) -> RestResponse:
 
     A page can be short or even empty and still have a cursor, at which the next page continues."""
     state = ctx.node.state
-    flow_filter = ctx[FILTER]
+    flow_filter = ctx[FILTER].for_request()
     order = ctx[ORDER]
     include_count = ctx[COUNT]
 
     def build_list_response(page: flows.FlowListPage, matching: int | None = None) -> RestResponse:
         if include_count and matching is None:
             matching = state.count_matching_flows(flow_filter, ctx.node.now_ms())
+        hidden = state.count_status_records() if flow_filter.hides_status else 0
         payload = {
             "flows": [_flow_entry_to_json(entry) for entry in page.flows],
             "cursor": encode_cursor(page.cursor),
-            "total": state.count_visible_flows(),
+            "total": max(0, state.count_visible_flows() - hidden),
         }
         return local_read_response(payload if matching is None else payload | {"matching": matching}, page.point)
 

@@ -19,8 +19,9 @@ from google.protobuf.message import DecodeError
 from rocinante import limits
 from rocinante.error_fragments import Alarm
 from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError
-from rocinante.flows import PAIRS, BatchKind, FlowError, unpacked_bytes
+from rocinante.flows import PAIRS, BatchKind, FlowError, unpacked, unpacked_bytes
 from rocinante.flows.batch import peek_header
+from rocinante.flows.matching import may_contain_status_records
 from rocinante.native.fallback.batches import COMPRESSION_RATIO_MAX
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.raft.types import Impairment
@@ -184,14 +185,15 @@ class QuotaManager:
     def _check_flow_quota(self, command_kind: CommandKind, body: bytes | memoryview) -> str:
         """Returns the reason why a flow batch exceeds the quota, or "" if it fits.
 
-        Near the limits it counts how many of the flows are new, because a full table still accepts updates. In-flight
-        batches are not counted, so a limit may be exceeded by their size."""
+        Near the limits it counts how many of the flows are new, because a full table still accepts updates. It also
+        accepts the status records of backends, up to their own limit. In-flight batches are not counted, so a limit may
+        be exceeded by their size."""
         may_create = True
         if command_kind is CommandKind.FLOW_UPDATE:
             update, body = decode_flow_update(body)
             may_create = ExistenceCondition.ABSENT in update.existence
         try:
-            _, batch = decode_put(body)
+            origin, batch = decode_put(body)
             kind, count = peek_header(batch)
         except (InvalidArgument, FlowError):
             return ""  # invalid batch; the state machine reports the error
@@ -203,6 +205,8 @@ class QuotaManager:
         if records + count <= options.max_records and size + added_bytes <= options.max_bytes:
             return ""
         try:
+            if may_contain_status_records(bytes(unpacked(batch))) and state.fits_status_reserve(origin, bytes(batch)):
+                return ""
             new_flows = state.count_new_flows(bytes(batch)) if may_create else 0
         except FlowError:
             return ""

@@ -11,6 +11,7 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.flows import session_flow
+from rocinante.flows.session import LISTING_PORT
 from rocinante.tools.bench.ratelimit_envoy import find_envoy
 from tests.integration.agents.affinity.generated import PASSWORD, list_access_rules
 from tests.integration.agents.affinity.harness import (
@@ -107,7 +108,9 @@ def test_issued_session_is_stored_before_client_receives_it(site: Site, client: 
         session = log_in(envoy)
         assert [proxy.route(session) for proxy in (*others, envoy)] == [session] * 3
     assert envoy.route(KEYS) == others[0].route(KEYS)
-    assert client.flows.count().flows == 20, "invented keys are not stored"
+    assert client.flows.count().flows - client.flows.count(port=LISTING_PORT).flows == 20, (
+        "invented keys are not stored"
+    )
     first.kill()
     assert log_in(envoy)
 

@@ -13,7 +13,9 @@ from rocinante import limits
 from rocinante.config import ClusterConfig, FlowOptions, NodeConfig
 from rocinante.config.model import IngressLimits
 from rocinante.errors import ResourceExhausted
-from rocinante.flows import packed
+from rocinante.flows import FlowRecord, packed
+from rocinante.flows.batch import encode_single_batch
+from rocinante.flows.session import StatusKind
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.raft.types import Impairment
 from rocinante.server.node import constants as node_constants
@@ -24,9 +26,12 @@ from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
 from rocinante.storage import NodeStorage
 from rocinante.storage.engine import MemoryLog, MemorySnapshotStore
+from rocinante.tables import constants as table_constants
 from rocinante.tables.flow_commands import encode_put
 from rocinante.tools.bench.payloads import BatchGenerator, FlowKind
+from tests.support.status_records import make_session, make_status
 from tests.unit.raft.harness import InMemoryCluster
+from tests.unit.state.harness import Driver
 
 CONFIG = ClusterConfig("test", (NodeConfig("node1", "127.0.0.1", 35001, 8001),))
 RESERVE_BYTES = CONFIG.storage.disk_reserve_bytes
@@ -202,3 +207,36 @@ def test_cluster_accepts_growing_writes_only_if_a_majority_has_space(states) -> 
     index, _ = leader.raft.propose(b"deletion")
     cluster.stabilize()
     assert leader.machine.data == [(index, b"deletion")]
+
+
+@pytest.mark.parametrize("options", [FlowOptions(max_records=0), FlowOptions(max_bytes=0)], ids=["records", "bytes"])
+def test_full_flow_table_accepts_status_records_within_reserves(options: FlowOptions, monkeypatch) -> None:
+    monkeypatch.setattr(table_constants, "STATUS_RESERVE_RECORDS", 3)
+    driver = Driver()
+    storage = FakeStorage(MemoryLog(), MemorySnapshotStore())
+    quotas = QuotaManager(AdmissionControl(replace(CONFIG, flows=options)), storage, driver.machine)
+    quotas.refresh_usage()
+
+    def write(*records: FlowRecord) -> bool:
+        body = encode_put("dc1", encode_single_batch(records))
+        return is_accepted(quotas, CommandKind.FLOW_PUT, body) and bool(driver.do(CommandKind.FLOW_PUT, body))
+
+    assert not write(make_session(0))
+    assert not write(make_status(0), make_session(0))
+    assert write(make_status(0, StatusKind.REPORT), make_status(0, StatusKind.VOTES))
+    assert not write(make_status(1), make_status(2))
+    assert write(make_status(0, StatusKind.VERDICT))
+    assert not write(make_status(1)), "the reserve is used up"
+    assert write(make_status(0, data=b"a longer report"))
+    assert write(*(make_status(number, StatusKind.INTENT) for number in range(3)))
+    assert not write(make_status(3, StatusKind.INTENT))
+
+
+def test_status_records_beyond_reserve_cannot_grow_past_max_bytes(monkeypatch) -> None:
+    monkeypatch.setattr(table_constants, "STATUS_RESERVE_RECORDS", 1)
+    driver = Driver()
+    driver.do(CommandKind.FLOW_PUT, encode_put("dc1", encode_single_batch([make_status(0), make_status(1)])))
+    storage = FakeStorage(MemoryLog(), MemorySnapshotStore())
+    quotas = QuotaManager(AdmissionControl(replace(CONFIG, flows=FlowOptions(max_bytes=0))), storage, driver.machine)
+    body = encode_put("dc1", encode_single_batch([make_status(0, data=bytes(1000))]))
+    assert not is_accepted(quotas, CommandKind.FLOW_PUT, body)

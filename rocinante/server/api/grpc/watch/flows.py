@@ -1,7 +1,7 @@
 """The view of a flow watch: filtered changes of the flow table, as objects or as batches, in responses of bounded size.
 
 Events are built directly as serialized `rocinante.v1.FlowEvent` messages. An unfiltered batch is therefore copied once,
-into the response, and never parsed, so the cost of an unfiltered watch does not depend on the number of records."""
+into the response, and never parsed, unless a quick check shows that it may contain a status record."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Final
 from rocinante import limits
 from rocinante.flows import FlowFilter
 from rocinante.flows.batch import BatchInfo, BatchKind, build_variable_length_batch, peek_header
-from rocinante.flows.matching import filter_batch, filter_keys
+from rocinante.flows.matching import filter_batch, filter_keys, may_contain_status_records
 from rocinante.flows.value import NARROW_BYTES, widen_value
 from rocinante.formats import flow_messages, flow_objects, protobuf_wire
 from rocinante.pb.v1 import flow_pb2 as pb
@@ -71,7 +71,7 @@ class FlowView:
     def from_request(cls, request: pb.WatchFlowsRequest) -> FlowView:
         """Creates the view that a client requested. Raises InvalidArgument."""
         return cls(
-            flow_filter=flow_messages.filter_from_message(request.filter),
+            flow_filter=flow_messages.filter_from_message(request.filter).for_request(),
             batches=request.batches,
             pieces=request.pieces,
             merged=request.merged,
@@ -138,7 +138,7 @@ class FlowView:
 
     def _encode_put_events(self, change: FlowChangeEvent, index: int, *, early: bool) -> Iterator[EncodedFlowEvent]:
         batch = change.batch
-        if self._filters_records:
+        if self._filters_records or may_contain_status_records(batch):
             batch = filter_batch(batch, _describe_batch(batch), self.flow_filter)
         if batch:
             yield from self._encode_batch(index, change.origin, batch, early=early)
@@ -159,9 +159,7 @@ class FlowView:
         """Yields the event for deleted or expired flows. Their values are no longer known, so the event lists every key
         that may have matched the filter."""
         key_bytes = change.keys.key_bytes
-        packed = change.keys.packed
-        if self._filters_records:
-            packed = filter_keys(packed, key_bytes, self.flow_filter)
+        packed = filter_keys(change.keys.packed, key_bytes, self.flow_filter)
         if not packed:
             return
         event = pb.FlowEvent(

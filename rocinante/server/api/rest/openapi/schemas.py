@@ -402,7 +402,9 @@ SCHEMAS: Final[dict[str, Schema]] = {
         cursor=with_description(
             TEXT, "The cursor for the next page; empty on the last page. A short page can still have one"
         ),
-        total=with_description(UINT, "Number of records in the table, across all origins and regardless of the filter"),
+        total=with_description(
+            UINT, "Number of records in the table, across all origins. Status records count only with `zone=64999`"
+        ),
         matching=optional_field(
             with_description(UINT, "Number of records that match the filter; present with `count` or a sort order")
         ),
