@@ -8,7 +8,11 @@
 | votes   | balancer that checks | its failures, and its responses to the others         | balancers without a verdict |
 
 Votes are an extract of the report, so that little is sent to every balancer. Both are split into parts that fit into a
-record, each of which is valid alone."""
+record, each of which is valid alone.
+
+An *enable marker* takes the place of an intent when a backend is enabled. A deletion would not do, because it has no
+effect on an intent that a partitioned datacenter has not sent yet. Its state is empty: 0.7.0 ignores an intent whose
+state it does not know, but closes the backend for any other, even `enabled`."""
 
 from __future__ import annotations
 
@@ -31,6 +35,8 @@ from rocinante.pb.v1 import backend_pb2 as pb
 AFFINITY_AGENT: Final = "affinity agent"
 HAPROXY_AGENT: Final = "HAProxy agent"
 PYTHON_BALANCER: Final = "Python balancer"
+ENABLE_MARKER_LIFETIME_MS: Final = 90 * 86_400_000
+"""The longest partition after which an enabling still overrides an earlier change in another datacenter."""
 _ENTRY_OVERHEAD_BYTES: Final = 3
 _PART_SKEW_MS_MAX: Final = 1_000
 """The parts of one write can have different times, because links may raise the time of each record."""
@@ -80,9 +86,14 @@ def parse_backend_address(text: str, field: str = "backend") -> Backend:
 
 
 def encode_intent(intent: BackendIntent) -> FlowRecord:
+    """Returns the record of an intent, or for an enabled backend its marker."""
     flow = status_flow(intent.service, StatusKind.INTENT, intent.address)
-    data = pb.BackendIntent(**intent._asdict()).SerializeToString()
-    return FlowRecord(flow, deadline_ms=NO_DEADLINE, application_data=data)
+    message = pb.BackendIntent(**intent._asdict())
+    deadline_ms = NO_DEADLINE
+    if intent.state == BackendState.ENABLED:
+        message.state = ""
+        deadline_ms = intent.changed_ms + ENABLE_MARKER_LIFETIME_MS
+    return FlowRecord(flow, deadline_ms=deadline_ms, application_data=message.SerializeToString())
 
 
 def decode_intent(data: bytes) -> BackendIntent | None:
