@@ -19,6 +19,7 @@ from tests.mutation.mutants_link_streams import LINK_STREAMS
 from tests.mutation.mutants_links import LINKS
 from tests.mutation.mutants_log import REPLICATION, SNAPSHOTS
 from tests.mutation.mutants_node import NODE
+from tests.mutation.mutants_status_records import STATUS_RECORDS
 
 MUTANTS: Final[dict[str, Mutant]] = {
     mutant.name: mutant
@@ -34,6 +35,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *LINK_FLOWS,
         *LINK_DECISIONS,
         *LINK_KEYS,
+        *STATUS_RECORDS,
         *TAKE_OVERS,
         *ENDS,
         *BALANCERS,
