@@ -43,18 +43,18 @@ _HASH_PREFIX: Final = b"\xff"
 _DISPLAYED_HASH_BYTES: Final = 6
 LISTING_PORT: Final = 1
 _STATUS_BIT: Final = 0x80
-_SESSION_KEY_PREFIX: Final = SESSION_ZONE.to_bytes(2) + bytes((FAMILY_V6, SESSION_PROTOCOL))
+SESSION_KEY_PREFIX: Final = SESSION_ZONE.to_bytes(2) + bytes((FAMILY_V6, SESSION_PROTOCOL))
 _PROTOCOL_OFFSET: Final = 3
 _SOURCE_PORT_OFFSET: Final = KEY_V6.size - 2
 _OTHER_PORTS: Final = bytes(range(LISTING_PORT + 1))
 _PREFIX_AND_PORT: Final = np.dtype(
     {"names": ["prefix", "port"], "formats": ["=u4", ">u2"], "offsets": [0, _SOURCE_PORT_OFFSET]}
 )
-_NATIVE_PREFIX: Final = np.frombuffer(_SESSION_KEY_PREFIX, "=u4")[0]
+_NATIVE_PREFIX: Final = np.frombuffer(SESSION_KEY_PREFIX, "=u4")[0]
 _SLICED_KEYS_MAX: Final = 512
 """Up to this many keys are checked faster as slices of bytes than as an array."""
 _STATUS_KEY_PATTERN: Final = re.compile(
-    b"%b.{%d}(?!\0[%b])" % (re.escape(_SESSION_KEY_PREFIX), _SOURCE_PORT_OFFSET - 4, _OTHER_PORTS), re.DOTALL
+    b"%b.{%d}(?!\0[%b])" % (re.escape(SESSION_KEY_PREFIX), _SOURCE_PORT_OFFSET - 4, _OTHER_PORTS), re.DOTALL
 )
 _SERVICE_PATTERN: Final = re.compile(r"[A-Za-z][A-Za-z0-9._-]{0,62}")
 _STORED_NAME_PATTERN: Final = re.compile(r"[A-Za-z]([A-Za-z0-9._-]{0,15}|[A-Za-z0-9._-]{7}~[0-9a-f]{7})")
@@ -113,9 +113,9 @@ def status_flow(service: str, kind: StatusKind, name: str) -> FlowTuple:
     return FlowTuple(SESSION_ZONE, SESSION_PROTOCOL, _hash_key(stored, name), int(kind), destination, 0)
 
 
-def is_status_key(key: bytes) -> bool:
-    """Returns whether a binary flow key is that of a status record."""
-    return key.startswith(_SESSION_KEY_PREFIX) and int.from_bytes(key[-2:]) > LISTING_PORT
+def is_status_key(key: bytes, *, with_listings: bool = False) -> bool:
+    """Returns whether a binary flow key is that of a status record, or optionally of a listing."""
+    return key.startswith(SESSION_KEY_PREFIX) and int.from_bytes(key[-2:]) > LISTING_PORT - with_listings
 
 
 def mask_status_keys(keys: RawArray, *, with_listings: bool = False) -> Mask:
@@ -135,7 +135,7 @@ def may_contain_status_key(data: bytes, start: int = 0, stride: int = 0) -> bool
 
     The IPv6 keys begin at `start`, `stride` bytes apart. Without a stride, a key can begin anywhere."""
     if not stride:
-        first = data.find(_SESSION_KEY_PREFIX, start)  # much faster than the pattern
+        first = data.find(SESSION_KEY_PREFIX, start)  # much faster than the pattern
         return first >= 0 and _STATUS_KEY_PATTERN.search(data, first) is not None
     if len(data) > _SLICED_KEYS_MAX * stride:
         keys: RawArray = np.ndarray(((len(data) - start) // stride,), f"V{KEY_V6.size}", data, start, (stride,))

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.formats.agents import AgentView
-from rocinante.formats.backends import ServiceStatus
+from rocinante.formats.backends import BackendStatus, ServiceStatus
 from rocinante.formats.datacenter_links import KeyConflicts as KeyConflicts
 from rocinante.formats.datacenter_links import LinkAction as LinkAction
 from rocinante.formats.datacenter_links import LinkActionResult as LinkActionResult
@@ -361,6 +361,10 @@ class BackendDirectoryInterface(Protocol):
     ) -> list[ServiceStatus]:
         """Returns the services, optionally only one or only one backend of each. `counts_sessions` scans the flows.
         Raises FlowError."""
+
+    def find_backend(self, service: str, address: str) -> dict[str, BackendStatus]:
+        """Returns one backend's state and health in one service, or in each that has it, by service name. The cost does
+        not depend on the other backends. Raises FlowError."""
 
     def explain_stranding(self, service: str, address: str) -> str:
         """Returns who would have no usable backend without this one, or ""."""

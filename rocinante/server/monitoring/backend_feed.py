@@ -14,8 +14,15 @@ from typing import Final
 from rocinante.flows import FlowFilter, iter_pairs
 from rocinante.flows.batch import HEADER_BYTES, PAIRS, BatchInfo, BatchKind, peek_header
 from rocinante.flows.columnar import PACKED_V6, ColumnarBatch
-from rocinante.flows.key import FAMILY_V6, KEY_V6_BYTES
-from rocinante.flows.session import LISTING_PORT, SESSION_PROTOCOL, SESSION_ZONE, StatusKind
+from rocinante.flows.key import KEY_V6_BYTES
+from rocinante.flows.session import (
+    LISTING_PORT,
+    SESSION_KEY_PREFIX,
+    SESSION_PROTOCOL,
+    SESSION_ZONE,
+    StatusKind,
+    is_status_key,
+)
 from rocinante.limits import FLOW_LIST_RECORDS_MAX
 from rocinante.server.monitoring.backend_index import StatusIndex
 from rocinante.state.machine import StateMachine
@@ -26,7 +33,6 @@ _RECORDS: Final = FlowFilter(
     protocols=frozenset({SESSION_PROTOCOL}),
     ports=frozenset({LISTING_PORT, *StatusKind}),
 )
-_KEY_PREFIX: Final = SESSION_ZONE.to_bytes(2) + bytes((FAMILY_V6, SESSION_PROTOCOL))
 _RECORD_PORT: Final = re.compile(b"[%c-%c]" % (LISTING_PORT, max(StatusKind)))
 """Matches the last byte of a record's key."""
 _KIND_OFFSET: Final = 5
@@ -108,7 +114,7 @@ def find_record_keys(change: FlowChangeEvent) -> Sequence[bytes]:
         return _select_keys(bytes(batch), HEADER_BYTES, PAIRS[kind].size)
     if kind == PACKED_V6:
         return _select_keys(ColumnarBatch(batch, peek_header(batch).count).unpack_keys().tobytes(), 0, KEY_V6_BYTES)
-    if kind == BatchKind.VARIABLE and _KEY_PREFIX in bytes(batch):
+    if kind == BatchKind.VARIABLE and SESSION_KEY_PREFIX in bytes(batch):
         pairs = iter_pairs(batch, BatchInfo(BatchKind.VARIABLE, peek_header(batch).count))
         return [key for key, _ in pairs if _is_record_key(key)]
     return ()
@@ -125,4 +131,4 @@ def _select_keys(records: bytes, start: int, stride: int) -> Sequence[bytes]:
 
 
 def _is_record_key(key: bytes) -> bool:
-    return key.startswith(_KEY_PREFIX) and int.from_bytes(key[-2:]) in _RECORDS.ports
+    return is_status_key(key, with_listings=True) and int.from_bytes(key[-2:]) in _RECORDS.ports

@@ -139,6 +139,10 @@ class BackendDirectory:
             agents.setdefault(abbreviate(view.name), []).append(view)
         return self._describe_services(service, address, agents, counts_sessions=counts_sessions)
 
+    def find_backend(self, service: str, address: str) -> dict[str, BackendStatus]:
+        services = self._describe_services(service, address, None, counts_sessions=False)
+        return {item.name: item.backends[0] for item in services}
+
     def explain_stranding(self, service: str, address: str) -> str:
         with self.feed.open_index() as index:
             item = index.services.get(abbreviate_service(service))

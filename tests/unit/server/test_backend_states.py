@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import product
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 
@@ -62,7 +61,7 @@ class Site:
             state=self.cluster.machine,
             now_ms=lambda: self.clock.now_ms,
             prepare_flows=prepare_flows,
-            monitor=Mock(backends=self),
+            monitor=SimpleNamespace(backends=self),
         )
 
     async def read(self, *, linearizable: bool) -> ReadPoint:
@@ -81,8 +80,8 @@ class Site:
             await self.after_proposal.pop(0)()
         return ProposalOutcome(self.cluster.machine.position.index, 1, result)
 
-    def list_services(self, service: str, address: str, **_options: bool) -> list[SimpleNamespace]:
-        return [SimpleNamespace(name="web", backends=[SimpleNamespace(is_usable=self.get_state(address) is ENABLED)])]
+    def find_backend(self, service: str, address: str) -> dict[str, SimpleNamespace]:
+        return {"web": SimpleNamespace(is_usable=self.get_state(address) is ENABLED)}
 
     def explain_stranding(self, service: str, address: str) -> str:
         return "" if any(self.get_state(other) is ENABLED for other in BACKENDS if other != address) else service

@@ -50,8 +50,11 @@ async def set_state(
         raise InvalidArgument("state", f"must be one of {', '.join(BackendState)}")
     if len(reason) > _REASON_CHARACTERS_MAX or not reason.isprintable():
         raise InvalidArgument("reason", f"must be one line of at most {_REASON_CHARACTERS_MAX} printable characters")
-    known = await list_services(ctx, service, address, counts_sessions=False, linearizable=True)
-    previous = {item.name: item.backends[0] for item in known}
+    ctx.principal.check_zone(SESSION_ZONE)
+    if service:
+        abbreviate_service(service)
+    await ctx.read(linearizable=True)
+    previous = await ctx.offload(lambda: ctx.node.monitor.backends.find_backend(service, address))
     if not (previous or (force and service)):
         raise NotFound(
             f"no balancer lists {address}{service and f' for {service}'}: check `rocinante backend list`, or name the "
