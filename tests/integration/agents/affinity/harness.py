@@ -290,13 +290,18 @@ class Site(ExitStack):
         main: str = "",
         modules: Sequence[str] = (),
         program: str = "nginx",
+        workers: int = 0,
     ) -> Proxy:
         temp_paths = "".join(f"{name}_temp_path {directory}/{name}; " for name in NGINX_TEMP_PATHS)
+        processes = f"worker_processes {workers}" if workers else "master_process off"
         (directory / "nginx.conf").write_text(
             "".join(f"load_module {NGINX_MODULES}/{name}_module.so;\n" for name in modules)
-            + f"user nobody nogroup; daemon off; master_process off; pid {directory}/pid; error_log stderr warn; "
+            + f"user nobody nogroup; daemon off; {processes}; pid {directory}/pid; error_log stderr warn; "
             f"events {{}}\n{main}\nhttp {{ access_log off; {temp_paths}\n{http} }}\n"
         )
         proxy = Proxy(directory, port, program, ["-p", directory, "-e", "stderr", "-c", directory / "nginx.conf"])
         self.run(proxy)
+        if workers:  # they would outlive a master that is killed
+            self.callback(proxy.process.wait, TIMEOUT_S)
+            self.callback(proxy.process.terminate)
         return proxy

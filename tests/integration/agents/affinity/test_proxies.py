@@ -182,6 +182,26 @@ def test_nginx_stream_routes_tcp_and_udp_by_source(site: Site, client: Client) -
     assert {ask_stream(port, kind, "127.0.0.2") for kind in kinds} < set(backends[:2])
 
 
+@requires(f"{NGINX_MODULES}/ngx_stream_js_module.so")
+def test_udp_client_keeps_its_source_port_behind_several_nginx_workers(site: Site, client: Client) -> None:
+    directory, port = site.allocate()
+    backend = f"stream {{ server {{ listen 127.0.0.1:{port}; listen 127.0.0.1:{port} udp; return $remote_port; }} }}"
+    site.start_nginx(directory, port, main=backend, modules=["ngx_stream"])
+    agent = site.start_agent(client.endpoints, {"game": {"backends": [f"127.0.0.1:{port}"]}})
+    directory, proxy_port = site.allocate()
+    (directory / "affinity.js").write_text(load_recipe("affinity.js", proxy_port, agent.port))
+    recipe = load_recipe("nginx.conf", proxy_port, agent.port, [port, port]).replace("/etc/nginx", str(directory))
+    site.start_nginx(directory, proxy_port, main=recipe, modules=["ngx_stream", "ngx_stream_js"], workers=4)
+    users = [site.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in range(30)]
+    seen = set()
+    for _ in range(20):
+        for user in users:
+            user.settimeout(TIMEOUT_S)
+            user.sendto(b"hello", ("127.0.0.1", proxy_port))
+        seen.update(user.recv(100) for user in users)
+    assert len(seen) == len(users)
+
+
 @requires("curl")
 def test_documented_file_and_curl_commands_work(site: Site, client: Client, tmp_path: Path) -> None:
     apps = site.start_apps(3)
