@@ -70,9 +70,6 @@ class Ballot(NamedTuple):
     is_occasional: bool = False
 
 
-NO_RESPONSE: Final = BackendEntry()
-
-
 class BackendVerdict(NamedTuple):
     """The result of the votes on a backend for which some observer reports a failure."""
 
