@@ -110,6 +110,6 @@ AGENT_FILES: Final = (
     _save_mutant(
         "sessions in use wait for their turn",
         (_SAVER, "if number % USE_CHECK_INTERVAL_RECORDS == 0:", "if False:"),
-        "test_sessions_in_use_are_saved_first",
+        "test_sessions_in_use_are_saved_first_and_others_in_order",
     ),
 )

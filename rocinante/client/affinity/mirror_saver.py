@@ -8,14 +8,16 @@ Flows in use go first, because they are the most likely to be needed if the proc
 
 from __future__ import annotations
 
+import heapq
 import threading
 from collections.abc import Callable, Iterable, Iterator
+from itertools import groupby
 from typing import Final
 
 from rocinante.client.affinity.response_history import ResponseHistory
 from rocinante.client.affinity.state_store import AffinityStateStore
 from rocinante.client.affinity.stored import StoredAssignment
-from rocinante.client.affinity.table import AssignmentTable, MirrorLookup
+from rocinante.client.affinity.table import AssignmentTable, MirrorLookup, iter_batches
 from rocinante.client.blocking_primitives import TaskAwareEvent
 
 USE_CHECK_INTERVAL_RECORDS: Final = 20_000
@@ -56,10 +58,17 @@ class MirrorSaver:
 
     def _iter_records(self, keys: Iterable[bytes]) -> Iterator[StoredAssignment]:
         saved_early: set[bytes] = set()
-        for number, key in enumerate(keys):
+        for number, key in enumerate(_sort_keys(keys)):
             if number % USE_CHECK_INTERVAL_RECORDS == 0:
                 used = [each.key for each in self._table.list_assignments() if each.key not in saved_early]
                 saved_early.update(used)
-                yield from filter(None, map(self._find, used))
+                yield from filter(None, map(self._find, _sort_keys(used)))
             if key not in saved_early and (stored := self._find(key)) is not None:
                 yield stored
+
+
+def _sort_keys(keys: Iterable[bytes]) -> Iterator[bytes]:
+    """Returns the distinct keys in order. Sorts in batches, because one large sort would hold the GIL for a second.
+
+    In random order, LevelDB needs three times as long, and its compactions block all writes for over a second."""
+    return (key for key, _ in groupby(heapq.merge(*map(sorted, iter_batches(keys)))))

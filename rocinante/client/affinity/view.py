@@ -195,18 +195,8 @@ class AffinityMirror(LocalFlowMirror):
 
 def _iter_keys(table: MirrorTable) -> Iterator[bytes]:
     """Returns the keys that a table has now. Later changes of the table do not affect the result."""
-    origins = [list(values) for _, values in table.origin_dicts or ()]  # each copy is atomic
-    keys = chain.from_iterable(origins)
-    unmapped = map(unmap_key, keys) if table.has_ipv6_keys else keys
-    return _iter_unique(unmapped) if len(origins) > 1 else unmapped
-
-
-def _iter_unique(keys: Iterable[bytes]) -> Iterator[bytes]:
-    seen: set[bytes] = set()
-    for key in keys:
-        if key not in seen:
-            seen.add(key)
-            yield key
+    keys = chain(*(list(values) for _, values in table.origin_dicts or ()))  # each copy is atomic
+    return map(unmap_key, keys) if table.has_ipv6_keys else keys
 
 
 def _get_cause(change: FlowChange) -> ChangeCause:

@@ -15,6 +15,7 @@ from rocinante.client import Client
 from rocinante.client.affinity import mirror_saver
 from rocinante.client.affinity.agent_affinity import AgentAffinity
 from rocinante.client.affinity.response_history import ResponseHistory
+from rocinante.errors import Unavailable
 from rocinante.flows import FlowRecord, service_address, session_flow
 from tests.integration.agents.affinity.harness import run_agent, send
 from tests.integration.client.servers import in_process_cluster
@@ -110,6 +111,9 @@ def test_agent_routes_sessions_of_other_hosts_during_save(client, tmp_path, monk
         states.append(HeldState(database, service))
         return states[-1]
 
+    def fail_read(*_arguments):
+        raise Unavailable("no reads")
+
     def route(key):
         return send(port, "/route/web", {"Cookie": f"sid={key}"}).headers["X-Affinity-Backend"]
 
@@ -120,9 +124,10 @@ def test_agent_routes_sessions_of_other_hosts_during_save(client, tmp_path, monk
         try:
             assert state.is_held.wait(TIMEOUT_S)
             learned = [f"learned{number}" for number in range(20)]
-            put(client, [session_flow("web", key) for key in learned], NEW)
-            put(client, FLOWS[:1], NEW)  # only the mirror can report a move
-            wait_until(lambda: route(KEYS[0]) == NEW, "the move", timeout_s=EVENT_TIMEOUT_S)
+            flows = [session_flow("web", key) for key in learned]
+            put(client, flows, NEW)
+            wait_until(lambda: all(state.find_record(flow.key()) for flow in flows), timeout_s=EVENT_TIMEOUT_S)
+            monkeypatch.setattr(AgentAffinity, "read", fail_read)  # only the mirror can find them
             assert set(map(route, learned)) == {NEW}
             assert state.results == []
         finally:
@@ -197,12 +202,13 @@ def test_second_load_cancels_save_and_saves_its_own_records(client, state):
         wait_until(state.load_history, "the history")
 
 
-def test_sessions_in_use_are_saved_first(client, state, monkeypatch):
+def test_sessions_in_use_are_saved_first_and_others_in_order(client, state, monkeypatch):
     monkeypatch.setattr(mirror_saver, "USE_CHECK_INTERVAL_RECORDS", state.held_after)
     with open_affinity(client, state) as affinity:
-        assert affinity.get(FLOWS[-1]) == OLD
+        *others, last = sorted(flow.key() for flow in FLOWS)
+        assert affinity.get_by_key(last) == OLD
         finish_save(affinity, state)
-    assert state.read_keys.index(FLOWS[-1].key()) == state.held_after
+    assert state.read_keys == [*others[: state.held_after], last, *others[state.held_after :]]
     assert state.list_backends() == [OLD] * 20
 
 
