@@ -17,6 +17,8 @@ from rocinante.tables import constants
 from rocinante.tables.datacenter_links import LinkPosition
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from tests.support.local_node import LocalNode
+from tests.support.status_records import LISTING, STATUS_RECORDS
+from tests.unit.state.link_helpers import put_changes
 
 FLOW_COUNT = 300
 
@@ -100,3 +102,22 @@ def test_link_action_on_large_table_reports_remaining_flows_per_step(
         {"dc1": FLOW_COUNT, "dc2": FLOW_COUNT} if action is LinkAction.TAKEOVER else {}
     )
     assert node.state.imports["dc2"].paused == (action is LinkAction.FORGET)
+
+
+def test_link_actions_move_status_records_without_counting_them() -> None:
+    with LocalNode() as node:
+        changes = encode_link_flow_changes(put_changes(LISTING, *STATUS_RECORDS, origin="dc3"))[0]
+        body = encode_link_import(
+            "dc3",
+            "dc3",
+            LinkPosition(),
+            LinkPosition(7, 9),
+            source_ms=0,
+            local_ms=0,
+            flags=LinkImportFlags.NONE,
+            changes=changes,
+        )
+        assert node.propose(CommandKind.LINK_IMPORT, body).result(30).result == 1
+        for action in (LinkAction.TAKEOVER, LinkAction.FORGET):
+            assert asyncio.run(execute_link_action(node, "dc1", "dc3", action)).flows == 1
+        assert node.state.count_flows_by_origin() == {"dc1": 1 + len(STATUS_RECORDS)}
