@@ -225,8 +225,13 @@ _CHECKS: Final = _define(
     "tests/unit/agents/affinity/test_health_check.py",
     (
         "the agent's own delay fails a check",
-        *(_CHECK, "if not poller.poll(0):", "if True:"),
+        *(_CHECK, "if poller.poll(0):", "if remaining_s > 0 and poller.poll(0):"),
         "delay_of_the_event_loop_is_no_failure_of_the_backend",
+    ),
+    (
+        "the event loop's timer ends a check",
+        *(_CHECK, "event, remaining_s)\n", "event, remaining_s)\n        deadline_s = 0\n"),
+        "early_timer_of_the_event_loop_does_not_shorten_the_timeout",
     ),
     (
         "all checks start at once",

@@ -12,7 +12,7 @@ from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.backend_record import Health, Membership
 from rocinante.agents.affinity.backends import BackendPool
 from rocinante.agents.affinity.checker import BackendChecker
-from rocinante.agents.affinity.config import TCP_CHECK, BackendConfig, ServiceConfig, parse_file_address
+from rocinante.agents.affinity.config import TCP_CHECK, BackendConfig, BackendName, ServiceConfig, parse_file_address
 from rocinante.agents.affinity.discovery import BackendDiscovery
 from rocinante.agents.affinity.health_check import CheckPacer
 from rocinante.agents.affinity.listings import ServiceListings
@@ -80,14 +80,15 @@ class BackendMonitor:
     def _save(self) -> None:
         pool = self.pool
         now_s = time.monotonic()
-        sources = {record.backend: record.config for record in pool.list_own()} | dict(pool.withdrawn)
+        sources = {record.address: record.config for record in pool.list_own()}
+        sources |= {str(backend): item for backend, item in pool.withdrawn.items()}
         current = SavedBackends(
             addresses=dict(self._discovery.addresses),
-            up=sorted(str(backend) for backend, record in pool.records.items() if record.health is Health.UP),
+            up=sorted(record.address for record in pool.records.values() if record.health is Health.UP),
             closed=sorted(map(str, pool.states)),
             disabled=sorted(str(backend) for backend, state in pool.states.items() if state is BackendState.DISABLED),
             awaited=sorted(map(str, pool.list_awaited(now_s))),
-            sources={str(backend): str(item.address) for backend, item in sources.items() if item},
+            sources={address: _format_source(address, item) for address, item in sources.items() if item},
         )
         if current != self._saved:
             self._saved = current
@@ -190,6 +191,10 @@ class BackendMonitor:
             standbys = list(map(parse_backend_address, addresses))
             self.pool.set_standbys(frozenset(standbys))
             await asyncio.gather(*map(self.is_member, standbys))
+
+
+def _format_source(address: str, item: BackendConfig) -> str:
+    return str(item.address) if isinstance(item.address, BackendName) else address
 
 
 async def _repeat(activity: Callable[[], Awaitable[None]], interval_s: float) -> None:

@@ -68,6 +68,8 @@ class Failure:
 @dataclass(slots=True)
 class BackendRecord:
     backend: Backend
+    address: str
+    """The backend as IP:PORT."""
     membership: Membership
     config: BackendConfig | None = None
     """The entry of the file from which it came. None for a guest."""

@@ -265,7 +265,7 @@ class BackendPool:
         return is_dead and any(other.health is Health.UP for other in self._records.values())
 
     def _add_record(self, backend: Backend, membership: Membership, now_s: float) -> BackendRecord:
-        record = self._records[backend] = BackendRecord(backend, membership, used_s=now_s)
+        record = self._records[backend] = BackendRecord(backend, str(backend), membership, used_s=now_s)
         record.state = self.states.get(backend, BackendState.ENABLED)
         record.verdict = self.verdicts.get(backend, NO_FAILURE) if self.is_connected else NO_FAILURE
         record.is_standby = backend in self._standbys

@@ -71,7 +71,7 @@ class BackendChecker:
         return self._running[backend, kind]
 
     async def _check(self, backend: Backend, check: HealthCheckConfig) -> CheckResult:
-        record = self._pool.records.get(backend)
+        record = self._pool.records.get(backend) if check.path else None
         return await check_backend(backend, check, str(record.config.address) if record and record.config else "")
 
 

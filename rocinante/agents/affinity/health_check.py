@@ -11,6 +11,7 @@ import os
 import re
 import select
 import socket
+import time
 from contextlib import suppress
 from enum import Enum, auto
 from typing import Final, NamedTuple
@@ -94,7 +95,7 @@ async def check_backend(backend: Backend, check: HealthCheckConfig, host: str = 
 async def _connect(connection: socket.socket, address: tuple[str, int], timeout_s: float) -> None:
     connection.setblocking(False)
     if (error := connection.connect_ex(address)) == errno.EINPROGRESS:
-        await _wait_until_ready(connection, select.POLLOUT, asyncio.get_running_loop().time() + timeout_s)
+        await _wait_until_ready(connection, select.POLLOUT, time.monotonic() + timeout_s)
         error = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
     if error:
         raise OSError(error, os.strerror(error))
@@ -102,7 +103,7 @@ async def _connect(connection: socket.socket, address: tuple[str, int], timeout_
 
 async def _read_status(connection: socket.socket, timeout_s: float) -> int | None:
     """Returns the status of the final response, or None if there is no valid one."""
-    deadline_s = asyncio.get_running_loop().time() + timeout_s
+    deadline_s = time.monotonic() + timeout_s
     data = b""
     received_bytes = 0
     while received_bytes < _HEAD_BYTES_MAX and (chunk := await _receive(connection, deadline_s)):
@@ -118,7 +119,7 @@ async def _read_status(connection: socket.socket, timeout_s: float) -> int | Non
 
 async def _discard_body(connection: socket.socket) -> None:
     """Reads a short body to its end, because many applications log an error if the connection is reset."""
-    deadline_s = asyncio.get_running_loop().time() + _BODY_WAIT_S
+    deadline_s = time.monotonic() + _BODY_WAIT_S
     received_bytes = 0
     with suppress(OSError):
         while received_bytes < _BODY_BYTES_MAX and (chunk := await _receive(connection, deadline_s)):
@@ -131,20 +132,27 @@ async def _receive(connection: socket.socket, deadline_s: float) -> bytes:
 
 
 async def _wait_until_ready(connection: socket.socket, event: int, deadline_s: float) -> None:
-    """Raises TimeoutError if the kernel still has nothing to report after the deadline."""
+    """Raises TimeoutError if the kernel has nothing to report after the deadline. The event loop's timers cannot
+    decide that, because they count from the beginning of its iteration, which may be long ago."""
+    poller = select.poll()
+    poller.register(connection, event)
+    while True:
+        remaining_s = deadline_s - time.monotonic()
+        if poller.poll(0):
+            return
+        if remaining_s <= 0:
+            raise TimeoutError
+        await _wait_for_event(connection.fileno(), event, remaining_s)
+
+
+async def _wait_for_event(descriptor: int, event: int, timeout_s: float) -> None:
     loop = asyncio.get_running_loop()
-    add, remove = (
-        (loop.add_reader, loop.remove_reader) if event == select.POLLIN else (loop.add_writer, loop.remove_writer)
-    )
-    ready = asyncio.Event()
-    add(connection.fileno(), ready.set)
+    is_read = event == select.POLLIN
+    woken = asyncio.Event()
+    (loop.add_reader if is_read else loop.add_writer)(descriptor, woken.set)
+    timer = loop.call_later(timeout_s, woken.set)
     try:
-        async with asyncio.timeout_at(deadline_s):
-            await ready.wait()
-    except TimeoutError:
-        poller = select.poll()
-        poller.register(connection, event)
-        if not poller.poll(0):
-            raise
+        await woken.wait()
     finally:
-        remove(connection.fileno())
+        timer.cancel()
+        (loop.remove_reader if is_read else loop.remove_writer)(descriptor)

@@ -12,7 +12,10 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import suppress
+from functools import lru_cache
+from typing import Final
 
+from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.backend_record import BackendRecord, Membership
 from rocinante.agents.affinity.backends import BackendPool
 from rocinante.agents.affinity.session_store import SessionStore
@@ -20,8 +23,12 @@ from rocinante.errors import Unavailable
 from rocinante.flows import Backend, FlowTuple
 from rocinante.flows.session import listing_flow
 
+_get_listing_flow: Final = lru_cache(maxsize=2 * constants.SERVICES_MAX * constants.BACKENDS_MAX)(listing_flow)
+
 
 class ServiceListings:
+    """The listings of one service. Each lookup of a listing keeps it alive, as that of a session does."""
+
     def __init__(self, pool: BackendPool, store: SessionStore) -> None:
         self._pool = pool
         self._store = store
@@ -34,9 +41,10 @@ class ServiceListings:
         pool = self._pool
         withdrawn = list(pool.withdrawn)
         own = {record.backend for record in pool.list_own()}
+        unclaimed = [backend for backend in own if self._store.affinity.get(self._get_flow(backend)) is None]
         await asyncio.gather(
             *(self._store.release(self._get_flow(backend)) for backend in withdrawn),
-            *(self._store.claim(self._get_flow(backend), backend) for backend in own),
+            *(self._store.claim(self._get_flow(backend), backend) for backend in unclaimed),
         )
         pool.confirm_withdrawals(withdrawn)
         self.published = own
@@ -67,4 +75,4 @@ class ServiceListings:
             self._pool.record_listing(backend, time.monotonic(), exists=True)
 
     def _get_flow(self, backend: Backend) -> FlowTuple:
-        return listing_flow(self._pool.config.name, backend)
+        return _get_listing_flow(self._pool.config.name, backend)

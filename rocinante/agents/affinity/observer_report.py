@@ -12,16 +12,17 @@ from rocinante.formats.backend_votes import BackendEntry, Vote
 def build_entries(pool: BackendPool, now_s: float, *, is_occasional: bool) -> dict[str, BackendEntry]:
     """Returns the entries of the report. A guest is included only if there is something to say about it."""
     entries = {
-        backend: _build_entry(pool, record, now_s, is_occasional)
+        record.address: _build_entry(pool, record, now_s, is_occasional)
         for backend, record in pool.records.items()
         if not record.is_guest or record.failure or backend in pool.verdicts
     }
     for backend in pool.verdicts:
-        entries.setdefault(backend, BackendEntry(Vote.ABSTAINING, is_guest=True))
+        entries.setdefault(str(backend), BackendEntry(Vote.ABSTAINING, is_guest=True))
     for backend in pool.list_awaited(now_s):
         if backend in pool.states:
-            entries[backend] = entries.get(backend, BackendEntry(is_guest=True))._replace(awaits_sessions=True)
-    return {str(backend): entry for backend, entry in entries.items()}
+            entry = entries.get(str(backend), BackendEntry(is_guest=True))
+            entries[str(backend)] = entry._replace(awaits_sessions=True)
+    return entries
 
 
 def _build_entry(pool: BackendPool, record: BackendRecord, now_s: float, is_occasional: bool) -> BackendEntry:
@@ -49,5 +50,5 @@ def compute_check_group(pool: BackendPool) -> int:
     if (check := pool.config.check) is None:
         return 0
     settings = check.path, check.host, check.port, sorted(check.statuses), check.interval_s, check.timeout_s
-    addresses = sorted(str(record.backend) for record in pool.list_own())
+    addresses = sorted(record.address for record in pool.list_own())
     return zlib.crc32(repr((settings, addresses)).encode()) or 1

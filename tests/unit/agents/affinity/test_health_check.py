@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import time
-from contextlib import ExitStack
 from unittest import mock
 
 import pytest
 
-from rocinante.agents.affinity import checker, constants
+from rocinante.agents.affinity import checker, constants, health_check
 from rocinante.agents.affinity.checker import BackendChecker
 from rocinante.agents.affinity.config import HealthCheckConfig
 from rocinante.agents.affinity.health_check import PASSED, CheckOutcome, CheckPacer, CheckResult, check_backend
@@ -78,18 +76,29 @@ async def test_check_uses_its_own_port(listener):
 
 
 @on_event_loop
-async def test_delay_of_the_event_loop_is_no_failure_of_the_backend(listener):
-    """The loop's clock passes the timeout before each step, although the backend has responded at once."""
+async def test_delay_of_the_event_loop_is_no_failure_of_the_backend(listener, monkeypatch):
+    """The agent wakes up after the timeout, although the backend has responded at once."""
+    clock = mock.Mock(**{"monotonic.return_value": 0})
+    monkeypatch.setattr(health_check, "time", clock)
+    check = start_check(listener)
+    with await receive_request(listener) as connection:
+        connection.sendall(OK)
+        clock.monotonic.return_value = 2 * TIMEOUT_S
+    assert await check == PASSED
+
+
+@on_event_loop
+async def test_early_timer_of_the_event_loop_does_not_shorten_the_timeout(listener, monkeypatch):
+    """uvloop's timers count from the beginning of the iteration."""
     loop = asyncio.get_running_loop()
-    delay_s = 0
-    with ExitStack() as stack:
-        stack.enter_context(mock.patch.object(loop, "time", side_effect=lambda: time.monotonic() + delay_s))
-        check = start_check(listener)
-        await asyncio.sleep(0)
-        delay_s += 2 * TIMEOUT_S
-        stack.enter_context(await receive_request(listener)).sendall(OK)
-        delay_s += 2 * TIMEOUT_S
-        assert await check == PASSED
+    monkeypatch.setattr(loop, "call_later", lambda _, callback: loop.call_soon(callback))
+    check = start_check(listener)
+    with await receive_request(listener) as connection:
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert not check.done()
+        connection.sendall(OK)
+    assert await check == PASSED
 
 
 @on_event_loop

@@ -35,7 +35,7 @@ class Surroundings:
 
     def __init__(self, database, monkeypatch):
         self.state = ServiceState(database, "web")
-        self.store = mock.AsyncMock(affinity=SimpleNamespace(ready=True, problem=None))
+        self.store = mock.AsyncMock(affinity=SimpleNamespace(ready=True, problem=None, get=lambda _: None))
         self.publisher = mock.Mock(problem="")
         self.follower = mock.Mock(view=DRAINED)
         self.checks = Counter()
