@@ -87,6 +87,18 @@ class BackendVerdict(NamedTuple):
         return self.is_down and not self.holds_sessions
 
 
+class _Poll(NamedTuple):
+    """The wait for the responses to one reported failure."""
+
+    started_s: float
+    responses: int
+
+    def update(self, ballots: Mapping[Ballot, int], now_s: float) -> _Poll:
+        """Starts the wait again if a response has gone, because its observer may only be restarting."""
+        responses = sum(number for ballot, number in ballots.items() if ballot.vote > Vote.UP)
+        return _Poll(now_s if responses < self.responses else self.started_s, responses)
+
+
 class VoteCounter:
     """Turns ballots into verdicts, and remembers since when each failure has been reported.
 
@@ -94,7 +106,7 @@ class VoteCounter:
     against it until 13 s (with a check timeout of 1 s). From then on they are silent, and the backend is down."""
 
     def __init__(self) -> None:
-        self._first_reported_s: dict[str, float] = {}
+        self._polls: dict[str, _Poll] = {}
         self._resumed_s = -math.inf
         self.due_s = math.inf
         """The time at which the last result can change without a new ballot."""
@@ -115,10 +127,12 @@ class VoteCounter:
             for address, counts in ballots.items()
             if any(number and ballot.vote >= Vote.FAILING for ballot, number in counts.items())
         ]
-        self._first_reported_s = {address: self._first_reported_s.get(address, now_s) for address in reported}
+        self._polls = {
+            address: self._polls.get(address, _Poll(now_s, 0)).update(ballots[address], now_s) for address in reported
+        }
         reconnected_s = self._resumed_s + RECONNECT_WAIT_MS / 1000
         deadlines_s = {
-            address: max(first_s, reconnected_s) + wait_ms / 1000 for address, first_s in self._first_reported_s.items()
+            address: max(poll.started_s, reconnected_s) + wait_ms / 1000 for address, poll in self._polls.items()
         }
         self.due_s = min((end_s for end_s in deadlines_s.values() if end_s > now_s), default=math.inf)
         return {

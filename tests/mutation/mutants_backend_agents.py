@@ -276,6 +276,11 @@ _WORKERS: Final = _define(
         "lost_votes_are_written_again",
     ),
     (
+        "a restarting agent is no observer",
+        *("client/backends/publisher.py", "_describe_stopped(report), ", "report._replace(check_timeout_ms=0), "),
+        "agent_that_stops_keeps_its_objections_and_leaves_its_check_group",
+    ),
+    (
         "a wiped datacenter does not wait for its links",
         *("client/backends/follower.py", "self._request.await_links = True", "pass"),
         "wiped_datacenter_serves_no_states_before_its_links_have_caught_up",
@@ -297,6 +302,11 @@ _COUNTS: Final = _define(
         "the counter's own delay counts as silence",
         *(_VOTES, "self._resumed_s = now_s", "pass"),
         "each_failure_and_each_resumption_start_the_wait_again",
+    ),
+    (
+        "a restarted observer gets no time to respond",
+        *(_VOTES, "now_s if responses < self.responses else", "now_s if False else"),
+        "observer_that_takes_back_its_response_gets_time_for_another",
     ),
     (
         "a minority ends the hold on sessions",

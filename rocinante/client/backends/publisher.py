@@ -20,7 +20,7 @@ from rocinante.errors import OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord
 from rocinante.flows.session import StatusKind
 from rocinante.formats.backend_records import BalancerReport, encode_report, extract_votes
-from rocinante.formats.backend_votes import BackendEntry
+from rocinante.formats.backend_votes import BackendEntry, Vote
 
 logger = logging.getLogger(__name__)
 _HOST_CHARACTERS_MAX: Final = 64
@@ -131,6 +131,17 @@ class StatusPublisher:
 
     def _withdraw(self, report: BalancerReport) -> None:
         if self._is_persistent:
-            self._write(report._replace(check_timeout_ms=0), constants.BACKEND_RESTART_S)
+            self._written_votes = None  # they get the shorter lifetime too
+            self._write(_describe_stopped(report), constants.BACKEND_RESTART_S)
         elif flows := [record.original for records in self._records.values() for record in records]:
             self._flows.delete(flows, timeout_s=constants.CLIENT_CLOSE_TIMEOUT_S)
+
+
+def _describe_stopped(report: BalancerReport) -> BalancerReport:
+    """Returns the report that bridges a restart. The balancer leaves its check group and takes back its failures, but
+    its objections stay. A host that alone cannot reach a backend would otherwise become the majority."""
+    entries = {
+        address: entry._replace(vote=Vote.PASSING if entry.vote == Vote.PASSING else Vote.UNCHECKED, is_occasional=True)
+        for address, entry in report.entries.items()
+    }
+    return report._replace(entries=entries, check_group=0)

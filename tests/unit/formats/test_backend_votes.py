@@ -71,6 +71,13 @@ def test_each_failure_and_each_resumption_start_the_wait_again():
     assert count(counter, entries, 106).is_down
 
 
+def test_observer_that_takes_back_its_response_gets_time_for_another():
+    counter = VoteCounter()
+    count(counter, [BackendEntry(Vote.DEAD), BackendEntry(Vote.PASSING)], 0)
+    restarted = [BackendEntry(Vote.DEAD), BackendEntry(Vote.UP)]
+    assert [count(counter, restarted, now_s).is_down for now_s in (100, 102.9, 103)] == [False, False, True]
+
+
 @pytest.mark.parametrize(("holding", "moves"), [(0, True), (1, True), (2, False), (4, False)])
 def test_sessions_of_a_down_backend_move_only_if_most_observers_want_that(holding, moves):
     verdict = count(VoteCounter(), [BackendEntry(Vote.DEAD, holds_sessions=n < holding) for n in range(4)], 0)

@@ -70,7 +70,7 @@ def test_vote_of_a_silent_observer_expires():
         balancer.vote(ME, Vote.DEAD, now_s)
         assert not balancer.is_down(now_s)
     assert balancer.builder.due_s < 40
-    assert balancer.is_down(31)
+    assert [balancer.is_down(now_s) for now_s in (31, 34)] == [False, True]
 
 
 @pytest.mark.parametrize("has_verdict", [True, False])

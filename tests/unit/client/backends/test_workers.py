@@ -10,6 +10,8 @@ from rocinante.client.backends import publisher
 from rocinante.client.backends.follower import StatusFollower
 from rocinante.client.mirror.flow_mirror import LocalFlowMirror
 from rocinante.flows.session import StatusKind
+from rocinante.formats.backend_records import decode_report
+from rocinante.formats.backend_votes import BackendEntry, Vote
 from tests.support.polling import TIMEOUT_S
 
 
@@ -25,6 +27,18 @@ def test_lost_votes_are_written_again(monkeypatch):
             assert (StatusKind.VOTES in writes.get(timeout=TIMEOUT_S)) == has_votes
     finally:
         writer.close(TIMEOUT_S)
+
+
+def test_agent_that_stops_keeps_its_objections_and_leaves_its_check_group(monkeypatch):
+    flows = mock.Mock()
+    monkeypatch.setattr(publisher, "FlowTableClient", lambda _: flows)
+    writer = publisher.StatusPublisher(mock.Mock(**{"caller.closed": False}), "web", "agent", 1, is_persistent=True)
+    entries = {"a": BackendEntry(Vote.PASSING), "b": BackendEntry(Vote.DEAD)}
+    writer.publish(entries, 0, disruptions=0, check_timeout_s=1, check_group=7)
+    writer.close(TIMEOUT_S)
+    report, votes = (decode_report(record.application_data) for record in flows.put.call_args.args[0])
+    assert {address: entry.vote for address, entry in votes.entries.items()} == {"a": Vote.PASSING}
+    assert (report.check_timeout_ms, report.check_group) == (1000, 0)
 
 
 def open_stream(*, wants_votes):
