@@ -51,11 +51,11 @@ def upgrade_node(cluster: Cluster, number: int) -> None:
         cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
 
 
-@pytest.mark.parametrize("version", [PREVIOUS_RELEASE, __version__], ids=["old", "new"])
+@pytest.mark.parametrize("version", ["0.6.0", PREVIOUS_RELEASE, __version__], ids=["0.6.0", "old", "new"])
 def test_affinities_and_mirrors_work_through_rolling_upgrade(tmp_path: Path, version: str) -> None:
     with ExitStack() as stack:
         cluster = start_old_cluster(stack, tmp_path, 3)
-        tree = extract_release(PREVIOUS_RELEASE) if version == PREVIOUS_RELEASE else ROOT
+        tree = ROOT if version == __version__ else extract_release(version)
         script = str(Path(__file__).with_name("client_scenario.py"))
 
         def start_client() -> subprocess.Popen[str]:

@@ -80,6 +80,7 @@ def assert_replicating(sites: Datacenters, flows: dict[int, int]) -> None:
     assert sites.links(OLD)[NEW].get("mismatchesTotal", 0) == 0
 
 
+@pytest.mark.parametrize("sites", [*RELEASES, "0.6.0"], indirect=True)
 @pytest.mark.parametrize(("source", "subscriber"), DIRECTIONS, ids=["old-to-new", "new-to-old"])
 def test_cross_version_link_replicates_flows_keys_and_stick_tables(
     sites: Datacenters, source: str, subscriber: str
