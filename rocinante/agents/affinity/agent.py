@@ -229,6 +229,9 @@ class AffinityAgent(Agent[Client]):
             why=why,
             services=tuple(self._routers),
             down=tuple(down),
+            out_of_service=tuple(
+                sorted(f"{service.config.name}/{backend}" for service in services for backend in service.pool.states)
+            ),
             backends=len(listed),
             backends_up=len(listed) - len(down),
             sessions=max(0, sum(item.flows for item in stats) - listings),

@@ -18,6 +18,8 @@ class AffinityMetrics(AgentMetrics):
     services: tuple[str, ...]
     down: tuple[str, ...]
     """The backends that have not passed their last check, as SERVICE/IP:PORT."""
+    out_of_service: tuple[str, ...]
+    """The backends that this agent treats as drained or disabled, in the same form."""
     backends: Annotated[int, Gauge("Backends in the file.")]
     backends_up: Annotated[int, Gauge("Backends in the file that passed their last check.")]
     sessions: Annotated[int, Gauge("Sessions in use on this host.")]
