@@ -38,7 +38,8 @@ ForceOption = Annotated[
 def list_backends(ctx: typer.Context, service: ServiceOption = "") -> None:
     """Show the state, health and sessions of each backend.
 
-    Lines below the table name the agents that report a failure, and the balancers that may not follow a drain.
+    Lines below the table name the agents that report a failure, the backends that are flapping or keep their sessions
+    although they are down, and the balancers that may not follow a drain.
 
     JSON output: the `services` of `GET /v1/backends/status`."""
     with get_settings(ctx).connect() as client:
@@ -60,6 +61,8 @@ def _list_notes(services: Sequence[ServiceStatus]) -> Iterator[str]:
     for service in services:
         for backend in service.backends:
             notes = [describe_failures(backend)] if backend.failures else []
+            notes += ["its sessions stay for now, because it may recover"] if backend.holds_sessions else []
+            notes += ["it is flapping, and gets no new sessions until it is stable"] if backend.is_flapping else []
             notes += ["safe to stop"] if backend.safe_to_stop else backend.waiting_for
             yield from (f"{backend.address} of {service.name}: {note}" for note in notes)
         yield from (f"{service.name}: {cause}" for cause in service.unconfirmed)

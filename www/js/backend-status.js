@@ -69,8 +69,9 @@ function createRow(service, address, reload) {
     const change = isEnabled ? "" : `since ${time(backend.changed_ms)}${backend.changed_by && `, by ${backend.changed_by}`}`;
     showLines(stateNotes, [backend.reason, change, ...(backend.safe_to_stop ? ["safe to stop"] : backend.waiting_for)]);
     setText(health, backend.failing ? `${backend.health} (${backend.failing} of ${backend.observers} observers)` : backend.health);
-    setClass(health, `verdict ${HEALTH_LEVELS[backend.health] ?? ""}`);
-    showLines(failures, backend.failures.map(({ balancer, since_ms: since, cause }) => `${balancer}: ${cause}, since ${time(since)}`));
+    setClass(health, `verdict ${backend.is_flapping && backend.health === "up" ? "warn" : (HEALTH_LEVELS[backend.health] ?? "")}`);
+    const notes = [backend.holds_sessions && "its sessions stay for now, because it may recover", backend.is_flapping && "flapping: no new sessions until it is stable"];
+    showLines(failures, [...notes, ...backend.failures.map(({ balancer, since_ms: since, cause }) => `${balancer}: ${cause}, since ${time(since)}`)]);
     setText(sessions, backend.sessions === null ? "unknown" : formatCount(backend.sessions));
     const counts = backend.sessions === null ? [] : [...backend.session_history, backend.sessions];
     chart.draw(counts.map((value, index) => ({ x: 1 - (counts.length - 1 - index) / HISTORY_POINTS, value })), Math.max(1, ...counts));

@@ -19,12 +19,11 @@ function unpackService(digits) {
   return STORED_NAME.test(name) ? name : "";
 }
 
-/** Returns {protocol, source, destination} for a session, listing or status record, and null for any other flow. */
+/** Returns {protocol, source, destination} for a session or listing, and null for any other flow. */
 export function sessionLabels({ id }) {
   const { name = "", hash, port } = SESSION_ID.exec(id)?.groups ?? {};
-  const isStatus = port > "0001" && name >= "80"; // the first bit of the name is set
-  const service = unpackService(isStatus ? (parseInt(name[0], 16) - 8).toString(16) + name.slice(1) : name);
-  return service ? { protocol: isStatus ? "status" : port === "0001" ? "listing" : "session", source: `#${hash}`, destination: service } : null;
+  const service = unpackService(name);
+  return service ? { protocol: port === "0001" ? "listing" : "session", source: `#${hash}`, destination: service } : null;
 }
 
 export const flowLabels = (flow) => sessionLabels(flow) ?? { protocol: String(flow.protocol), source: formatEndpoint(flow.source), destination: formatEndpoint(flow.destination) };

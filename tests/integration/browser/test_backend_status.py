@@ -19,7 +19,11 @@ FIRST, SECOND, DEAD = (f"10.9.0.{number}:80" for number in (5, 6, 7))
 def test_dead_backend_is_shown_and_another_is_drained_and_enabled(page: DemoPage) -> None:
     now_ms = page.node.now_ms()
     up = BackendEntry(Vote.UP)
-    entries = {FIRST: up, SECOND: up, DEAD: BackendEntry(Vote.DEAD, since_ms=now_ms, cause="status 503")}
+    entries = {
+        FIRST: up,
+        SECOND: up._replace(is_flapping=True),
+        DEAD: BackendEntry(Vote.DEAD, since_ms=now_ms, cause="status 503", holds_sessions=True),
+    }
     records = [FlowRecord(session_flow("shop", str(number)), backend=FIRST) for number in range(7)]
     for instance, host in enumerate(("lb1", XSS_PAYLOAD), 1):
         report = BalancerReport(instance, 1_000, entries, "shop", AFFINITY_AGENT, host, 812)
@@ -28,7 +32,13 @@ def test_dead_backend_is_shown_and_another_is_drained_and_enabled(page: DemoPage
         record.updated_ms = record.deadline_ms = now_ms + 3_600_000  # the reports stay live
     page.node.put_flows(records)
     page.open("backends")
-    for text in ("down (2 of 2 observers)", "lb1 in dc1, pid 812: status 503, since", XSS_PAYLOAD):
+    for text in (
+        "down (2 of 2 observers)",
+        "lb1 in dc1, pid 812: status 503, since",
+        XSS_PAYLOAD,
+        "its sessions stay",
+        "flapping",
+    ):
         page.wait_text("backend-status", text)
     assert page.find("#backend-status td.num").text == "7"
     assert "7 sessions in the last hour" in page.find(".session-history").get_attribute("aria-label")
