@@ -42,6 +42,8 @@ _PART_SKEW_MS_MAX: Final = 1_000
 """The parts of one write can have different times, because links may raise the time of each record."""
 _DECODED_PARTS_MAX: Final = 2048
 _DECODED_ENTRIES_MAX: Final = 8192
+_VOTE_MAX: Final = 255
+"""Keeps the sum of all votes, which a verdict contains, within its field."""
 
 
 class BackendIntent(NamedTuple):
@@ -184,7 +186,8 @@ def _decode_entries(data: bytes) -> Mapping[str, BackendEntry]:
 def _decode_entry(data: bytes) -> tuple[str, BackendEntry]:
     item = pb.BalancerReport.Entry.FromString(data)
     fields = {name: getattr(item, name) for name in BackendEntry._fields}
-    return item.address, BackendEntry(**fields | {"stick_servers": tuple(item.stick_servers)})
+    fields |= {"vote": min(item.vote, _VOTE_MAX), "stick_servers": tuple(item.stick_servers)}
+    return item.address, BackendEntry(**fields)
 
 
 def merge_report_parts(parts: Iterable[tuple[int, BalancerReport]]) -> dict[int, tuple[int, BalancerReport]]:

@@ -8,6 +8,7 @@ from tests.mutation.mutant import Mutant
 from tests.mutation.mutants_affinity import AFFINITY
 from tests.mutation.mutants_agent_files import AGENT_FILES
 from tests.mutation.mutants_backend_agents import BACKEND_AGENTS
+from tests.mutation.mutants_backend_nodes import BACKEND_NODES
 from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
 from tests.mutation.mutants_elections import ELECTIONS
 from tests.mutation.mutants_haproxy import BALANCERS
@@ -30,6 +31,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *MEMBERSHIP,
         *READS_AND_TRANSFER,
         *NODE,
+        *BACKEND_NODES,
         *LINKS,
         *LINK_STREAMS,
         *LINK_FLOWS,

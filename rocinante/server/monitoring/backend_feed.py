@@ -9,6 +9,7 @@ import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import islice
 from typing import Final
 
 from rocinante.flows import FlowFilter, iter_pairs
@@ -51,26 +52,41 @@ class StatusFeed:
         self._index_lock = threading.Lock()
         self._changes_lock = threading.Lock()
         self._changed_keys: dict[bytes, None] = {}
-        self._needs_scan = True
-        self.has_records = False
-        """Whether the index is not empty, or a record has changed since it was used."""
-        self.record_count = 0
-        """The number of listings and status records when the index was last used."""
+        self._stored_keys: set[bytes] = set()
+        """The keys that have a record now. Only the thread that applies the log changes it."""
         self.on_change: Callable[[], None] = lambda: None
-        """Callback invoked on the thread that applies the log, after a record has changed."""
+        """Callback invoked on that thread after a record has changed."""
+        self.reload()
 
-    def note_keys(self, keys: Sequence[bytes]) -> None:
+    @property
+    def record_count(self) -> int:
+        """The number of listings and status records. Takes no lock."""
+        return len(self._stored_keys)
+
+    def note_changes(self, changes: Sequence[FlowChangeEvent]) -> Sequence[bytes]:
+        """Notes the records among a log entry's changes, and returns their keys."""
+        changed: list[bytes] = []
+        for change in changes:
+            if keys := find_record_keys(change):
+                changed += keys
+                if not (change.raw_batch and self._stored_keys.issuperset(keys)):
+                    self._stored_keys.difference_update(keys)
+                    self._stored_keys.update(flow.key for flow in self._state.get_flows(keys, INCLUDE_EXPIRED) if flow)
+        if changed:
+            self._mark_changed(changed)
+        return changed
+
+    def reload(self) -> None:
+        """Scans the flows, because any record may have changed."""
+        previous = self._stored_keys
+        self._stored_keys = set(scan_record_keys(self._state))
+        if keys := previous | self._stored_keys:
+            self._mark_changed(sorted(keys))
+
+    def _mark_changed(self, keys: Sequence[bytes]) -> None:
         with self._changes_lock:
             self._changed_keys.update(dict.fromkeys(keys))
-            self.has_records = True
         self.on_change()
-
-    def note_reset(self) -> None:
-        """Records that any record may have changed."""
-        with self._changes_lock:
-            self._needs_scan = True
-        if self.has_records:
-            self.on_change()
 
     @property
     def is_in_use(self) -> bool:
@@ -80,19 +96,23 @@ class StatusFeed:
     def open_index(self) -> Iterator[StatusIndex]:
         """Locks the index, and updates it with everything that the node has applied."""
         with self._index_lock:
-            with self._changes_lock:
-                changed = self._changed_keys
-                needs_scan = self._needs_scan
-                self._changed_keys = {}
-                self._needs_scan = False
-            if needs_scan:
-                changed = dict.fromkeys([*self._index, *scan_record_keys(self._state)])
-            flows = self._state.get_flows(changed, INCLUDE_EXPIRED) if changed else ()
-            self._index.update(zip(changed, flows, strict=True), self._now_ms())
-            with self._changes_lock:
-                self.record_count = len(self._index)
-                self.has_records = bool(self.record_count or self._changed_keys)
+            self._update_index(None)
             yield self._index
+
+    def shorten_backlog(self, keys_max: int) -> bool:
+        """If more than `keys_max` records have changed, indexes that many and returns True."""
+        if is_long := len(self._changed_keys) > keys_max:
+            with self._index_lock:
+                self._update_index(keys_max)
+        return is_long
+
+    def _update_index(self, keys_max: int | None) -> None:
+        with self._changes_lock:
+            keys = list(islice(self._changed_keys, keys_max))
+            for key in keys:
+                del self._changed_keys[key]
+        flows = self._state.get_flows(keys, INCLUDE_EXPIRED) if keys else ()
+        self._index.update(zip(keys, flows, strict=True), self._now_ms())
 
 
 def scan_record_keys(state: StateMachine) -> Iterator[bytes]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from itertools import chain
 from typing import NamedTuple, TypeVar
 
@@ -260,12 +260,6 @@ class StatusIndex:
     def __init__(self) -> None:
         self.services: dict[str, ServiceIndex] = {}
         self._owners: dict[bytes, ServiceIndex] = {}
-
-    def __len__(self) -> int:
-        return len(self._owners)
-
-    def __iter__(self) -> Iterator[bytes]:
-        return iter(self._owners)
 
     def update(self, records: Iterable[tuple[bytes, StoredFlow | None]], now_ms: int) -> None:
         """Applies the newest record of each key, or None if it has none, and then the passage of time."""

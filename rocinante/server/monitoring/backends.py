@@ -24,7 +24,7 @@ from rocinante.server.interfaces import NodeInterface
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.alert_catalog import create_alert
 from rocinante.server.monitoring.backend_events import EntryTime, StateChangeTracker
-from rocinante.server.monitoring.backend_feed import INCLUDE_EXPIRED, StatusFeed, find_record_keys
+from rocinante.server.monitoring.backend_feed import INCLUDE_EXPIRED, StatusFeed
 from rocinante.server.monitoring.backend_index import ServiceIndex, try_abbreviate
 from rocinante.server.monitoring.backend_status import (
     describe_backends,
@@ -60,22 +60,23 @@ class BackendDirectory:
         self.alerts: list[Alert] = []
         """One for each enabled backend that is down."""
         node.state.on_flow_changes = self._note_changes
-        self._note_changes(None)
+        self._load_states()
 
     # --- changes
 
     def _note_changes(self, changes: Sequence[FlowChangeEvent] | None) -> None:
         """Runs after each log entry that changes flows, so it must be cheap if none of them is a record."""
         if changes is None:
-            self.feed.note_reset()
-            with self.feed.open_index() as index:
-                self.state_changes.reset(
-                    dict(pair for item in index.services.values() for pair in item.intents.items())
-                )
-        elif keys := [key for change in changes for key in find_record_keys(change)]:
-            self.feed.note_keys(keys)
-            if intent_keys := [key for key in dict.fromkeys(keys) if key[-1] == StatusKind.INTENT]:
-                self._note_intents(intent_keys)
+            self.feed.reload()
+            self._load_states()
+        elif (keys := self.feed.note_changes(changes)) and (
+            intent_keys := [key for key in dict.fromkeys(keys) if key[-1] == StatusKind.INTENT]
+        ):
+            self._note_intents(intent_keys)
+
+    def _load_states(self) -> None:
+        with self.feed.open_index() as index:
+            self.state_changes.reset(dict(pair for item in index.services.values() for pair in item.intents.items()))
 
     def _note_intents(self, keys: Sequence[bytes]) -> None:
         state = self._node.state
@@ -88,7 +89,7 @@ class BackendDirectory:
 
     def note_restore(self, log_index: int) -> None:
         """Records that the cluster starts from a backup, at this log index."""
-        if self.feed.has_records:
+        if self.feed.record_count:
             self.state_changes.note_restore(EntryTime(log_index, self._node.now_ms(), self._monotonic()))
 
     # --- periodic checks

@@ -90,7 +90,7 @@ class VerdictPublisher:
         if self._planner is None and self._progress.complete_s > -math.inf:
             self._planner = VerdictPlanner(self._node.config.datacenter, now_s)
             self._due_s = now_s
-        if now_s >= self._due_s and self._feed.has_records:
+        if now_s >= self._due_s and self._feed.record_count:
             self._wake()
 
     @property
@@ -115,6 +115,10 @@ class VerdictPublisher:
             return
         if self._feed.is_in_use or not all(write.done() for write in self._writes):
             self._wake()  # the event loop must not wait for a request's thread
+            return
+        if self._feed.shorten_backlog(constants.VERDICT_STEP_RECORDS):
+            self._is_scheduled = True
+            self._loop.call_later(0, self._count)
             return
         now_s = self._monotonic()
         self._excuse_stall(now_s)

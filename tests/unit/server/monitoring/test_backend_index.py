@@ -27,7 +27,7 @@ ADDRESSES = [f"10.0.0.{number}:80" for number in range(1, 81)]
 
 def dump_index(feed):
     with feed.open_index() as index:
-        return len(index), {
+        return feed.record_count, {
             name: (
                 service.name,
                 service.record_count,
@@ -163,3 +163,15 @@ def test_only_the_keys_of_records_are_noted(form):
 
     assert find_keys(others) == []
     assert find_keys([wanted[0], *others, wanted[1]]) == [flow.key() for flow in wanted]
+
+
+def test_record_count_is_current_without_a_query():
+    node = StatusNode()
+    node.list_backend(A)
+    node.set_state(A, BackendState.DRAINING)
+    node.set_state(A, BackendState.DRAINING, "dc2")
+    assert node.directory.feed.record_count == 2
+    node.delete(status_flow("web", StatusKind.INTENT, A).key(), origin="dc1")
+    assert node.directory.feed.record_count == 2
+    node.delete_intent(A)
+    assert node.directory.feed.record_count == 1

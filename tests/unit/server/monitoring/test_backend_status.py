@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from rocinante.cli.backend import _list_notes
 from rocinante.flows import FlowRecord
 from rocinante.flows.session import session_flow
 from rocinante.formats.backend_records import digest_intents, parse_backend_address
@@ -183,3 +184,11 @@ def test_backend_of_a_silent_balancer_does_not_prevent_stranding(node):
     node.now_s += REPORT_SILENT_MS / 1000
     node.report(1, {A: UP}, has_failover=True)
     assert node.directory.explain_stranding("web", A) == "web"
+
+
+def test_command_notes_held_sessions_and_flapping(node):
+    node.report(1, {A: DEAD._replace(holds_sessions=True), B: UP._replace(is_flapping=True)})
+    assert list(_list_notes(node.directory.list_services()))[1:] == [
+        f"{A} of web: its sessions stay for now, because it may recover",
+        f"{B} of web: it is flapping, and gets no new sessions until it is stable",
+    ]

@@ -145,6 +145,7 @@ def test_large_verdict_is_written_in_parts(node):
     assert node.get_verdict().backends == {}
 
 
-def test_absurd_check_timeout_fits_into_the_verdict(node):
-    node.report(1, {A: UP}, check_timeout_ms=2**32 - 1)
+def test_absurd_numbers_fit_into_the_verdict(node):
+    for instance in 1, 2:
+        node.report(instance, {A: DEAD._replace(vote=2**32 - 1)}, check_timeout_ms=2**32 - 1)
     assert node.get_verdict().response_wait_ms > constants.CHECK_TIMEOUT_MS_MAX

@@ -17,7 +17,7 @@ from rocinante.server.monitoring.backend_verdicts import read_verdict
 from rocinante.server.node import constants
 from rocinante.server.node.maintenance.verdicts import VerdictPublisher
 from rocinante.state.machine import StateMachine
-from tests.unit.server.monitoring.status_records import DEAD, UP, WAIT_S, A, StatusNode
+from tests.unit.server.monitoring.status_records import DEAD, PASSING, UP, WAIT_S, A, StatusNode
 
 STEP_S = 0.025
 SETTLE_S = 4 * constants.VERDICT_DELAY_S
@@ -101,6 +101,17 @@ def test_burst_of_changes_is_one_prompt_write(leader):
     assert leader.verdict.backends[A].is_down
     leader.run(5)
     assert leader.attempts == 2
+
+
+def test_long_backlog_is_indexed_in_steps_before_it_is_counted(leader, monkeypatch):
+    monkeypatch.setattr(constants, "VERDICT_STEP_RECORDS", 2)
+    for instance in range(1, 8):
+        leader.report(instance, {A: DEAD if instance < 3 else PASSING})
+    leader.timers.pop()[1]()
+    assert leader.attempts == 1
+    leader.run(STEP_S)
+    assert leader.attempts == 2
+    assert not leader.verdict.backends[A].is_down
 
 
 def test_verdict_is_renewed_without_a_new_record(leader):
