@@ -275,7 +275,8 @@ bench-fleet: setup-dev ## Compare a fleet of balancers with etcd and Redis (an h
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.fleet $(ARGS)
 
-bench-backends: setup-dev ## Measure drains and shared health checks with 200 simulated agents
+bench-backends: setup-dev ## Measure drains and shared health checks in fleets of 200 and 1,000 agents
+	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.backends $(ARGS)
 
 bench-sessions: setup-dev ## Compare nginx with its own hash, with Lua and Redis, and with the affinity agent

@@ -1,185 +1,231 @@
 """Measures the shared status of backends in a fleet: `python -m tests.benchmarks.backends`.
 
-Each simulated agent has its own client, affinity, pool and `SharedStatus`, as a real one does. Only the checks are
-replaced: their results come from the clock. The agents share a few processes, and with them a cache of decoded reports.
+Six agents are real processes: the four that check in every round, and two that take turns with the others. The others
+are simulated (simulated_agents.py). docs/benchmarks.md describes the method.
 
-    baseline   node CPU with the agents' affinities alone, as in 0.6.0
-    idle       node CPU once the agents also share the status, while nothing changes
-    drain      time from the start of a request until the last agent applies the state
-    flapping   node CPU while half of the backends fail and recover"""
+    idle_cpu         CPU of the three nodes while nothing changes, in % of a core
+    checks           checks that the backends receive from the whole fleet, per backend and second
+    follow_ms        time from the start of a drain until every real agent treats the backend as drained
+    confirm_ms       the same until the whole fleet has confirmed the state
+    down_cpu         CPU of the three nodes while one backend is down
+    *_received/sent  status bytes per agent and second, while idle and while one backend is down"""
 
 from __future__ import annotations
 
-import asyncio
 import json
-import logging
+import math
 import multiprocessing
-import random
 import resource
+import statistics
 import sys
 import tempfile
 import time
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from itertools import islice
-from multiprocessing.connection import Connection
 from pathlib import Path
+from typing import Any, Final
 
-from rocinante.agents.affinity.backends import BackendPool
-from rocinante.agents.affinity.config import TCP_CHECK, BackendConfig, ServiceConfig
-from rocinante.agents.affinity.shared_status import SharedStatus
-from rocinante.client import Client
-from rocinante.flows import Backend, service_address
-from rocinante.formats.backend_records import parse_backend_address
+from rocinante.client import Client, FlowSelection
+from rocinante.client.constants import AFFINITY_REPORT_INTERVAL_S
+from rocinante.flows.session import SESSION_ZONE, StatusKind
+from rocinante.formats.backend_records import BalancerReport, decode_report, merge_report_parts
+from rocinante.formats.backend_verdicts import CHECKERS_PER_GROUP
+from rocinante.formats.backend_votes import Vote
+from rocinante.formats.backends import BackendHealth, ServiceStatus
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.tools.bench.stats import describe_host
-from tests.benchmarks.harness import create_parser
+from tests.benchmarks.harness import comma_separated, create_parser
+from tests.benchmarks.simulated_agents import FleetOptions, run_fleet
 from tests.benchmarks.systems import RocinanteCluster
+from tests.integration.agents.affinity.harness import Server, Site, send
 from tests.support.polling import wait_until
+from tests.support.ports import free_ports
 
-SERVICE = "web"
-PROCESSES = 2
-"""More would starve the nodes on a small host."""
-JOIN_INTERVAL_S = 0.2
-"""Average time between two agents' joins. Each join reaches all others, and here they share two cores."""
-FLAP_S = 4.5
-"""Time for which the flapping backends are down, and then up."""
-
-
-class SimulatedAgent:
-    def __init__(self, endpoints: Sequence[str], backends: Sequence[Backend]) -> None:
-        self.client = Client(endpoints, timeout_s=60)
-        self.affinity = self.client.flows.affinity(name=SERVICE, address=service_address(SERVICE))
-        self.affinity.wait()
-        self.pool = BackendPool(SERVICE)
-        self.pool.configure({backend: BackendConfig(backend) for backend in backends}, TCP_CHECK)
-        self.flapping: frozenset[Backend] = frozenset()
-        self.applied_s = 0.0
-        instance = random.getrandbits(63) + 1
-        self.status = SharedStatus(ServiceConfig(SERVICE, ()), self.pool, instance, self._respond, self._record_states)
-
-    def _check(self, backend: Backend) -> str:
-        return "connection refused" if backend in self.flapping and time.monotonic() // FLAP_S % 2 else ""
-
-    def _respond(self, backend: Backend) -> None:
-        if cause := self._check(backend):
-            self.pool.record_failure(backend, cause)
-        else:
-            self.status.passed.add(backend)
-
-    def _record_states(self) -> None:
-        self.applied_s = time.monotonic()
-
-    async def run(self, delay_s: float) -> None:
-        await asyncio.sleep(delay_s)
-        self.status.connect(self.client)
-        recent: deque[bool | None] = deque([None], maxlen=TCP_CHECK.fall + 1)
-        while True:
-            recent.append(any(map(self._check, islice(self.flapping, 1))))
-            if len(set(recent)) > 1:  # other rounds change nothing, and would only overload this process
-                results = {backend: self._check(backend) for backend in self.pool.listed}
-                self.pool.record_checks(results)
-                self.status.passed.update(backend for backend, cause in results.items() if not cause)
-                self.status.publish()
-            await asyncio.sleep(TCP_CHECK.interval_s)
+SERVICE: Final = "web"
+REAL_AGENTS: Final = CHECKERS_PER_GROUP + 2
+POLL_S: Final = 0.01
+"""Pause between two requests to a real agent while it has yet to follow a change."""
+SETTLE_S: Final = 4.0
+"""Time for the last reports after the fleet has joined, or after a backend has been found down."""
 
 
-async def serve_commands(pipe: Connection, endpoints: Sequence[str], count: int, backends: Sequence[Backend]) -> None:
-    agents = [SimulatedAgent(endpoints, backends) for _ in range(count)]
-    tasks: list[asyncio.Task[None]] = []
-    while True:
-        command = await asyncio.to_thread(pipe.recv)
-        if command == "share":
-            tasks += [
-                asyncio.create_task(agent.run(number * PROCESSES * JOIN_INTERVAL_S))
-                for number, agent in enumerate(agents)
-            ]
-        elif command == "flap":
-            for agent in agents:
-                agent.flapping = frozenset(backends[::2])
-        pipe.send([(agent.affinity.ready, agent.applied_s) for agent in agents])
+class Fleet(ExitStack):
+    """Three nodes, the backends, and the real and simulated agents."""
+
+    def start(self, agents: int, backends: int) -> None:
+        self._agents = agents
+        root = Path(self.enter_context(tempfile.TemporaryDirectory()))
+        self._cluster = self.enter_context(RocinanteCluster(root / "nodes"))
+        self._cluster.cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
+        self._client = self.enter_context(Client(self._cluster.endpoints(), timeout_s=60))
+        self._site = self.enter_context(Site(root))
+        ports = free_ports(backends)
+        self.addresses = [f"127.0.0.1:{port}" for port in ports]
+        self._server = self._start_backends(ports[:-1])
+        self._last_server = self._start_backends(ports[-1:])
+        service = {"cookie": "route", "issued": True, "ttl": "30m", "check": {"path": "/"}, "backends": self.addresses}
+        self._real = [
+            self._site.start_agent(self._cluster.endpoints(), {SERVICE: service}, is_managed=True)
+            for _ in range(REAL_AGENTS)
+        ]
+        self._thread = self.enter_context(ThreadPoolExecutor(1))
+        wait_until(lambda: len(self._read_complete_reports()) == REAL_AGENTS, self._read_agent_logs, poll_s=0.25)
+        self._start_simulated_agents()
+        self._wait_for_confirmations(self.addresses[0])
+        time.sleep(SETTLE_S)
+
+    def _start_backends(self, ports: Sequence[int]) -> Server:
+        listeners = "".join(f"listen 127.0.0.1:{port}; " for port in ports)
+        http = f"server {{ {listeners} location / {{ return 200 ok; }} location = /status {{ stub_status; }} }}"
+        return self._site.start_nginx(self._site.allocate()[0], ports[0], http=http, events="worker_connections 4096;")
+
+    def _read_agent_logs(self) -> str:
+        return "".join(agent.process.log.read_text()[-1000:] for agent in self._real)
+
+    def _read_complete_reports(self) -> list[BalancerReport]:
+        """Returns the reports of the agents that have found all backends up, lowest instance first."""
+        entries = self._client.flows.list(FlowSelection(port=int(StatusKind.REPORT), zone=SESSION_ZONE))
+        parts = ((entry.record.updated_ms, decode_report(entry.record.application_data)) for entry in entries)
+        merged = merge_report_parts((updated_ms, part) for updated_ms, part in parts if part)
+        return [
+            report
+            for _, (_, report) in sorted(merged.items())
+            if sum(entry.vote == Vote.UP for entry in report.entries.values()) == len(self.addresses)
+        ]
+
+    def _start_simulated_agents(self) -> None:
+        last_checker = self._read_complete_reports()[CHECKERS_PER_GROUP - 1]
+        followers = self._cluster.endpoints()
+        leader = followers.pop(self._cluster.wait_for_leader())
+        datacenter = self._cluster.cluster.status(1)["datacenter"]
+        count = self._agents - REAL_AGENTS
+        options = FleetOptions(leader, followers, datacenter, count, last_checker, last_checker.instance + 1)
+        context = multiprocessing.get_context("spawn")
+        self._pipe, remote = context.Pipe()
+        self._process = context.Process(target=run_fleet, args=(options, remote))
+        self._process.start()
+        remote.close()
+        self.callback(self._process.join)
+        self.callback(self._process.kill)
+
+    def _get_status(self, address: str) -> ServiceStatus:
+        if not self._process.is_alive():
+            raise RuntimeError("the simulated agents have failed")
+        return self._client.backends.list(SERVICE, address, sessions=False)[0]
+
+    def _wait_for_confirmations(self, address: str) -> None:
+        def is_confirmed() -> bool:
+            status = self._get_status(address)
+            return status.balancers == self._agents and not status.unconfirmed
+
+        wait_until(is_confirmed, lambda: str(self._get_status(address)), timeout_s=120, poll_s=0.2)
+
+    def _read_counters(self) -> Counter[str]:
+        self._pipe.send(None)
+        counters: Counter[str] = self._pipe.recv()
+        counters["checks"] = int(send(self._server.port, "/status").text.splitlines()[2].split()[0])
+        counters["cpu_us"] = round(1e6 * self._cluster.total_cpu_s())
+        return counters
+
+    def measure_rates(self, seconds: float) -> dict[str, float]:
+        before = self._read_counters()
+        started_s = time.monotonic()
+        time.sleep(seconds)
+        counts = self._read_counters() - before
+        elapsed_s = time.monotonic() - started_s
+        simulated = self._agents - REAL_AGENTS
+        return {
+            "cpu": counts["cpu_us"] / elapsed_s / 1e4,
+            "checks": (counts["checks"] - 1) / elapsed_s / (len(self.addresses) - 1),
+            "received": counts["received"] / elapsed_s / simulated,
+            "sent": counts["sent"] / elapsed_s / simulated,
+        }
+
+    def measure_change(self, address: str) -> tuple[float, float]:
+        """Drains a backend. Returns the milliseconds until the real agents follow, and until all have confirmed."""
+        started_s = time.monotonic()
+        command = self._thread.submit(self._client.backends.set_state, address, "draining")
+        for agent in self._real:
+            wait_until(lambda agent=agent: f"{SERVICE}/{address}" in agent.status()["out_of_service"], poll_s=POLL_S)  # type: ignore[misc]
+        followed_s = time.monotonic()
+        command.result()
+        self._wait_for_confirmations(address)
+        return 1000 * (followed_s - started_s), 1000 * (time.monotonic() - started_s)
+
+    def kill_last_backend(self) -> None:
+        def is_down_for_all() -> bool:
+            (backend,) = self._get_status(self.addresses[-1]).backends
+            return backend.health is BackendHealth.DOWN and backend.failing == self._agents
+
+        self._last_server.kill()
+        wait_until(is_down_for_all, lambda: str(self._get_status(self.addresses[-1])), timeout_s=120, poll_s=0.25)
+        time.sleep(SETTLE_S)
 
 
-def run_agents(pipe: Connection, count: int, addresses: Sequence[str]) -> None:
-    logging.disable(logging.WARNING)
-    asyncio.run(serve_commands(pipe, pipe.recv(), count, list(map(parse_backend_address, addresses))))
+def run_round(agents: int, backends: int, seconds: float, changes: int) -> Iterator[tuple[str, Any]]:
+    with Fleet() as fleet:
+        fleet.start(agents, backends)
+        yield from ((f"idle_{name}", round(value, 1)) for name, value in fleet.measure_rates(seconds).items())
+        followed_ms, confirmed_ms = zip(*map(fleet.measure_change, fleet.addresses[:changes]), strict=True)
+        yield "follow_ms", sorted(map(round, followed_ms))
+        yield "confirm_ms", sorted(map(round, confirmed_ms))
+        fleet.kill_last_backend()
+        yield from ((f"down_{name}", round(value, 1)) for name, value in fleet.measure_rates(seconds).items())
 
 
-def measure_cpu(cluster: RocinanteCluster, seconds: float) -> float:
-    """Returns the CPU usage of all nodes, in percent of a core."""
-    before_s = cluster.total_cpu_s()
-    time.sleep(seconds)
-    return round(100 * (cluster.total_cpu_s() - before_s) / seconds, 1)
+def summarize(runs: Sequence[dict[str, Any]]) -> dict[str, str]:
+    """Returns the rows of the table in the manual: the median run and the range, or percentiles of all changes."""
 
+    def describe(values: Sequence[float], unit: str = "") -> str:
+        return f"{statistics.median(values):.1f}{unit} ({min(values):.1f} to {max(values):.1f})"
 
-def measure_drain(client: Client, ask: Callable[[str], list[tuple[bool, float]]], address: str) -> float:
-    """Returns the milliseconds until the last agent applied a drain. Returns once all have confirmed it."""
-    started_s = time.monotonic()
-    client.backends.set_state(address, "draining")
-    wait_until(lambda: all(applied_s > started_s for _, applied_s in ask("report")), poll_s=0.25)
-    wait_until(lambda: not client.backends.list(SERVICE, address, sessions=False)[0].unconfirmed, poll_s=0.25)
-    return 1000 * (max(applied_s for _, applied_s in ask("report")) - started_s)
+    def describe_times(name: str) -> str:
+        times_ms = sorted(value for run in runs for value in run[name])
+        return ", ".join(f"{times_ms[math.ceil(rank * len(times_ms)) - 1] / 1000:.2f} s" for rank in (0.5, 0.99))
 
+    def compare(*names: str) -> list[float]:
+        return [sum(run[f"down_{name}"] for name in names) / sum(run[f"idle_{name}"] for name in names) for run in runs]
 
-def run_round(agents: int, backends: int, seconds: float, drains: int) -> Iterator[tuple[str, float]]:
-    addresses = [f"10.0.{number // 250}.{number % 250 + 1}:8000" for number in range(backends)]
-    context = multiprocessing.get_context("fork")  # before any client exists
-    with ExitStack() as stack, ExitStack() as workers:  # the agents end before the nodes
-        pipes = []
-        for number in range(PROCESSES):
-            pipe, remote = context.Pipe()
-            count = len(range(number, agents, PROCESSES))
-            process = context.Process(target=run_agents, args=(remote, count, addresses))
-            process.start()
-            remote.close()
-            workers.callback(process.join)
-            workers.callback(process.kill)
-            pipes.append(pipe)
-        cluster = stack.enter_context(RocinanteCluster(Path(stack.enter_context(tempfile.TemporaryDirectory()))))
-        client = stack.enter_context(Client(cluster.endpoints(), timeout_s=60))
-        for pipe in pipes:
-            pipe.send(cluster.endpoints())
-
-        def ask(command: str) -> list[tuple[bool, float]]:
-            for pipe in pipes:
-                pipe.send(command)
-            return [item for pipe in pipes for item in pipe.recv()]
-
-        def count_ready() -> int:
-            return sum(is_ready for is_ready, _ in ask("report"))
-
-        wait_until(
-            lambda: count_ready() == agents, lambda: f"all agents, of which {count_ready()} are ready", poll_s=0.5
-        )
-        time.sleep(2)  # the first reports
-        yield "baseline_cpu", measure_cpu(cluster, seconds)
-        ask("share")
-        time.sleep(agents * JOIN_INTERVAL_S)
-        wait_until(lambda: [item.balancers for item in client.backends.list(sessions=False)] == [agents], poll_s=0.5)
-        yield "idle_cpu", measure_cpu(cluster, seconds)
-        slowest_ms = sorted(measure_drain(client, ask, address) for address in addresses[:drains])
-        yield "drain_median_ms", round(slowest_ms[len(slowest_ms) // 2])
-        yield "drain_p99_ms", round(slowest_ms[int(0.99 * len(slowest_ms))])
-        ask("flap")
-        yield "flapping_cpu", measure_cpu(cluster, seconds)
+    return {
+        "until every real agent follows a drain (p50, p99)": describe_times("follow_ms"),
+        "idle CPU of three nodes": describe([run["idle_cpu"] for run in runs], " %"),
+        "checks per backend and second": describe([run["idle_checks"] for run in runs]),
+        "status bytes per agent while one backend is down, against idle": describe(compare("sent", "received"), " x"),
+        "the same for the received bytes alone": describe(compare("received"), " x"),
+        "until the whole fleet has confirmed a drain (p50, p99)": describe_times("confirm_ms"),
+        "CPU of three nodes while one backend is down": describe([run["down_cpu"] for run in runs], " %"),
+    }
 
 
 def main() -> None:
     parser = create_parser(__doc__, 3)
-    parser.add_argument("--agents", type=int, default=200)
+    parser.add_argument("--agents", type=comma_separated(int), default=[200, 1000], help="the sizes of the fleet")
     parser.add_argument("--backends", type=int, default=100)
-    parser.add_argument("--drains", type=int, default=20, help="number of backends to drain in each round")
-    parser.add_argument("--seconds", type=float, default=18.0, help="duration of each CPU measurement")
+    parser.add_argument("--changes", type=int, default=20, help="number of backends to drain in each run")
+    parser.add_argument(
+        "--seconds", type=float, default=2 * AFFINITY_REPORT_INTERVAL_S, help="duration of each measurement of rates"
+    )
     options = parser.parse_args()
-    if min(options.agents, options.drains, options.seconds, options.backends - options.drains) <= 0:
-        parser.error("all numbers must be positive, and --drains must be below --backends")
+    if min(options.rounds, options.changes, options.seconds, options.backends - options.changes - 1) <= 0:
+        parser.error("all numbers must be positive, and --changes must leave two backends")
+    if min(options.agents) <= REAL_AGENTS:
+        parser.error(f"--agents must be above the {REAL_AGENTS} real ones")
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    runs: list[dict[str, float]] = [{} for _ in range(options.rounds)]
-    for number, run in enumerate(runs, 1):
-        for name, value in run_round(options.agents, options.backends, options.seconds, options.drains):
-            run[name] = value
-            print(f"run {number}: {name} {value}", file=sys.stderr if str(options.json) == "-" else None, flush=True)
+    output = sys.stderr if str(options.json) == "-" else sys.stdout
+    runs: dict[int, list[dict[str, Any]]] = {agents: [] for agents in options.agents}
+    for number in range(1, options.rounds + 1):
+        for agents, results in runs.items():
+            results.append({})
+            for name, value in run_round(agents, options.backends, options.seconds, options.changes):
+                results[-1][name] = value
+                print(f"{agents} agents, run {number}: {name} {value}", file=output, flush=True)
+    columns = [summarize(results) for results in runs.values()]
+    print("\n| | " + " | ".join(f"{agents:,} agents" for agents in runs) + " |", file=output)
+    for row in columns[0]:
+        print(f"| {row} | " + " | ".join(column[row] for column in columns) + " |", file=output)
     document = json.dumps({**describe_host(), "runs": runs}, indent=2)
     if str(options.json) == "-":
         print(document)

@@ -25,12 +25,12 @@ BACKEND: Final = Backend(bytes((10, 0, 0, 5)), 8443)
 TTL_MS: Final = 900_000
 """The lifetime that an affinity with the default TTL writes. It would renew a shorter one at its first lookup."""
 TIMEOUT_S: Final = 60.0
-_DATA: Final = 0
-_HEADERS: Final = 1
+DATA: Final = 0
+HEADERS: Final = 1
 _SETTINGS: Final = 4
 _PING: Final = 6
 _WINDOW_UPDATE: Final = 8
-_END_STREAM: Final = 1
+END_STREAM: Final = 1
 _ACK: Final = 1
 _END_HEADERS: Final = 4
 _INITIAL_WINDOW_SETTING: Final = 4
@@ -146,9 +146,14 @@ class GrpcConnection(RawConnection):
         return _encode_literals([(":path", path)]) + block + _encode_literals([*timeout, *self._credentials, *metadata])
 
     def start_call(self, path: str, request: Message) -> None:
-        self._send_frame(_HEADERS, _END_HEADERS, self.next_stream, self.encode_headers(path))
-        self._send_frame(_DATA, _END_STREAM, self.next_stream, frame_message(request))
+        self.send_call(self.encode_headers(path), frame_message(request))
+
+    def send_call(self, headers: bytes, body: bytes) -> int:
+        """Sends a whole request of at most 16 KiB, and returns its stream ID."""
+        stream = self.next_stream
+        self.send(_encode_frame(HEADERS, _END_HEADERS, stream, headers) + _encode_frame(DATA, END_STREAM, stream, body))
         self.next_stream += 2
+        return stream
 
     def finish_call(self) -> bytes:
         """Waits for the end of the call and returns its response. Raises ConnectionError."""
@@ -165,7 +170,7 @@ class GrpcConnection(RawConnection):
     def start_stream(self, path: str, *metadata: tuple[str, str]) -> int:
         """Starts a call without sending a request, and returns its stream ID."""
         stream = self.next_stream
-        self._send_frame(_HEADERS, _END_HEADERS, stream, self.encode_headers(path, *metadata))
+        self._send_frame(HEADERS, _END_HEADERS, stream, self.encode_headers(path, *metadata))
         self.next_stream += 2
         return stream
 
@@ -181,11 +186,19 @@ class GrpcConnection(RawConnection):
         header = self.receive(HEADER_BYTES)
         body = self.receive(int.from_bytes(header[:3]))
         kind, flags = header[3:5]
-        if kind == _HEADERS:
+        if kind == HEADERS:
             return b"", {str(name): str(value) for name, value in self._decoder.decode(body)}
+        self.acknowledge(kind, flags, body)
+        return body if kind == DATA else b"", {}
+
+    def acknowledge(self, kind: int, flags: int, body: bytes) -> None:
+        """Responds to a received frame if HTTP/2 requires that."""
         if kind in (_SETTINGS, _PING) and not flags & _ACK:
             self._send_frame(kind, _ACK, 0, body if kind == _PING else b"")
-        return body if kind == _DATA else b"", {}
 
     def _send_frame(self, kind: int, flags: int, stream: int, body: bytes) -> None:
-        self.send(len(body).to_bytes(3) + struct.pack(">BBI", kind, flags, stream) + body)
+        self.send(_encode_frame(kind, flags, stream, body))
+
+
+def _encode_frame(kind: int, flags: int, stream: int, body: bytes) -> bytes:
+    return len(body).to_bytes(3) + struct.pack(">BBI", kind, flags, stream) + body

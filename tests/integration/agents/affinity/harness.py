@@ -288,6 +288,7 @@ class Site(ExitStack):
         *,
         http: str = "",
         main: str = "",
+        events: str = "",
         modules: Sequence[str] = (),
         program: str = "nginx",
         workers: int = 0,
@@ -297,7 +298,7 @@ class Site(ExitStack):
         (directory / "nginx.conf").write_text(
             "".join(f"load_module {NGINX_MODULES}/{name}_module.so;\n" for name in modules)
             + f"user nobody nogroup; daemon off; {processes}; pid {directory}/pid; error_log stderr warn; "
-            f"events {{}}\n{main}\nhttp {{ access_log off; {temp_paths}\n{http} }}\n"
+            f"events {{{events}}}\n{main}\nhttp {{ access_log off; {temp_paths}\n{http} }}\n"
         )
         proxy = Proxy(directory, port, program, ["-p", directory, "-e", "stderr", "-c", directory / "nginx.conf"])
         self.run(proxy)
