@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from rocinante.client import Client
+from rocinante.flows.session import SESSION_ZONE
 from tests.integration.agents.affinity.harness import Site
 from tests.support.cluster import Cluster
 
@@ -28,4 +29,5 @@ def client(cluster: Cluster) -> Iterator[Client]:
     """A client of a cluster without flows."""
     with Client(cluster.endpoints()) as client:
         client.flows.delete_where(everything=True)
+        client.flows.delete_where(zone=SESSION_ZONE)  # the agents of earlier tests would count as silent observers
         yield client
