@@ -99,7 +99,7 @@ class Fleet(ExitStack):
         last_checker = self._read_complete_reports()[CHECKERS_PER_GROUP - 1]
         followers = self._cluster.endpoints()
         leader = followers.pop(self._cluster.wait_for_leader())
-        datacenter = self._cluster.cluster.status(1)["datacenter"]
+        datacenter = str(self._cluster.cluster.status(1)["datacenter"])
         count = self._agents - REAL_AGENTS
         options = FleetOptions(leader, followers, datacenter, count, last_checker, last_checker.instance + 1)
         context = multiprocessing.get_context("spawn")

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from multiprocessing.connection import Connection
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from rocinante.agents.affinity.constants import CHECK_INTERVAL_S, DEAD_AFTER_HTTP_CHECKS
 from rocinante.client import constants
@@ -134,7 +134,12 @@ class _Agent:
         self.sessions = _Channel(followers[number % len(followers)])
         self.status = _Channel(followers[(number + 1) % len(followers)], self._on_status)
         self._affinity_instance = fleet.rng.getrandbits(63) + 1
-        fields = {"name": self._report.service, "host": self._report.host, "pid": number, "follows_drains": True}
+        fields: dict[str, Any] = {
+            "name": self._report.service,
+            "host": self._report.host,
+            "pid": number,
+            "follows_drains": True,
+        }
         place = f"agent affinity, pid {number}"
         self._affinity_report = frame_message(
             make_report(self._affinity_instance, place=place, version=__version__, **fields)
@@ -150,8 +155,16 @@ class _Agent:
             (self.sessions, flow_pb2.FlowFilter(address=[service_address(service)])),
             (self.status, flow_pb2.FlowFilter(address=[status_address], port=kinds, zone=SESSION_ZONE)),
         ):
-            flags = ("batches", "pieces", "heartbeats", "merged", "snapshot", "may_reload", "await_links")
-            request = flow_pb2.WatchFlowsRequest(filter=selection, **dict.fromkeys(flags, True))
+            request = flow_pb2.WatchFlowsRequest(
+                filter=selection,
+                batches=True,
+                pieces=True,
+                heartbeats=True,
+                merged=True,
+                snapshot=True,
+                may_reload=True,
+                await_links=True,
+            )
             headers = channel.connection.encode_headers(FLOW_WATCH.path, *RESUMABLE_METADATA)
             channel.connection.send_call(headers, frame_message(request))
         report_s = constants.AFFINITY_REPORT_INTERVAL_S
@@ -185,7 +198,9 @@ class _Agent:
         has_votes = self._has_new_votes
         self._has_new_votes = False
         body = self._bodies.get(has_votes) or self._bodies.setdefault(has_votes, self._encode_write(has_votes))
-        body = body.replace(*(_DIGEST_FIELD.pack(_DIGEST_TAG, value) for value in (_DIGEST_PLACEHOLDER, self._digest)))
+        body = body.replace(
+            _DIGEST_FIELD.pack(_DIGEST_TAG, _DIGEST_PLACEHOLDER), _DIGEST_FIELD.pack(_DIGEST_TAG, self._digest)
+        )
         self.sent_bytes += len(body)
         sequence = str(self._sequence)
         request_id = (METADATA_SESSION, self._session), (METADATA_SEQ, sequence), (METADATA_ACK, sequence)

@@ -203,11 +203,11 @@ class ServiceIndex:
         self._now_ms = now_ms
         while self._unmerged:
             instance = self._unmerged.pop()
-            balancer = self._merge_parts(instance)
-            self._reindex(self.balancers.get(instance), balancer)
-            _set_or_remove(self.balancers, instance, balancer)
-            if balancer and balancer.is_live:
-                self.silence_due_ms = min(self.silence_due_ms, balancer.updated_ms + REPORT_SILENT_MS)
+            merged = self._merge_parts(instance)
+            self._reindex(self.balancers.get(instance), merged)
+            _set_or_remove(self.balancers, instance, merged)
+            if merged and merged.is_live:
+                self.silence_due_ms = min(self.silence_due_ms, merged.updated_ms + REPORT_SILENT_MS)
 
     def _merge_parts(self, instance: int) -> Balancer | None:
         previous_entries = self._merged_entries.pop(instance, None)

@@ -125,8 +125,6 @@ class Node:
         self.replica.leadership.record_event = partial(self.monitor.queue_event, "hand-over")
         if is_restored:
             self.monitor.backends.note_restore(startup_state.bootstrap_position[0])
-        self._verdicts = VerdictPublisher(self, self.monitor.backends.feed, self.replica, env.monotonic)
-        self.replica.on_status = self._verdicts.observe_status
         self._housekeeping = deps.housekeeping(
             self._state,
             self.clock,
@@ -167,7 +165,8 @@ class Node:
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Starts the node's threads. Raft, cross-datacenter replication and gRPC share the event loop `loop`."""
-        self._verdicts.start(loop)
+        verdicts = VerdictPublisher(self, self.monitor.backends.feed, self.replica, loop, self._monotonic)
+        self.replica.on_status = verdicts.observe_status
         self.replica.start(loop)
         self.links.start(loop)
         self._housekeeping.start()

@@ -52,12 +52,19 @@ class ApplyProgress:
 class VerdictPublisher:
     """Counts the votes after each change, and proposes the writes that `VerdictPlanner` asks for, one at a time."""
 
-    def __init__(self, node: Node, feed: StatusFeed, replica: Replica, monotonic: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        node: Node,
+        feed: StatusFeed,
+        replica: Replica,
+        loop: asyncio.AbstractEventLoop,
+        monotonic: Callable[[], float],
+    ) -> None:
         self._node = node
         self._feed = feed
         self._replica = replica
         self._monotonic = monotonic
-        self._loop: asyncio.AbstractEventLoop
+        self._loop = loop
         self._term = 0
         """The term in which this node leads, or 0."""
         self._progress = ApplyProgress(0, 0.0)
@@ -69,10 +76,7 @@ class VerdictPublisher:
         self._last_write: object = None
         self._repeat_s = 0.0
         """The last write is not repeated before this time."""
-
-    def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        self._feed.on_change = self._wake
+        feed.on_change = self._wake
 
     def observe_status(self, published: PublishedStatus) -> None:
         """Follows the node's role and progress, and starts a count that is due. Runs on the event loop."""

@@ -41,8 +41,7 @@ class Leader(StatusNode):
         self.driver = SimpleNamespace()
         self.proposer = self
         self.admission = SimpleNamespace(stopping=SimpleNamespace(is_set=bool))
-        self.publisher = VerdictPublisher(self, self.directory.feed, self, lambda: self.now_s)
-        self.publisher.start(self)
+        self.publisher = VerdictPublisher(self, self.directory.feed, self, self, lambda: self.now_s)
 
     def prepare_flows(self, batch):
         return TimeoutTable(None).fill_times_any_encoding(batch, self.now_ms(), records_max=1000, bytes_max=1 << 20)
