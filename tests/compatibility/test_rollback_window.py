@@ -122,7 +122,7 @@ def test_held_upgrade_rolls_back_and_finalizes_under_load(tmp_path: Path, previo
             saved = run_cli("snapshot", "save", str(backup), "-c", cluster.endpoint(3))
             assert saved.returncode == 0, saved.stderr
             roll_nodes(cluster, previous, check_writes)
-            assert list_versions(cluster) == {(HELD, None)}
+            assert list_versions(cluster) == {(HELD, False)}
 
             for number in cluster.nodes:
                 restart_with_version(cluster, number, None)
