@@ -1,6 +1,6 @@
 """Vectorized aggregation over flow tables: counts by TCP state and backend, top-N queries and sampling. Python objects
 are created only for the results. Listings and status records (flows/session.py) describe backends instead of traffic,
-so samples leave them out, and so can counts by backend.
+and are left out.
 
 Sampling costs the same for one million flows as for ten million. A table is divided into strata of equal length, and
 one row is selected from each. The selection is deterministic, so two samples can be compared. The offset within each
@@ -64,14 +64,12 @@ def merge_groups(group_counts: Counter[FlowGroup], *, by_backend: bool, by_tcp_s
 def count_by_group(
     tables: FlowTables, row_range: RowRange, flow_filter: FlowFilter, now_ms: int, *, with_listings: bool = False
 ) -> Counter[FlowGroup]:
-    """Counts the matching flows in a row range by TCP state and backend. Listings and status records count only
-    `with_listings`. The caller must hold the state machine's lock."""
+    """Counts the matching flows in a row range by TCP state and backend. The caller must hold the state machine's
+    lock."""
     store = tables.get_store(row_range.origin, row_range.key_bytes)
     if store is None:
         return Counter()
-    rows = _find_matching_rows(tables, store, row_range, flow_filter, now_ms)
-    if not with_listings:
-        rows = _drop_listings(store, rows)
+    rows = _find_matching_rows(tables, store, row_range, flow_filter, now_ms, with_listings=with_listings)
     group_counts: Counter[FlowGroup] = Counter()
     if store.overflow:
         is_overflow = store.states[rows] == OVERFLOW
@@ -96,7 +94,13 @@ def _drop_listings(store: RowStore, rows: I64) -> I64:
 
 
 def _find_matching_rows(
-    tables: FlowTables, store: FlowRowStore, row_range: RowRange, flow_filter: FlowFilter, now_ms: int
+    tables: FlowTables,
+    store: FlowRowStore,
+    row_range: RowRange,
+    flow_filter: FlowFilter,
+    now_ms: int,
+    *,
+    with_listings: bool = False,
 ) -> I64:
     """Returns the rows in a range that match the filter.
 
@@ -105,6 +109,8 @@ def _find_matching_rows(
     rows = find_matching_rows(
         store, row_range.first, row_range.stop, flow_filter, tables.links.get_origin_time_ms(row_range.origin, now_ms)
     )
+    if not with_listings:
+        rows = _drop_listings(store, rows)
     if flow_filter.origin or not (now_ms and tables.links.imports and tables.duplicates and tables.duplicates.count):
         return rows
     keys = store.keys[rows]

@@ -205,18 +205,12 @@ class FlowReadMixin:
         """Counts the matching flows in a row range by backend and TCP state."""
         return self._call_locked(count_by_group, rows, flow_filter, now_ms, with_listings=with_listings)
 
-    def count_flows_by_group(
-        self, flow_filter: FlowFilter, now_ms: int, *, with_listings: bool = False
-    ) -> Counter[FlowGroup]:
+    def count_flows_by_group(self, flow_filter: FlowFilter, now_ms: int) -> Counter[FlowGroup]:
         """Counts all matching flows by backend and TCP state. A flow stored under several linked origins counts once.
-        Listings and status records count only `with_listings`.
-
         Raises ResourceExhausted if there are more than `FLOW_GROUPS_MAX` groups."""
         group_counts: Counter[FlowGroup] = Counter()
         for row_range in self._iter_row_ranges(flow_filter):
-            group_counts.update(
-                self.count_flow_groups_in_range(flow_filter, row_range, now_ms, with_listings=with_listings)
-            )
+            group_counts.update(self.count_flow_groups_in_range(flow_filter, row_range, now_ms))
             if len(group_counts) > FLOW_GROUPS_MAX:
                 raise ResourceExhausted(
                     f"filter: the matching flows have more than {FLOW_GROUPS_MAX} distinct combinations of "

@@ -158,8 +158,7 @@ class FlowMirror(BaseMirror):
         **conditions: Unpack[AllConditions],
     ) -> FlowCounts:
         """Counts the flows that match the selection, in total and optionally grouped by backend or TCP state."""
-        flow_filter = _build_filter(selected(selection, conditions))
-        group_counts = self._table.count_flows_by_group(flow_filter, 0, with_listings=True)
+        group_counts = self._table.count_flows_by_group(_build_filter(selected(selection, conditions)), 0)
         groups = merge_groups(group_counts, by_backend=by_backend, by_tcp_state=by_tcp_state)
         counts = (
             FlowCount(

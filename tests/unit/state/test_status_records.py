@@ -100,9 +100,10 @@ def test_reads_include_status_records_only_with_their_zone(conditions: dict, zon
     flow_filter = FlowFilter.parse(**conditions, zone=zone).for_request()
     expected = select_keys(flow_filter, VISIBLE_RECORDS + (STATUS_RECORDS if zone else []))
     assert {flow.key for flow in machine.list_flows(flow_filter, 100, b"", 0).flows} == expected
-    assert {flow.key for flow in machine.get_top_flows(flow_filter, "updated", 100, 0)} == expected
-    assert machine.count_matching_flows(flow_filter, 0) == len(expected)
-    assert machine.count_flows_by_group(flow_filter, 0, with_listings=True).total() == len(expected)
+    traffic = {key for key in expected if not is_status_key(key, with_listings=True)}
+    assert {flow.key for flow in machine.get_top_flows(flow_filter, "updated", 100, 0)} == traffic
+    assert machine.count_matching_flows(flow_filter, 0) == len(traffic)
+    assert machine.count_flows_by_group(flow_filter, 0).total() == len(traffic)
     _, batches, cursor = machine.export_flow_batches(flow_filter, b"", 0)
     batches += machine.export_flow_batches(flow_filter, cursor, 0)[1]
     assert {record.key for batch in batches for record in decode_batch(batch)} == expected
@@ -125,7 +126,7 @@ def test_status_count_follows_writes_and_reused_rows(count: int, pack) -> None:
     assert copy_machine(driver.machine).count_status_records() == count
     delete(driver, "dc1", *records)
     put(driver, "dc1", *map(make_session, range(count)))
-    assert driver.machine.count_matching_flows(FlowFilter().for_request(), 0) == count + 1
+    assert driver.machine.count_matching_flows(FlowFilter().for_request(), 0) == count
     assert driver.machine.count_status_records() == 0
 
 

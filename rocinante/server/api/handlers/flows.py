@@ -311,8 +311,9 @@ async def count_by_group(
     counted once."""
     ctx.principal.check_zone(flow_filter.zone)
     point = await ctx.read(linearizable=linearizable)
-    count = partial(ctx.node.state.count_flows_by_group, flow_filter.for_request(), with_listings=True)
-    return await ctx.offload(lambda: build_response(count(ctx.node.now_ms()), point))
+    return await ctx.offload(
+        lambda: build_response(ctx.node.state.count_flows_by_group(flow_filter, ctx.node.now_ms()), point)
+    )
 
 
 def _check_key_count(keys: Sequence[bytes]) -> None:

@@ -108,8 +108,9 @@ def test_issued_session_is_stored_before_client_receives_it(site: Site, client: 
         session = log_in(envoy)
         assert [proxy.route(session) for proxy in (*others, envoy)] == [session] * 3
     assert envoy.route(KEYS) == others[0].route(KEYS)
-    sessions = client.flows.count().flows - client.flows.count(port=LISTING_PORT).flows
-    assert sessions == 20, "invented keys are not stored"
+    assert client.flows.count().flows - client.flows.count(port=LISTING_PORT).flows == 20, (
+        "invented keys are not stored"
+    )
     first.kill()
     assert log_in(envoy)
 

@@ -9,7 +9,7 @@ import pytest
 from rocinante.agents.affinity import constants, cookies
 from rocinante.agents.affinity.cookies import RouteCookie, find_set_cookie
 from rocinante.flows import Backend
-from rocinante.flows.session import LISTING_PORT, listing_flow
+from rocinante.flows.session import listing_flow
 from tests.integration.agents.affinity.harness import run_agent, send, web_service
 from tests.support.polling import TIMEOUT_S, wait_until
 
@@ -52,9 +52,6 @@ def test_issued_cookie_is_stored_only_when_it_returns(site, client, tmp_path, mo
 def test_crawler_neither_fills_the_table_nor_breaks_learned_logins(site, client, tmp_path, monkeypatch):
     monkeypatch.setattr(constants, "FIRST_VISITS_PER_TTL", 10)
 
-    def count_sessions():
-        return sum(entry.record.original.source_port != LISTING_PORT for entry in client.flows.list())
-
     def visit(cookie, issued):
         backend, route_cookie = route(port, cookie)
         headers = {"Cookie": cookie, "X-Affinity-Backend": backend, "X-Affinity-Issued": issued}
@@ -62,12 +59,12 @@ def test_crawler_neither_fills_the_table_nor_breaks_learned_logins(site, client,
         return backend, route_cookie
 
     with run_agent(client, tmp_path, web_service(site.start_apps(3), learned=True)) as port:
-        flows = count_sessions()
+        flows = client.flows.count().flows
         assert visit("sid=echoed", "sid=echoed")[1] == ""
-        assert count_sessions() == flows
+        assert client.flows.count().flows == flows
         for number in range(100):
             visit("sid=stale" * (number % 2), f"sid=crawler{number}")
-        assert count_sessions() - flows in (10, 11)
+        assert client.flows.count().flows - flows in (10, 11)
         for number in range(20):
             backend, route_cookie = visit("", f"sid=form{number}")
             assert visit(f"sid=form{number}; {route_cookie}", f"sid=login{number}") == (backend, "")
