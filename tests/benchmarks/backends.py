@@ -74,7 +74,14 @@ class Fleet(ExitStack):
         wait_until(lambda: len(self._read_complete_reports()) == REAL_AGENTS, self._read_agent_logs, poll_s=0.25)
         self._start_simulated_agents()
         self._wait_for_confirmations(self.addresses[0])
+        self._settle()
+
+    def _settle(self) -> None:
+        """Ends the work on earlier changes. A follower indexes them only when it needs to."""
         time.sleep(SETTLE_S)
+        for endpoint in self._cluster.endpoints():
+            with Client(endpoint, discover=False) as member:
+                member.backends.list(SERVICE, self.addresses[0], sessions=False)
 
     def _start_backends(self, ports: Sequence[int]) -> Server:
         listeners = "".join(f"listen 127.0.0.1:{port}; " for port in ports)
@@ -161,7 +168,7 @@ class Fleet(ExitStack):
 
         self._last_server.kill()
         wait_until(is_down_for_all, lambda: str(self._get_status(self.addresses[-1])), timeout_s=120, poll_s=0.25)
-        time.sleep(SETTLE_S)
+        self._settle()
 
 
 def run_round(agents: int, backends: int, seconds: float, changes: int) -> Iterator[tuple[str, Any]]:
