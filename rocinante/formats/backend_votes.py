@@ -94,7 +94,7 @@ class _Poll(NamedTuple):
     responses: int
 
     def update(self, ballots: Mapping[Ballot, int], now_s: float) -> _Poll:
-        """Starts the wait again if a response has gone, because its observer may only be restarting."""
+        """Starts the wait again if a response was withdrawn, because its observer may only be restarting."""
         responses = sum(number for ballot, number in ballots.items() if ballot.vote > Vote.UP)
         return _Poll(now_s if responses < self.responses else self.started_s, responses)
 

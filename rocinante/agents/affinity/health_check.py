@@ -1,7 +1,7 @@
 """Runs one TCP or HTTP health check of a backend.
 
 A check measures the backend, and not this process. Connecting and responding each get the timeout from the moment at
-which they were asked for, and a late event loop looks at the socket once more before it reports a timeout."""
+which that step begins, and a late event loop looks at the socket once more before it reports a timeout."""
 
 from __future__ import annotations
 

@@ -116,7 +116,7 @@ class SharedStatus:
         return (round_number + self._instance) % self._find_spacing(compute_check_group(self._pool)) == 0
 
     def _find_spacing(self, group_id: int) -> int:
-        """Returns the number of rounds per turn. A host that cannot hear the checkers checks for itself."""
+        """Returns the number of rounds per turn. Without the cluster, a host cannot rely on the checkers."""
         group = self._view.verdict.groups.get(group_id) if self._pool.is_connected else None
         return 1 if group is None or self._instance in group.checkers else group.spacing
 
