@@ -65,7 +65,7 @@ _SERVER: Final = ConfigTemplate("""\
 # The locations below run after your access rules, and inherit the other settings of the server block.
 #
 # WARNING: In a location with that try_files line, nginx ignores proxy_set_header, so a client can forge such a header.
-# Put it in the server block. With `if` or `limit_except` there, nginx serves files from `root`: do not use them.
+# Put it in the server block. With if or limit_except there, nginx serves files from `root`: do not use them.
 
 add_header Set-Cookie $rocinante_cookie always;
 location @rocinante:502 { return 502; }
