@@ -113,6 +113,7 @@ class AffinityAgent(Agent[Client]):
         self._routers.update({name: self._create_router(config) for name, config in self.configs.items()})
         is_restart = all(service.monitor.has_saved_state for service in self._services)
         if is_restart:
+            await asyncio.gather(*(service.monitor.refresh_states() for service in self._services))
             await self._listen()
         await asyncio.gather(*map(self._start_service, self._services))
         if not is_restart:

@@ -103,6 +103,12 @@ class BackendMonitor:
         check = self._config.check
         return "no backend passes its HTTP check" if check and check.path else "no backend accepts connections"
 
+    async def refresh_states(self) -> None:
+        """Waits briefly for the operator's states. The saved ones may lack a drain that has already ended, because a
+        drain does not wait for a stopped agent."""
+        self.status.connect(self._store.client)
+        await self.status.wait_loaded(constants.RESTART_STATES_WAIT_S)
+
     async def start(self, config: ServiceConfig) -> None:
         """Applies the settings, completes a first round, and continues in the background."""
         await self._cancel_tasks()

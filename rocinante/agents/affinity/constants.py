@@ -62,6 +62,8 @@ UNLISTED_AFTER_CHECKS: Final = 4
 other agents need to restore a listing that one of them has withdrawn."""
 STATES_WAIT_S: Final = 2.0
 """Time for which a starting agent that has reached the cluster waits for the operator's states."""
+RESTART_STATES_WAIT_S: Final = 0.25
+"""The same for an agent with saved state, whose requests are waiting, and whose cluster may be down."""
 VERDICT_MARGIN_S: Final = 0.5
 """Time for this host's vote to be stored, by which a request's wait for the other observers is extended."""
 SUBSTITUTE_AFTER_S: Final = 30.0
