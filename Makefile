@@ -131,6 +131,7 @@ simulate: setup-dev ## Run the deterministic simulations (SEEDS=500)
 	nice $(PY) -m tests.sim.haproxy --seeds $(SEEDS)
 	nice $(PY) -m tests.sim.failover --seeds $(SEEDS)
 	nice $(PY) -m tests.sim.affinity --seeds $(SEEDS)
+	nice $(PY) -m tests.sim.affinity.backends --seeds $(SEEDS)
 	nice $(PY) -m tests.sim.cluster --seeds $(SEEDS) $(ARGS)
 
 simulate-coverage: setup-dev ## Report the coverage of the Raft core in the simulation (SEEDS=500)

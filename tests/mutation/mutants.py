@@ -9,6 +9,7 @@ from tests.mutation.mutants_affinity import AFFINITY
 from tests.mutation.mutants_agent_files import AGENT_FILES
 from tests.mutation.mutants_backend_agents import BACKEND_AGENTS
 from tests.mutation.mutants_backend_nodes import BACKEND_NODES
+from tests.mutation.mutants_backend_simulation import BACKEND_SIMULATION
 from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
 from tests.mutation.mutants_elections import ELECTIONS
 from tests.mutation.mutants_haproxy import BALANCERS
@@ -43,6 +44,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *BALANCERS,
         *AFFINITY,
         *BACKEND_AGENTS,
+        *BACKEND_SIMULATION,
         *AGENT_FILES,
     )
 }

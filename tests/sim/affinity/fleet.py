@@ -36,7 +36,7 @@ def client_flow(number: int) -> FlowTuple:
     return FlowTuple(0, 6, (0x6440_0000 + number).to_bytes(4), 0, SERVICE_ADDRESS.packed, 443)
 
 
-class _SimConnection(Connection):
+class SimConnection(Connection):
     def __init__(self, network: SimTransport) -> None:
         self._network = network
         super().__init__(ENDPOINTS)
@@ -82,7 +82,7 @@ class Balancer:
         return self.process.call(start_affinity)
 
     def _create_affinity(self, env: RuntimeEnv) -> FlowAffinity:
-        connection = _SimConnection(self.network)
+        connection = SimConnection(self.network)
         flows = FlowTableClient(connection)
         if self.state_store is None:
             return FlowAffinity(flows, connection, FlowSelection(port=443), env=env, **self._options)

@@ -15,7 +15,7 @@ import pytest
 from greenlet import getcurrent, greenlet
 
 from rocinante.client import blocking_primitives
-from tests.sim.scheduler import Scheduler, SimulationFailure
+from tests.sim.scheduler import ScheduledHost, Scheduler, SimulationFailure
 
 T = TypeVar("T")
 CALL_S_MAX: Final = 30.0
@@ -35,8 +35,10 @@ _CLIENT_MODULES: Final = (
 class Process:
     """The threads of one client process."""
 
-    def __init__(self, scheduler: Scheduler) -> None:
+    def __init__(self, scheduler: Scheduler, host: ScheduledHost | None = None) -> None:
         self.scheduler = scheduler
+        self.host = host
+        """The threads do not run while this host is paused."""
         self.threads: list[SimThread] = []
         self.is_threaded = True
         """False if its callers behave like asyncio tasks, which leave their writes to the affinity's thread."""
@@ -92,7 +94,7 @@ class SimThread(greenlet):  # type: ignore[misc]  # it has no types
 
         future.add_done_callback(lambda _: self.call_soon(resume))
         if timeout_s is not None:  # the margin keeps a rounding error from stopping the clock
-            self.process.scheduler.schedule(timeout_s + 1e-6, None, "timeout", resume)
+            self.process.scheduler.schedule(timeout_s + 1e-6, self.process.host, "timeout", resume)
         self.parent.switch()
         return bool(future.done())
 
@@ -100,7 +102,7 @@ class SimThread(greenlet):  # type: ignore[misc]  # it has no types
         return function()
 
     def call_soon(self, function: Callable[[], object]) -> None:
-        self.process.scheduler.schedule(0.0, None, "thread", function)
+        self.process.scheduler.schedule(0.0, self.process.host, "thread", function)
 
 
 def sleep(seconds: float) -> None:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, TypeVar
 from unittest import mock
 
 from rocinante.client.affinity.stored import parse_stored
+from rocinante.config import FlowOptions
 from rocinante.flows import FlowRecord
 from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1.link_pb2 import PullRequest
 from rocinante.server.api.grpc import call as grpc_call
+from rocinante.server.api.grpc.backends import BackendService
 from rocinante.server.api.grpc.cluster import ClusterService
 from rocinante.server.api.grpc.flow import FlowService
 from rocinante.server.api.grpc.futures import FutureBridge
@@ -102,6 +105,12 @@ class ServingSite(Site):
         value = self.get_flows([key]).get(key)
         return None if value is None else _parse_record(key, value)
 
+    def configure(self, *, flows_max: int, hold_s: int) -> None:
+        """Sets `flows.max` and `links.holdSeconds` for the next start."""
+        for host in self._hosts:
+            links = replace(host.config.links, hold_seconds=hold_s)
+            host.config = replace(host.config, flows=FlowOptions(max_records=flows_max), links=links)
+
     def start(self) -> None:
         stopped = [host for host in self._hosts if not host.up]
         super().start()
@@ -164,4 +173,5 @@ class ServingSite(Site):
         router = GrpcRouter(shared, peer_handlers={})
         router.add_service(FlowService(shared))
         router.add_service(ClusterService(shared))
+        router.add_service(BackendService(shared))
         return router

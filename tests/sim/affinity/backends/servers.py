@@ -1,0 +1,61 @@
+"""The application's servers, and the DNS names that list them."""
+
+from __future__ import annotations
+
+import socket
+from collections import defaultdict
+from enum import StrEnum
+from random import Random
+
+from tests.sim.affinity.backends.periods import Periods
+from tests.sim.affinity.backends.plan import PORT
+from tests.sim.affinity.site import ServingSite
+
+
+class Condition(StrEnum):
+    """What a host finds when it connects to a server."""
+
+    HEALTHY = "healthy"
+    REFUSING = "refusing"
+    UNREACHABLE = "unreachable"
+    UNHEALTHY = "unhealthy"
+    """It accepts connections, and fails an HTTP check."""
+
+
+class Server:
+    """A backend, with the history of what operators did to it."""
+
+    def __init__(self, ip: str, site: ServingSite) -> None:
+        self.ip = ip
+        self.address = f"{ip}:{PORT}"
+        self.site = site
+        self.condition = Condition.HEALTHY
+        self.maybe_closed = Periods()
+        """From the start of a drain or disable command until an enable command has succeeded."""
+        self.maybe_disabled = Periods()
+        self.closed = Periods()
+        """From the success of a drain or disable command until the start of an enable command."""
+        self.disabled = Periods()
+        self.operator_site = site
+        """Where the last command was given."""
+        self.safe_to_stop = Periods()
+        self.last_request_s = 0.0
+
+    def __repr__(self) -> str:
+        return self.address
+
+
+class Dns:
+    def __init__(self, rng: Random) -> None:
+        self._rng = rng
+        self.records: dict[str, list[Server]] = defaultdict(list)
+        self.response_size: int | None = None
+        """If set, a response has only this many random addresses."""
+        self.is_failing = False
+
+    def look_up(self, name: str) -> list[Server]:
+        """Returns the servers in one response. Raises OSError."""
+        if self.is_failing:
+            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+        servers = self.records[name]
+        return self._rng.sample(servers, min(len(servers), self.response_size or len(servers)))

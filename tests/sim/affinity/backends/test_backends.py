@@ -1,0 +1,58 @@
+"""Runs a few backend scenarios. `make simulate` runs more, and tests/mutation shows that these find faults."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim.affinity.backends.oracle import UNCHECKED_REQUESTS
+from tests.sim.affinity.backends.plan import SessionKind
+from tests.sim.affinity.backends.scenario import SHARES_MAX, get_share, run
+from tests.sim.runner import run_seeds
+
+pytestmark = pytest.mark.slow
+
+SEEDS = (22, 3, 4, 5, 11, 12, 15, 19, 25, 26, 27, 28, 32, 36)
+"""These include the seeds of tests/mutation/mutants_backend_simulation.py."""
+EVENTS = (
+    "agent crashed",
+    "agent slow",
+    "agent started with saved state",
+    "agent started without saved state",
+    "agent stopped",
+    "backend added",
+    "backend disabled",
+    "backend draining",
+    "backend enabled",
+    "backend flapping",
+    "backend refusing",
+    "backend removed from DNS",
+    "backend removed from the files",
+    "backend unhealthy",
+    "backend unreachable",
+    "common failure",
+    "DNS failure",
+    "file half written",
+    "host cut off from backends",
+    "host cut off from the cluster",
+    "leader lost",
+    "outage longer than the TTL",
+    "partial DNS responses",
+    "partition",
+    "safe to stop",
+)
+LABELS = (
+    *(f"event: {event}" for event in EVENTS),
+    *(f"runs: {feature}" for feature in (*SessionKind, "with mirror", "without mirror", "1 agents", "7 agents")),
+    *(f"moves: {cause}" for cause in ("disabled", "failed", "removed")),
+    *(
+        f"new sessions that must avoid a backend: {cause}"
+        for cause in ("dead", "drained or disabled", "flapping", "missing from DNS", "removed")
+    ),
+)
+
+
+def test_sessions_move_only_on_evidence() -> None:
+    total = run_seeds(run, SEEDS, repeat_seeds=SEEDS[:1], failures_max=1)
+    assert not total.failures, "\n".join(total.failures.values())
+    assert [label for label in LABELS if not total.counts[label]] == []
+    assert get_share(total, UNCHECKED_REQUESTS) < SHARES_MAX[UNCHECKED_REQUESTS]

@@ -1,0 +1,160 @@
+"""Scripts single events that once took users off healthy backends. The oracle checks every request here, too."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from functools import partial
+
+import pytest
+
+from rocinante.formats.backends import BackendState
+from tests.sim.affinity.backends.operators import Operator
+from tests.sim.affinity.backends.plan import Plan, SessionKind
+from tests.sim.affinity.backends.servers import Condition, Server
+from tests.sim.affinity.backends.situation import Situation
+from tests.sim.affinity.backends.users import User
+
+pytestmark = pytest.mark.slow
+
+USERS = 12
+
+
+class Script(Situation):
+    """Logs users in at the first host, and runs a script while they send requests there."""
+
+    def __init__(self, plan: Plan, script: Callable[[Script], Awaitable[None]]) -> None:
+        super().__init__(1, plan)
+        self._script = script
+        self.homes: dict[User, Server] = {}
+
+    async def play(self) -> None:
+        for _ in range(USERS):
+            user = self.add_user(self.rng)
+            user.host = self.world.hosts[0]
+            user.roams = False
+            await user.send_request()
+            assert user.server is not None
+            self.homes[user] = user.server
+            self.world.spawn(user.browse())
+        assert len(set(self.homes.values())) > 2
+        await asyncio.sleep(5.0)
+        await self._script(self)
+
+    def list_moved(self) -> list[User]:
+        assert not any(user.session.is_lost for user in self.users)
+        return [user for user, home in self.homes.items() if user.server is not home]
+
+    def list_users_of(self, server: Server) -> list[User]:
+        return [user for user, home in self.homes.items() if home is server]
+
+    def set_condition(self, condition: Condition, *servers: Server) -> None:
+        for server in servers:
+            server.condition = condition
+        self.oracle.sample()
+
+
+@pytest.mark.parametrize("has_mirror", [True, False])
+def test_sessions_stay_on_backends_of_datacenter_whose_cluster_is_down(has_mirror: bool) -> None:
+    async def script(run: Script) -> None:
+        world = run.world
+        for user in run.users:
+            user.host = world.hosts[1]
+        await asyncio.sleep(5.0)
+        await world.apply(partial(world.crash_nodes, world.sites[0], [0]))
+        await asyncio.sleep(4 * run.plan.ttl_s)
+        assert run.list_moved() == []
+        await world.apply(world.sites[0].start)
+        await asyncio.sleep(10.0)
+        assert run.list_moved() == []
+
+    Script(Plan(agents=(1, 1), has_separate_lists=True, has_mirror=has_mirror), script).run()
+
+
+def test_sessions_stay_during_partial_dns_responses_and_move_a_minute_after_a_removal() -> None:
+    async def script(run: Script) -> None:
+        dns = run.world.dns
+        dns.response_size = 3
+        await asyncio.sleep(70.0)
+        dns.response_size = None
+        await asyncio.sleep(6.0)
+        removed = run.homes[run.users[0]]
+        next(iter(dns.records.values())).remove(removed)
+        await asyncio.sleep(58.0)
+        assert run.list_moved() == []
+        await asyncio.sleep(25.0)
+        assert run.list_moved() == run.list_users_of(removed)
+
+    Script(Plan(agents=(1,), backends=5, uses_dns=True), script).run()
+
+
+def test_sessions_stay_while_the_file_is_half_written_and_move_when_it_is_complete() -> None:
+    async def script(run: Script) -> None:
+        removed = run.homes[run.users[0]]
+        with ExitStack() as writers:
+            for host in run.world.hosts:
+                writers.enter_context(host.rewrite_file([entry for entry in host.entries if entry is not removed]))
+            await asyncio.sleep(20.0)
+            assert run.list_moved() == []
+        await asyncio.sleep(15.0)
+        assert run.list_moved() == run.list_users_of(removed)
+
+    Script(Plan(kind=SessionKind.LEARNED), script).run()
+
+
+def test_sessions_stay_if_one_backend_recovers_first_and_leave_one_that_does_not_recover() -> None:
+    async def script(run: Script) -> None:
+        broken = run.homes[run.users[0]]
+        first, *others = (server for server in run.world.servers if server is not broken)
+        run.set_condition(Condition.UNHEALTHY, *run.world.servers)
+        await asyncio.sleep(10.0)
+        run.set_condition(Condition.HEALTHY, first)
+        await asyncio.sleep(15.0)
+        run.set_condition(Condition.HEALTHY, *others)
+        await asyncio.sleep(40.0)
+        assert run.list_moved() == []
+        await asyncio.sleep(15.0)
+        assert run.list_moved() == run.list_users_of(broken)
+
+    Script(Plan(uses_http_check=True), script).run()
+
+
+def test_drain_waits_for_an_agent_that_is_cut_off() -> None:
+    async def script(run: Script) -> None:
+        world = run.world
+        drained = run.homes[run.users[0]]
+        operator = Operator(world, run.oracle.liveness, world.sites[0], drained)
+        world.hosts[1].set_cut(True)
+        assert await operator.close(BackendState.DRAINING)
+        for user in run.list_users_of(drained):
+            user.leave_s = 0.0
+        assert not await operator.wait_until_safe(4 * run.plan.ttl_s)
+        world.hosts[1].set_cut(False)
+        assert await operator.wait_until_safe(10.0)
+        assert run.list_moved() == []
+
+    Script(Plan(kind=SessionKind.KNOWN), script).run()
+
+
+def test_restarted_agent_avoids_a_backend_that_was_drained_while_it_was_stopped() -> None:
+    async def script(run: Script) -> None:
+        world = run.world
+        host = world.hosts[1]
+        drained = run.homes[run.users[0]]
+        await world.apply(host.stop)
+        await asyncio.sleep(2.0)
+        operator = Operator(world, run.oracle.liveness, world.sites[0], drained)
+        assert await operator.close(BackendState.DRAINING)
+        for user in run.list_users_of(drained):
+            user.leave_s = 0.0
+        assert await operator.wait_until_safe(60.0)
+        visitors = [run.add_user(run.rng) for _ in range(2 * USERS)]
+        for visitor in visitors:
+            visitor.host = host
+        requests = asyncio.gather(*(visitor.send_request() for visitor in visitors))
+        await world.apply(host.start)
+        await requests
+        assert {visitor.server for visitor in visitors} == set(world.servers) - {drained}
+
+    Script(Plan(), script).run()

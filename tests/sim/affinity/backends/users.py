@@ -1,0 +1,129 @@
+"""Users who log in and keep sending requests, and the part of a proxy that asks the agent and retries."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Mapping
+from random import Random
+from typing import Final
+
+from rocinante.agents.affinity.constants import PROXY_WAIT_S
+from tests.sim.affinity.backends.host import ProxyHost
+from tests.sim.affinity.backends.oracle import Oracle, Session
+from tests.sim.affinity.backends.plan import KEY_NAME, SessionKind
+from tests.sim.affinity.backends.servers import Condition, Server
+from tests.sim.affinity.backends.world import World
+
+_CONNECT_TIMEOUT_S: Final = 1.0
+_RESTART_S_MAX: Final = 1.0
+"""Users wait for an agent that has been down for less than this, and otherwise go to another proxy."""
+_HOST_CHANGE_SHARE: Final = 0.15
+
+
+class User:
+    def __init__(self, world: World, oracle: Oracle, name: str, rng: Random) -> None:
+        self.session = Session(name)
+        self.host = rng.choice(world.hosts)
+        self.server: Server | None = None
+        """The server that got the last request."""
+        self.leave_s = math.inf
+        self.roams = True
+        self._world = world
+        self._oracle = oracle
+        self._rng = rng
+        self._logs_in = True
+        self._headers: dict[bytes, bytes] = {}
+        if world.plan.kind is SessionKind.KNOWN:
+            self._headers[KEY_NAME.encode()] = name.encode()
+
+    async def browse(self) -> None:
+        """Sends requests until `leave_s`, or until the session is lost."""
+        rng = self._rng
+        scheduler = self._world.scheduler
+        while scheduler.now < self.leave_s and not self.session.is_lost:
+            hosts = [host for host in self._world.hosts if host.running.end_s > scheduler.now - _RESTART_S_MAX]
+            if self.roams and self.session.last_host is not None:
+                self.host = self.session.last_host
+            if hosts and (self.host not in hosts or (self.roams and rng.random() < _HOST_CHANGE_SHARE)):
+                self.host = rng.choice(hosts)
+            await self.send_request()
+            await asyncio.sleep(rng.uniform(0.2, 4.0))
+
+    async def crawl(self) -> None:
+        """Sends one request without a key, which starts no session."""
+        self._headers.clear()
+        self._logs_in = False
+        await self.send_request()
+
+    async def send_request(self) -> None:
+        """Sends one request through `host`, and once more if the backend accepts no connection."""
+        world = self._world
+        host = self.host
+        asked_s = world.scheduler.now
+        is_new = not self.session.backends
+        if self.server is not None:
+            self._oracle.liveness.count_due_move(host, self.server, asked_s)
+        named = None
+        for operation in ("route", "retry"):
+            headers = await self._ask(host, operation, self._headers)
+            if headers is None:
+                self._record_no_response(host, asked_s, is_new)
+                return
+            if "X-Affinity-Backend" not in headers:
+                break
+            named = world.find_server(headers["X-Affinity-Backend"])
+            self._check_decision(host, named, asked_s, is_new)
+            condition = world.get_condition(host, named)
+            if condition in (Condition.HEALTHY, Condition.UNHEALTHY):
+                await self._receive_response(host, named, headers.get("X-Affinity-Cookie", ""))
+                break
+            if condition is Condition.UNREACHABLE:
+                await asyncio.sleep(_CONNECT_TIMEOUT_S)
+        if named is not None and not (is_new or self.session.is_lost):
+            self._oracle.liveness.check_outcome(self.session.name, host, named, asked_s)
+        self.session.is_lost |= self.server is None
+
+    def _check_decision(self, host: ProxyHost, server: Server, asked_s: float, is_new: bool) -> None:
+        session = self.session
+        self._world.scheduler.record_trace(f"{session.name} at {host}: {server}")
+        if is_new:
+            if self._world.plan.kind is not SessionKind.KNOWN:
+                session.backends.clear()
+                session.uses.clear()
+            self._oracle.check_first_request(session, host, server, asked_s)
+        elif not session.is_lost:
+            self._oracle.check_request(session, host, server, asked_s)
+        self._oracle.check_arrival(session, host, server, asked_s)
+
+    def _record_no_response(self, host: ProxyHost, asked_s: float, is_new: bool) -> None:
+        self._world.scheduler.count("requests without a response from the agent")
+        if is_new:
+            self.session.is_lost = True
+        else:
+            self._oracle.record_lost_response(self.session, host, asked_s)
+
+    async def _receive_response(self, host: ProxyHost, server: Server, set_cookie: str) -> None:
+        self.server = server
+        if set_cookie:
+            self._headers[b"cookie"] = set_cookie.partition(";")[0].encode()
+        elif self._world.plan.kind is SessionKind.LEARNED and self._logs_in and not self._headers:
+            cookie = f"{KEY_NAME}={self.session.name}".encode()
+            issued = {b"x-affinity-backend": server.address.encode(), b"x-affinity-issued": cookie}
+            pid = host.pid
+            self.session.is_lost |= await self._ask(host, "observe", issued) != {"status": "200"} or host.pid != pid
+            self._headers[b"cookie"] = cookie
+
+    async def _ask(self, host: ProxyHost, operation: str, headers: Mapping[bytes, bytes]) -> dict[str, str] | None:
+        """Returns the status and the headers of the agent's response, or None. Waits for an agent that is starting."""
+        try:
+            async with asyncio.timeout(PROXY_WAIT_S):
+                reply = await asyncio.wrap_future(host.call_agent(operation, headers))
+        except TimeoutError:
+            return None
+        if reply is None:
+            return None
+        if reply.status != 200:
+            self._world.scheduler.count("requests that the agent rejected")
+            self._world.scheduler.record_trace(f"{self.session.name} at {host}: {reply.status} {reply.body.strip()}")
+        return {"status": str(reply.status), **{name: str(value) for name, value in reply.headers}}
