@@ -123,7 +123,6 @@ class FlowService(GrpcService):
             origin=request.origin,
             field_name=field_name,
             decisions=request.decisions,
-            may_omit_records=bool(encoded_batch),
         )
         response.leader = self._status().leader
         response.history = self._state.history_token(response.index)

@@ -24,7 +24,6 @@ from rocinante.server.api.handlers.flows import (
     is_cheap_to_validate,
     validate_write,
 )
-from rocinante.server.api.handlers.status_reports import date_reports
 from rocinante.server.interfaces import NodeInterface, ProposalOutcome
 from rocinante.state.command import CommandKind
 from rocinante.state.flow_decisions import DecisionTimes
@@ -71,7 +70,6 @@ class UpdateEncoder:
         is_move = not fields and bool(options.if_backend)
         self._derives_deadlines = not options.ttl_ms and (is_move or bool(fields & LIFETIME_FIELDS))
         self._writes_deadlines = not fields or FieldMask.DEADLINE_MS in fields
-        self._is_plain_write = options.ttl_ms > 0 and options == UpdateFlowsRequestOptions(ttl_ms=options.ttl_ms)
 
     def encode(
         self, node: NodeInterface, encoded_origin: bytes, valid_batch: Buffer, decisions: Sequence[DecisionTimes] = ()
@@ -85,15 +83,6 @@ class UpdateEncoder:
                 update = update._replace(lifetimes=lifetimes)
         rules = self._rules if update is self._update else encode_update_rules(update)
         return b"".join((self._encode_times(node), rules, put_body))
-
-    def encode_reports(self, node: NodeInterface, encoded_origin: bytes, valid_batch: Buffer) -> bytes | None:
-        """Returns the body of an equivalent FLOW_PUT if the request writes balancers' reports (`status_reports.py`).
-        Older nodes would reject a retry of it."""
-        if not (self._is_plain_write and node.state.cluster_version.protected_status):
-            return None
-        now_ms = node.now_ms()
-        batch = date_reports(valid_batch, now_ms + self._ttl_ms, now_ms + node.state.links.max_skew_ms)
-        return batch and encode_put_prefix(node, encoded_origin) + batch
 
     def bind(self, node: NodeInterface, encoded_origin: bytes) -> Callable[[bytes], bytes]:
         """Returns a faster form of `encode`, for the fixed-kind batches of many requests that are proposed now."""
@@ -122,24 +111,17 @@ async def update(
     origin: str = "",
     field_name: str = "batch",
     decisions: Sequence[pb.FlowDecision] = (),
-    may_omit_records: bool = False,
 ) -> pb.UpdateFlowsResponse:
     """Writes the flow records that satisfy the request's condition, such as `if_absent`, in a single Raft command.
 
     The arguments other than `options` and `decisions` are the same as for `flows.put`. The response has `applied` and
-    `packed` set, but with `may_omit_records`, balancers' reports get no `packed`. Raises FailedPrecondition until all
-    nodes support the command."""
+    `packed` set. Raises FailedPrecondition until all nodes support the command."""
     encoder = _get_encoder(options)
     await require_cluster_version(ctx, CommandKind.FLOW_UPDATE, "conditional and partial flow writes")
-    prepare = partial(
-        _build_command, ctx, encoder, batch, origin or ctx.datacenter, field_name, decisions, may_omit_records
-    )
+    prepare = partial(_build_update_body, ctx, encoder, batch, origin or ctx.datacenter, field_name, decisions)
     is_inline = size_bytes <= INLINE_BYTES_MAX or (not callable(batch) and is_cheap_to_validate(batch))
-    kind, body = prepare() if is_inline else await ctx.prepare_command(prepare)
-    outcome = await ctx.propose(kind, body)
-    if kind is CommandKind.FLOW_PUT and isinstance(count := outcome.result, int):
-        return pb.UpdateFlowsResponse(index=outcome.index, records=count, applied=b"\1" * count)
-    return get_response(outcome)
+    body = prepare() if is_inline else await ctx.prepare_command(prepare)
+    return get_response(await ctx.propose(CommandKind.FLOW_UPDATE, body))
 
 
 def get_response(outcome: ProposalOutcome) -> pb.UpdateFlowsResponse:
@@ -172,23 +154,20 @@ def check_flow_count(count: int, field_name: str) -> None:
         raise InvalidArgument(field_name, f"has {count} flows; {limit_text}")
 
 
-def _build_command(
+def _build_update_body(
     ctx: RequestContext,
     encoder: UpdateEncoder,
     batch: BatchSource,
     origin: str,
     field_name: str,
     decisions: Sequence[pb.FlowDecision],
-    may_omit_records: bool,
-) -> tuple[CommandKind, bytes]:
+) -> bytes:
     valid_batch, _ = validate_write(ctx, batch, origin, field_name)
     count = peek_header(valid_batch).count
     check_flow_count(count, field_name)
-    encoded_origin = encode_origin(origin)
-    if may_omit_records and not decisions and (body := encoder.encode_reports(ctx.node, encoded_origin, valid_batch)):
-        return CommandKind.FLOW_PUT, body
-    dates = date_decisions(ctx.node, decisions, count, valid_batch)
-    return CommandKind.FLOW_UPDATE, encoder.encode(ctx.node, encoded_origin, valid_batch, dates)
+    return encoder.encode(
+        ctx.node, encode_origin(origin), valid_batch, date_decisions(ctx.node, decisions, count, valid_batch)
+    )
 
 
 def _parse_update_options(options: UpdateFlowsRequestOptions) -> FlowUpdateOptions:
