@@ -27,7 +27,13 @@ from rocinante.flows import Backend, FlowError, FlowRecord, parse_endpoint
 from rocinante.flows.key import PROTOCOL_TCP, unmap_address
 from rocinante.flows.session import StatusKind, status_flow
 from rocinante.flows.timeouts import NO_DEADLINE
-from rocinante.formats.backend_votes import BackendEntry, Vote
+from rocinante.formats.backend_votes import (
+    REPORT_INTERVAL_MS,
+    REPORT_SILENT_MS,
+    SKIPPED_REPETITIONS_MAX,
+    BackendEntry,
+    Vote,
+)
 from rocinante.formats.backends import BackendState
 from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX
 from rocinante.pb.v1 import backend_pb2 as pb
@@ -70,6 +76,13 @@ class BalancerReport(NamedTuple):
     has_failover: bool = False
     check_group: int = 0
     """Equal for observers with the same backends and check, which can rely on each other. 0 is no group."""
+    skipped_repetitions: int = 0
+    """Number of intervals by which the next repetition is postponed."""
+
+    @property
+    def silent_after_ms(self) -> int:
+        """The age at which the report no longer counts."""
+        return REPORT_SILENT_MS + min(self.skipped_repetitions, SKIPPED_REPETITIONS_MAX) * REPORT_INTERVAL_MS
 
 
 _HEADER_FIELDS: Final = tuple(name for name in BalancerReport._fields if name != "entries")
@@ -134,7 +147,9 @@ def extract_votes(report: BalancerReport) -> BalancerReport:
         for address, entry in report.entries.items()
         if entry.vote > Vote.UP
     }
-    return BalancerReport(report.instance, report.check_timeout_ms, votes)
+    return BalancerReport(
+        report.instance, report.check_timeout_ms, votes, skipped_repetitions=report.skipped_repetitions
+    )
 
 
 def encode_report(service: str, kind: StatusKind, report: BalancerReport, parts_min: int) -> list[FlowRecord]:

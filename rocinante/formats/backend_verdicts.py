@@ -15,11 +15,12 @@ from google.protobuf.message import DecodeError
 
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.flows.session import StatusKind, status_flow
-from rocinante.formats.backend_votes import RESPONSE_WAIT_MS, BackendVerdict
+from rocinante.formats.backend_votes import RESPONSE_WAIT_MS, SKIPPED_REPETITIONS_MAX, BackendVerdict
 from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX
 from rocinante.pb.v1 import backend_pb2 as pb
 
 CHECKERS_PER_GROUP: Final = 4
+_MEMBERS_PER_REPETITION: Final = 32
 _HEADER_BYTES_MAX: Final = 32
 
 
@@ -27,6 +28,12 @@ class CheckGroup(NamedTuple):
     checkers: frozenset[int]
     spacing: int
     """Each other member checks once in this many rounds."""
+
+    @property
+    def skipped_repetitions(self) -> int:
+        """How many repetitions of its report each other member may skip while no backend is draining. They are the
+        main load of a large idle fleet, and only a drain depends on the silence of one such member."""
+        return min(max(0, self.spacing // _MEMBERS_PER_REPETITION - 1), SKIPPED_REPETITIONS_MAX)
 
 
 class ServiceVerdict(NamedTuple):

@@ -161,6 +161,12 @@ class Fleet(ExitStack):
         self._wait_for_confirmations(address)
         return 1000 * (followed_s - started_s), 1000 * (time.monotonic() - started_s)
 
+    def enable(self, addresses: Sequence[str]) -> None:
+        for address in addresses:
+            self._client.backends.set_state(address, "enabled")
+        self._wait_for_confirmations(addresses[-1])
+        self._settle()
+
     def kill_last_backend(self) -> None:
         def is_down_for_all() -> bool:
             (backend,) = self._get_status(self.addresses[-1]).backends
@@ -178,6 +184,8 @@ def run_round(agents: int, backends: int, seconds: float, changes: int) -> Itera
         followed_ms, confirmed_ms = zip(*map(fleet.measure_change, fleet.addresses[:changes]), strict=True)
         yield "follow_ms", sorted(map(round, followed_ms))
         yield "confirm_ms", sorted(map(round, confirmed_ms))
+        yield "draining_cpu", round(fleet.measure_rates(AFFINITY_REPORT_INTERVAL_S)["cpu"], 1)
+        fleet.enable(fleet.addresses[:changes])
         fleet.kill_last_backend()
         yield from ((f"down_{name}", round(value, 1)) for name, value in fleet.measure_rates(seconds).items())
 
@@ -202,6 +210,7 @@ def summarize(runs: Sequence[dict[str, Any]]) -> dict[str, str]:
         "status bytes per agent while one backend is down, against idle": describe(compare("sent", "received"), " x"),
         "the same for the received bytes alone": describe(compare("received"), " x"),
         "until the whole fleet has confirmed a drain (p50, p99)": describe_times("confirm_ms"),
+        "CPU of three nodes while backends are draining": describe([run["draining_cpu"] for run in runs], " %"),
         "CPU of three nodes while one backend is down": describe([run["down_cpu"] for run in runs], " %"),
     }
 

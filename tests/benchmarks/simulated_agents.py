@@ -40,6 +40,7 @@ from rocinante.formats.backend_records import (
 )
 from rocinante.formats.backend_verdicts import ServiceVerdict, decode_verdict
 from rocinante.formats.backend_votes import BackendEntry, Vote
+from rocinante.formats.backends import BackendState
 from rocinante.net.http2_extension_frames import HEADER_BYTES
 from rocinante.pb.v1 import cluster_pb2, flow_pb2
 from rocinante.tables.events import FlowKeyBuffer
@@ -120,9 +121,10 @@ class _Agent:
         )
         self._votes: dict[str, BackendEntry] = {}
         self._digest = fleet.digest
-        self._bodies: dict[bool, bytes] = {}
-        """The encoded write of the current report, with and without the votes."""
+        self._bodies: dict[tuple[bool, int], bytes] = {}
+        """The encoded write of the current report, with and without the votes, by its skipped repetitions."""
         self._sequence = 0
+        self._timer = object()
         self._is_busy = self._has_change = False
         self._has_new_votes = True
         self.sent_bytes = 0
@@ -168,7 +170,7 @@ class _Agent:
             headers = channel.connection.encode_headers(FLOW_WATCH.path, *RESUMABLE_METADATA)
             channel.connection.send_call(headers, frame_message(request))
         report_s = constants.AFFINITY_REPORT_INTERVAL_S
-        fleet.repeat(seconds_until_report(self._report.instance), report_s, self._repeat_report)
+        self._schedule_repetition()
         fleet.repeat(seconds_until_report(self._affinity_instance), report_s, self._report_affinity)
         self._write()
 
@@ -179,14 +181,22 @@ class _Agent:
         self.writes.call(headers, body, on_response)
 
     def _report_affinity(self) -> None:
-        self._call(REPORT_AGENT.path, self._affinity_report)
-
-    def _repeat_report(self) -> None:
         if (now_s := time.monotonic()) >= self._discovery_s:
             self._discovery_s = now_s + constants.CLIENT_DISCOVERY_INTERVAL_S
             self._call(MEMBERS.path, frame_message(cluster_pb2.MembersRequest()))
+        self._call(REPORT_AGENT.path, self._affinity_report)
+
+    def _schedule_repetition(self) -> None:
+        """Replaces the timer of the next repetition."""
+        self._timer = timer = object()
+        delay_s = seconds_until_report(self._report.instance, self._report.skipped_repetitions)
+        self._fleet.call_later(delay_s, lambda: self._timer is timer and self._repeat_report())
+
+    def _repeat_report(self) -> bool:
         self._has_new_votes |= bool(self._votes)
         self._write()
+        self._fleet.call_later(constants.BACKEND_REPORT_PAUSE_S, self._schedule_repetition)
+        return True
 
     def _write(self) -> None:
         """Writes the report, after the previous write and its pause."""
@@ -197,7 +207,8 @@ class _Agent:
         self._sequence += 1
         has_votes = self._has_new_votes
         self._has_new_votes = False
-        body = self._bodies.get(has_votes) or self._bodies.setdefault(has_votes, self._encode_write(has_votes))
+        variant = has_votes, self._report.skipped_repetitions
+        body = self._bodies.get(variant) or self._bodies.setdefault(variant, self._encode_write(has_votes))
         body = body.replace(
             _DIGEST_FIELD.pack(_DIGEST_TAG, _DIGEST_PLACEHOLDER), _DIGEST_FIELD.pack(_DIGEST_TAG, self._digest)
         )
@@ -237,7 +248,13 @@ class _Agent:
                 fleet.call_later((DEAD_AFTER_HTTP_CHECKS - 1) * CHECK_INTERVAL_S, declare_dead)
             else:
                 self._vote(address, BackendEntry(Vote.PASSING, is_occasional=True))
-        if self._digest != fleet.digest:
+        group = fleet.verdict.groups.get(self._report.check_group)
+        skipped = 0 if group is None or fleet.has_drain else group.skipped_repetitions
+        if is_rescheduled := skipped != self._report.skipped_repetitions:
+            self._report = self._report._replace(skipped_repetitions=skipped)
+            self._has_new_votes = True
+            self._schedule_repetition()
+        if is_rescheduled or self._digest != fleet.digest:
             self._digest = fleet.digest
             self._write()
 
@@ -263,6 +280,7 @@ class _Fleet:
         """Longer than a real agent's, which would repeat the request."""
         self.verdict = ServiceVerdict()
         self.digest = 0
+        self.has_drain = False
         self.dead: set[str] = set()
         """The reported backends that fail a check, which one agent runs for all."""
         self._records: dict[bytes, bytes] = {}
@@ -304,8 +322,10 @@ class _Fleet:
             else:
                 for key in FlowKeyBuffer(event.packed_keys, event.key_bytes):
                     self._records.pop(key, None)
-        intents = (decode_intent(data) for key, data in self._records.items() if key[-1] == StatusKind.INTENT)
-        self.digest = digest_intents(filter(None, intents))
+        decoded = (decode_intent(data) for key, data in self._records.items() if key[-1] == StatusKind.INTENT)
+        intents = list(filter(None, decoded))
+        self.digest = digest_intents(intents)
+        self.has_drain = any(intent.state is BackendState.DRAINING for intent in intents)
         service = self.options.template.service
         self.verdict = decode_verdict(service, self.options.datacenter, self._records.get) or self.verdict
         self.dead |= {address for address in self.verdict.backends.keys() - self.dead if _is_refusing(address)}

@@ -216,6 +216,11 @@ _MONITOR_RULES: Final = _define(
         "member_of_a_large_group_takes_turns_but_responds_and_checks_during_an_outage",
     ),
     (
+        "an agent skips repetitions during a drain",
+        *(_STATUS, " or has_drain else", " else"),
+        "member_of_a_large_group_skips_repetitions_unless_a_backend_is_draining",
+    ),
+    (
         "the agent does not pass on a loss of its votes",
         *(_STATUS, "disruptions=self._view.disruptions", "disruptions=0"),
         "disruption_reaches_the_publisher",
@@ -249,7 +254,7 @@ _VIEWS: Final = _define(
     ),
     (
         "the vote of a silent observer lasts",
-        *(_VIEW, " if updated_ms > silent_ms", ""),
+        *(_VIEW, " if now_ms < updated_ms + report.silent_after_ms", ""),
         "vote_of_a_silent_observer_expires",
     ),
     (

@@ -20,6 +20,8 @@ from rocinante.client.backends.publisher import StatusPublisher
 from rocinante.client.backends.view import ServiceView
 from rocinante.flows import Backend, FlowError
 from rocinante.formats.backend_records import AFFINITY_AGENT, parse_backend_address
+from rocinante.formats.backend_verdicts import CheckGroup
+from rocinante.formats.backends import BackendState
 
 T = TypeVar("T")
 
@@ -101,24 +103,28 @@ class SharedStatus:
         if self._workers is None or not self._view.is_loaded:
             return
         config = self._pool.config
-        group = compute_check_group(self._pool)
+        group_id = compute_check_group(self._pool)
+        group = self._find_group_to_rely_on(group_id)
+        has_drain = BackendState.DRAINING in self._view.states.values()
         self._workers[1].publish(
-            build_entries(self._pool, time.monotonic(), is_occasional=self._find_spacing(group) > 1),
+            build_entries(self._pool, time.monotonic(), is_occasional=group is not None),
             self._view.intents_digest,
             disruptions=self._view.disruptions,
             check_timeout_s=(config.check or TCP_CHECK).timeout_s,
-            check_group=group,
+            check_group=group_id,
+            skipped_repetitions=0 if group is None or has_drain else group.skipped_repetitions,
             has_failover=config.has_failover,
         )
 
     def is_turn_to_check(self, round_number: int) -> bool:
         """Returns whether this host checks all its backends in a round."""
-        return (round_number + self._instance) % self._find_spacing(compute_check_group(self._pool)) == 0
+        group = self._find_group_to_rely_on(compute_check_group(self._pool))
+        return group is None or (round_number + self._instance) % group.spacing == 0
 
-    def _find_spacing(self, group_id: int) -> int:
-        """Returns the number of rounds per turn. Without the cluster, a host cannot rely on the checkers."""
+    def _find_group_to_rely_on(self, group_id: int) -> CheckGroup | None:
+        """Returns this host's group if others are its checkers. Without the cluster, it cannot rely on them."""
         group = self._view.verdict.groups.get(group_id) if self._pool.is_connected else None
-        return 1 if group is None or self._instance in group.checkers else group.spacing
+        return None if group is None or self._instance in group.checkers else group
 
     async def decide(self, backend: Backend) -> Decision:
         """Returns the pool's decision, after waiting for the other observers while they may still respond."""

@@ -44,10 +44,11 @@ class ReportedAffinity(Protocol):
     def stats(self) -> AffinityStats: ...
 
 
-def seconds_until_report(instance: int) -> float:
+def seconds_until_report(instance: int, skipped: int = 0) -> float:
     """Returns the time until a balancer's next report. Reports are aligned to slots of the wall clock, because a node
-    handles several that arrive together for much less CPU than it needs to wake up for each."""
-    interval_s = constants.AFFINITY_REPORT_INTERVAL_S
+    handles several that arrive together for much less CPU than it needs to wake up for each.
+    `skipped` is the number of intervals without a report that follow each one."""
+    interval_s = constants.AFFINITY_REPORT_INTERVAL_S * (1 + skipped)
     slot_s = interval_s * (instance % constants.AFFINITY_REPORT_SLOTS) / constants.AFFINITY_REPORT_SLOTS
     return (slot_s - time.time()) % interval_s
 

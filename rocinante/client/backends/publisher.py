@@ -60,6 +60,7 @@ class StatusPublisher:
         disruptions: int,
         check_timeout_s: float = 0.0,
         check_group: int = 0,
+        skipped_repetitions: int = 0,
         has_failover: bool = False,
     ) -> None:
         """Replaces the report. Never blocks. A balancer with `check_timeout_s` is an observer. If `disruptions`
@@ -69,6 +70,7 @@ class StatusPublisher:
             intents_digest=intents_digest,
             check_timeout_ms=math.ceil(1000 * check_timeout_s),
             check_group=check_group,
+            skipped_repetitions=skipped_repetitions,
             has_failover=has_failover,
         )
         if (report, disruptions) != (self._report, self._disruptions):
@@ -87,14 +89,15 @@ class StatusPublisher:
     def _run(self) -> None:
         lifetime_s = constants.BACKEND_PERSISTENT_REPORT_S if self._is_persistent else constants.BACKEND_REPORT_S
         repeat_s = 0.0
+        skipped = 0
         while True:
             self._changed.wait(None if self._report is None else max(0.0, repeat_s - time.monotonic()))
             self._changed.clear()
-            if self._stopped.is_set() or self._connection.caller.closed or self._report is None:
+            if self._stopped.is_set() or self._connection.caller.closed or (report := self._report) is None:
                 break
             is_repetition = time.monotonic() >= repeat_s
             try:
-                self._write(self._report, lifetime_s, is_repetition=is_repetition)
+                self._write(report, lifetime_s, is_repetition=is_repetition)
             except RocinanteError as error:
                 if not (self.problem or self._stopped.is_set()):
                     logger.warning("cannot report the backends of %s: %s", self._header.service, error.message)
@@ -105,8 +108,9 @@ class StatusPublisher:
                 self._stopped.wait(constants.BACKEND_RETRY_S if is_outage else constants.AFFINITY_REPORT_INTERVAL_S)
             else:
                 self.problem = ""
-                if is_repetition:
-                    repeat_s = time.monotonic() + seconds_until_report(self._header.instance)
+                if is_repetition or skipped != report.skipped_repetitions:
+                    skipped = report.skipped_repetitions
+                    repeat_s = time.monotonic() + seconds_until_report(report.instance, skipped)
                 self._stopped.wait(constants.BACKEND_REPORT_PAUSE_S)
         if self._withdraws and self._report is not None:
             with suppress(RocinanteError):

@@ -21,7 +21,6 @@ from rocinante.formats.backend_records import decode_intent, decode_report, dige
 from rocinante.formats.backend_verdicts import ServiceVerdict, decode_verdict
 from rocinante.formats.backend_votes import (
     RECONNECT_WAIT_MS,
-    REPORT_SILENT_MS,
     RESPONSE_WAIT_MS,
     BackendVerdict,
     VoteCounter,
@@ -140,8 +139,10 @@ class ViewBuilder:
         self._has_own_votes = self._instance in observers
         if (newest_ms := max((updated_ms for updated_ms, _ in parts), default=0)) != self._newest_vote[0]:
             self._newest_vote = newest_ms, now_s
-        silent_ms = newest_ms + 1000 * (now_s - self._newest_vote[1]) - REPORT_SILENT_MS
-        ballots = tally_ballots(report.entries for updated_ms, report in observers.values() if updated_ms > silent_ms)
+        now_ms = newest_ms + 1000 * (now_s - self._newest_vote[1])
+        ballots = tally_ballots(
+            report.entries for updated_ms, report in observers.values() if now_ms < updated_ms + report.silent_after_ms
+        )
         wait_ms = RESPONSE_WAIT_MS + max((part.check_timeout_ms for _, part in parts), default=0)
         backends = self._counter.count(ballots, len(observers), wait_ms, now_s)
         if backends:  # a voter may fall silent

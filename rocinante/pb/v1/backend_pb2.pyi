@@ -121,7 +121,7 @@ class BackendIntent(_message.Message):
     def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ...) -> None: ...
 
 class BalancerReport(_message.Message):
-    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group")
+    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions")
     class Entry(_message.Message):
         __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers", "holds_sessions", "is_flapping", "is_occasional")
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -157,6 +157,7 @@ class BalancerReport(_message.Message):
     INTENTS_DIGEST_FIELD_NUMBER: _ClassVar[int]
     HAS_FAILOVER_FIELD_NUMBER: _ClassVar[int]
     CHECK_GROUP_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_REPETITIONS_FIELD_NUMBER: _ClassVar[int]
     instance: int
     check_timeout_ms: int
     entries: _containers.RepeatedCompositeFieldContainer[BalancerReport.Entry]
@@ -167,7 +168,8 @@ class BalancerReport(_message.Message):
     intents_digest: int
     has_failover: bool
     check_group: int
-    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ...) -> None: ...
+    skipped_repetitions: int
+    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ...) -> None: ...
 
 class ServiceVerdict(_message.Message):
     __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer")

@@ -25,7 +25,7 @@ from rocinante.formats.backend_records import (
     decode_report,
     merge_report_parts,
 )
-from rocinante.formats.backend_votes import REPORT_SILENT_MS, RESPONSE_WAIT_MS, BackendEntry, Ballot, Vote
+from rocinante.formats.backend_votes import RESPONSE_WAIT_MS, BackendEntry, Ballot, Vote
 from rocinante.formats.backends import BackendFailure
 from rocinante.server.monitoring import constants
 from rocinante.tables.flow_rows import StoredFlow
@@ -41,6 +41,11 @@ class Balancer(NamedTuple):
     datacenter: str
     updated_ms: int
     is_live: bool
+
+    @property
+    def silent_ms(self) -> int:
+        """The time from which it is silent."""
+        return self.updated_ms + self.report.silent_after_ms
 
     @property
     def role(self) -> tuple[object, ...]:
@@ -196,10 +201,10 @@ class ServiceIndex:
         if now_ms >= self.silence_due_ms or now_ms < self._now_ms:
             self.silence_due_ms = math.inf
             for instance, balancer in self.balancers.items():
-                if balancer.is_live != _is_live(balancer.updated_ms, now_ms):
+                if balancer.is_live != (now_ms < balancer.silent_ms):
                     self._unmerged.add(instance)
                 elif balancer.is_live:
-                    self.silence_due_ms = min(self.silence_due_ms, balancer.updated_ms + REPORT_SILENT_MS)
+                    self.silence_due_ms = min(self.silence_due_ms, balancer.silent_ms)
         self._now_ms = now_ms
         while self._unmerged:
             instance = self._unmerged.pop()
@@ -207,7 +212,7 @@ class ServiceIndex:
             self._reindex(self.balancers.get(instance), merged)
             _set_or_remove(self.balancers, instance, merged)
             if merged and merged.is_live:
-                self.silence_due_ms = min(self.silence_due_ms, merged.updated_ms + REPORT_SILENT_MS)
+                self.silence_due_ms = min(self.silence_due_ms, merged.silent_ms)
 
     def _merge_parts(self, instance: int) -> Balancer | None:
         previous_entries = self._merged_entries.pop(instance, None)
@@ -221,7 +226,9 @@ class ServiceIndex:
             report = newest.report._replace(entries=self.balancers[instance].report.entries)
         else:
             _, report = merge_report_parts((part.updated_ms, part.report) for part in parts)[instance]
-        return Balancer(report, newest.origin, newest.updated_ms, _is_live(newest.updated_ms, self._now_ms))
+        return Balancer(
+            report, newest.origin, newest.updated_ms, self._now_ms < newest.updated_ms + report.silent_after_ms
+        )
 
     def _reindex(self, old: Balancer | None, new: Balancer | None) -> None:
         if old and new and old.role == new.role:
@@ -290,10 +297,6 @@ def try_abbreviate(name: str) -> str:
         return abbreviate_service(name)
     except FlowError:
         return ""
-
-
-def _is_live(updated_ms: int, now_ms: int) -> bool:
-    return now_ms - updated_ms < REPORT_SILENT_MS
 
 
 def _decode_listing(flow: StoredFlow) -> tuple[str, str] | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from rocinante.client.constants import AFFINITY_REPORT_INTERVAL_S
 from rocinante.flows import service_address
 from rocinante.flows.key import format_address
 from rocinante.flows.session import StatusKind, label_flow
@@ -14,6 +15,7 @@ from rocinante.formats.backend_records import (
     decode_report,
     encode_intent,
     encode_report,
+    extract_votes,
     merge_report_parts,
 )
 from rocinante.formats.backend_verdicts import ServiceVerdict, choose_checkers, decode_verdict, encode_verdict
@@ -104,6 +106,14 @@ def test_group_of_any_size_checks_four_to_five_times_per_round(size):
     checkers, spacing = groups[2]
     assert checkers == {1, 2, 3, 4}
     assert 4 < len(checkers) + (size - len(checkers)) / spacing <= 5
+
+
+@pytest.mark.parametrize(("size", "interval_s"), [(36, 9), (37, 18), (200, 72), (10_000, 72)])
+def test_large_group_repeats_its_reports_less_often(size, interval_s):
+    skipped = choose_checkers({1: range(size)})[1].skipped_repetitions
+    assert AFFINITY_REPORT_INTERVAL_S * (1 + skipped) == interval_s
+    votes = extract_votes(BalancerReport(1, 1000, {}, skipped_repetitions=skipped))
+    assert votes.silent_after_ms / 1000 == interval_s + 21
 
 
 def test_largest_verdict_is_split_into_valid_records_and_needs_all_of_them():

@@ -165,6 +165,20 @@ async def test_member_of_a_large_group_takes_turns_but_responds_and_checks_durin
 
 
 @on_event_loop
+async def test_member_of_a_large_group_skips_repetitions_unless_a_backend_is_draining(world):
+    async def find_skipped(checker, state):
+        group = world.publisher.publish.call_args.kwargs["check_group"]
+        world.show(states={str(B): state}, verdict=ServiceVerdict(groups={group: CheckGroup({checker}, 1024)}))
+        await asyncio.sleep(0)
+        return world.publisher.publish.call_args.kwargs["skipped_repetitions"]
+
+    async with world.run(A, B):
+        assert await find_skipped(1, BackendState.DISABLED) == 7
+        assert await find_skipped(1, BackendState.DRAINING) == 0
+        assert await find_skipped(INSTANCE, BackendState.DISABLED) == 0
+
+
+@on_event_loop
 async def test_failure_without_checks_lasts_until_the_backend_accepts_if_sessions_wait_for_it(world):
     world.dead = {A}
     async with world.run(A, B, check=None, move_after_s=60) as monitor:

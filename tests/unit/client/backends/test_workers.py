@@ -19,12 +19,26 @@ def test_lost_votes_are_written_again(monkeypatch):
     writes = Queue()
     flows = mock.Mock(put=lambda records, **_: writes.put({record.original.source_port for record in records}))
     monkeypatch.setattr(publisher, "FlowTableClient", lambda _: flows)
-    monkeypatch.setattr(publisher, "seconds_until_report", lambda _: 3600)
+    monkeypatch.setattr(publisher, "seconds_until_report", lambda *_: 3600)
     writer = publisher.StatusPublisher(mock.Mock(**{"caller.closed": False}), "web", "agent", 1)
     try:
         for digest, disruptions, has_votes in [(0, 0, True), (1, 0, False), (2, 1, True)]:
             writer.publish({}, digest, disruptions=disruptions, check_timeout_s=1)
             assert (StatusKind.VOTES in writes.get(timeout=TIMEOUT_S)) == has_votes
+    finally:
+        writer.close(TIMEOUT_S)
+
+
+def test_report_is_repeated_soon_once_it_skips_no_more_repetitions(monkeypatch):
+    writes = Queue()
+    monkeypatch.setattr(publisher, "FlowTableClient", lambda _: mock.Mock(put=lambda records, **_: writes.put(records)))
+    monkeypatch.setattr(publisher, "seconds_until_report", lambda _, skipped: 3600 * skipped)
+    writer = publisher.StatusPublisher(mock.Mock(**{"caller.closed": False}), "web", "agent", 1)
+    try:
+        for skipped, count in [(7, 1), (0, 3)]:
+            writer.publish({}, 0, disruptions=0, skipped_repetitions=skipped)
+            for _ in range(count):
+                assert decode_report(writes.get(timeout=TIMEOUT_S)[0].application_data).skipped_repetitions == skipped
     finally:
         writer.close(TIMEOUT_S)
 

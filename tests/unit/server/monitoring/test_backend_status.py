@@ -179,6 +179,15 @@ def test_stranding_names_the_service_or_the_balancer(node):
     assert node.directory.explain_stranding("web", A) == "web"
 
 
+@pytest.mark.parametrize(("skipped", "silent_after_s"), [(0, 30), (7, 93), (1000, 93)])
+def test_balancer_is_silent_later_if_it_skips_repetitions(node, skipped, silent_after_s):
+    node.report(1, {A: UP}, skipped_repetitions=skipped)
+    node.now_s += silent_after_s - 1
+    assert node.get_unconfirmed() == ()
+    node.now_s += 1
+    assert node.get_unconfirmed() == (f"affinity agent on lb1 in dc1, pid 1: silent for {silent_after_s} s",)
+
+
 def test_backend_of_a_silent_balancer_does_not_prevent_stranding(node):
     node.report(2, {B: UP})
     node.now_s += REPORT_SILENT_MS / 1000
