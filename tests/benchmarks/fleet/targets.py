@@ -177,7 +177,7 @@ class RocinanteTarget(Target):
             generator.repeat_call(connection, request, self._random.uniform(0, interval_s), interval_s)
         else:  # 0.5.0 rejects reports, so a real affinity rarely sends them there
             number = self._random.randrange(1, 1 << 22)
-            report = make_report(number, version=__version__, lag_ms=300, claims=100_000)
+            report = make_report(number, version=__version__, pid=4_000 + number, lag_ms=300, claims=100_000)
             request = Request(
                 frame_message(report), connection.encode_headers(REPORT_AGENT.path, timeout_s=_REQUEST_TIMEOUT_S)
             )
