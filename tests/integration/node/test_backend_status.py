@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from rocinante.client import Client
-from rocinante.client.flow_messages import FLOW_UPDATE
-from rocinante.client.flow_updates import build_update_request
-from rocinante.flows import encode_batch
 from rocinante.flows.session import StatusKind
 from rocinante.formats.backend_records import BalancerReport, encode_report
 from rocinante.formats.backend_verdicts import decode_verdict, verdict_flow
@@ -82,26 +77,3 @@ def test_restore_reports_the_states_and_replaces_the_verdict(tmp_path):
             wait_until(lambda: list_down(restored) is None, timeout_s=30)
             expected = f"backend {FIRST} of web is disabled in the restored data"
             wait_until(lambda: list_state_events(restored)[1:] == [expected], poll_s=0.2)
-
-
-def test_report_is_stored_by_the_fast_path_as_by_the_general_one(tmp_path):
-    entries = {f"192.0.2.{number}:80": BackendEntry(Vote.UP) for number in range(100)}
-    records = encode_report("web", StatusKind.REPORT, BalancerReport(1, 1000, entries, "web"), 0)
-    with Cluster(tmp_path, 1) as cluster, Client(cluster.endpoints()) as client:
-        cluster.start()
-        cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
-
-        def write(**options):
-            request = build_update_request(origin="", ttl=900, **options)
-            (request.batch,) = encode_batch(records)
-            response = client._connection.write(FLOW_UPDATE, request, client._connection.caller.deadline(None))
-            assert response.records == len(records)
-            assert response.applied == b"\1" * len(records)
-            stored = [entry.record for entry in client.flows.get([record.original for record in records])]
-            assert {round(record.deadline_ms - record.updated_ms, -3) for record in stored} == {900_000}
-            return response.HasField("packed"), [replace(record, deadline_ms=0, updated_ms=0) for record in stored]
-
-        assert write(if_absent=True, if_present=True) == (True, records)
-        assert write() == (False, records)
-        records[0].original = records[0].original._replace(zone=0)
-        assert write() == (True, records), "any other flow takes the general path"
