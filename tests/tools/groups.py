@@ -12,7 +12,7 @@ from typing import Final
 
 from tests.support.tools import ROOT
 
-COMPUTE_TIMEOUT_S: Final = 1800
+COMPUTE_TIMEOUT_S: Final = 3600
 """The time limit of a test at low priority, which may have to wait for all other tests."""
 _COMPUTE_DIRECTORIES: Final = tuple(ROOT / "tests" / name for name in ("architecture", "mutation", "sim", "unit"))
 _REALTIME_PATTERN: Final = re.compile(
