@@ -142,7 +142,11 @@ def extract_votes(report: BalancerReport) -> BalancerReport:
     """Returns the part of a report that other balancers need."""
     votes = {
         address: BackendEntry(
-            entry.vote, entry.is_guest, holds_sessions=entry.holds_sessions, is_occasional=entry.is_occasional
+            entry.vote,
+            entry.is_guest,
+            holds_sessions=entry.holds_sessions,
+            is_occasional=entry.is_occasional,
+            is_late=entry.is_late,
         )
         for address, entry in report.entries.items()
         if entry.vote > Vote.UP

@@ -58,10 +58,12 @@ class BackendEntry(NamedTuple):
     is_flapping: bool = False
     is_occasional: bool = False
     """Whether the observer leaves the regular checks to others. Set only in a response or a failure."""
+    is_late: bool = False
+    """Whether the observer holds the sessions only because it did not see the failure begin."""
 
     @property
     def ballot(self) -> Ballot:
-        return Ballot(self.vote, self.is_guest, self.holds_sessions, self.is_occasional)
+        return Ballot(self.vote, self.is_guest, self.holds_sessions, self.is_occasional, self.is_late)
 
 
 class Ballot(NamedTuple):
@@ -71,6 +73,7 @@ class Ballot(NamedTuple):
     is_guest: bool = False
     holds_sessions: bool = False
     is_occasional: bool = False
+    is_late: bool = False
 
 
 class BackendVerdict(NamedTuple):
@@ -161,7 +164,7 @@ def _judge_ballots(ballots: Mapping[Ballot, int], observers: int, *, is_waiting:
     awaited = observers - sum(responses.values()) if is_waiting else 0
     results = {ballot: number for ballot, number in responses.items() if ballot.vote != Vote.ABSTAINING}
     counts_guests = not awaited and all(ballot.is_guest for ballot in results)
-    failing = holding = 0
+    failing = holding = late = 0
     against = awaited
     for ballot, number in results.items():
         if ballot.vote == Vote.PASSING:
@@ -169,6 +172,9 @@ def _judge_ballots(ballots: Mapping[Ballot, int], observers: int, *, is_waiting:
         elif counts_guests or not ballot.is_guest:
             failing += number
             holding += number * ballot.holds_sessions
+            late += number * ballot.is_late
+    if failing - holding > holding - late:  # late observers follow the others, or each restart would extend the hold
+        holding -= late
     is_down = failing > against and any(ballot.vote == Vote.DEAD for ballot in results)
     regular = [(ballot.vote, number) for ballot, number in results.items() if not ballot.is_occasional]
     return BackendVerdict(

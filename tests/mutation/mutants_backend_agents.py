@@ -76,7 +76,7 @@ _HEALTH: Final = _define(
     ),
     (
         "`moveAfter` is ignored",
-        *(_RECORD, "return may_recover or now_s < self.held_until_s", "return may_recover"),
+        *(_RECORD, " or now_s < self.held_until_s\n", "\n"),
         "sessions_stay_on_a_refusing_backend_until_move_after",
     ),
     (
@@ -312,6 +312,11 @@ _COUNTS: Final = _define(
         "a restarted observer gets no time to respond",
         *(_VOTES, "now_s if responses < self.responses else", "now_s if False else"),
         "observer_that_takes_back_its_response_gets_time_for_another",
+    ),
+    (
+        "a restart extends `moveAfter`",
+        *(_VOTES, "holding -= late", "pass"),
+        "observer_that_missed_the_start_of_a_failure_follows_the_others",
     ),
     (
         "a minority ends the hold on sessions",

@@ -39,7 +39,7 @@ BACKEND_SIMULATION: Final = (
     _mutant(
         "the first backend to recover takes all sessions",
         "agents/affinity/backend_record.py",
-        "return may_recover or now_s < self.held_until_s",
+        "return self.may_recover(now_s) or now_s < self.held_until_s",
         "return now_s < self.held_until_s",
         seed=12,
     ),

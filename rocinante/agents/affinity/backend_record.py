@@ -52,6 +52,8 @@ class Failure:
     """The Unix time of `since_s`, for operators."""
     held_until_s: float
     """The end of `moveAfter`."""
+    has_unknown_start: bool
+    """Whether it was found by the first check, and so may have begun much earlier."""
     checks: int = 0
     dead_since_s: float = math.inf
     is_common: bool = False
@@ -59,10 +61,16 @@ class Failure:
     recovery_until_s: float = -math.inf
     """The time until which it may recover from a common failure."""
 
+    def may_recover(self, now_s: float) -> bool:
+        """Returns whether a common failure may still end. A refusal shows that the process has lost its state."""
+        return now_s < self.recovery_until_s and self.outcome is not CheckOutcome.REFUSED
+
     def holds_sessions(self, now_s: float) -> bool:
-        """Returns whether sessions stay for now. A refusal shows that the process, and its state, are gone."""
-        may_recover = now_s < self.recovery_until_s and self.outcome is not CheckOutcome.REFUSED
-        return may_recover or now_s < self.held_until_s
+        return self.may_recover(now_s) or now_s < self.held_until_s
+
+    def is_late(self, now_s: float) -> bool:
+        """Returns whether only a `moveAfter` that may have started too late holds the sessions."""
+        return self.has_unknown_start and now_s < self.held_until_s and not self.may_recover(now_s)
 
 
 @dataclass(slots=True)

@@ -371,7 +371,9 @@ class BackendPool:
         # A host that meets the backend late does not start `moveAfter` again.
         is_over = record.health is Health.UNCHECKED and record.verdict.moves_sessions
         held_until_s = now_s if is_over else now_s + self.config.move_after_s
-        return Failure(result.outcome, result.cause, now_s, now.wall_ms, held_until_s)
+        return Failure(
+            result.outcome, result.cause, now_s, now.wall_ms, held_until_s, record.health is Health.UNCHECKED
+        )
 
     def _list_enabled(self) -> list[BackendRecord]:
         return [record for record in self.list_own() if record.state is BackendState.ENABLED]

@@ -42,6 +42,7 @@ def _build_entry(pool: BackendPool, record: BackendRecord, now_s: float, is_occa
         holds_sessions=failure is not None and failure.holds_sessions(now_s),
         is_flapping=record.is_flapping,
         is_occasional=is_occasional and vote > Vote.UP,
+        is_late=failure is not None and failure.is_late(now_s),
     )
 
 

@@ -123,7 +123,7 @@ class BackendIntent(_message.Message):
 class BalancerReport(_message.Message):
     __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions")
     class Entry(_message.Message):
-        __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers", "holds_sessions", "is_flapping", "is_occasional")
+        __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers", "holds_sessions", "is_flapping", "is_occasional", "is_late")
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
         VOTE_FIELD_NUMBER: _ClassVar[int]
         IS_GUEST_FIELD_NUMBER: _ClassVar[int]
@@ -135,6 +135,7 @@ class BalancerReport(_message.Message):
         HOLDS_SESSIONS_FIELD_NUMBER: _ClassVar[int]
         IS_FLAPPING_FIELD_NUMBER: _ClassVar[int]
         IS_OCCASIONAL_FIELD_NUMBER: _ClassVar[int]
+        IS_LATE_FIELD_NUMBER: _ClassVar[int]
         address: str
         vote: int
         is_guest: bool
@@ -146,7 +147,8 @@ class BalancerReport(_message.Message):
         holds_sessions: bool
         is_flapping: bool
         is_occasional: bool
-        def __init__(self, address: _Optional[str] = ..., vote: _Optional[int] = ..., is_guest: _Optional[bool] = ..., is_draining: _Optional[bool] = ..., awaits_sessions: _Optional[bool] = ..., since_ms: _Optional[int] = ..., cause: _Optional[str] = ..., stick_servers: _Optional[_Iterable[str]] = ..., holds_sessions: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., is_occasional: _Optional[bool] = ...) -> None: ...
+        is_late: bool
+        def __init__(self, address: _Optional[str] = ..., vote: _Optional[int] = ..., is_guest: _Optional[bool] = ..., is_draining: _Optional[bool] = ..., awaits_sessions: _Optional[bool] = ..., since_ms: _Optional[int] = ..., cause: _Optional[str] = ..., stick_servers: _Optional[_Iterable[str]] = ..., holds_sessions: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., is_occasional: _Optional[bool] = ..., is_late: _Optional[bool] = ...) -> None: ...
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     CHECK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]

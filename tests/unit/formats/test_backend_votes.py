@@ -87,6 +87,15 @@ def test_sessions_of_a_down_backend_move_only_if_most_observers_want_that(holdin
     assert verdict.moves_sessions == moves
 
 
+@pytest.mark.parametrize(
+    ("votes", "moves"), [("L", False), ("LM", True), ("LLM", True), ("LLH", False), ("LHM", False)]
+)
+def test_observer_that_missed_the_start_of_a_failure_follows_the_others(votes, moves):
+    """Each observer is late, holds the sessions, or wants them moved."""
+    entries = [BackendEntry(Vote.DEAD, holds_sessions=vote != "M", is_late=vote == "L") for vote in votes]
+    assert count(VoteCounter(), entries, 0).moves_sessions == moves
+
+
 def test_only_the_regular_checkers_change_the_revision_and_watch_a_backend():
     dead, passing = BackendEntry(Vote.DEAD), BackendEntry(Vote.PASSING)
     others = [dead._replace(is_occasional=True)] * 9

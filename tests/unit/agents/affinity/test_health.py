@@ -135,6 +135,15 @@ def test_sessions_stay_on_a_refusing_backend_until_move_after():
     assert not host.get_entry(B).holds_sessions
 
 
+def test_host_is_late_only_while_it_holds_a_failure_that_its_first_check_found():
+    host = Host(A, B, C, move_after_s=60)
+    host.check("++r")
+    host.check("+rr")
+    assert [host.get_entry(backend).is_late for backend in (B, C)] == [False, True]
+    host.wait(60)
+    assert not host.get_entry(C).is_late
+
+
 def test_host_that_meets_a_dead_backend_late_does_not_wait_again():
     host = Host(A, move_after_s=60)
     host.check("+")
