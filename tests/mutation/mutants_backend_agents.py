@@ -221,6 +221,11 @@ _MONITOR_RULES: Final = _define(
         "member_of_a_large_group_skips_repetitions_unless_a_backend_is_draining",
     ),
     (
+        "a move off a disabled backend is not stored",
+        *("agents/affinity/service.py", "choice = choice or self.choose(flow.source)", "pass"),
+        "move_off_a_disabled_backend_is_stored_even_if_no_backend_is_up",
+    ),
+    (
         "the agent does not pass on a loss of its votes",
         *(_STATUS, "disruptions=self._view.disruptions", "disruptions=0"),
         "disruption_reaches_the_publisher",

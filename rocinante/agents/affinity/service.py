@@ -101,8 +101,12 @@ class SessionService:
         with suppress(Unavailable):
             if (decision := await self._decide(backend)) in _STAYS:
                 return backend
-            if (choice := choose_replacement(self.pool, flow.source, (backend,))) is None:
-                if backend in self.pool and self.pool.states.get(backend) is not BackendState.DISABLED:
+            choice = choose_replacement(self.pool, flow.source, (backend,))
+            if self.pool.states.get(backend) is BackendState.DISABLED:
+                # Even if none is up. A substitute that is not stored would lose the user again at the first recovery.
+                choice = choice or self.choose(flow.source)
+            if choice is None:
+                if backend in self.pool:
                     return backend
             elif decision is Decision.MOVE:
                 backend = await self.store.replace(flow, backend, choice)

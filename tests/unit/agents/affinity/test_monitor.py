@@ -16,9 +16,10 @@ from rocinante.agents.affinity.backend_monitor import BackendMonitor
 from rocinante.agents.affinity.config import BackendConfig, HealthCheckConfig, ServiceConfig
 from rocinante.agents.affinity.health_check import PASSED, CheckOutcome, CheckPacer, CheckResult
 from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
+from rocinante.agents.affinity.service import SessionService
 from rocinante.client.backends.view import ServiceView
 from rocinante.errors import Unavailable
-from rocinante.flows.session import listing_flow
+from rocinante.flows.session import listing_flow, session_flow
 from rocinante.formats.backend_verdicts import CheckGroup, ServiceVerdict
 from rocinante.formats.backend_votes import Vote
 from rocinante.formats.backends import BackendState
@@ -189,6 +190,18 @@ async def test_failure_without_checks_lasts_until_the_backend_accepts_if_session
         await monitor._check_backends()
         assert world.get_entry(A).vote == Vote.UNCHECKED
         assert world.checks[B] == 0
+
+
+@on_event_loop
+async def test_move_off_a_disabled_backend_is_stored_even_if_no_backend_is_up(world):
+    world.dead = {A, B}
+    world.follower.view = DRAINED._replace(states={str(B): BackendState.DISABLED})
+    world.store.claim.return_value = B
+    world.store.replace.return_value = A
+    flow = session_flow("web", "ann")
+    async with world.run(A, B) as monitor:
+        assert await SessionService(monitor.pool.config, world.store, monitor).assign(flow, B) == A
+    world.store.replace.assert_called_once_with(flow, B, A)
 
 
 @on_event_loop
