@@ -23,6 +23,7 @@ _TEXT_BYTES_MAX: Final = {
     "host": 255,
     "place": 255,
     "version": 64,
+    "status_instance": 16,
     "problem": 1_000,
     "about": 1_000,
 }
@@ -64,7 +65,9 @@ class AgentView:
     conflicts: Annotated[int, "For a balancer, the flows for which it used another backend than the others"] = 0
     recent_conflicts: Annotated[int, "For a balancer, its conflicts in the last five minutes"] = 0
     pid: Annotated[int, "For a balancer, its process ID; 0 if it runs 0.7.0 or older"] = 0
-    follows_drains: Annotated[bool, "Whether the balancer's program always follows the states of the backends"] = False
+    status_instance: Annotated[
+        str, "The ID of the agent's reports on the backends, which a restart keeps; empty if it may write none"
+    ] = ""
 
     @property
     def state(self) -> AgentState:

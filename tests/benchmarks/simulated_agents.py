@@ -140,7 +140,7 @@ class _Agent:
             "name": self._report.service,
             "host": self._report.host,
             "pid": number,
-            "follows_drains": True,
+            "status_instance": f"{self._report.instance:x}",
         }
         place = f"agent affinity, pid {number}"
         self._affinity_report = frame_message(

@@ -210,6 +210,20 @@ BACKEND_NODES: Final = (
         'float("inf")',
     ),
     _rule(
+        "a crashed process blocks a drain after its restart",
+        "monitoring/test_backend_status.py::test_restarted_agent_confirms_for_its_crashed_process",
+        _STATUS,
+        " or has_successor:",
+        ":",
+    ),
+    _rule(
+        "a previous process confirms for a starting agent",
+        "monitoring/test_backend_status.py::test_report_of_the_previous_process_does_not_confirm_for_a_starting_agent",
+        _STATUS,
+        "> now_ms - agent.heard_ms",
+        "> 0",
+    ),
+    _rule(
         "two nodes' events on one change are both shown",
         "monitoring/test_backend_events.py::test_follower_records_only_what_the_leader_did_not",
         "server/monitoring/event_log.py",

@@ -193,7 +193,7 @@ class AffinityAgent(Agent[Client]):
             await asyncio.to_thread(ServiceState(self._database, name).delete)
 
     def _get_settings(self, config: ServiceConfig) -> AffinitySettings:
-        return AffinitySettings(self._client, config.ttl_s, config.has_mirror)
+        return AffinitySettings(self._client, config.ttl_s, config.has_mirror, self._instance)
 
     def _create_router(self, config: ServiceConfig) -> RequestRouter:
         def get_problem() -> str:

@@ -29,6 +29,7 @@ class AffinitySettings(NamedTuple):
     client: Client
     ttl_s: float
     has_mirror: bool
+    status_instance: int
 
 
 class SessionStore:
@@ -209,6 +210,7 @@ class SessionStore:
             address=service_address(self._name),
             program="agent affinity",
             get_problem=self._get_problem,
+            status_instance=settings.status_instance,
             mirror=settings.has_mirror,
             state_store=state,
         )

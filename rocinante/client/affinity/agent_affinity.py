@@ -44,11 +44,13 @@ class AgentAffinity(FlowAffinity):
         address: str,
         program: str,
         get_problem: Callable[[], str],
+        status_instance: int = 0,
         mirror: bool = True,
         state_store: AffinityStateStore | None = None,
         env: RuntimeEnv = SYSTEM_ENV,
     ) -> None:
         self._program = program
+        self._status_instance = status_instance
         self._get_problem = get_problem
         self._state_store = state_store
         self._is_flushed = False
@@ -138,5 +140,5 @@ class AgentAffinity(FlowAffinity):
 
     def _start_reporter(self) -> AffinityReporter:
         reporter = super()._start_reporter()
-        reporter.describe_program(self._program, self._get_problem)
+        reporter.describe_program(self._program, self._status_instance, self._get_problem)
         return reporter

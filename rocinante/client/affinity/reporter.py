@@ -61,7 +61,7 @@ class AffinityReporter:
         self._affinity = affinity
         self._pid = os.getpid()
         self._place = f"pid {self._pid}"
-        self._follows_drains = False
+        self._status_instance = ""
         self._get_program_problem: Callable[[], str] = str
         self._ends_with_connection = True
         """Whether SIGTERM may end the process without a last report, because an affinity has no signal handler."""
@@ -76,11 +76,12 @@ class AffinityReporter:
         self._thread = threading.Thread(target=self._run_report_loop, name="affinity-report", daemon=True)
         self._thread.start()
 
-    def describe_program(self, name: str, get_problem: Callable[[], str]) -> None:
-        """Names the program that owns the affinity. It must follow drains, and close the affinity on SIGTERM, because
-        any other exit counts as a crash. `get_problem` is called on the reporter's thread."""
+    def describe_program(self, name: str, status_instance: int, get_problem: Callable[[], str]) -> None:
+        """Names the program that owns the affinity. It must report on its backends as `status_instance`, and close
+        the affinity on SIGTERM, because any other exit counts as a crash. `get_problem` is called on the reporter's
+        thread."""
         self._ends_with_connection = False
-        self._follows_drains = True
+        self._status_instance = f"{status_instance:x}"
         self._place = f"{name}, pid {self._pid}"
         self._get_program_problem = get_problem
 
@@ -150,7 +151,7 @@ class AffinityReporter:
             conflicts=stats.conflicts,
             recent_conflicts=self._count_recent_conflicts(stats.conflicts),
             pid=self._pid,
-            follows_drains=self._follows_drains,
+            status_instance=self._status_instance,
         )
 
     def _describe_problem(self, age_s: float) -> str:

@@ -228,7 +228,7 @@ class CloseSessionResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class Agent(_message.Message):
-    __slots__ = ("instance", "kind", "host", "place", "version", "ready", "problem", "about", "coverage", "waiting", "lag_ms", "up_ms", "heard_ms", "name", "claims", "fallbacks", "conflicts", "recent_conflicts", "pid", "follows_drains")
+    __slots__ = ("instance", "kind", "host", "place", "version", "ready", "problem", "about", "coverage", "waiting", "lag_ms", "up_ms", "heard_ms", "name", "claims", "fallbacks", "conflicts", "recent_conflicts", "pid", "status_instance")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
@@ -248,7 +248,7 @@ class Agent(_message.Message):
     CONFLICTS_FIELD_NUMBER: _ClassVar[int]
     RECENT_CONFLICTS_FIELD_NUMBER: _ClassVar[int]
     PID_FIELD_NUMBER: _ClassVar[int]
-    FOLLOWS_DRAINS_FIELD_NUMBER: _ClassVar[int]
+    STATUS_INSTANCE_FIELD_NUMBER: _ClassVar[int]
     instance: int
     kind: str
     host: str
@@ -268,8 +268,8 @@ class Agent(_message.Message):
     conflicts: int
     recent_conflicts: int
     pid: int
-    follows_drains: bool
-    def __init__(self, instance: _Optional[int] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., place: _Optional[str] = ..., version: _Optional[str] = ..., ready: _Optional[bool] = ..., problem: _Optional[str] = ..., about: _Optional[str] = ..., coverage: _Optional[float] = ..., waiting: _Optional[int] = ..., lag_ms: _Optional[int] = ..., up_ms: _Optional[int] = ..., heard_ms: _Optional[int] = ..., name: _Optional[str] = ..., claims: _Optional[int] = ..., fallbacks: _Optional[int] = ..., conflicts: _Optional[int] = ..., recent_conflicts: _Optional[int] = ..., pid: _Optional[int] = ..., follows_drains: _Optional[bool] = ...) -> None: ...
+    status_instance: str
+    def __init__(self, instance: _Optional[int] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., place: _Optional[str] = ..., version: _Optional[str] = ..., ready: _Optional[bool] = ..., problem: _Optional[str] = ..., about: _Optional[str] = ..., coverage: _Optional[float] = ..., waiting: _Optional[int] = ..., lag_ms: _Optional[int] = ..., up_ms: _Optional[int] = ..., heard_ms: _Optional[int] = ..., name: _Optional[str] = ..., claims: _Optional[int] = ..., fallbacks: _Optional[int] = ..., conflicts: _Optional[int] = ..., recent_conflicts: _Optional[int] = ..., pid: _Optional[int] = ..., status_instance: _Optional[str] = ...) -> None: ...
 
 class TellAgentRequest(_message.Message):
     __slots__ = ("agent", "ends", "balancer", "ends_with_connection")

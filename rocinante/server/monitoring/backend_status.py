@@ -94,20 +94,23 @@ def list_unconfirmed(
         elif balancer.report.intents_digest != digest:
             yield f"{balancer}: has not confirmed the last change"
     followers = {(balancer.report.host, balancer.report.pid) for balancer in balancers}
+    updated_ms = {f"{balancer.report.instance:x}": balancer.updated_ms for balancer in balancers}
     for agent in agents:
-        pid, follows_drains = (agent.pid, agent.follows_drains) if agent.pid else _parse_old_report(agent)
-        if (agent.host, pid) in followers:
+        pid, follows_drains = (agent.pid, bool(agent.status_instance)) if agent.pid else _parse_old_report(agent)
+        has_successor = updated_ms.get(agent.status_instance, 0) > now_ms - agent.heard_ms
+        if (agent.host, pid) in followers or has_successor:
             continue
         if agent.state is AgentState.SILENT:
             yield f"{describe_balancer(agent)}: silent"
-        elif follows_drains:  # it is starting, or was replaced
+        elif follows_drains:  # it is starting
             yield f"{describe_balancer(agent)}: has not confirmed the last change"
         else:
             yield f"{describe_balancer(agent)}: does not follow drains (version {agent.version})"
 
 
 def _parse_old_report(agent: AgentView) -> tuple[int | None, bool]:
-    """Returns `pid` and `follows_drains` for a balancer of 0.7.0 or older, whose label is "[agent, ]pid NUMBER"."""
+    """Returns the PID of a balancer of 0.7.0 or older, and whether it follows drains. Its label is
+    "[agent, ]pid NUMBER"."""
     number = agent.place.rpartition("pid ")[2]
     follows_drains = agent.place.startswith("agent ") and not agent.version.startswith("0.6.")
     return int(number) if number.isdecimal() else None, follows_drains

@@ -87,7 +87,7 @@ def test_session_blocks_a_drain(node, digest):
     ("fields", "cause"),
     [
         ({"pid": 1, "place": "any label"}, None),
-        ({"pid": 7, "place": "pid 1", "follows_drains": True, "version": "0.6.0"}, "has not confirmed the last change"),
+        ({"pid": 7, "place": "pid 1", "status_instance": "7", "version": "0.6.0"}, "has not confirmed the last change"),
         ({"pid": 7, "place": "agent affinity, pid 1", "version": "0.8.0"}, "does not follow drains (version 0.8.0)"),
         ({"place": "agent affinity, pid 1", "version": "0.7.0"}, None),
         ({"place": "pid 1", "version": "0.7.0"}, None),
@@ -99,6 +99,20 @@ def test_session_blocks_a_drain(node, digest):
 def test_balancer_is_matched_by_pid_and_by_label_only_if_it_is_old(node, digest, fields, cause):
     node.balancers.record_report(make_report(9, name="web", host="lb1", **fields))
     assert [text.rpartition(": ")[2] for text in node.get_unconfirmed()] == ([cause] if cause else [])
+
+
+def test_restarted_agent_confirms_for_its_crashed_process(node, digest):
+    node.now_s += 1
+    node.balancers.record_report(make_report(9, name="web", host="lb1", pid=1, status_instance="1"))
+    node.now_s += 1
+    node.report(1, {A: UP, B: UP}, intents_digest=digest, pid=8)
+    assert node.get_unconfirmed() == ()
+
+
+def test_report_of_the_previous_process_does_not_confirm_for_a_starting_agent(node, digest):
+    node.now_s += 1
+    node.balancers.record_report(make_report(9, name="web", host="lb1", pid=8, status_instance="1"))
+    assert [text.rpartition(": ")[2] for text in node.get_unconfirmed()] == ["has not confirmed the last change"]
 
 
 def test_health_is_the_published_verdict(node):
