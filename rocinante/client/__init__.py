@@ -30,7 +30,14 @@ if TYPE_CHECKING:
     from rocinante.client.writer.pending import BatchReport, WriterCounters
     from rocinante.client.writer.writer import FlowWriter
     from rocinante.formats.agents import AgentState, AgentView
-    from rocinante.formats.backends import BackendFailure, BackendHealth, BackendState, BackendStatus, ServiceStatus
+    from rocinante.formats.backends import (
+        BackendFailure,
+        BackendHealth,
+        BackendState,
+        BackendStatus,
+        BackendUsage,
+        ServiceStatus,
+    )
     from rocinante.formats.datacenter_links import (
         KeyConflict,
         KeyConflicts,
@@ -44,9 +51,9 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AffinityConflict", "AffinityStats", "AgentState", "AgentView", "BackendFailure", "BackendHealth", "BackendState",
-    "BackendStatus", "BackendTracker", "BatchReport", "Client", "ConflictReason", "CutFlowsResult", "Decision",
-    "DeleteFlowsResult", "DeleteProgress", "DeleteResult", "EventKind", "FlowAffinity", "FlowChange", "FlowCount",
-    "FlowCounts", "FlowEntry", "FlowLookupResult", "FlowMirror", "FlowOutcome", "FlowOutcomes", "FlowPage",
+    "BackendStatus", "BackendTracker", "BackendUsage", "BatchReport", "Client", "ConflictReason", "CutFlowsResult",
+    "Decision", "DeleteFlowsResult", "DeleteProgress", "DeleteResult", "EventKind", "FlowAffinity", "FlowChange",
+    "FlowCount", "FlowCounts", "FlowEntry", "FlowLookupResult", "FlowMirror", "FlowOutcome", "FlowOutcomes", "FlowPage",
     "FlowSelection", "FlowWatch", "FlowWriter", "FlowsFound", "FoundStick", "KeyConflict", "KeyConflicts", "KeyMirror",
     "KeyValue", "KeyWrite", "KvEvent", "KvWatch", "LinkAction", "LinkActionResult", "LinkDone", "LinkState", "LinkView",
     "LogEntry", "Member", "Members", "MirroredFlow", "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult",
@@ -56,7 +63,7 @@ __all__ = [
 
 _LAZY_EXPORTS: Final = {
     "formats.agents": "AgentState AgentView",
-    "formats.backends": "BackendFailure BackendHealth BackendState BackendStatus ServiceStatus",
+    "formats.backends": "BackendFailure BackendHealth BackendState BackendStatus BackendUsage ServiceStatus",
     "client.backends.tracker": "BackendTracker",
     "client.affinity.affinity": "FlowAffinity",
     "client.affinity.assignment": "AffinityConflict AffinityStats ConflictReason",

@@ -59,6 +59,12 @@ class BackendIntent(NamedTuple):
     reason: str = ""
     changed_by: str = ""
     changed_ms: int = 0
+    owner: str = ""
+    deadline_ms: int = 0
+    """The time at which a drain becomes `disabled`, or did. 0 is no deadline."""
+    cut_sessions: int | None = None
+    """What was left at the deadline. None before it, or if that is unknown."""
+    cut_connections: int | None = None
 
 
 class BalancerReport(NamedTuple):
@@ -78,6 +84,13 @@ class BalancerReport(NamedTuple):
     """Equal for observers with the same backends and check, which can rely on each other. 0 is no group."""
     skipped_repetitions: int = 0
     """Number of intervals by which the next repetition is postponed."""
+    counts_connections: bool = False
+    """Whether its entries have `connections`. It then has none to a backend without an entry."""
+    problem: str = ""
+    """Why its connections are unknown, although it should count them."""
+    started_ms: int = 0
+    stopped_ms: int = 0
+    """Set if the agent has stopped, but its proxy may still serve users. Both times are by the host's clock."""
 
     @property
     def silent_after_ms(self) -> int:
@@ -130,7 +143,18 @@ def _decode_change(data: bytes) -> BackendIntent | None:
         state = BackendState(message.state or BackendState.ENABLED)
     except (DecodeError, FlowError, ValueError):
         return None
-    return BackendIntent(message.service, address, state, message.reason, message.changed_by, message.changed_ms)
+    return BackendIntent(
+        message.service,
+        address,
+        state,
+        message.reason,
+        message.changed_by,
+        message.changed_ms,
+        message.owner,
+        message.deadline_ms,
+        message.cut_sessions if message.HasField("cut_sessions") else None,
+        message.cut_connections if message.HasField("cut_connections") else None,
+    )
 
 
 def digest_intents(intents: Iterable[BackendIntent]) -> int:
@@ -206,6 +230,8 @@ def _decode_entry(data: bytes) -> tuple[str, BackendEntry]:
     item = pb.BalancerReport.Entry.FromString(data)
     fields = {name: getattr(item, name) for name in BackendEntry._fields}
     fields |= {"vote": min(item.vote, _VOTE_MAX), "stick_servers": tuple(item.stick_servers)}
+    if not item.HasField("connections"):
+        fields["connections"] = None
     return item.address, BackendEntry(**fields)
 
 

@@ -60,6 +60,10 @@ class BackendEntry(NamedTuple):
     """Whether the observer leaves the regular checks to others. Set only in a response or a failure."""
     is_late: bool = False
     """Whether the observer holds the sessions only because it did not see the failure begin."""
+    connections: int | None = None
+    """The balancer's open connections to it. None if they are not counted yet, or it may still get new sessions."""
+    drains_itself: bool = False
+    """Whether its health endpoint asks for a drain. `is_draining` is then set too."""
 
     @property
     def ballot(self) -> Ballot:

@@ -39,6 +39,15 @@ class BackendFailure:
 
 
 @dataclass(frozen=True, slots=True)
+class BackendUsage:
+    """What remains of a backend's users in one place."""
+
+    place: Annotated[str, "A datacenter for sessions, and a balancer for connections"]
+    sessions: int = 0
+    connections: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class BackendStatus:
     """The state, health and sessions of one backend of a service."""
 
@@ -55,14 +64,31 @@ class BackendStatus:
     failures: Annotated[tuple[BackendFailure, ...], "The ten oldest of these failures"]
     sessions: Annotated[int | None, "Its sessions, flows and stick entries; null if unknown"] = None
     session_history: Annotated[tuple[int, ...], "One count per minute for up to an hour, oldest first"] = ()
-    waiting_for: Annotated[tuple[str, ...], "What is left of a drain, apart from the sessions and `unconfirmed`"] = ()
-    safe_to_stop: Annotated[bool, "Whether all balancers have seen its drain, and no session remains"] = False
+    waiting_for: Annotated[tuple[str, ...], "What is left of a drain, apart from the counts and `unconfirmed`"] = ()
+    safe_to_stop: Annotated[bool, "Whether all balancers have seen its drain, and no session or connection remains"] = (
+        False
+    )
     is_flapping: Annotated[bool, "Whether most observers saw it fail repeatedly, so that it gets no new sessions"] = (
         False
     )
     holds_sessions: Annotated[
         bool, "Whether its sessions stay although it is down, because of `moveAfter` or because most backends fail"
     ] = False
+    connections: Annotated[
+        int | None, "The balancers' open connections to it; null if unknown, or if it is in service"
+    ] = None
+    remaining: Annotated[tuple[BackendUsage, ...], "Where its sessions and connections are, the ten largest first"] = ()
+    earliest_end_ms: Annotated[
+        int, "Time at which its last session expires if no user returns (Unix ms); 0 if none"
+    ] = 0
+    gets_new_sessions: Annotated[bool, "Whether every live balancer that lists it can send it new sessions"] = False
+    drains_itself: Annotated[bool, "Whether its health endpoint asks for a drain"] = False
+    owner: Annotated[str, "The name with which its state was set; empty if none"] = ""
+    deadline_ms: Annotated[int, "Time at which its drain becomes, or became, `disabled` (Unix ms); 0 if none"] = 0
+    cut_sessions: Annotated[
+        int | None, "The sessions that were left when the deadline disabled it; null if unknown, or before"
+    ] = None
+    cut_connections: Annotated[int | None, "The same for its connections"] = None
 
     @property
     def is_usable(self) -> bool:
@@ -80,6 +106,8 @@ class ServiceStatus:
         tuple[str, ...], "The balancers and datacenters that may not know these states, each with the cause"
     ]
     backends: tuple[BackendStatus, ...]
+    warnings: Annotated[tuple[str, ...], "What a drain cannot know, and does not wait for"] = ()
+    excluded: Annotated[tuple[str, ...], "The balancers and datacenters that the request excluded"] = ()
 
 
 def describe_failures(backend: BackendStatus) -> str:

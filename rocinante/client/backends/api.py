@@ -34,11 +34,19 @@ class CommonBackends:
         *,
         sessions: bool = True,
         stale: bool = False,
+        exclude: Iterable[str] = (),
         timeout_s: float | None = None,
     ) -> tuple[ServiceStatus, ...]:
         """Returns the services with their backends, optionally only one service or one backend of each.
-        `sessions=False` saves the scan that counts the sessions, and leaves `safe_to_stop` false."""
-        request = pb.ListBackendsRequest(service=service, address=str(address), skip_sessions=not sessions, stale=stale)
+        `sessions=False` saves the scan that counts the sessions, and leaves `safe_to_stop` false. `exclude` names
+        hosts and datacenters whose balancers `safe_to_stop` does not wait for."""
+        request = pb.ListBackendsRequest(
+            service=service,
+            address=str(address),
+            skip_sessions=not sessions,
+            stale=stale,
+            exclude=[exclude] if isinstance(exclude, str) else exclude,
+        )
         response = self._connection.read(_LIST, request, timeout_s)
         return tuple(message_to_dataclass(ServiceStatus, item) for item in response.services)
 

@@ -24,6 +24,7 @@ from rocinante.formats.backend_votes import BackendEntry, Vote
 
 logger = logging.getLogger(__name__)
 _HOST_CHARACTERS_MAX: Final = 64
+_PROBLEM_CHARACTERS_MAX: Final = 120
 
 
 class StatusPublisher:
@@ -36,7 +37,8 @@ class StatusPublisher:
         self._connection = connection
         self._flows = FlowTableClient(connection)
         host = socket.gethostname()[:_HOST_CHARACTERS_MAX]
-        self._header = BalancerReport(instance, 0, {}, service, kind, host, os.getpid())
+        started_ms = int(1000 * time.time()) if is_persistent else 0
+        self._header = BalancerReport(instance, 0, {}, service, kind, host, os.getpid(), started_ms=started_ms)
         self._is_persistent = is_persistent
         self._report: BalancerReport | None = None
         self._disruptions = 0
@@ -47,6 +49,7 @@ class StatusPublisher:
         self._changed = threading.Event()
         self._stopped = threading.Event()
         self._withdraws = False
+        self._is_serving = False
         self.problem = ""
         """Why the last write failed, or ""."""
         self._thread = threading.Thread(target=self._run, name="backend-report", daemon=True)
@@ -62,6 +65,8 @@ class StatusPublisher:
         check_group: int = 0,
         skipped_repetitions: int = 0,
         has_failover: bool = False,
+        counts_connections: bool = False,
+        problem: str = "",
     ) -> None:
         """Replaces the report. Never blocks. A balancer with `check_timeout_s` is an observer. If `disruptions`
         (from the `ServiceView`) has changed, the records are written again, because the cluster may have lost them."""
@@ -72,15 +77,19 @@ class StatusPublisher:
             check_group=check_group,
             skipped_repetitions=skipped_repetitions,
             has_failover=has_failover,
+            counts_connections=counts_connections,
+            problem=problem[:_PROBLEM_CHARACTERS_MAX],
         )
         if (report, disruptions) != (self._report, self._disruptions):
             self._report = report
             self._disruptions = disruptions
             self._changed.set()
 
-    def close(self, wait_s: float, *, withdraws: bool = True) -> None:
-        """Stops the thread. With `withdraws`, waits up to `wait_s` until the cluster knows of the exit."""
+    def close(self, wait_s: float, *, withdraws: bool = True, is_serving: bool = False) -> None:
+        """Stops the thread. With `withdraws`, waits up to `wait_s` until the cluster knows of the exit. `is_serving`
+        says that the proxy may still have users, so that drains must wait for the next process."""
         self._withdraws = withdraws
+        self._is_serving = is_serving
         self._stopped.set()
         self._changed.set()
         if withdraws and not self.problem:
@@ -136,7 +145,8 @@ class StatusPublisher:
     def _withdraw(self, report: BalancerReport) -> None:
         if self._is_persistent:
             self._written_votes = None  # they get the shorter lifetime too
-            self._write(_describe_stopped(report), constants.BACKEND_RESTART_S)
+            stopped_ms = int(1000 * time.time()) if self._is_serving else 0
+            self._write(_describe_stopped(report)._replace(stopped_ms=stopped_ms), constants.BACKEND_RESTART_S)
         elif flows := [record.original for records in self._records.values() for record in records]:
             self._flows.delete(flows, timeout_s=constants.CLIENT_CLOSE_TIMEOUT_S)
 

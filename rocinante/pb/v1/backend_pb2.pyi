@@ -7,16 +7,18 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ListBackendsRequest(_message.Message):
-    __slots__ = ("service", "address", "skip_sessions", "stale")
+    __slots__ = ("service", "address", "skip_sessions", "stale", "exclude")
     SERVICE_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     SKIP_SESSIONS_FIELD_NUMBER: _ClassVar[int]
     STALE_FIELD_NUMBER: _ClassVar[int]
+    EXCLUDE_FIELD_NUMBER: _ClassVar[int]
     service: str
     address: str
     skip_sessions: bool
     stale: bool
-    def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., skip_sessions: _Optional[bool] = ..., stale: _Optional[bool] = ...) -> None: ...
+    exclude: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., skip_sessions: _Optional[bool] = ..., stale: _Optional[bool] = ..., exclude: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ListBackendsResponse(_message.Message):
     __slots__ = ("services",)
@@ -25,19 +27,23 @@ class ListBackendsResponse(_message.Message):
     def __init__(self, services: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ...) -> None: ...
 
 class ServiceStatus(_message.Message):
-    __slots__ = ("name", "balancers", "unconfirmed", "backends")
+    __slots__ = ("name", "balancers", "unconfirmed", "backends", "warnings", "excluded")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BALANCERS_FIELD_NUMBER: _ClassVar[int]
     UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
     BACKENDS_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    EXCLUDED_FIELD_NUMBER: _ClassVar[int]
     name: str
     balancers: int
     unconfirmed: _containers.RepeatedScalarFieldContainer[str]
     backends: _containers.RepeatedCompositeFieldContainer[BackendStatus]
-    def __init__(self, name: _Optional[str] = ..., balancers: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., backends: _Optional[_Iterable[_Union[BackendStatus, _Mapping]]] = ...) -> None: ...
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    excluded: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., balancers: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., backends: _Optional[_Iterable[_Union[BackendStatus, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., excluded: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class BackendStatus(_message.Message):
-    __slots__ = ("address", "state", "reason", "changed_by", "changed_ms", "draining_in_file", "datacenters", "health", "observers", "failing", "failures", "sessions", "session_history", "waiting_for", "safe_to_stop", "is_flapping", "holds_sessions")
+    __slots__ = ("address", "state", "reason", "changed_by", "changed_ms", "draining_in_file", "datacenters", "health", "observers", "failing", "failures", "sessions", "session_history", "waiting_for", "safe_to_stop", "is_flapping", "holds_sessions", "connections", "remaining", "earliest_end_ms", "gets_new_sessions", "drains_itself", "owner", "deadline_ms", "cut_sessions", "cut_connections")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
@@ -55,6 +61,15 @@ class BackendStatus(_message.Message):
     SAFE_TO_STOP_FIELD_NUMBER: _ClassVar[int]
     IS_FLAPPING_FIELD_NUMBER: _ClassVar[int]
     HOLDS_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_FIELD_NUMBER: _ClassVar[int]
+    EARLIEST_END_MS_FIELD_NUMBER: _ClassVar[int]
+    GETS_NEW_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    DRAINS_ITSELF_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    DEADLINE_MS_FIELD_NUMBER: _ClassVar[int]
+    CUT_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    CUT_CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
     address: str
     state: str
     reason: str
@@ -72,7 +87,26 @@ class BackendStatus(_message.Message):
     safe_to_stop: bool
     is_flapping: bool
     holds_sessions: bool
-    def __init__(self, address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., draining_in_file: _Optional[bool] = ..., datacenters: _Optional[_Iterable[str]] = ..., health: _Optional[str] = ..., observers: _Optional[int] = ..., failing: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[BackendFailure, _Mapping]]] = ..., sessions: _Optional[int] = ..., session_history: _Optional[_Iterable[int]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., safe_to_stop: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., holds_sessions: _Optional[bool] = ...) -> None: ...
+    connections: int
+    remaining: _containers.RepeatedCompositeFieldContainer[BackendUsage]
+    earliest_end_ms: int
+    gets_new_sessions: bool
+    drains_itself: bool
+    owner: str
+    deadline_ms: int
+    cut_sessions: int
+    cut_connections: int
+    def __init__(self, address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., draining_in_file: _Optional[bool] = ..., datacenters: _Optional[_Iterable[str]] = ..., health: _Optional[str] = ..., observers: _Optional[int] = ..., failing: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[BackendFailure, _Mapping]]] = ..., sessions: _Optional[int] = ..., session_history: _Optional[_Iterable[int]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., safe_to_stop: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., holds_sessions: _Optional[bool] = ..., connections: _Optional[int] = ..., remaining: _Optional[_Iterable[_Union[BackendUsage, _Mapping]]] = ..., earliest_end_ms: _Optional[int] = ..., gets_new_sessions: _Optional[bool] = ..., drains_itself: _Optional[bool] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ...) -> None: ...
+
+class BackendUsage(_message.Message):
+    __slots__ = ("place", "sessions", "connections")
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
+    place: str
+    sessions: int
+    connections: int
+    def __init__(self, place: _Optional[str] = ..., sessions: _Optional[int] = ..., connections: _Optional[int] = ...) -> None: ...
 
 class BackendFailure(_message.Message):
     __slots__ = ("balancer", "since_ms", "cause")
@@ -105,25 +139,33 @@ class SetBackendStateResponse(_message.Message):
     def __init__(self, services: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class BackendIntent(_message.Message):
-    __slots__ = ("service", "address", "state", "reason", "changed_by", "changed_ms")
+    __slots__ = ("service", "address", "state", "reason", "changed_by", "changed_ms", "owner", "deadline_ms", "cut_sessions", "cut_connections")
     SERVICE_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     CHANGED_BY_FIELD_NUMBER: _ClassVar[int]
     CHANGED_MS_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    DEADLINE_MS_FIELD_NUMBER: _ClassVar[int]
+    CUT_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    CUT_CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
     service: str
     address: str
     state: str
     reason: str
     changed_by: str
     changed_ms: int
-    def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ...) -> None: ...
+    owner: str
+    deadline_ms: int
+    cut_sessions: int
+    cut_connections: int
+    def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ...) -> None: ...
 
 class BalancerReport(_message.Message):
-    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions")
+    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions", "counts_connections", "problem", "started_ms", "stopped_ms")
     class Entry(_message.Message):
-        __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers", "holds_sessions", "is_flapping", "is_occasional", "is_late")
+        __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers", "holds_sessions", "is_flapping", "is_occasional", "is_late", "connections", "drains_itself")
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
         VOTE_FIELD_NUMBER: _ClassVar[int]
         IS_GUEST_FIELD_NUMBER: _ClassVar[int]
@@ -136,6 +178,8 @@ class BalancerReport(_message.Message):
         IS_FLAPPING_FIELD_NUMBER: _ClassVar[int]
         IS_OCCASIONAL_FIELD_NUMBER: _ClassVar[int]
         IS_LATE_FIELD_NUMBER: _ClassVar[int]
+        CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
+        DRAINS_ITSELF_FIELD_NUMBER: _ClassVar[int]
         address: str
         vote: int
         is_guest: bool
@@ -148,7 +192,9 @@ class BalancerReport(_message.Message):
         is_flapping: bool
         is_occasional: bool
         is_late: bool
-        def __init__(self, address: _Optional[str] = ..., vote: _Optional[int] = ..., is_guest: _Optional[bool] = ..., is_draining: _Optional[bool] = ..., awaits_sessions: _Optional[bool] = ..., since_ms: _Optional[int] = ..., cause: _Optional[str] = ..., stick_servers: _Optional[_Iterable[str]] = ..., holds_sessions: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., is_occasional: _Optional[bool] = ..., is_late: _Optional[bool] = ...) -> None: ...
+        connections: int
+        drains_itself: bool
+        def __init__(self, address: _Optional[str] = ..., vote: _Optional[int] = ..., is_guest: _Optional[bool] = ..., is_draining: _Optional[bool] = ..., awaits_sessions: _Optional[bool] = ..., since_ms: _Optional[int] = ..., cause: _Optional[str] = ..., stick_servers: _Optional[_Iterable[str]] = ..., holds_sessions: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., is_occasional: _Optional[bool] = ..., is_late: _Optional[bool] = ..., connections: _Optional[int] = ..., drains_itself: _Optional[bool] = ...) -> None: ...
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     CHECK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
@@ -160,6 +206,10 @@ class BalancerReport(_message.Message):
     HAS_FAILOVER_FIELD_NUMBER: _ClassVar[int]
     CHECK_GROUP_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_REPETITIONS_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    STARTED_MS_FIELD_NUMBER: _ClassVar[int]
+    STOPPED_MS_FIELD_NUMBER: _ClassVar[int]
     instance: int
     check_timeout_ms: int
     entries: _containers.RepeatedCompositeFieldContainer[BalancerReport.Entry]
@@ -171,7 +221,11 @@ class BalancerReport(_message.Message):
     has_failover: bool
     check_group: int
     skipped_repetitions: int
-    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ...) -> None: ...
+    counts_connections: bool
+    problem: str
+    started_ms: int
+    stopped_ms: int
+    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ..., counts_connections: _Optional[bool] = ..., problem: _Optional[str] = ..., started_ms: _Optional[int] = ..., stopped_ms: _Optional[int] = ...) -> None: ...
 
 class ServiceVerdict(_message.Message):
     __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer")

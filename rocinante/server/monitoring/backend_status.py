@@ -70,6 +70,10 @@ def _describe_backend(
         failures=tally.oldest_failures,
         is_flapping=2 * sum(number for entry, number in checks if entry.is_flapping) > checking,
         holds_sessions=result.holds_sessions,
+        owner=intent.owner,
+        deadline_ms=intent.deadline_ms,
+        cut_sessions=intent.cut_sessions,
+        cut_connections=intent.cut_connections,
     )
 
 
