@@ -171,9 +171,10 @@ def extract_votes(report: BalancerReport) -> BalancerReport:
             holds_sessions=entry.holds_sessions,
             is_occasional=entry.is_occasional,
             is_late=entry.is_late,
+            drains_itself=entry.drains_itself,
         )
         for address, entry in report.entries.items()
-        if entry.vote > Vote.UP
+        if entry.vote > Vote.UP or entry.announces_self_drain
     }
     return BalancerReport(
         report.instance, report.check_timeout_ms, votes, skipped_repetitions=report.skipped_repetitions

@@ -43,6 +43,8 @@ class ServiceVerdict(NamedTuple):
     response_wait_ms: int = RESPONSE_WAIT_MS
     sole_observer: int = 0
     """The service's only observer in all datacenters, counting silent ones, or 0 if it has several."""
+    self_drained: frozenset[str] = frozenset()
+    """The backends whose health endpoint asks for a drain, according to any live observer that checks regularly."""
 
 
 def choose_checkers(members: Mapping[int, Collection[int]]) -> dict[int, CheckGroup]:
@@ -80,6 +82,7 @@ def _split_verdict(verdict: ServiceVerdict) -> Iterator[pb.ServiceVerdict]:
         pb.ServiceVerdict(groups=[pb.ServiceVerdict.CheckGroup(id=key, checkers=sorted(checkers), spacing=spacing)])
         for key, (checkers, spacing) in sorted(verdict.groups.items())
     ]
+    items += [pb.ServiceVerdict(self_drained=[address]) for address in sorted(verdict.self_drained)]
     part = pb.ServiceVerdict()
     for item in items:
         if _HEADER_BYTES_MAX + part.ByteSize() + item.ByteSize() > FLOW_APPLICATION_DATA_BYTES_MAX:
@@ -112,4 +115,5 @@ def decode_verdict(service: str, datacenter: str, find_data: Callable[[bytes], b
         groups={item.id: CheckGroup(frozenset(item.checkers), max(1, item.spacing)) for item in message.groups},
         response_wait_ms=message.response_wait_ms,
         sole_observer=message.sole_observer,
+        self_drained=frozenset(message.self_drained),
     )

@@ -57,13 +57,19 @@ class BackendEntry(NamedTuple):
     """Whether it fails, but the observer wants its sessions to stay for now."""
     is_flapping: bool = False
     is_occasional: bool = False
-    """Whether the observer leaves the regular checks to others. Set only in a response or a failure."""
+    """Whether the observer leaves the regular checks to others. Set only with a vote or `drains_itself`."""
     is_late: bool = False
     """Whether the observer holds the sessions only because it did not see the failure begin."""
     connections: int | None = None
     """The balancer's open connections to it. None if they are not counted yet, or it may still get new sessions."""
     drains_itself: bool = False
-    """Whether its health endpoint asks for a drain. `is_draining` is then set too."""
+    """Whether its health endpoint asks for a drain. `is_draining` is then set too, unless it is the last resort."""
+
+    @property
+    def announces_self_drain(self) -> bool:
+        """Whether an observer's entry puts the backend into `ServiceVerdict.self_drained`. An occasional result does
+        not, because it would outlast the drain."""
+        return self.drains_itself and not (self.is_occasional or self.is_guest)
 
     @property
     def ballot(self) -> Ballot:

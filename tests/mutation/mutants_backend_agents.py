@@ -51,7 +51,7 @@ _HEALTH: Final = _define(
     ),
     (
         "a local error counts as a failure",
-        *(_CHECK, "not in (CheckOutcome.PASSED, CheckOutcome.UNKNOWN)", "is not CheckOutcome.PASSED"),
+        *(_CHECK, " and self.outcome is not CheckOutcome.UNKNOWN", ""),
         "check_that_this_host_cannot_run_is_no_failure",
     ),
     (
@@ -121,7 +121,7 @@ _HEALTH: Final = _define(
     ),
     (
         "restarts during a drain count as flapping",
-        *(_POOL, "if record.state is BackendState.ENABLED:  #", "if True:  #"),
+        *(_POOL, "if record.state is BackendState.ENABLED and not", "if not"),
         "rare_failures_and_restarts_during_a_drain_are_not_flapping",
     ),
     (

@@ -82,9 +82,10 @@ class BackendMonitor:
         now_s = time.monotonic()
         sources = {record.address: record.config for record in pool.list_own()}
         sources |= {str(backend): item for backend, item in pool.withdrawn.items()}
+        up = (record for record in pool.records.values() if record.health is Health.UP)
         current = SavedBackends(
             addresses=dict(self._discovery.addresses),
-            up=sorted(record.address for record in pool.records.values() if record.health is Health.UP),
+            up=sorted(record.address for record in up if not pool.is_self_drained(record)),
             closed=sorted(map(str, pool.states)),
             disabled=sorted(str(backend) for backend, state in pool.states.items() if state is BackendState.DISABLED),
             awaited=sorted(map(str, pool.list_awaited(now_s))),

@@ -60,6 +60,8 @@ class Failure:
     """Whether most backends failed at about the same time."""
     recovery_until_s: float = -math.inf
     """The time until which it may recover from a common failure."""
+    skips_rise: bool = False
+    """Whether the address has been listed again since it began, so that one pass suffices, as for a new backend."""
 
     def may_recover(self, now_s: float) -> bool:
         """Returns whether a common failure may still end. A refusal shows that the process has lost its state."""
@@ -92,6 +94,8 @@ class BackendRecord:
     """The approximate time of its last request, or of the last change of its membership."""
     is_used: bool = False
     """Whether it has had a request since `used_s`. This saves each request a read of the clock."""
+    may_be_replaced: bool = False
+    """Whether it was removed, or stopped while it was not listed. Another process may then get its address."""
 
     health: Health = Health.UNCHECKED
     failure: Failure | None = None
@@ -102,6 +106,8 @@ class BackendRecord:
     """The times at which its most recent failures began."""
     recovered_s: float = -math.inf
     is_flapping: bool = False
+    drains_itself: bool = False
+    """Whether its last response to a check of this host had the `drainStatus`."""
 
     state: BackendState = BackendState.ENABLED
     verdict: BackendVerdict = NO_FAILURE

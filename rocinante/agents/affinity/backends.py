@@ -19,6 +19,8 @@ Each backend has one `BackendRecord`, with two states that change independently:
                  DEAD -> FAILING                    another backend is the first to recover from a common failure
                  FAILING, DEAD -> RISING -> UP      `rise` checks pass
 
+A backend that responds with the `drainStatus` passes its check, and *drains itself*.
+
 `selection.py` chooses among the backends, and `observer_report.py` describes them to the cluster."""
 
 from __future__ import annotations
@@ -93,6 +95,8 @@ class BackendPool:
         """The operator's states other than `enabled`, also of backends that are not in the pool."""
         self.verdicts: Mapping[Backend, BackendVerdict] = {}
         """The verdicts on all backends whose failure some observer reports."""
+        self.self_drained: Container[Backend] = frozenset()
+        """The backends that drain themselves according to the current verdict."""
         self.is_connected = False
         """Whether the verdicts are current."""
         self._is_alone = False
@@ -128,6 +132,12 @@ class BackendPool:
         if record.health is Health.UNCHECKED:
             return not record.is_guest
         return record.health is not Health.DEAD
+
+    def record_use(self, backend: Backend) -> None:
+        """Keeps a backend that has left the file in the pool, as a request does. Call it for anything else that keeps
+        a session alive, such as an open connection."""
+        if backend in self._records:
+            self._records[backend].is_used = True
 
     def decide(self, backend: Backend, now_s: float, *, reaches_observers: bool) -> Decision:
         """Decides on the sessions of a backend. One that is not in the pool must have been looked up first."""
@@ -178,9 +188,22 @@ class BackendPool:
         for backend, item in found.listed.items():
             record = self._records.get(backend) or self._add_record(backend, Membership.LISTED, now_s)
             self._set_membership(record, Membership.LISTED, now_s)
+            if record.may_be_replaced:
+                self._forget_history(record)
             record.config = item
             record.kept_until_s = -math.inf
             self._withdrawn.pop(backend, None)
+
+    def _forget_history(self, record: BackendRecord) -> None:
+        """Treats a reused address like a new one. A current failure stays until a check passes, because the sessions of
+        the previous process must still move, and a partial DNS response must not restart `moveAfter`."""
+        record.may_be_replaced = False
+        record.failures_s = ()
+        record.is_flapping = False
+        if record.failure is not None:
+            record.failure.skips_rise = True
+        elif record.health is Health.RISING:
+            record.health = Health.UP
 
     def _find_name(self, record: BackendRecord, new_hosts: Container[str]) -> tuple[BackendName, BackendConfig] | None:
         """Returns the name in the file that may still have a backend's address: its own, or one that has just replaced
@@ -274,6 +297,7 @@ class BackendPool:
     def _set_membership(self, record: BackendRecord, membership: Membership, now_s: float) -> None:
         if record.membership is not membership:
             record.membership = membership
+            record.may_be_replaced |= membership in (Membership.RETIRING, Membership.GUEST)
             record.absences = 0
             record.absent_since_s = math.inf
             record.used_s = now_s
@@ -300,8 +324,23 @@ class BackendPool:
         self._is_alone = is_alone
         return requested
 
+    def apply_self_drains(self, backends: Container[Backend]) -> list[Backend]:
+        """Applies the verdict's backends that drain themselves. Returns the backends to check now, because this host's
+        own result differs from the new one."""
+        changed = [backend for backend in self._records if (backend in backends) != (backend in self.self_drained)]
+        self.self_drained = backends
+        if not self._check.drain_statuses:
+            return []
+        return [backend for backend in changed if self._records[backend].drains_itself != (backend in backends)]
+
+    def is_self_drained(self, record: BackendRecord) -> bool:
+        """Returns whether this host or a checker has seen the `drainStatus`. It needs no majority, because the backend
+        itself has said so, and no session moves."""
+        return record.drains_itself or record.backend in self.self_drained
+
     def record_disconnection(self) -> None:
         self.is_connected = False
+        self.self_drained = frozenset()
 
     # --- health
 
@@ -309,7 +348,7 @@ class BackendPool:
         """Returns whether a backend must be checked even in a round that this host may leave to its group's checkers.
         That is so until its own result is settled, and they would notice a change."""
         if record.health is Health.UP:
-            return record.verdict.is_down
+            return record.verdict.is_down or record.drains_itself != (record.backend in self.self_drained)
         return not (record.health is Health.DEAD and record.verdict.is_down and record.verdict.is_watched)
 
     def record_checks(self, results: Mapping[Backend, CheckResult], kind: CheckKind, now: Instant) -> None:
@@ -321,7 +360,8 @@ class BackendPool:
                 continue
             if result.is_failure:
                 self._record_failure(record, result, kind, now)
-            elif result.outcome is CheckOutcome.PASSED and kind is not CheckKind.CONNECTION:
+            elif result.is_pass and kind is not CheckKind.CONNECTION:
+                self._record_self_drain(record, drains_itself=result.outcome is CheckOutcome.DRAINING)
                 record.has_responded |= kind is not CheckKind.SKIPPED and backend in self.verdicts
                 if kind is not CheckKind.REQUESTED:
                     self._record_pass(record, now.monotonic_s)
@@ -330,8 +370,15 @@ class BackendPool:
         else:
             self._detect_common_failure(now.monotonic_s)
 
+    def _record_self_drain(self, record: BackendRecord, *, drains_itself: bool) -> None:
+        if drains_itself != record.drains_itself:
+            event = "drains itself" if drains_itself else "no longer drains itself"
+            log.warning("backend %s of %s %s", record.backend, self.config.name, event)
+        record.drains_itself = drains_itself
+
     def _record_pass(self, record: BackendRecord, now_s: float) -> None:
         if record.failure is not None:
+            record.passes = self._check.rise if record.failure.skips_rise else 0
             record.failure = None
             record.health = Health.RISING
             record.recovered_s = now_s
@@ -351,18 +398,21 @@ class BackendPool:
             record.health = Health.FAILING
         record.passes = 0
         record.has_responded = False
+        if record.membership is not Membership.LISTED and result.outcome is not CheckOutcome.UNHEALTHY:
+            record.may_be_replaced = True
         failure.outcome = result.outcome
         failure.checks += kind is CheckKind.REGULAR
         is_dead = kind in (CheckKind.FIRST, CheckKind.CONNECTION) or failure.checks >= self._check.fall
         if is_dead and record.health is Health.FAILING:
             record.health = Health.DEAD
+            record.drains_itself = False
             failure.dead_since_s = now_s
 
     def _begin_failure(self, record: BackendRecord, result: CheckResult, now: Instant) -> Failure:
         now_s = now.monotonic_s
         if record.health is not Health.RISING:
             log.warning("backend %s of %s failed its check: %s", record.backend, self.config.name, result.cause)
-        if record.state is BackendState.ENABLED:  # restarts during a drain are intended
+        if record.state is BackendState.ENABLED and not record.drains_itself:  # restarts during a drain are intended
             recent = (time_s for time_s in record.failures_s if now_s - time_s <= constants.FLAPPING_WINDOW_S)
             record.failures_s = (*recent, now_s)[-constants.FLAPPING_FAILURES :]
         if len(record.failures_s) == constants.FLAPPING_FAILURES and not record.is_flapping:

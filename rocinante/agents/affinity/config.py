@@ -63,6 +63,8 @@ class HealthCheckConfig:
     rise: int = 1
     port: int = 0
     """The port to check. 0 is the backend's own."""
+    drain_statuses: frozenset[int] = frozenset()
+    """The statuses with which a healthy backend asks for no new sessions."""
 
 
 TCP_CHECK: Final = HealthCheckConfig()
@@ -206,30 +208,37 @@ def _parse_check(service: ConfigSection) -> HealthCheckConfig | None:
     is_mapping = isinstance(service.get_node("check"), yaml.MappingNode)
     if not is_mapping or (section := service.get_section("check")) is None:
         return TCP_CHECK if service.get_bool("check", default=True) else None
-    section.reject_unknown_keys(["path", "host", "status", "interval", "timeout", "fall", "rise", "port"])
-    for key in ("host", "status"):
+    section.reject_unknown_keys(
+        ["path", "host", "status", "drainStatus", "interval", "timeout", "fall", "rise", "port"]
+    )
+    for key in ("host", "status", "drainStatus"):
         if section.get_node(key) and not section.get_node("path"):
             section.report_error(key, "requires path")
     path = _parse_text(section, "path", _PATH_PATTERN, "a percent-encoded path such as /health")
-    statuses = section.get_values(
-        "status",
-        "a status such as 200, or a range such as 200-399",
-        _parse_statuses,
-        max_count=constants.CHECK_STATUSES_MAX,
-    )
+    statuses = _parse_status_list(section, "status") or TCP_CHECK.statuses
+    drain_statuses = _parse_status_list(section, "drainStatus")
+    if conflicts := statuses & drain_statuses:
+        section.report_error("drainStatus", f"{min(conflicts)} also passes the check; set status to a list without it")
     bounds = constants.CHECK_DURATION_S_MIN, constants.CHECK_DURATION_S_MAX, "100ms to 1h, such as 2s"
     timeout_s = constants.HTTP_CHECK_TIMEOUT_S if path else TCP_CHECK.timeout_s
     fall = constants.DEAD_AFTER_HTTP_CHECKS if path else TCP_CHECK.fall
     return HealthCheckConfig(
         path=path,
         host=_parse_text(section, "host", _HOST_HEADER_PATTERN, "a host name such as www.example.com"),
-        statuses=frozenset[int]().union(*statuses) or TCP_CHECK.statuses,
+        statuses=statuses,
         interval_s=_parse_duration(section, "interval", *bounds) or TCP_CHECK.interval_s,
         timeout_s=_parse_duration(section, "timeout", *bounds) or timeout_s,
         fall=section.get_int("fall", fall, 1, constants.CHECK_THRESHOLD_MAX, "a number of checks") or fall,
         rise=section.get_int("rise", 1, 1, constants.CHECK_THRESHOLD_MAX, "a number of checks") or 1,
         port=section.get_int("port", 0, 1, 65535, "a port") or 0,
+        drain_statuses=drain_statuses,
     )
+
+
+def _parse_status_list(section: ConfigSection, key: str) -> frozenset[int]:
+    expected = "a status such as 200, or a range such as 200-399"
+    ranges = section.get_values(key, expected, _parse_statuses, max_count=constants.CHECK_STATUSES_MAX)
+    return frozenset[int]().union(*ranges)
 
 
 def _parse_statuses(text: str) -> range:

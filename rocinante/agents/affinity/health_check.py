@@ -30,6 +30,8 @@ _BODY_WAIT_S: Final = 0.1
 
 class CheckOutcome(Enum):
     PASSED = auto()
+    DRAINING = auto()
+    """The backend is healthy, but asks for no new sessions."""
     REFUSED = auto()
     """Nothing listens on the port."""
     UNREACHABLE = auto()
@@ -45,8 +47,12 @@ class CheckResult(NamedTuple):
     cause: str = ""
 
     @property
+    def is_pass(self) -> bool:
+        return self.outcome in (CheckOutcome.PASSED, CheckOutcome.DRAINING)
+
+    @property
     def is_failure(self) -> bool:
-        return self.outcome not in (CheckOutcome.PASSED, CheckOutcome.UNKNOWN)
+        return not self.is_pass and self.outcome is not CheckOutcome.UNKNOWN
 
 
 PASSED: Final = CheckResult(CheckOutcome.PASSED)
@@ -89,6 +95,8 @@ async def check_backend(backend: Backend, check: HealthCheckConfig, host: str = 
         return CheckResult(outcome, os.strerror(error.errno or errno.EIO).lower())
     if status in check.statuses:
         return PASSED
+    if status in check.drain_statuses:
+        return CheckResult(CheckOutcome.DRAINING)
     return CheckResult(outcome, "no valid HTTP response" if status is None else f"status {status}")
 
 

@@ -6,26 +6,43 @@ import zlib
 
 from rocinante.agents.affinity.backend_record import BackendRecord, Health, Membership
 from rocinante.agents.affinity.backends import BackendPool
+from rocinante.agents.affinity.config import Removal
+from rocinante.agents.affinity.selection import find_out_of_service
 from rocinante.formats.backend_votes import BackendEntry, Vote
 
 
 def build_entries(pool: BackendPool, now_s: float, *, is_occasional: bool) -> dict[str, BackendEntry]:
     """Returns the entries of the report. A guest is included only if there is something to say about it."""
+    out_of_service = find_out_of_service(pool)
     entries = {
-        record.address: _build_entry(pool, record, now_s, is_occasional)
+        record.address: _build_entry(pool, record, now_s, is_occasional, backend in out_of_service)
         for backend, record in pool.records.items()
-        if not record.is_guest or record.failure or backend in pool.verdicts
+        if not record.is_guest
+        or record.failure
+        or backend in pool.verdicts
+        or (backend not in out_of_service and pool.is_in_use(record, now_s))  # a standby, which must delay a drain
     }
     for backend in pool.verdicts:
         entries.setdefault(str(backend), BackendEntry(Vote.ABSTAINING, is_guest=True))
     for backend in pool.list_awaited(now_s):
-        if backend in pool.states:
+        if backend in out_of_service or backend not in pool:
             entry = entries.get(str(backend), BackendEntry(is_guest=True))
             entries[str(backend)] = entry._replace(awaits_sessions=True)
     return entries
 
 
-def _build_entry(pool: BackendPool, record: BackendRecord, now_s: float, is_occasional: bool) -> BackendEntry:
+def _is_draining(pool: BackendPool, record: BackendRecord) -> bool:
+    """Returns whether a backend is meant to keep its sessions and get no new ones, apart from the operator's state."""
+    if record.config is None:
+        return False
+    if record.membership is Membership.MISSING and pool.config.removal is Removal.DRAIN:
+        return True
+    return record.membership is Membership.RETIRING or record.config.is_draining or pool.is_self_drained(record)
+
+
+def _build_entry(
+    pool: BackendPool, record: BackendRecord, now_s: float, is_occasional: bool, is_out_of_service: bool
+) -> BackendEntry:
     failure = record.failure
     if failure is not None:
         vote = Vote.DEAD if record.health is Health.DEAD else Vote.FAILING
@@ -36,13 +53,14 @@ def _build_entry(pool: BackendPool, record: BackendRecord, now_s: float, is_occa
     return BackendEntry(
         vote=vote,
         is_guest=record.is_guest,
-        is_draining=record.membership is Membership.RETIRING or bool(record.config and record.config.is_draining),
+        is_draining=is_out_of_service and _is_draining(pool, record),
         since_ms=failure.since_ms if failure else 0,
         cause=failure.cause if failure else "",
         holds_sessions=failure is not None and failure.holds_sessions(now_s),
         is_flapping=record.is_flapping,
-        is_occasional=is_occasional and vote > Vote.UP,
+        is_occasional=is_occasional and (vote > Vote.UP or record.drains_itself),
         is_late=failure is not None and failure.is_late(now_s),
+        drains_itself=record.drains_itself,
     )
 
 
@@ -50,6 +68,7 @@ def compute_check_group(pool: BackendPool) -> int:
     """Returns the number that observers share if they run the same checks, or 0 if this one runs none."""
     if (check := pool.config.check) is None:
         return 0
-    settings = check.path, check.host, check.port, sorted(check.statuses), check.interval_s, check.timeout_s
+    statuses = sorted(check.statuses), sorted(check.drain_statuses)
+    settings = check.path, check.host, check.port, statuses, check.interval_s, check.timeout_s
     addresses = sorted(record.address for record in pool.list_own())
     return zlib.crc32(repr((settings, addresses)).encode()) or 1

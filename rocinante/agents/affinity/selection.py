@@ -25,6 +25,9 @@ class Rank(IntEnum):
     DISPUTED = auto()
     """It is up here, but most observers report it down."""
     DRAINING_IN_FILE = auto()
+    SELF_DRAINED_STANDBY = auto()
+    SELF_DRAINED = auto()
+    """If all backends ask for a drain, they probably share a fault, which must not reject every new user."""
     FLAPPING = auto()
     STANDBY = auto()
     BEST = auto()
@@ -37,6 +40,8 @@ def rank_backend(pool: BackendPool, record: BackendRecord) -> Rank:
     if record.config is None:
         if not record.is_standby or record.absences or is_disputed:
             return Rank.NONE
+        if pool.is_self_drained(record):
+            return Rank.SELF_DRAINED_STANDBY
         return Rank.FLAPPING if record.is_flapping else Rank.STANDBY
     if record.membership is not Membership.LISTED:
         return Rank.NONE
@@ -44,6 +49,8 @@ def rank_backend(pool: BackendPool, record: BackendRecord) -> Rank:
         return Rank.DISPUTED
     if record.config.is_draining:
         return Rank.DRAINING_IN_FILE
+    if pool.is_self_drained(record):
+        return Rank.SELF_DRAINED
     return Rank.FLAPPING if record.is_flapping else Rank.BEST
 
 
@@ -51,24 +58,45 @@ def gets_new_sessions(pool: BackendPool, backend: Backend) -> bool:
     return (record := pool.records.get(backend)) is not None and rank_backend(pool, record) is Rank.BEST
 
 
+def find_out_of_service(pool: BackendPool) -> set[Backend]:
+    """Returns the backends of the pool that are leaving or draining, and that really get no new sessions from this
+    host. One that drains itself, or drains in the file, is not among them while it is the last resort."""
+    chosen = {record.backend for record in _list_best(pool, ()) or _list_last_resorts(pool)}
+    return {backend for backend, record in pool.records.items() if backend not in chosen and _is_avoided(pool, record)}
+
+
+def _is_avoided(pool: BackendPool, record: BackendRecord) -> bool:
+    if record.state is not BackendState.ENABLED or pool.is_self_drained(record):
+        return True
+    if record.config is None:
+        return not record.is_standby
+    return record.membership is not Membership.LISTED or record.config.is_draining
+
+
 def choose_backend(pool: BackendPool, seed: bytes) -> Backend:
-    """Returns the backend for a new session. If none is up, the fault may be this host's, so any listed one will do.
-    Raises Unavailable if the service has none."""
-    if (choice := choose_replacement(pool, seed, ())) is not None:
-        return choice
-    if not (listed := pool.list_records(Membership.LISTED)):
+    """Returns the backend for a new session. Raises Unavailable if the service has none."""
+    if candidates := _list_best(pool, ()) or _list_last_resorts(pool):
+        return _rendezvous(seed, candidates)
+    if not pool.list_records(Membership.LISTED):
         raise Unavailable(f"no host name of {pool.config.name} has been resolved yet")
-    if not (enabled := [record for record in listed if record.state is BackendState.ENABLED]):
-        raise Unavailable(f"all backends of {pool.config.name} are drained or disabled")
-    return _rendezvous(seed, [item for item in enabled if not (item.config and item.config.is_draining)] or enabled)
+    raise Unavailable(f"all backends of {pool.config.name} are drained or disabled")
 
 
 def choose_replacement(pool: BackendPool, seed: bytes, failed: Container[Backend]) -> Backend | None:
     """Returns a backend that is up and not among `failed`, if there is one."""
+    return _rendezvous(seed, candidates) if (candidates := _list_best(pool, failed)) else None
+
+
+def _list_best(pool: BackendPool, failed: Container[Backend]) -> list[BackendRecord]:
     ranked = [(rank_backend(pool, record), record) for backend, record in pool.records.items() if backend not in failed]
-    if (best := max((rank for rank, _ in ranked), default=Rank.NONE)) is Rank.NONE:
-        return None
-    return _rendezvous(seed, [record for rank, record in ranked if rank is best])
+    best = max((rank for rank, _ in ranked), default=Rank.NONE)
+    return [] if best is Rank.NONE else [record for rank, record in ranked if rank is best]
+
+
+def _list_last_resorts(pool: BackendPool) -> list[BackendRecord]:
+    """If no backend is up, the fault may be this host's, so any listed one will do."""
+    enabled = [record for record in pool.list_records(Membership.LISTED) if record.state is BackendState.ENABLED]
+    return [record for record in enabled if not (record.config and record.config.is_draining)] or enabled
 
 
 def _rendezvous(seed: bytes, candidates: Iterable[BackendRecord]) -> Backend:

@@ -47,7 +47,10 @@ class SessionService:
     async def look_up(self, flow: FlowTuple) -> Backend | None:
         """Returns a session's backend, dead or alive, or None. Raises Unavailable if only the cluster could tell."""
         backend = await self.store.find(flow)
-        return backend if backend is not None and await self.monitor.is_member(backend) else None
+        if backend is None or not await self.monitor.is_member(backend):
+            return None
+        self.pool.record_use(backend)
+        return backend
 
     async def assign(self, flow: FlowTuple, preferred: Backend | None = None) -> Backend:
         """Returns a session's backend. Chooses one if the session is new or its backend is unavailable."""
@@ -91,6 +94,7 @@ class SessionService:
         """Binds a session to the backend that issued its key, replacing any other. Raises InvalidArgument."""
         if not await self.monitor.is_member(issuer):
             raise InvalidArgument("backend", f"{issuer} is not a backend of {self.config.name}")
+        self.pool.record_use(issuer)
         if (current := await self.store.claim(flow, issuer)) == issuer:
             return issuer
         return await self._ensure_usable(flow, await self.store.replace(flow, current, issuer))

@@ -92,6 +92,9 @@ class SharedStatus:
         if view.is_current:
             is_alone = view.verdict.sole_observer == self._instance
             self._check(self._pool.apply_verdicts(_parse_keys(view.verdict.backends), is_alone=is_alone))
+            self._check(
+                self._pool.apply_self_drains(frozenset(filter(None, map(_parse_address, view.verdict.self_drained))))
+            )
         else:
             self._pool.record_disconnection()
         self.publish()

@@ -48,6 +48,15 @@ class ServiceView(NamedTuple):
         """Returns the verdict on a backend. Without the cluster, none counts as down, because it may have recovered."""
         return self.verdict.backends.get(address, NO_FAILURE) if self.is_current else NO_FAILURE
 
+    def find_self_drained(self, backends: Iterable[str]) -> frozenset[str]:
+        """Returns those of a balancer's backends that must get no new sessions because they drain themselves. Returns
+        none if it has no other usable backend, so that a shared fault does not reject every new user."""
+        if not (self.is_current and (drained := self.verdict.self_drained)):
+            return frozenset()
+        own = frozenset(backends)
+        others = (address for address in own - drained if address not in self.states)
+        return own & drained if any(not self.get_current_verdict(item).is_down for item in others) else frozenset()
+
 
 class StatusRecord(NamedTuple):
     kind: int
@@ -140,20 +149,24 @@ class ViewBuilder:
         if (newest_ms := max((updated_ms for updated_ms, _ in parts), default=0)) != self._newest_vote[0]:
             self._newest_vote = newest_ms, now_s
         now_ms = newest_ms + 1000 * (now_s - self._newest_vote[1])
-        ballots = tally_ballots(
+        live = [
             report.entries for updated_ms, report in observers.values() if now_ms < updated_ms + report.silent_after_ms
+        ]
+        ballots = tally_ballots(live)
+        self_drained = frozenset(
+            key for entries in live for key, entry in entries.items() if entry.announces_self_drain
         )
         wait_ms = RESPONSE_WAIT_MS + max((part.check_timeout_ms for _, part in parts), default=0)
         backends = self._counter.count(ballots, len(observers), wait_ms, now_s)
-        if backends:  # a voter may fall silent
+        if backends or self_drained:  # a voter may fall silent
             self.due_s = min(self._counter.due_s, now_s + constants.BACKEND_VOTES_RECHECK_S)
-        self.is_quiet = not backends and self._has_own_votes and len(observers) > 1
+        self.is_quiet = not (backends or self_drained) and self._has_own_votes and len(observers) > 1
         is_alone = observers.keys() <= {self._instance}
-        return ServiceVerdict(backends, {}, wait_ms, self._instance if is_alone else 0)
+        return ServiceVerdict(backends, {}, wait_ms, self._instance if is_alone else 0, self_drained)
 
 
 def _limit_to_previous(verdict: ServiceVerdict, previous: ServiceVerdict) -> ServiceVerdict:
-    """Returns the verdict without the conclusions that its predecessor did not have."""
+    """Returns the verdict without the conclusions that its predecessor did not have. The end of a drain is one."""
 
     def limit(new: BackendVerdict, old: BackendVerdict) -> BackendVerdict:
         is_down = new.is_down and old.is_down
@@ -164,4 +177,5 @@ def _limit_to_previous(verdict: ServiceVerdict, previous: ServiceVerdict) -> Ser
             address: limit(new, previous.backends.get(address, NO_FAILURE)) for address, new in verdict.backends.items()
         },
         sole_observer=verdict.sole_observer if verdict.sole_observer == previous.sole_observer else 0,
+        self_drained=verdict.self_drained | previous.self_drained,
     )

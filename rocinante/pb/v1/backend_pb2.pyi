@@ -228,7 +228,7 @@ class BalancerReport(_message.Message):
     def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ..., counts_connections: _Optional[bool] = ..., problem: _Optional[str] = ..., started_ms: _Optional[int] = ..., stopped_ms: _Optional[int] = ...) -> None: ...
 
 class ServiceVerdict(_message.Message):
-    __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer")
+    __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer", "self_drained")
     class Backend(_message.Message):
         __slots__ = ("address", "is_down", "holds_sessions", "revision", "is_watched")
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -256,9 +256,11 @@ class ServiceVerdict(_message.Message):
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     SOLE_OBSERVER_FIELD_NUMBER: _ClassVar[int]
+    SELF_DRAINED_FIELD_NUMBER: _ClassVar[int]
     parts: int
     backends: _containers.RepeatedCompositeFieldContainer[ServiceVerdict.Backend]
     groups: _containers.RepeatedCompositeFieldContainer[ServiceVerdict.CheckGroup]
     response_wait_ms: int
     sole_observer: int
-    def __init__(self, parts: _Optional[int] = ..., backends: _Optional[_Iterable[_Union[ServiceVerdict.Backend, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[ServiceVerdict.CheckGroup, _Mapping]]] = ..., response_wait_ms: _Optional[int] = ..., sole_observer: _Optional[int] = ...) -> None: ...
+    self_drained: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, parts: _Optional[int] = ..., backends: _Optional[_Iterable[_Union[ServiceVerdict.Backend, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[ServiceVerdict.CheckGroup, _Mapping]]] = ..., response_wait_ms: _Optional[int] = ..., sole_observer: _Optional[int] = ..., self_drained: _Optional[_Iterable[str]] = ...) -> None: ...

@@ -108,6 +108,11 @@ def _count_votes(service: ServiceIndex, datacenter: str, counter: VoteCounter, n
         groups=choose_checkers(local_groups),
         response_wait_ms=service.response_wait_ms,
         sole_observer=next(observers) if service.observer_count == 1 else 0,
+        self_drained=frozenset(
+            address
+            for address, tally in service.backends.items()
+            if any(statement.entry.announces_self_drain and statement.has_vote for statement in tally.statements)
+        ),
     )
 
 
