@@ -63,6 +63,22 @@ class Reason(StrEnum):
     """The REST API has no such path. A missing key or flow does not have this reason."""
     ALREADY_VOTER = "ALREADY_VOTER"
     """The member to promote is a voter already, perhaps because an earlier attempt succeeded."""
+    UNKNOWN_METHOD = "UNKNOWN_METHOD"
+    """No node implements the gRPC method, because they run an older release. The client sets this reason."""
+    UPGRADE_INCOMPLETE = "UPGRADE_INCOMPLETE"
+    """The request needs a later cluster version. Upgrade the remaining nodes, or finalize a held upgrade."""
+    UNKNOWN_BACKEND = "UNKNOWN_BACKEND"
+    """No balancer lists the backend, and it has no state."""
+    UNRESOLVED_HOST = "UNRESOLVED_HOST"
+    """The node cannot resolve the host name of a backend."""
+    LAST_USABLE_BACKEND = "LAST_USABLE_BACKEND"
+    """The change would leave a service or a balancer without a usable backend. Retry when another one is up."""
+    BACKEND_HAS_OTHER_OWNER = "BACKEND_HAS_OTHER_OWNER"
+    """The request has an owner, and the backend's state was set with another one, or with none."""
+    BACKEND_STATE_CHANGED = "BACKEND_STATE_CHANGED"
+    """Somebody else changed a backend's state during the request, or during `--wait`."""
+    WAIT_TIMED_OUT = "WAIT_TIMED_OUT"
+    """The duration of a command's `--wait` has passed. The change itself remains in effect."""
 
 
 HTTP_STATUS: Final[dict[Code, int]] = {

@@ -15,6 +15,7 @@ LATEST_VERSION_FEATURES: Final = (
     "accepting backend states in a full flow table",
     "keeping backend states in deletions by filter",
     "counting the votes on backends in the nodes",
+    "owners and deadlines of backend states",
 )
 """The features of the latest cluster version, which are inactive while an upgrade is held."""
 DATA_FORMAT: Final = 10

@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from rocinante.client.writer.writer import FlowWriter
     from rocinante.formats.agents import AgentState, AgentView
     from rocinante.formats.backends import (
+        BackendChange,
+        BackendChanges,
         BackendFailure,
         BackendHealth,
         BackendState,
@@ -50,20 +52,24 @@ if TYPE_CHECKING:
     )
 
 __all__ = [
-    "AffinityConflict", "AffinityStats", "AgentState", "AgentView", "BackendFailure", "BackendHealth", "BackendState",
-    "BackendStatus", "BackendTracker", "BackendUsage", "BatchReport", "Client", "ConflictReason", "CutFlowsResult",
-    "Decision", "DeleteFlowsResult", "DeleteProgress", "DeleteResult", "EventKind", "FlowAffinity", "FlowChange",
-    "FlowCount", "FlowCounts", "FlowEntry", "FlowLookupResult", "FlowMirror", "FlowOutcome", "FlowOutcomes", "FlowPage",
-    "FlowSelection", "FlowWatch", "FlowWriter", "FlowsFound", "FoundStick", "KeyConflict", "KeyConflicts", "KeyMirror",
-    "KeyValue", "KeyWrite", "KvEvent", "KvWatch", "LinkAction", "LinkActionResult", "LinkDone", "LinkState", "LinkView",
-    "LogEntry", "Member", "Members", "MirroredFlow", "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult",
-    "RestClient", "ServiceStatus", "SnapshotResult", "SortTarget", "StateDigest", "Status", "StickChange", "StickPage",
-    "StickTableInfo", "StickWatch", "TimeChange", "Txn", "TxnResult", "WriterCounters",
+    "AffinityConflict", "AffinityStats", "AgentState", "AgentView", "BackendChange", "BackendChanges", "BackendFailure",
+    "BackendHealth", "BackendState", "BackendStatus", "BackendTracker", "BackendUsage", "BatchReport", "Client",
+    "ConflictReason", "CutFlowsResult", "Decision", "DeleteFlowsResult", "DeleteProgress", "DeleteResult", "EventKind",
+    "FlowAffinity", "FlowChange", "FlowCount", "FlowCounts", "FlowEntry", "FlowLookupResult", "FlowMirror",
+    "FlowOutcome", "FlowOutcomes", "FlowPage", "FlowSelection", "FlowWatch", "FlowWriter", "FlowsFound", "FoundStick",
+    "KeyConflict", "KeyConflicts", "KeyMirror", "KeyValue", "KeyWrite", "KvEvent", "KvWatch", "LinkAction",
+    "LinkActionResult", "LinkDone", "LinkState", "LinkView", "LogEntry", "Member", "Members", "MirroredFlow",
+    "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult", "RestClient", "ServiceStatus", "SnapshotResult",
+    "SortTarget", "StateDigest", "Status", "StickChange", "StickPage", "StickTableInfo", "StickWatch", "TimeChange",
+    "Txn", "TxnResult", "WriterCounters",
 ]  # fmt: skip
 
 _LAZY_EXPORTS: Final = {
     "formats.agents": "AgentState AgentView",
-    "formats.backends": "BackendFailure BackendHealth BackendState BackendStatus BackendUsage ServiceStatus",
+    "formats.backends": (
+        "BackendChange BackendChanges BackendFailure BackendHealth BackendState BackendStatus BackendUsage "
+        "ServiceStatus"
+    ),
     "client.backends.tracker": "BackendTracker",
     "client.affinity.affinity": "FlowAffinity",
     "client.affinity.assignment": "AffinityConflict AffinityStats ConflictReason",

@@ -199,6 +199,12 @@ def _translate_backend_request(request: Any) -> tuple[RestRequest, Callable[[Any
             return RestRequest(
                 "POST", path, body=content, content_type=JSON
             ), lambda body: backend_pb2.SetBackendStateResponse(services=body["services"])
+        case backend_pb2.ChangeBackendsRequest():
+            fields = MessageToDict(request, preserving_proto_field_name=True)
+            fields |= {"backends": list(request.backends), "deadline_after_ms": request.deadline_after_ms}
+            return RestRequest(
+                "POST", path, body=json.dumps(fields).encode(), content_type=JSON
+            ), lambda body: ParseDict(body, backend_pb2.ChangeBackendsResponse(), ignore_unknown_fields=True)
     return _translate_dc_link_request(request)
 
 

@@ -77,7 +77,8 @@ def classify_grpc_status(
     if status == "UNIMPLEMENTED":
         # during a rolling upgrade, other nodes may be newer
         version_error = FailedPrecondition(
-            f"the server does not implement {method}: check that it is a Rocinante node of this version"
+            f"the server does not implement {method}: check that it is a Rocinante node of this version",
+            reason=Reason.UNKNOWN_METHOD,
         )
         return AttemptFailed(version_error, RetryAction.TRY_EACH_NODE_ONCE)
     is_from_node = status not in _AMBIGUOUS_STATUSES or LEADER_METADATA in dict(metadata)

@@ -110,6 +110,35 @@ class ServiceStatus:
     excluded: Annotated[tuple[str, ...], "The balancers and datacenters that the request excluded"] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class BackendChange:
+    """What a request did to one backend of a service."""
+
+    service: str
+    address: Annotated[str, "IP:PORT"]
+    state: Annotated[BackendState, "`disabled` for a repeated drain whose deadline has passed"]
+    previous_state: BackendState
+    changed: Annotated[bool, "Whether its state, reason, owner or deadline has changed"]
+    deadline_ms: Annotated[int, "Time at which its drain becomes, or became, `disabled` (Unix ms); 0 if none"] = 0
+
+
+@dataclass(frozen=True, slots=True)
+class BackendChanges:
+    """The result of a request that drains, disables or enables backends."""
+
+    changed: Annotated[bool, "Whether any backend has changed"]
+    services: Annotated[tuple[str, ...], "The services to which the request applied"]
+    backends: Annotated[tuple[BackendChange, ...], "One item for each backend in each of these services"]
+
+
+def describe_cut(sessions: int | None, connections: int | None) -> str:
+    """Returns what a deadline has cut, such as "3 sessions and 1 connection"."""
+    return " and ".join(
+        f"an unknown number of {noun}s" if count is None else f"{count:,} {noun}{'s' * (count != 1)}"
+        for count, noun in ((sessions, "session"), (connections, "connection"))
+    )
+
+
 def describe_failures(backend: BackendStatus) -> str:
     """Returns who reports a backend as failing, and why. The backend must have a failure."""
     first = backend.failures[0]

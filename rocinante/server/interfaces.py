@@ -366,8 +366,8 @@ class BackendDirectoryInterface(Protocol):
         """Returns one backend's state and health in one service, or in each that has it, by service name. The cost does
         not depend on the other backends. Raises FlowError."""
 
-    def explain_stranding(self, service: str, address: str) -> str:
-        """Returns who would have no usable backend without this one, or ""."""
+    def explain_stranding(self, service: str, *addresses: str) -> str:
+        """Returns who would have no usable backend without these, or ""."""
 
 
 class ClusterMonitorInterface(Protocol):

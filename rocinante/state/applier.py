@@ -44,6 +44,7 @@ from rocinante.state.datacenter_links.commands import (
 )
 from rocinante.state.events import AppliedEvents, KvRevisionChanges, KvRevisionRange
 from rocinante.state.flow_deletion_runs import DELETION_KINDS, evaluate_deletions
+from rocinante.state.flow_preconditions import apply_flow_put_if
 from rocinante.state.flow_write_runs import RUN_KINDS, evaluate_run
 from rocinante.state.kv.single_key import SingleKeyBatch
 from rocinante.state.kv.writer import KvWriter, reject_oversized_response
@@ -119,6 +120,7 @@ class CommandApplier:
             CommandKind.LINK_DROP: self._make_flow_handler(importing.apply_link_drop),
             CommandKind.FLOW_END_WHERE: self._make_flow_handler(flow_causal_order.apply_flow_end_where),
             CommandKind.FLOW_RELEASE: self._make_flow_handler(flow_decisions.apply_flow_release),
+            CommandKind.FLOW_PUT_IF: self._make_flow_handler(apply_flow_put_if),
         }
         self._handlers.update(time_correction.build_clock_handlers(state, self._handlers))
 

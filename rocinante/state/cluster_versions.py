@@ -57,6 +57,7 @@ COMMAND_MIN_VERSIONS: Final[dict[int, int]] = {
     CommandKind.LINK_DROP: 6,
     CommandKind.FLOW_END_WHERE: 6,
     CommandKind.FLOW_RELEASE: 7,
+    CommandKind.FLOW_PUT_IF: 8,
 }
 """The first cluster version in which each command may be proposed and applied."""
 

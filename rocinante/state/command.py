@@ -86,6 +86,9 @@ class CommandKind(IntEnum):
     FLOW_RELEASE = 23
     """Deletes the flows that have not been written since a decision. With an empty origin, ends them in all linked
     datacenters. Body: `decisions | FLOW_DELETE body` (`flow_decisions.py`). Requires cluster version 7."""
+    FLOW_PUT_IF = 24
+    """Writes a batch of flows, or nothing unless some flows have the expected application data. Body: `precondition |
+    FLOW_PUT body` (`flow_preconditions.py`). Requires cluster version 8."""
     SESSION_OPEN = 32
     """Opens the client session named in the command header, unless it is already open. The body is empty."""
     SESSION_CLOSE = 33

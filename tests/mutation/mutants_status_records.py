@@ -127,8 +127,8 @@ STATUS_RECORDS: Final = (
     _status_mutant(
         "two concurrent drains take the last two backends",
         _HANDLER,
-        "        await _undo_write(ctx, records, previous)\n",
-        "        return\n",
+        "        await _undo_write(ctx, steps)\n",
+        "",
         f"{_STATE_TESTS}::test_concurrent_drains_cannot_take_last_two_backends",
     ),
     _status_mutant(

@@ -463,6 +463,7 @@ class AsyncBackends(AsyncWrapper):
 
     list = wrap_blocking(backends.BackendClient.list)
     set_state = wrap_blocking(backends.BackendClient.set_state)
+    change = wrap_blocking(backends.BackendClient.change)
     track = wrap_factory(BackendTracker, backends.BackendClient.track)
 
 

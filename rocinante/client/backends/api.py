@@ -7,18 +7,21 @@ from typing import TYPE_CHECKING, Final
 
 from rocinante.client.connection import Connection
 from rocinante.client.methods import ClientMethod
-from rocinante.formats.backends import BackendState, ServiceStatus
+from rocinante.errors import InvalidArgument
+from rocinante.flows import Backend
+from rocinante.formats.backends import BackendChanges, BackendState, ServiceStatus
 from rocinante.formats.dataclass_convert import message_to_dataclass
+from rocinante.limits import DRAIN_DEADLINE_S_MAX
 from rocinante.pb.v1 import backend_pb2 as pb
 
 if TYPE_CHECKING:
     from rocinante.client.backends.tracker import BackendTracker
-    from rocinante.flows import Backend
 
 _LIST: Final = ClientMethod("/rocinante.v1.Backend/List", pb.ListBackendsRequest, pb.ListBackendsResponse)
 _SET_STATE: Final = ClientMethod(
     "/rocinante.v1.Backend/SetState", pb.SetBackendStateRequest, pb.SetBackendStateResponse
 )
+_CHANGE: Final = ClientMethod("/rocinante.v1.Backend/Change", pb.ChangeBackendsRequest, pb.ChangeBackendsResponse)
 
 
 class CommonBackends:
@@ -69,6 +72,36 @@ class CommonBackends:
             address=str(address), state=str(state), service=service, reason=reason, force=force
         )
         return tuple(self._connection.write(_SET_STATE, request, timeout_s).services)
+
+    def change(
+        self,
+        backends: Iterable[Backend | str] | Backend | str,
+        state: BackendState | str,
+        *,
+        service: str = "",
+        reason: str = "",
+        owner: str = "",
+        deadline_s: float | None = None,
+        force: bool = False,
+        timeout_s: float | None = None,
+    ) -> BackendChanges:
+        """Like `set_state`, but changes several backends together or not at all, and returns what has changed. Each is
+        IP:PORT, NAME:PORT, or a host without a port for all its backends. Needs nodes later than 0.7.0.
+
+        With `owner`, raises FailedPrecondition instead of replacing a state that was set with another owner, or with
+        none. `deadline_s` disables a drained backend after that time; the same value again keeps the deadline."""
+        if deadline_s is not None and not 0 < deadline_s <= DRAIN_DEADLINE_S_MAX:
+            raise InvalidArgument("deadline_s", f"must be greater than 0 and at most {DRAIN_DEADLINE_S_MAX}")
+        request = pb.ChangeBackendsRequest(
+            backends=map(str, [backends] if isinstance(backends, str | Backend) else backends),
+            state=str(state),
+            service=service,
+            reason=reason,
+            force=force,
+            owner=owner,
+            deadline_after_ms=max(1, round(1000 * deadline_s)) if deadline_s else 0,
+        )
+        return message_to_dataclass(BackendChanges, self._connection.write(_CHANGE, request, timeout_s))
 
 
 class BackendClient(CommonBackends):

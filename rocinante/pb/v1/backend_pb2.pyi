@@ -133,10 +133,56 @@ class SetBackendStateRequest(_message.Message):
     def __init__(self, address: _Optional[str] = ..., state: _Optional[str] = ..., service: _Optional[str] = ..., reason: _Optional[str] = ..., force: _Optional[bool] = ...) -> None: ...
 
 class SetBackendStateResponse(_message.Message):
-    __slots__ = ("services",)
+    __slots__ = ("services", "changed")
     SERVICES_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_FIELD_NUMBER: _ClassVar[int]
     services: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, services: _Optional[_Iterable[str]] = ...) -> None: ...
+    changed: bool
+    def __init__(self, services: _Optional[_Iterable[str]] = ..., changed: _Optional[bool] = ...) -> None: ...
+
+class ChangeBackendsRequest(_message.Message):
+    __slots__ = ("backends", "state", "service", "reason", "force", "owner", "deadline_after_ms")
+    BACKENDS_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    DEADLINE_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
+    backends: _containers.RepeatedScalarFieldContainer[str]
+    state: str
+    service: str
+    reason: str
+    force: bool
+    owner: str
+    deadline_after_ms: int
+    def __init__(self, backends: _Optional[_Iterable[str]] = ..., state: _Optional[str] = ..., service: _Optional[str] = ..., reason: _Optional[str] = ..., force: _Optional[bool] = ..., owner: _Optional[str] = ..., deadline_after_ms: _Optional[int] = ...) -> None: ...
+
+class ChangeBackendsResponse(_message.Message):
+    __slots__ = ("changed", "services", "backends")
+    CHANGED_FIELD_NUMBER: _ClassVar[int]
+    SERVICES_FIELD_NUMBER: _ClassVar[int]
+    BACKENDS_FIELD_NUMBER: _ClassVar[int]
+    changed: bool
+    services: _containers.RepeatedScalarFieldContainer[str]
+    backends: _containers.RepeatedCompositeFieldContainer[BackendChange]
+    def __init__(self, changed: _Optional[bool] = ..., services: _Optional[_Iterable[str]] = ..., backends: _Optional[_Iterable[_Union[BackendChange, _Mapping]]] = ...) -> None: ...
+
+class BackendChange(_message.Message):
+    __slots__ = ("service", "address", "state", "previous_state", "changed", "deadline_ms")
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    PREVIOUS_STATE_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_FIELD_NUMBER: _ClassVar[int]
+    DEADLINE_MS_FIELD_NUMBER: _ClassVar[int]
+    service: str
+    address: str
+    state: str
+    previous_state: str
+    changed: bool
+    deadline_ms: int
+    def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., previous_state: _Optional[str] = ..., changed: _Optional[bool] = ..., deadline_ms: _Optional[int] = ...) -> None: ...
 
 class BackendIntent(_message.Message):
     __slots__ = ("service", "address", "state", "reason", "changed_by", "changed_ms", "owner", "deadline_ms", "cut_sessions", "cut_connections")

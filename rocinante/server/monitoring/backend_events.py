@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from rocinante.flows.value import unpack_variable_fields
 from rocinante.formats.backend_records import BackendIntent, decode_enable_marker, decode_intent
-from rocinante.formats.backends import BackendState
+from rocinante.formats.backends import BackendState, describe_cut
 from rocinante.formats.health import BACKEND_STATE, ClusterEvent
 from rocinante.server.monitoring import constants
 from rocinante.tables.flow_rows import StoredFlow
@@ -59,10 +59,15 @@ class _Change:
 
     def describe(self) -> str:
         services: dict[str, list[str]] = {}
-        for intent in sorted(self.intents.values()):
+        for intent in sorted(self.intents.values(), key=lambda intent: intent.service):
             action = f"is {intent.state} in the restored data" if self.is_restored else f"was {_VERBS[intent.state]}"
-            caller = intent.changed_by and f"{', as set' if self.is_restored else ''} by {intent.changed_by}"
-            services.setdefault(f"{action}{caller}{intent.reason and f': {intent.reason}'}", []).append(intent.service)
+            is_set_earlier = self.is_restored or _has_expired(intent)
+            action += " at its deadline" if _has_expired(intent) and not self.is_restored else ""
+            caller = intent.changed_by and f"{', as set' if is_set_earlier else ''} by {intent.changed_by}"
+            details = _describe_options(intent)
+            services.setdefault(f"{action}{caller}{details}{intent.reason and f': {intent.reason}'}", []).append(
+                intent.service
+            )
         clauses = (f"backend {self.subject} of {', '.join(names)} {action}" for action, names in services.items())
         return "; ".join(clauses) or _RESTORE_TEXT
 
@@ -74,6 +79,24 @@ class _Change:
         # Up to 0.7.0, the node that served the command recorded it, and only that node knew who enabled a backend.
         is_recent = event.at_ms >= self.time.cluster_ms - constants.CLOCK_JUMP_MS
         return is_recent and event.text.startswith(self.describe())
+
+
+def _has_expired(intent: BackendIntent) -> bool:
+    return intent.state is BackendState.DISABLED and intent.deadline_ms > 0
+
+
+def _describe_options(intent: BackendIntent) -> str:
+    options = [f"owner {intent.owner}"] if intent.owner else []
+    if _has_expired(intent):
+        options.append(f"{describe_cut(intent.cut_sessions, intent.cut_connections)} cut")
+    elif intent.deadline_ms:
+        options.append(f"deadline after {(intent.deadline_ms - intent.changed_ms) / 1000:.10g} s")
+    return f" ({', '.join(options)})" if options else ""
+
+
+def _without_counts(intent: BackendIntent) -> BackendIntent:
+    """Removes what differs between the datacenters, each of which applies a deadline."""
+    return intent._replace(cut_sessions=None, cut_connections=None)
 
 
 class StateChangeTracker:
@@ -108,7 +131,7 @@ class StateChangeTracker:
                 previous = self._intents.pop(key, None)
                 if intent := decode_intent(data):
                     self._intents[key] = intent
-                    if intent != previous:
+                    if previous is None or _without_counts(intent) != _without_counts(previous):
                         changed[key] = intent
                 elif previous:
                     deletion = BackendIntent(previous.service, previous.address, BackendState.ENABLED)

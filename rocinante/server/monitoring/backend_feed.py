@@ -26,6 +26,7 @@ from rocinante.flows.session import (
 )
 from rocinante.limits import FLOW_LIST_RECORDS_MAX
 from rocinante.server.monitoring.backend_index import StatusIndex
+from rocinante.state.flow_preconditions import INCLUDE_EXPIRED
 from rocinante.state.machine import StateMachine
 from rocinante.tables.events import FlowChangeEvent
 
@@ -38,8 +39,6 @@ _RECORD_PORT: Final = re.compile(b"[%c-%c]" % (LISTING_PORT, max(StatusKind)))
 """Matches the last byte of a record's key."""
 _KIND_OFFSET: Final = 5
 _PROTOCOL_OFFSET: Final = 3
-INCLUDE_EXPIRED: Final = 0
-"""The time for reads. A record stays in the index until the log removes it, which produces a change."""
 
 
 class StatusFeed:

@@ -129,10 +129,10 @@ def find_balancer_awaiting_sessions(service: ServiceIndex, address: str) -> Bala
     return next(balancer for balancer, entry in entries if entry and entry.awaits_sessions)
 
 
-def explain_stranding(service: ServiceIndex, datacenter: str, address: str, now_ms: int) -> str:
-    """Returns who would have no usable backend without this one, or ""."""
+def explain_stranding(service: ServiceIndex, datacenter: str, addresses: Iterable[str], now_ms: int) -> str:
+    """Returns who would have no usable backend without these, or ""."""
     backends = describe_backends(service, datacenter, now_ms)
-    usable = {backend.address for backend in backends if backend.is_usable} - {address}
+    usable = {backend.address for backend in backends if backend.is_usable} - set(addresses)
     live = [balancer for balancer in service.balancers.values() if balancer.is_live]
     if live:  # a listing outlives its agent
         usable = {name for name in usable & service.backends.keys() if _has_live_lister(service.backends[name])}
@@ -140,7 +140,7 @@ def explain_stranding(service: ServiceIndex, datacenter: str, address: str, now_
         return service.name
     for balancer in live:
         entries = balancer.report.entries
-        if address not in entries or entries[address].is_guest or balancer.report.has_failover:
+        if balancer.report.has_failover or all(name not in entries or entries[name].is_guest for name in addresses):
             continue
         if not any(name in usable and not entry.is_guest for name, entry in entries.items()):
             return f"{service.name} at the {balancer}"

@@ -24,7 +24,7 @@ from rocinante.server.interfaces import NodeInterface
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.alert_catalog import create_alert
 from rocinante.server.monitoring.backend_events import EntryTime, StateChangeTracker
-from rocinante.server.monitoring.backend_feed import INCLUDE_EXPIRED, StatusFeed
+from rocinante.server.monitoring.backend_feed import StatusFeed
 from rocinante.server.monitoring.backend_index import ServiceIndex, try_abbreviate
 from rocinante.server.monitoring.backend_status import (
     describe_backends,
@@ -32,6 +32,7 @@ from rocinante.server.monitoring.backend_status import (
     find_balancer_awaiting_sessions,
     list_unconfirmed,
 )
+from rocinante.state.flow_preconditions import INCLUDE_EXPIRED
 from rocinante.tables.events import FlowChangeEvent
 
 _OTHER_FLOWS: Final = FlowFilter(protocols=frozenset(range(256)) - {SESSION_PROTOCOL})
@@ -144,10 +145,12 @@ class BackendDirectory:
         services = self._describe_services(service, address, None, counts_sessions=False)
         return {item.name: item.backends[0] for item in services}
 
-    def explain_stranding(self, service: str, address: str) -> str:
+    def explain_stranding(self, service: str, *addresses: str) -> str:
         with self.feed.open_index() as index:
             item = index.services.get(abbreviate_service(service))
-            return explain_stranding(item, self._node.status().datacenter, address, self._node.now_ms()) if item else ""
+            return (
+                explain_stranding(item, self._node.status().datacenter, addresses, self._node.now_ms()) if item else ""
+            )
 
     def _describe_services(
         self, service: str, address: str, agents: Mapping[str, Sequence[AgentView]] | None, *, counts_sessions: bool

@@ -38,6 +38,7 @@ from rocinante.server.node.consensus.log_view import describe_last_entries
 from rocinante.server.node.consensus.recovery import BOOTSTRAP_INDEX
 from rocinante.server.node.health import HealthMonitor
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
+from rocinante.server.node.maintenance.drain_deadlines import DeadlineEnforcer
 from rocinante.server.node.maintenance.expiry import build_flow_timeouts
 from rocinante.server.node.maintenance.verdicts import VerdictPublisher
 from rocinante.server.node.persistence.snapshot_stream import (
@@ -125,6 +126,7 @@ class Node:
         self.replica.leadership.record_event = partial(self.monitor.queue_event, "hand-over")
         if is_restored:
             self.monitor.backends.note_restore(startup_state.bootstrap_position[0])
+        self._deadlines = DeadlineEnforcer(self, self.monitor.backends, self.replica.proposer.propose_internal)
         self._housekeeping = deps.housekeeping(
             self._state,
             self.clock,
@@ -144,9 +146,12 @@ class Node:
         self.replica.broadcast_node_info()
 
     def _run_periodic_checks(self) -> None:
-        """Checks the quotas and updates the monitor. Runs on the `housekeeping` thread about once per second."""
+        """Checks the quotas and the deadlines of drains, and updates the monitor. Runs on the `housekeeping` thread
+        about once per second."""
         self._quotas.refresh_usage()
         self.replica.impairment = max(classify_alarms(self._collect_alarms()), self._quotas.disk_impairment)
+        if self.replica.is_leader():
+            self._deadlines.disable_overdue()
         self.monitor.run_checks_if_due(self._monitored_state_fingerprint())
 
     def _monitored_state_fingerprint(self) -> object:

@@ -69,6 +69,7 @@ METHODS: Final = (
     (AUTHENTICATED, "rocinante.v1.Flow", "WaitApplied"),
     (READS_ALL_FLOWS, "rocinante.v1.Backend", "List"),
     (WRITES_FLOWS - {"writes zone 7"}, "rocinante.v1.Backend", "SetState"),
+    (WRITES_FLOWS - {"writes zone 7"}, "rocinante.v1.Backend", "Change"),
     (WRITES_STICKS, "rocinante.v1.Stick", "Put Clear ClearServer"),
     (READS_STICKS, "rocinante.v1.Stick", "List Tables Watch"),
     (AUTHENTICATED, "rocinante.v1.Cluster", "Status Members ListAgents ListEvents"),

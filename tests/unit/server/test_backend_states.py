@@ -15,7 +15,12 @@ from rocinante.flows.key import KEY_V6_BYTES
 from rocinante.flows.session import StatusKind, status_flow
 from rocinante.flows.timeouts import TimeoutTable
 from rocinante.flows.value import unpack_variable_fields
-from rocinante.formats.backend_records import ENABLE_MARKER_LIFETIME_MS, decode_enable_marker, decode_intent
+from rocinante.formats.backend_records import (
+    ENABLE_MARKER_LIFETIME_MS,
+    BackendIntent,
+    decode_enable_marker,
+    decode_intent,
+)
 from rocinante.formats.backends import BackendState
 from rocinante.pb.v1 import backend_pb2
 from rocinante.server.api.handlers.backends import set_state
@@ -83,8 +88,8 @@ class Site:
     def find_backend(self, service: str, address: str) -> dict[str, SimpleNamespace]:
         return {"web": SimpleNamespace(is_usable=self.get_state(address) is ENABLED)}
 
-    def explain_stranding(self, service: str, address: str) -> str:
-        return "" if any(self.get_state(other) is ENABLED for other in BACKENDS if other != address) else service
+    def explain_stranding(self, service: str, *addresses: str) -> str:
+        return "" if any(self.get_state(other) is ENABLED for other in BACKENDS if other not in addresses) else service
 
     def read_data(self, address: str) -> bytes:
         key = status_flow("web", StatusKind.INTENT, address).key()
@@ -172,7 +177,9 @@ def test_marker_names_the_change_in_no_state_that_0_7_0_knows(site: Site) -> Non
     site.set_state(ENABLED, reason="repaired")
     assert backend_pb2.BackendIntent.FromString(site.read_data(A)).state not in set(BackendState)
     assert decode_intent(site.read_data(A)) is None
-    assert decode_enable_marker(site.read_data(A)) == ("web", A, ENABLED, "repaired", "", site.clock.now_ms)
+    assert decode_enable_marker(site.read_data(A)) == BackendIntent(
+        "web", A, ENABLED, "repaired", "", site.clock.now_ms
+    )
     site.set_state(DRAINING)
     assert decode_enable_marker(site.read_data(A)) is None
 

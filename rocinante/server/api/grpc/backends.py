@@ -13,7 +13,11 @@ class BackendService(GrpcService):
     descriptor = pb.DESCRIPTOR.services_by_name["Backend"]
 
     def methods(self) -> dict[str, RpcMethod]:
-        return {"List": RpcMethod(READ_FLOWS, self.list_services), "SetState": RpcMethod(WRITE_FLOWS, self.set_state)}
+        return {
+            "List": RpcMethod(READ_FLOWS, self.list_services),
+            "SetState": RpcMethod(WRITE_FLOWS, self.set_state),
+            "Change": RpcMethod(WRITE_FLOWS, self.change_states),
+        }
 
     async def list_services(self, ctx: GrpcContext, request: pb.ListBackendsRequest) -> pb.ListBackendsResponse:
         services = await backends.list_services(
@@ -31,4 +35,9 @@ class BackendService(GrpcService):
 
     async def set_state(self, ctx: GrpcContext, request: pb.SetBackendStateRequest) -> pb.SetBackendStateResponse:
         fields = {field.name: getattr(request, field.name) for field in request.DESCRIPTOR.fields}
-        return pb.SetBackendStateResponse(services=await backends.set_state(ctx, **fields))
+        result = await backends.set_state(ctx, **fields)
+        return pb.SetBackendStateResponse(services=result.services, changed=result.changed)
+
+    async def change_states(self, ctx: GrpcContext, request: pb.ChangeBackendsRequest) -> pb.ChangeBackendsResponse:
+        fields = {field.name: getattr(request, field.name) for field in request.DESCRIPTOR.fields}
+        return dataclass_to_message(pb.ChangeBackendsResponse, await backends.change_states(ctx, **fields))

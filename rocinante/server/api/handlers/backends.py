@@ -1,29 +1,49 @@
 """Request handlers that list the application's backends, and drain, disable and enable them.
 
 A backend's state is a flow (formats/backend_records.py), so these requests need the permission for the sessions' zone,
-and work in every cluster version."""
+and work in every cluster version. Only an owner and a deadline need the conditional write of version 8."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final, NamedTuple
 
-from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
+from rocinante.errors import FailedPrecondition, InvalidArgument, Reason, ResourceExhausted
 from rocinante.flows import FlowRecord, unpack_record
 from rocinante.flows.session import SESSION_ZONE, abbreviate_service
-from rocinante.formats.backend_records import BackendIntent, encode_intent, parse_backend_address
-from rocinante.formats.backends import BackendState, ServiceStatus
+from rocinante.formats.backend_records import BackendIntent, decode_intent, encode_intent, parse_backend_address
+from rocinante.formats.backends import BackendChange, BackendChanges, BackendState, ServiceStatus
+from rocinante.limits import DRAIN_DEADLINE_S_MAX
 from rocinante.server.api.handlers import flows
-from rocinante.server.api.handlers.context import RequestContext
+from rocinante.server.api.handlers.backend_targets import Selection, parse_targets, resolve_targets, select_backends
+from rocinante.server.api.handlers.context import RequestContext, require_cluster_version
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
+from rocinante.server.monitoring.backend_intents import decide_intent, is_change
 from rocinante.state.command import CommandKind
+from rocinante.state.flow_preconditions import INCLUDE_EXPIRED, encode_precondition
 
 _REASON_CHARACTERS_MAX: Final = 200
-_CALLER_BYTES_MAX: Final = 64
+_OWNER_CHARACTERS_MAX: Final = 64
 """With the longest reason, service and address, the intent still fits into a record."""
+_OWNER_PATTERN: Final = re.compile(f"[ -~]{{0,{_OWNER_CHARACTERS_MAX}}}")
+_INTENTS_MAX: Final = 1_000
+"""The most backends, counted once for each service, that one request can change."""
+_ATTEMPTS_MAX: Final = 5
 _OLDEST_MS: Final = 1
 """The lowest update time, because 0 stands for now."""
+
+
+class _Step(NamedTuple):
+    """What a request does to one backend of one service."""
+
+    previous: FlowRecord
+    """The stored record, or an enable marker of the greatest age in its place."""
+    expected_data: bytes
+    record: FlowRecord | None
+    """None if the stored one stays."""
+    change: BackendChange
 
 
 async def list_services(
@@ -39,39 +59,126 @@ async def list_services(
     return await ctx.offload(lambda: directory.list_services(service, address, counts_sessions=counts_sessions))
 
 
-async def set_state(
-    ctx: RequestContext, *, address: str, state: str, service: str = "", reason: str = "", force: bool = False
-) -> list[str]:
-    """Sets a backend's state in one service, or in each that has the backend, and returns their names. Raises NotFound
-    for an unknown backend, and FailedPrecondition for the last usable one."""
+async def set_state(ctx: RequestContext, *, address: str, **options: Any) -> BackendChanges:
+    """Like `change_states`, for one IP:PORT."""
     ctx.principal.check_zone(SESSION_ZONE, write=True)
-    address = str(parse_backend_address(address, "address"))
+    return await change_states(ctx, backends=[str(parse_backend_address(address, "address"))], **options)
+
+
+async def change_states(
+    ctx: RequestContext,
+    *,
+    backends: Sequence[object],
+    state: str,
+    service: str = "",
+    reason: str = "",
+    force: bool = False,
+    owner: str = "",
+    deadline_after_ms: int = 0,
+) -> BackendChanges:
+    """Sets the state of all the backends or of none, in one service or in each that has them. Raises NotFound for an
+    unknown backend, and FailedPrecondition for the last usable one or for another owner's state."""
+    ctx.principal.check_zone(SESSION_ZONE, write=True)
+    targets = parse_targets(backends)
+    _check_options(state, reason, owner, deadline_after_ms)
+    ctx.principal.check_zone(SESSION_ZONE)
+    if service:
+        abbreviate_service(service)
+    if owner or deadline_after_ms:
+        await require_cluster_version(ctx, CommandKind.FLOW_PUT_IF, "owners and deadlines")
+    targets = await resolve_targets(ctx, targets)
+    caller = "" if ctx.principal is UNRESTRICTED_PRINCIPAL else ctx.principal.name
+    for _ in range(_ATTEMPTS_MAX):
+        await ctx.read(linearizable=True)
+        selection = await ctx.offload(lambda: select_backends(ctx.node.monitor.backends, targets, service, force=force))
+        now_ms = ctx.node.now_ms()
+        deadline_ms = deadline_after_ms and now_ms + deadline_after_ms
+        request = BackendIntent("", "", BackendState(state), reason, caller, now_ms, owner, deadline_ms)
+        if result := await _try_change(ctx, selection, request, force=force):
+            return result
+    raise FailedPrecondition(
+        "other requests keep changing the states of these backends: try again", reason=Reason.BACKEND_STATE_CHANGED
+    )
+
+
+def _check_options(state: str, reason: str, owner: str, deadline_after_ms: int) -> None:
     if state not in list(BackendState):
         raise InvalidArgument("state", f"must be one of {', '.join(BackendState)}")
     if len(reason) > _REASON_CHARACTERS_MAX or not reason.isprintable():
         raise InvalidArgument("reason", f"must be one line of at most {_REASON_CHARACTERS_MAX} printable characters")
-    ctx.principal.check_zone(SESSION_ZONE)
-    if service:
-        abbreviate_service(service)
-    await ctx.read(linearizable=True)
-    previous = await ctx.offload(lambda: ctx.node.monitor.backends.find_backend(service, address))
-    if not (previous or (force and service)):
-        raise NotFound(
-            f"no balancer lists {address}{service and f' for {service}'}: check `rocinante backend list`, or name the "
-            "service and force the change"
-        )
-    names = list(previous) or [service]
-    new_state = BackendState(state)
-    caller = "" if ctx.principal is UNRESTRICTED_PRINCIPAL else ctx.principal.name
-    caller = caller.encode(errors="replace")[:_CALLER_BYTES_MAX].decode(errors="ignore")
-    intents = [BackendIntent(name, address, new_state, reason, caller, ctx.node.now_ms()) for name in names]
-    if new_state is BackendState.ENABLED:
-        await _write_enable_markers(ctx, list(map(encode_intent, intents)))
-    elif guarded := [name for name, backend in previous.items() if backend.is_usable and not force]:
-        await _write_guarded(ctx, intents, guarded)
+    if not _OWNER_PATTERN.fullmatch(owner):
+        raise InvalidArgument("owner", f"must be at most {_OWNER_CHARACTERS_MAX} printable ASCII characters")
+    if not 0 <= deadline_after_ms <= 1000 * DRAIN_DEADLINE_S_MAX:
+        raise InvalidArgument("deadline_after_ms", f"must be between 0 and {1000 * DRAIN_DEADLINE_S_MAX}")
+    if deadline_after_ms and state != BackendState.DRAINING:
+        raise InvalidArgument("deadline_after_ms", "applies only to the state draining")
+
+
+async def _try_change(
+    ctx: RequestContext, selection: Selection, request: BackendIntent, *, force: bool
+) -> BackendChanges | None:
+    """Returns None if the write depends on the stored states, and one of them has changed in the meantime."""
+    if len(selection) > _INTENTS_MAX:
+        raise InvalidArgument("backends", f"select {len(selection)} backends; at most {_INTENTS_MAX} change together")
+    requests = [request._replace(service=service, address=address) for service, address in selection]
+    steps = await ctx.offload(lambda: [_plan_step(ctx, item) for item in requests])
+    is_enabling = request.state is BackendState.ENABLED
+    guarded: dict[str, list[str]] = {}
+    for (service, address), backend in selection.items():
+        if backend and backend.is_usable and not (force or is_enabling):
+            guarded.setdefault(service, []).append(address)
+    if refusal := await _find_stranding(ctx, guarded):
+        raise refusal
+    records = [step.record for step in steps if step.record]
+    if request.owner or request.deadline_ms:
+        expected = {step.previous.key: step.expected_data for step in steps}
+        if records and not await _write_records_if(ctx, records, expected, ends_replaced=is_enabling):
+            return None
+    elif is_enabling:
+        await _write_enable_markers(ctx, records)
     else:
-        await _write_records(ctx, list(map(encode_intent, intents)))
-    return names
+        await _write_records(ctx, records)
+    # Two drains, possibly on different nodes, can both pass the first check. The later one in the log sees the other.
+    if refusal := await _find_stranding(ctx, guarded):
+        await _undo_write(ctx, steps)
+        raise refusal
+    changes = tuple(step.change for step in steps)
+    services = tuple(sorted({change.service for change in changes}))
+    return BackendChanges(any(change.changed for change in changes), services, changes)
+
+
+def _plan_step(ctx: RequestContext, request: BackendIntent) -> _Step:
+    marker = encode_intent(
+        BackendIntent(request.service, request.address, BackendState.ENABLED, "", "", request.changed_ms)
+    )
+    stored = _read_record(ctx, marker.key)
+    data = stored.application_data if stored else b""
+    previous = decode_intent(data)
+    intent = decide_intent(previous, request)
+    is_changed = is_change(previous, intent)
+    previous_state = previous.state if previous else BackendState.ENABLED
+    change = BackendChange(
+        request.service, request.address, intent.state, previous_state, is_changed, intent.deadline_ms
+    )
+    # Even an unchanged record overrides what a partitioned datacenter has set, which an owner must not do without need.
+    record = encode_intent(intent) if is_changed or not request.owner else None
+    return _Step(stored or replace(marker, updated_ms=_OLDEST_MS), data, record, change)
+
+
+async def _find_stranding(ctx: RequestContext, guarded: Mapping[str, Sequence[str]]) -> FailedPrecondition | None:
+    """Returns the error for a service or a balancer that has no usable backend apart from the guarded addresses."""
+
+    def find() -> FailedPrecondition | None:
+        for service, addresses in guarded.items():
+            if stranded := ctx.node.monitor.backends.explain_stranding(service, *addresses):
+                role = "is the last usable backend" if len(addresses) == 1 else "are the last usable backends"
+                return FailedPrecondition(
+                    f"{', '.join(addresses)} {role} of {stranded}: enable or repair another one, or force the change",
+                    reason=Reason.LAST_USABLE_BACKEND,
+                )
+        return None
+
+    return await ctx.offload(find) if guarded else None
 
 
 async def _write_enable_markers(ctx: RequestContext, markers: Sequence[FlowRecord]) -> None:
@@ -87,56 +194,41 @@ async def _write_enable_markers(ctx: RequestContext, markers: Sequence[FlowRecor
         await flows.delete(ctx, keys, origin="")
 
 
-async def _write_guarded(ctx: RequestContext, intents: Sequence[BackendIntent], guarded: Sequence[str]) -> None:
-    """Writes the intents unless that leaves a guarded service without a usable backend.
-
-    Two drains, possibly on different nodes, can both pass the first check. Each therefore checks again once its node
-    has applied it. The one that is later in the log then sees the other, and undoes its write."""
-    address = intents[0].address
-    node = ctx.node
-
-    def find_stranded() -> str:
-        return next(filter(None, (node.monitor.backends.explain_stranding(name, address) for name in guarded)), "")
-
-    if not (stranded := await ctx.offload(find_stranded)):
-        records = list(map(encode_intent, intents))
-        previous = _read_previous_records(ctx, intents)
-        await _write_records(ctx, records)
-        if not (stranded := await ctx.offload(find_stranded)):
+async def _undo_write(ctx: RequestContext, steps: Sequence[_Step]) -> None:
+    """Restores the previous records, except where another request has changed the state again. They keep their age, so
+    that a refused change does not override one that a partitioned datacenter has made."""
+    for _ in range(_ATTEMPTS_MAX):
+        written = {
+            step.record.key: step.record.application_data
+            for step in steps
+            if step.record
+            and (current := _read_record(ctx, step.record.key))
+            and current.application_data == step.record.application_data
+        }
+        if not (restored := [step.previous for step in steps if step.previous.key in written]):
             return
-        await _undo_write(ctx, records, previous)
-    raise FailedPrecondition(
-        f"{address} is the last usable backend of {stranded}: enable or repair another one, or force the change"
-    )
+        if not ctx.node.state.cluster_version.supports(CommandKind.FLOW_PUT_IF):
+            await _write_records(ctx, restored)
+            return
+        if await _write_records_if(ctx, restored, written):
+            return
 
 
-def _read_previous_records(ctx: RequestContext, intents: Sequence[BackendIntent]) -> list[FlowRecord]:
-    """Returns the records that the intents replace, or markers in place of missing ones. They keep their age, so that a
-    refused change does not override one that a partitioned datacenter has made."""
-    markers = [encode_intent(intent._replace(state=BackendState.ENABLED, reason="")) for intent in intents]
-    return [
-        stored or replace(marker, updated_ms=_OLDEST_MS)
-        for marker, stored in zip(markers, _read_records(ctx, markers), strict=True)
-    ]
-
-
-async def _undo_write(ctx: RequestContext, written: Sequence[FlowRecord], previous: Sequence[FlowRecord]) -> None:
-    """Restores the previous records, except where another request has changed the state again."""
-    restored = [
-        old
-        for old, new, current in zip(previous, written, _read_records(ctx, written), strict=True)
-        if current is not None and current.application_data == new.application_data
-    ]
-    if restored:
-        await _write_records(ctx, restored)
-
-
-def _read_records(ctx: RequestContext, records: Sequence[FlowRecord]) -> list[FlowRecord | None]:
-    """Returns what is stored under the key of each record."""
-    stored = ctx.node.state.get_flows([record.key for record in records], ctx.node.now_ms())
-    return [None if flow is None else unpack_record(flow.key, flow.value) for flow in stored]
+def _read_record(ctx: RequestContext, key: bytes) -> FlowRecord | None:
+    (flow,) = ctx.node.state.get_flows([key], INCLUDE_EXPIRED)
+    return flow and unpack_record(flow.key, flow.value)
 
 
 async def _write_records(ctx: RequestContext, records: Sequence[FlowRecord]) -> None:
     body, _ = flows.build_put_body(ctx, lambda: records, ctx.datacenter, "reason")
     await ctx.propose(CommandKind.FLOW_PUT, body, is_multi_command=True)
+
+
+async def _write_records_if(
+    ctx: RequestContext, records: Sequence[FlowRecord], expected: Mapping[bytes, bytes], *, ends_replaced: bool = False
+) -> bool:
+    """Writes the records if each key of `expected` still has that application data, and returns whether it did."""
+    body, _ = flows.build_put_body(ctx, lambda: records, ctx.datacenter, "reason")
+    precondition = encode_precondition(expected, ends_replaced=ends_replaced)
+    outcome = await ctx.propose(CommandKind.FLOW_PUT_IF, precondition + body, is_multi_command=True)
+    return bool(outcome.result)

@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from string import hexdigits
 from typing import Final, Protocol, TypeVar
 
-from rocinante.errors import FailedPrecondition, InvalidArgument
+from rocinante.errors import FailedPrecondition, InvalidArgument, Reason
 from rocinante.identity import parse_id
 from rocinante.server.auth.principal import Principal
 from rocinante.server.interfaces import NodeInterface, ProposalOutcome, ReadPoint, SessionRequestId
@@ -103,11 +103,13 @@ async def require_cluster_version(ctx: RequestContext, kind: CommandKind, featur
     if status.upgrade_held:
         raise FailedPrecondition(
             f"this cluster supports {feature} only from cluster version {version}, and is held at version "
-            f"{status.rules}: once all nodes are upgraded, run `rocinante upgrade finalize`"
+            f"{status.rules}: once all nodes are upgraded, run `rocinante upgrade finalize`",
+            reason=Reason.UPGRADE_INCOMPLETE,
         )
     raise FailedPrecondition(
         f"this cluster supports {feature} only when all of its nodes run a version with this feature: "
-        "upgrade the remaining nodes, or start those that are down"
+        "upgrade the remaining nodes, or start those that are down",
+        reason=Reason.UPGRADE_INCOMPLETE,
     )
 
 

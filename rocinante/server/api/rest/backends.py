@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from rocinante.errors import InvalidArgument
 from rocinante.formats.dataclass_convert import dataclass_to_dict
 from rocinante.server.api.handlers import backends
 from rocinante.server.api.rest.context import RestContext
@@ -52,10 +53,15 @@ def list_backend_status(ctx: RestContext) -> JsonObject:
     WRITE_FLOWS,
     TIMEOUT,
     body=STATE_BODY,
-    responses=response_spec("The services in which the state was set", "BackendStateChange"),
+    responses=response_spec("What has changed", "BackendStateChange"),
     errors=(404,),
 )
 def set_backend_state(ctx: RestContext) -> JsonObject:
-    """Drains, disables or enables a backend."""
+    """Drains, disables or enables backends, all together or not at all."""
     ctx.audit_subject = ", ".join(f"{name}: {value}" for name, value in ctx.fields.items())
-    return {"services": ctx.run_synchronously(backends.set_state(ctx, **ctx.fields))}
+    if ("address" in ctx.fields) == ("backends" in ctx.fields):
+        raise InvalidArgument(
+            "address", "cannot be combined with backends" if "address" in ctx.fields else "is missing"
+        )
+    handler = backends.set_state if "address" in ctx.fields else backends.change_states
+    return dataclass_to_dict(ctx.run_synchronously(handler(ctx, **ctx.fields)))

@@ -178,6 +178,7 @@ _JSON_TYPES: Final[dict[str, tuple[type, str]]] = {
     "string": (str, "a string"),
     "integer": (int, "an integer"),
     "boolean": (bool, "true or false"),
+    "array": (list, "a list"),
 }
 _RESPONSE_HEADERS: Final[OpenApiSpec] = {
     "Rocinante-Index": {"description": "The log index that the response reflects", "schema": {"type": "integer"}},

@@ -29,6 +29,7 @@ from rocinante.state.datacenter_links.commands import (
 )
 from rocinante.state.datacenter_links.recovery import FlowRecoveryStep
 from rocinante.state.flow_decisions import decode_decisions
+from rocinante.state.flow_preconditions import decode_precondition
 from rocinante.state.flow_update import decode_flow_update
 from rocinante.state.leases import decode_lease_grant, decode_lease_ids, decode_uptime
 from rocinante.state.stick_tables.commands import decode_stick_clear, decode_table_definition
@@ -255,6 +256,7 @@ _DESCRIBERS: Final[dict[CommandKind, Callable[[bytes], str]]] = {
     CommandKind.FLOW_UPDATE: lambda body: _describe_flow_put(bytes(decode_flow_update(body)[1])).replace(
         "put", "update", 1
     ),
+    CommandKind.FLOW_PUT_IF: lambda body: f"conditional {_describe_flow_put(decode_precondition(body)[1])}",
     CommandKind.FLOW_DELETE: _describe_flow_delete,
     CommandKind.FLOW_RELEASE: lambda body: _describe_flow_delete(body[decode_decisions(body, 0)[1] :]),
     CommandKind.FLOW_END: lambda body: _describe_flow_delete(body[8:]),

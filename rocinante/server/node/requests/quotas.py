@@ -30,6 +30,7 @@ from rocinante.server.node.requests.admission import AdmissionControl
 from rocinante.state import command
 from rocinante.state.command import CommandKind
 from rocinante.state.etcd_alarms import NO_SPACE_ERROR
+from rocinante.state.flow_preconditions import decode_precondition
 from rocinante.state.flow_update import ExistenceCondition, decode_flow_update
 from rocinante.state.machine import StateMachine
 from rocinante.state.stick_tables.constants import ENTRIES_MAX as STICK_ENTRIES_MAX
@@ -40,7 +41,7 @@ from rocinante.tables.rows import OVERFLOW_OVERHEAD_BYTES, ROW_OVERHEAD_BYTES
 logger = logging.getLogger(__name__)
 
 _KEY_WRITE_KINDS: Final = frozenset({CommandKind.KV_PUT, CommandKind.KV_TXN})
-_FLOW_WRITE_KINDS: Final = frozenset({CommandKind.FLOW_PUT, CommandKind.FLOW_UPDATE})
+_FLOW_WRITE_KINDS: Final = frozenset({CommandKind.FLOW_PUT, CommandKind.FLOW_UPDATE, CommandKind.FLOW_PUT_IF})
 _KINDS_NEEDING_SPACE: Final = frozenset(
     {
         *_KEY_WRITE_KINDS,
@@ -192,6 +193,8 @@ class QuotaManager:
         if command_kind is CommandKind.FLOW_UPDATE:
             update, body = decode_flow_update(body)
             may_create = ExistenceCondition.ABSENT in update.existence
+        elif command_kind is CommandKind.FLOW_PUT_IF:
+            _, body = decode_precondition(bytes(body))
         try:
             origin, batch = decode_put(body)
             kind, count = peek_header(batch)

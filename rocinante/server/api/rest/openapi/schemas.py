@@ -7,7 +7,7 @@ from typing import Final
 
 from rocinante.flows import TcpState
 from rocinante.formats.agents import AgentState, AgentView
-from rocinante.formats.backends import BackendState, ServiceStatus
+from rocinante.formats.backends import BackendChanges, BackendState, ServiceStatus
 from rocinante.formats.balancers import BalancerGroup
 from rocinante.formats.datacenter_links import LinkView, to_camel_case
 from rocinante.formats.flow_json import COUNTER_FIELDS, FLAG_NAMES
@@ -179,17 +179,26 @@ _MONITORING_SCHEMAS: Final[dict[str, Schema]] = {
         services=list_of(object_schema(**field_schemas(ServiceStatus))), now_ms=_UNIX_TIME
     ),
     "BackendStateRequest": object_schema(
-        address=with_description(TEXT, "IP:PORT"),
+        address=optional_field(with_description(TEXT, "IP:PORT. Either this or `backends` is required")),
+        backends=optional_field(
+            with_description(
+                list_of(TEXT), "At most 100 of IP:PORT, NAME:PORT, or a host without a port for all its backends"
+            )
+        ),
         state=TEXT | {"enum": [*BackendState]},
         service=optional_field(with_description(TEXT, "By default, each service that has this backend")),
         reason=optional_field(with_description(TEXT, "At most 200 characters")),
         force=optional_field(
             with_description(BOOLEAN, "Accept the last usable backend, and with `service` an unknown address")
         ),
+        owner=optional_field(
+            with_description(TEXT, "Refuse the change if a state was set with another owner, or with none")
+        ),
+        deadline_after_ms=optional_field(
+            with_description(UINT, "Disable a drained backend after this time; the same value again keeps the deadline")
+        ),
     ),
-    "BackendStateChange": object_schema(
-        services=with_description(list_of(TEXT), "The services to which the request applied")
-    ),
+    "BackendStateChange": object_schema(**field_schemas(BackendChanges)),
     "Changes": object_schema(
         **field_schemas(TrafficAnomalyReport)
         | {
