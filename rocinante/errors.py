@@ -61,6 +61,8 @@ class Reason(StrEnum):
     """The caller's entry in the access file has expired."""
     UNKNOWN_ROUTE = "UNKNOWN_ROUTE"
     """The REST API has no such path. A missing key or flow does not have this reason."""
+    BACKEND_IN_USE = "BACKEND_IN_USE"
+    """The backend is not safe to stop yet. Retry shortly."""
     ALREADY_VOTER = "ALREADY_VOTER"
     """The member to promote is a voter already, perhaps because an earlier attempt succeeded."""
     UNKNOWN_METHOD = "UNKNOWN_METHOD"

@@ -170,6 +170,21 @@ def _print_change(
     print_result(ctx, document, f"{address} is {state} in {', '.join(services)}{suffix}")
 
 
+@subcommand(app, "forget", "rocinante backend forget lb3")
+def forget_balancers(
+    ctx: typer.Context, place: Annotated[str, argument("PLACE", "The name of a proxy host, or of a datacenter.")]
+) -> None:
+    """Stop waiting for the balancers of a host or datacenter that is gone for good.
+
+    Drains wait for a silent or stopped agent for up to a week, because its proxy may still have users. An agent that
+    returns is waited for again. To skip a host in one drain only, use `drain --exclude`.
+
+    JSON output: `{forgotten}`."""
+    with get_settings(ctx).connect() as client:
+        forgotten = client.backends.forget(place)
+    print_result(ctx, {"forgotten": list(forgotten)}, "\n".join(f"forgot {item}" for item in forgotten))
+
+
 def find_dead_backends(client: Client) -> list[tuple[str, BackendStatus]]:
     """Returns the enabled backends that are down, each with its service. Returns none if the nodes are too old to
     tell, or the caller may not read flows."""

@@ -166,8 +166,4 @@ BACKEND_REPORT_PAUSE_S: Final = 0.05
 BACKEND_VOTES_RECHECK_S: Final = 10.0
 BACKEND_RETRY_S: Final = 0.5
 BACKEND_REPORT_S: Final = 60.0
-"""Lifetime of a report."""
-BACKEND_PERSISTENT_REPORT_S: Final = 900.0
-"""Lifetime of a report that the balancer's next process replaces."""
-BACKEND_RESTART_S: Final = 20.0
-"""Time for which such a report outlives a clean exit."""
+"""Lifetime of a report that no later process replaces."""

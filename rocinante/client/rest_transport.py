@@ -189,11 +189,17 @@ def _translate_backend_request(request: Any) -> tuple[RestRequest, Callable[[Any
                 service=request.service,
                 address=request.address,
                 skip_sessions=request.skip_sessions,
+                exclude=",".join(request.exclude),
                 consistency=request.stale and "stale",
             )
             return RestRequest("GET", path, query), lambda body: ParseDict(
                 body, backend_pb2.ListBackendsResponse(), ignore_unknown_fields=True
             )
+        case backend_pb2.ForgetBalancersRequest():
+            content = json.dumps({"place": request.place}).encode()
+            return RestRequest(
+                "POST", "/v1/backends/forget", body=content, content_type=JSON
+            ), lambda body: backend_pb2.ForgetBalancersResponse(forgotten=body["forgotten"])
         case backend_pb2.SetBackendStateRequest():
             content = json.dumps(MessageToDict(request)).encode()
             return RestRequest(

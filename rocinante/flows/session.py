@@ -68,6 +68,7 @@ class StatusKind(IntEnum):
     VOTES = 3
     REPORT = 4
     VERDICT = 5
+    DATACENTER = 6
 
 
 def session_flow(service: str, key: str | bytes) -> FlowTuple:

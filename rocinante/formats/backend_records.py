@@ -43,6 +43,12 @@ HAPROXY_AGENT: Final = "HAProxy agent"
 PYTHON_BALANCER: Final = "Python balancer"
 ENABLE_MARKER_LIFETIME_MS: Final = 90 * 86_400_000
 """The longest partition after which an enabling still overrides an earlier change in another datacenter."""
+RESTART_MS: Final = 20_000
+"""The time for which an agent remains an observer after a clean exit."""
+OBSERVER_LIFETIME_MS: Final = 900_000
+"""The same after a crash."""
+ABSENCE_MS_MAX: Final = 7 * 86_400_000
+"""The time for which drains wait for an agent or datacenter that may have users, but does not report."""
 _ENTRY_OVERHEAD_BYTES: Final = 3
 _PART_SKEW_MS_MAX: Final = 1_000
 """The parts of one write can have different times, because links may raise the time of each record."""
@@ -95,7 +101,13 @@ class BalancerReport(NamedTuple):
     @property
     def silent_after_ms(self) -> int:
         """The age at which the report no longer counts."""
-        return REPORT_SILENT_MS + min(self.skipped_repetitions, SKIPPED_REPETITIONS_MAX) * REPORT_INTERVAL_MS
+        silent_ms = REPORT_SILENT_MS + min(self.skipped_repetitions, SKIPPED_REPETITIONS_MAX) * REPORT_INTERVAL_MS
+        return min(silent_ms, self.absent_after_ms)
+
+    @property
+    def absent_after_ms(self) -> int:
+        """The age at which its balancer is no longer an observer, and no longer lists its backends."""
+        return RESTART_MS if self.stopped_ms else OBSERVER_LIFETIME_MS
 
 
 _HEADER_FIELDS: Final = tuple(name for name in BalancerReport._fields if name != "entries")

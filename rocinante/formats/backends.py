@@ -107,7 +107,9 @@ class ServiceStatus:
     ]
     backends: tuple[BackendStatus, ...]
     warnings: Annotated[tuple[str, ...], "What a drain cannot know, and does not wait for"] = ()
-    excluded: Annotated[tuple[str, ...], "The balancers and datacenters that the request excluded"] = ()
+    excluded: Annotated[
+        tuple[str, ...], "The names in `exclude` that match a host of the service, or a datacenter"
+    ] = ()
 
 
 @dataclass(frozen=True, slots=True)

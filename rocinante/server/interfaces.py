@@ -6,7 +6,7 @@ them. The node's threads complete them, so callbacks must be short and must not 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from queue import Queue
@@ -357,10 +357,17 @@ class BackendDirectoryInterface(Protocol):
         has confirmed a drain."""
 
     def list_services(
-        self, service: str = "", address: str = "", *, counts_sessions: bool = False
+        self, service: str = "", address: str = "", *, counts_sessions: bool = False, exclude: Collection[str] = ()
     ) -> list[ServiceStatus]:
         """Returns the services, optionally only one or only one backend of each. `counts_sessions` scans the flows.
-        Raises FlowError."""
+        `exclude` names hosts and datacenters whose balancers a drain does not wait for. Raises FlowError."""
+
+    def describe_drain(self, service: str, address: str, exclude: Collection[str] = ()) -> ServiceStatus | None:
+        """Returns a service with only this address and its sessions, even if no balancer lists it any more. Returns
+        None for an unknown service. Raises FlowError."""
+
+    def find_forgettable(self, place: str) -> dict[str, list[bytes]]:
+        """Describes the silent and stopped balancers of a host or datacenter, each with the keys of its records."""
 
     def find_backend(self, service: str, address: str) -> dict[str, BackendStatus]:
         """Returns one backend's state and health in one service, or in each that has it, by service name. The cost does

@@ -22,6 +22,7 @@ from rocinante.flows.filter import unpack_backend
 from rocinante.flows.key import KEY_V6_BYTES, unmap_address
 from rocinante.flows.record import FlowFlag
 from rocinante.flows.session import mask_status_keys
+from rocinante.flows.timeouts import NO_DEADLINE
 from rocinante.flows.value import NARROW_BYTES, STATE_OFFSET, unpack_variable_fields
 from rocinante.tables.flow_commands import RowRange
 from rocinante.tables.flow_lookup import BulkFlowLookup
@@ -83,6 +84,16 @@ def count_matching(tables: FlowTables, row_range: RowRange, flow_filter: FlowFil
     """Counts the matching flows in a row range. The caller must hold the state machine's lock."""
     store = tables.get_store(row_range.origin, row_range.key_bytes)
     return 0 if store is None else len(_find_matching_rows(tables, store, row_range, flow_filter, now_ms))
+
+
+def find_latest_deadline(tables: FlowTables, row_range: RowRange, flow_filter: FlowFilter, now_ms: int) -> int:
+    """Returns the latest deadline of the matching flows in a row range that have one, or 0. The caller must hold the
+    state machine's lock."""
+    store = tables.get_store(row_range.origin, row_range.key_bytes)
+    if store is None:
+        return 0
+    deadlines = store.get_deadlines(_find_matching_rows(tables, store, row_range, flow_filter, now_ms))
+    return int(deadlines[deadlines < NO_DEADLINE].max(initial=0))
 
 
 def _drop_listings(store: RowStore, rows: I64) -> I64:

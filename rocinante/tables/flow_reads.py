@@ -25,6 +25,7 @@ from rocinante.tables.aggregation import (
     RankedFlow,
     count_by_group,
     count_matching,
+    find_latest_deadline,
     find_top_flows,
     get_sample_stratum_rows,
     plan_sample_chunks,
@@ -208,15 +209,27 @@ class FlowReadMixin:
     def count_flows_by_group(self, flow_filter: FlowFilter, now_ms: int) -> Counter[FlowGroup]:
         """Counts all matching flows by backend and TCP state. A flow stored under several linked origins counts once.
         Raises ResourceExhausted if there are more than `FLOW_GROUPS_MAX` groups."""
-        group_counts: Counter[FlowGroup] = Counter()
+        return sum(self.count_flow_groups_by_origin(flow_filter, now_ms).values(), Counter())
+
+    def count_flow_groups_by_origin(self, flow_filter: FlowFilter, now_ms: int) -> dict[str, Counter[FlowGroup]]:
+        """Like `count_flows_by_group`, but apart for each datacenter that has the newest record of a flow."""
+        counts: dict[str, Counter[FlowGroup]] = {}
+        groups: set[FlowGroup] = set()
         for row_range in self._iter_row_ranges(flow_filter):
-            group_counts.update(self.count_flow_groups_in_range(flow_filter, row_range, now_ms))
-            if len(group_counts) > FLOW_GROUPS_MAX:
+            found = self.count_flow_groups_in_range(flow_filter, row_range, now_ms)
+            counts.setdefault(row_range.origin, Counter()).update(found)
+            groups.update(found)
+            if len(groups) > FLOW_GROUPS_MAX:
                 raise ResourceExhausted(
                     f"filter: the matching flows have more than {FLOW_GROUPS_MAX} distinct combinations of "
                     "backend and TCP state"
                 )
-        return group_counts
+        return counts
+
+    def find_latest_flow_deadline(self, flow_filter: FlowFilter, now_ms: int) -> int:
+        """Returns the latest time at which a matching flow expires, or 0 if none does."""
+        ranges = self._iter_row_ranges(flow_filter)
+        return max((self._call_locked(find_latest_deadline, rows, flow_filter, now_ms) for rows in ranges), default=0)
 
     def get_top_flows(self, flow_filter: FlowFilter, order: str, limit: int, now_ms: int) -> list[StoredFlow]:
         """Returns the top `limit` matching flows (at most `FLOW_LIST_RECORDS_MAX`), sorted by one of `ORDERS`. Raises

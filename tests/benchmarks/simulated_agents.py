@@ -32,6 +32,7 @@ from rocinante.flows.batch import BatchInfo, BatchKind, peek_header
 from rocinante.flows.session import SESSION_ZONE, StatusKind, status_flow
 from rocinante.flows.value import unpack_variable_fields
 from rocinante.formats.backend_records import (
+    ABSENCE_MS_MAX,
     BalancerReport,
     decode_intent,
     digest_intents,
@@ -228,7 +229,7 @@ class _Agent:
         records = encode_report(report.service, StatusKind.REPORT, report, 0)
         if has_votes:
             records += encode_report(report.service, StatusKind.VOTES, extract_votes(report), 0)
-        request = build_update_request(origin="", ttl=constants.BACKEND_PERSISTENT_REPORT_S)
+        request = build_update_request(origin="", ttl=ABSENCE_MS_MAX / 1000)
         (request.batch,) = encode_batch(records)
         return frame_message(request)
 

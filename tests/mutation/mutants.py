@@ -11,6 +11,7 @@ from tests.mutation.mutants_backend_agents import BACKEND_AGENTS
 from tests.mutation.mutants_backend_nodes import BACKEND_NODES
 from tests.mutation.mutants_backend_simulation import BACKEND_SIMULATION
 from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
+from tests.mutation.mutants_drain_evidence import DRAIN_EVIDENCE
 from tests.mutation.mutants_elections import ELECTIONS
 from tests.mutation.mutants_haproxy import BALANCERS
 from tests.mutation.mutants_leader import MEMBERSHIP, READS_AND_TRANSFER
@@ -33,6 +34,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *READS_AND_TRANSFER,
         *NODE,
         *BACKEND_NODES,
+        *DRAIN_EVIDENCE,
         *LINKS,
         *LINK_STREAMS,
         *LINK_FLOWS,

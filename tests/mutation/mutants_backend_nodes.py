@@ -6,7 +6,7 @@ from typing import Final
 
 from tests.mutation.mutant import Mutant, mutant
 
-_STATUS: Final = "server/monitoring/backend_status.py"
+_EVIDENCE: Final = "server/monitoring/backend_evidence.py"
 _INDEX: Final = "server/monitoring/backend_index.py"
 _PLANNER: Final = "server/monitoring/backend_verdicts.py"
 _EVENTS: Final = "server/monitoring/backend_events.py"
@@ -23,49 +23,49 @@ BACKEND_NODES: Final = (
     _rule(
         "a silent balancer does not block a drain",
         "monitoring/test_backend_status.py::test_silent_balancer_blocks_a_drain",
-        _STATUS,
-        "if not balancer.is_live:",
-        "if False:",
+        _EVIDENCE,
+        "elif not balancer.is_live:",
+        "elif False:",
     ),
     _rule(
         "a lagging link does not block a drain",
         "monitoring/test_backend_status.py::test_lagging_link_blocks_a_drain",
-        _STATUS,
+        _EVIDENCE,
         "link.lag_ms > constants.BACKEND_LINK_LAG_MS_MAX",
         "False",
     ),
     _rule(
         "a link that is down does not block a drain",
         "monitoring/test_backend_status.py::test_lagging_link_blocks_a_drain",
-        _STATUS,
+        _EVIDENCE,
         "link.state is not LinkState.LIVE",
         "False",
     ),
     _rule(
         "a drain needs no confirmation",
         "monitoring/test_backend_status.py::test_balancer_with_another_digest_blocks_a_drain",
-        _STATUS,
-        "balancer.report.intents_digest != digest",
+        _EVIDENCE,
+        "balancer.report.intents_digest != self._digest",
         "False",
     ),
     _rule(
         "the label of a current balancer is parsed",
         "monitoring/test_backend_status.py::test_balancer_is_matched_by_pid_and_by_label_only_if_it_is_old",
-        _STATUS,
+        _EVIDENCE,
         "if agent.pid else",
         "if False else",
     ),
     _rule(
         "the API ignores the published verdict",
         "monitoring/test_backend_status.py::test_health_is_the_published_verdict",
-        _STATUS,
+        _EVIDENCE,
         "if verdict is not None:",
         "if False:",
     ),
     _rule(
         "one observer makes a backend flapping",
         "monitoring/test_backend_status.py::test_backend_is_flapping_if_most_observers_say_so",
-        _STATUS,
+        _EVIDENCE,
         "entry.is_flapping) > checking",
         "entry.is_flapping) > 0",
     ),
@@ -212,15 +212,15 @@ BACKEND_NODES: Final = (
     _rule(
         "a crashed process blocks a drain after its restart",
         "monitoring/test_backend_status.py::test_restarted_agent_confirms_for_its_crashed_process",
-        _STATUS,
-        " or has_successor:",
-        ":",
+        _EVIDENCE,
+        " or has_successor):",
+        "):",
     ),
     _rule(
         "a previous process confirms for a starting agent",
         "monitoring/test_backend_status.py::test_report_of_the_previous_process_does_not_confirm_for_a_starting_agent",
-        _STATUS,
-        "> now_ms - agent.heard_ms",
+        _EVIDENCE,
+        "> self._node.now_ms - agent.heard_ms",
         "> 0",
     ),
     _rule(

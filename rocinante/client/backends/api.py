@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from rocinante.client.backends.tracker import BackendTracker
 
 _LIST: Final = ClientMethod("/rocinante.v1.Backend/List", pb.ListBackendsRequest, pb.ListBackendsResponse)
+_FORGET: Final = ClientMethod("/rocinante.v1.Backend/Forget", pb.ForgetBalancersRequest, pb.ForgetBalancersResponse)
 _SET_STATE: Final = ClientMethod(
     "/rocinante.v1.Backend/SetState", pb.SetBackendStateRequest, pb.SetBackendStateResponse
 )
@@ -52,6 +53,11 @@ class CommonBackends:
         )
         response = self._connection.read(_LIST, request, timeout_s)
         return tuple(message_to_dataclass(ServiceStatus, item) for item in response.services)
+
+    def forget(self, place: str, *, timeout_s: float | None = None) -> tuple[str, ...]:
+        """Ends the wait for the silent and stopped balancers of a host or datacenter that is gone for good, and
+        describes them. Raises NotFound if there are none."""
+        return tuple(self._connection.write(_FORGET, pb.ForgetBalancersRequest(place=place), timeout_s).forgotten)
 
     def set_state(
         self,

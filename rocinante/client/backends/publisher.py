@@ -19,7 +19,13 @@ from rocinante.client.flows import FlowTableClient
 from rocinante.errors import OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord
 from rocinante.flows.session import StatusKind
-from rocinante.formats.backend_records import BalancerReport, encode_report, extract_votes
+from rocinante.formats.backend_records import (
+    ABSENCE_MS_MAX,
+    RESTART_MS,
+    BalancerReport,
+    encode_report,
+    extract_votes,
+)
 from rocinante.formats.backend_votes import BackendEntry, Vote
 
 logger = logging.getLogger(__name__)
@@ -29,7 +35,7 @@ _PROBLEM_CHARACTERS_MAX: Final = 120
 
 class StatusPublisher:
     """Runs the thread `backend-report`. With `is_persistent`, the next process on this host has the same `instance`, so
-    the report outlives a crash for much longer, and bridges a restart."""
+    the report bridges a restart. After a crash it stays for days, because the proxy may still have users."""
 
     def __init__(
         self, connection: Connection, service: str, kind: str, instance: int, *, is_persistent: bool = False
@@ -96,7 +102,7 @@ class StatusPublisher:
             self._thread.join(wait_s)
 
     def _run(self) -> None:
-        lifetime_s = constants.BACKEND_PERSISTENT_REPORT_S if self._is_persistent else constants.BACKEND_REPORT_S
+        lifetime_s = ABSENCE_MS_MAX / 1000 if self._is_persistent else constants.BACKEND_REPORT_S
         repeat_s = 0.0
         skipped = 0
         while True:
@@ -130,23 +136,24 @@ class StatusPublisher:
         votes = extract_votes(report)
         version = votes, self._disruptions
         now_s = time.monotonic()
-        is_due = is_repetition and (bool(votes.entries) or now_s - self._votes_written_s > lifetime_s / 3)
-        records = self._encode(StatusKind.REPORT, report)
+        votes_lifetime_s = min(lifetime_s, report.absent_after_ms / 1000)
+        is_due = is_repetition and (bool(votes.entries) or now_s - self._votes_written_s > votes_lifetime_s / 3)
+        self._put(StatusKind.REPORT, report, lifetime_s)
         if (is_due or version != self._written_votes) and (report.check_timeout_ms or self._records[StatusKind.VOTES]):
             self._votes_written_s = now_s
-            records = records + self._encode(StatusKind.VOTES, votes)
-        self._flows.put(records, ttl=lifetime_s, timeout_s=constants.AFFINITY_REQUEST_TIMEOUT_S)
+            self._put(StatusKind.VOTES, votes, votes_lifetime_s)
         self._written_votes = version
 
-    def _encode(self, kind: StatusKind, report: BalancerReport) -> list[FlowRecord]:
+    def _put(self, kind: StatusKind, report: BalancerReport, lifetime_s: float) -> None:
         self._records[kind] = encode_report(self._header.service, kind, report, len(self._records[kind]))
-        return self._records[kind]
+        self._flows.put(self._records[kind], ttl=lifetime_s, timeout_s=constants.AFFINITY_REQUEST_TIMEOUT_S)
 
     def _withdraw(self, report: BalancerReport) -> None:
         if self._is_persistent:
             self._written_votes = None  # they get the shorter lifetime too
             stopped_ms = int(1000 * time.time()) if self._is_serving else 0
-            self._write(_describe_stopped(report)._replace(stopped_ms=stopped_ms), constants.BACKEND_RESTART_S)
+            lifetime_ms = ABSENCE_MS_MAX if self._is_serving else RESTART_MS
+            self._write(_describe_stopped(report)._replace(stopped_ms=stopped_ms), lifetime_ms / 1000)
         elif flows := [record.original for records in self._records.values() for record in records]:
             self._flows.delete(flows, timeout_s=constants.CLIENT_CLOSE_TIMEOUT_S)
 

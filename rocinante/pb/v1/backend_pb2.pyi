@@ -108,6 +108,18 @@ class BackendUsage(_message.Message):
     connections: int
     def __init__(self, place: _Optional[str] = ..., sessions: _Optional[int] = ..., connections: _Optional[int] = ...) -> None: ...
 
+class ForgetBalancersRequest(_message.Message):
+    __slots__ = ("place",)
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    place: str
+    def __init__(self, place: _Optional[str] = ...) -> None: ...
+
+class ForgetBalancersResponse(_message.Message):
+    __slots__ = ("forgotten",)
+    FORGOTTEN_FIELD_NUMBER: _ClassVar[int]
+    forgotten: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, forgotten: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class BackendFailure(_message.Message):
     __slots__ = ("balancer", "since_ms", "cause")
     BALANCER_FIELD_NUMBER: _ClassVar[int]

@@ -41,34 +41,52 @@ class Balancer(NamedTuple):
     datacenter: str
     updated_ms: int
     is_live: bool
+    is_absent: bool
+    """Whether it has been silent for so long that only drains still wait for it. Its entries are not indexed."""
+
+    @classmethod
+    def at(cls, report: BalancerReport, datacenter: str, updated_ms: int, now_ms: int) -> Balancer:
+        age_ms = now_ms - updated_ms
+        return cls(report, datacenter, updated_ms, age_ms < report.silent_after_ms, age_ms >= report.absent_after_ms)
 
     @property
-    def silent_ms(self) -> int:
-        """The time from which it is silent."""
-        return self.updated_ms + self.report.silent_after_ms
+    def due_ms(self) -> float:
+        """The time at which it becomes silent, or then absent."""
+        if self.is_absent:
+            return math.inf
+        return self.updated_ms + (self.report.silent_after_ms if self.is_live else self.report.absent_after_ms)
 
     @property
     def role(self) -> tuple[object, ...]:
         """Everything that is indexed, apart from the entries."""
         report = self.report
-        label = report.kind, report.host, report.pid
-        return self.datacenter, self.is_live, report.check_timeout_ms, report.check_group, label
+        label = report.kind, report.host, report.pid, report.stopped_ms
+        return self.datacenter, self.is_live, self.is_absent, report.check_timeout_ms, report.check_group, label
 
     def __str__(self) -> str:
         return f"{self.report.kind} on {self.report.host} in {self.datacenter}, pid {self.report.pid}"
 
 
 class Statement(NamedTuple):
-    """What a balancer says about a backend, without the details of a failure."""
+    """What a balancer says about a backend, without the details of a failure and the number of connections."""
 
     entry: BackendEntry
     datacenter: str
     is_live: bool
     is_observer: bool
+    runs_checks: bool
+    """Whether it is known to check its backends. An observer without a check reports only failed connections."""
 
     @property
     def has_vote(self) -> bool:
         return self.is_live and self.is_observer
+
+
+def make_statement(balancer: Balancer, entry: BackendEntry) -> Statement:
+    if entry.since_ms or entry.cause or entry.connections is not None:
+        entry = entry._replace(since_ms=0, cause="", connections=None)
+    report = balancer.report
+    return Statement(entry, balancer.datacenter, balancer.is_live, report.check_timeout_ms > 0, report.check_group > 0)
 
 
 class BackendTally:
@@ -82,8 +100,7 @@ class BackendTally:
 
     def update(self, balancer: Balancer, entry: BackendEntry, step: int) -> None:
         """Adds a balancer's entry if `step` is 1, and removes it if it is -1."""
-        shared = entry._replace(since_ms=0, cause="") if entry.since_ms or entry.cause else entry
-        statement = Statement(shared, balancer.datacenter, balancer.is_live, balancer.report.check_timeout_ms > 0)
+        statement = make_statement(balancer, entry)
         _add_count(self.statements, statement, step)
         if entry.vote >= Vote.FAILING and statement.has_vote:
             self._oldest_failures = None
@@ -131,6 +148,12 @@ class ServiceIndex:
         self.revision = 0
         """Grows with each change that can affect the verdict."""
         self.intents: dict[bytes, BackendIntent] = {}
+        self.stopped: set[int] = set()
+        """The agents that have stopped while their proxy may have users."""
+        self.datacenters: dict[str, int] = {}
+        """The number of balancers and listings of each datacenter."""
+        self._datacenter_records: dict[bytes, tuple[str, int]] = {}
+        """The name and the deadline in each record of a datacenter that has had the service."""
         self._listings: dict[bytes, tuple[str, str]] = {}
         self._check_timeouts_ms: dict[int, int] = {}
         """The number of observers with each timeout."""
@@ -141,7 +164,7 @@ class ServiceIndex:
         self._unmerged: set[int] = set()
         self._now_ms = 0
         self.silence_due_ms = math.inf
-        """No balancer falls silent before this time."""
+        """No balancer becomes silent or absent before this time."""
 
     @property
     def name(self) -> str:
@@ -159,6 +182,16 @@ class ServiceIndex:
     def get_listings(self) -> dict[str, str]:
         """Returns the datacenter that last wrote the listing of each backend."""
         return dict(sorted(self._listings.values()))
+
+    def has_run_in(self, datacenter: str) -> bool:
+        return datacenter in self.datacenters or self.get_datacenter_deadline_ms(datacenter) > 0
+
+    def get_datacenter_deadline_ms(self, datacenter: str) -> int:
+        """Returns when the record that a datacenter has had the service expires, or 0 if there is none."""
+        return max((time_ms for name, time_ms in self._datacenter_records.values() if name == datacenter), default=0)
+
+    def list_report_keys(self, instance: int) -> list[bytes]:
+        return sorted(self._parts[instance])
 
     @property
     def observer_count(self) -> int:
@@ -179,8 +212,14 @@ class ServiceIndex:
         elif kind == StatusKind.VERDICT:
             _set_or_remove(self.verdict_records, key, flow and flow.value)
             self.revision += 1
+        elif kind == StatusKind.DATACENTER:
+            _set_or_remove(self._datacenter_records, key, flow and _decode_datacenter_record(flow))
         elif kind == LISTING_PORT:
-            _set_or_remove(self._listings, key, flow and _decode_listing(flow))
+            listing = flow and _decode_listing(flow)
+            for item, step in (self._listings.get(key), -1), (listing, 1):
+                if item is not None:
+                    _add_count(self.datacenters, item[1], step)
+            _set_or_remove(self._listings, key, listing)
 
     def _put_report_part(self, key: bytes, flow: StoredFlow | None) -> None:
         previous = None
@@ -201,18 +240,18 @@ class ServiceIndex:
         if now_ms >= self.silence_due_ms or now_ms < self._now_ms:
             self.silence_due_ms = math.inf
             for instance, balancer in self.balancers.items():
-                if balancer.is_live != (now_ms < balancer.silent_ms):
+                if now_ms >= balancer.due_ms or (now_ms < self._now_ms and not balancer.is_live):
                     self._unmerged.add(instance)
-                elif balancer.is_live:
-                    self.silence_due_ms = min(self.silence_due_ms, balancer.silent_ms)
+                else:
+                    self.silence_due_ms = min(self.silence_due_ms, balancer.due_ms)
         self._now_ms = now_ms
         while self._unmerged:
             instance = self._unmerged.pop()
             merged = self._merge_parts(instance)
             self._reindex(self.balancers.get(instance), merged)
             _set_or_remove(self.balancers, instance, merged)
-            if merged and merged.is_live:
-                self.silence_due_ms = min(self.silence_due_ms, merged.silent_ms)
+            if merged:
+                self.silence_due_ms = min(self.silence_due_ms, merged.due_ms)
 
     def _merge_parts(self, instance: int) -> Balancer | None:
         previous_entries = self._merged_entries.pop(instance, None)
@@ -226,18 +265,21 @@ class ServiceIndex:
             report = newest.report._replace(entries=self.balancers[instance].report.entries)
         else:
             _, report = merge_report_parts((part.updated_ms, part.report) for part in parts)[instance]
-        return Balancer(
-            report, newest.origin, newest.updated_ms, self._now_ms < newest.updated_ms + report.silent_after_ms
-        )
+        return Balancer.at(report, newest.origin, newest.updated_ms, self._now_ms)
 
     def _reindex(self, old: Balancer | None, new: Balancer | None) -> None:
         if old and new and old.role == new.role:
-            if old.report.entries is not new.report.entries:
+            if old.report.entries is not new.report.entries and not new.is_absent:
                 self._update_entries(old, _subtract_entries(old.report.entries, new.report.entries), -1)
                 self._update_entries(new, _subtract_entries(new.report.entries, old.report.entries), 1)
             return
         for balancer, step in (old, -1), (new, 1):
-            if balancer is not None:
+            if balancer is None:
+                continue
+            _add_count(self.datacenters, balancer.datacenter, step)
+            if balancer.report.stopped_ms:
+                (self.stopped.add if step > 0 else self.stopped.remove)(balancer.report.instance)
+            if not balancer.is_absent:
                 self._update_entries(balancer, balancer.report.entries.items(), step)
                 if balancer.report.check_timeout_ms:
                     self._update_observer(balancer, step)
@@ -302,6 +344,10 @@ def try_abbreviate(name: str) -> str:
 def _decode_listing(flow: StoredFlow) -> tuple[str, str] | None:
     backend = unpack_backend(flow.value)
     return (str(Backend(unmap_address(backend[0]), backend[1])), flow.origin) if backend else None
+
+
+def _decode_datacenter_record(flow: StoredFlow) -> tuple[str, int]:
+    return unpack_variable_fields(flow.value)[1].decode(errors="replace"), times_ms(flow.value)[0]
 
 
 def _subtract_entries(

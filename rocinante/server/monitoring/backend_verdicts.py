@@ -1,6 +1,6 @@
-"""Decides which verdict records a leader must write or delete. Performs no I/O, and reads no clock.
+"""Decides which status records a leader must write or delete. Performs no I/O, and reads no clock.
 
-The wanted verdict is compared with the stored one, not with what this node last wrote. One rule therefore covers a new
+The current verdict is compared with the stored one, not with what this node last wrote. One rule therefore covers a new
 result, a new leader, a deleted record and one that a restore brought back."""
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from rocinante.formats.backend_verdicts import (
 from rocinante.formats.backend_votes import VoteCounter
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.backend_index import ServiceIndex, StatusIndex
+from rocinante.server.monitoring.backend_upkeep import list_replaced_reports, plan_datacenter_records
 
 
 class VerdictPlan(NamedTuple):
@@ -64,6 +65,8 @@ class VerdictPlanner:
         deletions: list[bytes] = []
         due_s = math.inf
         for name, service in sorted(index.services.items()):
+            puts += plan_datacenter_records(service, self._datacenter, now_ms)
+            deletions += list_replaced_reports(service, self._datacenter)
             if not service.observer_count:
                 self._counts.pop(name, None)
                 # A verdict is invalid without its first part, so the others can expire.
@@ -90,10 +93,10 @@ class VerdictPlanner:
         return [replace(record, deadline_ms=now_ms + constants.VERDICT_LIFETIME_MS) for record in records]
 
 
-def _find_renewal_ms(wanted: FlowRecord, stored: Mapping[bytes, bytes], now_ms: int) -> int:
+def _find_renewal_ms(record: FlowRecord, stored: Mapping[bytes, bytes], now_ms: int) -> int:
     """Returns when a record must be written again, or 0 if the stored one is wrong or could outlive its leader."""
-    value = stored.get(wanted.original.key())
-    if value is None or unpack_variable_fields(value)[1] != wanted.application_data:
+    value = stored.get(record.original.key())
+    if value is None or unpack_variable_fields(value)[1] != record.application_data:
         return 0
     written_ms = times_ms(value)[0] - constants.VERDICT_LIFETIME_MS
     return written_ms + constants.VERDICT_RENEWAL_MS if written_ms <= now_ms + constants.CLOCK_JUMP_MS else 0
@@ -102,7 +105,7 @@ def _find_renewal_ms(wanted: FlowRecord, stored: Mapping[bytes, bytes], now_ms: 
 def _count_votes(service: ServiceIndex, datacenter: str, counter: VoteCounter, now_s: float) -> ServiceVerdict:
     ballots = {address: tally.count_ballots() for address, tally in service.backends.items() if tally.failures}
     local_groups = {group: members for (origin, group), members in service.check_groups.items() if origin == datacenter}
-    observers = (instance for instance, balancer in service.balancers.items() if balancer.report.check_timeout_ms)
+    observers = (key for key, item in service.balancers.items() if item.report.check_timeout_ms and not item.is_absent)
     return ServiceVerdict(
         backends=counter.count(ballots, service.observer_count, service.response_wait_ms, now_s),
         groups=choose_checkers(local_groups),

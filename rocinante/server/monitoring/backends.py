@@ -1,49 +1,50 @@
-"""Reads the status of the application's backends from the index of their records, and counts their sessions."""
+"""Reads the status of the application's backends from the index of their records and from the flows."""
 
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
-from itertools import islice
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from rocinante.errors import InvalidArgument
-from rocinante.flows import Backend, FlowFilter, service_address
-from rocinante.flows.key import unmap_address
-from rocinante.flows.session import SESSION_PROTOCOL, SESSION_ZONE, StatusKind, abbreviate_service
+from rocinante.flows.session import StatusKind, abbreviate_service
 from rocinante.flows.value import times_ms
 from rocinante.formats.agents import AgentView
 from rocinante.formats.backend_records import PYTHON_BALANCER
 from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, ServiceStatus, describe_failures
+from rocinante.formats.datacenter_links import LinkState
 from rocinante.formats.health import BACKEND_DOWN, Alert
 from rocinante.server.interfaces import NodeInterface
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.alert_catalog import create_alert
 from rocinante.server.monitoring.backend_events import EntryTime, StateChangeTracker
+from rocinante.server.monitoring.backend_evidence import BackendUse, NodeKnowledge, ServiceEvidence
 from rocinante.server.monitoring.backend_feed import StatusFeed
 from rocinante.server.monitoring.backend_index import ServiceIndex, try_abbreviate
-from rocinante.server.monitoring.backend_status import (
-    describe_backends,
-    explain_stranding,
-    find_balancer_awaiting_sessions,
-    list_unconfirmed,
-)
+from rocinante.server.monitoring.backend_sessions import SessionCounter, SessionSources, abridge, judge_drain
+from rocinante.server.monitoring.backend_status import describe_backends, explain_stranding
+from rocinante.server.monitoring.backend_upkeep import list_forgettable
 from rocinante.state.flow_preconditions import INCLUDE_EXPIRED
 from rocinante.tables.events import FlowChangeEvent
 
-_OTHER_FLOWS: Final = FlowFilter(protocols=frozenset(range(256)) - {SESSION_PROTOCOL})
+
+class _Query(NamedTuple):
+    service: str = ""
+    address: str = ""
+    counts_sessions: bool = False
+    agents: Mapping[str, Sequence[AgentView]] | None = None
+    """By stored name. Without them, nothing is concluded from the balancers' reports, so no backend is safe to stop."""
+    exclude: Collection[str] = ()
+    with_unlisted: bool = False
 
 
-class _SessionSources(NamedTuple):
-    """Where the balancers keep a backend's sessions, apart from the service's flows."""
+class _Findings(NamedTuple):
+    """What the records say about a backend, before its sessions are counted."""
 
-    has_other_flows: bool
-    stick_servers: list[str]
-    awaiting_balancer: str
+    sources: SessionSources
+    use: BackendUse | None
+    """None if it is in service."""
 
 
 class BackendDirectory:
@@ -105,7 +106,7 @@ class BackendDirectory:
     def _refresh(self, now_s: float) -> None:
         is_due = now_s - self._counted_s >= constants.SESSION_HISTORY_INTERVAL_S
         is_affordable = self._node.state.count_flow_rows() <= constants.SESSION_HISTORY_ROWS_MAX
-        services = self._describe_services("", "", None, counts_sessions=is_due and is_affordable)
+        services = self._describe_services(_Query(counts_sessions=is_due and is_affordable))
         backends = {(service.name, backend.address): backend for service in services for backend in service.backends}
         if is_due and services:
             self._counted_s = now_s
@@ -133,16 +134,32 @@ class BackendDirectory:
     # --- queries
 
     def list_services(
-        self, service: str = "", address: str = "", *, counts_sessions: bool = False
+        self, service: str = "", address: str = "", *, counts_sessions: bool = False, exclude: Collection[str] = ()
     ) -> list[ServiceStatus]:
+        return self._describe_services(_Query(service, address, counts_sessions, self._group_agents(), exclude))
+
+    def describe_drain(self, service: str, address: str, exclude: Collection[str] = ()) -> ServiceStatus | None:
+        query = _Query(service, address, True, self._group_agents(), exclude, with_unlisted=True)
+        return next(iter(self._describe_services(query)), None)
+
+    def _group_agents(self) -> dict[str, list[AgentView]]:
         agents: dict[str, list[AgentView]] = {}
         abbreviate = cache(try_abbreviate)
         for view in self._node.balancers.list_reports():
             agents.setdefault(abbreviate(view.name), []).append(view)
-        return self._describe_services(service, address, agents, counts_sessions=counts_sessions)
+        return agents
+
+    def find_forgettable(self, place: str) -> dict[str, list[bytes]]:
+        down = [link.datacenter for link in self._node.links.link_statuses() if link.state is not LinkState.LIVE]
+        with self.feed.open_index() as index:
+            return {
+                f"{service.name}: {description}": keys
+                for _, service in sorted(index.services.items())
+                for description, keys in list_forgettable(service, place, down).items()
+            }
 
     def find_backend(self, service: str, address: str) -> dict[str, BackendStatus]:
-        services = self._describe_services(service, address, None, counts_sessions=False)
+        services = self._describe_services(_Query(service, address))
         return {item.name: item.backends[0] for item in services}
 
     def explain_stranding(self, service: str, *addresses: str) -> str:
@@ -152,110 +169,101 @@ class BackendDirectory:
                 explain_stranding(item, self._node.status().datacenter, addresses, self._node.now_ms()) if item else ""
             )
 
-    def _describe_services(
-        self, service: str, address: str, agents: Mapping[str, Sequence[AgentView]] | None, *, counts_sessions: bool
-    ) -> list[ServiceStatus]:
-        """Without `agents`, does not find out who has confirmed the states, so that no backend is safe to stop."""
-        wanted = service and abbreviate_service(service)
-        datacenter = self._node.status().datacenter
-        links = self._node.links.link_statuses()
-        services = []
-        sources: dict[tuple[str, str], _SessionSources] = {}
+    def _describe_services(self, query: _Query) -> list[ServiceStatus]:
+        selected = query.service and abbreviate_service(query.service)
+        node = self._gather_knowledge()
+        described = []
         with self.feed.open_index() as index:
-            now_ms = self._node.now_ms()
-            for stored_name, item in sorted(index.services.items()):
-                if wanted not in ("", stored_name) or not (
-                    found := describe_backends(item, datacenter, now_ms, address)
-                ):
-                    continue
-                name = item.name
-                causes = () if agents is None else list_unconfirmed(item, agents.get(stored_name, ()), links, now_ms)
-                backends = tuple(self._with_history(name, backend) for backend in found)
-                services.append(ServiceStatus(name, len(item.balancers), _abridge(causes), backends))
-                sources |= _find_session_sources(item, backends) if counts_sessions else {}
-        services.sort(key=lambda status: status.name)
-        if not counts_sessions:
-            return services
+            node = node._replace(now_ms=self._node.now_ms())
+            for stored_name, service in index.services.items():
+                if selected in ("", stored_name) and (result := self._read_records(service, node, query)):
+                    described.append(result)
+        described.sort(key=lambda pair: pair[0].name)
+        if not query.counts_sessions:
+            return [status for status, _ in described]
         # The records are read before the sessions, so a confirmed drain has all its sessions counted.
-        count_flows = cache(self._count_flows)
-        for position, status in enumerate(services):
-            is_confirmed = agents is not None and not status.unconfirmed
-            backends = tuple(
-                self._add_sessions(
-                    status.name, backend, sources[status.name, backend.address], count_flows, is_confirmed
-                )
-                for backend in status.backends
-            )
-            services[position] = replace(status, backends=backends)
-        return services
+        counter = SessionCounter(self._node.state, self._node.now_ms())
+        return [_add_sessions(status, findings, counter) for status, findings in described]
+
+    def _gather_knowledge(self) -> NodeKnowledge:
+        node = self._node
+        imports = dict(node.state.imports) if node.state.cluster_version.protected_status else {}
+        return NodeKnowledge(
+            node.status().datacenter,
+            node.now_ms(),
+            node.links.link_statuses(),
+            {name for name, progress in imports.items() if progress.source_ms},
+            node.balancers.is_complete,
+        )
+
+    def _read_records(
+        self, service: ServiceIndex, node: NodeKnowledge, query: _Query
+    ) -> tuple[ServiceStatus, list[_Findings]] | None:
+        found = describe_backends(
+            service, node.datacenter, node.now_ms, query.address, with_unlisted=query.with_unlisted
+        )
+        if not found:
+            return None
+        name = service.name
+        backends = tuple(self._with_history(name, backend) for backend in found)
+        status = ServiceStatus(name, len(service.balancers), (), backends)
+        if query.agents is None and not query.counts_sessions:
+            return status, []
+        evidence = ServiceEvidence(service, (query.agents or {}).get(service.stored_name, ()), node, query.exclude)
+        sources = _find_session_sources(service, evidence, backends) if query.counts_sessions else []
+        if query.agents is None:
+            return status, [_Findings(item, None) for item in sources]
+        status = replace(
+            status,
+            unconfirmed=abridge(evidence.list_unconfirmed()),
+            warnings=abridge(evidence.list_warnings()),
+            excluded=tuple(evidence.list_excluded()),
+            backends=tuple(_with_readiness(backend, evidence) for backend in backends),
+        )
+        uses = (_find_use(backend, evidence, with_unlisted=query.with_unlisted) for backend in backends)
+        return status, list(map(_Findings, sources, uses))
 
     def _with_history(self, service: str, backend: BackendStatus) -> BackendStatus:
         history = self._history.get((service, backend.address))
         return replace(backend, session_history=history) if history else backend
 
-    # --- sessions
 
-    def _add_sessions(
-        self,
-        service: str,
-        backend: BackendStatus,
-        sources: _SessionSources,
-        count_flows: Callable[[str], Counter[str]],
-        is_confirmed: bool,
-    ) -> BackendStatus:
-        sessions = count_flows(service)[backend.address]
-        if sources.has_other_flows:
-            sessions += count_flows("")[backend.address]
-        waiting_for = []
-        for server in sources.stick_servers:
-            if (count := self._count_stick_entries(server)) is not None:
-                sessions += count
-            elif server:
-                waiting_for.append(f"HAProxy's sessions are unknown: no shared stick table identifies {server}")
-            else:
-                waiting_for.append("HAProxy's sessions are unknown: its agent-send names no TABLE/SERVER")
-        is_known = not waiting_for
-        if sources.awaiting_balancer:
-            waiting_for.append(f"recent first visitors may still return ({sources.awaiting_balancer})")
-        is_empty = backend.state is BackendState.DISABLED or not (sessions or waiting_for)
-        return replace(
-            backend,
-            sessions=sessions if is_known else None,
-            waiting_for=tuple(waiting_for) if backend.state is BackendState.DRAINING else (),
-            safe_to_stop=backend.state is not BackendState.ENABLED and is_confirmed and is_empty,
-        )
+def _with_readiness(backend: BackendStatus, evidence: ServiceEvidence) -> BackendStatus:
+    is_ready = backend.is_usable and evidence.gets_new_sessions(backend.address)
+    return replace(backend, gets_new_sessions=True) if is_ready else backend
 
-    def _count_flows(self, service: str) -> Counter[str]:
-        """Counts by backend the sessions of a service, or for "" the flows that are not sessions."""
-        selection = FlowFilter.parse(address=[service_address(service)], zone=SESSION_ZONE) if service else _OTHER_FLOWS
-        counts = Counter[str]()
-        for group, count in self._node.state.count_flows_by_group(selection, self._node.now_ms()).items():
-            if group.address:
-                counts[str(Backend(unmap_address(group.address), group.port))] += count
-        return counts
 
-    def _count_stick_entries(self, stick_server: str) -> int | None:
-        table, _, server = stick_server.rpartition("/")
-        with suppress(InvalidArgument):
-            if table:
-                return self._node.state.count_stick_entries_of_server(table, server, self._node.now_ms())
-        return None
+def _find_use(backend: BackendStatus, evidence: ServiceEvidence, *, with_unlisted: bool) -> BackendUse | None:
+    """Returns None for a backend that is in service. That nobody lists it means something only if somebody reports."""
+    has_state = backend.state is not BackendState.ENABLED
+    is_known = evidence.is_listed(backend.address) or (with_unlisted and evidence.has_live_balancer)
+    if has_state or (is_known and evidence.is_drained_by_listers(backend.address)):
+        return evidence.find_use(backend.address, has_state=has_state)
+    return None
 
 
 def _find_session_sources(
-    service: ServiceIndex, backends: Iterable[BackendStatus]
-) -> dict[tuple[str, str], _SessionSources]:
+    service: ServiceIndex, evidence: ServiceEvidence, backends: Iterable[BackendStatus]
+) -> list[SessionSources]:
     has_other_flows = any(balancer.report.kind == PYTHON_BALANCER for balancer in service.balancers.values())
-    sources = {}
+    knows_stick_servers = evidence.knows_stick_servers
+    sources = []
     for backend in backends:
         statements = tally.statements if (tally := service.backends.get(backend.address)) else {}
         servers = sorted({server for statement in statements for server in statement.entry.stick_servers})
-        awaiting = find_balancer_awaiting_sessions(service, backend.address)
-        sources[service.name, backend.address] = _SessionSources(has_other_flows, servers, str(awaiting or ""))
+        sources.append(SessionSources(has_other_flows, servers, knows_stick_servers))
     return sources
 
 
-def _abridge(causes: Iterable[str]) -> tuple[str, ...]:
-    remaining = iter(causes)
-    listed = tuple(islice(remaining, constants.UNCONFIRMED_LISTED_MAX))
-    return (*listed, f"and {others} more") if (others := sum(1 for _ in remaining)) else listed
+def _add_sessions(status: ServiceStatus, findings: Iterable[_Findings], counter: SessionCounter) -> ServiceStatus:
+    backends = []
+    for backend, (sources, use) in zip(status.backends, findings, strict=True):
+        sessions = counter.count(status.name, backend.address, sources)
+        result = replace(backend, sessions=sessions.total)
+        if use is not None:
+            result = judge_drain(result, sessions, use, is_confirmed=not status.unconfirmed)
+            if sessions.by_place and not result.safe_to_stop and result.state is not BackendState.DISABLED:
+                end_ms = counter.find_last_expiry_ms(status.name, backend.address, sources)
+                result = replace(result, earliest_end_ms=end_ms)
+        backends.append(result)
+    return replace(status, backends=tuple(backends))

@@ -13,6 +13,7 @@ A balancer that stops reporting is listed as silent, unless that is no evidence 
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import defaultdict
 from collections.abc import Callable
@@ -83,6 +84,16 @@ class BalancerRegistry:
         self._unrelayed_bytes = 0
         self._sequence = 0
         self._relay_positions: dict[int, _RelayPosition] = {}
+        self._missed_s = -math.inf
+
+    def record_gap(self) -> None:
+        """Records that this node may have missed reports until now, for example because it was not running."""
+        self._missed_s = self._clock()
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every running balancer has had time to report since the last gap."""
+        return self._clock() - self._missed_s >= constants.BALANCER_ROUND_S
 
     def record_report(self, request: pb.TellAgentRequest, has_exited: Callable[[], bool] | None = bool) -> None:
         """Stores a report that a balancer sent to this node, and queues it for the peers. Raises InvalidArgument.
@@ -163,6 +174,7 @@ class BalancerRegistry:
             last = self._relay_positions.get(peer) or _RelayPosition(0, self._started_s)
             self._relay_positions[peer] = _RelayPosition(relay.sequence, now_s)
             if relay.sequence != last.sequence + bool(relay.reports):
+                self._missed_s = now_s
                 for entry in self._entries.values():
                     entry.may_have_closed |= entry.heard_s > last.received_s - _SILENT_S
             for request, age_ms in zip(relay.reports, relay.ages_ms, strict=False):

@@ -66,6 +66,8 @@ BALANCERS_MAX: Final = 10_000
 """Maximum number of balancers that a node tracks, apart from other agents. Above it, the oldest report is evicted."""
 BALANCER_REPORT_TTL_S: Final = 900.0
 """A silent balancer is forgotten after this long, because the hosts of a fleet come and go."""
+BALANCER_ROUND_S: Final = 11.0
+"""The time in which every balancer reports once, and its report is relayed."""
 BALANCER_NOT_READY_S: Final = 60.0
 """How long a balancer must keep reporting that it is not ready before an alert is raised."""
 BALANCER_RELAY_BYTES_MAX: Final = 256 * KIB
@@ -74,6 +76,8 @@ BALANCER_RELAY_BYTES_MAX: Final = 256 * KIB
 # --- backends
 BACKEND_FAILURES_LISTED_MAX: Final = 10
 UNCONFIRMED_LISTED_MAX: Final = 20
+USAGE_LISTED_MAX: Final = 10
+DATACENTER_RECORD_RENEWAL_MS: Final = 3_600_000
 BACKEND_LINK_LAG_MS_MAX: Final = 5_000
 """Lag above which a drain cannot be confirmed for a datacenter, because its newest sessions are unknown."""
 BACKEND_REFRESH_TIME_SHARE: Final = 0.005

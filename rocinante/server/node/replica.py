@@ -174,6 +174,8 @@ class Replica:
         self.driver.on_peer_time = self._clock.observe_peer
         self.wal_writer.on_written = self.driver.on_wal_written
         self.balancers = BalancerRegistry(self.env.monotonic)
+        if not startup_state.loaded.is_new:
+            self.balancers.record_gap()
         self.transport.on_balancer_relay = self.balancers.record_relay
         self.transport.on_change, self.transport.on_disconnect = self.broadcast_node_info, self.driver.on_peer_exit
         self.transport.on_not_member = self._on_membership_rejected

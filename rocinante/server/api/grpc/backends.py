@@ -5,7 +5,7 @@ from __future__ import annotations
 from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.pb.v1 import backend_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod
-from rocinante.server.api.handlers import backends
+from rocinante.server.api.handlers import backends, drains
 from rocinante.server.auth.permissions import READ_FLOWS, WRITE_FLOWS
 
 
@@ -17,6 +17,7 @@ class BackendService(GrpcService):
             "List": RpcMethod(READ_FLOWS, self.list_services),
             "SetState": RpcMethod(WRITE_FLOWS, self.set_state),
             "Change": RpcMethod(WRITE_FLOWS, self.change_states),
+            "Forget": RpcMethod(WRITE_FLOWS, self.forget),
         }
 
     async def list_services(self, ctx: GrpcContext, request: pb.ListBackendsRequest) -> pb.ListBackendsResponse:
@@ -26,12 +27,16 @@ class BackendService(GrpcService):
             request.address,
             counts_sessions=not request.skip_sessions,
             linearizable=not request.stale,
+            exclude=request.exclude,
         )
         return await ctx.offload(
             lambda: pb.ListBackendsResponse(
                 services=[dataclass_to_message(pb.ServiceStatus, item) for item in services]
             )
         )
+
+    async def forget(self, ctx: GrpcContext, request: pb.ForgetBalancersRequest) -> pb.ForgetBalancersResponse:
+        return pb.ForgetBalancersResponse(forgotten=await drains.forget_balancers(ctx, request.place))
 
     async def set_state(self, ctx: GrpcContext, request: pb.SetBackendStateRequest) -> pb.SetBackendStateResponse:
         fields = {field.name: getattr(request, field.name) for field in request.DESCRIPTOR.fields}

@@ -47,7 +47,13 @@ class _Step(NamedTuple):
 
 
 async def list_services(
-    ctx: RequestContext, service: str, address: str, *, counts_sessions: bool, linearizable: bool
+    ctx: RequestContext,
+    service: str,
+    address: str,
+    *,
+    counts_sessions: bool,
+    linearizable: bool,
+    exclude: Sequence[str] = (),
 ) -> list[ServiceStatus]:
     """Lists the services and their backends. An empty `service` or `address` selects all."""
     ctx.principal.check_zone(SESSION_ZONE)
@@ -56,7 +62,9 @@ async def list_services(
         abbreviate_service(service)
     await ctx.read(linearizable=linearizable)
     directory = ctx.node.monitor.backends
-    return await ctx.offload(lambda: directory.list_services(service, address, counts_sessions=counts_sessions))
+    return await ctx.offload(
+        lambda: directory.list_services(service, address, counts_sessions=counts_sessions, exclude=exclude)
+    )
 
 
 async def set_state(ctx: RequestContext, *, address: str, **options: Any) -> BackendChanges:

@@ -6,15 +6,17 @@ from typing import Final
 
 from rocinante.errors import InvalidArgument
 from rocinante.formats.dataclass_convert import dataclass_to_dict
-from rocinante.server.api.handlers import backends
+from rocinante.server.api.handlers import backends, drains
 from rocinante.server.api.rest.context import RestContext
 from rocinante.server.api.rest.http import JsonObject
 from rocinante.server.api.rest.routing import (
     LINEARIZABLE,
+    STRING,
     TIMEOUT,
     JsonBody,
     RouteGroup,
     flag_param,
+    list_param,
     response_spec,
     text_param,
 )
@@ -24,6 +26,10 @@ routes = RouteGroup("flows")
 SERVICE: Final = text_param("service", "List only this service")
 ADDRESS: Final = text_param("address", "List only the backend with this IP:PORT")
 SKIP_SESSIONS: Final = flag_param("skip_sessions", "Omit the session counts, which take a scan of the flows")
+EXCLUDE: Final = list_param("exclude", STRING, "Hosts and datacenters whose balancers a drain does not wait for")
+DRAINED_SERVICE: Final = text_param("service", "The backend's service. Required")
+DRAINED_ADDRESS: Final = text_param("address", "The backend, as IP:PORT. Required")
+FORGET_BODY: Final = JsonBody("ForgetBalancersRequest", {"place": "lb3"})
 STATE_BODY: Final = JsonBody(
     "BackendStateRequest", {"address": "10.0.0.5:8000", "state": "draining", "service": "web", "force": True}
 )
@@ -35,6 +41,7 @@ STATE_BODY: Final = JsonBody(
     SERVICE,
     ADDRESS,
     SKIP_SESSIONS,
+    EXCLUDE,
     LINEARIZABLE,
     responses=response_spec("The services, sorted by name", "ServiceStatuses"),
 )
@@ -42,10 +49,49 @@ def list_backend_status(ctx: RestContext) -> JsonObject:
     """Lists the backends of each service with their state, health and sessions."""
     services = ctx.run_synchronously(
         backends.list_services(
-            ctx, ctx[SERVICE], ctx[ADDRESS], counts_sessions=not ctx[SKIP_SESSIONS], linearizable=ctx[LINEARIZABLE]
+            ctx,
+            ctx[SERVICE],
+            ctx[ADDRESS],
+            counts_sessions=not ctx[SKIP_SESSIONS],
+            linearizable=ctx[LINEARIZABLE],
+            exclude=ctx[EXCLUDE],
         )
     )
     return {"services": [dataclass_to_dict(service) for service in services], "now_ms": ctx.node.now_ms()}
+
+
+@routes(
+    "GET /v1/backends/safe-to-stop",
+    READ_FLOWS,
+    DRAINED_SERVICE,
+    DRAINED_ADDRESS,
+    EXCLUDE,
+    TIMEOUT,
+    responses=response_spec("The backend is safe to stop", "ServiceStatuses"),
+    errors=(404,),
+)
+def check_safe_to_stop(ctx: RestContext) -> JsonObject:
+    """Succeeds if a backend is safe to stop, also after it has left the service.
+
+    Otherwise the status is 503 with the reason `BACKEND_IN_USE`, so that `curl --fail --retry` can wait for it."""
+    status = ctx.run_synchronously(
+        drains.check_safe_to_stop(ctx, ctx[DRAINED_SERVICE], ctx[DRAINED_ADDRESS], ctx[EXCLUDE])
+    )
+    return {"services": [dataclass_to_dict(status)], "now_ms": ctx.node.now_ms()}
+
+
+@routes(
+    "POST /v1/backends/forget",
+    WRITE_FLOWS,
+    TIMEOUT,
+    body=FORGET_BODY,
+    responses=response_spec("The balancers that drains no longer wait for", "ForgottenBalancers"),
+    errors=(404,),
+)
+def forget_balancers(ctx: RestContext) -> JsonObject:
+    """Ends the wait for a host or datacenter that is gone for good."""
+    ctx.audit_subject = f"place: {ctx.fields['place']}"
+    return {"forgotten": ctx.run_synchronously(drains.forget_balancers(ctx, ctx.fields["place"]))}
 
 
 @routes(

@@ -6,11 +6,13 @@ from contextlib import closing
 from queue import Queue
 from unittest import mock
 
+import pytest
+
 from rocinante.client.backends import publisher
 from rocinante.client.backends.follower import StatusFollower
 from rocinante.client.mirror.flow_mirror import LocalFlowMirror
 from rocinante.flows.session import StatusKind
-from rocinante.formats.backend_records import decode_report
+from rocinante.formats.backend_records import ABSENCE_MS_MAX, OBSERVER_LIFETIME_MS, RESTART_MS, decode_report
 from rocinante.formats.backend_votes import BackendEntry, Vote
 from tests.support.polling import TIMEOUT_S
 
@@ -24,7 +26,9 @@ def test_lost_votes_are_written_again(monkeypatch):
     try:
         for digest, disruptions, has_votes in [(0, 0, True), (1, 0, False), (2, 1, True)]:
             writer.publish({}, digest, disruptions=disruptions, check_timeout_s=1)
-            assert (StatusKind.VOTES in writes.get(timeout=TIMEOUT_S)) == has_votes
+            assert writes.get(timeout=TIMEOUT_S) == {StatusKind.REPORT}
+            if has_votes:
+                assert writes.get(timeout=TIMEOUT_S) == {StatusKind.VOTES}
     finally:
         writer.close(TIMEOUT_S)
 
@@ -50,9 +54,23 @@ def test_agent_that_stops_keeps_its_objections_and_leaves_its_check_group(monkey
     entries = {"a": BackendEntry(Vote.PASSING), "b": BackendEntry(Vote.DEAD)}
     writer.publish(entries, 0, disruptions=0, check_timeout_s=1, check_group=7)
     writer.close(TIMEOUT_S)
-    report, votes = (decode_report(record.application_data) for record in flows.put.call_args.args[0])
+    report, votes = (decode_report(call.args[0][0].application_data) for call in flows.put.call_args_list[-2:])
     assert {address: entry.vote for address, entry in votes.entries.items()} == {"a": Vote.PASSING}
     assert (report.check_timeout_ms, report.check_group) == (1000, 0)
+
+
+@pytest.mark.parametrize(("is_serving", "last_report_ms"), [(False, RESTART_MS), (True, ABSENCE_MS_MAX)])
+def test_report_outlives_its_agent_while_the_proxy_may_have_users(monkeypatch, is_serving, last_report_ms):
+    lifetimes_ms = Queue()
+    flows = mock.Mock(put=lambda _, ttl, **__: lifetimes_ms.put(1000 * ttl))
+    monkeypatch.setattr(publisher, "FlowTableClient", lambda _: flows)
+    monkeypatch.setattr(publisher, "seconds_until_report", lambda *_: 3600)
+    writer = publisher.StatusPublisher(mock.Mock(**{"caller.closed": False}), "web", "agent", 1, is_persistent=True)
+    writer.publish({}, 0, disruptions=0, check_timeout_s=1)
+    running = [lifetimes_ms.get(timeout=TIMEOUT_S) for _ in range(2)]
+    writer.close(TIMEOUT_S, is_serving=is_serving)
+    assert running == [ABSENCE_MS_MAX, OBSERVER_LIFETIME_MS]
+    assert list(lifetimes_ms.queue) == [last_report_ms, RESTART_MS]
 
 
 def open_stream(*, wants_votes):

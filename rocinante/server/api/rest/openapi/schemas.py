@@ -178,6 +178,8 @@ _MONITORING_SCHEMAS: Final[dict[str, Schema]] = {
     "ServiceStatuses": object_schema(
         services=list_of(object_schema(**field_schemas(ServiceStatus))), now_ms=_UNIX_TIME
     ),
+    "ForgetBalancersRequest": object_schema(place=with_description(TEXT, "The name of a host or datacenter")),
+    "ForgottenBalancers": object_schema(forgotten=with_description(list_of(TEXT), "Each as SERVICE: BALANCER")),
     "BackendStateRequest": object_schema(
         address=optional_field(with_description(TEXT, "IP:PORT. Either this or `backends` is required")),
         backends=optional_field(

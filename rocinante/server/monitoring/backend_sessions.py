@@ -1,0 +1,129 @@
+"""Counts the sessions of backends for one request, and decides whether a backend is safe to stop."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from itertools import islice
+from typing import Final, NamedTuple
+
+from rocinante.errors import InvalidArgument
+from rocinante.flows import Backend, FlowFilter, service_address
+from rocinante.flows.filter import BackendMatch
+from rocinante.flows.key import unmap_address
+from rocinante.flows.session import SESSION_PROTOCOL, SESSION_ZONE
+from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, BackendUsage
+from rocinante.server.monitoring import constants
+from rocinante.server.monitoring.backend_evidence import BackendUse
+from rocinante.state.machine import StateMachine
+
+_OTHER_FLOWS: Final = FlowFilter(protocols=frozenset(range(256)) - {SESSION_PROTOCOL})
+_STICK_TABLES: Final = "HAProxy's stick tables"
+
+
+class SessionSources(NamedTuple):
+    """Where the balancers keep a backend's sessions, apart from the service's flows."""
+
+    has_other_flows: bool
+    stick_servers: list[str]
+    knows_stick_servers: bool
+
+
+class SessionCount(NamedTuple):
+    by_place: Counter[str]
+    unknown: list[str]
+    """Why there may be more."""
+
+    @property
+    def total(self) -> int | None:
+        return None if self.unknown else self.by_place.total()
+
+
+class SessionCounter:
+    """Scans the flows of each service once."""
+
+    def __init__(self, state: StateMachine, now_ms: int) -> None:
+        self._state = state
+        self._now_ms = now_ms
+        self._counts: dict[FlowFilter, dict[str, Counter[str]]] = {}
+
+    def count(self, service: str, address: str, sources: SessionSources) -> SessionCount:
+        by_place = Counter[str]()
+        for selection in _select_flows(service, sources):
+            by_place += self._count_flows(selection)[address]
+        unknown = [] if sources.knows_stick_servers else ["HAProxy's sessions are unknown: its agent does not report"]
+        for server in sources.stick_servers:
+            if (count := self._count_stick_entries(server)) is not None:
+                by_place += Counter({_STICK_TABLES: count})
+            elif server:
+                unknown.append(f"HAProxy's sessions are unknown: no shared stick table identifies {server}")
+            else:
+                unknown.append("HAProxy's sessions are unknown: its agent-send names no TABLE/SERVER")
+        return SessionCount(by_place, unknown)
+
+    def find_last_expiry_ms(self, service: str, address: str, sources: SessionSources) -> int:
+        """Returns when the last of a backend's flows expires unless it is renewed, or 0. Scans the flows again."""
+        match = BackendMatch.parse(address)
+        selections = (replace(selection, backend=match) for selection in _select_flows(service, sources))
+        return max(self._state.find_latest_flow_deadline(selection, self._now_ms) for selection in selections)
+
+    def _count_flows(self, selection: FlowFilter) -> dict[str, Counter[str]]:
+        """Returns the number of flows by backend and datacenter."""
+        if selection not in self._counts:
+            counts = self._counts[selection] = defaultdict(Counter)
+            for origin, groups in self._state.count_flow_groups_by_origin(selection, self._now_ms).items():
+                for group, count in groups.items():
+                    if group.address:
+                        counts[str(Backend(unmap_address(group.address), group.port))][origin] += count
+        return self._counts[selection]
+
+    def _count_stick_entries(self, stick_server: str) -> int | None:
+        table, _, server = stick_server.rpartition("/")
+        with suppress(InvalidArgument):
+            if table:
+                return self._state.count_stick_entries_of_server(table, server, self._now_ms)
+        return None
+
+
+def _select_flows(service: str, sources: SessionSources) -> list[FlowFilter]:
+    sessions = FlowFilter.parse(address=[service_address(service)], zone=SESSION_ZONE)
+    return [sessions, _OTHER_FLOWS] if sources.has_other_flows else [sessions]
+
+
+def judge_drain(
+    backend: BackendStatus, sessions: SessionCount, use: BackendUse, *, is_confirmed: bool
+) -> BackendStatus:
+    """Adds what remains to the status of a backend that is out of service.
+
+    The sessions of a disabled backend move, so only its connections count. One that is agreed down serves nobody."""
+    keeps_sessions = backend.state is not BackendState.DISABLED
+    connections = sum(item.connections for item in use.connections)
+    is_count_known = use.is_complete and is_confirmed
+    waiting_for = list(abridge(use.unknown, constants.USAGE_LISTED_MAX))
+    if connections and not is_count_known:
+        waiting_for.append(
+            f"at least {connections:,} {'connection is' if connections == 1 else 'connections are'} open"
+        )
+    if keeps_sessions:
+        waiting_for += sessions.unknown
+        if use.awaiting:
+            waiting_for.append(f"recent first visitors may still return ({use.awaiting})")
+    is_unused = not (waiting_for or connections or (keeps_sessions and sessions.total))
+    is_dead = backend.health is BackendHealth.DOWN and not (backend.holds_sessions and keeps_sessions)
+    remaining = [*(BackendUsage(place, count) for place, count in sessions.by_place.items()), *use.connections]
+    remaining.sort(key=lambda item: (-item.sessions - item.connections, item.place))
+    return replace(
+        backend,
+        connections=connections if is_count_known else None,
+        remaining=tuple(remaining[: constants.USAGE_LISTED_MAX]),
+        waiting_for=() if is_dead else tuple(waiting_for),
+        safe_to_stop=is_confirmed and (is_unused or is_dead),
+    )
+
+
+def abridge(causes: Iterable[str], count_max: int = constants.UNCONFIRMED_LISTED_MAX) -> tuple[str, ...]:
+    remaining = iter(causes)
+    listed = tuple(islice(remaining, count_max))
+    return (*listed, f"and {others} more") if (others := sum(1 for _ in remaining)) else listed
