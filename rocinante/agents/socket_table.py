@@ -1,0 +1,200 @@
+"""Lists the connections of this network namespace to given backends, through sock_diag(7). Needs no privileges.
+
+A connection is identified by its socket's cookie, which the kernel does not reuse until it reboots."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import struct
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from functools import lru_cache
+from typing import Final, Protocol
+
+from rocinante.flows import Backend
+from rocinante.limits import KIB
+
+Connections = Mapping[int, int]
+"""Maps the cookie of each connection to the milliseconds since this host last sent data on it."""
+IDLE_UNKNOWN_MS: Final = 2**32 - 1
+"""The idle time of a UDP socket, and of any other unless the caller asked for it."""
+
+_ConnectionsByPeer = Mapping[tuple[bytes, bytes], dict[int, int]]
+_NETLINK_SOCK_DIAG: Final = 4
+_SOCK_DIAG_BY_FAMILY: Final = 20
+_DUMP_REQUEST: Final = 0x301
+_ERROR: Final = 2
+_DONE: Final = 3
+_SO_COOKIE: Final = 57
+_REQUEST_BYTECODE: Final = 1
+_INFO_ATTRIBUTE: Final = 2
+_JUMP: Final = 1
+_DESTINATION_CONDITION: Final = 8
+_STATES: Final = sum(1 << state for state in (1, 2, 4, 5))
+"""ESTABLISHED, SYN_SENT, FIN_WAIT1 and FIN_WAIT2. In the other states, the backend has closed its side."""
+
+_HEADER: Final = struct.Struct("=IHHII")
+_ATTRIBUTE: Final = struct.Struct("=HH")
+_OPERATION: Final = struct.Struct("=BBH")
+_MESSAGE_FORMAT: Final = "=I18x2s16x16s4xQ16xI"
+"""The length, destination port, destination address, cookie and inode in an `inet_diag_msg` with its header."""
+_MESSAGE_BYTES: Final = struct.calcsize(_MESSAGE_FORMAT)
+_LAST_DATA_SENT_OFFSET: Final = 44
+_MAPPED_PREFIX: Final = bytes(10) + b"\xff\xff"
+_DATAGRAM_BYTES_MAX: Final = 32 * KIB
+_CONDITIONS_MAX: Final = 32
+"""The kernel tries the conditions of a filter one by one for each socket, so a longer filter would save nothing."""
+_TIMEOUT_S: Final = 5.0
+
+_own_cookies: set[int] = set()
+_own_cookies_by_query: dict[object, set[int]] = {}
+"""For each query in progress, the excluded sockets that have been open at any time since it began."""
+
+
+class SocketTable(Protocol):
+    def list_connections(
+        self, backends: Collection[Backend], protocol: int = socket.IPPROTO_TCP, *, with_idle_times: bool = False
+    ) -> Mapping[Backend, Connections]:
+        """Returns the open connections to each of the backends. Blocks, and raises OSError."""
+
+
+class KernelSocketTable:
+    """The `SocketTable` of this process's network namespace. Thread-safe."""
+
+    def list_connections(
+        self, backends: Collection[Backend], protocol: int = socket.IPPROTO_TCP, *, with_idle_times: bool = False
+    ) -> Mapping[Backend, Connections]:
+        found: dict[Backend, dict[int, int]] = {backend: {} for backend in backends}
+        if not found:
+            return found
+        extensions = 1 << (_INFO_ATTRIBUTE - 1) if with_idle_times and protocol == socket.IPPROTO_TCP else 0
+        bytecode = _build_filter(found)
+        with _collect_own_cookies() as own:
+            for family in (socket.AF_INET, socket.AF_INET6):
+                by_peer = {peer: found[backend] for backend in found if (peer := _pack_peer(backend, family))}
+                if by_peer:
+                    _dump(struct.pack("=BBBxI48x", family, protocol, extensions, _STATES) + bytecode, by_peer)
+        for connections in found.values():
+            for cookie in connections.keys() & own:
+                del connections[cookie]
+        return found
+
+
+@contextmanager
+def exclude_socket(connection: socket.socket) -> Iterator[None]:
+    """Hides a socket of this process, such as a health check's, from its queries. Close it within the context."""
+    try:
+        (cookie,) = struct.unpack("=Q", connection.getsockopt(socket.SOL_SOCKET, _SO_COOKIE, 8))
+    except OSError:  # before Linux 4.12, it counts like any other brief connection
+        cookie = 0
+    _own_cookies.add(cookie)
+    for cookies in list(_own_cookies_by_query.values()):
+        cookies.add(cookie)
+    try:
+        yield
+    finally:
+        _own_cookies.discard(cookie)
+
+
+@contextmanager
+def _collect_own_cookies() -> Iterator[set[int]]:
+    query = object()
+    cookies = _own_cookies_by_query[query] = set()
+    cookies.update(_own_cookies)
+    try:
+        yield cookies
+    finally:
+        del _own_cookies_by_query[query]
+
+
+def describe_query_error(error: OSError) -> str:
+    """Returns the `problem` of a balancer whose query has failed."""
+    if error.errno in (errno.EAFNOSUPPORT, errno.EPERM, errno.EACCES):
+        return "cannot read the socket table: allow AF_NETLINK in the unit's RestrictAddressFamilies"
+    if error.errno in (errno.ENOENT, errno.EPROTONOSUPPORT):
+        return "cannot read the socket table: load the kernel modules tcp_diag and udp_diag"
+    return f"cannot read the socket table: {error.strerror or error}"
+
+
+def _pack_peer(backend: Backend, family: int) -> tuple[bytes, bytes] | None:
+    """Returns a backend's port and address as a socket of this family reports them, or None if it cannot reach it."""
+    address = backend.address
+    port = backend.port.to_bytes(2)
+    if len(address) == 4:
+        return port, address + bytes(12) if family == socket.AF_INET else _MAPPED_PREFIX + address
+    return (port, address) if family == socket.AF_INET6 else None
+
+
+def _build_filter(backends: Collection[Backend]) -> bytes:
+    """Returns the attribute with which the kernel selects the backends' sockets, or those with the same ports."""
+    if len(backends) <= _CONDITIONS_MAX:
+        peers = [(backend.address, backend.port) for backend in backends]
+    elif len(ports := {backend.port for backend in backends}) <= _CONDITIONS_MAX:
+        peers = [(b"", port) for port in ports]
+    else:
+        return b""
+    # A socket is accepted by a jump to the end of the program, and rejected by a jump beyond it.
+    program = b""
+    for address, port in peers:
+        family = {0: socket.AF_UNSPEC, 4: socket.AF_INET, 16: socket.AF_INET6}[len(address)]
+        condition = struct.pack("=BBxxi", family, 8 * len(address), port) + address
+        size = _OPERATION.size + len(condition)
+        accept = _OPERATION.pack(_JUMP, _OPERATION.size, _OPERATION.size + len(program)) if program else b""
+        program = _OPERATION.pack(_DESTINATION_CONDITION, size, size + _OPERATION.size) + condition + accept + program
+    return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(program), _REQUEST_BYTECODE) + program
+
+
+def _dump(request: bytes, by_peer: _ConnectionsByPeer) -> None:
+    buffer = memoryview(bytearray(_DATAGRAM_BYTES_MAX))
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as netlink:
+        netlink.settimeout(_TIMEOUT_S)
+        netlink.send(_HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, 1, 0) + request)
+        while not _parse_datagram(buffer[: netlink.recv_into(buffer)], by_peer):
+            pass
+
+
+def _parse_datagram(data: memoryview, by_peer: _ConnectionsByPeer) -> bool:
+    """Adds the sockets in a datagram to their backends. Returns whether the dump is complete. Raises OSError.
+
+    Nearly all messages have the same length and layout, so each run of them is unpacked with one format."""
+    while data:
+        run_length, kind = struct.unpack_from("=IH", data)
+        if kind in (_DONE, _ERROR):
+            if code := -struct.unpack_from("=i", data, _HEADER.size)[0]:
+                raise OSError(code, os.strerror(code))
+            return True
+        if not _MESSAGE_BYTES <= run_length <= len(data):
+            raise OSError(errno.EBADMSG, os.strerror(errno.EBADMSG))
+        idle_offset = _find_idle_time(data[:run_length])
+        layout = _compile_layout(run_length, idle_offset)
+        parsed = 0
+        for length, port, address, cookie, inode, idle_ms in layout.iter_unpack(
+            data[: len(data) - len(data) % run_length]
+        ):
+            if length != run_length:
+                break
+            parsed += length
+            if inode and (connections := by_peer.get((port, address))) is not None:  # a closed socket has no inode
+                connections[cookie] = idle_ms if idle_offset else IDLE_UNKNOWN_MS
+        data = data[parsed:]
+    return False
+
+
+def _find_idle_time(message: memoryview) -> int:
+    """Returns the offset of `tcpi_last_data_sent` in a message, or 0 if it has none."""
+    offset = _MESSAGE_BYTES
+    while offset < len(message):
+        length, kind = _ATTRIBUTE.unpack_from(message, offset)
+        if kind == _INFO_ATTRIBUTE:
+            return offset + _ATTRIBUTE.size + _LAST_DATA_SENT_OFFSET
+        offset += max(_ATTRIBUTE.size, (length + 3) & ~3)
+    return 0
+
+
+@lru_cache(maxsize=32)
+def _compile_layout(length: int, idle_offset: int) -> struct.Struct:
+    if not idle_offset:
+        return struct.Struct(f"{_MESSAGE_FORMAT}0s{length - _MESSAGE_BYTES}x")
+    return struct.Struct(f"{_MESSAGE_FORMAT}{idle_offset - _MESSAGE_BYTES}xI{length - idle_offset - 4}x")
