@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 
 from rocinante.errors import RocinanteError
-from rocinante.flows import encode_single_batch
+from rocinante.flows.batch import encode_single_batch
 from rocinante.server.interfaces import NodeInterface
 from rocinante.server.monitoring.backend_intents import DeadlinePlanner, DeadlineWrite
 from rocinante.server.monitoring.backends import BackendDirectory
