@@ -21,6 +21,7 @@ from tests.sim.affinity.backends.periods import Periods
 from tests.sim.affinity.backends.plan import PORT, SERVICE
 from tests.sim.affinity.backends.runtime import AgentLoop, SimClient
 from tests.sim.affinity.backends.servers import Condition, Server
+from tests.sim.affinity.backends.sockets import SimSocketTable
 from tests.sim.affinity.process import Process
 from tests.sim.affinity.site import ServingSite
 from tests.sim.affinity.transport import SimTransport
@@ -63,6 +64,7 @@ class ProxyHost(Machine):
         self.pid = 0
         self.process = Process(world.scheduler, self)
         self.network = SimTransport(world.scheduler, site)
+        self.sockets = SimSocketTable(world.scheduler, world.plan.pool_idle_s)
         self.cut = Periods()
         """While it is cut off from the cluster."""
         self.stopped_s = -math.inf

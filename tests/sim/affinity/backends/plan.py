@@ -40,6 +40,8 @@ class Plan:
     uses_http_check: bool = False
     move_after_s: int = 0
     drains_removed: bool = False
+    pool_idle_s: float = 2.0
+    """The time for which a proxy keeps an idle connection to a backend."""
 
     @classmethod
     def draw(cls, rng: Random) -> Plan:

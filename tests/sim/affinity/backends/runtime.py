@@ -1,7 +1,7 @@
 """Runs the real affinity agent in virtual time.
 
 Only its edges are replaced: clocks, threads, randomness, the host's name, the connections to the nodes, the listening
-sockets, DNS lookups and the health check. Its file and its state directory are real."""
+sockets, the socket table, DNS lookups and the health check. Its file and its state directory are real."""
 
 from __future__ import annotations
 
@@ -141,6 +141,7 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
             monotonic=scheduler.monotonic,
             time=lambda: EPOCH_NS / 1e9 + scheduler.now,
             time_ns=lambda: scheduler.wall_ms() * 1_000_000,
+            thread_time=lambda: 0.0,
             sleep=lambda seconds: seconds and sleep(seconds),
         ),
         "threading": _override(threading, Thread=AgentThread, Event=ClearableEvent, current_thread=getcurrent),
@@ -149,6 +150,7 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
         "socket": _override(socket, gethostname=lambda: current_host().name),
         "os": _override(os, getpid=lambda: getattr(scheduler.current_host, "pid", 0)),
         "AgentAffinity": partial(AgentAffinity, env=env),
+        "KernelSocketTable": lambda: current_host().sockets,
         "HostResolver": _HostResolver,
         "check_backend": lambda backend, check, host="": current_host().check_backend(str(backend), check),
         "open_listeners": lambda _addresses, cleanup: current_host().listen(cleanup),
