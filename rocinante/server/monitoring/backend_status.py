@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from rocinante.formats.backend_records import BackendIntent
 from rocinante.formats.backend_verdicts import ServiceVerdict
 from rocinante.formats.backend_votes import BackendVerdict, Vote, VoteCounter

@@ -69,7 +69,7 @@ METHODS: Final = (
     (AUTHENTICATED, "rocinante.v1.Flow", "WaitApplied"),
     (READS_ALL_FLOWS, "rocinante.v1.Backend", "List"),
     (WRITES_FLOWS - {"writes zone 7"}, "rocinante.v1.Backend", "SetState"),
-    (WRITES_FLOWS - {"writes zone 7"}, "rocinante.v1.Backend", "Change"),
+    (WRITES_FLOWS - {"writes zone 7"}, "rocinante.v1.Backend", "Change Forget"),
     (WRITES_STICKS, "rocinante.v1.Stick", "Put Clear ClearServer"),
     (READS_STICKS, "rocinante.v1.Stick", "List Tables Watch"),
     (AUTHENTICATED, "rocinante.v1.Cluster", "Status Members ListAgents ListEvents"),
@@ -107,7 +107,7 @@ ROUTES: Final = (
     (
         READS_ALL_FLOWS,
         "GET /v1/backends, GET /v1/services, GET /v1/history/changes, GET /v1/flows, GET /v1/flows/count, "
-        "GET /v1/backends/status",
+        "GET /v1/backends/status, GET /v1/backends/safe-to-stop",
     ),
     (READS_ALL_KEYS, "GET /v1/links/conflicts, GET /v1/log, GET /v1/committed, GET /v1/kv"),
     (READS_KEYS, "GET /v1/kv/{key}"),
@@ -115,6 +115,7 @@ ROUTES: Final = (
     (READS_STICKS, "GET /v1/limits, GET /v1/stick, GET /v1/stick/{table}"),
     (WRITES_STICKS, "DELETE /v1/limits, DELETE /v1/stick/{table}"),
     (WRITES_FLOWS, "POST /v1/flows, PATCH /v1/flows, DELETE /v1/flows/{id}, POST /v1/backends/status"),
+    (WRITES_FLOWS, "POST /v1/backends/forget"),
     (WRITES_FLOWS - {"writes zone 7"}, "DELETE /v1/flows, POST /v1/flows/cut"),
     (READS_FLOWS, "GET /v1/flows/{id}"),
     (ANY_WRITER, "POST /v1/sessions, DELETE /v1/sessions/{session}"),
