@@ -1,104 +1,95 @@
-// The state, health and sessions of each service's backends, with buttons to drain and enable them.
-import { get, post } from "./api.js";
-import { createAreaChart } from "./area-chart.js";
-import { confirmDialog } from "./dialog.js";
-import { h, setAttribute, setClass, setText, toast } from "./dom.js";
-import { formatCount, formatEventTime } from "./format.js";
+// The state, health and sessions of all services' backends, with the problems first.
+//
+// A change of state moves rows, which must not redirect a click to another backend. The table is therefore not updated
+// while the pointer is on a row's buttons. That cannot protect a finger, or a pointer that is still on its way, so a
+// button also ignores clicks for a moment after it has moved.
+import { get } from "./api.js";
+import { changeState, STATUS_PATH } from "./backend-dialog.js";
+import { arrangeRows, summarize } from "./backend-problems.js";
+import { COLUMNS, createBackendRow, showLines } from "./backend-row.js";
+import { h, setText, toast } from "./dom.js";
 import { KeyedList } from "./keyed-list.js";
-import { setEnabled } from "./permissions.js";
-import { viewUrl } from "./router.js";
 
-const PATH = "/v1/backends/status";
-const COLUMNS = ["Backend", "State", "Health", "Sessions", "Last hour"];
-const HISTORY_POINTS = 60;
-const HEALTH_LEVELS = { up: "good", suspect: "warn", down: "bad" };
+const REACTION_MS = 700;
 
 export class BackendStatusPanel {
   /** `reload` is called after a change. */
   constructor(root, reload) {
-    const container = h("div");
+    this.reload = reload;
+    /** The counts for the page's heading, or "" if there is no service. */
+    this.summary = "";
+    this.pendingRows = null;
+    this.isPointerOnButtons = false;
+    /** The user's own change appears at once, also if the dialog has left the pointer on a button. */
+    this.awaitsOwnChange = false;
+    this.movedAt = new WeakMap();
+    this.body = h("tbody", { onpointerover: (event) => this.trackPointer(event.pointerType !== "touch" && event.target.closest(".end") !== null), onpointerleave: () => this.trackPointer(false) });
+    const header = h("tr", {}, COLUMNS.map(([title, name]) => h("th", { scope: "col", class: name === "num" ? name : null }, title)), h("th", { scope: "col" }, h("span", { class: "sr-only" }, "Actions")));
+    this.table = h("div", { class: "table-wrap service-status", hidden: true }, h("table", { class: "grid" }, h("caption", { class: "sr-only" }, "Status of the backends"), h("thead", {}, header), this.body));
     this.error = h("p", { class: "form-error", role: "alert", hidden: true });
-    root.append(this.error, container);
-    this.services = new KeyedList(container, { key: ({ name }) => name, create: ({ name }) => createService(name, reload) });
+    this.pauseNotice = h("p", { class: "toast paused", hidden: true }, "The table is paused while you point at its buttons.");
+    root.append(this.error, this.table, this.pauseNotice);
+    const factories = { heading: createHeading, notes: createNotes, backend: (row) => createBackendRow(row, (...action) => this.act(...action)) };
+    this.rows = new KeyedList(this.body, { key: ({ key }) => key, create: (row) => factories[row.kind](row) });
   }
 
   async load() {
     try {
-      const { services, now_ms: now } = await get(`${PATH}?consistency=stale`);
-      this.services.show(services.map((service) => ({ ...service, now })), { isRefresh: true });
+      const { services, now_ms: now } = await get(`${STATUS_PATH}?consistency=stale`);
+      this.summary = services.length ? summarize(services) : "";
+      this.pendingRows = arrangeRows(services).map((row) => ({ ...row, now }));
       this.error.hidden = true;
+      this.render();
     } catch (error) {
       this.error.hidden = [403, 404].includes(error.status); // the table below explains these
       setText(this.error, `Cannot update the status of the backends: ${error.message}`);
     }
   }
+
+  trackPointer(isOnButtons) {
+    this.isPointerOnButtons = isOnButtons;
+    if (!isOnButtons) this.render();
+  }
+
+  render() {
+    const isPaused = this.isPointerOnButtons && !this.awaitsOwnChange;
+    this.pauseNotice.hidden = !isPaused;
+    if (isPaused || !this.pendingRows) return;
+    const before = this.locateButtons();
+    this.table.hidden = !this.pendingRows.length;
+    this.rows.show(this.pendingRows, { isRefresh: true });
+    this.pendingRows = null;
+    this.awaitsOwnChange = false;
+    if (!before.size) return;
+    for (const [button, top] of this.locateButtons()) {
+      if (!before.has(button) || Math.abs(top - before.get(button)) > 1) this.movedAt.set(button, performance.now());
+    }
+  }
+
+  locateButtons() {
+    return new Map([...this.body.querySelectorAll("button:not([hidden])")].map((button) => [button, button.getBoundingClientRect().top]));
+  }
+
+  async act(event, backend, state) {
+    const isKeyboard = event.detail === 0; // the focus moves with its row
+    if (!isKeyboard && event.timeStamp - (this.movedAt.get(event.currentTarget) ?? -Infinity) < REACTION_MS) {
+      toast("The rows have just moved. Check the backend, and click again.", "bad");
+    } else if (await changeState(backend, state)) {
+      this.pendingRows = null;
+      this.awaitsOwnChange = true;
+      this.reload();
+    }
+  }
 }
 
-function createService(name, reload) {
-  const summary = h("small", { class: "muted" });
-  const body = h("tbody");
-  const notes = h("div");
-  const header = h("tr", {}, COLUMNS.map((title) => h("th", { scope: "col", class: title === "Sessions" ? "num" : null }, title)), h("th", { scope: "col" }, h("span", { class: "sr-only" }, "Actions")));
-  const table = h("table", { class: "grid" }, h("caption", { class: "sr-only" }, `Backends of ${name}`), h("thead", {}, header), body);
-  const rows = new KeyedList(body, { key: ({ address }) => address, create: ({ address }) => createRow(name, address, reload) });
-  const update = ({ backends, balancers, unconfirmed, now }) => {
-    setText(summary, ` ${formatCount(balancers)} ${balancers === 1 ? "balancer follows" : "balancers follow"} its states`);
-    rows.show(backends.map((backend) => ({ ...backend, now })), { isRefresh: true });
-    showLines(notes, unconfirmed.map((cause) => `Cannot vouch for ${cause}`));
-  };
-  return { root: h("section", { class: "service-status" }, h("h2", {}, name, summary), h("div", { class: "table-wrap" }, table), notes), update };
+const createWideRow = (name, content) => h("tr", { class: name }, h("td", { colspan: COLUMNS.length + 1 }, content));
+
+function createHeading({ title }) {
+  const details = h("small", { class: "muted" });
+  return { root: createWideRow("group", h("h2", {}, title, " ", details)), update: ({ summary }) => setText(details, summary) };
 }
 
-function createRow(service, address, reload) {
-  const [state, health, sessions] = [h("span"), h("span"), h("span")];
-  const [datacenters, stateNotes, failures] = [h("div"), h("div"), h("div")];
-  const chart = createAreaChart();
-  const history = h("div", { class: "session-history", role: "img" }, chart.svg);
-  let isEnabled = true;
-  const button = h("button", { type: "button", onclick: async () => (await changeState(service, address, isEnabled)) && reload() });
-  const link = h("a", { class: "endpoint", href: viewUrl("flows", { backend: address }) }, address);
-  const contents = [[link, datacenters], [state, stateNotes], [health, failures], [sessions], [history]];
-  const classes = ["first name", "detail", "detail", "num", ""];
-  const root = h("tr", {}, contents.map((content, index) => h("td", { class: classes[index], "data-label": COLUMNS[index] }, content)), h("td", { class: "end" }, button));
-  const update = (backend) => {
-    const time = (ms) => formatEventTime(ms, backend.now);
-    isEnabled = backend.state === "enabled";
-    showLines(datacenters, [backend.datacenters.join(", ")]);
-    setText(state, isEnabled && backend.draining_in_file ? "draining (file)" : backend.state);
-    setClass(state, `verdict ${isEnabled && !backend.draining_in_file ? "" : "warn"}`);
-    const change = isEnabled ? "" : `since ${time(backend.changed_ms)}${backend.changed_by && `, by ${backend.changed_by}`}`;
-    showLines(stateNotes, [backend.reason, change, ...(backend.safe_to_stop ? ["safe to stop"] : backend.waiting_for)]);
-    setText(health, backend.failing ? `${backend.health} (${backend.failing} of ${backend.observers} observers)` : backend.health);
-    setClass(health, `verdict ${backend.is_flapping && backend.health === "up" ? "warn" : (HEALTH_LEVELS[backend.health] ?? "")}`);
-    const notes = [backend.holds_sessions && "its sessions stay for now, because it may recover", backend.is_flapping && "flapping: no new sessions until it is stable"];
-    showLines(failures, [...notes, ...backend.failures.map(({ balancer, since_ms: since, cause }) => `${balancer}: ${cause}, since ${time(since)}`)]);
-    setText(sessions, backend.sessions === null ? "unknown" : formatCount(backend.sessions));
-    const counts = backend.sessions === null ? [] : [...backend.session_history, backend.sessions];
-    chart.draw(counts.map((value, index) => ({ x: 1 - (counts.length - 1 - index) / HISTORY_POINTS, value })), Math.max(1, ...counts));
-    setAttribute(history, "aria-label", counts.length ? `Between ${Math.min(...counts)} and ${Math.max(...counts)} sessions in the last hour` : "No data");
-    setText(button, isEnabled ? "Drain" : "Enable");
-    setAttribute(button, "aria-label", `${button.textContent} ${address} of ${service}`);
-    setEnabled(button, true, "write_flows");
-  };
-  return { root, update };
-}
-
-/** Shows one small line for each text that is not empty. */
-function showLines(container, texts) {
-  const lines = texts.filter(Boolean).map((text) => h("small", { class: "muted" }, text));
-  if (container.textContent !== lines.map((line) => line.textContent).join("")) container.replaceChildren(...lines);
-}
-
-/** Drains or enables a backend after a confirmation. Resolves to whether it did. */
-async function changeState(service, address, isDrain) {
-  const reason = h("input", { name: "reason", maxlength: 200, autocomplete: "off" });
-  const isChanged = await confirmDialog({
-    title: `${isDrain ? "Drain" : "Enable"} ${address}?`,
-    text: isDrain ? `It keeps its sessions of ${service}, and gets no new ones in any datacenter.` : `It gets new sessions of ${service} again.`,
-    fields: isDrain ? [h("label", {}, "Reason (optional)", reason)] : [],
-    confirmLabel: isDrain ? "Drain" : "Enable",
-    onConfirm: () => post(PATH, { service, address, state: isDrain ? "draining" : "enabled", reason: reason.value }),
-  });
-  if (isChanged) toast(`${address} is ${isDrain ? "draining" : "enabled"}.`);
-  return isChanged;
+function createNotes() {
+  const lines = h("div");
+  return { root: createWideRow("notes", lines), update: ({ notes }) => showLines(lines, notes) };
 }

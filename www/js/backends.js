@@ -39,6 +39,7 @@ export class BackendsView extends PollingView {
     for (const header of this.headers) setAttribute(header, "aria-sort", header.dataset.order === this.order ? "descending" : null);
     setText(byId("backends-title"), KINDS[this.kind]);
     setText(byId("backends-name"), this.kind === "backends" ? "Backend" : "Service");
+    byId("backend-status").hidden = this.kind !== "backends";
     this.isOpen = true;
     this.load();
   }
@@ -48,7 +49,7 @@ export class BackendsView extends PollingView {
     const { kind } = this;
     const message = byId("backends-empty");
     try {
-      const [result] = await Promise.all([get(`/v1/${kind}`), this.status.load()]);
+      const [result] = await Promise.all([get(`/v1/${kind}`), kind === "backends" && this.status.load()]);
       if (!this.isOpen || kind !== this.kind) return;
       this.show(result);
     } catch (error) {
@@ -62,7 +63,11 @@ export class BackendsView extends PollingView {
   show(result) {
     const { carriers: targets } = result;
     const approxPrefix = result.is_exact ? "" : "about ";
-    setText(byId("backends-sub"), `${approxPrefix}${formatCount(result.count)} with ${formatCount(result.flows)} flows${result.bytes_per_second === null ? "" : `, ${formatByteRate(result.bytes_per_second)}`}`);
+    const traffic = `${approxPrefix}${formatCount(result.count)} with ${formatCount(result.flows)} flows${result.bytes_per_second === null ? "" : `, ${formatByteRate(result.bytes_per_second)}`}`;
+    const status = this.kind === "backends" ? this.status.summary : "";
+    setText(byId("backends-sub"), status || traffic);
+    byId("backends-traffic").hidden = !status;
+    setText(byId("backends-traffic-sub"), traffic);
     setText(byId("backends-summary"), describeTop(result, this.kind));
     const largest = Math.max(...targets.map((target) => target.share), 0);
     const sorted = [...targets].sort((a, b) => SORT_KEYS[this.order](b) - SORT_KEYS[this.order](a));

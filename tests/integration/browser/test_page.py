@@ -21,6 +21,7 @@ from tests.integration.browser.demo_node import (
     report_agents,
 )
 from tests.integration.browser.pages import DemoPage
+from tests.integration.browser.sample_backends import put_fleet
 from tests.support.policy_stores import NEW_TOKEN, OLD_TOKEN
 from tests.support.tools import requires
 
@@ -311,6 +312,8 @@ def test_views_fit_viewport_and_pass_accessibility_checks(page: DemoPage) -> Non
     ):
         if view == "limits":  # the web UI drops rejections when their one-minute window ends
             put_rejections(page.node, LONG_HOST_NAME.format(0), XSS_PAYLOAD, LONG_HOST_NAME.format(1))
+        elif view == "backends":
+            put_fleet(page.node)
         page.open(view)
         page.find(ready_selector)
         if view == "keys":
