@@ -188,9 +188,9 @@ def extract_votes(report: BalancerReport) -> BalancerReport:
         for address, entry in report.entries.items()
         if entry.vote > Vote.UP or entry.announces_self_drain
     }
-    return BalancerReport(
-        report.instance, report.check_timeout_ms, votes, skipped_repetitions=report.skipped_repetitions
-    )
+    # Silence only withdraws votes, so an empty record need not change with the interval of the reports.
+    skipped = report.skipped_repetitions if votes else 0
+    return BalancerReport(report.instance, report.check_timeout_ms, votes, skipped_repetitions=skipped)
 
 
 def encode_report(service: str, kind: StatusKind, report: BalancerReport, parts_min: int) -> list[FlowRecord]:

@@ -7,6 +7,7 @@ from typing import Final
 from tests.mutation.mutant import Mutant, mutant
 
 _EVIDENCE: Final = "server/monitoring/backend_evidence.py"
+_STATUS: Final = "server/monitoring/backend_status.py"
 _INDEX: Final = "server/monitoring/backend_index.py"
 _PLANNER: Final = "server/monitoring/backend_verdicts.py"
 _EVENTS: Final = "server/monitoring/backend_events.py"
@@ -52,20 +53,20 @@ BACKEND_NODES: Final = (
         "the label of a current balancer is parsed",
         "monitoring/test_backend_status.py::test_balancer_is_matched_by_pid_and_by_label_only_if_it_is_old",
         _EVIDENCE,
-        "if agent.pid else",
-        "if False else",
+        "if agent.pid:",
+        "if False:",
     ),
     _rule(
         "the API ignores the published verdict",
         "monitoring/test_backend_status.py::test_health_is_the_published_verdict",
-        _EVIDENCE,
+        _STATUS,
         "if verdict is not None:",
         "if False:",
     ),
     _rule(
         "one observer makes a backend flapping",
         "monitoring/test_backend_status.py::test_backend_is_flapping_if_most_observers_say_so",
-        _EVIDENCE,
+        _STATUS,
         "entry.is_flapping) > checking",
         "entry.is_flapping) > 0",
     ),
@@ -129,7 +130,7 @@ BACKEND_NODES: Final = (
         "a new leader keeps a stale verdict",
         "monitoring/test_backend_verdicts.py::test_new_leader_replaces_a_stale_verdict_and_keeps_a_correct_one",
         _PLANNER,
-        " or unpack_variable_fields(value)[1] != wanted.application_data",
+        " or unpack_variable_fields(value)[1] != record.application_data",
         "",
     ),
     _rule(
@@ -178,7 +179,7 @@ BACKEND_NODES: Final = (
         "a copy of an intent is an event",
         "monitoring/test_backend_events.py::test_record_that_changes_no_state_is_no_event",
         _EVENTS,
-        "if intent != previous:",
+        "if previous is None or _without_counts(intent) != _without_counts(previous):",
         "if True:",
     ),
     _rule(
