@@ -42,6 +42,8 @@ ACCESS_EXPIRED: Final = "expired"
 """UNAUTHENTICATED because a known token has expired. The login page shows only such messages verbatim."""
 ALREADY_VOTER: Final = "is a voter already"
 """The Ansible role `membership` treats this failure of a promotion as success."""
+LAST_USABLE_BACKEND: Final = " is the last usable backend of "
+"""`backend drain --wait` retries this refusal, for which nodes of 0.7.0 send no reason."""
 
 # Parts of `not_ready_reason` in a node's status
 
@@ -141,6 +143,7 @@ _REASON_PATTERNS: Final = {
     "NOT_FOUND": {"UNKNOWN_ROUTE": f"^{NO_SUCH_PATH}"},
     "FAILED_PRECONDITION": {
         "ALREADY_VOTER": f"{ALREADY_VOTER}$",
+        "LAST_USABLE_BACKEND": rf"^\S+{LAST_USABLE_BACKEND}",
         "TLS_REQUIRED": "^this port speaks TLS",
     },
 }

@@ -2,33 +2,63 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 import typer
 
+from rocinante.cli.backend_wait import DrainResult, Wait, describe_outcome, format_time
 from rocinante.cli.common import ClusterCliGroup, get_settings, print_result, subcommand
 from rocinante.cli.help import argument, option
-from rocinante.cli.output import OutputTable, print_error, print_lines
+from rocinante.cli.output import OutputTable, print_lines
 from rocinante.cli.param_types import duration_parser
-from rocinante.errors import EXIT_CONDITION, OutcomeUnknown, RocinanteError, Unavailable
-from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, ServiceStatus, describe_failures
+from rocinante.errors import FailedPrecondition, InvalidArgument, Reason, RocinanteError
+from rocinante.formats.backends import (
+    BackendChange,
+    BackendChanges,
+    BackendHealth,
+    BackendState,
+    BackendStatus,
+    ServiceStatus,
+    describe_failures,
+    describe_usage,
+)
 from rocinante.formats.dataclass_convert import dataclass_to_dict
-from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S
+from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S, DRAIN_DEADLINE_S_MAX
 
 if TYPE_CHECKING:
     from rocinante.client import Client
 
 app = typer.Typer(cls=ClusterCliGroup, help="List, drain, disable and enable backends.", no_args_is_help=True)
 
-_POLL_INTERVAL_S: Final = 1.0
-_COLUMNS: Final = ("SERVICE", "BACKEND", "STATE", "HEALTH", "SESSIONS", "DATACENTERS", "REASON")
+_COLUMNS: Final = (
+    "SERVICE", "BACKEND", "STATE", "HEALTH", "SESSIONS", "CONNECTIONS", "DATACENTERS", "OWNER", "DEADLINE", "REASON"
+)  # fmt: skip
+_CSV_COLUMNS: Final = (*_COLUMNS[:5], "DATACENTERS", "REASON", "CONNECTIONS", "OWNER", "DEADLINE")
+"""Starts with the columns of 0.7.0, which a program may read by position."""
+_RESULT_FIELDS: Final = ("state", "deadline_ms", "health", "safe_to_stop", "cut_sessions", "cut_connections")
+"""What the JSON output of `drain --wait` takes from the last status of each backend."""
 _STATUS_LINES_MAX: Final = 10
-AddressArgument = Annotated[str, argument("ADDRESS", "The backend, as IP:PORT.")]
+
+
+def _parse_owner(value: object) -> str:
+    if not str(value).strip():  # with an unset variable, a script would override the state of others
+        raise typer.BadParameter("must not be empty")
+    return str(value)
+
+
+BackendsArgument = Annotated[
+    list[str], argument("BACKEND...", "IP:PORT, NAME:PORT for all its addresses, or a host for all its backends.")
+]
 ServiceOption = Annotated[str, option("--service NAME", "Only this service (default: all).")]
 ReasonOption = Annotated[str, option("--reason TEXT", "A note for other operators, of at most 200 characters.")]
+OwnerOption = Annotated[
+    str | None,
+    option(
+        "--owner NAME", "Fail instead of changing a state that was set with another owner or none.", parser=_parse_owner
+    ),
+]
 ForceOption = Annotated[
     bool, option("--force", "Accept the last usable backend of a service, and with --service an unknown address.")
 ]
@@ -36,25 +66,45 @@ ForceOption = Annotated[
 
 @subcommand(app, "list", "rocinante backend list", "rocinante backend list --service web")
 def list_backends(ctx: typer.Context, service: ServiceOption = "") -> None:
-    """Show the state, health and sessions of each backend.
+    """Show the state, health, sessions and connections of each backend.
 
-    Lines below the table name the agents that report a failure, the backends that are flapping or keep their sessions
-    although they are down, and the balancers that may not follow a drain.
+    Connections are counted only while a backend gets no new sessions. Lines below the table name the agents that report
+    a failure, the backends that are flapping or keep their sessions although they are down, what a deadline has cut,
+    and the balancers that may not follow a drain or cannot count connections.
 
     JSON output: the `services` of `GET /v1/backends/status`."""
     with get_settings(ctx).connect() as client:
         services = client.backends.list(service)
     rows = [_format_row(item.name, backend) for item in services for backend in item.backends]
-    empty_message = f"no balancer lists a backend{service and f' for {service}'}"
-    table = OutputTable(_COLUMNS, rows, ("SESSIONS",), ("DATACENTERS",), empty_message, list(_list_notes(services)))
+    table = OutputTable(
+        _COLUMNS,
+        [[row[name] for name in _COLUMNS] for row in rows],
+        ("SESSIONS", "CONNECTIONS"),
+        ("DATACENTERS", "DEADLINE", "OWNER"),
+        f"no balancer lists a backend{service and f' for {service}'}",
+        list(_list_notes(services)),
+        OutputTable.from_documents(rows, _CSV_COLUMNS),
+    )
     print_result(ctx, [dataclass_to_dict(item) for item in services], table)
 
 
-def _format_row(service: str, backend: BackendStatus) -> list[object]:
-    state = "draining (file)" if backend.draining_in_file and backend.state is BackendState.ENABLED else backend.state
-    sessions = "unknown" if backend.sessions is None else backend.sessions
-    datacenters = ",".join(backend.datacenters) or "-"
-    return [service, backend.address, str(state), str(backend.health), sessions, datacenters, backend.reason or "-"]
+def _format_row(service: str, backend: BackendStatus) -> dict[str, object]:
+    state = str(backend.state)
+    if backend.state is BackendState.ENABLED and (backend.drains_itself or backend.draining_in_file):
+        state = "draining (itself)" if backend.drains_itself else "draining (file)"
+    missing_count = "-" if state == BackendState.ENABLED else "unknown"
+    return {
+        "SERVICE": service,
+        "BACKEND": backend.address,
+        "STATE": state,
+        "HEALTH": str(backend.health),
+        "SESSIONS": "unknown" if backend.sessions is None else backend.sessions,
+        "CONNECTIONS": missing_count if backend.connections is None else backend.connections,
+        "DATACENTERS": ",".join(backend.datacenters) or "-",
+        "OWNER": backend.owner or "-",
+        "DEADLINE": format_time(backend.deadline_ms) if backend.deadline_ms else "-",
+        "REASON": backend.reason or "-",
+    }
 
 
 def _list_notes(services: Sequence[ServiceStatus]) -> Iterator[str]:
@@ -63,111 +113,124 @@ def _list_notes(services: Sequence[ServiceStatus]) -> Iterator[str]:
             notes = [describe_failures(backend)] if backend.failures else []
             notes += ["its sessions stay for now, because it may recover"] if backend.holds_sessions else []
             notes += ["it is flapping, and gets no new sessions until it is stable"] if backend.is_flapping else []
+            if backend.has_passed_deadline:
+                notes.append(f"its deadline cut {describe_usage(backend.cut_sessions, backend.cut_connections)}")
             notes += ["safe to stop"] if backend.safe_to_stop else backend.waiting_for
             yield from (f"{backend.address} of {service.name}: {note}" for note in notes)
         yield from (f"{service.name}: {cause}" for cause in service.unconfirmed)
+        yield from (f"{service.name}: warning: {warning}" for warning in service.warnings)
 
 
 @subcommand(
     app,
     "drain",
     "rocinante backend drain 10.0.0.5:8000 --reason 'release 42'",
-    "rocinante backend drain 10.0.0.5:8000 --service web --wait 1h",
+    "rocinante backend drain 10.0.0.5:8000 10.0.0.6:8000 --service web --wait 1h",
+    "rocinante backend drain 10.0.0.5 --owner release-42 --deadline 30m --wait 35m",
 )
 def drain_backend(
     ctx: typer.Context,
-    address: AddressArgument,
+    backends: BackendsArgument,
     service: ServiceOption = "",
     reason: ReasonOption = "",
+    owner: OwnerOption = None,
+    deadline_s: Annotated[
+        float | None,
+        option(
+            "--deadline DURATION",
+            "Disable the backend after this time, even if the command has ended. Repeating the same duration keeps the "
+            "deadline.",
+            parser=duration_parser(above_s=0, max_s=DRAIN_DEADLINE_S_MAX),
+        ),
+    ] = None,
     wait_s: Annotated[
         float | None,
         option(
             "--wait DURATION", "Wait at most this long until it is safe to stop.", parser=duration_parser(above_s=0)
         ),
     ] = None,
+    exclude: Annotated[
+        list[str] | None,
+        option("--exclude HOST_OR_DATACENTER", "Do not wait for the balancers there. May be repeated."),
+    ] = None,
     force: ForceOption = False,
 ) -> None:
-    """Send no new sessions to a backend. It keeps those that it has.
+    """Send no new sessions to backends. They keep those that they have. All of them change, or none.
 
-    With --wait, the exit status is 0 only when all balancers have seen the drain and no session remains. Otherwise it
-    is 4, and the backend stays drained. Progress is printed on standard error.
+    With --wait, the exit status is 0 when all balancers have confirmed the drain, and no session or connection remains.
+    After --deadline, it is 0 when they have confirmed that the backend is disabled, and the result says what was cut.
+    It is 4 if the wait ends first, or somebody else enables the backend or takes it from its --owner. While the backend
+    is the last usable one, --wait retries the drain. Progress is printed on standard error.
 
-    JSON output: `{address, state, services}`."""
+    JSON output: `{address, state, services, changed, backends}`, where `address` is null for several arguments. --wait
+    adds `{safe_to_stop, deadline_passed, cut_sessions, cut_connections, excluded, unmatched_exclusions, warnings}`."""
+    if exclude and wait_s is None:
+        raise typer.BadParameter("--exclude requires --wait")
+    request = _Request(backends, BackendState.DRAINING, service, reason, owner or "", deadline_s, force)
     with get_settings(ctx).connect() as client:
-        services = client.backends.set_state(
-            address, BackendState.DRAINING, service=service, reason=reason, force=force
-        )
-        if wait_s is not None:
-            _wait_until_drained(client, address, services, wait_s)
-    _print_change(ctx, address, BackendState.DRAINING, services, "" if wait_s is None else ", and safe to stop")
-
-
-def _wait_until_drained(client: Client, address: str, services: Sequence[str], wait_s: float) -> None:
-    """Requires two clear results in a row, because a balancer may have been storing a session during the first."""
-    deadline_s = time.monotonic() + wait_s
-    previous: str | None = None
-    while True:
-        try:
-            statuses = client.backends.list(services[0] if len(services) == 1 else "", address)
-            obstacles = "; ".join(_list_obstacles({item.name: item for item in statuses}, services))
-        except (Unavailable, OutcomeUnknown) as error:
-            obstacles = f"cannot read the status: {error.message}"
-        if not obstacles and previous == "":
+        if wait_s is None:
+            _print_change(ctx, request, _change(client, request).result)
             return
-        if obstacles and time.monotonic() >= deadline_s:
-            print_error(f"{address} is not safe to stop after {wait_s:g} s: {obstacles}")
-            raise typer.Exit(EXIT_CONDITION)
-        if obstacles and obstacles != previous:
-            print_error(f"waiting for {address}: {obstacles}")
-        previous = obstacles
-        time.sleep(_POLL_INTERVAL_S)
-
-
-def _list_obstacles(statuses: dict[str, ServiceStatus], services: Sequence[str]) -> Iterator[str]:
-    for name in services:
-        if (service := statuses.get(name)) is None or (backend := service.backends[0]).state is BackendState.ENABLED:
-            print_error(f"the backend was enabled again in {name}, so it is not safe to stop")
-            raise typer.Exit(EXIT_CONDITION)
-        if not backend.safe_to_stop:
-            count = backend.sessions
-            remaining = [f"{count:,} {'session remains' if count == 1 else 'sessions remain'}"] if count else []
-            unconfirmed = [f"cannot vouch for {cause}" for cause in service.unconfirmed]
-            yield f"{name}: {'; '.join([*remaining, *backend.waiting_for, *unconfirmed])}"
+        wait = Wait(client, wait_s, exclude or ())
+        while True:
+            try:
+                result, has_old_nodes = _change(client, request, "--exclude" if exclude else "")
+                break
+            except FailedPrecondition as error:
+                if error.reason != Reason.LAST_USABLE_BACKEND or wait.has_ended:
+                    raise
+                wait.pause(f"another backend: {error.message}")
+        outcome = wait.until_drained(result.backends, request.owner, has_old_nodes=has_old_nodes)
+    _print_drained(ctx, request, result, outcome)
 
 
 @subcommand(app, "disable", "rocinante backend disable 10.0.0.5:8000 --reason 'disk failure'")
 def disable_backend(
     ctx: typer.Context,
-    address: AddressArgument,
+    backends: BackendsArgument,
     service: ServiceOption = "",
     reason: ReasonOption = "",
+    owner: OwnerOption = None,
     force: ForceOption = False,
 ) -> None:
-    """Send no more requests to a backend. Each of its sessions moves at its next request, and does not move back.
+    """Send no more requests to backends. Each of their sessions moves at its next request, and does not move back.
 
-    JSON output: `{address, state, services}`."""
+    JSON output: `{address, state, services, changed, backends}`, where `address` is null for several arguments."""
+    request = _Request(backends, BackendState.DISABLED, service, reason, owner or "", force=force)
     with get_settings(ctx).connect() as client:
-        services = client.backends.set_state(
-            address, BackendState.DISABLED, service=service, reason=reason, force=force
-        )
-    _print_change(ctx, address, BackendState.DISABLED, services)
+        _print_change(ctx, request, _change(client, request).result)
 
 
-@subcommand(app, "enable", "rocinante backend enable 10.0.0.5:8000")
-def enable_backend(ctx: typer.Context, address: AddressArgument, service: ServiceOption = "") -> None:
-    """End the drain of a backend, or enable a disabled one. `draining: true` in an agent's file still applies.
-
-    JSON output: `{address, state, services}`."""
-    with get_settings(ctx).connect() as client:
-        services = client.backends.set_state(address, BackendState.ENABLED, service=service)
-    _print_change(ctx, address, BackendState.ENABLED, services)
-
-
-def _print_change(
-    ctx: typer.Context, address: str, state: BackendState, services: Sequence[str], suffix: str = ""
+@subcommand(
+    app,
+    "enable",
+    "rocinante backend enable 10.0.0.5:8000",
+    "rocinante backend enable 10.0.0.5 --owner release-42 --wait 5m",
+)
+def enable_backend(
+    ctx: typer.Context,
+    backends: BackendsArgument,
+    service: ServiceOption = "",
+    owner: OwnerOption = None,
+    wait_s: Annotated[
+        float | None,
+        option(
+            "--wait DURATION", "Wait at most this long until it gets new sessions.", parser=duration_parser(above_s=0)
+        ),
+    ] = None,
 ) -> None:
-    document = {"address": address, "state": str(state), "services": list(services)}
-    print_result(ctx, document, f"{address} is {state} in {', '.join(services)}{suffix}")
+    """End the drain of backends, or enable disabled ones. `draining: true` in an agent's file still applies.
+
+    With --wait, the exit status is 0 when every live balancer that lists the backend can send it new sessions. It is 4
+    if the wait ends first, or somebody else drains or disables the backend.
+
+    JSON output: `{address, state, services, changed, backends}`, where `address` is null for several arguments."""
+    request = _Request(backends, BackendState.ENABLED, service, owner=owner or "")
+    with get_settings(ctx).connect() as client:
+        result = _change(client, request, "" if wait_s is None else "enable --wait").result
+        if wait_s is not None:
+            Wait(client, wait_s).until_serving(result.backends)
+    _print_change(ctx, request, result, "" if wait_s is None else ", and gets new sessions")
 
 
 @subcommand(app, "forget", "rocinante backend forget lb3")
@@ -185,21 +248,164 @@ def forget_balancers(
     print_result(ctx, {"forgotten": list(forgotten)}, "\n".join(f"forgot {item}" for item in forgotten))
 
 
-def find_dead_backends(client: Client) -> list[tuple[str, BackendStatus]]:
-    """Returns the enabled backends that are down, each with its service. Returns none if the nodes are too old to
-    tell, or the caller may not read flows."""
+# --- changes
+
+
+class _Request(NamedTuple):
+    backends: Sequence[str]
+    state: BackendState
+    service: str = ""
+    reason: str = ""
+    owner: str = ""
+    deadline_s: float | None = None
+    force: bool = False
+
+
+class _Response(NamedTuple):
+    result: BackendChanges
+    has_old_nodes: bool = False
+
+
+def _change(client: Client, request: _Request, new_option: str = "") -> _Response:
+    """Makes the change, also on nodes of 0.7.0 if they can. `new_option` is one of the command that they cannot."""
+    try:
+        return _Response(client.backends.change(**request._asdict()))
+    except FailedPrecondition as error:
+        if error.reason != Reason.UNKNOWN_METHOD:
+            raise
+    if len(request.backends) > 1:
+        new_option = "several backends in one command"
+    elif request.owner or request.deadline_s:
+        new_option = "--owner" if request.owner else "--deadline"
+    if not new_option:
+        try:
+            return _Response(_change_on_old_nodes(client, request), has_old_nodes=True)
+        except InvalidArgument as error:
+            raise InvalidArgument("", f"{error.message} (the nodes run 0.7.0, which takes only IP:PORT)") from None
+    raise FailedPrecondition(
+        f"the nodes run 0.7.0 or older, which does not support {new_option}: upgrade them; nothing was changed",
+        reason=Reason.UPGRADE_INCOMPLETE,
+    )
+
+
+def _change_on_old_nodes(client: Client, request: _Request) -> BackendChanges:
+    from rocinante.formats.backend_records import parse_backend_address  # loads numpy
+
+    address = str(parse_backend_address(request.backends[0], "address"))
+    state = request.state
+    before = {item.name: item.backends[0] for item in client.backends.list(request.service, address, sessions=False)}
+    services = client.backends.set_state(
+        address, state, service=request.service, reason=request.reason, force=request.force
+    )
+    changes = []
+    for name in services:
+        previous = (before[name].state, before[name].reason) if name in before else (BackendState.ENABLED, "")
+        changes.append(BackendChange(name, address, state, previous[0], previous != (state, request.reason)))
+    return BackendChanges(any(change.changed for change in changes), services, tuple(changes))
+
+
+def _build_document(request: _Request, result: BackendChanges, states: Iterable[BackendState]) -> dict[str, Any]:
+    """`state` is the one that all backends have, or otherwise the requested one."""
+    distinct = set(states)
+    return {
+        "address": request.backends[0] if len(request.backends) == 1 else None,
+        "state": str(distinct.pop() if len(distinct) == 1 else request.state),
+        "services": list(result.services),
+    } | dataclass_to_dict(result)
+
+
+def _format_lines(items: Iterable[tuple[str, BackendState, str, str]]) -> list[str]:
+    """Joins the services of the (address, state, service, suffix) that are otherwise equal."""
+    services: dict[tuple[str, BackendState, str], list[str]] = {}
+    for address, state, service, suffix in items:
+        services.setdefault((address, state, suffix), []).append(service)
+    return [f"{address} is {state} in {', '.join(names)}{end}" for (address, state, end), names in services.items()]
+
+
+def _print_change(ctx: typer.Context, request: _Request, result: BackendChanges, suffix: str = "") -> None:
+    lines = _format_lines(
+        (change.address, change.state, change.service, suffix or _describe_deadline(change.state, change.deadline_ms))
+        for change in result.backends
+    )
+    print_result(ctx, _build_document(request, result, (change.state for change in result.backends)), lines)
+
+
+def _describe_deadline(state: BackendState, deadline_ms: int) -> str:
+    verb = "is" if state is BackendState.DRAINING else "was"
+    return f"; its deadline {verb} {format_time(deadline_ms)}" if deadline_ms else ""
+
+
+def _print_drained(ctx: typer.Context, request: _Request, result: BackendChanges, outcome: DrainResult) -> None:
+    backends = [item.backend for item in outcome.observations]
+    expired = [backend for backend in backends if backend.has_passed_deadline]
+    connections = {backend.address: backend.cut_connections for backend in expired}  # each service counts the same
+    document = _build_document(request, result, (backend.state for backend in backends)) | {
+        "safe_to_stop": all(backend.safe_to_stop for backend in backends),
+        "deadline_passed": bool(expired),
+        "cut_sessions": _add_counts([backend.cut_sessions for backend in expired]),
+        "cut_connections": _add_counts(list(connections.values())),
+        "excluded": outcome.excluded,
+        "unmatched_exclusions": outcome.unmatched_exclusions,
+        "warnings": outcome.warnings,
+    }
+    for entry, item in zip(document["backends"], outcome.observations, strict=True):
+        entry |= {name: getattr(item.backend, name) for name in _RESULT_FIELDS}
+    lines = _format_lines(
+        (item.backend.address, item.backend.state, item.service.name, describe_outcome(item))
+        for item in outcome.observations
+    )
+    lines += [f"excluded: {name}" for name in outcome.excluded]
+    lines += [f"not excluded, because nothing has that name: {name}" for name in outcome.unmatched_exclusions]
+    print_result(ctx, document, lines)
+
+
+def _add_counts(counts: Sequence[int | None]) -> int | None:
+    """Returns None if there is no count, or one is unknown."""
+    return sum(filter(None, counts)) if counts and None not in counts else None
+
+
+# --- `rocinante status`
+
+
+def find_notable_backends(client: Client) -> list[tuple[str, BackendStatus]]:
+    """Returns the backends that are down, drained or disabled, each with its service. Returns none if the nodes are too
+    old to tell, or the caller may not read flows."""
     with suppress(RocinanteError):
         return [
             (service.name, backend)
             for service in client.backends.list(sessions=False, stale=True, timeout_s=CLIENT_ATTEMPT_TIMEOUT_S / 2)
             for backend in service.backends
-            if backend.health is BackendHealth.DOWN and backend.state is BackendState.ENABLED
+            if backend.health is BackendHealth.DOWN or backend.state is not BackendState.ENABLED
         ]
     return []
 
 
-def print_dead_backends(dead: Sequence[tuple[str, BackendStatus]]) -> None:
-    for service, backend in dead[:_STATUS_LINES_MAX]:
-        print_lines(f"Backend {backend.address} of {service} is down: {describe_failures(backend)}")
-    if len(dead) > _STATUS_LINES_MAX:
-        print_lines(f"{len(dead) - _STATUS_LINES_MAX} more backends are down: run `rocinante backend list`")
+def notable_backends_to_json(backends: Sequence[tuple[str, BackendStatus]]) -> dict[str, list[dict[str, str]]]:
+    down = []
+    out_of_service = []
+    for service, backend in backends:
+        item = {"service": service, "address": backend.address}
+        if backend.state is BackendState.ENABLED:
+            down.append(item)
+        else:
+            out_of_service.append(item | {"state": str(backend.state)})
+    return {"backends_down": down, "backends_out_of_service": out_of_service}
+
+
+def print_notable_backends(backends: Sequence[tuple[str, BackendStatus]], *, only_dead: bool = False) -> None:
+    dead: list[str] = []
+    out_of_service: list[str] = []
+    for service, backend in backends:
+        subject = f"Backend {backend.address} of {service} is"
+        if backend.state is BackendState.ENABLED:
+            dead.append(f"{subject} down: {describe_failures(backend)}")
+        elif not only_dead:
+            details = (backend.owner and f" (owner {backend.owner})") + (backend.reason and f": {backend.reason}")
+            details += _describe_deadline(backend.state, backend.deadline_ms)
+            details += "" if backend.datacenters else "; no balancer lists it any more"
+            out_of_service.append(f"{subject} {backend.state}{details}")
+    for lines, condition in (dead, "down"), (out_of_service, "drained or disabled"):
+        for line in lines[:_STATUS_LINES_MAX]:
+            print_lines(line)
+        if len(lines) > _STATUS_LINES_MAX:
+            print_lines(f"{len(lines) - _STATUS_LINES_MAX} more backends are {condition}: run `rocinante backend list`")

@@ -477,8 +477,15 @@ def subcommand(
     return app.command(name, cls=cls, epilog=format_examples(*example_lines), **kwargs)
 
 
+class ConditionNotMet(errors.FailedPrecondition):
+    """What a command has waited for did not happen."""
+
+
 def exit_status_for(error: errors.RocinanteError) -> int:
-    """Returns the exit status for an error: 1 for failure, 2 for a usage error, 3 for temporary unavailability."""
+    """Returns the exit status for an error: 1 for failure, 2 for a usage error, 3 for temporary unavailability, 4
+    for a condition that was not met."""
+    if isinstance(error, ConditionNotMet):
+        return errors.EXIT_CONDITION
     if isinstance(error, errors.Unavailable | errors.OutcomeUnknown | errors.ResourceExhausted):
         return errors.EXIT_UNAVAILABLE
     return errors.EXIT_USAGE if isinstance(error, errors.InvalidArgument) else errors.EXIT_FAILED

@@ -11,7 +11,6 @@ instead, which fails in a service, container or script with no shell among its a
 from __future__ import annotations
 
 import importlib
-import json
 import os
 import signal
 import sys
@@ -28,7 +27,13 @@ from rocinante import errors
 from rocinante.cli import RELOADABLE_COMMANDS, unblock_sighup
 from rocinante.cli.common import CliSettings, ClusterCliGroup, error_hint, exit_status_for, format_examples
 from rocinante.cli.help import GLOBAL_OPTIONS_TITLE, CliCommand, option
-from rocinante.cli.output import OutputFormat, exit_on_broken_pipe, print_error, set_output_format, write_stdout
+from rocinante.cli.output import (
+    OutputFormat,
+    exit_on_broken_pipe,
+    print_failure,
+    set_output_format,
+    write_stdout,
+)
 from rocinante.version import __version__
 
 PROGRAM: Final = "rocinante"
@@ -279,15 +284,6 @@ def _handle_broken_pipe() -> int:
         return errors.EXIT_OK
 
 
-def _print_failure(message: str, code: str = "UNKNOWN", reason: str = "") -> None:
-    """Prints the error that ends the command on standard error, as JSON if the environment requests it."""
-    if os.environ.get("ROCINANTE_ERROR_FORMAT") != "json":
-        print_error(message)
-        return
-    with suppress(BrokenPipeError):
-        print(json.dumps({"error": {"code": code, "reason": reason, "message": message}}), file=sys.stderr, flush=True)
-
-
 def _report_error(error: Exception) -> int:
     """Prints an error as one line on standard error (one line per problem for a ConfigError) and returns the exit
     status."""
@@ -295,25 +291,25 @@ def _report_error(error: Exception) -> int:
         return _report_usage_error(error)
     if isinstance(error, errors.RocinanteError):
         advice = error_hint(error)
-        _print_failure(f"{error.message.rstrip('.')}" + (f"; {advice}" if advice else ""), error.code, error.reason)
+        print_failure(f"{error.message.rstrip('.')}" + (f"; {advice}" if advice else ""), error.code, error.reason)
         return exit_status_for(error)
     if isinstance(error, errors.ConfigError):
         for problem in error.problems:
-            _print_failure(problem, errors.Code.INVALID_ARGUMENT)
+            print_failure(problem, errors.Code.INVALID_ARGUMENT)
         return errors.EXIT_USAGE
     if isinstance(error, errors.StorageError | errors.DataDirectoryError):
-        _print_failure(str(error))
+        print_failure(str(error))
         if isinstance(error, errors.StorageError):
             return errors.EXIT_STORAGE
         return errors.EXIT_TEMPORARY if isinstance(error, errors.DirectoryUnavailableError) else errors.EXIT_DATA
     if isinstance(error, OSError):
         filename_prefix = f"{error.filename}: " if error.filename else ""
-        _print_failure(f"{filename_prefix}{error.strerror or error}")
+        print_failure(f"{filename_prefix}{error.strerror or error}")
         return errors.EXIT_FAILED
     if isinstance(error, typer.Abort):
-        _print_failure("aborted")
+        print_failure("aborted")
         return errors.EXIT_FAILED
-    _print_failure(f"internal error, please report it: {type(error).__name__}: {error}")
+    print_failure(f"internal error, please report it: {type(error).__name__}: {error}")
     return errors.EXIT_FAILED
 
 
@@ -331,7 +327,7 @@ def _report_usage_error(error: Any) -> int:
         message = f"unknown option {name!r}{_suggest_option(name, ctx.command.params if ctx is not None else ())}"
     message = message[:1].lower() + message[1:]
     prefix = f"{command_name}: " if command_name else ""
-    _print_failure(
+    print_failure(
         f"{prefix}{message}{_dash_argument_hint(error, path)}; see `{path} --help`",
         errors.Code.INVALID_ARGUMENT,
     )

@@ -360,6 +360,19 @@ def print_error(text: str) -> None:
         print(apply_style("rocinante: ", "1;31", sys.stderr) + escape_unprintable(line), file=sys.stderr, flush=True)
 
 
+def has_json_errors() -> bool:
+    return os.environ.get("ROCINANTE_ERROR_FORMAT") == "json"
+
+
+def print_failure(message: str, code: str = "UNKNOWN", reason: str = "") -> None:
+    """Prints the error that ends the command on standard error, as JSON if the environment requests it."""
+    if not has_json_errors():
+        print_error(message)
+        return
+    with suppress(BrokenPipeError):
+        print(json.dumps({"error": {"code": code, "reason": reason, "message": message}}), file=sys.stderr, flush=True)
+
+
 def escape_unprintable(value: bytes | str) -> str:
     """Returns text that is safe to print on a terminal: bytes are decoded as UTF-8, and unprintable characters are
     escaped."""

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from rocinante.cli.backend import find_dead_backends, print_dead_backends
+from rocinante.cli.backend import find_notable_backends, notable_backends_to_json, print_notable_backends
 from rocinante.cli.common import CACERT_ENV_VAR, CliSettings, get_settings, limit_option, print_result, subcommand
 from rocinante.cli.diagnostics import find_responding_node
 from rocinante.cli.help import option
@@ -94,7 +94,7 @@ def show_status(
                 lambda: partial(
                     _print_status,
                     *_fetch_cluster_status(client, cli_settings),
-                    find_dead_backends(client),
+                    find_notable_backends(client),
                     as_json=cli_settings.is_json_or_yaml,
                     is_streaming=True,
                 ),
@@ -103,15 +103,15 @@ def show_status(
             )
             return
         first_status, nodes = _fetch_cluster_status(client, cli_settings)
-        dead = find_dead_backends(client)
+        backends = find_notable_backends(client)
     health_source = _select_best_health_status(first_status, nodes)
     is_healthy = health_source.headline is not None and health_source.headline.level is HealthLevel.GOOD
     if check and not cli_settings.is_json_or_yaml:
         if not is_healthy:
             print_health_summary(health_source)
-        print_dead_backends(dead)
+        print_notable_backends(backends, only_dead=True)
     else:
-        _print_status(first_status, nodes, dead, as_json=cli_settings.is_json_or_yaml)
+        _print_status(first_status, nodes, backends, as_json=cli_settings.is_json_or_yaml)
     if not (first_status.leader or any(node is not None and node.leader for node in nodes.values())):
         print_error(
             f"no leader is known to {first_status.name}: a majority of the {len(nodes)} nodes must be running and able "
@@ -130,16 +130,16 @@ def _fetch_cluster_status(client: Client, cli_settings: CliSettings) -> tuple[St
 def _print_status(
     first_status: Status,
     nodes: dict[str, Status | None],
-    dead: Sequence[tuple[str, BackendStatus]],
+    backends: Sequence[tuple[str, BackendStatus]],
     *,
     as_json: bool,
     is_streaming: bool = False,
 ) -> None:
     if as_json:
-        backends_down = [{"service": service, "address": backend.address} for service, backend in dead]
-        print_json(_cluster_status_to_json(first_status, nodes) | {"backends_down": backends_down}, line=is_streaming)
+        document = _cluster_status_to_json(first_status, nodes) | notable_backends_to_json(backends)
+        print_json(document, line=is_streaming)
     else:
-        _print_status_table(first_status, nodes, dead)
+        _print_status_table(first_status, nodes, backends)
 
 
 def _query_all_members(client: Client, first_status: Status) -> dict[str, Status | None]:
@@ -191,7 +191,7 @@ def _cluster_status_to_json(first_status: Status, nodes: dict[str, Status | None
 
 
 def _print_status_table(
-    first_status: Status, nodes: dict[str, Status | None], dead: Sequence[tuple[str, BackendStatus]]
+    first_status: Status, nodes: dict[str, Status | None], backends: Sequence[tuple[str, BackendStatus]]
 ) -> None:
     response_count = sum(node_status is not None for node_status in nodes.values())
     leader = next(
@@ -203,7 +203,7 @@ def _print_status_table(
         f"{response_count} of {len(nodes)} nodes responded"
     )
     print_health_summary(_select_best_health_status(first_status, nodes))
-    print_dead_backends(dead)
+    print_notable_backends(backends)
     if held := next((node for node in nodes.values() if node is not None and node.upgrade_held), None):
         print_lines(
             f"Upgrade held at cluster version {held.rules}: roll back, or run `rocinante upgrade finalize`",

@@ -91,6 +91,11 @@ class BackendStatus:
     cut_connections: Annotated[int | None, "The same for its connections"] = None
 
     @property
+    def has_passed_deadline(self) -> bool:
+        """Whether the deadline of its drain has disabled it."""
+        return self.state is BackendState.DISABLED and self.deadline_ms > 0
+
+    @property
     def is_usable(self) -> bool:
         """Whether it can take new sessions."""
         return self.state is BackendState.ENABLED and not self.draining_in_file and self.health != BackendHealth.DOWN
@@ -133,8 +138,8 @@ class BackendChanges:
     backends: Annotated[tuple[BackendChange, ...], "One item for each backend in each of these services"]
 
 
-def describe_cut(sessions: int | None, connections: int | None) -> str:
-    """Returns what a deadline has cut, such as "3 sessions and 1 connection"."""
+def describe_usage(sessions: int | None, connections: int | None) -> str:
+    """Returns a text such as "3 sessions and 1 connection"."""
     return " and ".join(
         f"an unknown number of {noun}s" if count is None else f"{count:,} {noun}{'s' * (count != 1)}"
         for count, noun in ((sessions, "session"), (connections, "connection"))

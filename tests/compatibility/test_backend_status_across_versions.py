@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from contextlib import chdir
 from pathlib import Path
@@ -9,7 +10,9 @@ from pathlib import Path
 import pytest
 
 from rocinante import __version__
-from rocinante.client import Client
+from rocinante.cli.main import run
+from rocinante.client import Client, RestClient
+from rocinante.errors import EXIT_FAILED, InvalidArgument
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.compatibility.released import CLUSTER_VERSIONS, PREVIOUS_RELEASE, extract_release
 from tests.integration.agents.affinity.harness import Agent, Site, web_service
@@ -195,6 +198,10 @@ def test_states_and_failures_cross_link_between_releases(tmp_path: Path, fleet: 
         fleet.start_agent(new, __version__)
         fleet.check_states(old, new)
         fleet.check_states(new, old)
+        new.backends.change(fleet.addresses[1], "draining", owner="ci", deadline_s=0.1)
+        fleet.wait_confirmed([old, new], "enabled", "disabled", "enabled")
+        new.backends.change(fleet.addresses[1], "enabled", owner="ci")
+        fleet.wait_confirmed([old, new], "enabled", "enabled", "enabled")
         fleet.check_failure()
 
 
@@ -216,3 +223,51 @@ def test_agent_of_0_6_0_blocks_drain_and_shares_sessions(cluster: Cluster, clien
         sessions = new.backends(fleet.make_keys(20))
         assert fleet.addresses[1] not in sessions.values()
         wait_until(lambda: old.backends(sessions, "lookup") == sessions)
+
+
+def test_new_options_fail_until_upgrade_is_finalized(
+    cluster: Cluster, client: Client, fleet: Fleet, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def command(*arguments: str) -> tuple[int, str]:
+        capsys.readouterr()
+        return run(["-c", cluster.endpoint(1), "backend", *arguments]), "".join(capsys.readouterr())
+
+    def check_refusal(cause: str, *arguments: str) -> None:
+        status, output = command(*arguments)
+        assert status == EXIT_FAILED
+        assert cause in output
+        fleet.wait_confirmed([client], "enabled", "disabled", "enabled")
+
+    first, target, last = fleet.addresses
+    fleet.start_agent(client, PREVIOUS_RELEASE)
+    fleet.wait_confirmed([client], "enabled", "enabled", "enabled")
+    status, output = command("drain", target, "--wait", "1m")
+    assert status == 0
+    assert output.count("nodes of 0.7.0 do not count open connections") == 1
+    assert [json.loads(command("disable", target, "-o", "json")[1])["changed"] for _ in range(2)] == [True, False]
+    conditional = [("enable", target, "--owner", "ci"), ("drain", target, "--deadline", "1m")]
+    for arguments in (
+        *conditional,
+        ("enable", target, first),
+        ("enable", target, "--wait", "1m"),
+        ("drain", target, "--wait", "1m", "--exclude", "lb1"),
+    ):
+        check_refusal("the nodes run 0.7.0", *arguments)
+    assert "takes only IP:PORT" in command("enable", "127.0.0.1")[1]
+    with RestClient(cluster.url(1)) as rest, pytest.raises(InvalidArgument, match="is not a field"):
+        rest.backends.change(target, "enabled", owner="ci")
+    assert command("drain", last)[0] == 0
+    assert "waiting for another backend" in command("drain", first, "--wait", "0.5")[1]
+    assert command("enable", last)[0] == 0
+
+    restart_with_version(cluster, 1, None)
+    for arguments in conditional:
+        check_refusal("rocinante upgrade finalize", *arguments)
+    assert command("enable", target, first)[0] == 0
+
+    client.cluster.finalize_upgrade()
+    keys = fleet.create_sessions(target)
+    status, output = command("drain", target, "--owner", "ci", "--deadline", "1s", "--wait", "1m")
+    assert status == 0
+    assert "its deadline cut 1 session and an unknown number of connections" in output
+    fleet.wait_moved(keys, target)

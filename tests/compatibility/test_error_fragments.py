@@ -55,6 +55,7 @@ FRAGMENTS = {
     "CACERT_OPTION": "--cacert",
     "ACCESS_EXPIRED": "expired",
     "ALREADY_VOTER": "is a voter already",
+    "LAST_USABLE_BACKEND": " is the last usable backend of ",
     "STARTING": "starting",
     "GRPC_DISABLED": "gRPC is switched off",
     "REMOVED": "removed from the cluster",

@@ -13,7 +13,7 @@ from rocinante.agents.control_client import default_socket_path, send_control_re
 from rocinante.agents.errors import AgentError
 from rocinante.cli.common import ClusterCliGroup, OfflineCliCommand, print_result, subcommand
 from rocinante.cli.help import option
-from rocinante.cli.output import print_error, print_lines
+from rocinante.cli.output import print_error, print_failure, print_lines
 from rocinante.errors import EXIT_UNAVAILABLE
 
 _REQUEST_TIMEOUT_S: Final = 10.0
@@ -50,7 +50,7 @@ def _is_set_on_command_line(ctx: Any, name: str) -> bool:
 
 def report_agent_error(kind: str, error: AgentError) -> typer.Exit:
     """Prints an agent error and returns the `typer.Exit` that the caller raises to end the command."""
-    print_error(f"agent {kind}: {error}")
+    print_failure(f"agent {kind}: {error}")
     return typer.Exit(error.status)
 
 

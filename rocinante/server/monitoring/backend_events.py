@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from rocinante.flows.value import unpack_variable_fields
 from rocinante.formats.backend_records import BackendIntent, decode_enable_marker, decode_intent
-from rocinante.formats.backends import BackendState, describe_cut
+from rocinante.formats.backends import BackendState, describe_usage
 from rocinante.formats.health import BACKEND_STATE, ClusterEvent
 from rocinante.server.monitoring import constants
 from rocinante.tables.flow_rows import StoredFlow
@@ -88,7 +88,7 @@ def _has_expired(intent: BackendIntent) -> bool:
 def _describe_options(intent: BackendIntent) -> str:
     options = [f"owner {intent.owner}"] if intent.owner else []
     if _has_expired(intent):
-        options.append(f"{describe_cut(intent.cut_sessions, intent.cut_connections)} cut")
+        options.append(f"{describe_usage(intent.cut_sessions, intent.cut_connections)} cut")
     elif intent.deadline_ms:
         options.append(f"deadline after {(intent.deadline_ms - intent.changed_ms) / 1000:.10g} s")
     return f" ({', '.join(options)})" if options else ""

@@ -76,7 +76,7 @@ class Site:
         return work()
 
     async def propose(self, kind: CommandKind, body: bytes, *, is_multi_command: bool = False) -> ProposalOutcome:
-        if self.is_disk_full and kind is CommandKind.FLOW_PUT:
+        if self.is_disk_full and kind in (CommandKind.FLOW_PUT, CommandKind.FLOW_PUT_IF):
             raise ResourceExhausted("the disk is full")
         if self.before_proposal:
             await self.before_proposal.pop(0)()

@@ -141,7 +141,7 @@ def test_invalid_changes_are_refused_with_the_reason(client, cluster, command):
             (["10.0.0.9:80", "--force"], EXIT_FAILED, "name the service"),
             (["10.0.0.5:80", "--service", "web"], EXIT_FAILED, "10.0.0.5:80 for web"),
             (["10.0.0.7:80"], EXIT_FAILED, "last usable backend of checkout-frontend at the Python balancer"),
-            (["app:80"], EXIT_USAGE, "an IP address and a port"),
+            (["app:http"], EXIT_USAGE, "an IP address and a port"),
             (["10.0.0.5:80", "--service", "a b"], EXIT_USAGE, "starting with a letter"),
             (["10.0.0.5:80", "--reason", "a\nb"], EXIT_USAGE, "one line"),
             (["10.0.0.7:80", "--force"], 0, "is draining in checkout-frontend"),

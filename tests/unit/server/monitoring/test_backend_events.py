@@ -153,3 +153,16 @@ def test_restore_names_the_backends_that_are_not_enabled(node):
         "the states of the backends were restored: any drain, disable or enable since the backup is undone",
         f"backend {A} of web is disabled in the restored data, as set by ann: disk failure",
     ]
+
+
+def test_deadline_is_one_event_with_the_counts(node):
+    options = {"changed_by": "ci", "owner": "release-42", "changed_ms": node.now_ms()}
+    options["deadline_ms"] = node.now_ms() + 90_000
+    node.set_state(A, BackendState.DRAINING, **options)
+    for sessions in (3, 4):  # each datacenter applies the deadline
+        node.set_state(A, BackendState.DISABLED, cut_sessions=sessions, **options)
+    assert take_texts(node) == [
+        f"backend {A} of web was drained by ci (owner release-42, deadline after 90 s)",
+        f"backend {A} of web was disabled at its deadline, as set by ci (owner release-42, 3 sessions and an unknown "
+        "number of connections cut)",
+    ]
