@@ -8,6 +8,7 @@ from tests.mutation.mutant import Mutant
 from tests.mutation.mutants_affinity import AFFINITY
 from tests.mutation.mutants_agent_files import AGENT_FILES
 from tests.mutation.mutants_backend_agents import BACKEND_AGENTS
+from tests.mutation.mutants_backend_changes import BACKEND_CHANGES
 from tests.mutation.mutants_backend_nodes import BACKEND_NODES
 from tests.mutation.mutants_backend_simulation import BACKEND_SIMULATION
 from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
@@ -33,6 +34,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *MEMBERSHIP,
         *READS_AND_TRANSFER,
         *NODE,
+        *BACKEND_CHANGES,
         *BACKEND_NODES,
         *DRAIN_EVIDENCE,
         *LINKS,

@@ -74,6 +74,12 @@ CALLS = [
         backend_pb2.SetBackendStateRequest(address="10.0.0.5:80", state="draining", service="web", force=True),
         "address: 10.0.0.5:80, state: draining, service: web, force: True",
     ),
+    (
+        "writes flows",
+        "rocinante.v1.Backend/Change",
+        backend_pb2.ChangeBackendsRequest(backends=["10.0.0.5:80"], state="disabled", service="web", force=True),
+        "backends: ['10.0.0.5:80'], state: disabled, service: web, force: True",
+    ),
     ("operator", "rocinante.v1.Admin/Log", admin_pb2.LogRequest(), None),
     ("writes /a/", "etcdserverpb.Maintenance/Alarm", etcd.AlarmRequest(action="ACTIVATE", alarm="NOSPACE"), None),
     (

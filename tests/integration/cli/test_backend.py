@@ -263,6 +263,14 @@ def test_one_of_concurrent_owners_on_different_nodes_wins(service, cluster):
             service.change("enabled")
 
 
+def test_deadline_survives_the_leader(service, cluster):
+    leader = cluster.wait_leader()
+    service.change("draining", deadline_s=1)
+    cluster.kill(leader)
+    wait_until(lambda: service.get_backend().has_passed_deadline, poll_s=0.1)
+    cluster.start(leader)
+
+
 def test_deadline_survives_restart_of_all_nodes(tmp_path):
     with Cluster(tmp_path, 1) as cluster, Client(cluster.endpoints(), timeout_s=60) as client:
         cluster.start()

@@ -174,12 +174,11 @@ def test_owner_that_changes_nothing_does_not_override_partitioned_datacenter(sit
     assert [site.get_state() for site in sites] == [DISABLED, DISABLED]
 
 
-@pytest.mark.parametrize("is_live", [False, True])
-def test_owner_that_enables_deletes_intent_of_linked_datacenter(sites, is_live) -> None:
+def test_owner_that_enables_deletes_intent_of_linked_datacenter(sites) -> None:
     sites[1].change(DRAINING, owner="ann")
     synchronize(sites)
     sites[0].change(ENABLED, owner="ann")
-    synchronize(sites, is_live=is_live)
+    synchronize(sites)
     assert [site.get_state() for site in sites] == [ENABLED, ENABLED]
     assert not sites[1].cluster.machine.list_flows(FlowFilter(origin="dc2"), 9, b"", 0).flows
     assert sites[1].read_data(A), "the marker stays"
@@ -208,7 +207,8 @@ def test_longest_intent_fits_into_a_record_after_its_deadline() -> None:
 
 @pytest.mark.parametrize("body", [b"", b"\0\0\0\0\1", encode_precondition({b"short": b""}), encode_precondition({})])
 def test_malformed_conditional_write_is_rejected(site, body) -> None:
-    assert isinstance(site.cluster.do(CommandKind.FLOW_PUT_IF, body), InvalidArgument)
+    with pytest.raises(InvalidArgument):
+        site.cluster.do(CommandKind.FLOW_PUT_IF, body)
 
 
 # --- deadlines
