@@ -214,4 +214,5 @@ def test_command_notes_held_sessions_and_flapping(node):
     assert list(_list_notes(node.directory.list_services()))[1:] == [
         f"{A} of web: its sessions stay for now, because it may recover",
         f"{B} of web: it is flapping, and gets no new sessions until it is stable",
+        "web: warning: affinity agent on lb1 in dc1, pid 1: does not count open connections",
     ]
