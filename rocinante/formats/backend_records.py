@@ -97,6 +97,8 @@ class BalancerReport(NamedTuple):
     started_ms: int = 0
     stopped_ms: int = 0
     """Set if the agent has stopped, but its proxy may still serve users. Both times are by the host's clock."""
+    cookie_scopes: tuple[int, ...] = ()
+    """A hash of each Path and Domain with which it has seen the learned cookie set."""
 
     @property
     def silent_after_ms(self) -> int:
@@ -228,6 +230,7 @@ def decode_report(data: bytes) -> BalancerReport | None:
     if not message.instance:
         return None
     header = {name: getattr(message, name) for name in _HEADER_FIELDS}
+    header["cookie_scopes"] = tuple(message.cookie_scopes)
     for name in _HEADER_FIELDS:
         message.ClearField(name)
     return BalancerReport(entries=_decode_entries(message.SerializeToString()), **header)

@@ -20,6 +20,8 @@ from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX
 from rocinante.pb.v1 import backend_pb2 as pb
 
 CHECKERS_PER_GROUP: Final = 4
+COOKIE_SCOPES_MAX: Final = 8
+"""A list of this many scopes may be incomplete."""
 _MEMBERS_PER_REPETITION: Final = 32
 _HEADER_BYTES_MAX: Final = 32
 
@@ -45,6 +47,8 @@ class ServiceVerdict(NamedTuple):
     """The service's only observer in all datacenters, counting silent ones, or 0 if it has several."""
     self_drained: frozenset[str] = frozenset()
     """The backends whose health endpoint asks for a drain, according to any live observer that checks regularly."""
+    cookie_scopes: frozenset[int] = frozenset()
+    """Those of all reports, so that an agent recognizes the logout of a user who logged in at another host."""
 
 
 def choose_checkers(members: Mapping[int, Collection[int]]) -> dict[int, CheckGroup]:
@@ -83,6 +87,7 @@ def _split_verdict(verdict: ServiceVerdict) -> Iterator[pb.ServiceVerdict]:
         for key, (checkers, spacing) in sorted(verdict.groups.items())
     ]
     items += [pb.ServiceVerdict(self_drained=[address]) for address in sorted(verdict.self_drained)]
+    items.append(pb.ServiceVerdict(cookie_scopes=sorted(verdict.cookie_scopes)))
     part = pb.ServiceVerdict()
     for item in items:
         if _HEADER_BYTES_MAX + part.ByteSize() + item.ByteSize() > FLOW_APPLICATION_DATA_BYTES_MAX:
@@ -116,4 +121,5 @@ def decode_verdict(service: str, datacenter: str, find_data: Callable[[bytes], b
         response_wait_ms=message.response_wait_ms,
         sole_observer=message.sole_observer,
         self_drained=frozenset(message.self_drained),
+        cookie_scopes=frozenset(message.cookie_scopes),
     )

@@ -23,6 +23,7 @@ from tests.mutation.mutants_link_streams import LINK_STREAMS
 from tests.mutation.mutants_links import LINKS
 from tests.mutation.mutants_log import REPLICATION, SNAPSHOTS
 from tests.mutation.mutants_node import NODE
+from tests.mutation.mutants_session_ends import SESSION_ENDS
 from tests.mutation.mutants_status_records import STATUS_RECORDS
 
 MUTANTS: Final[dict[str, Mutant]] = {
@@ -43,6 +44,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *LINK_DECISIONS,
         *LINK_KEYS,
         *STATUS_RECORDS,
+        *SESSION_ENDS,
         *TAKE_OVERS,
         *ENDS,
         *BALANCERS,

@@ -260,7 +260,7 @@ class BackendPool:
     def is_in_use(self, record: BackendRecord, now_s: float) -> bool:
         """Returns whether this host may have a session on a backend, in which case it must renew the listing."""
         is_recent = now_s - record.used_s < constants.UNUSED_TTLS_MAX * self.config.ttl_s
-        return record.is_used or is_recent
+        return record.is_used or is_recent or now_s < self._awaited_until_s.get(record.backend, -math.inf)
 
     def advance(self, now_s: float) -> None:
         """Makes the changes that need only time, or a verdict. Call it about once a second."""

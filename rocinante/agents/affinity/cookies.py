@@ -18,8 +18,11 @@ import re
 import secrets
 import struct
 import time
+import zlib
 from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Mapping
 from contextlib import suppress
+from datetime import UTC
 from email.utils import parsedate_to_datetime
 from hashlib import blake2s
 from typing import Final, NamedTuple
@@ -34,6 +37,17 @@ _LAYOUT: Final = struct.Struct(f">{_RANDOM_BYTES}sI16s{_DIGEST_BYTES}s")
 _VALUE_PATTERN: Final = re.compile(rb"[-\w]{60}")
 _COOKIE_SEPARATOR: Final = re.compile(rb",(?=[^;,=]*+=)")
 """A comma between two Set-Cookie values, as opposed to the one in a date."""
+_DELETED_VALUES: Final = (b"", b'""', b"deleted")
+"""The values with which frameworks overwrite a cookie. Many users would share them as a key."""
+
+
+class CookieChanges(NamedTuple):
+    """What a response does to the cookies of one name. A scope is a hash of a cookie's Path and Domain."""
+
+    value: bytes
+    """The last value that the client keeps, or b""."""
+    set_scopes: frozenset[int]
+    deleted_scopes: frozenset[int]
 
 
 class RouteCookie(NamedTuple):
@@ -70,18 +84,36 @@ def find_cookie(header: bytes, name: bytes) -> bytes:
     return b""
 
 
-def find_set_cookie(headers: bytes, name: bytes) -> bytes:
-    """Returns the last value that Set-Cookie headers, joined with commas, give to a cookie. Deletions do not count."""
-    for header in reversed(_COOKIE_SEPARATOR.split(headers)):
-        pair, _, attributes = header.partition(b";")
-        if (value := find_cookie(pair, name)) and not _is_expired(attributes.lower()):
-            return value
-    return b""
+def count_cookies(header: bytes, name: bytes) -> int:
+    return sum(pair.partition(b"=")[0].strip() == name for pair in header.split(b";"))
 
 
-def _is_expired(attributes: bytes) -> bool:
-    with suppress(ValueError):
-        return int(find_cookie(attributes, b"max-age")) <= 0
-    with suppress(ValueError, OverflowError):
-        return parsedate_to_datetime(find_cookie(attributes, b"expires").decode()).timestamp() < time.time()
+def parse_set_cookies(headers: bytes, name: bytes, now_s: float) -> CookieChanges:
+    """Returns what Set-Cookie headers, joined with commas, do to a cookie. `now_s` is the Unix time."""
+    values: dict[int, bytes] = {}
+    for header in _COOKIE_SEPARATOR.split(headers):
+        pair, *items = header.split(b";")
+        candidate, separator, value = pair.partition(b"=")
+        if separator and candidate.strip() == name:
+            pairs = (item.partition(b"=") for item in items)
+            attributes = {key.strip().lower(): text.strip() for key, _, text in pairs}
+            is_deletion = value.strip() in _DELETED_VALUES or _is_expired(attributes, now_s)
+            scope = _hash_scope(attributes)
+            values.pop(scope, None)  # the last header of a scope wins
+            values[scope] = b"" if is_deletion else value.strip()
+    live = {scope: value for scope, value in values.items() if value}
+    return CookieChanges(next(reversed(live.values()), b""), frozenset(live), frozenset(values.keys() - live.keys()))
+
+
+def _hash_scope(attributes: Mapping[bytes, bytes]) -> int:
+    """A missing Path stands for a directory that depends on the request, so it equals only another missing one."""
+    domain = attributes.get(b"domain", b"").removeprefix(b".").lower()
+    return zlib.crc32(b"%s;%s;%d" % (domain, attributes.get(b"path", b""), b"partitioned" in attributes))
+
+
+def _is_expired(attributes: Mapping[bytes, bytes], now_s: float) -> bool:
+    with suppress(KeyError, ValueError):
+        return int(attributes[b"max-age"]) <= 0
+    with suppress(KeyError, ValueError, OverflowError):
+        return parsedate_to_datetime(attributes[b"expires"].decode()).replace(tzinfo=UTC).timestamp() < now_s
     return False

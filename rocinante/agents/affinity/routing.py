@@ -1,4 +1,4 @@
-"""Finds the backend of a proxied request, and learns a session from the backend's response.
+"""Finds the backend of a proxied request, and learns or ends a session from the backend's response.
 
 | Service   | A request without a key           | A key that is not stored                                     |
 | --------- | --------------------------------- | ------------------------------------------------------------ |
@@ -20,7 +20,14 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.cookies import DEFAULT_ATTRIBUTES, RouteCookie, find_cookie, find_set_cookie
+from rocinante.agents.affinity.cookies import (
+    DEFAULT_ATTRIBUTES,
+    RouteCookie,
+    count_cookies,
+    find_cookie,
+    parse_set_cookies,
+)
+from rocinante.agents.affinity.logouts import is_accepted_delete
 from rocinante.agents.affinity.selection import gets_new_sessions
 from rocinante.agents.affinity.service import SessionService
 from rocinante.errors import Unavailable
@@ -83,11 +90,19 @@ class RequestRouter:
             service.pool.await_session(backend, time.monotonic() + constants.UNSTORED_SESSION_S)
         return RoutingDecision(backend)
 
-    async def observe(self, request: HttpRequest, backend: Backend, response_header: bytes) -> None:
-        """Learns the key in a response to `request`, if it has a new one. Raises InvalidArgument and Unavailable."""
+    async def observe(
+        self, request: HttpRequest, backend: Backend, response_header: bytes, delete_status: int | None
+    ) -> None:
+        """Learns the key in a response to `request`, if it has a new one, or ends the session after a logout.
+        `delete_status` is the response's status if the request was a DELETE. Raises InvalidArgument and Unavailable."""
         config = self.service.config
-        key = find_set_cookie(response_header, config.cookie) if config.cookie else response_header
+        if config.cookie:
+            key, is_logout = self._read_set_cookies(request, response_header)
+        else:
+            key, is_logout = response_header, is_accepted_delete(config, delete_status)
         previous_key = self.find_key(request)
+        if is_logout:
+            await self._end_session(previous_key, backend)
         if not key or key == previous_key:  # a backend may echo a key that belongs to another one
             return
         if config.cookie and self.find_known(previous_key) is None:
@@ -95,6 +110,28 @@ class RequestRouter:
                 return
             self._first_visits += 1
         await self.service.learn(session_flow(config.name, key), backend)
+
+    def _read_set_cookies(self, request: HttpRequest, headers: bytes) -> tuple[bytes, bool]:
+        """Returns the key that a response sets, or b"", and whether it is a logout."""
+        config = self.service.config
+        changes = parse_set_cookies(headers, config.cookie, time.time())
+        if not config.is_learned:
+            return changes.value, False
+        status = self.service.monitor.status
+        if status.cookie_scopes.record(changes):
+            status.publish()
+        # Of several cookies with this name, the one that holds the key may have a scope that no agent has seen.
+        is_logout = (
+            status.cookie_scopes.is_logout(changes) and count_cookies(_join_cookies(request), config.cookie) == 1
+        )
+        return changes.value, is_logout
+
+    async def _end_session(self, key: bytes, backend: Backend) -> None:
+        """Releases a session if its own backend has ended it. Any other one merely does not know the key."""
+        if 0 < len(key) <= SESSION_KEY_BYTES_MAX:
+            flow = session_flow(self.service.config.name, key)
+            if await self.service.store.find_known(flow) == backend:
+                await self.service.store.release(flow)
 
     async def _resume_session(self, flow: FlowTuple, request: HttpRequest) -> Backend | None:
         """Returns the backend of a key, or None if the key must not be stored."""
@@ -143,4 +180,8 @@ class RequestRouter:
 
 
 def _find_request_cookie(request: HttpRequest, name: bytes) -> bytes:
-    return find_cookie(b";".join(request.header_values(b"cookie")), name)
+    return find_cookie(_join_cookies(request), name)
+
+
+def _join_cookies(request: HttpRequest) -> bytes:
+    return b";".join(request.header_values(b"cookie"))

@@ -3,7 +3,7 @@
     any  /route/SERVICE[/…]   for proxies: the key is in the service's cookie or header, and may be absent
     any  /retry/SERVICE       like /route, but replaces a backend that does not accept a connection now
     any  /observe/SERVICE     like /route, after the response: X-Affinity-Backend sent it, and X-Affinity-Issued is its
-                              Set-Cookie or the service's header
+                              Set-Cookie or the service's header. After a DELETE request, the query is `delete=STATUS`
     GET  /lookup/SERVICE      the key is in X-Affinity-Key, as for all of the following
     POST /assign/SERVICE
     POST /move/SERVICE        X-Affinity-Backend is the backend that failed
@@ -41,6 +41,7 @@ _PROXY_OPERATIONS: Final = ("route", "retry", "observe")
 _UNKNOWN_PATH: Final = (
     f"unknown path; use /ready, /metrics or /OPERATION/SERVICE with {', '.join((*_PROXY_OPERATIONS, *_METHODS))}"
 )
+_DELETE_QUERY: Final = re.compile(rb"delete=(\d{3})")
 _NGINX_REQUEST: Final = re.compile(
     rb"GET /route/([-.\w]++) HTTP/1\.1\r\nHost: agent\r\nX-Forwarded-Proto: https?\r\n"
     rb"([-\w]++): ([ -~]{1,8192}+)\r\n\r\n"
@@ -138,7 +139,10 @@ async def _run_operation(service: SessionService, operation: str, request: HttpR
 
 async def _run_proxy_operation(router: RequestRouter, operation: str, request: HttpRequest) -> HttpReply:
     if operation == "observe":
-        await router.observe(request, _require_backend(request), request.headers.get(b"x-affinity-issued", b""))
+        # Unlike a header, the query cannot come from the client, whichever release generated the proxy's configuration.
+        delete = _DELETE_QUERY.fullmatch(request.query)
+        issued = request.headers.get(b"x-affinity-issued", b"")
+        await router.observe(request, _require_backend(request), issued, int(delete[1]) if delete else None)
         return HttpReply(200)
     backend, set_cookie = await router.route(request, verifies=operation == "retry")
     reply = _build_route_reply(backend)

@@ -13,6 +13,7 @@ from typing import TypeVar
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.backends import BackendPool, Decision
 from rocinante.agents.affinity.config import TCP_CHECK
+from rocinante.agents.affinity.logouts import CookieScopes
 from rocinante.agents.affinity.observer_report import build_entries, compute_check_group
 from rocinante.client import Client
 from rocinante.client.backends.follower import StatusFollower
@@ -44,6 +45,7 @@ class SharedStatus:
         self._client: Client | None = None
         self._workers: tuple[StatusFollower, StatusPublisher] | None = None
         self._view = ServiceView()
+        self.cookie_scopes = CookieScopes(pool.config.cookie)
         self._changed = asyncio.Event()
 
     def connect(self, client: Client) -> None:
@@ -86,6 +88,7 @@ class SharedStatus:
             return
         previous = self._view
         self._view = view
+        self.cookie_scopes.shared = view.verdict.cookie_scopes
         if view.states != previous.states or not previous.is_loaded:
             self._pool.apply_states(_parse_keys(view.states))
             self._on_states()
@@ -103,6 +106,7 @@ class SharedStatus:
         """Updates this host's report from the pool, and wakes the requests that wait. Only a change is written."""
         self._changed.set()
         self._changed = asyncio.Event()
+        self.cookie_scopes.set_name(self._pool.config.cookie)
         if self._workers is None or not self._view.is_loaded:
             return
         config = self._pool.config
@@ -117,6 +121,7 @@ class SharedStatus:
             check_group=group_id,
             skipped_repetitions=0 if group is None or has_drain else group.skipped_repetitions,
             has_failover=config.has_failover,
+            cookie_scopes=self.cookie_scopes.own,
         )
 
     def is_turn_to_check(self, round_number: int) -> bool:

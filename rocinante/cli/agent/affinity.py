@@ -96,7 +96,8 @@ def affinity(
     `/retry` is `/route` after a failed connection attempt: it replaces a backend that accepts no connection.
 
     `/observe` is `/learn` for proxies. It takes the request's cookie or header, X-Affinity-Backend, and the response's
-    Set-Cookie or session header in X-Affinity-Issued."""
+    Set-Cookie or session header in X-Affinity-Issued. It ends the session if the response deletes the cookie, or if the
+    query `delete=STATUS` shows that the backend has accepted a DELETE request with an Mcp-Session-Id."""
     if ctx.invoked_subcommand is not None:
         return
     # Imported here because these modules are slow to load, and the subcommands only query a running agent.

@@ -73,6 +73,7 @@ class StatusPublisher:
         has_failover: bool = False,
         counts_connections: bool = False,
         problem: str = "",
+        cookie_scopes: tuple[int, ...] = (),
     ) -> None:
         """Replaces the report. Never blocks. A balancer with `check_timeout_s` is an observer. If `disruptions`
         (from the `ServiceView`) has changed, the records are written again, because the cluster may have lost them."""
@@ -84,6 +85,7 @@ class StatusPublisher:
             skipped_repetitions=skipped_repetitions,
             has_failover=has_failover,
             counts_connections=counts_connections,
+            cookie_scopes=cookie_scopes,
             problem=problem[:_PROBLEM_CHARACTERS_MAX],
         )
         if (report, disruptions) != (self._report, self._disruptions):

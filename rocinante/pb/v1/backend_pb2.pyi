@@ -221,7 +221,7 @@ class BackendIntent(_message.Message):
     def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ...) -> None: ...
 
 class BalancerReport(_message.Message):
-    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions", "counts_connections", "problem", "started_ms", "stopped_ms")
+    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions", "counts_connections", "problem", "started_ms", "stopped_ms", "cookie_scopes")
     class Entry(_message.Message):
         __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers", "holds_sessions", "is_flapping", "is_occasional", "is_late", "connections", "drains_itself")
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -268,6 +268,7 @@ class BalancerReport(_message.Message):
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     STARTED_MS_FIELD_NUMBER: _ClassVar[int]
     STOPPED_MS_FIELD_NUMBER: _ClassVar[int]
+    COOKIE_SCOPES_FIELD_NUMBER: _ClassVar[int]
     instance: int
     check_timeout_ms: int
     entries: _containers.RepeatedCompositeFieldContainer[BalancerReport.Entry]
@@ -283,10 +284,11 @@ class BalancerReport(_message.Message):
     problem: str
     started_ms: int
     stopped_ms: int
-    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ..., counts_connections: _Optional[bool] = ..., problem: _Optional[str] = ..., started_ms: _Optional[int] = ..., stopped_ms: _Optional[int] = ...) -> None: ...
+    cookie_scopes: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ..., counts_connections: _Optional[bool] = ..., problem: _Optional[str] = ..., started_ms: _Optional[int] = ..., stopped_ms: _Optional[int] = ..., cookie_scopes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ServiceVerdict(_message.Message):
-    __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer", "self_drained")
+    __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer", "self_drained", "cookie_scopes")
     class Backend(_message.Message):
         __slots__ = ("address", "is_down", "holds_sessions", "revision", "is_watched")
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -315,10 +317,12 @@ class ServiceVerdict(_message.Message):
     RESPONSE_WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     SOLE_OBSERVER_FIELD_NUMBER: _ClassVar[int]
     SELF_DRAINED_FIELD_NUMBER: _ClassVar[int]
+    COOKIE_SCOPES_FIELD_NUMBER: _ClassVar[int]
     parts: int
     backends: _containers.RepeatedCompositeFieldContainer[ServiceVerdict.Backend]
     groups: _containers.RepeatedCompositeFieldContainer[ServiceVerdict.CheckGroup]
     response_wait_ms: int
     sole_observer: int
     self_drained: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, parts: _Optional[int] = ..., backends: _Optional[_Iterable[_Union[ServiceVerdict.Backend, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[ServiceVerdict.CheckGroup, _Mapping]]] = ..., response_wait_ms: _Optional[int] = ..., sole_observer: _Optional[int] = ..., self_drained: _Optional[_Iterable[str]] = ...) -> None: ...
+    cookie_scopes: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, parts: _Optional[int] = ..., backends: _Optional[_Iterable[_Union[ServiceVerdict.Backend, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[ServiceVerdict.CheckGroup, _Mapping]]] = ..., response_wait_ms: _Optional[int] = ..., sole_observer: _Optional[int] = ..., self_drained: _Optional[_Iterable[str]] = ..., cookie_scopes: _Optional[_Iterable[int]] = ...) -> None: ...

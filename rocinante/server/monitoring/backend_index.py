@@ -61,7 +61,8 @@ class Balancer(NamedTuple):
         """Everything that is indexed, apart from the entries."""
         report = self.report
         label = report.kind, report.host, report.pid, report.stopped_ms
-        return self.datacenter, self.is_live, self.is_absent, report.check_timeout_ms, report.check_group, label
+        observation = report.check_timeout_ms, report.check_group, report.cookie_scopes
+        return self.datacenter, self.is_live, self.is_absent, observation, label
 
     def __str__(self) -> str:
         return f"{self.report.kind} on {self.report.host} in {self.datacenter}, pid {self.report.pid}"

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from rocinante.flows import FlowRecord
 from rocinante.flows.value import times_ms, unpack_variable_fields
 from rocinante.formats.backend_verdicts import (
+    COOKIE_SCOPES_MAX,
     ServiceVerdict,
     choose_checkers,
     decode_verdict,
@@ -106,6 +107,7 @@ def _count_votes(service: ServiceIndex, datacenter: str, counter: VoteCounter, n
     ballots = {address: tally.count_ballots() for address, tally in service.backends.items() if tally.failures}
     local_groups = {group: members for (origin, group), members in service.check_groups.items() if origin == datacenter}
     observers = (key for key, item in service.balancers.items() if item.report.check_timeout_ms and not item.is_absent)
+    scopes = {scope for item in service.balancers.values() if not item.is_absent for scope in item.report.cookie_scopes}
     return ServiceVerdict(
         backends=counter.count(ballots, service.observer_count, service.response_wait_ms, now_s),
         groups=choose_checkers(local_groups),
@@ -116,6 +118,7 @@ def _count_votes(service: ServiceIndex, datacenter: str, counter: VoteCounter, n
             for address, tally in service.backends.items()
             if any(statement.entry.announces_self_drain and statement.has_vote for statement in tally.statements)
         ),
+        cookie_scopes=frozenset(sorted(scopes)[:COOKIE_SCOPES_MAX]),
     )
 
 

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from rocinante.agents.affinity.config import ServiceConfig
+from rocinante.agents.affinity.logouts import ends_by_delete
 from rocinante.agents.affinity.proxy_config.options import (
     ConfigTemplate,
     ProxyOptions,
@@ -132,7 +133,7 @@ _SERVICE: Final = ConfigTemplate(r"""
 
 _LEARN: Final = ConfigTemplate("""\
                 vars rocinante_issued {rp.header.%header}
-                @has_session vars_regexp rocinante_issued .
+%condition
                 route @has_session {
                     # Replaces the agent's response with the backend's. Requires Caddy 2.8 or later.
                     intercept {
@@ -142,7 +143,7 @@ _LEARN: Final = ConfigTemplate("""\
                     }
                     reverse_proxy {
                         import rocinante:agent
-                        rewrite /observe/%name?
+                        rewrite /observe/%name?%query
                         header_up X-Affinity-Backend {vars.rocinante_backend}
                         header_up X-Affinity-Issued {vars.rocinante_issued}
                         handle_response {
@@ -151,6 +152,13 @@ _LEARN: Final = ConfigTemplate("""\
                     }
                 }
 """)
+
+_HAS_SESSION: Final = "                @has_session vars_regexp rocinante_issued ."
+_HAS_SESSION_OR_DELETE: Final = """\
+                @is_delete method DELETE
+                vars @is_delete rocinante_delete {rp.status_code}
+                vars rocinante_observed {vars.rocinante_issued}{vars.rocinante_delete}
+                @has_session vars_regexp rocinante_observed ."""
 
 _FALLBACK: Final = ConfigTemplate("""\
             @was_rewritten vars_regexp rocinante_uri /
@@ -170,7 +178,12 @@ def render_snippets(services: Sequence[ServiceConfig], options: ProxyOptions) ->
         learn = ""
         if service.is_learned:
             header = "-".join(word.capitalize() for word in get_response_header(service).split("-"))
-            learn = _LEARN.substitute(name=service.name, header=header)
+            learn = _LEARN.substitute(
+                name=service.name,
+                header=header,
+                condition=_HAS_SESSION_OR_DELETE if ends_by_delete(service) else _HAS_SESSION,
+                query="delete={vars.rocinante_delete}" if ends_by_delete(service) else "",
+            )
         without_agent = "            respond 503\n"
         if options.has_fallback:
             without_agent = _FALLBACK.substitute(

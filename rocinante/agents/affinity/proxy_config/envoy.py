@@ -11,6 +11,7 @@ from textwrap import indent
 from typing import Final
 
 from rocinante.agents.affinity.config import ServiceConfig
+from rocinante.agents.affinity.logouts import ends_by_delete
 from rocinante.agents.affinity.proxy_config.options import (
     ConfigTemplate,
     ProxyOptions,
@@ -20,8 +21,9 @@ from rocinante.agents.affinity.proxy_config.options import (
 )
 
 _SCRIPT: Final = ConfigTemplate("""\
-local function call_agent(handle, operation, headers)
-  headers[":method"], headers[":authority"], headers[":path"] = "GET", "agent", "/" .. operation .. "/%name"
+local function call_agent(handle, operation, headers, query)
+  headers[":method"], headers[":authority"] = "GET", "agent"
+  headers[":path"] = "/" .. operation .. "/%name" .. (query or "")
   headers["x-envoy-retry-on"], headers["x-envoy-max-retries"] = "reset", "3"
   return handle:httpCall("agent", headers, nil, %{wait_s}000)
 end
@@ -38,7 +40,7 @@ function envoy_on_request(handle)
   if backend then
     handle:headers():replace("x-affinity-backend", backend)
     handle:streamInfo():dynamicMetadata():set("affinity", "request",
-      {key = key, backend = backend, cookie = decision["x-affinity-cookie"]})
+      {key = key, backend = backend, cookie = decision["x-affinity-cookie"]%method})
   %without_agent
     handle:respond({[":status"] = "503"}, "no backend from the affinity agent\\n")
   end
@@ -59,9 +61,10 @@ end
 
 _LEARN: Final = ConfigTemplate("""\
   local issued = headers:get("%response_header")
-  if issued then
+  local query = request.method == "DELETE" and "?delete=" .. headers:get(":status")
+  if issued or query then
     call_agent(handle, "observe", {
-      ["%header"] = request.key, ["x-affinity-backend"] = request.backend, ["x-affinity-issued"] = issued})
+      ["%header"] = request.key, ["x-affinity-backend"] = request.backend, ["x-affinity-issued"] = issued}, query)
     headers = handle:headers()
   end
 """)
@@ -184,6 +187,7 @@ def render_config(service: ServiceConfig, options: ProxyOptions, listen: tuple[s
         header=header,
         wait_s=options.wait_s,
         without_agent="elseif is_retry then" if options.has_fallback else "else",
+        method=', method = handle:headers():get(":method")' if ends_by_delete(service) else "",
         learn=learn if service.is_learned else "",
     )
     text = _CONFIG.substitute(

@@ -13,6 +13,7 @@ from typing import Final
 
 from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.listeners import LocalAddress
+from rocinante.agents.affinity.logouts import ends_by_delete
 from rocinante.agents.affinity.proxy_config.options import (
     ConfigTemplate,
     ProxyOptions,
@@ -156,12 +157,12 @@ server {
 
             local request = ngx.req.raw_header()
 
-            local function call_agent(operation, headers)
+            local function call_agent(operation, headers, query)
                 for _ = 1, 3 do    -- a restart of the agent closes its connections
                     local agent = ngx.socket.tcp()
                     agent:settimeout(%{wait_s}000)
                     if not agent:connect(%agent) then break end
-                    agent:send({"HEAD /", operation, "/%name HTTP/1.1\r\n", headers,
+                    agent:send({"HEAD /", operation, "/%name", query or "", " HTTP/1.1\r\n", headers,
                         "X-Forwarded-Proto: ", ngx.var.http_x_forwarded_proto or "http",
                         "\r\n%header: ", find_header(request, "%header") or "", "\r\n\r\n"})
                     local head, problem = read_head(agent)
@@ -200,8 +201,10 @@ server {
                 repeat data = read_head(backend) until not (data and data:find("^HTTP/1.. 10[^1]"))
                 if not data then return end
                 local issued = find_header(data, "%response_header")
-                if issued then
-                    call_agent("observe", {"X-Affinity-Backend: ", address, "\r\nX-Affinity-Issued: ", issued, "\r\n"})
+                local query = %ends_by_delete and request:find("^DELETE ") and "?delete=" .. data:sub(10, 12)
+                if issued or query then
+                    local headers = {"X-Affinity-Backend: ", address, "\r\nX-Affinity-Issued: ", issued or "", "\r\n"}
+                    call_agent("observe", headers, query)
                 end
                 local cookie = find_header(decision, "x-affinity-cookie")
                 if cookie then data = {data:sub(1, -3), "Set-Cookie: ", cookie, "\r\n\r\n"} end
@@ -239,6 +242,7 @@ def render_http_part(services: Sequence[ServiceConfig], options: ProxyOptions, r
             wait_s=options.wait_s,
             header=get_request_header(service),
             response_header=get_response_header(service),
+            ends_by_delete=str(ends_by_delete(service)).lower(),
             without_agent=_get_location_without_agent(service, options),
         )
     return text

@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from rocinante.agents.affinity import constants, cookies
-from rocinante.agents.affinity.cookies import RouteCookie, find_set_cookie
+from rocinante.agents.affinity.cookies import RouteCookie
 from rocinante.flows import Backend
 from rocinante.flows.session import listing_flow
 from tests.integration.agents.affinity.harness import run_agent, send, web_service
@@ -69,19 +69,6 @@ def test_crawler_neither_fills_the_table_nor_breaks_learned_logins(site, client,
             backend, route_cookie = visit("", f"sid=form{number}")
             assert visit(f"sid=form{number}; {route_cookie}", f"sid=login{number}") == (backend, "")
             assert route(port, f"sid=login{number}") == (backend, "")
-
-
-@pytest.mark.parametrize(
-    ("headers", "value"),
-    [
-        (b"a=1; Expires=Fri, 01 Jan 2100 00:00:00 GMT,sid=x=; Path=/, b=2", b"x="),
-        (b"sid=old,sid=new,xsid=1; sid=attribute", b"new"),
-        (b"sid=deleted; expires=Thu, 01-Jan-1970 00:00:01 GMT", b""),
-        (b"sid=new; Expires=\xff, sid=deleted; Max-Age=0; Path=/old", b"new"),
-    ],
-)
-def test_set_cookie_yields_the_last_live_value(headers, value):
-    assert find_set_cookie(headers, b"sid") == value
 
 
 def test_nginx_fast_path_agrees_with_the_parser(site, client, tmp_path):

@@ -21,6 +21,7 @@ SUSPECT = BackendVerdict(revision=4)
 DOWN = BackendVerdict(is_down=True, revision=10, is_watched=True)
 OUTCOMES = {
     "+": CheckOutcome.PASSED,
+    "d": CheckOutcome.DRAINING,
     "r": CheckOutcome.REFUSED,
     "t": CheckOutcome.UNREACHABLE,
     "5": CheckOutcome.UNHEALTHY,
@@ -38,13 +39,16 @@ class Host:
         self.pool.apply_verdicts({}, is_alone=True)
         self.reload(*entries)
 
-    def reload(self, *entries, response=(), is_new=False):
-        """Applies a file. `response` has the addresses of `NAME`, or is None if the lookup fails."""
+    def reload(self, *entries, response=(), is_new=False, has_failed=False):
+        """Applies a file. `response` has the addresses of `NAME`, or is None if the lookup fails. With `has_failed`,
+        they are those of the last successful lookup."""
         items = tuple(entry if isinstance(entry, BackendConfig) else BackendConfig(entry) for entry in entries)
         self.config = replace(self.config, backends=items)
         listed = {item.address: item for item in items if item.address != NAME}
         listed |= dict.fromkeys(response or (), BackendConfig(NAME))
-        found = DiscoveredBackends(listed, [NAME.host] * (response is not None), [NAME.host] * is_new)
+        found = DiscoveredBackends(
+            listed, [NAME.host] * (response is not None and not has_failed), [NAME.host] * is_new
+        )
         self.pool.configure(self.config, found, self.now_s)
         self.pool.check_invariants()
 

@@ -29,7 +29,7 @@ def listener():
 
 
 def start_check(listener, timeout_s=TIMEOUT_S):
-    check = HealthCheckConfig(path="/", timeout_s=timeout_s)
+    check = HealthCheckConfig(path="/", timeout_s=timeout_s, drain_statuses=frozenset([404]))
     return asyncio.create_task(check_backend(Backend(*listener.getsockname()), check))
 
 
@@ -117,3 +117,13 @@ async def test_round_over_many_backends_leaves_the_event_loop_to_requests(monkey
         await asyncio.sleep(0)
         assert len(started) - before <= constants.CHECK_BATCH
     assert len(started) == 256
+
+
+@on_event_loop
+async def test_drain_status_is_no_failure(listener):
+    check = start_check(listener)
+    with await receive_request(listener) as connection:
+        connection.sendall(b"HTTP/1.1 404 Not Found\r\n\r\n")
+    result = await check
+    assert result.outcome is CheckOutcome.DRAINING
+    assert not result.is_failure

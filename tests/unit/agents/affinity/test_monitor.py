@@ -16,6 +16,7 @@ from rocinante.agents.affinity.backend_monitor import BackendMonitor
 from rocinante.agents.affinity.config import BackendConfig, HealthCheckConfig, ServiceConfig
 from rocinante.agents.affinity.health_check import PASSED, CheckOutcome, CheckPacer, CheckResult
 from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
+from rocinante.agents.affinity.selection import choose_backend
 from rocinante.agents.affinity.service import SessionService
 from rocinante.client.backends.view import ServiceView
 from rocinante.errors import Unavailable
@@ -25,7 +26,7 @@ from rocinante.formats.backend_votes import Vote
 from rocinante.formats.backends import BackendState
 from tests.support.event_loop import on_event_loop
 from tests.support.polling import TIMEOUT_S
-from tests.unit.agents.affinity.pools import SUSPECT, A, B, C
+from tests.unit.agents.affinity.pools import SUSPECT, A, B, C, D
 
 INSTANCE = 7
 DRAINED = ServiceView(is_loaded=True, is_current=True, states={str(B): BackendState.DRAINING})
@@ -210,3 +211,30 @@ async def test_disruption_reaches_the_publisher(world):
         world.show(disruptions=3)
         await asyncio.sleep(0)
         assert world.publisher.publish.call_args.kwargs["disruptions"] == 3
+
+
+@on_event_loop
+async def test_restarted_agent_sends_no_session_to_a_self_drained_backend_before_its_check(world):
+    async with world.run(A, C):
+        world.show(verdict=ServiceVerdict(self_drained=frozenset([str(C)])))
+        await wait_until(lambda: world.get_entry(C).is_draining)
+    assert world.state.load_backends().up == [str(A)]
+
+
+@on_event_loop
+async def test_failover_uses_no_backend_that_all_its_listers_drain(world):
+    statuses = [SimpleNamespace(address=str(backend), draining_in_file=backend == C) for backend in (C, D)]
+    world.store.client = mock.Mock()
+    world.store.client.backends.list.return_value = [SimpleNamespace(backends=statuses)]
+    world.dead = {A}
+    async with world.run(A, has_failover=True) as monitor:
+        assert await monitor.is_member(C)
+        assert {choose_backend(monitor.pool, bytes([seed])) for seed in range(50)} == {D}
+
+
+@on_event_loop
+async def test_lookup_of_a_session_counts_as_use_of_its_backend(world):
+    world.store.find.return_value = B
+    async with world.run(A, B) as monitor:
+        assert await SessionService(monitor.pool.config, world.store, monitor).look_up(session_flow("web", "ann")) == B
+        assert monitor.pool.records[B].is_used

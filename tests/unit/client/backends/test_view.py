@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.client.backends.view import StatusRecord, StatusRecords, ViewBuilder
+from rocinante.client.backends.view import ServiceView, StatusRecord, StatusRecords, ViewBuilder
 from rocinante.flows.session import StatusKind
-from rocinante.formats.backend_records import BackendIntent, BalancerReport, encode_intent, encode_report
+from rocinante.formats.backend_records import BackendIntent, BalancerReport, encode_intent, encode_report, extract_votes
 from rocinante.formats.backend_verdicts import ServiceVerdict, encode_verdict
 from rocinante.formats.backend_votes import BackendEntry, BackendVerdict, Vote
 from rocinante.formats.backends import BackendState
@@ -114,3 +114,33 @@ def test_loss_of_the_own_votes_or_of_the_verdict_is_a_disruption(has_verdict):
     assert balancer.update(0).disruptions == 0
     balancer.records.clear()
     assert [balancer.update(now_s).disruptions for now_s in (1, 2)] == [1, 1]
+
+
+def test_self_drain_arrives_with_the_votes_while_there_is_no_verdict():
+    balancer = Balancer()
+    balancer.vote(ME)
+    report = BalancerReport(2, 1000, {ADDRESS: BackendEntry(Vote.UP, drains_itself=True)})
+    balancer.store(encode_report("web", StatusKind.VOTES, extract_votes(report), 0))
+    assert balancer.update(0).verdict.self_drained == {ADDRESS}
+    assert not balancer.update(0).verdict.backends
+    assert not balancer.builder.is_quiet, "empty votes would end the drain"
+    balancer.vote(2, now_s=1)
+    assert not balancer.update(1).verdict.self_drained
+
+
+def test_self_drain_lasts_until_the_observers_have_reconnected():
+    balancer = Balancer()
+    balancer.store(encode_verdict("web", "dc1", ServiceVerdict(self_drained=frozenset([ADDRESS]))))
+    balancer.update(0)
+    balancer.update(1, is_current=False)
+    balancer.store(encode_verdict("web", "dc1", ServiceVerdict()))
+    assert balancer.update(100).verdict.self_drained == {ADDRESS}
+    assert not balancer.update(105).verdict.self_drained
+
+
+def test_balancer_avoids_self_drained_backends_only_while_it_has_another():
+    verdict = DOWN._replace(self_drained=frozenset("ab"))
+    view = ServiceView(is_loaded=True, is_current=True, states={"drained": BackendState.DRAINING}, verdict=verdict)
+    assert view.find_self_drained(["a", "c"]) == {"a"}
+    assert not view.find_self_drained(["a", "b", "drained", ADDRESS])
+    assert not view._replace(is_current=False).find_self_drained(["a", "c"])

@@ -149,3 +149,25 @@ def test_absurd_numbers_fit_into_the_verdict(node):
     for instance in 1, 2:
         node.report(instance, {A: DEAD._replace(vote=2**32 - 1)}, check_timeout_ms=2**32 - 1)
     assert node.get_verdict().response_wait_ms > constants.CHECK_TIMEOUT_MS_MAX
+
+
+def test_one_live_checker_announces_a_self_drain_which_is_no_failure(node):
+    drained = UP._replace(drains_itself=True)
+    node.report(1, {A: UP})
+    node.report(2, {A: drained._replace(is_occasional=True)})
+    node.report(3, {A: drained._replace(is_guest=True)})
+    node.report(4, {A: drained}, check_timeout_ms=0)
+    assert not node.get_verdict().self_drained
+    node.report(5, {A: drained}, "dc2")
+    assert node.get_verdict().self_drained == {A}
+    assert not node.get_verdict().backends
+    node.now_s += REPORT_SILENT_MS / 1000
+    assert not node.get_verdict().self_drained
+
+
+def test_verdict_has_the_cookie_scopes_of_all_reports(node):
+    node.report(1, {A: UP}, cookie_scopes=(7,))
+    node.report(2, {A: UP}, "dc2")
+    assert node.get_verdict().cookie_scopes == {7}
+    node.report(2, {A: UP}, "dc2", cookie_scopes=(8, 9))
+    assert node.get_verdict().cookie_scopes == {7, 8, 9}

@@ -47,12 +47,12 @@ class _Handler(BaseHTTPRequestHandler):
         else:
             if self.path in ("/poll", "/slow-login"):
                 self.app.may_continue.wait(TIMEOUT_S)
-            body = f"{self.command} {self.path} {size}".encode()
+            body = b"" if self.app.status == 204 else f"{self.command} {self.path} {size}".encode()
             is_denied = self.path.startswith("/auth") and "Authorization" not in self.headers
             self._send_head(401 if is_denied else self.app.status, {"Content-Length": len(body)})
             self.wfile.write(body)
 
-    do_POST = do_GET
+    do_POST = do_DELETE = do_GET
 
     def _read_body(self):
         if not self.headers["Transfer-Encoding"]:
@@ -70,6 +70,8 @@ class _Handler(BaseHTTPRequestHandler):
         if self.path in ("/login", "/slow-login", "/events", "/download", "/socket"):
             self.send_header("Set-Cookie", "theme=dark; Expires=Fri, 01 Jan 2100 00:00:00 GMT")
             self.send_header("Set-Cookie", f"sid={secrets.token_hex()}; HttpOnly")
+        for name, value in self.app.extra_headers:
+            self.send_header(name, value)
         self.end_headers()
 
     def log_message(self, *_arguments):
@@ -83,6 +85,7 @@ class App:
         self.port = free_port()
         self.address = f"127.0.0.1:{self.port}"
         self.status = 200
+        self.extra_headers: list[tuple[str, str]] = []
         self.paths: list[str] = []
         self.connections: set[socket.socket] = set()
         self.may_continue = threading.Event()
