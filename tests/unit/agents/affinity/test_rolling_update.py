@@ -91,7 +91,7 @@ def test_retiring_backend_stays_while_it_is_used_without_requests():
     for _ in range(10):
         host.pool.record_use(B)
         host.wait(TTL_S)
-    assert host.get_entry(B).is_draining
+    assert host.get_membership(B) == "RETIRING"
 
 
 def start_with_flapping_backend():

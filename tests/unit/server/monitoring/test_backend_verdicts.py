@@ -169,5 +169,6 @@ def test_verdict_has_the_cookie_scopes_of_all_reports(node):
     node.report(1, {A: UP}, cookie_scopes=(7,))
     node.report(2, {A: UP}, "dc2")
     assert node.get_verdict().cookie_scopes == {7}
+    assert not node.publish().puts
     node.report(2, {A: UP}, "dc2", cookie_scopes=(8, 9))
     assert node.get_verdict().cookie_scopes == {7, 8, 9}
