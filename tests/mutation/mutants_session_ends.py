@@ -79,7 +79,8 @@ SESSION_ENDS: Final = (
     ),
     *_define(
         "agents/affinity/test_monitor::failover_uses_no_backend_that_all_its_listers_drain",
-        ("failover uses a draining backend", _MONITOR, " if not item.draining_in_file", ""),
+        ("failover uses a draining backend", _MONITOR, "if item.draining_in_file or ", "if "),
+        ("failover forgets a drain", _MONITOR, "and not item.gets_new_sessions", "and False"),
     ),
     *_define(
         "agents/affinity/test_monitor::lookup_of_a_session_counts_as_use_of_its_backend",
@@ -92,7 +93,7 @@ SESSION_ENDS: Final = (
     ),
     *_define(
         "agents/affinity/test_monitor::restarted_agent_sends_no_session_to_a_self_drained_backend_before_its_check",
-        ("a restart forgets a self-drain", _MONITOR, " if not pool.is_self_drained(record)", ""),
+        ("a restart forgets a self-drain", _MONITOR, "or not pool.is_self_drained(record)", "or True"),
     ),
     *_define(
         "agents/affinity/test_self_drain::backend_keeps_its_sessions_and_gets_no_new_ones_until_it_passes_normally",

@@ -45,6 +45,7 @@ class BackendMonitor:
         self._saved = state.load_backends()
         self.has_saved_state = self._saved is not None
         self._is_checked = False
+        self._drained_elsewhere: set[str] = set()
         self._rounds = itertools.count()
         self._tasks: list[asyncio.Task[None]] = []
         self._discovery = BackendDiscovery(resolver, self._saved.addresses if self._saved else {})
@@ -85,7 +86,7 @@ class BackendMonitor:
         up = (record for record in pool.records.values() if record.health is Health.UP)
         current = SavedBackends(
             addresses=dict(self._discovery.addresses),
-            up=sorted(record.address for record in up if not pool.is_self_drained(record)),
+            up=sorted(record.address for record in up if record.is_guest or not pool.is_self_drained(record)),
             closed=sorted(map(str, pool.states)),
             disabled=sorted(str(backend) for backend, state in pool.states.items() if state is BackendState.DISABLED),
             awaited=sorted(map(str, pool.list_awaited(now_s))),
@@ -194,7 +195,14 @@ class BackendMonitor:
             services = await run_in_greenlet(
                 lambda: api.list(self._config.name, sessions=False, stale=True, timeout_s=constants.STATES_WAIT_S)
             )
-            addresses = (item.address for service in services for item in service.backends if not item.draining_in_file)
+            statuses = [item for service in services for item in service.backends]
+            # The listing of a drained backend outlives the reports that say so.
+            self._drained_elsewhere = {
+                item.address
+                for item in statuses
+                if item.draining_in_file or (item.address in self._drained_elsewhere and not item.gets_new_sessions)
+            }
+            addresses = (item.address for item in statuses if item.address not in self._drained_elsewhere)
             standbys = list(map(parse_backend_address, addresses))
             self.pool.set_standbys(frozenset(standbys))
             await asyncio.gather(*map(self.is_member, standbys))

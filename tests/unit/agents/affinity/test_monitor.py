@@ -223,13 +223,22 @@ async def test_restarted_agent_sends_no_session_to_a_self_drained_backend_before
 
 @on_event_loop
 async def test_failover_uses_no_backend_that_all_its_listers_drain(world):
-    statuses = [SimpleNamespace(address=str(backend), draining_in_file=backend == C) for backend in (C, D)]
-    world.store.client = mock.Mock()
-    world.store.client.backends.list.return_value = [SimpleNamespace(backends=statuses)]
+    async def list_choices(*, draining_in_file=False, gets_new_sessions=False):
+        statuses = [
+            SimpleNamespace(address=str(C), draining_in_file=draining_in_file, gets_new_sessions=gets_new_sessions),
+            SimpleNamespace(address=str(D), draining_in_file=False, gets_new_sessions=False),
+        ]
+        world.store.client.backends.list.return_value = [SimpleNamespace(backends=statuses)]
+        await monitor._find_standbys()
+        return {choose_backend(monitor.pool, bytes([seed])) for seed in range(50)}
+
+    world.store.client = mock.Mock(**{"backends.list.return_value": []})
     world.dead = {A}
     async with world.run(A, has_failover=True) as monitor:
-        assert await monitor.is_member(C)
-        assert {choose_backend(monitor.pool, bytes([seed])) for seed in range(50)} == {D}
+        assert await list_choices() == {C, D}
+        assert await list_choices(draining_in_file=True) == {D}
+        assert await list_choices() == {D}, "its listers have forgotten it, but its listing remains"
+        assert await list_choices(gets_new_sessions=True) == {C, D}
 
 
 @on_event_loop
