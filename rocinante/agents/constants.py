@@ -37,3 +37,24 @@ CONNECTION_SETTLE_S: Final = 0.5
 """Time that a proxy gets to connect to a backend that was chosen just before it stopped getting new sessions."""
 CONNECTION_REPORT_INTERVAL_S: Final = 5.0
 """Minimum interval between changes of a reported count, unless it changes from or to zero."""
+HOLD_SCAN_TTLS: Final = 1 / 8
+HOLD_SCAN_INTERVAL_S_MAX: Final = 10.0
+"""While nothing drains, a service's connections are scanned every `HOLD_SCAN_TTLS`, and at least this often."""
+HOLD_SCAN_DELAY_TTLS_MAX: Final = 1 / 2
+"""Costly scans are postponed for no longer than this, because sessions would expire."""
+HOLD_RENEWAL_TTLS: Final = 1 / 4
+"""Interval at which the sessions that a connection holds are marked as used."""
+REQUEST_LEAD_TTLS: Final = 1 / 4
+REQUEST_LEAD_S_MAX: Final = 30.0
+"""A proxy may send a request this long after it asked the agent, for example because it first reads the body."""
+REUSE_S_MIN: Final = 10.0
+REUSE_S_MAX: Final = 1200.0
+"""A connection may be taken from a pool for one TTL, within these bounds. By default, nginx sends 1,000 requests on
+one, which takes less than the maximum if it closes idle connections after a second."""
+COHORTS_MAX: Final = 64
+COHORTS_MIN: Final = 8
+"""A backend's cohorts are merged above the maximum, and down to the minimum while they have too many sessions."""
+HELD_SESSIONS_MAX: Final = 400_000
+"""Number of sessions in all cohorts of a service."""
+HELD_FIRST_VISITS_MAX: Final = 100
+"""Number of issued cookies per scan whose sessions a connection can store before the client returns them."""

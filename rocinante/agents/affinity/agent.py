@@ -15,12 +15,15 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.backend_monitor import BackendMonitor
 from rocinante.agents.affinity.backend_record import Health, Membership
+from rocinante.agents.affinity.callers import CallerDispatcher
 from rocinante.agents.affinity.config import ServiceConfig, load_services
+from rocinante.agents.affinity.connection_scanner import ConnectionScanner
 from rocinante.agents.affinity.health_check import CheckPacer
 from rocinante.agents.affinity.listeners import open_listeners, parse_local_address
 from rocinante.agents.affinity.metrics import AffinityMetrics
@@ -28,6 +31,7 @@ from rocinante.agents.affinity.routing import RequestRouter
 from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
 from rocinante.agents.affinity.server import AffinityHttpHandler
 from rocinante.agents.affinity.service import SessionService
+from rocinante.agents.affinity.service_connections import ServiceConnections
 from rocinante.agents.affinity.session_store import AFFINITY_COUNTERS, AffinitySettings, SessionStore
 from rocinante.agents.config_watcher import ConfigWatcher
 from rocinante.agents.instance import derive_instance
@@ -84,6 +88,12 @@ class AffinityAgent(Agent[Client]):
         self._routers: dict[str, RequestRouter] = {}
         self._handler = AffinityHttpHandler(self._routers, self.collect_metrics)
         self._http = HttpServer(self._handler.handle_request, fast_path=self._handler.handle_nginx_request)
+        self._foreign_http = HttpServer(
+            partial(self._handler.handle_request, is_local=False),
+            fast_path=partial(self._handler.handle_nginx_request, is_local=False),
+        )
+        """Serves the callers in other network namespaces."""
+        self._scanner = ConnectionScanner()
         self._listeners = ExitStack()
         self._retired_counts = Counter[str]()
         self._reloads = 0
@@ -111,6 +121,7 @@ class AffinityAgent(Agent[Client]):
         if self._options.state_directory is not None:
             self._database.open(self._options.state_directory, self._client.endpoints)
         self._routers.update({name: self._create_router(config) for name, config in self.configs.items()})
+        self._scanner.start()
         is_restart = all(service.monitor.has_saved_state for service in self._services)
         if is_restart:
             await asyncio.gather(*(service.monitor.refresh_states() for service in self._services))
@@ -120,10 +131,11 @@ class AffinityAgent(Agent[Client]):
             await self._listen()
 
     async def _listen(self) -> None:
+        dispatch = partial(CallerDispatcher, self._http.create_session, self._foreign_http.create_session)
         for listener in open_listeners(self._options.listen, self._listeners):
             # Also for a Unix socket, because `create_unix_server` would delete the file when it closes.
             server = await asyncio.get_running_loop().create_server(
-                self._http.create_session, sock=listener, backlog=constants.LISTEN_BACKLOG_CONNECTIONS
+                dispatch, sock=listener, backlog=constants.LISTEN_BACKLOG_CONNECTIONS
             )
             self._listeners.callback(server.close)
 
@@ -131,6 +143,7 @@ class AffinityAgent(Agent[Client]):
         await asyncio.sleep(constants.TICK_S)
         if self._watcher.should_load(time.monotonic()):
             await self._reload()
+        self._scanner.raise_if_failed()
         services = self._services
         for service in services:
             service.monitor.raise_if_failed()
@@ -146,12 +159,14 @@ class AffinityAgent(Agent[Client]):
     async def stop(self, _should_abort: Callable[[], bool]) -> None:
         """Sends the last writes, completes the requests in progress, and closes the affinities."""
         await asyncio.to_thread(self._watcher.close)  # takes milliseconds, so it goes first
+        await self._scanner.stop()
         await asyncio.gather(*(service.store.flush() for service in self._services))
         self._listeners.close()
-        await self._http.drain(constants.STOP_DRAIN_S)
+        await asyncio.gather(*(http.drain(constants.STOP_DRAIN_S) for http in (self._http, self._foreign_http)))
         await asyncio.gather(*self._handler.pending)
         self._http.close()
-        await asyncio.gather(*self._handler.pending, *map(_close_service, self._services))
+        self._foreign_http.close()
+        await asyncio.gather(*self._handler.pending, *map(self._close_service, self._services))
         self._database.close()
         for client in (*self._previous_clients, self._client):
             client.close()
@@ -189,7 +204,7 @@ class AffinityAgent(Agent[Client]):
             removed = self._routers.pop(name).service
             self._retired_counts += removed.store.count_operations()
             await removed.store.flush()
-            await _close_service(removed)
+            await self._close_service(removed)
             await asyncio.to_thread(ServiceState(self._database, name).delete)
 
     def _get_settings(self, config: ServiceConfig) -> AffinitySettings:
@@ -203,7 +218,14 @@ class AffinityAgent(Agent[Client]):
         state = ServiceState(self._database, config.name)
         store = SessionStore(config.name, self._get_settings(config), state, self._options.cluster_wait_s, get_problem)
         monitor = BackendMonitor(config, store, state, self._resolver, self._pacer, self._instance)
-        return RequestRouter(SessionService(config, store, monitor))
+        service = SessionService(config, store, monitor)
+        self._scanner.services[config.name] = ServiceConnections(service, state)
+        return RequestRouter(service)
+
+    async def _close_service(self, service: SessionService) -> None:
+        is_serving = await self._scanner.remove(service.config.name)
+        await service.monitor.stop(is_serving=is_serving)
+        await service.store.close()
 
     async def _start_service(self, service: SessionService) -> None:
         if not await service.store.load(self._options.startup_wait_s):
@@ -243,8 +265,3 @@ class AffinityAgent(Agent[Client]):
             reloads=self._reloads,
             **{name: counts[name] for name in AFFINITY_COUNTERS},
         )
-
-
-async def _close_service(service: SessionService) -> None:
-    await service.monitor.stop()
-    await service.store.close()

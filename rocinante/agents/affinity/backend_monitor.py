@@ -11,8 +11,10 @@ from contextlib import suppress
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.backend_record import Health, Membership
 from rocinante.agents.affinity.backends import BackendPool
+from rocinante.agents.affinity.callers import CallerHistory
 from rocinante.agents.affinity.checker import BackendChecker
 from rocinante.agents.affinity.config import TCP_CHECK, BackendConfig, BackendName, ServiceConfig, parse_file_address
+from rocinante.agents.affinity.connection_report import ConnectionReport
 from rocinante.agents.affinity.discovery import BackendDiscovery
 from rocinante.agents.affinity.health_check import CheckPacer
 from rocinante.agents.affinity.listings import ServiceListings
@@ -52,7 +54,10 @@ class BackendMonitor:
         self.pool = BackendPool(config)
         self.listings = ServiceListings(self.pool, store)
         self.checker = BackendChecker(self.pool, pacer, self._publish)
-        self.status = SharedStatus(self.pool, instance, self.checker.check_reported, self._save)
+        previous = map(parse_backend_address, self._saved.up if self._saved else ())
+        callers = CallerHistory(has_foreign_proxy=state.load_foreign_proxy())
+        self.connections = ConnectionReport(self.pool, previous, callers)
+        self.status = SharedStatus(self.pool, self.connections, instance, self.checker.check_reported, self._save)
         self._restore(self._saved or SavedBackends({}, []), time.monotonic())
         self.listings.update_index()
 
@@ -134,10 +139,11 @@ class BackendMonitor:
             if task.done():
                 task.result()
 
-    async def stop(self) -> None:
+    async def stop(self, *, is_serving: bool = False) -> None:
+        """`is_serving` says that the proxy may still have users, so that drains must wait for the next process."""
         await self._cancel_tasks()
         self._save()
-        await asyncio.to_thread(self.status.close)
+        await asyncio.to_thread(self.status.close, is_serving=is_serving)
 
     async def _cancel_tasks(self) -> None:
         tasks = self._tasks

@@ -86,3 +86,12 @@ PROXY_WAIT_S: Final = 15
 """Default time for which a proxy waits for the agent. It covers a crash and a restart on a busy host."""
 DEFAULT_PROXY_ADDRESS: Final = "127.0.0.1:8080"
 DEFAULT_RELAY_ADDRESS: Final = "127.0.0.1:8083"
+
+SCANNER_TICK_S: Final = 0.25
+"""Interval at which the agent checks whether a scan of the socket table is due."""
+RECENT_USE_S: Final = 2.0
+"""Time after a backend's last request in which all its connections count, however new."""
+POOLED_CONNECTION_S: Final = 5
+"""Age at which the generated configurations stop reusing a connection to a backend. It is below `REUSE_S_MIN`."""
+RENEWAL_BATCH: Final = 256
+"""Number of held sessions that are renewed in one iteration of the event loop."""

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.config import HealthCheckConfig
+from rocinante.agents.socket_table import exclude_socket
 from rocinante.flows import Backend
 from rocinante.limits import KIB
 
@@ -76,7 +77,8 @@ async def check_backend(backend: Backend, check: HealthCheckConfig, host: str = 
     """Checks a backend. `host` is the default for the Host header."""
     outcome = CheckOutcome.UNREACHABLE
     try:
-        with socket.socket(socket.AF_INET6 if ":" in backend.host else socket.AF_INET) as connection:
+        connection = socket.socket(socket.AF_INET6 if ":" in backend.host else socket.AF_INET)
+        with exclude_socket(connection), connection:
             await _connect(connection, (backend.host, check.port or backend.port), check.timeout_s)
             if not check.path:
                 return PASSED

@@ -6,6 +6,9 @@
     SERVICE/record/FLOW    the origin, a zero byte, and the encoded value of a mirrored flow, or else of a used one
     SERVICE/history        the history tokens of the records, by which the affinity detects a loss of data
     SERVICE/write/FLOW     an unconfirmed write, encoded by the affinity
+    SERVICE/foreign        exists while the service's proxy is in another network namespace
+    SERVICE/holds          JSON: the sessions that connections hold, from a clean stop until the next start
+    SERVICE/requests       JSON: the requests after that, which are saved last
 
 No record is loaded at startup, so a restart takes the same time for any number of sessions. Each change
 reaches the kernel at once and survives a crash of the agent; a power failure can lose the most recent ones.
@@ -212,6 +215,25 @@ class ServiceState:
         fields = backends._asdict()
         documents = {b"sources": dict(fields.pop("sources")), b"backends": fields}
         self._database.write((self._prefix + key, json.dumps(value).encode()) for key, value in documents.items())
+
+    def load_foreign_proxy(self) -> bool:
+        return self._database.get(self._prefix + b"foreign") is not None
+
+    def save_foreign_proxy(self, exists: bool) -> None:
+        self._database.write([(self._prefix + b"foreign", b"" if exists else None)])
+
+    def save_holds(self, document: Mapping[str, Any]) -> None:
+        self._database.write([(self._prefix + b"holds", json.dumps(document).encode())])
+
+    def save_last_requests(self, document: Mapping[str, Any]) -> None:
+        self._database.write([(self._prefix + b"requests", json.dumps(document).encode())])
+
+    def take_holds(self) -> list[Mapping[str, Any] | None]:
+        """Returns the saved holds and last requests. Deletes them, because they would be outdated after a crash."""
+        keys = self._prefix + b"holds", self._prefix + b"requests"
+        documents = [json.loads(self._database.get(key) or b"null") for key in keys]
+        self._database.write((key, None) for key in keys)
+        return documents
 
     def load_writes(self) -> Iterable[tuple[bytes, bytes]]:
         return list(self._database.scan(self._writes))

@@ -60,7 +60,7 @@ class AffinityHttpHandler:
         self.requests = 0
         self.errors = 0
 
-    def handle_nginx_request(self, data: bytes) -> bytes | None:
+    def handle_nginx_request(self, data: bytes, is_local: bool = True) -> bytes | None:
         """Serves nginx's request for a known session without the general parser. Returns None for anything else."""
         if not (match := _NGINX_REQUEST.fullmatch(data)):
             return None
@@ -75,9 +75,11 @@ class AffinityHttpHandler:
         ) is None:
             return None
         self.requests += 1
+        router.service.request_origins.add(is_local)
         return _serialize_route_reply(backend)
 
-    def handle_request(self, request: HttpRequest) -> HttpReply | asyncio.Future[HttpReply]:
+    def handle_request(self, request: HttpRequest, is_local: bool = True) -> HttpReply | asyncio.Future[HttpReply]:
+        """Serves any request. `is_local` says whether its caller is in this network namespace."""
         operation, _, rest = request.path[1:].partition("/")
         if operation not in _PROXY_OPERATIONS and operation not in _METHODS:
             return self._handle_status_request(request.path)
@@ -85,6 +87,8 @@ class AffinityHttpHandler:
         router = self._routers.get(rest.partition("/")[0] if operation == "route" else rest)
         if router is None:
             return self._reject(400, "unknown service; `rocinante agent affinity status` lists the services")
+        if operation != "release" and _METHODS.get(operation, request.method) == request.method:
+            router.service.request_origins.add(is_local)
         if operation == "route" and (backend := router.find_known(router.find_key(request))) is not None:
             return _build_route_reply(backend)
         if operation in _PROXY_OPERATIONS:
@@ -145,6 +149,8 @@ async def _run_proxy_operation(router: RequestRouter, operation: str, request: H
         await router.observe(request, _require_backend(request), issued, int(delete[1]) if delete else None)
         return HttpReply(200)
     backend, set_cookie = await router.route(request, verifies=operation == "retry")
+    if set_cookie and router.service.config.is_issued:
+        router.service.record_first_visit(set_cookie.partition(";")[0].partition("=")[2], backend)
     reply = _build_route_reply(backend)
     return reply._replace(headers=(*reply.headers, ("X-Affinity-Cookie", set_cookie))) if set_cookie else reply
 

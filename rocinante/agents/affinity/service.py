@@ -11,8 +11,11 @@ from rocinante.agents.affinity.backends import Decision
 from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.selection import choose_backend, choose_replacement
 from rocinante.agents.affinity.session_store import SessionStore
+from rocinante.agents.constants import HELD_FIRST_VISITS_MAX
+from rocinante.agents.session_holds import RequestLog
 from rocinante.errors import InvalidArgument, Unavailable
 from rocinante.flows import Backend, FlowTuple
+from rocinante.flows.session import pack_session_id
 from rocinante.formats.backends import BackendState
 
 _STAYS: Final = (Decision.KEEP, Decision.UNDECIDED)
@@ -26,6 +29,24 @@ class SessionService:
         self.store = store
         self.monitor = monitor
         self.pool = monitor.pool
+        self.requests = RequestLog({}, {})
+        self.request_origins: set[bool] = set()
+        """Contains True after a routing request from this network namespace, and False after one from another."""
+
+    def take_requests(self) -> RequestLog:
+        """Returns the requests since the previous call."""
+        requests = self.requests
+        self.requests = RequestLog({}, {})
+        return requests
+
+    def record_first_visit(self, key: str, backend: Backend) -> None:
+        """Records an issued cookie, whose request may be a stream that outlasts it."""
+        if len(self.requests.first_visits) < HELD_FIRST_VISITS_MAX:
+            self.requests.first_visits[pack_session_id(self.config.name, key)] = backend
+
+    def _record_request(self, flow: FlowTuple, backend: Backend) -> Backend:
+        self.requests.sessions[flow.key()] = backend
+        return backend
 
     @property
     def problem(self) -> str:
@@ -36,7 +57,10 @@ class SessionService:
     def find_usable(self, flow_id: bytes) -> Backend | None:
         """Returns a session's backend if that takes no waiting and no move."""
         backend = self.store.affinity.get_by_key(flow_id)
-        return backend if backend is not None and self.pool.admit_request(backend) else None
+        if backend is None or not self.pool.admit_request(backend):
+            return None
+        self.requests.sessions[flow_id] = backend
+        return backend
 
     def choose(self, seed: bytes) -> Backend:
         """Returns the backend for a new session. Raises Unavailable if the service has none."""
@@ -50,7 +74,7 @@ class SessionService:
         if backend is None or not await self.monitor.is_member(backend):
             return None
         self.pool.record_use(backend)
-        return backend
+        return self._record_request(flow, backend)
 
     async def assign(self, flow: FlowTuple, preferred: Backend | None = None) -> Backend:
         """Returns a session's backend. Chooses one if the session is new or its backend is unavailable."""
@@ -96,7 +120,7 @@ class SessionService:
             raise InvalidArgument("backend", f"{issuer} is not a backend of {self.config.name}")
         self.pool.record_use(issuer)
         if (current := await self.store.claim(flow, issuer)) == issuer:
-            return issuer
+            return self._record_request(flow, issuer)
         return await self._ensure_usable(flow, await self.store.replace(flow, current, issuer))
 
     async def _ensure_usable(self, flow: FlowTuple, backend: Backend) -> Backend:
@@ -104,18 +128,18 @@ class SessionService:
         is safe, returns a substitute and leaves the record alone."""
         with suppress(Unavailable):
             if (decision := await self._decide(backend)) in _STAYS:
-                return backend
+                return self._record_request(flow, backend)
             choice = choose_replacement(self.pool, flow.source, (backend,))
             if self.pool.states.get(backend) is BackendState.DISABLED:
                 # Even if none is up. A substitute that is not stored would lose the user again at the first recovery.
                 choice = choice or self.choose(flow.source)
             if choice is None:
                 if backend in self.pool:
-                    return backend
+                    return self._record_request(flow, backend)
             elif decision is Decision.MOVE:
                 backend = await self.store.replace(flow, backend, choice)
                 if await self._decide(backend) in _STAYS:
-                    return backend
+                    return self._record_request(flow, backend)
         return self.choose(flow.source)
 
     async def _decide(self, backend: Backend) -> Decision:

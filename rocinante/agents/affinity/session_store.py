@@ -8,7 +8,8 @@ import asyncio
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
 from typing import Final, NamedTuple
 
 from rocinante.agents.affinity import constants
@@ -19,6 +20,8 @@ from rocinante.client.affinity.stored import StoredAssignment
 from rocinante.client.aio.bridge import run_in_greenlet
 from rocinante.errors import RocinanteError, Unavailable
 from rocinante.flows import Backend, FlowTuple, service_address
+from rocinante.flows.key import unpack_key
+from rocinante.flows.session import is_status_key
 
 AFFINITY_COUNTERS: Final = ("claims", "reassignments", "releases", "renewals", "fallbacks", "conflicts")
 
@@ -128,6 +131,29 @@ class SessionStore:
 
     async def release(self, flow: FlowTuple) -> None:
         await run_in_greenlet(self.affinity.release, flow)
+
+    async def keep_alive(self, backend: Backend, flow_ids: Iterable[bytes]) -> bool:
+        """Marks the sessions that are still on a backend as used. Returns False if some could not be read."""
+        is_complete = True
+        remaining = iter(flow_ids)
+        while batch := list(islice(remaining, constants.RENEWAL_BATCH)):
+            if unknown := self.affinity.keep_alive(batch, backend):
+                try:
+                    records = await self._read(list(map(unpack_key, unknown)))
+                except Unavailable:
+                    is_complete = False
+                else:
+                    self.affinity.keep_records_alive(item for item in records if item and item.backend == backend)
+            await asyncio.sleep(0)
+        return is_complete
+
+    async def list_sessions(self, backend: Backend, limit: int) -> list[bytes]:
+        """Returns the flow IDs of a backend's sessions in the cluster. Raises RocinanteError."""
+        flows = self.client.flows.list(
+            address=service_address(self._name), backend=str(backend), page=constants.RENEWAL_BATCH, stale=True
+        )
+        flow_ids = (bytes.fromhex(entry.id) for entry in islice(flows, limit))
+        return await run_in_greenlet(lambda: [key for key in flow_ids if not is_status_key(key, with_listings=True)])
 
     # --- lifecycle
 

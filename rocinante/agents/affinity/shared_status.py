@@ -13,6 +13,7 @@ from typing import TypeVar
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.backends import BackendPool, Decision
 from rocinante.agents.affinity.config import TCP_CHECK
+from rocinante.agents.affinity.connection_report import ConnectionReport
 from rocinante.agents.affinity.logouts import CookieScopes
 from rocinante.agents.affinity.observer_report import build_entries, compute_check_group
 from rocinante.client import Client
@@ -34,11 +35,13 @@ class SharedStatus:
     def __init__(
         self,
         pool: BackendPool,
+        connections: ConnectionReport,
         instance: int,
         check: Callable[[Sequence[Backend]], None],
         on_states: Callable[[], None],
     ) -> None:
         self._pool = pool
+        self._connections = connections
         self._instance = instance
         self._check = check
         self._on_states = on_states
@@ -66,13 +69,13 @@ class SharedStatus:
             self._pool.record_disconnection()
             follower.start()
 
-    def close(self, *, withdraws: bool = True) -> None:
+    def close(self, *, withdraws: bool = True, is_serving: bool = False) -> None:
         """Stops the threads. With `withdraws`, blocks briefly."""
         workers = self._workers
         self._workers = self._client = None
         if workers is not None:
             workers[0].close()
-            workers[1].close(constants.WITHDRAW_WAIT_S, withdraws=withdraws)
+            workers[1].close(constants.WITHDRAW_WAIT_S, withdraws=withdraws, is_serving=is_serving)
 
     async def wait_loaded(self, timeout_s: float) -> None:
         await self._wait_until(lambda: self._view.is_loaded, time.monotonic() + timeout_s)
@@ -112,9 +115,13 @@ class SharedStatus:
         config = self._pool.config
         group_id = compute_check_group(self._pool)
         group = self._find_group_to_rely_on(group_id)
+        now_s = time.monotonic()
+        entries = build_entries(self._pool, now_s, is_occasional=group is not None)
+        self._connections.add_counts(entries, now_s)
         has_drain = BackendState.DRAINING in self._view.states.values()
+        has_drain |= any(entry.is_draining for entry in entries.values())
         self._workers[1].publish(
-            build_entries(self._pool, time.monotonic(), is_occasional=group is not None),
+            entries,
             self._view.intents_digest,
             disruptions=self._view.disruptions,
             check_timeout_s=(config.check or TCP_CHECK).timeout_s,
@@ -122,6 +129,8 @@ class SharedStatus:
             skipped_repetitions=0 if group is None or has_drain else group.skipped_repetitions,
             has_failover=config.has_failover,
             cookie_scopes=self.cookie_scopes.own,
+            counts_connections=True,
+            problem=self._connections.problem,
         )
 
     def is_turn_to_check(self, round_number: int) -> bool:

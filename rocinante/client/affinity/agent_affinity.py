@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from rocinante.client import constants
@@ -104,6 +104,30 @@ class AgentAffinity(FlowAffinity):
                 return stored.backend
             self._table.insert_record(On.RECALL, stored, 0, self._now_s())
         return self._find_backend(stored.key)
+
+    def keep_alive(self, keys: Iterable[bytes], backend: Backend) -> list[bytes]:
+        """Marks the flows that have this backend as in use. Returns the keys that only the cluster knows about. Never
+        blocks."""
+        table = self._table
+        has_all_flows = table.is_ready and table.has_mirror
+        unknown = []
+        for key in keys:
+            if (held := self._get_assignment(key)) is not None:
+                current = held.state.backend
+            else:
+                stored = table.find_in_mirror(key)
+                current = None if stored is None else stored.backend
+            is_found = table.touch_flow(key) is not None if current == backend else held is not None
+            if not (is_found or has_all_flows):
+                unknown.append(key)
+        return unknown
+
+    def keep_records_alive(self, records: Iterable[StoredAssignment]) -> None:
+        """Like `adopt`, but leaves the confirmation to the background. Never blocks."""
+        with self._table.lock:
+            for stored in records:
+                if not (stored.key in self._table.assignments or self._table.is_closed):
+                    self._table.insert_record(On.RECALL, stored, 0, self._now_s())
 
     @property
     def cluster_time_ms(self) -> int:

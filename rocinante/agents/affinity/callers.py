@@ -1,0 +1,79 @@
+"""Finds out whether a service's proxy shares the agent's network namespace. If not, the agent cannot see its
+connections, and must not report zero."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import ipaddress
+import math
+import socket
+import struct
+from array import array
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from rocinante.limits import KIB
+
+_SO_NETNS_COOKIE: Final = 71
+_SIOCGIFCONF: Final = 0x8912
+_INTERFACE_LIST_BYTES: Final = 16 * KIB
+
+
+class CallerHistory:
+    """Remembers the routing requests from other namespaces. Performs no I/O, and takes the time as an argument.
+
+    Such a proxy's connections can stay open for days without a request, so silence does not end the condition. It ends
+    when local requests, and no others, have arrived for one TTL. A single one, such as an operator's, is not enough."""
+
+    def __init__(self, *, has_foreign_proxy: bool = False) -> None:
+        self.has_foreign_proxy = has_foreign_proxy
+        self._local_since_s = math.inf
+
+    def record_requests(self, now_s: float, ttl_s: float, *, has_local: bool, has_foreign: bool) -> None:
+        if has_foreign:
+            self.has_foreign_proxy = True
+            self._local_since_s = math.inf
+        elif has_local:
+            self._local_since_s = min(self._local_since_s, now_s)
+            self.has_foreign_proxy &= now_s - self._local_since_s < ttl_s
+
+
+class CallerDispatcher(asyncio.Protocol):
+    """Hands a new connection to one of two protocols, so that a request need not ask where its caller is."""
+
+    def __init__(self, local: Callable[[], asyncio.Protocol], foreign: Callable[[], asyncio.Protocol]) -> None:
+        self._local = local
+        self._foreign = foreign
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        connection = transport.get_extra_info("socket")
+        protocol = (
+            self._local() if is_local_caller(connection, transport.get_extra_info("peername")) else self._foreign()
+        )
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
+
+
+def is_local_caller(connection: socket.socket, peer: tuple[str, int] | None) -> bool:
+    """Returns whether the peer of an accepted connection is in this network namespace. An error, such as a lack of file
+    descriptors, is no evidence of another one."""
+    with suppress(OSError):
+        if connection.family == socket.AF_UNIX:  # the kernel creates this socket in the caller's namespace
+            with socket.socket(socket.AF_UNIX) as own:
+                return _identify_namespace(connection) == _identify_namespace(own)
+        if peer is not None and not ipaddress.ip_address(peer[0]).is_loopback:
+            with socket.socket(connection.family, socket.SOCK_DGRAM) as probe:
+                probe.connect(peer)  # sends nothing, but selects the address itself as the source if it is local
+                return bool(probe.getsockname()[0] == peer[0])
+    return True
+
+
+def _identify_namespace(connection: socket.socket) -> bytes:
+    try:
+        return connection.getsockopt(socket.SOL_SOCKET, _SO_NETNS_COOKIE, 8)
+    except OSError:  # before Linux 5.14, the names and IPv4 addresses of its interfaces stand for a namespace
+        interfaces = array("B", bytes(_INTERFACE_LIST_BYTES))
+        fcntl.ioctl(connection.fileno(), _SIOCGIFCONF, struct.pack("iP", len(interfaces), interfaces.buffer_info()[0]))
+        return interfaces.tobytes()

@@ -1,0 +1,207 @@
+"""Applies the scans of the socket table to one service: updates its report, and renews the sessions that connections
+hold. Runs on the event loop, apart from the methods that say otherwise.
+
+A clean stop saves the holds for the next process. After a crash, that process holds all stored sessions of each backend
+that has a connection, until those connections close."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import deque
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from rocinante.agents.affinity import constants
+from rocinante.agents.affinity.config import KEY_HEADER
+from rocinante.agents.affinity.saved_state import ServiceState
+from rocinante.agents.affinity.service import SessionService
+from rocinante.agents.constants import (
+    HELD_SESSIONS_MAX,
+    HOLD_SCAN_DELAY_TTLS_MAX,
+    HOLD_SCAN_INTERVAL_S_MAX,
+    HOLD_SCAN_TTLS,
+)
+from rocinante.agents.session_holds import Renewals, RequestLog, Scan, SessionHolds
+from rocinante.errors import RocinanteError
+from rocinante.flows import Backend
+from rocinante.flows.key import unpack_key
+from rocinante.formats.backend_records import parse_backend_address
+
+_CLOCK_TOLERANCE_S: Final = 5.0
+
+
+class ScanOrder(NamedTuple):
+    """What one service needs from a scan."""
+
+    backends: Collection[Backend]
+    has_udp: bool
+    requests: RequestLog | None = None
+    """None if the scan only counts connections."""
+    older_sessions: Mapping[Backend, Collection[bytes]] = {}
+    renews_all: bool = False
+
+
+class ServiceConnections:
+    def __init__(self, service: SessionService, state: ServiceState) -> None:
+        self._service = service
+        self._state = state
+        self._report = service.monitor.connections
+        self._holds = SessionHolds(service.config.name, time.monotonic())
+        self._holds_scanned_s = -math.inf
+        self._is_restored = False
+        self._older_sessions: dict[Backend, Collection[bytes]] = {}
+        self._renewals: deque[Renewals] = deque()
+        self._renewer: asyncio.Task[None] | None = None
+        self._renewed_affinity: object = None
+        """The affinity that has been given all held sessions. A reload can replace it."""
+        self._has_failed_renewal = False
+        self.may_have_connections = True
+        """Whether the last scan failed or found any."""
+
+    def record_callers(self, now_s: float) -> bool:
+        """Processes the origins of the requests since the previous call, and returns whether there were any."""
+        origins = self._service.request_origins
+        if not origins:
+            return False
+        callers = self._report.callers
+        was_foreign = callers.has_foreign_proxy
+        ttl_s = self._service.config.ttl_s
+        callers.record_requests(now_s, ttl_s, has_local=True in origins, has_foreign=False in origins)
+        origins.clear()
+        if callers.has_foreign_proxy != was_foreign:
+            self._state.save_foreign_proxy(callers.has_foreign_proxy)
+            self._service.monitor.status.publish()
+        return True
+
+    # --- one scan
+
+    def plan_scan(self, now_s: float, *, is_affordable: bool) -> ScanOrder | None:
+        """Returns the scan that is due, if any. Unless it `is_affordable`, only one that sessions depend on is."""
+        service = self._service
+        if self._renewer is not None and self._renewer.done():
+            self._renewer.result()
+        ttl_s = service.config.ttl_s
+        interval_s = min(HOLD_SCAN_TTLS * ttl_s, HOLD_SCAN_INTERVAL_S_MAX)
+        is_replaced = self._renewed_affinity is not service.store.affinity
+        elapsed_s = now_s - self._holds_scanned_s
+        is_due = is_affordable and (elapsed_s >= interval_s or is_replaced)
+        if is_due or elapsed_s >= HOLD_SCAN_DELAY_TTLS_MAX * ttl_s:
+            has_requests = any(service.requests)
+            if has_requests or self._report.problem or self._holds.needs_scan(self._report.list_backends()):
+                return self.plan_full_scan(now_s)
+            self._holds_scanned_s = now_s
+            self._renewed_affinity = service.store.affinity
+            self._holds.skip_scan(now_s)
+        return ScanOrder(self._report.counted, self._has_udp) if is_affordable and self._report.counted else None
+
+    def plan_full_scan(self, now_s: float) -> ScanOrder:
+        service = self._service
+        requests = service.take_requests()
+        backends = self._report.list_backends().union(self._holds.backends)
+        renews_all = self._has_failed_renewal or self._renewed_affinity is not service.store.affinity
+        order = ScanOrder(backends, self._has_udp, requests, self._older_sessions, renews_all)
+        self._older_sessions = {}
+        self._has_failed_renewal = False
+        self._holds_scanned_s = now_s
+        self._renewed_affinity = service.store.affinity
+        return order
+
+    @property
+    def _has_udp(self) -> bool:
+        """A service with a cookie or a header of its own uses HTTP, and does not depend on the module udp_diag."""
+        config = self._service.config
+        return not config.cookie and config.header == KEY_HEADER
+
+    def update_holds(self, order: ScanOrder, scan: Scan) -> Renewals | None:
+        """Runs in the scanner's thread, during which the event loop does not use the holds."""
+        if order.requests is None:
+            return None
+        requests = order.requests
+        if not self._is_restored:
+            self._is_restored = True
+            requests = self._restore(requests)
+        for backend, sessions in order.older_sessions.items():
+            self._holds.add_older_sessions(backend, sessions)
+        return self._holds.record_scan(scan, requests, self._service.config.ttl_s, renews_all=order.renews_all)
+
+    def finish_scan(self, scan: Scan, problem: str, renewals: Renewals | None) -> None:
+        report = self._report
+        if report.record_failure(problem) if problem else report.record_scan(scan.connections, scan.started_s):
+            self._service.monitor.status.publish()
+        self.may_have_connections = bool(report.problem) or any(scan.connections.values())
+        if renewals is not None and any(renewals):
+            self._renewals.append(renewals)
+            if self._renewer is None or self._renewer.done():
+                self._renewer = asyncio.create_task(self._run_renewals())
+
+    def was_used_recently(self, now_s: float) -> bool:
+        return bool(self._report.list_recently_used(now_s))
+
+    # --- the held sessions
+
+    async def _run_renewals(self) -> None:
+        while self._renewals:
+            try:
+                await self._renew(self._renewals.popleft())
+            except RocinanteError:
+                self._has_failed_renewal = True
+
+    async def _renew(self, renewals: Renewals) -> None:
+        store = self._service.store
+        for backend, flow_ids in renewals.first_visits:
+            for flow_id in flow_ids:
+                await store.claim(unpack_key(flow_id, reverse=True), backend)
+        for backend, flow_ids in renewals.sessions:
+            await self._keep_alive(backend, flow_ids)
+        for backend in renewals.unknown:
+            if backend not in self._older_sessions:
+                flow_ids = await store.list_sessions(backend, HELD_SESSIONS_MAX)
+                self._older_sessions[backend] = flow_ids
+                await self._keep_alive(backend, flow_ids)
+
+    async def _keep_alive(self, backend: Backend, flow_ids: Collection[bytes]) -> None:
+        """Renews sessions, and the listing of their backend."""
+        service = self._service
+        if flow_ids:
+            with suppress(RocinanteError):
+                await service.monitor.is_member(backend)  # a restart forgets the guests
+            service.pool.record_use(backend)
+        if not await service.store.keep_alive(backend, flow_ids):
+            self._has_failed_renewal = True
+
+    # --- restarts
+
+    def save_holds(self) -> None:
+        """Saves the state of the last scan. Runs in a thread, while the agent still serves requests."""
+        if self._is_restored and self._state.is_enabled:
+            self._state.save_holds(self._holds.to_document())
+
+    async def close(self, *, saves: bool) -> None:
+        """Stops renewing. With `saves`, completes the state of `save_holds` with the requests since."""
+        if self._renewer is not None:
+            self._renewer.cancel()
+            await asyncio.gather(self._renewer, return_exceptions=True)
+        if saves and self._is_restored:
+            logs = [{key.hex(): str(backend) for key, backend in log.items()} for log in self._service.take_requests()]
+            self._state.save_last_requests({"boot_s": _read_boot_time(), "time_s": time.time(), "logs": logs})
+
+    def _restore(self, requests: RequestLog) -> RequestLog:
+        """Loads the saved holds if they are complete and current. Returns `requests` with the saved ones."""
+        holds, last = self._state.take_holds()
+        if holds is None or last is None or not self._is_current(last):
+            return requests
+        self._holds.restore(holds)
+        saved = ({bytes.fromhex(key): parse_backend_address(text) for key, text in log.items()} for log in last["logs"])
+        return RequestLog(*(older | newer for older, newer in zip(saved, requests, strict=True)))
+
+    def _is_current(self, last: Mapping[str, Any]) -> bool:
+        """A reboot resets the monotonic clock. After a longer pause, a release without holds may have run."""
+        is_same_boot: bool = abs(last["boot_s"] - _read_boot_time()) < _CLOCK_TOLERANCE_S
+        return is_same_boot and time.time() - last["time_s"] < constants.UNUSED_TTLS_MAX * self._service.config.ttl_s
+
+
+def _read_boot_time() -> float:
+    return time.time() - time.monotonic()
