@@ -23,6 +23,7 @@ def deployment(cluster, tmp_path_factory):
 
         def list_services(check, **options):
             return web_service([app], learned=True, **options) | {
+                "blog": web_service([app], learned=True, **options)["web"],
                 "tools": {"header": "Mcp-Session-Id", "learned": True, "backends": [app.address], **options},
                 "rest": {"header": "X-Session", "learned": True, "backends": [app.address]},
                 "shop": {"cookie": "sid", "backends": [item.address for item in apps], "check": check},
@@ -100,6 +101,23 @@ def test_accepted_delete_ends_an_mcp_session_at_all_hosts(deployment, site, monk
     assert_ends_everywhere(client, agents, "tools", kind, lambda: call(tools, "DELETE", 204))
 
 
+def test_drain_ends_at_the_logout_although_the_ttl_is_an_hour(deployment, site, monkeypatch):
+    client, app, _, agents = deployment
+    ports = [start_generated(site, "nginx", agent, "blog").port for agent in (agents[0], agents[2])]
+    user = Browser()
+    user.open(ports[0], "/login")
+    assert user.open(ports[1]).status == 200
+
+    def get_status():
+        return client.backends.list("blog")[0].backends[0]
+
+    client.backends.change([app.address], "draining", service="blog", force=True)
+    assert get_status().sessions == 1
+    monkeypatch.setattr(app, "extra_headers", [("Set-Cookie", "sid=; Max-Age=0")])
+    assert user.open(ports[0], "/logout").status == 200
+    wait_until(lambda: get_status().safe_to_stop, lambda: str(get_status()), poll_s=0.1)
+
+
 def test_application_drains_itself_at_all_hosts(deployment, monkeypatch):
     client, app, spare, agents = deployment
 
@@ -119,8 +137,13 @@ def test_application_drains_itself_at_all_hosts(deployment, monkeypatch):
         assert agent.call("assign", "ann", service="shop").text == f"{spare.address}\n"
     wait_until(lambda: get_status().draining_in_file, poll_s=0.1)
     assert get_status().health == "up"
+    assert get_status().drains_itself
+    assert not get_status().safe_to_stop
+    agents[0].call("release", "ann", service="shop")
+    wait_until(lambda: get_status().safe_to_stop, lambda: str(get_status()), poll_s=0.1)
+
     monkeypatch.setattr(app, "status", 404)
-    wait_until(lambda: not get_status().draining_in_file, poll_s=0.1)
+    wait_until(lambda: not get_status().safe_to_stop, poll_s=0.1)
     for agent in agents:
         wait_for_choices(agent, app, spare)
     monkeypatch.setattr(spare, "status", 200)
