@@ -4,10 +4,11 @@ Example: python balancer.py 8080 10.0.0.5:80 10.0.0.6:80. Set ROCINANTE_CLUSTER 
 
 A client moves only after another backend has accepted its connection or, over UDP, has replied. The list of backends
 applies to new clients, so instances can have different lists during a rollout. A dead UDP backend is detected only
-through ICMP. For UDP on a multihomed host, listen on the address that clients use. A client that is idle for 10 minutes
-can get another backend for its next connection.
+through ICMP. For UDP on a multihomed host, listen on the address that clients use. A client that has had no connection
+for --ttl can get another backend.
 
-The balancer follows `rocinante backend drain`, `disable` and `enable`, as the service that --name gives."""
+The balancer follows `rocinante backend drain`, `disable` and `enable`, as the service that --name gives. A drain
+waits for its TCP connections and UDP sessions."""
 
 import argparse
 import asyncio
@@ -15,7 +16,8 @@ import errno
 import itertools
 import socket
 import sys
-from contextlib import closing, suppress
+from collections import Counter
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 from rocinante.client import aio
 from rocinante.errors import InvalidArgument
@@ -41,6 +43,26 @@ class Balancer:
         self.rotation = itertools.cycle(backends)
         self.tcp_tasks = set()  # asyncio would garbage-collect the task of a half-closed connection
         self.udp_sessions = {}  # client → (queue, task), least recently used first
+        self.open_flows = Counter()  # flow → number of connections
+
+    @contextmanager
+    def hold(self, flow, backend):
+        """Makes drains wait for a connection, and keeps its flow from expiring."""
+        self.open_flows[flow] += 1
+        try:
+            with self.status.connection(backend):
+                yield
+        finally:
+            self.affinity.get(flow)  # the flow's ttl starts when the connection ends
+            self.open_flows[flow] -= 1
+            if not self.open_flows[flow]:
+                del self.open_flows[flow]
+
+    async def renew_flows(self, ttl):
+        while True:
+            await asyncio.sleep(ttl / 4)
+            for flow in self.open_flows:
+                self.affinity.get(flow)  # a lookup renews the flow
 
     def replacement(self, failed):
         """Returns the next backend that may get new clients and has not failed, or None."""
@@ -59,12 +81,14 @@ class Balancer:
             return backend
         return await self.affinity.reassign(flow, failed=backend, choose=self.choose)
 
-    async def connect(self, flow):
+    async def connect(self, flow, held):
         """Connects to the flow's backend. Moves the flow only after a replacement has accepted the connection, so that
-        an instance that reaches no backend moves no client."""
+        an instance that reaches no backend moves no client. The ExitStack `held` ends with the connection."""
         backend = assigned = await self.look_up(flow)
         failed = set()
         while backend:
+            held.close()  # the previous attempt
+            held.enter_context(self.hold(flow, backend))
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
                     reader, writer = await asyncio.open_connection(backend.host, backend.port)
@@ -85,16 +109,15 @@ class Balancer:
     async def proxy_tcp(self, client_in, client_out):
         self.tcp_tasks.add(task := asyncio.current_task())
         task.add_done_callback(self.tcp_tasks.discard)
-        with closing(client_out), suppress(OSError):  # a reset on either side closes both
+        with closing(client_out), ExitStack() as held, suppress(OSError):  # a reset on either side closes both
             address = client_out.get_extra_info("socket").getpeername()[0]
             flow = FlowTuple.from_text("tcp", (address, 0), self.service)  # port 0: any client port
-            backend_in, backend_out = await self.connect(flow)
+            backend_in, backend_out = await self.connect(flow, held)
             with closing(backend_out):
-                await asyncio.gather(self.copy(flow, client_in, backend_out), self.copy(flow, backend_in, client_out))
+                await asyncio.gather(self.copy(client_in, backend_out), self.copy(backend_in, client_out))
 
-    async def copy(self, flow, reader, writer):
+    async def copy(self, reader, writer):
         while data := await reader.read(65536):
-            self.affinity.get(flow)  # a lookup renews the flow
             writer.write(data)
             await writer.drain()
         writer.write_eof()  # half-close: the other direction continues
@@ -134,7 +157,7 @@ class Balancer:
             return
         while backend := self.replacement(failed) if assigned in failed else assigned:
             try:
-                with udp_socket(backend) as upstream:
+                with self.hold(flow, backend), udp_socket(backend) as upstream:
                     upstream.connect((backend.host, backend.port))
                     async with asyncio.TaskGroup() as tasks:
                         replies = tasks.create_task(forward_replies(upstream, backend))
@@ -160,12 +183,12 @@ def endpoint(text):
     return Backend(*parse_endpoint(f"0.0.0.0:{text}" if text.isdecimal() else text, "endpoint", socket.IPPROTO_TCP))
 
 
-async def main(listen, backends, drain, service, name, timeout):
+async def main(listen, backends, drain, service, name, timeout, ttl):
     service = service or listen
     async with (
         aio.Client() as client,
-        client.flows.affinity(port=service.port, timeout_s=timeout) as affinity,
-        client.backends.track(name or f"port{service.port}", backends) as status,
+        client.flows.affinity(port=service.port, ttl=ttl, timeout_s=timeout) as affinity,
+        client.backends.track(name or f"port{service.port}", backends, counts_connections=True) as status,
     ):
         balancer = Balancer(affinity, status, service, [backend for backend in backends if backend not in drain])
         with udp_socket(listen) as listener:
@@ -174,7 +197,7 @@ async def main(listen, backends, drain, service, name, timeout):
                 print(f"starting without the stored backends: {affinity.problem or 'still loading'}", file=sys.stderr)
             async with await asyncio.start_server(balancer.proxy_tcp, listen.host, listen.port):
                 print(f"listening on {listen}, TCP and UDP", flush=True)
-                await balancer.serve_udp(listener)
+                await asyncio.gather(balancer.serve_udp(listener), balancer.renew_flows(ttl))
 
 
 if __name__ == "__main__":
@@ -187,6 +210,7 @@ if __name__ == "__main__":
     parser.add_argument("--service", type=endpoint, help="IP:PORT that all instances share (default: listen)")
     parser.add_argument("--name", help="the service's name in `rocinante backend list` (default: port80 for port 80)")
     parser.add_argument("--timeout", type=float, default=0.5, help="seconds to wait for the cluster (default: 0.5)")
+    parser.add_argument("--ttl", type=float, default=600, help="seconds to remember a client (default: 600)")
     options = parser.parse_args()
     if options.service and len(options.service.address) > len(options.listen.address):
         parser.error("--service must be IPv4 if the listen address is")

@@ -453,6 +453,7 @@ class BackendTracker(AsyncContextWrapper):
 
     gets_new_sessions = wrap_nonblocking(tracker.BackendTracker.gets_new_sessions)
     keeps_sessions = wrap_nonblocking(tracker.BackendTracker.keeps_sessions)
+    connection = wrap_nonblocking(tracker.BackendTracker.connection)
     set_backends = wrap_nonblocking(tracker.BackendTracker.set_backends)
     wait = wrap_blocking(tracker.BackendTracker.wait)
     close = wrap_blocking(tracker.BackendTracker.close)

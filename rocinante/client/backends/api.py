@@ -113,9 +113,14 @@ class CommonBackends:
 class BackendClient(CommonBackends):
     """The API for the state and health of the application's backends (`client.backends`)."""
 
-    def track(self, service: str, backends: Iterable[Backend | str]) -> BackendTracker:
+    def track(
+        self, service: str, backends: Iterable[Backend | str], *, counts_connections: bool = False
+    ) -> BackendTracker:
         """Returns a local copy of the states of a service's backends, and registers this process as a balancer that
-        uses `backends`. Does not wait for the cluster. Close the result, or use it as a context manager."""
+        uses `backends`. Does not wait for the cluster. Close the result, or use it as a context manager.
+
+        With `counts_connections`, the process must wrap every connection to a backend in `BackendTracker.connection`,
+        and drains wait for those connections."""
         from rocinante.client.backends.tracker import BackendTracker
 
-        return BackendTracker(self._connection, service, backends)
+        return BackendTracker(self._connection, service, backends, counts_connections)

@@ -5,14 +5,16 @@ from __future__ import annotations
 import os
 import secrets
 import threading
+import time
 from collections.abc import Iterable
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import lru_cache
 
 from rocinante.client import atfork, constants
 from rocinante.client.affinity.arguments import parse_backend
+from rocinante.client.backends.connection_counts import ConnectionCounts
 from rocinante.client.backends.follower import StatusFollower
 from rocinante.client.backends.publisher import StatusPublisher
 from rocinante.client.backends.view import ServiceView
@@ -32,13 +34,17 @@ class BackendTracker(ClosingContext):
 
     Lookups are thread-safe and never block. Until the copy is loaded, every backend counts as enabled. During an outage
     of the cluster, the states keep their last values and no backend counts as down. A forked child registers as a
-    balancer of its own at its first lookup."""
+    balancer of its own at its first lookup, and starts without connections."""
 
-    def __init__(self, connection: Connection, service: str, backends: Iterable[Backend | str]) -> None:
+    def __init__(
+        self, connection: Connection, service: str, backends: Iterable[Backend | str], counts_connections: bool = False
+    ) -> None:
         abbreviate_service(service)
         self._connection = connection
         self._service = service
+        self._counts_connections = counts_connections
         self._view = ServiceView()
+        self._self_drained: frozenset[str] = frozenset()
         self._is_closed = False
         self.after_fork()
         self.set_backends(backends)
@@ -50,6 +56,7 @@ class BackendTracker(ClosingContext):
         """Resets the state in a forked child, which keeps the parent's view until it has loaded its own."""
         self._pid = os.getpid()
         self._lock = threading.RLock()
+        self._counts = ConnectionCounts()
         self._loaded: Future[None] = Future()
         self._workers: tuple[StatusFollower, StatusPublisher] | None = None
 
@@ -60,21 +67,59 @@ class BackendTracker(ClosingContext):
                 follower = StatusFollower(self._connection, self._service, instance, self._apply_view)
                 self._workers = follower, StatusPublisher(self._connection, self._service, PYTHON_BALANCER, instance)
                 follower.start()
+                if self._counts_connections:
+                    threading.Thread(target=self._report_counts, name="backend-count", daemon=True).start()
                 register_exit_hook(self, handles_sigterm=False)
 
     def _apply_view(self) -> None:
         with self._lock:
             if self._workers is not None and (view := self._workers[0].view).is_loaded:
                 self._view = view
-                self._workers[1].publish(self._entries, view.intents_digest, disruptions=view.disruptions)
+                self._self_drained = view.find_self_drained(self._backends)
+                self._workers[1].publish(
+                    self._describe_backends(view),
+                    view.intents_digest,
+                    disruptions=view.disruptions,
+                    counts_connections=self._counts_connections,
+                )
                 if not self._loaded.done():
                     self._loaded.set_result(None)
+
+    def _describe_backends(self, view: ServiceView) -> dict[str, BackendEntry]:
+        """Returns the report's entries. They include counted backends that are not listed, which a flow can name."""
+        states = view.find_out_of_service(self._backends)
+        counts = self._counts.select(states, time.monotonic()) if self._counts_connections else {}
+        return {
+            address: BackendEntry(
+                is_guest=address not in self._backends,
+                is_draining=address in self._self_drained,
+                drains_itself=address in self._self_drained,
+                connections=counts.get(address),
+            )
+            for address in (*self._backends, *counts)
+        }
+
+    def _report_counts(self) -> None:
+        counts = self._counts
+        while counts is self._counts and not (self._is_closed or self._connection.caller.closed):
+            counts.changed.wait(constants.BACKEND_COUNT_SETTLE_S / 2)
+            counts.changed.clear()
+            self._apply_view()
+            time.sleep(constants.BACKEND_REPORT_PAUSE_S)
+
+    def connection(self, backend: Backend | str) -> AbstractContextManager[None]:
+        """Returns a context manager that counts one open connection to a backend, so that a drain waits for it. Enter
+        it before you connect. Raises InvalidArgument unless the tracker was created with `counts_connections`."""
+        if not self._counts_connections:
+            raise InvalidArgument("counts_connections", "must be set in `track` before connections can be counted")
+        self._get_view()
+        return self._counts.count(_format_backend(backend))
 
     def set_backends(self, backends: Iterable[Backend | str]) -> None:
         """Replaces the list of this balancer's backends. Raises InvalidArgument."""
         if isinstance(backends, str | Backend):
             raise InvalidArgument("backends", "must be a list of backends")
-        self._entries = dict.fromkeys(map(_format_backend, backends), BackendEntry())
+        self._backends = dict.fromkeys(map(_format_backend, backends))
         self._apply_view()
 
     def wait(self, timeout_s: float | None = None) -> bool:
@@ -86,10 +131,11 @@ class BackendTracker(ClosingContext):
         return self._loaded.done()
 
     def gets_new_sessions(self, backend: Backend | str) -> bool:
-        """Returns whether `choose` may pick a backend: it is enabled, and not down."""
+        """Returns whether `choose` may pick a backend: it is enabled, not down, and does not drain itself."""
         view = self._get_view()
         address = _format_backend(backend)
-        return address not in view.states and not view.get_current_verdict(address).is_down
+        is_drained = address in view.states or address in self._self_drained
+        return not (is_drained or view.get_current_verdict(address).is_down)
 
     def keeps_sessions(self, backend: Backend | str) -> bool:
         """Returns False if a backend's flows should be reassigned: it is disabled, or it is down and the agents move
@@ -109,6 +155,7 @@ class BackendTracker(ClosingContext):
         with self._lock:
             workers = None if self._is_closed else self._workers
             self._is_closed = True
+        self._counts.changed.set()
         if workers is not None:
             follower, publisher = workers
             follower.close()

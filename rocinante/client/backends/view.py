@@ -17,7 +17,13 @@ from typing import Final, NamedTuple
 
 from rocinante.client import constants
 from rocinante.flows.session import StatusKind
-from rocinante.formats.backend_records import decode_intent, decode_report, digest_intents, merge_report_parts
+from rocinante.formats.backend_records import (
+    decode_enable_marker,
+    decode_intent,
+    decode_report,
+    digest_intents,
+    merge_report_parts,
+)
 from rocinante.formats.backend_verdicts import ServiceVerdict, decode_verdict
 from rocinante.formats.backend_votes import (
     RECONNECT_WAIT_MS,
@@ -43,6 +49,8 @@ class ServiceView(NamedTuple):
     verdict: ServiceVerdict = ServiceVerdict()
     disruptions: int = 0
     """Grows whenever the cluster may have lost this balancer's records."""
+    enabled: frozenset[str] = frozenset()
+    """The backends that have an enable marker, because an earlier state was ended."""
 
     def get_current_verdict(self, address: str) -> BackendVerdict:
         """Returns the verdict on a backend. Without the cluster, none counts as down, because it may have recovered."""
@@ -56,6 +64,13 @@ class ServiceView(NamedTuple):
         own = frozenset(backends)
         others = (address for address in own - drained if address not in self.states)
         return own & drained if any(not self.get_current_verdict(item).is_down for item in others) else frozenset()
+
+    def find_out_of_service(self, backends: Iterable[str]) -> dict[str, BackendState]:
+        """Returns the stored states, and `DRAINING` for each backend that drains itself and gets no new sessions from
+        a balancer with these backends."""
+        own = frozenset(backends)
+        drained = self.find_self_drained(own) | (self.verdict.self_drained - own)
+        return dict.fromkeys(drained, BackendState.DRAINING) | dict(self.states)
 
 
 class StatusRecord(NamedTuple):
@@ -116,12 +131,14 @@ class ViewBuilder:
         self.begin_update()
         verdict = self._find_verdict(records, now_s) if is_current else self.view.verdict
         intents = list(filter(None, (decode_intent(record.data) for record in records.select(StatusKind.INTENT))))
+        markers = (decode_enable_marker(record.data) for record in records.select(StatusKind.INTENT))
         self.view = self.view._replace(
             is_loaded=True,
             is_current=is_current,
             states={intent.address: intent.state for intent in intents},
             intents_digest=digest_intents(intents),
             verdict=verdict,
+            enabled=frozenset(marker.address for marker in markers if marker),
         )
 
     def _find_verdict(self, records: StatusRecords, now_s: float) -> ServiceVerdict:

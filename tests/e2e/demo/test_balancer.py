@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.client import Client
+from rocinante.client import BackendStatus, Client
 from tests.e2e.demo.loopback import BALANCER, ROOT, TIMEOUT_S, BalancerProcess, EchoBackend, EchoClient, wait_until
 from tests.integration.client.servers import InProcessCluster, in_process_cluster
 from tests.support.ports import HOST, free_port
@@ -104,6 +104,31 @@ def test_draining_backend_keeps_its_clients_and_gets_no_new_ones(site: BalancerS
     (new,) = site.start_balancers("ab", options=(*SERVICE_OPTIONS, "--drain", site.backends["a"].endpoint))
     assert site.request_all(old) == site.request_all(new) == "ababab"
     assert {client.request(new.port) for client in site.make_clients(6)[3:]} == {"b"}
+
+
+def test_idle_connections_keep_their_flows_and_block_a_drain(site: BalancerSite) -> None:
+    options = (*SERVICE_OPTIONS, "--ttl", "2")
+    (balancer,) = site.start_balancers("ab", options=options)
+    connected, gone, *_, udp_client = site.clients
+    address = site.backends["a"].endpoint
+    with Client(site.cluster.endpoints) as client:
+
+        def get_status(address: str) -> BackendStatus:
+            return client.backends.list(address=address)[0].backends[0]
+
+        with connected.connect(balancer.port) as connection:
+            assert connection.recv(2) == b"a:"
+            assert gone.request(balancer.port) == "b"
+            assert udp_client.request(balancer.port) == "a"
+            site.wait_stored("aa")
+            assert gone.request(balancer.port) == "b"  # outlast a flow without a connection once more
+            site.wait_stored("aab")
+            site.wait_stored("aa")
+            client.backends.set_state(address, "disabled")
+            wait_until("both are counted", lambda: get_status(address).connections == 2)
+            assert not get_status(address).safe_to_stop
+        assert udp_client.request(balancer.port) == "b"
+        wait_until("the backend is safe to stop", lambda: get_status(address).safe_to_stop)
 
 
 def test_balancer_follows_drain_and_disable(site: BalancerSite) -> None:

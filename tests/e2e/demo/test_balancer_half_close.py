@@ -6,7 +6,7 @@ import asyncio
 import gc
 import runpy
 from contextlib import closing
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 from tests.support.tools import ROOT
 
@@ -25,7 +25,7 @@ def test_half_closed_connection_survives_garbage_collection() -> None:
             backend = Mock(host=HOST, port=server.sockets[0].getsockname()[1])
             affinity = Mock(get_or_assign=AsyncMock(return_value=backend))
             example = runpy.run_path(str(ROOT / "docs/examples/balancer.py"))
-            balancer = example["Balancer"](affinity, Mock(), "192.0.2.80:80", [backend])
+            balancer = example["Balancer"](affinity, MagicMock(), "192.0.2.80:80", [backend])
             async with await asyncio.start_server(balancer.proxy_tcp, HOST, 0) as proxy:
                 reader, writer = await asyncio.open_connection(*proxy.sockets[0].getsockname())
                 with closing(writer):

@@ -1,0 +1,101 @@
+"""Tests what a Python balancer reports about its connections, without a cluster."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from unittest import mock
+
+import pytest
+
+from rocinante.client.backends import tracker
+from rocinante.client.backends.connection_counts import ConnectionCounts
+from rocinante.client.backends.view import ServiceView
+from rocinante.errors import InvalidArgument
+from rocinante.formats.backend_verdicts import ServiceVerdict
+from rocinante.formats.backend_votes import BackendEntry
+from rocinante.formats.backends import BackendState
+
+A, B, UNLISTED = "10.0.0.5:80", "10.0.0.6:80", "10.0.0.7:80"
+DRAINING = {A: BackendState.DRAINING}
+
+
+def test_count_is_unknown_just_after_each_change_of_state():
+    counts = ConnectionCounts()
+    assert [counts.select(DRAINING, now_s)[A] for now_s in (0, 0.9, 1)] == [None, None, 0]
+    assert [counts.select({A: BackendState.DISABLED}, now_s)[A] for now_s in (2, 3)] == [None, 0]
+    assert counts.select({}, 4) == {}
+    assert counts.select({A: BackendState.DISABLED}, 5) == {A: None}
+
+
+def test_only_changes_from_and_to_zero_are_reported_at_once():
+    counts = ConnectionCounts()
+    counts.select(DRAINING, 0)
+    counts.select(DRAINING, 1)
+    with counts.count(A):
+        assert counts.changed.is_set()
+        assert counts.select(DRAINING, 1.1) == {A: 1}
+        counts.changed.clear()
+        with counts.count(A), counts.count(B):
+            assert not counts.changed.is_set()
+            assert [counts.select(DRAINING, now_s)[A] for now_s in (2, 6.2)] == [1, 2]
+    assert counts.changed.is_set()
+    assert counts.select(DRAINING, 6.3) == {A: 0}
+
+
+@pytest.fixture
+def track(monkeypatch):
+    """Returns a function that creates a tracker with a fixed view, and a function that returns its next report."""
+    for name in ("StatusFollower", "StatusPublisher", "register_exit_hook"):
+        monkeypatch.setattr(tracker, name, mock.Mock())
+    monkeypatch.setattr(tracker.BackendTracker, "_report_counts", lambda _: None)
+    monkeypatch.setattr(tracker.constants, "BACKEND_COUNT_SETTLE_S", 0)
+
+    def create(counts_connections, **fields):
+        tracker.StatusFollower().view = ServiceView(is_loaded=True, is_current=True, **fields)
+        status = stack.enter_context(tracker.BackendTracker(mock.Mock(), "web", [A, B], counts_connections))
+
+        def report():
+            status.set_backends([A, B])
+            return tracker.StatusPublisher().publish.call_args
+
+        return status, report
+
+    with ExitStack() as stack:
+        yield create
+
+
+def test_tracker_does_not_count_unless_it_opts_in(track):
+    status, report = track(False, states=DRAINING)
+    with pytest.raises(InvalidArgument, match="counts_connections"):
+        status.connection(A)
+    assert not report().kwargs["counts_connections"]
+    assert report().args[0] == {A: BackendEntry(), B: BackendEntry()}
+
+
+def test_tracker_counts_only_backends_that_are_out_of_service(track):
+    status, report = track(True, states=DRAINING | {UNLISTED: BackendState.DISABLED})
+    assert report().kwargs["counts_connections"]
+    with status.connection(B), status.connection(UNLISTED):
+        assert report().args[0] == {
+            A: BackendEntry(connections=0),
+            B: BackendEntry(),
+            UNLISTED: BackendEntry(is_guest=True, connections=1),
+        }
+
+
+def test_tracker_follows_backend_that_drains_itself(track):
+    status, report = track(True, verdict=ServiceVerdict(self_drained=frozenset([A])))
+    report()
+    assert report().args[0][A] == BackendEntry(is_draining=True, drains_itself=True, connections=0)
+    assert not status.gets_new_sessions(A)
+    assert status.keeps_sessions(A)
+
+
+def test_forked_child_does_not_count_the_connections_of_its_parent(track):
+    status, report = track(True, states=DRAINING)
+    with status.connection(A):
+        status.after_fork()
+        with status.connection(A):
+            report()
+            assert report().args[0][A].connections == 1
+    assert report().args[0][A].connections == 0
