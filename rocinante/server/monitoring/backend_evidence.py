@@ -83,8 +83,17 @@ class ServiceEvidence:
 
     @property
     def knows_stick_servers(self) -> bool:
-        """Whether all of HAProxy's names for the backends are known."""
-        return all(item.is_live for item in self._balancers if item.report.kind == HAPROXY_AGENT)
+        """Whether all of HAProxy's names for the backends are known, and its agents store its entries."""
+        agents = (item for item in self._balancers if item.report.kind == HAPROXY_AGENT)
+        return all(item.is_live and not item.report.stopped_ms for item in agents)
+
+    def list_unable_to_report(self) -> list[str]:
+        """Returns the agents that have a problem and no report, such as a HAProxy agent without `flows: write`."""
+        return [
+            describe_balancer(agent)
+            for agent in self._strangers
+            if agent.status_instance and agent.problem and not self._is_excluded(agent.host, self._node.datacenter)
+        ]
 
     def list_unconfirmed(self) -> Iterator[str]:
         """Yields each datacenter and balancer that may not know the current states."""
@@ -105,6 +114,8 @@ class ServiceEvidence:
                 continue
             if agent.state is AgentState.SILENT:
                 yield f"{describe_balancer(agent)}: silent"
+            elif agent.status_instance and agent.problem:
+                yield f"{describe_balancer(agent)}: {agent.problem}"
             elif _identify(agent)[1]:  # it is starting
                 yield f"{describe_balancer(agent)}: has not confirmed the last change"
             else:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import cache
 from itertools import islice
 from typing import Final, NamedTuple
 
-from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend, FlowFilter, service_address
 from rocinante.flows.filter import BackendMatch
 from rocinante.flows.key import unmap_address
@@ -17,6 +16,7 @@ from rocinante.flows.session import SESSION_PROTOCOL, SESSION_ZONE
 from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, BackendUsage
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.backend_evidence import BackendUse
+from rocinante.server.monitoring.stick_sessions import UNKNOWN, StickSessions, count_stick_sessions
 from rocinante.state.machine import StateMachine
 
 _OTHER_FLOWS: Final = FlowFilter(protocols=frozenset(range(256)) - {SESSION_PROTOCOL})
@@ -29,6 +29,8 @@ class SessionSources(NamedTuple):
     has_other_flows: bool
     stick_servers: list[str]
     knows_stick_servers: bool
+    unable_to_report: Sequence[str] = ()
+    """Agents that cannot say where their sessions are."""
 
 
 class SessionCount(NamedTuple):
@@ -42,32 +44,30 @@ class SessionCount(NamedTuple):
 
 
 class SessionCounter:
-    """Scans the flows of each service once."""
+    """Scans the flows of each service, and each stick table, once. `server_names` is from `collect_server_names`."""
 
-    def __init__(self, state: StateMachine, now_ms: int) -> None:
+    def __init__(self, state: StateMachine, now_ms: int, server_names: Mapping[str, Collection[str]]) -> None:
         self._state = state
         self._now_ms = now_ms
+        self._server_names = server_names
+        self._read_table = cache(lambda name: state.count_stick_entries_by_server(name, now_ms))
         self._counts: dict[FlowFilter, dict[str, Counter[str]]] = {}
 
     def count(self, service: str, address: str, sources: SessionSources) -> SessionCount:
         by_place = Counter[str]()
         for selection in _select_flows(service, sources):
             by_place += self._count_flows(selection)[address]
-        unknown = [] if sources.knows_stick_servers else ["HAProxy's sessions are unknown: its agent does not report"]
-        for server in sources.stick_servers:
-            if (count := self._count_stick_entries(server)) is not None:
-                by_place += Counter({_STICK_TABLES: count})
-            elif server:
-                unknown.append(f"HAProxy's sessions are unknown: no shared stick table identifies {server}")
-            else:
-                unknown.append("HAProxy's sessions are unknown: its agent-send names no TABLE/SERVER")
-        return SessionCount(by_place, unknown)
+        sticks = self._count_sticks(address, sources)
+        unknown = [] if sources.knows_stick_servers else [f"{UNKNOWN}its agent does not report"]
+        unknown += [f"the sessions of {agent} are unknown" for agent in sources.unable_to_report[:1]]
+        return SessionCount(by_place + Counter({_STICK_TABLES: sticks.entries}), unknown + sticks.unknown)
 
     def find_last_expiry_ms(self, service: str, address: str, sources: SessionSources) -> int:
-        """Returns when the last of a backend's flows expires unless it is renewed, or 0. Scans the flows again."""
+        """Returns when the last of a backend's sessions expires unless it is renewed, or 0. Scans the flows again."""
         match = BackendMatch.parse(address)
         selections = (replace(selection, backend=match) for selection in _select_flows(service, sources))
-        return max(self._state.find_latest_flow_deadline(selection, self._now_ms) for selection in selections)
+        deadlines_ms = (self._state.find_latest_flow_deadline(selection, self._now_ms) for selection in selections)
+        return max(self._count_sticks(address, sources).last_expiry_ms, *deadlines_ms)
 
     def _count_flows(self, selection: FlowFilter) -> dict[str, Counter[str]]:
         """Returns the number of flows by backend and datacenter."""
@@ -79,12 +79,8 @@ class SessionCounter:
                         counts[str(Backend(unmap_address(group.address), group.port))][origin] += count
         return self._counts[selection]
 
-    def _count_stick_entries(self, stick_server: str) -> int | None:
-        table, _, server = stick_server.rpartition("/")
-        with suppress(InvalidArgument):
-            if table:
-                return self._state.count_stick_entries_of_server(table, server, self._now_ms)
-        return None
+    def _count_sticks(self, address: str, sources: SessionSources) -> StickSessions:
+        return count_stick_sessions(address, sources.stick_servers, self._server_names, self._read_table)
 
 
 def _select_flows(service: str, sources: SessionSources) -> list[FlowFilter]:

@@ -25,6 +25,7 @@ from rocinante.server.monitoring.backend_index import ServiceIndex, try_abbrevia
 from rocinante.server.monitoring.backend_sessions import SessionCounter, SessionSources, abridge, judge_drain
 from rocinante.server.monitoring.backend_status import describe_backends, explain_stranding
 from rocinante.server.monitoring.backend_upkeep import list_forgettable
+from rocinante.server.monitoring.stick_sessions import collect_server_names
 from rocinante.state.flow_preconditions import INCLUDE_EXPIRED
 from rocinante.tables.events import FlowChangeEvent
 
@@ -178,11 +179,13 @@ class BackendDirectory:
             for stored_name, service in index.services.items():
                 if selected in ("", stored_name) and (result := self._read_records(service, node, query)):
                     described.append(result)
+            has_sticks = any(item.sources.stick_servers for _, findings in described for item in findings)
+            server_names = collect_server_names(index.services.values()) if has_sticks else {}
         described.sort(key=lambda pair: pair[0].name)
         if not query.counts_sessions:
             return [status for status, _ in described]
         # The records are read before the sessions, so a confirmed drain has all its sessions counted.
-        counter = SessionCounter(self._node.state, self._node.now_ms())
+        counter = SessionCounter(self._node.state, self._node.now_ms(), server_names)
         return [_add_sessions(status, findings, counter) for status, findings in described]
 
     def _gather_knowledge(self) -> NodeKnowledge:
@@ -247,11 +250,12 @@ def _find_session_sources(
 ) -> list[SessionSources]:
     has_other_flows = any(balancer.report.kind == PYTHON_BALANCER for balancer in service.balancers.values())
     knows_stick_servers = evidence.knows_stick_servers
+    unable_to_report = evidence.list_unable_to_report()
     sources = []
     for backend in backends:
         statements = tally.statements if (tally := service.backends.get(backend.address)) else {}
         servers = sorted({server for statement in statements for server in statement.entry.stick_servers})
-        sources.append(SessionSources(has_other_flows, servers, knows_stick_servers))
+        sources.append(SessionSources(has_other_flows, servers, knows_stick_servers, unable_to_report))
     return sources
 
 

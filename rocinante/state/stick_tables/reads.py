@@ -7,7 +7,7 @@ may not be included."""
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Final, NamedTuple
 
@@ -26,12 +26,12 @@ from rocinante.state.stick_tables.rows import (
     tombstone_retention_ms,
 )
 from rocinante.state.stick_tables.store import ExpiredRowRange, StickTableStore
-from rocinante.stick_tables import StickError, StickTable
+from rocinante.stick_tables import StickError, StickTable, decode_data
 from rocinante.stick_tables.batch import encode_stick_columns
 from rocinante.stick_tables.values import StickEntryFilter, parse_server
 from rocinante.stick_tables.varint import SINGLE_BYTE_LIMIT, VARINT_BYTES_MAX, varint
 from rocinante.tables.mmap_array import I64
-from rocinante.tables.rows import OVERFLOW, SUPERSEDED
+from rocinante.tables.rows import NEVER, OVERFLOW, SUPERSEDED
 
 _CURSOR: Final = struct.Struct(">IH")
 
@@ -47,6 +47,14 @@ class StickTableSummary(NamedTuple):
     size_bytes: int
     written_ms: int
     """Cluster time of the last write."""
+
+
+class ServerEntries(NamedTuple):
+    """The entries of a stick table that have one server."""
+
+    entries: int
+    last_expiry_ms: int
+    """0 if none of them expires."""
 
 
 class StickEntryPage(NamedTuple):
@@ -178,24 +186,28 @@ class StickTableReads:
             scanned += stop - first
         return StickEntryPage(changes, cursor)
 
-    def count_stick_entries_of_server(self, name: str, server: str, now_ms: int) -> int | None:
-        """Returns how many entries of the tables named `name` stick to a server, or None if no such table stores
-        server names. Raises StickError."""
+    def count_stick_entries_by_server(self, name: str, now_ms: int) -> dict[str, ServerEntries] | None:
+        """Returns the entries of the tables named `name` for each server, or None if no such table stores server
+        names. A server of which an entry has only the ID is named `#ID`."""
         with self.lock:
             stores = [
                 store
                 for store in self._state.sticks.find_by_name(name)
                 if any(column.type.name == "server_key" for column in store.table.columns)
             ]
-        count = 0
+        servers: dict[str, ServerEntries] = {}
         for store in stores:
             for first in range(0, store.rows.used, constants.PAGE_ENTRIES):
                 with self.lock:
                     rows = store.rows
                     row_ids = rows.find_live(first, max(first, min(first + constants.PAGE_ENTRIES, rows.used)))
                     row_ids = row_ids[rows.get_deadlines(row_ids) > np.uint64(now_ms)]
-                    count += len(filter_rows_by_server(rows, row_ids, server))
-        return count if stores else None
+                    for server, group in _group_rows_by_server(rows, row_ids):
+                        entries, expiry_ms = servers.get(server, (0, 0))
+                        deadlines = rows.get_deadlines(group)
+                        last_ms = int(deadlines[deadlines != NEVER].max(initial=expiry_ms))
+                        servers[server] = ServerEntries(entries + len(group), last_ms)
+        return servers if stores else None
 
     def find_expired_stick_ranges(self, now_ms: int, rows_max: int) -> Sequence[ExpiredRowRange]:
         """Returns the expired stick table rows to remove with `STICK_EXPIRE` commands, in ranges of `rows_max` rows."""
@@ -276,6 +288,40 @@ def filter_rows_by_server(rows: StickTableRows, row_ids: I64, server_name: str) 
             entry_data is not None and selection.matches(rows.table, entry_data, 0) for entry_data in data
         ]
     return row_ids[matches]
+
+
+def _group_rows_by_server(rows: StickTableRows, row_ids: I64) -> Iterator[tuple[str, I64]]:
+    """Yields server names with some of their rows, and omits the rows without a server. The table must have the column
+    `server_key`, and every row must hold an entry."""
+    if not row_ids.size:
+        return
+    names = [column.type.name for column in rows.table.columns]
+    slots = rows.slots[row_ids].view(np.uint8).reshape(len(row_ids), -1)
+    start = np.full(len(row_ids), SLOT_HEADER_BYTES)
+    preceding = sum(column.numbers for column in rows.table.columns[: names.index("server_key")])
+    name_offsets = _skip_varints(slots, start, preceding)
+    name_bytes = slots[np.arange(len(slots)), name_offsets]
+    # Rows are compared by their server's ID and name, and only one of each group is decoded.
+    positions = np.arange(slots.shape[1])
+    is_server = (positions >= name_offsets[:, None]) & (positions <= (name_offsets + name_bytes)[:, None])
+    id_ends = _skip_varints(slots, start, int("server_id" in names))
+    is_server |= (positions >= SLOT_HEADER_BYTES) & (positions < id_ends[:, None])
+    identities = np.where(is_server, slots, 0).astype(np.uint8).view(f"V{slots.shape[1]}").ravel()
+    groups = np.unique(identities, return_inverse=True)[1]
+    is_cut = (rows.states[row_ids] == OVERFLOW) | (name_bytes >= SINGLE_BYTE_LIMIT)
+    groups[is_cut] = -1 - np.flatnonzero(is_cut)
+    order = groups.argsort()
+    for group in np.split(row_ids[order], np.flatnonzero(np.diff(groups[order])) + 1):
+        if server := _decode_server(rows.table, rows.get_entry_data(group[:1])[0] or b""):
+            yield server, group
+
+
+def _decode_server(table: StickTable, data: bytes) -> str:
+    try:
+        values = decode_data(table, data)
+    except StickError:  # no HAProxy receives such an entry
+        return ""
+    return str(values["server_key"] or (f"#{values['server_id']}" if values.get("server_id") else ""))
 
 
 def _skip_varints(slots: _SlotArray, offsets: I64, count: int) -> I64:
